@@ -11,7 +11,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proxy::paths;
 use braid_proxy::port::guard;
 use braid_proxy::port::serve::arrivals::Arrivals;
@@ -237,7 +237,7 @@ async fn serve(
     let server = Server::builder()
         .accept_http1(true)
         .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
-        .http2_keepalive_timeout(Some(reach(KEEPALIVE_WAIT)))
+        .http2_keepalive_timeout(Some(plus_round_trips(KEEPALIVE_WAIT)))
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         // After this process has been frozen for a moment, it reads all the requests that callers have cancelled in the meantime. Their

@@ -1,8 +1,8 @@
 //! How long elections and round trips may take, as set with `--heartbeat-interval` and `--election-timeout`.
 //!
 //! Both are settings of the process, made once before it starts. What waits for a new leader, or for a server that may be far away, has a
-//! time limit that is right for the defaults, and extends it here: [`outlast`], [`reach`]. The safety of leader leases does not depend on
-//! these settings (rule O8).
+//! time limit that is right for the defaults, and extends it here: [`plus_elections`], [`plus_round_trips`]. The safety of leader leases
+//! does not depend on these settings (rule O8).
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -44,13 +44,13 @@ impl Elections {
         self.timeout
     }
 
-    /// See [`outlast`]. An election may take two timeouts.
-    pub fn outlast(self, usual: Duration) -> Duration {
+    /// See [`plus_elections`]. An election may take two timeouts.
+    pub fn plus_elections(self, usual: Duration) -> Duration {
         usual + 2 * (self.timeout - TIMEOUT)
     }
 
-    /// See [`reach`]. An answer may take three round trips, because a connection with TLS has to be made first.
-    pub fn reach(self, usual: Duration) -> Duration {
+    /// See [`plus_round_trips`]. An answer may take three round trips, because a connection with TLS has to be made first.
+    pub fn plus_round_trips(self, usual: Duration) -> Duration {
         usual + 3 * (self.heartbeat - HEARTBEAT)
     }
 }
@@ -66,13 +66,13 @@ pub fn current() -> Elections {
 }
 
 /// A time limit for something that has to outlast an election. `usual` is the limit with the default settings.
-pub fn outlast(usual: Duration) -> Duration {
-    current().outlast(usual)
+pub fn plus_elections(usual: Duration) -> Duration {
+    current().plus_elections(usual)
 }
 
 /// A time limit for connecting to another server, or for its answer. `usual` is the limit with the default settings.
-pub fn reach(usual: Duration) -> Duration {
-    current().reach(usual)
+pub fn plus_round_trips(usual: Duration) -> Duration {
+    current().plus_round_trips(usual)
 }
 
 #[cfg(test)]
@@ -86,7 +86,7 @@ mod tests {
         for (heartbeat, timeout) in [(100, 1_000), (10, 50), (1, 999), (0, 0)] {
             let elections = Elections::new(MS * heartbeat, MS * timeout);
             assert_eq!(elections, Elections::default());
-            assert_eq!((elections.outlast(MS * 7), elections.reach(MS * 3)), (MS * 7, MS * 3));
+            assert_eq!((elections.plus_elections(MS * 7), elections.plus_round_trips(MS * 3)), (MS * 7, MS * 3));
         }
     }
 
@@ -94,8 +94,8 @@ mod tests {
     fn limits_grow_with_elections_and_distances() {
         let far = Elections::new(MS * 300, MS * 3_000);
         // A request to etcd may take 5 seconds and two election timeouts.
-        assert_eq!(far.outlast(MS * 7_000), MS * 11_000);
-        assert_eq!(far.reach(MS * 1_000), MS * 1_600);
+        assert_eq!(far.plus_elections(MS * 7_000), MS * 11_000);
+        assert_eq!(far.plus_round_trips(MS * 1_000), MS * 1_600);
         assert_eq!(Elections::new(MS * 300, MS * 1_000).timeout(), MS * 1_500);
     }
 }

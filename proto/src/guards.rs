@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tonic::{Code, Request, Status};
 
-use crate::elections::reach;
+use crate::elections::plus_round_trips;
 use crate::pb::bundle_client::BundleClient;
 use crate::pb::{DescribeRequest, Guard, GuardKind, Guards};
 use crate::pool::Link;
@@ -51,7 +51,7 @@ pub fn question(with_revoked: bool) -> Request<DescribeRequest> {
 /// # Errors
 /// If it does not answer.
 pub async fn ask(link: Link, question: Request<DescribeRequest>) -> Result<Option<Guards>, Status> {
-    let limit = if question.get_ref().with_revoked { TIMEOUT_WITH_REVOKED } else { reach(TIMEOUT) };
+    let limit = if question.get_ref().with_revoked { TIMEOUT_WITH_REVOKED } else { plus_round_trips(TIMEOUT) };
     let mut client = BundleClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX);
     let answer = tokio::time::timeout(limit, Box::pin(client.describe(question))).await;
     match answer.map_err(|_| Status::deadline_exceeded("no answer"))? {

@@ -30,7 +30,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 use tower::{Service, service_fn};
 
-use crate::elections::reach;
+use crate::elections::plus_round_trips;
 pub use door::Who;
 pub use link::Link;
 use name::Name;
@@ -199,7 +199,7 @@ impl Peer {
     /// answers anybody else in this process is not.
     pub async fn silence(&self) {
         let mut quiet = Duration::ZERO;
-        while quiet < reach(SILENT_AFTER) {
+        while quiet < plus_round_trips(SILENT_AFTER) {
             let heard = self.0.heard.load(Relaxed);
             sleep(POLL_INTERVAL).await;
             match (self.0.heard.load(Relaxed) == heard, self.state()) {
@@ -252,13 +252,16 @@ impl Peer {
             .initial_stream_window_size(window_bytes)
             .initial_connection_window_size(WINDOW_BYTES);
         sabotage!(P1, return endpoint);
-        endpoint.http2_keep_alive_interval(PING).keep_alive_timeout(reach(PING_TIMEOUT)).keep_alive_while_idle(true)
+        endpoint
+            .http2_keep_alive_interval(PING)
+            .keep_alive_timeout(plus_round_trips(PING_TIMEOUT))
+            .keep_alive_while_idle(true)
     }
 
     fn connector(&self) -> impl Service<Uri, Response = name::Wire, Error = io::Error, Future: Send> + Send + use<> {
         let name = Arc::clone(&self.0.name);
         service_fn(move |uri| {
-            let dialling = Arc::clone(&name).dial(uri, PING + reach(PING_TIMEOUT));
+            let dialling = Arc::clone(&name).dial(uri, PING + plus_round_trips(PING_TIMEOUT));
             async move { dialling.await.map(TokioIo::new) }
         })
     }

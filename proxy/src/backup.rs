@@ -72,7 +72,7 @@ const ENDED_TTL: i64 = 1;
 
 /// Time limit for a region or placement to process one request of a backup or a restore, also if it has no leader at first.
 pub(crate) fn timeouts() -> Timeouts {
-    Timeouts::within(elections::outlast(STEP_TIMEOUT))
+    Timeouts::within(elections::plus_elections(STEP_TIMEOUT))
 }
 
 /// Makes a backup and sends it. Stops if the client disconnects.

@@ -404,14 +404,14 @@ impl ClusterStatus {
 
     /// Placement's leader, if placement has responded recently; 0 if there is none.
     pub fn leader(&self) -> u64 {
-        let fresh = self.heard.is_some_and(|heard| heard.elapsed() < elections::outlast(STALE));
+        let fresh = self.heard.is_some_and(|heard| heard.elapsed() < elections::plus_elections(STALE));
         if fresh { self.leader_member } else { 0 }
     }
 
     /// See [`Presence::is_cut_off`].
     fn is_cut_off(&self) -> bool {
         let (since, usual) = self.heard.map_or((self.begun, STARTING), |heard| (heard, STALE));
-        self.unanswered >= UNANSWERED_MIN && since.elapsed() >= elections::outlast(usual)
+        self.unanswered >= UNANSWERED_MIN && since.elapsed() >= elections::plus_elections(usual)
     }
 
     /// Whether a member has no vote.

@@ -70,7 +70,7 @@ pub trait Source: Send + Sync + 'static {
 
     /// Completes when the frontier of `id` has reached `revision`, which the sequencer has assigned, or when the subscription no longer
     /// exists. Waits as long as necessary.
-    fn reach(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()>;
+    fn wait_for(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()>;
 
     /// The subscriptions among `_ids` with keys whose region has had no leader for longer than an election takes. A source without regions
     /// has none.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use braid_member::folder::{self, Folder};
 use braid_placement_client::CLUSTER_KEY;
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::guards;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Guard, GuardKind, Guards};
@@ -101,7 +101,7 @@ impl Inheritance {
 
     /// Asks the members at these addresses once, and takes what those say that answer quickly.
     pub async fn ask(&mut self, members: Vec<String>) {
-        self.try_round(members, reach(SHORT_TIMEOUT)).await;
+        self.try_round(members, plus_round_trips(SHORT_TIMEOUT)).await;
     }
 
     /// The same, but a new process asks until one of them has answered.

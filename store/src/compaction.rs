@@ -52,7 +52,7 @@ const WAITING_MAX: usize = 64;
 
 /// How long events below a new boundary are kept: longer than a region needs to find another leader.
 pub fn grace(elections: Elections) -> Duration {
-    elections.outlast(GRACE)
+    elections.plus_elections(GRACE)
 }
 
 /// What the store has heard.

@@ -9,7 +9,7 @@
 //! That answer may take long, because a lock on any key holds back the frontier of the whole region. So a replica that has to wait also
 //! asks a question that every leader answers at once ([`is_led`]). Only silence after that one means that the leader is gone.
 //!
-//! [`reach`] waits until a replica has everything up to a revision, however long that takes. A leader waits until nothing is in progress
+//! [`wait_for`] waits until a replica has everything up to a revision, however long that takes. A leader waits until nothing is in progress
 //! that may be at or below it, another replica for its leader's answer and then for the index.
 
 mod chase;
@@ -338,7 +338,7 @@ pub async fn serve(
             Err(_) => refusal(timed_out("writes at or below the revision are still in progress")),
         },
         None if request.leader => region.refuse_not_leader(),
-        None if wanted > 0 => match reach(&region, wanted, Timeouts::within(timeout)).await {
+        None if wanted > 0 => match wait_for(&region, wanted, Timeouts::within(timeout)).await {
             true => answer(here(&region), 0),
             false if region.is_gone() => refusal(region.ended()),
             false => refusal(timed_out("this replica does not have everything up to the revision yet")),
@@ -402,7 +402,7 @@ fn tell_soon(region: &RegionPeer, applied: u64, promised: &RegionResponse, term:
 
 /// Waits until this replica has everything up to `wanted`, a revision that the sequencer has assigned. False: not in time, or the replica
 /// is destroyed.
-pub async fn reach(region: &Arc<RegionPeer>, wanted: i64, timeouts: Timeouts) -> bool {
+pub async fn wait_for(region: &Arc<RegionPeer>, wanted: i64, timeouts: Timeouts) -> bool {
     let reached = async {
         let mut attempt = 0;
         while !covers(region, wanted) {

@@ -290,12 +290,12 @@ impl Heartbeat {
         let wants_census = self.unled.wants_census;
         // This reads the end of each replica's log.
         let search = self.unled.search.insert(world::off_thread(move || {
-            let mut unled = host.unled(elections::outlast(UNLED), after, UNLED_MAX);
+            let mut unled = host.unled(elections::plus_elections(UNLED), after, UNLED_MAX);
             for replica in &mut unled {
                 let id = replica.region.as_ref().map(Region::region_id).unwrap_or_default();
                 replica.bytes = regions.get(id).map_or(0, |region| region.data().approximate_size().0);
             }
-            let census = wants_census.then(|| force::census(&host, &regions, elections::outlast(UNLED)));
+            let census = wants_census.then(|| force::census(&host, &regions, elections::plus_elections(UNLED)));
             let aside = crate::aside::sweep(host.db().path(), world::unix_ms());
             (unled, Holdings { census, missed: missed(&host), aside, ..Holdings::default() })
         }));

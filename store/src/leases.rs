@@ -32,7 +32,7 @@ const REVOCATIONS_MAX: usize = 256;
 
 /// How long a revocation may go without progress. This leaves time for the others after waiting for a region that is lost.
 fn revoke_timeout(elections: Elections) -> Duration {
-    elections.outlast(REVOKE_TIMEOUT)
+    elections.plus_elections(REVOKE_TIMEOUT)
 }
 
 /// What a store's revocations share.
@@ -185,7 +185,7 @@ pub async fn register(region: Weak<RegionPeer>, question: u64, id: i64, range: K
     let op = region_request::Op::RegisterLease(RegisterLeaseRequest { id, range: Some(range) });
     let anchor = lease_key(id);
     let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-    let registered = match cluster.ask(ask, Timeouts::within(elections::outlast(REGISTER_TIMEOUT))).await {
+    let registered = match cluster.ask(ask, Timeouts::within(elections::plus_elections(REGISTER_TIMEOUT))).await {
         Ok(region_response::Result::RegisterLease(answer)) if answer.found => Registered::Found,
         Ok(region_response::Result::RegisterLease(_)) => Registered::Missing,
         other => {

@@ -1,6 +1,6 @@
 //! Long reads of this replica's data, whether it leads or not: for hashes ([`crate::hash`]) and backups ([`crate::backup`]).
 //!
-//! 1. Wait until everything up to the revision is applied here ([`crate::frontier::reach`]).
+//! 1. Wait until everything up to the revision is applied here ([`crate::frontier::wait_for`]).
 //! 2. Wait for a place: only a few scans run at a time, because other work needs the disk too.
 //! 3. Take an engine snapshot, and read it on a thread for blocking work. This stops if the caller gives up or its time is up.
 //!
@@ -92,7 +92,7 @@ async fn caught_up(
 ) -> Result<Arc<RegionPeer>, Box<RegionResponse>> {
     let id = region.id();
     loop {
-        let is_here = frontier::reach(&region, params.revision, params.catch_up).await;
+        let is_here = frontier::wait_for(&region, params.revision, params.catch_up).await;
         if !region.is_gone() {
             let behind = "this replica does not have everything up to the revision yet";
             return if is_here { Ok(region) } else { Err(Box::new(refusal(timed_out(behind)))) };

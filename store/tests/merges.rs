@@ -136,7 +136,7 @@ async fn merge_under_clients(source: char, target: char, ids: (u64, u64)) {
     let newest = world.sequencer.bound().await;
     for follow in later.iter().chain([&from_the_start]) {
         next.nudge(newest);
-        next.reach(*follow, newest).await;
+        next.wait_for(*follow, newest).await;
     }
     let split = cluster.split("m", CHILD).await;
     assert!(split.invalid.is_empty() && split.refusal.is_none(), "{split:?}");
@@ -331,7 +331,7 @@ async fn strike(point: Point) {
     let everything = listener.join((1, route.epoch), (anchor('a'), anchor('o')), 1, false).await;
     let newest = world.sequencer.bound().await;
     listener.nudge(newest);
-    listener.reach(everything, newest).await;
+    listener.wait_for(everything, newest).await;
     log.judge(1, &events(&listener, everything));
     // Every replica applies the merge in the end.
     for store in 1..=3 {

@@ -164,7 +164,7 @@ async fn a_region_moves_to_another_store_under_clients_and_a_watch_that_notice_n
     }
     let acknowledged = clients.stop().await;
     let last = *acknowledged.keys().last().expect("writes");
-    next.reach(again, last).await;
+    next.wait_for(again, last).await;
 
     let revisions: Vec<i64> = acknowledged.keys().copied().collect();
     assert_eq!(revisions, (first + 1..=last).collect::<Vec<_>>(), "each revision has its write");

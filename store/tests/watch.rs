@@ -76,12 +76,12 @@ async fn what_happens_comes_once_with_values_and_the_past_is_the_same() {
     let other = put(world, "a2", text("other")).await;
     put(world, "n", text("elsewhere")).await;
     let deleted = delete(world, "a1").await;
-    listener.reach(live, deleted).await;
-    listener.reach(one, deleted).await;
+    listener.wait_for(live, deleted).await;
+    listener.wait_for(one, deleted).await;
     let past = listener.join(home, keys_of('a'), 1, true).await;
     let late = listener.join(home, keys_of('a'), created, true).await;
-    listener.reach(past, deleted).await;
-    listener.reach(late, deleted).await;
+    listener.wait_for(past, deleted).await;
+    listener.wait_for(late, deleted).await;
     let follow = |id: u64| &listener.follows[&id];
     let places = [created, updated, other, deleted].map(|revision| (revision, 0));
     assert_eq!(follow(live).order, places);
@@ -132,7 +132,7 @@ async fn whoever_joins_while_others_write_misses_and_repeats_nothing() {
         let now = world.sequencer.newest();
         let after = [1, now / 2, now - 3][turn % 3].max(1);
         joined.push((after, listener.join(home, keys_of('a'), after, true).await));
-        listener.reach(first, now).await;
+        listener.wait_for(first, now).await;
     }
     stop.store(true, Ordering::SeqCst);
     let mut made = Vec::new();
@@ -140,9 +140,9 @@ async fn whoever_joins_while_others_write_misses_and_repeats_nothing() {
         made.extend(writer.await.expect("a writer"));
     }
     let end = world.sequencer.newest();
-    listener.reach(first, end).await;
+    listener.wait_for(first, end).await;
     for (_, id) in &joined {
-        listener.reach(*id, end).await;
+        listener.wait_for(*id, end).await;
     }
     let whole = &listener.follows[&first].events;
     for revision in made {
@@ -175,12 +175,12 @@ async fn a_frontier_waits_for_transactions_over_several_regions() {
         // The frontier passes a lock whose transaction has no number yet (rule M7) ...
         let now = world.sequencer.newest();
         for (listener, id) in &mut listeners {
-            listener.reach(*id, now).await;
+            listener.wait_for(*id, now).await;
         }
         let DecisionResult::Revision(revision) = both.decide().await else { panic!("it is decided") };
         // ... and one whose transaction has a number, but only after its events.
         for (listener, id) in &mut listeners {
-            listener.reach(*id, revision).await;
+            listener.wait_for(*id, revision).await;
             let follow = &listener.follows[id];
             assert_eq!(follow.events.range((revision, 0)..(revision + 1, 0)).count(), 2, "two keys in each region");
         }
@@ -204,14 +204,14 @@ async fn a_lock_holds_back_those_who_follow_its_keys_and_nobody_else() {
     world.faults.questions(false);
     both.lock_all().await;
     let newest = put(world, "n1", text("beside the lock")).await;
-    listener.reach(others, newest).await;
+    listener.wait_for(others, newest).await;
     assert_eq!(listener.follows[&others].events.len(), 1);
     assert!(listener.follows[&all].frontier < newest, "it follows what is locked");
     let late = listener.join(home, (user_key(b"n1"), user_key(b"n2")), 1, false).await;
-    listener.reach(late, newest).await;
+    listener.wait_for(late, newest).await;
     world.faults.questions(true);
     let DecisionResult::Revision(revision) = both.decide().await else { panic!("it is decided") };
-    listener.reach(all, revision).await;
+    listener.wait_for(all, revision).await;
     assert_eq!(listener.follows[&all].events.range((revision, 0)..).count(), 2);
 }
 
@@ -270,7 +270,7 @@ async fn a_new_leader_goes_on_where_the_old_one_ended() {
     let new = next.join(home, keys_of('a'), from, false).await;
     stop.store(true, Ordering::SeqCst);
     let made = writer.await.expect("a writer");
-    next.reach(new, world.sequencer.newest()).await;
+    next.wait_for(new, world.sequencer.newest()).await;
     let (old, new) = (&listener.follows[&old].events, &next.follows[&new].events);
     for revision in made {
         let place = (revision, 0);
@@ -291,7 +291,7 @@ async fn the_halves_of_a_split_go_on_where_the_whole_ended() {
     made.push(delete(world, "a30").await);
     let mut listener = Listener::new(cluster.watch(1));
     let whole = listener.join((id, epoch), keys_of('a'), 1, false).await;
-    listener.reach(whole, world.sequencer.newest()).await;
+    listener.wait_for(whole, world.sequencer.newest()).await;
     let answer = cluster.split("a20", 9).await;
     let (left, right) = (answer.left.expect("the left half"), answer.right.expect("the right half"));
     let ended = listener.left(whole).await.refusal.and_then(|refusal| refusal.reason);
@@ -311,7 +311,7 @@ async fn the_halves_of_a_split_go_on_where_the_whole_ended() {
         {
             let mut half_listener = Listener::new(cluster.watch(store));
             let id = half_listener.join((half.id, half.epoch.expect("an epoch")), range, after, true).await;
-            half_listener.reach(id, end).await;
+            half_listener.wait_for(id, end).await;
             let half_follow = &half_listener.follows[&id];
             assert_eq!(half_follow.left, None);
             events.extend(half_follow.events.clone());
@@ -336,11 +336,11 @@ async fn who_does_not_read_is_left_and_comes_back() {
     let mut quick = Listener::new(cluster.watch(1));
     let lost = slow.join(home, keys_of('a'), 1, false).await;
     let kept = quick.join(home, keys_of('a'), 1, false).await;
-    slow.reach(lost, world.sequencer.newest()).await;
+    slow.wait_for(lost, world.sequencer.newest()).await;
     let mut newest = 0;
     for turn in 0..80 {
         newest = put(world, &format!("a{turn}"), Bytes::from(vec![b'x'; 1 << 20])).await;
-        quick.reach(kept, newest).await;
+        quick.wait_for(kept, newest).await;
     }
     assert_eq!(quick.follows[&kept].events.len(), 80);
     let left = slow.left(lost).await.refusal.and_then(|refusal| refusal.reason);
@@ -348,7 +348,7 @@ async fn who_does_not_read_is_left_and_comes_back() {
     assert!(slow.follows[&lost].events.len() < 80);
     // Events that it had received beyond its frontier come again.
     let again = slow.join(home, keys_of('a'), slow.follows[&lost].frontier, false).await;
-    slow.reach(again, newest).await;
+    slow.wait_for(again, newest).await;
     let events = |id| slow.follows[&id].events.clone();
     let mut all = events(lost);
     all.extend(events(again));

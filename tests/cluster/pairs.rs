@@ -92,7 +92,7 @@ impl Office {
         office
     }
 
-    fn reach(&self) -> String {
+    fn endpoints(&self) -> String {
         self.cluster.endpoints.join(",")
     }
 
@@ -100,14 +100,14 @@ impl Office {
         let mut command = braid();
         command.arg("backup").args(args).arg(&self.dest);
         if args[0] == "create" {
-            command.args(["--endpoints", &self.reach()]);
+            command.args(["--endpoints", &self.endpoints()]);
         }
         command
     }
 
     fn admin(&self, args: &[&str]) -> Command {
         let mut command = braid();
-        command.args(["admin", "--endpoints", &self.reach()]).args(args);
+        command.args(["admin", "--endpoints", &self.endpoints()]).args(args);
         command
     }
 
@@ -230,7 +230,7 @@ impl Office {
             let mut command = braid();
             let revision = good.to_string();
             command.args(["restore", &self.dest, "--prefix", "app/", "--delete", "--revision", &revision]);
-            command.args(["--endpoints", &self.reach()]);
+            command.args(["--endpoints", &self.endpoints()]);
             command
         };
         let is_true = || self.etcdctl.lines(&["get", "app/", "--prefix"]) == ["app/one", "good", "app/two", "good"];

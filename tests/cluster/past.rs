@@ -198,8 +198,8 @@ async fn a_bucket_holds_what_a_cluster_was_with_its_users_and_leases() {
         let cluster = Cluster::dev(&["--bcrypt-cost", "4"]);
         let (server, url) = (Etcdctl::of(&cluster), cluster.endpoints[0].clone());
         let run = |args: &[&str]| {
-            let reach = ["backup", "--endpoints", &url, "--user", "root:secret"];
-            said(command(&[&reach, args].concat()).envs(env.iter().cloned()))
+            let common = ["backup", "--endpoints", &url, "--user", "root:secret"];
+            said(command(&[&common, args].concat()).envs(env.iter().cloned()))
         };
         // Larger than what is sent at once, and nothing that can be packed.
         let values: Vec<String> = (0..24).map(|key| noise(key, 600_000)).collect();

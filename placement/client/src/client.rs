@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::comparison_client::ComparisonClient;
@@ -152,7 +152,7 @@ impl PlacementClient {
     /// The clusters of all endpoints that answer now and belong to one.
     pub async fn clusters(&self) -> Vec<ClusterId> {
         let channels = self.endpoints().into_iter().map(|member| self.channel_to(&member));
-        let asked: JoinSet<_> = channels.map(|channel| timeout(reach(WORD), header_of(channel))).collect();
+        let asked: JoinSet<_> = channels.map(|channel| timeout(plus_round_trips(WORD), header_of(channel))).collect();
         let headers = asked.join_all().await.into_iter().filter_map(|header| header.ok().flatten());
         headers.map(|header| ClusterId(header.cluster_id)).filter(|cluster| cluster.is_valid()).collect()
     }
@@ -333,7 +333,7 @@ impl PlacementClient {
 
     /// Asks the process at `member` who it is. Returns an error message if it belongs to another cluster.
     pub(crate) async fn stranger(&self, member: &str) -> Option<String> {
-        let header = timeout(reach(WORD), header_of(self.channel_to(member))).await.ok()??;
+        let header = timeout(plus_round_trips(WORD), header_of(self.channel_to(member))).await.ok()??;
         self.see(member, &header).err()
     }
 
@@ -400,7 +400,7 @@ impl PlacementClient {
     /// # Errors
     /// It does not lead, or does not say so.
     async fn leads(&self, member: &str, channel: Link) -> Result<(), String> {
-        let asked = timeout(reach(WORD), Grpc::new(channel).get_status(StatusRequest {})).await;
+        let asked = timeout(plus_round_trips(WORD), Grpc::new(channel).get_status(StatusRequest {})).await;
         let why = match asked {
             Ok(Ok(answer)) => {
                 let header = answer.into_inner().header.unwrap_or_default();
@@ -478,7 +478,9 @@ impl PlacementClient {
             let mut asked = JoinSet::new();
             for member in self.endpoints().into_iter().filter(|member| member != silent) {
                 let channel = self.channel_to(&member);
-                asked.spawn(async move { (member, timeout(reach(WORD), header_of(channel)).await.ok().flatten()) });
+                asked.spawn(async move {
+                    (member, timeout(plus_round_trips(WORD), header_of(channel)).await.ok().flatten())
+                });
             }
             while let Some(answer) = asked.join_next().await {
                 let Ok((member, Some(header))) = answer else { continue };

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::generation::Generations;
 use braid_proto::pool::{self, Peer};
 use braid_world::backoff::Backoff;
@@ -93,7 +93,7 @@ impl Detours {
 
     /// The member to go through; `None`: `peer` answers directly, or not at all.
     async fn search(&self, peer: &Peer) -> Option<String> {
-        if peer.is_heard_within(reach(DIRECT_TIMEOUT)).await {
+        if peer.is_heard_within(plus_round_trips(DIRECT_TIMEOUT)).await {
             return None;
         }
         let (address, begun) = (peer.address(), Instant::now());
@@ -106,7 +106,7 @@ impl Detours {
             }
         };
         // A link that is merely long is not replaced by a longer way.
-        let is_back = peer.is_heard_within(reach(DIRECT_TIMEOUT).max(begun.elapsed())).await;
+        let is_back = peer.is_heard_within(plus_round_trips(DIRECT_TIMEOUT).max(begun.elapsed())).await;
         (!is_back && peer.state() != pool::State::Answers).then_some(via)
     }
 
@@ -161,7 +161,7 @@ async fn keep_searching(detours: Weak<Detours>, peer: Peer, doubted: Arc<Notify>
 async fn first_through(address: &str, members: Vec<String>) -> Option<String> {
     let mut probes = JoinSet::new();
     for member in members.into_iter().filter(|member| member != address) {
-        let probe = timeout(reach(RELAYED_TIMEOUT), Peer::through(address, Some(&member)).link().responds());
+        let probe = timeout(plus_round_trips(RELAYED_TIMEOUT), Peer::through(address, Some(&member)).link().responds());
         probes.spawn(async move { (probe.await == Ok(true)).then_some(member) });
     }
     loop {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::elections::outlast;
+use braid_proto::elections::plus_elections;
 use braid_proto::generation::Generations;
 
 use crate::{Numbers, PlacementClient};
@@ -23,7 +23,7 @@ impl PlacementClient {
         loop {
             known = self.generations().after(known).await;
             let answers = self.answers();
-            tokio::time::sleep(outlast(ANSWER_TIMEOUT)).await;
+            tokio::time::sleep(plus_elections(ANSWER_TIMEOUT)).await;
             if self.answers() == answers {
                 return;
             }

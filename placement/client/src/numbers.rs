@@ -58,8 +58,8 @@ pub struct NumbersConfig {
 impl NumbersConfig {
     /// The usual time limits: five seconds in total, and two for each attempt. An election takes one or two, or longer if it is set so.
     pub fn new(client_id: u64, cluster_id: u64) -> Self {
-        let request_timeout = elections::outlast(Duration::from_secs(5));
-        let answer_timeout = elections::reach(Duration::from_secs(2));
+        let request_timeout = elections::plus_elections(Duration::from_secs(5));
+        let answer_timeout = elections::plus_round_trips(Duration::from_secs(2));
         Self { client_id, cluster_id, request_timeout, answer_timeout }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::pb::meeting_client::MeetingClient;
 use braid_proto::pb::meeting_server::{Meeting, MeetingServer};
 use braid_proto::pb::{MeetRequest, MeetResponse};
@@ -48,7 +48,7 @@ pub async fn ask(addr: &str, request: MeetRequest, timeout: Duration) -> Reply {
 
 /// The reply, if it comes within `timeout`.
 pub async fn within(timeout: Duration, asked: impl Future<Output = Reply>) -> Reply {
-    let asked = tokio::time::timeout(reach(timeout), asked);
+    let asked = tokio::time::timeout(plus_round_trips(timeout), asked);
     asked.await.unwrap_or_else(|_| Reply::Unreachable("no answer".to_owned()))
 }
 

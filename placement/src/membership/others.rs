@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use braid_host::transport::AddressBook;
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::{ChronicleCopy, Domain, JoinRequest, JoinResponse, MemberRequest, MemberResponse};
@@ -63,7 +63,7 @@ impl Others for GrpcOthers {
         let mut client = MembersClient::new(peer.link().to(Who::Member(self.cluster_id, id)));
         let request = MemberRequest { cluster_id: self.cluster_id.0 };
         Box::pin(async move {
-            let answer = tokio::time::timeout(reach(REPLY_TIMEOUT), client.get_member(request)).await;
+            let answer = tokio::time::timeout(plus_round_trips(REPLY_TIMEOUT), client.get_member(request)).await;
             let answer = answer.map_err(|_| "no answer".to_owned())?.map_err(message)?.into_inner();
             if answer.member_id != id {
                 // A process of 0.2.0 does not refuse calls for others.
@@ -82,7 +82,13 @@ impl Others for GrpcOthers {
     fn share(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>> {
         let mut client = MembersClient::new(self.peer(member).link());
         Box::pin(async move {
-            Some(tokio::time::timeout(reach(SHARE), client.share_chronicle(copy)).await.ok()?.ok()?.into_inner())
+            Some(
+                tokio::time::timeout(plus_round_trips(SHARE), client.share_chronicle(copy))
+                    .await
+                    .ok()?
+                    .ok()?
+                    .into_inner(),
+            )
         })
     }
 

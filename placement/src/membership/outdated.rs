@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::{Host, has_leapt};
-use braid_proto::elections::{outlast, reach};
+use braid_proto::elections::{plus_elections, plus_round_trips};
 use braid_proto::generation::Generation;
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::{MemberResponse, Store};
@@ -86,7 +86,8 @@ pub async fn ask_stores(shared: &Shared, term: Term) {
                 state.present_stores().filter(is_silent).map(StoreRecord::as_seen).collect()
             })
         };
-        let answers = join_all(silent.iter().map(|store| shared.orders.greet(store, reach(BACKOFF.pause())))).await;
+        let answers =
+            join_all(silent.iter().map(|store| shared.orders.greet(store, plus_round_trips(BACKOFF.pause())))).await;
         if answers.iter().flatten().any(|says| has_given_up(says, shared)) {
             shared.left_behind.send_replace(Some(GIVEN_UP));
         }
@@ -126,7 +127,7 @@ pub(super) async fn give_way(shared: &Shared, host: &Host, gate: &Gate) {
                 Some(answer) if has_leapt(epoch.conf_ver, answer.conf_ver) => {
                     host.destroy_peer(REGION, PeerId(handle.peer().id), epoch);
                 }
-                _ if knows_nobody || answered.elapsed() > outlast(FIND_LEADER_TIMEOUT) => {
+                _ if knows_nobody || answered.elapsed() > plus_elections(FIND_LEADER_TIMEOUT) => {
                     shared.left_behind.send_replace(Some(LEFT_BEHIND));
                 }
                 _ => {}

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use braid_insight::replicas::minority;
 use braid_proto::alarm;
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::refusal::Reason;
@@ -321,7 +321,7 @@ impl<'a> Comparer<'a> {
         let whole = HashRequest {
             revision: window.revision,
             boundary: window.boundary,
-            catch_up_ms: reach(CATCH_UP).as_millis() as u32,
+            catch_up_ms: plus_round_trips(CATCH_UP).as_millis() as u32,
             ..HashRequest::default()
         };
         let (hash, timeout) = match self.deadline {

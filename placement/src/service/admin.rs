@@ -58,7 +58,7 @@ async fn health_at(shared: &Shared, leader: &MemberState) -> Option<HealthRespon
     request.metadata_mut().insert(CLUSTER_KEY, shared.cluster_id.to_string().parse().expect("an id is ASCII"));
     let link = Process::at(&leader.peer_addr).link().to(Who::Member(shared.cluster_id, leader.member_id));
     let mut client = AdminClient::new(link);
-    let answer = timeout(elections::reach(HEALTH_TIMEOUT), Box::pin(client.health(request))).await;
+    let answer = timeout(elections::plus_round_trips(HEALTH_TIMEOUT), Box::pin(client.health(request))).await;
     Some(answer.ok()?.ok()?.into_inner())
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Uri;
 
-use crate::elections::reach;
+use crate::elections::plus_round_trips;
 
 /// Time limit for connecting, and for waiting for the first answer about a name.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
@@ -50,7 +50,7 @@ impl Name {
 
     /// Connects. The connection breaks when bytes stay `undelivered` for so long.
     pub(super) async fn dial(self: Arc<Self>, uri: Uri, undelivered: Duration) -> io::Result<Box<dyn world::Wire>> {
-        let limit = reach(CONNECT_TIMEOUT);
+        let limit = plus_round_trips(CONNECT_TIMEOUT);
         let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {limit:?}"));
         let addresses = self.addresses().boxed();
         sabotage!(P3, let addresses = timeout(limit, world::look_up(&self.address)).map(|found| found?).boxed());
@@ -66,7 +66,10 @@ impl Name {
                 known.asked = Some(until);
                 tokio::spawn(Arc::clone(self).look_up());
             }
-            until = known.asked.filter(|_| known.answer.is_ok()).map_or(until + reach(CONNECT_TIMEOUT), |at| at + LATE);
+            until = known
+                .asked
+                .filter(|_| known.answer.is_ok())
+                .map_or(until + plus_round_trips(CONNECT_TIMEOUT), |at| at + LATE);
             false
         });
         _ = timeout_at(until, self.known.subscribe().wait_for(|known| known.asked.is_none())).await;

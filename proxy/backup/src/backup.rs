@@ -50,14 +50,14 @@ pub async fn run(program: &impl Program, args: BackupArgs) -> Result<()> {
     make_private_files();
     match args.command {
         BackupCommand::Create { dest, full, no_hash, next_within, pace } => {
-            create::run(&args.reach, &dest.dest, full, !no_hash, next_within, pace.rate).await
+            create::run(&args.connection, &dest.dest, full, !no_hash, next_within, pace.rate).await
         }
         BackupCommand::Follow { dest, every, pace, listen_metrics_urls } => {
-            follow::run(program, &args.reach, &dest.dest, every, pace.rate, &listen_metrics_urls).await
+            follow::run(program, &args.connection, &dest.dest, every, pace.rate, &listen_metrics_urls).await
         }
         BackupCommand::List { dest, simple } => list::run(&dest.dest, simple).await,
         BackupCommand::Verify { dest, level } => verify::run(&dest.dest, level).await,
-        BackupCommand::Forget { dest } => report::forget(&args.reach, &dest.dest).await,
+        BackupCommand::Forget { dest } => report::forget(&args.connection, &dest.dest).await,
         BackupCommand::Prune { dest, keep, older_than, dry_run } => {
             prune::run(&dest.dest, keep as usize, older_than, dry_run).await
         }

@@ -24,7 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::Program;
-use crate::args::backup::{CONNECT_TIMEOUT, ReachArgs};
+use crate::args::backup::{CONNECT_TIMEOUT, ConnectionArgs};
 use crate::args::restore::RestoreArgs;
 
 mod branch;
@@ -82,7 +82,7 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
         _ => summary.revision,
     };
     let end = end(args, &summary, highest)?;
-    let (url, channel) = connect(&args.reach).await?;
+    let (url, channel) = connect(&args.connection).await?;
 
     let (parts, ready) = mpsc::channel(PARTS_READY);
     // Draws nothing without a terminal.
@@ -147,7 +147,7 @@ fn end(args: &RestoreArgs, summary: &Summary, highest: i64) -> Result<RestoreEnd
 }
 
 /// Connects to the first endpoint that accepts. The call itself is made only once.
-async fn connect(args: &ReachArgs) -> Result<(Url, Channel)> {
+async fn connect(args: &ConnectionArgs) -> Result<(Url, Channel)> {
     let (urls, dial) = Dial::of(&args.endpoints, &args.security)?;
     let mut why = Vec::new();
     for url in urls {

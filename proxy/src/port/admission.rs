@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use braid_proto::budget::{Budget, Charge, UNCOUNTED_BYTES};
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
 use braid_store_client::admission::{Admission, Flow, Outcome, Slot, Waiting};
@@ -40,7 +40,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The admission of a proxy.
 pub fn new() -> Arc<Admission> {
-    Admission::new(reach(TARGET))
+    Admission::new(plus_round_trips(TARGET))
 }
 
 /// The connection of a call.

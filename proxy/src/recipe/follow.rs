@@ -144,7 +144,7 @@ mod tests {
             None
         }
 
-        fn reach(&self, _: SubscriptionId, _: i64) -> BoxFuture<'static, ()> {
+        fn wait_for(&self, _: SubscriptionId, _: i64) -> BoxFuture<'static, ()> {
             std::future::ready(()).boxed()
         }
     }

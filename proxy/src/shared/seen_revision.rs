@@ -109,7 +109,7 @@ impl SeenRevision {
         if self.floor(numbers).await >= named {
             return self.revision();
         }
-        let longest = elections::outlast(NAMED_TIMEOUT);
+        let longest = elections::plus_elections(NAMED_TIMEOUT);
         let wait = longest.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let asks = !self.question.lock().is_unanswered(longest);
         // A request that is already on its way may be older than the revision (rule Q1).

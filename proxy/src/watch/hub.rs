@@ -458,7 +458,7 @@ impl Source for Hub {
         self.state.lock().merge.frontier(id)
     }
 
-    fn reach(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {
+    fn wait_for(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {
         let mut state = self.lock();
         if state.merge.want(id, revision) {
             return Box::pin(std::future::ready(()));

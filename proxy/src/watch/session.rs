@@ -3,7 +3,7 @@
 //! ```text
 //!  in                                        out
 //!  message   from the client                 next_response   for the client, in order
-//!  bound     from the sequencer              take_orders     Bound, Subscribe, Unsubscribe, Resume, Reach, Pause
+//!  bound     from the sequencer              take_orders     Bound, Subscribe, Unsubscribe, Resume, WaitFor, Pause
 //!  news, history_begins   from the source
 //!  reached   the progress of subscriptions
 //!  notices_due   the timer of progress_notify
@@ -91,7 +91,7 @@ pub struct Memory {
     pub watches: Arc<InFlight>,
 }
 
-/// The purpose of a [`Order::Reach`].
+/// The purpose of a [`Order::WaitFor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Purpose {
     /// Periodic progress notifications of single watches.
@@ -120,7 +120,7 @@ pub enum Order {
     Resume(SubscriptionId),
     /// Wait until the subscriptions have reached the revision, but no longer than the purpose allows. The result is passed to
     /// [`Session::reached`].
-    Reach(Purpose, i64, Vec<SubscriptionId>),
+    WaitFor(Purpose, i64, Vec<SubscriptionId>),
     /// Call [`Session::paused`] after this time.
     Pause(Duration),
 }
@@ -306,7 +306,7 @@ impl Session {
         due.retain(|id| self.has_begun(*id, bound.revision));
         self.progress.notices = !due.is_empty();
         if self.progress.notices {
-            self.orders.push(Order::Reach(Purpose::Notices, bound.revision, due));
+            self.orders.push(Order::WaitFor(Purpose::Notices, bound.revision, due));
         }
     }
 

@@ -105,9 +105,9 @@ impl Source for Shards {
         self.hub_of(id)?.frontier(id)
     }
 
-    fn reach(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {
+    fn wait_for(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {
         match self.hub_of(id) {
-            Some(hub) => hub.reach(id, revision),
+            Some(hub) => hub.wait_for(id, revision),
             None => Box::pin(std::future::ready(())),
         }
     }

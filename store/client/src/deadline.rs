@@ -35,7 +35,7 @@ static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The time limit of a request. As in etcd, it is 5 s plus two election timeouts.
 pub fn request_timeout() -> Duration {
-    elections::outlast(REQUEST_TIMEOUT)
+    elections::plus_elections(REQUEST_TIMEOUT)
 }
 
 /// Whether `range` is a count, or has a limit. Other ranges get no more time than any request, because they could outgrow the
@@ -59,7 +59,7 @@ pub fn reads_pages(txn: &TxnRequest) -> bool {
 /// A region that has not answered anyone for this long counts as lost, and requests stop waiting for it. Elections take less, even on a
 /// busy machine.
 pub fn lost_after() -> Duration {
-    elections::outlast(LOST_AFTER)
+    elections::plus_elections(LOST_AFTER)
 }
 
 /// How long something may take if its caller waits for `timeout`, and should still get the answer.
@@ -172,7 +172,7 @@ impl Timeouts {
     /// The same in a process that most likely does not reach the others. Each step of the request looks for a leader only for a moment, so
     /// that its client can soon try another server. Whoever does respond may take as long as before.
     pub fn cut_off(self) -> Self {
-        Self { leader_by: Some(Instant::now() + elections::reach(LEADER_SEARCH_TIMEOUT)), ..self }
+        Self { leader_by: Some(Instant::now() + elections::plus_round_trips(LEADER_SEARCH_TIMEOUT)), ..self }
     }
 
     /// The same for the next step of the request. The steps before have found their leaders, so this one may look for its own as long as

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use braid_placement_client::{Detours, PlacementClient};
 use braid_proto::budget::Budget;
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::id::{ClusterId, StoreId};
@@ -519,7 +519,7 @@ impl RegionClient {
         let (me, route, key) = (Weak::clone(&self.me), Arc::clone(route), Bytes::copy_from_slice(key));
         let asked = tokio::spawn(async move {
             let Some(regions) = me.upgrade() else { return };
-            let refreshed = regions.router.refresh(&key, Instant::now() + reach(REFRESH_TIMEOUT)).await;
+            let refreshed = regions.router.refresh(&key, Instant::now() + plus_round_trips(REFRESH_TIMEOUT)).await;
             if let Err(why) = &refreshed {
                 tracing::debug!(%why, "no newer route");
             }

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -90,7 +90,9 @@ impl Trouble {
         }
         let mut course = self.course.lock();
         let Some(search) = course.as_mut().map(|course| &mut course.search) else { return Some(0) };
-        search.take_if(|search| search.unrefused_since.is_some_and(|since| now - since > reach(REFUSED_WITHIN)));
+        search.take_if(|search| {
+            search.unrefused_since.is_some_and(|since| now - since > plus_round_trips(REFUSED_WITHIN))
+        });
         let Some(search) = search else { return Some(0) };
         if search.last.is_some_and(|last| now - last < TRY_EVERY) {
             return None;

@@ -46,7 +46,7 @@ impl AppliedIndex {
 
     /// Waits until `index` is applied. If the peer is removed first, this never returns, so the caller must set a deadline. `hurry` is
     /// called once if it has to wait.
-    pub async fn reach(&self, index: u64, hurry: impl FnOnce()) {
+    pub async fn wait_for(&self, index: u64, hurry: impl FnOnce()) {
         let (wake, woken) = oneshot::channel();
         {
             let mut waiting = self.waiting.lock();

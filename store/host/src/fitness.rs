@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use braid_proto::elections::{outlast, reach};
+use braid_proto::elections::{plus_elections, plus_round_trips};
 use braid_proto::pb::Fitness;
 use braid_world::sabotage;
 use parking_lot::Mutex;
@@ -53,7 +53,7 @@ impl Part {
     }
 
     fn timeout(self) -> Duration {
-        outlast(Duration::from_millis(match self {
+        plus_elections(Duration::from_millis(match self {
             Self::Log(_) => 1_500,
             Self::Apply(_) => 3_000,
             Self::Sequencer => 2_000,
@@ -83,7 +83,7 @@ impl Vitals {
             return state.signs.push((part, now, Duration::ZERO));
         };
         *paused = Duration::ZERO;
-        if now.since(std::mem::replace(last, now)) >= reach(DOUBT) {
+        if now.since(std::mem::replace(last, now)) >= plus_round_trips(DOUBT) {
             state.sure_from = now.plus(PROBATION);
         }
     }
@@ -120,7 +120,7 @@ impl Vitals {
         }
         let state = self.0.lock();
         let is_unsure =
-            now < state.sure_from || state.signs.iter().any(|(_, last, _)| now.since(*last) >= reach(DOUBT));
+            now < state.sure_from || state.signs.iter().any(|(_, last, _)| now.since(*last) >= plus_round_trips(DOUBT));
         if is_unsure { Fitness::Unsure } else { Fitness::Fit }
     }
 }

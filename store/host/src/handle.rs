@@ -212,7 +212,7 @@ impl PeerHandle {
     /// Returns when `index` is applied here. If the peer is removed before that, this never returns, so callers need a deadline.
     pub async fn applied(&self, index: u64) {
         let hurry = || self.0.post.apply.send(ApplyTask::Wanted(self.0.region_id));
-        self.0.applied_index.reach(index, hurry).await;
+        self.0.applied_index.wait_for(index, hurry).await;
     }
 
     /// Identifies the version of the data that this peer uses; `None` while a raft snapshot is replacing it. If two calls return the same

@@ -139,5 +139,5 @@ async fn check(cluster: &RegionClient, id: i64, range: KeyRange) {
 
 async fn ask(cluster: &RegionClient, anchor: &[u8], op: &Op) -> Option<region_response::Result> {
     let ask = Ask { anchor, within: |_: &_| true, op };
-    Box::pin(cluster.ask(ask, Timeouts::within(elections::outlast(REQUEST_TIMEOUT)))).await.ok()
+    Box::pin(cluster.ask(ask, Timeouts::within(elections::plus_elections(REQUEST_TIMEOUT)))).await.ok()
 }

@@ -96,10 +96,10 @@ pub fn through_levels(db: &DB, range: &DataRange, floor: i64) -> Result<Outcome,
     if room < free_space::ANY_COMPACTION {
         let mut files = db.live_files()?;
         files.retain(|file| file.column_family_name == range.cf);
-        let reach = reach(&files, range);
-        input = goes_in(&files, range, &reach);
+        let extent = extent(&files, range);
+        input = goes_in(&files, range, &extent);
         // Files are rewritten as a whole, with their rows outside of the range.
-        let rows = widened(&reach, files.iter().filter(|file| overlaps(file, &reach)));
+        let rows = widened(&extent, files.iter().filter(|file| overlaps(file, &extent)));
         // It begins with a flush.
         let memory = db.property_int_value_cf(handle, CUR_SIZE_ALL_MEM_TABLES)?;
         if free_bytes(db.path()) < memory || !fits(db, input, &rows, floor, room)? {
@@ -177,7 +177,7 @@ fn fits(db: &DB, input: u64, rows: &DataRange, floor: i64, room: u64) -> Result<
 }
 
 /// The keys of all files that are compacted with `range`: files of level 0 overlap each other, and are compacted together.
-fn reach(files: &[LiveFile], range: &DataRange) -> DataRange {
+fn extent(files: &[LiveFile], range: &DataRange) -> DataRange {
     widened(range, files.iter().filter(|file| file.level == 0 && overlaps(file, range)))
 }
 
@@ -192,9 +192,9 @@ fn widened<'f>(range: &DataRange, files: impl Iterator<Item = &'f LiveFile>) -> 
 
 /// Bytes of the files that a compaction of `range` reads; it writes no more than that. Files of level 0 bring those that they overlap in
 /// the next level that has any.
-fn goes_in(files: &[LiveFile], range: &DataRange, reach: &DataRange) -> u64 {
+fn goes_in(files: &[LiveFile], range: &DataRange, extent: &DataRange) -> u64 {
     let next = files.iter().map(|file| file.level).filter(|level| *level > 0).min();
-    let range = |file: &LiveFile| if file.level == 0 || Some(file.level) == next { reach } else { range };
+    let range = |file: &LiveFile| if file.level == 0 || Some(file.level) == next { extent } else { range };
     files.iter().filter(|file| overlaps(file, range(file))).map(|file| file.size as u64).sum()
 }
 
@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn files_of_level_0_take_along_what_they_overlap() {
         let deep = [file(5, "a", "f", 1), file(5, "g", "z", 2), file(6, "a", "d", 4), file(6, "e", "z", 8)];
-        let bytes = |files: &[LiveFile], range: &DataRange| goes_in(files, range, &reach(files, range));
+        let bytes = |files: &[LiveFile], range: &DataRange| goes_in(files, range, &extent(files, range));
         let front = range("", "c");
         assert_eq!(bytes(&deep, &front), 1 + 4);
         assert_eq!(bytes(&deep, &range("h", "~")), 2 + 8);

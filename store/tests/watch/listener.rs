@@ -94,7 +94,7 @@ impl Listener {
     }
 
     /// Listens until the follow `id` has received everything up to `revision`. It must not end before.
-    pub async fn reach(&mut self, id: u64, revision: i64) {
+    pub async fn wait_for(&mut self, id: u64, revision: i64) {
         self.nudge(revision);
         while self.follows[&id].frontier < revision {
             assert_eq!(self.follows[&id].left, None, "follow {id} ended");

@@ -34,6 +34,6 @@ impl Turnover {
     }
 
     fn is_recent(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.last_ms) < elections::outlast(CLOSE).as_millis() as u64
+        now_ms.saturating_sub(self.last_ms) < elections::plus_elections(CLOSE).as_millis() as u64
     }
 }

@@ -66,7 +66,7 @@ impl Net {
         self.deaf.lock().clear();
     }
 
-    fn reach(&self, frame: &RaftFrame) -> Option<Arc<dyn Inbound>> {
+    fn inbound_of(&self, frame: &RaftFrame) -> Option<Arc<dyn Inbound>> {
         let isolated = self.isolated.lock();
         if isolated.contains(&frame.from_host) || isolated.contains(&frame.to_host) {
             return None;
@@ -80,12 +80,12 @@ pub struct Port(pub Arc<Net>);
 
 impl Transport for Port {
     fn send(&self, frame: RaftFrame) -> bool {
-        let to = self.0.reach(&frame);
+        let to = self.0.inbound_of(&frame);
         to.map(|inbound| inbound.receive(frame)).is_some()
     }
 
     fn send_snapshot(&self, frame: RaftFrame, files: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>) {
-        let Some(inbound) = self.0.reach(&frame) else { return done(Err("not reachable".to_owned())) };
+        let Some(inbound) = self.0.inbound_of(&frame) else { return done(Err("not reachable".to_owned())) };
         let number = self.0.snapshots.fetch_add(1, Ordering::AcqRel);
         std::thread::spawn(move || {
             let dir = inbound.snapshot_dir().join(format!("in-{number}"));

@@ -210,7 +210,7 @@ impl Scene<'_> {
 
 /// The answer of `check`, as soon as it awaits no report, or when the call that was `asked` cannot wait any longer.
 pub async fn settled(asked: Instant, check: impl Fn() -> HealthResponse) -> HealthResponse {
-    let (deadline, mut pause) = (asked + elections::reach(REPORTS_TIMEOUT), PAUSE);
+    let (deadline, mut pause) = (asked + elections::plus_round_trips(REPORTS_TIMEOUT), PAUSE);
     loop {
         let found = check();
         sabotage!(K3, return found);

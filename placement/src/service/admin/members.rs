@@ -40,7 +40,7 @@ pub async fn list(shared: &Shared) -> Vec<MemberState> {
 
 /// The same, as soon as one of them leads, or after more time than an election takes.
 pub async fn led(shared: &Shared) -> Vec<MemberState> {
-    let deadline = Instant::now() + elections::outlast(ELECTION);
+    let deadline = Instant::now() + elections::plus_elections(ELECTION);
     loop {
         let members = list(shared).await;
         if members.iter().any(|member| member.leads) || Instant::now() >= deadline {

@@ -22,7 +22,7 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 pub struct BackupArgs {
     /// The cluster.
     #[command(flatten)]
-    pub reach: ReachArgs,
+    pub connection: ConnectionArgs,
 
     /// The command.
     #[command(subcommand)]
@@ -31,7 +31,7 @@ pub struct BackupArgs {
 
 /// How to reach a cluster, and as which user.
 #[derive(Args, Clone, Debug)]
-pub struct ReachArgs {
+pub struct ConnectionArgs {
     /// Client addresses of the cluster; those that do not respond are skipped
     #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://127.0.0.1:2379", global = true)]
     pub endpoints: Vec<Target>,
@@ -49,7 +49,7 @@ pub struct ReachArgs {
     pub password: Option<String>,
 }
 
-impl ReachArgs {
+impl ConnectionArgs {
     /// A client for long-running work. Dials nothing yet.
     pub(crate) fn client(&self) -> anyhow::Result<Client> {
         let user = User::new(self.user.as_deref(), self.password.as_deref(), "the role root");

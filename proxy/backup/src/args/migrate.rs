@@ -7,7 +7,7 @@ use braid_command::security::{CertificateFlags, SecurityArgs};
 use braid_proto::url::{Target, Url};
 use clap::{Args, Subcommand};
 
-use super::backup::{ReachArgs, time};
+use super::backup::{ConnectionArgs, time};
 
 /// `braid migrate`.
 #[derive(Args, Clone, Debug)]
@@ -71,24 +71,24 @@ pub struct SidesArgs {
 
 impl SidesArgs {
     /// The old side.
-    pub fn old_side(&self) -> ReachArgs {
+    pub fn old_side(&self) -> ConnectionArgs {
         let flags = CertificateFlags { cacert: "--from-cacert", cert: "--from-cert", key: "--from-key" };
         self.side(&self.from, [&self.from_cacert, &self.from_cert, &self.from_key], flags)
     }
 
     /// The new side.
-    pub fn new_side(&self) -> ReachArgs {
+    pub fn new_side(&self) -> ConnectionArgs {
         let flags = CertificateFlags { cacert: "--to-cacert", cert: "--to-cert", key: "--to-key" };
         self.side(&self.to, [&self.to_cacert, &self.to_cert, &self.to_key], flags)
     }
 
-    fn side(&self, endpoints: &[Target], files: [&Option<PathBuf>; 3], flags: CertificateFlags) -> ReachArgs {
+    fn side(&self, endpoints: &[Target], files: [&Option<PathBuf>; 3], flags: CertificateFlags) -> ConnectionArgs {
         let [cacert, cert, cert_key] = files.map(Clone::clone);
         // As if --insecure-transport were not given: an address without a scheme uses TLS only if there is a certificate.
         let security =
             SecurityArgs { cacert, cert, cert_key, insecure_transport: true, flags, ..SecurityArgs::default() };
         let (user, password) = (self.user.clone(), self.password.clone());
-        ReachArgs { endpoints: endpoints.to_vec(), security, user, password }
+        ConnectionArgs { endpoints: endpoints.to_vec(), security, user, password }
     }
 }
 

@@ -9,7 +9,7 @@ use clap::{ArgAction, ArgGroup, Args};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::backup::ReachArgs;
+use super::backup::ConnectionArgs;
 
 /// `braid restore`. Run once for the whole cluster, while its servers are running; their folders must have been empty.
 #[derive(Args, Clone, Debug)]
@@ -21,7 +21,7 @@ pub struct RestoreArgs {
 
     /// The cluster.
     #[command(flatten)]
-    pub reach: ReachArgs,
+    pub connection: ConnectionArgs,
 
     /// Restore the cluster as of this revision; the default is the newest one
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]

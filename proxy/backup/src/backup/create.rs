@@ -30,11 +30,11 @@ use super::others::Stored;
 use super::place::{Files, Place};
 use super::planted::sabotage;
 use super::{report, say, size, whole};
-use crate::args::backup::ReachArgs;
+use crate::args::backup::ConnectionArgs;
 
 /// Runs the command.
 pub async fn run(
-    args: &ReachArgs,
+    args: &ConnectionArgs,
     dest: &str,
     full: bool,
     with_hash: bool,

@@ -32,7 +32,7 @@ use super::planted::sabotage;
 use super::whole::ManifestCache;
 use super::{report, say};
 use crate::Program;
-use crate::args::backup::ReachArgs;
+use crate::args::backup::ConnectionArgs;
 use crate::behind::Behind;
 
 /// A backup that is larger than this does not grow any further, because all of it is written again each time.
@@ -66,7 +66,7 @@ enum End {
 /// Runs until it is stopped.
 pub async fn run(
     program: &impl Program,
-    args: &ReachArgs,
+    args: &ConnectionArgs,
     dest: &str,
     every: Duration,
     rate: Option<u64>,

@@ -48,7 +48,7 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
         let whole: Vec<Name> =
             of_it().filter(|(_, state)| matches!(state, State::Whole(_))).map(|(name, _)| name).collect();
         let broken = of_it().filter(|(_, state)| matches!(state, State::Broken(_))).count();
-        print(format_args!("  {}", reach(&whole, broken)))?;
+        print(format_args!("  {}", coverage(&whole, broken)))?;
     }
     Ok(())
 }
@@ -81,7 +81,7 @@ fn bytes(found: &Listing, name: Name) -> u64 {
 }
 
 /// Describes the range of moments that can be restored.
-fn reach(whole: &[Name], broken: usize) -> String {
+fn coverage(whole: &[Name], broken: usize) -> String {
     let first = whole.iter().filter(|name| name.is_full()).min_by_key(|name| name.revision);
     let (Some(first), Some(last)) = (first, Chain::to_newest(whole)) else {
         return "nothing can be restored: there is no complete full backup".to_owned();

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::{now, say};
-use crate::args::backup::ReachArgs;
+use crate::args::backup::ConnectionArgs;
 
 /// Time limit for the response of one endpoint.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,7 +49,7 @@ pub async fn end(client: &Client, place: &str) -> Result<()> {
 }
 
 /// Runs `braid backup forget`.
-pub async fn forget(args: &ReachArgs, dest: &str) -> Result<()> {
+pub async fn forget(args: &ConnectionArgs, dest: &str) -> Result<()> {
     let client = args.client()?;
     for place in [dest.to_owned(), created(dest)] {
         end(&client, &place).await?;

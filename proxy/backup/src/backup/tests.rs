@@ -29,7 +29,7 @@ use super::full::Work;
 use super::place::{Place, State};
 use super::read::{Past, Target};
 use super::{follow, prune, report, verify, whole};
-use crate::args::backup::{Level, ReachArgs};
+use crate::args::backup::{ConnectionArgs, Level};
 use crate::behind::Behind;
 
 mod cluster;
@@ -554,7 +554,7 @@ async fn a_run_that_fails_from_the_start_is_announced_to_any_server_that_is_up()
     let endpoints = [down.local_addr(), port.local_addr()].map(|at| format!("http://{}", at.expect("an address")));
     cluster.listen(port);
     let endpoints = endpoints.iter().map(|endpoint| endpoint.parse().expect("an endpoint")).collect();
-    let args = ReachArgs { endpoints, security: SecurityArgs::default(), user: None, password: None };
+    let args = ConnectionArgs { endpoints, security: SecurityArgs::default(), user: None, password: None };
     let file = tempfile::NamedTempFile::new().expect("room");
     let dest = file.path().join("no-folder").display().to_string();
     let within = Duration::from_secs(7_200);

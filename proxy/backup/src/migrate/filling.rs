@@ -103,8 +103,8 @@ mod tests {
         let txn = |revision, changes| RestoredTxn { revision, changes };
         let all =
             vec![txn(3, vec![large.clone()]), txn(7, vec![small.clone(), large, small.clone()]), txn(8, vec![small])];
-        let reach: Vec<i64> = steps(all).into_iter().map(|(_, up_to)| up_to).collect();
-        assert_eq!(reach, [6, 6, 8]);
+        let ends: Vec<i64> = steps(all).into_iter().map(|(_, up_to)| up_to).collect();
+        assert_eq!(ends, [6, 6, 8]);
         assert!(steps(Vec::new()).is_empty());
     }
 }

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use super::change_log::ChangeLog;
 use super::gate::ROOT;
 use super::notes::MoveState;
-use crate::args::backup::ReachArgs;
+use crate::args::backup::ConnectionArgs;
 use crate::args::migrate::SidesArgs;
 use crate::behind::Behind;
 
@@ -81,7 +81,7 @@ impl Sides {
         if !logs_in {
             (side.user, side.password) = (None, None);
         }
-        let open = |target| ReachArgs { endpoints: vec![target], ..side.clone() }.client().context("--to");
+        let open = |target| ConnectionArgs { endpoints: vec![target], ..side.clone() }.client().context("--to");
         let mut ways: Vec<Client> = side.endpoints.iter().cloned().map(open).collect::<Result<_>>()?;
         let others = more.iter().filter_map(|url| url.parse::<Target>().ok());
         let others = others.filter(|target| !side.endpoints.contains(target));
@@ -92,9 +92,10 @@ impl Sides {
 
     /// A separate connection to each address of the old side, without a user.
     pub fn old_each(&self) -> Result<Vec<Client>> {
-        let side = ReachArgs { user: None, password: None, ..self.args.old_side() };
-        let open =
-            |target: &Target| ReachArgs { endpoints: vec![target.clone()], ..side.clone() }.client().context("--from");
+        let side = ConnectionArgs { user: None, password: None, ..self.args.old_side() };
+        let open = |target: &Target| {
+            ConnectionArgs { endpoints: vec![target.clone()], ..side.clone() }.client().context("--from")
+        };
         side.endpoints.iter().map(open).collect()
     }
 

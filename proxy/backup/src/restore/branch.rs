@@ -18,10 +18,10 @@ pub async fn run(program: &impl Program, mut args: RestoreArgs, source: Arc<Sour
     let folder = tempfile::tempdir()?;
     // No client has seen revisions of this cluster before, so it can keep those of the backup.
     args.bump_revision = 0;
-    args.reach.endpoints = vec![Target::Url(url.clone())];
+    args.connection.endpoints = vec![Target::Url(url.clone())];
     let filled = async {
         // It listens before it is ready, and answers once it is.
-        while super::connect(&args.reach).await.is_err() {
+        while super::connect(&args.connection).await.is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         super::fill(&args, source).await?;

@@ -83,7 +83,7 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
         tokio::task::spawn_blocking(move || keys(&source, (&start, &end)))
     };
     let then = then.await?.with_context(|| super::failed(args))?;
-    let client = args.reach.client()?;
+    let client = args.connection.client()?;
     let Difference { puts, only_now, leased } = compare(&client, then, start, &end).await?;
     if args.dry_run {
         let sign = |put: &Put| if put.seen == 0 { '+' } else { '~' };

@@ -255,9 +255,9 @@ impl Cluster {
         client
     }
 
-    async fn reach(&self, id: u64) {
+    async fn wait_for(&self, id: u64) {
         let newest = self.truth.lock().newest;
-        let reached = timeout(WAIT_TIMEOUT, self.shards.reach(SubscriptionId(id), newest)).await;
+        let reached = timeout(WAIT_TIMEOUT, self.shards.wait_for(SubscriptionId(id), newest)).await;
         assert!(reached.is_ok(), "at {:?} of {newest}", self.shards.frontier(SubscriptionId(id)));
     }
 
@@ -286,11 +286,11 @@ async fn lost_connections_lose_nothing_and_repeat_nothing() {
             cluster.put(&format!("{side}{number}"));
         }
         if round % 3 == 2 {
-            cluster.reach(1).await;
+            cluster.wait_for(1).await;
         }
         cluster.store(1 + round % 2).break_connections();
     }
-    cluster.reach(1).await;
+    cluster.wait_for(1).await;
     assert_eq!(*client.heard.lock(), cluster.expected(1));
     let counts = cluster.hub_of(1).state.lock().merge.counts();
     assert!(counts.refollows > 0 && counts.waiting_events == 0, "{counts:?}");
@@ -303,12 +303,12 @@ async fn moved_leaders_are_followed() {
     let client = cluster.watch(1, everything(), 1);
     cluster.put("a");
     cluster.put("z");
-    cluster.reach(1).await;
+    cluster.wait_for(1).await;
     for (region, leader) in [(1, 2), (2, 1), (1, 1), (2, 2)] {
         cluster.transfer(region, leader);
         cluster.put("b");
         cluster.put("y");
-        cluster.reach(1).await;
+        cluster.wait_for(1).await;
     }
     assert_eq!(*client.heard.lock(), cluster.expected(1));
     cluster.stop();
@@ -323,12 +323,12 @@ async fn a_watch_from_the_past_and_one_that_was_full_hear_the_same_as_others() {
     for number in 0..50 {
         cluster.put(&format!("{}{number}", if number % 2 == 0 { "a" } else { "z" }));
     }
-    cluster.reach(1).await;
+    cluster.wait_for(1).await;
     let past = cluster.watch(3, everything(), 20);
-    cluster.reach(3).await;
+    cluster.wait_for(3).await;
     *slow.full.lock() = false;
     cluster.shards.resume(SubscriptionId(2));
-    cluster.reach(2).await;
+    cluster.wait_for(2).await;
     assert_eq!(*first.heard.lock(), cluster.expected(1));
     assert_eq!(*slow.heard.lock(), cluster.expected(1));
     assert_eq!(*past.heard.lock(), cluster.expected(20));
@@ -352,7 +352,7 @@ async fn watches_of_different_ranges_do_not_share_one_lock() {
     cluster.put("a");
     cluster.put("z");
     for (id, client) in (1..).zip(&clients) {
-        cluster.reach(id).await;
+        cluster.wait_for(id).await;
         assert_eq!(*client.heard.lock(), cluster.expected(1));
     }
     let first = cluster.hub_of(1);

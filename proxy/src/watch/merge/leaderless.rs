@@ -28,7 +28,7 @@ impl Merge {
 
     /// The subscriptions among `ids` with keys that have no leader.
     pub fn leaderless(&self, ids: &[SubscriptionId]) -> Vec<SubscriptionId> {
-        let checks_min = elections::outlast(LEADERLESS).as_secs();
+        let checks_min = elections::plus_elections(LEADERLESS).as_secs();
         let is_so = |id: &&SubscriptionId| match self.homes.get(*id) {
             Some(Home::Group(name)) if self.silent.contains(name) => self.groups.get(name).is_some_and(|group| {
                 // A store that refuses because it has no lease is the leader.

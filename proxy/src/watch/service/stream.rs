@@ -43,7 +43,7 @@ const TAKE_BYTES: usize = 64 << 10;
 /// How far the gauge of queued bytes may be off, per stream.
 const GAUGE_SLACK: usize = 64 << 10;
 /// Maximum number of subscriptions per wait.
-const REACH_AT_ONCE: usize = 256;
+const WAITS_AT_ONCE: usize = 256;
 
 /// Figures about a service's streams, for `/metrics`. The hub counts their watches.
 #[derive(Clone)]
@@ -344,8 +344,8 @@ impl WatchStream {
                 }
                 Order::Resume(id) => self.source.resume(id),
                 Order::Pause(time) => self.work.push(tokio::time::sleep(time).map(|()| Done::Paused).boxed()),
-                Order::Reach(purpose, revision, ids) => {
-                    self.work.push(reach(Arc::clone(&self.source), purpose, revision, ids).boxed());
+                Order::WaitFor(purpose, revision, ids) => {
+                    self.work.push(wait_for(Arc::clone(&self.source), purpose, revision, ids).boxed());
                 }
             }
         }
@@ -430,10 +430,10 @@ fn answer_timeout(purpose: Purpose) -> Duration {
     }
 }
 
-async fn reach(source: Arc<dyn Source>, purpose: Purpose, revision: i64, ids: Vec<SubscriptionId>) -> Done {
+async fn wait_for(source: Arc<dyn Source>, purpose: Purpose, revision: i64, ids: Vec<SubscriptionId>) -> Done {
     let waits = ids.iter().filter(|id| source.frontier(**id).is_some_and(|frontier| frontier < revision));
-    let waits = futures::stream::iter(waits.map(|id| source.reach(*id, revision)).collect::<Vec<_>>());
-    let all = waits.buffer_unordered(REACH_AT_ONCE).for_each(|()| std::future::ready(()));
+    let waits = futures::stream::iter(waits.map(|id| source.wait_for(*id, revision)).collect::<Vec<_>>());
+    let all = waits.buffer_unordered(WAITS_AT_ONCE).for_each(|()| std::future::ready(()));
     // Those that are late are removed below.
     _ = tokio::time::timeout(answer_timeout(purpose), all).await;
     let reached = ids.into_iter().filter(|id| source.frontier(*id).is_some_and(|frontier| frontier >= revision));

@@ -43,7 +43,7 @@ impl Report {
 }
 
 impl Session {
-    /// Processes the result of an [`Order::Reach`]: the subscriptions that have reached `revision` in time.
+    /// Processes the result of an [`Order::WaitFor`]: the subscriptions that have reached `revision` in time.
     pub fn reached(&mut self, purpose: Purpose, revision: i64, subscriptions: &[SubscriptionId]) {
         for subscription in subscriptions {
             if let Some(watch) = self.watches.get_mut(subscription) {
@@ -105,13 +105,13 @@ impl Session {
             return;
         }
         self.progress.report = Report::Waiting(revision, self.next_name());
-        self.order_reach(Purpose::Report, revision);
+        self.order_wait(Purpose::Report, revision);
     }
 
-    fn order_reach(&mut self, purpose: Purpose, revision: i64) {
+    fn order_wait(&mut self, purpose: Purpose, revision: i64) {
         let mut subscriptions: Vec<_> = self.watches.keys().copied().collect();
         subscriptions.sort_unstable();
-        self.orders.push(Order::Reach(purpose, revision, subscriptions));
+        self.orders.push(Order::WaitFor(purpose, revision, subscriptions));
     }
 
     fn next_name(&self) -> SubscriptionId {
@@ -133,7 +133,7 @@ impl Session {
                 }
                 self.progress.report = Report::Held(revision, self.next_name());
                 self.outbox.hold(revision);
-                self.order_reach(Purpose::HeldReport, revision);
+                self.order_wait(Purpose::HeldReport, revision);
             }
             Report::Held(revision, limit) => {
                 let revision = (!self.lags(revision, limit)).then_some(revision);

@@ -109,8 +109,8 @@ impl Script {
             Order::Unsubscribe(id) => format!("unsubscribe {}", id.0),
             Order::Resume(id) => format!("resume {}", id.0),
             Order::Pause(time) => format!("pause {time:?}"),
-            Order::Reach(purpose, revision, ids) => {
-                format!("reach {purpose:?} @{revision} {:?}", ids.iter().map(|id| id.0).collect::<Vec<_>>())
+            Order::WaitFor(purpose, revision, ids) => {
+                format!("wait for {purpose:?} @{revision} {:?}", ids.iter().map(|id| id.0).collect::<Vec<_>>())
             }
         };
         self.0.take_orders().into_iter().map(text).collect()
@@ -535,13 +535,13 @@ fn notices_go_to_idle_watches_that_want_them() {
     script.0.notices_due();
     assert_eq!(script.orders(), ["bound"]);
     script.bound(20);
-    assert_eq!(script.orders(), ["reach Notices @20 [1]"], "only what is idle and has begun");
+    assert_eq!(script.orders(), ["wait for Notices @20 [1]"], "only what is idle and has begun");
     script.0.reached(Purpose::Notices, 20, &[idle]);
     assert_eq!(script.heard(), ["0 @20"]);
     script.0.notices_due();
     script.orders();
     script.bound(21);
-    assert_eq!(script.orders(), ["reach Notices @21 [1, 2]"]);
+    assert_eq!(script.orders(), ["wait for Notices @21 [1, 2]"]);
     assert!(script.put(idle, "a", 22));
     script.0.reached(Purpose::Notices, 21, &[idle, busy]);
     assert_eq!(script.heard(), ["0 @22 put a@22", "1 @21"], "what was busy meanwhile gets none");
@@ -559,7 +559,7 @@ fn a_report_is_made_when_all_watches_have_reached_a_fresh_bound() {
     script.progress();
     assert_eq!(script.orders(), ["bound"]);
     script.bound(20);
-    assert_eq!(script.orders(), ["reach Report @20 [1, 2]"]);
+    assert_eq!(script.orders(), ["wait for Report @20 [1, 2]"]);
     assert!(script.put(second, "b", 15));
     script.0.reached(Purpose::Report, 20, &[first, second]);
     assert_eq!(script.heard(), ["1 @15 put b@15", "-1 @20"]);
@@ -593,7 +593,7 @@ fn there_is_no_report_without_watches_or_before_a_start() {
     script.progress();
     script.orders();
     script.bound(100);
-    assert_eq!(script.orders(), ["reach Report @100 [1]"]);
+    assert_eq!(script.orders(), ["wait for Report @100 [1]"]);
 }
 
 #[test]
@@ -612,7 +612,7 @@ fn a_report_asked_for_during_another_one_takes_a_bound_of_its_own() {
     assert_eq!(script.heard(), ["-1 @20"]);
     assert_eq!(script.orders(), ["bound"]);
     script.bound(22);
-    assert_eq!(script.orders(), ["reach Report @22 [1]"], "one for both");
+    assert_eq!(script.orders(), ["wait for Report @22 [1]"], "one for both");
 }
 
 #[test]
@@ -625,7 +625,7 @@ fn a_report_never_says_less_than_events_before_it() {
     script.orders();
     assert!(script.put(first, "a", 25));
     script.0.reached(Purpose::Report, 20, &[first, second]);
-    assert_eq!(script.orders(), ["reach HeldReport @25 [1, 2]"], "once more, at the newest that was sent");
+    assert_eq!(script.orders(), ["wait for HeldReport @25 [1, 2]"], "once more, at the newest that was sent");
     assert!(script.put(first, "a", 26));
     assert!(script.put(second, "b", 24));
     script.cancel(0);
@@ -645,10 +645,10 @@ fn a_report_never_says_less_than_a_notice_before_it() {
     script.0.notices_due();
     script.orders();
     script.bound(25);
-    assert_eq!(script.orders(), ["reach Notices @25 [1]"]);
+    assert_eq!(script.orders(), ["wait for Notices @25 [1]"]);
     script.0.reached(Purpose::Notices, 25, &[idle]);
     script.0.reached(Purpose::Report, 20, &[idle]);
-    assert_eq!(script.orders(), ["reach HeldReport @25 [1]"], "once more, at what was said");
+    assert_eq!(script.orders(), ["wait for HeldReport @25 [1]"], "once more, at what was said");
     script.0.reached(Purpose::HeldReport, 25, &[idle]);
     assert_eq!(script.heard(), ["0 @25", "-1 @25"]);
 }
@@ -665,7 +665,7 @@ fn a_notice_does_not_come_behind_a_report_that_says_more() {
     script.orders();
     assert!(script.put(busy, "b", 25));
     script.0.reached(Purpose::Report, 20, &[idle, busy]);
-    assert_eq!(script.orders(), ["reach HeldReport @25 [1, 2]"]);
+    assert_eq!(script.orders(), ["wait for HeldReport @25 [1, 2]"]);
     script.0.reached(Purpose::Notices, 20, &[idle]);
     script.0.reached(Purpose::HeldReport, 25, &[idle, busy]);
     assert_eq!(script.heard(), ["1 @25 put b@25", "-1 @25"]);
@@ -702,13 +702,13 @@ fn a_report_does_not_speak_for_a_watch_that_ends_before_it_is_told_everything() 
         script.orders();
         assert!(script.put(first, "a", 25));
         script.0.reached(Purpose::Report, 20, &[first, second]);
-        assert_eq!(script.orders(), ["reach HeldReport @25 [1, 2]"]);
+        assert_eq!(script.orders(), ["wait for HeldReport @25 [1, 2]"]);
         end(&mut script);
         assert_eq!(script.orders(), ["unsubscribe 2", "bound"], "for the others it is made anew");
         script.0.reached(Purpose::HeldReport, 25, &[first]);
         assert_eq!(script.heard(), ["0 @25 put a@25", word]);
         script.bound(26);
-        assert_eq!(script.orders(), ["reach Report @26 [1]"]);
+        assert_eq!(script.orders(), ["wait for Report @26 [1]"]);
         script.0.reached(Purpose::Report, 26, &[first]);
         assert_eq!(script.heard(), ["-1 @26"]);
     }
@@ -724,7 +724,7 @@ fn a_watch_that_is_added_during_a_report_comes_behind_it_or_is_part_of_it() {
     script.orders();
     let early = script.watch(from("b", 5), 20);
     script.0.reached(Purpose::Report, 20, &[first]);
-    assert_eq!(script.orders(), ["reach HeldReport @20 [1, 2]"], "the new watch counts too");
+    assert_eq!(script.orders(), ["wait for HeldReport @20 [1, 2]"], "the new watch counts too");
     script.create(from("c", 5));
     script.orders();
     script.bound(20);
@@ -759,7 +759,7 @@ fn reports_stay_unanswered_until_a_watch_that_a_compaction_has_ended_is_cancelle
     script.progress();
     assert_eq!(script.orders(), ["bound"]);
     script.bound(21);
-    assert_eq!(script.orders(), [format!("reach Report @21 [{}]", kept.0)]);
+    assert_eq!(script.orders(), [format!("wait for Report @21 [{}]", kept.0)]);
     script.0.reached(Purpose::Report, 21, &[kept]);
     assert_eq!(script.heard(), ["-1 @21"]);
 }
@@ -815,7 +815,7 @@ fn a_watch_without_a_leader_is_over_and_the_others_go_on() {
     script.progress();
     script.orders();
     script.bound(12);
-    assert_eq!(script.orders(), ["reach Report @12 [2]"], "reports do not wait for it");
+    assert_eq!(script.orders(), ["wait for Report @12 [2]"], "reports do not wait for it");
 }
 
 #[test]

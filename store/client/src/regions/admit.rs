@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::id::StoreId;
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
@@ -63,7 +63,7 @@ impl StoreAdmissions {
         if let Some(slot) = self.0.read().get(&store).and_then(|all| all[work as usize].try_enter(now, deadline)) {
             return Ok(Some(slot));
         }
-        let new = || std::array::from_fn(|_| Admission::new(reach(TARGET)));
+        let new = || std::array::from_fn(|_| Admission::new(plus_round_trips(TARGET)));
         let waiting = self.0.write().entry(store).or_insert_with(new)[work as usize].queue(flow, now, deadline, false);
         let refusal = || limits_reached::too_many(ClientBound::TimeAtStore);
         let turn = waiting.ok_or_else(refusal)?.turn();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::id::StoreId;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{FrontierRequest, region_request, region_response};
@@ -79,7 +79,7 @@ impl RegionClient {
                 }
             }
             // A leader that was replaced gets this time, too: after a handover, its answer is on its way.
-            word = answering.word(timeouts.deadline.min(now + reach(PAUSE_MIN) + (now - begun) / 8)).await;
+            word = answering.word(timeouts.deadline.min(now + plus_round_trips(PAUSE_MIN) + (now - begun) / 8)).await;
         }
     }
 
@@ -102,7 +102,7 @@ impl RegionClient {
     /// Asks `store` whether it leads, and updates the route. Whom it names as the leader is not believed, because that may be old.
     async fn check_lead(&self, route: &Arc<Route>, store: StoreId) {
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-        let timeouts = Timeouts::within(reach(OVERDUE));
+        let timeouts = Timeouts::within(plus_round_trips(OVERDUE));
         let reason = match self.ask_replica(route, store, &op, timeouts).await {
             Ok(region_response::Result::Refusal(refusal)) => refusal.reason,
             Ok(_) => return route.answered(store),

@@ -7,7 +7,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{RegionResponse, Unknown, refusal, region_request, region_response};
 use braid_world::batch;
@@ -88,7 +88,7 @@ impl RegionClient {
         let timeouts = timeouts.for_answer(question.op);
         let _wait = trace::wait_for_region(route.region, store, self.stores.is_local(store));
         let Some(answering) = self.send(route, store, question.op, timeouts) else { return Ok(unknown_store()) };
-        let late = match answering.word(timeouts.deadline.min(batch::now() + reach(OVERDUE))).await {
+        let late = match answering.word(timeouts.deadline.min(batch::now() + plus_round_trips(OVERDUE))).await {
             Word::Answer(answer) => return result_of(Some(answer)),
             // Boxed, because few requests get here.
             word => Box::pin(self.await_late(word, store, question, in_hand, timeouts)),

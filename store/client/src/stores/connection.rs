@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::pool::explain;
 use thiserror::Error;
 use tokio::time::{error::Elapsed, timeout};
@@ -43,7 +43,7 @@ pub enum Down {
 /// # Errors
 /// If it refuses, or does not answer in time.
 pub async fn opened<T>(answer: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Down> {
-    Ok(timeout(reach(OPEN_TIMEOUT), answer).await??.into_inner())
+    Ok(timeout(plus_round_trips(OPEN_TIMEOUT), answer).await??.into_inner())
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use braid_placement_client::Detours;
 use braid_proto::budget::Budget;
-use braid_proto::elections::reach;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::id::{ClusterId, RegionId, StoreId};
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::region_store_client::RegionStoreClient;
@@ -237,7 +237,7 @@ impl Shared {
     /// Connects. If this takes long, requests stop waiting, because the machine of a frozen process still accepts connections.
     async fn connect_soon(self: &Arc<Self>, peer: &Peer) -> Result<Streaming<ResponseFrame>, Down> {
         let mut connecting = pin!(self.connect(peer));
-        match timeout(reach(CONNECT_WAIT_MAX), &mut connecting).await {
+        match timeout(plus_round_trips(CONNECT_WAIT_MAX), &mut connecting).await {
             Ok(connected) => connected,
             Err(_) => {
                 self.outbox.refuse();
@@ -271,7 +271,7 @@ impl Shared {
             tokio::select! {
                 biased;
                 () = async { while is_quiet().await {} } => {}
-                _ = timeout(reach(MUTE), silence) => return Down::Mute,
+                _ = timeout(plus_round_trips(MUTE), silence) => return Down::Mute,
             }
         }
     }
@@ -286,7 +286,7 @@ impl Shared {
                 return;
             }
             self.outbox.wait();
-            if timeout(reach(DRAIN), drained()).await.is_ok() {
+            if timeout(plus_round_trips(DRAIN), drained()).await.is_ok() {
                 return;
             }
             self.outbox.open();

@@ -16,9 +16,9 @@ async fn is_over(mut wait: Pin<&mut impl Future<Output = ()>>) -> bool {
 async fn it_is_told_once_somebody_waits() {
     let applied = AppliedIndex::new(5);
     let mut hurried = 0;
-    applied.reach(5, || hurried += 1).await;
+    applied.wait_for(5, || hurried += 1).await;
     assert!(hurried == 0 && !applied.is_awaited());
-    let mut six = Box::pin(applied.reach(6, || {
+    let mut six = Box::pin(applied.wait_for(6, || {
         assert!(applied.is_awaited());
         hurried += 1;
     }));
@@ -32,9 +32,9 @@ async fn it_is_told_once_somebody_waits() {
 #[tokio::test]
 async fn whoever_waits_is_woken_by_the_index_and_not_before() {
     let applied = AppliedIndex::new(5);
-    applied.reach(5, || ()).await;
-    let mut seven = pin!(applied.reach(7, || ()));
-    let mut nine = Box::pin(applied.reach(9, || ()));
+    applied.wait_for(5, || ()).await;
+    let mut seven = pin!(applied.wait_for(7, || ()));
+    let mut nine = Box::pin(applied.wait_for(9, || ()));
     assert!(!is_over(seven.as_mut()).await && !is_over(nine.as_mut()).await);
     applied.set(6);
     assert!(!is_over(seven.as_mut()).await);
@@ -44,7 +44,7 @@ async fn whoever_waits_is_woken_by_the_index_and_not_before() {
     assert!(!is_over(nine.as_mut()).await);
     assert_eq!(applied.waiting(), 1);
     drop(nine);
-    let mut eleven = pin!(applied.reach(11, || ()));
+    let mut eleven = pin!(applied.wait_for(11, || ()));
     assert!(!is_over(eleven.as_mut()).await);
     assert_eq!(applied.waiting(), 1, "the cancelled wait is forgotten");
     applied.set(11);

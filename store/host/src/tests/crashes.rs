@@ -73,14 +73,14 @@ struct Wire {
 }
 
 impl Wire {
-    fn reach(&self, frame: &RaftFrame) -> Option<Arc<dyn Inbound>> {
+    fn inbound_of(&self, frame: &RaftFrame) -> Option<Arc<dyn Inbound>> {
         let away = self.away.load(Ordering::SeqCst);
         let is_cut = [frame.from_host, frame.to_host].contains(&away);
         self.hosts.lock().get(&frame.to_host).filter(|_| !is_cut).cloned()
     }
 
     fn deliver(&self, frame: RaftFrame) {
-        if let Some(inbound) = self.reach(&frame) {
+        if let Some(inbound) = self.inbound_of(&frame) {
             inbound.receive(frame);
         }
     }
@@ -104,7 +104,7 @@ struct Port(Arc<Wire>);
 impl Transport for Port {
     fn send(&self, mut frame: RaftFrame) -> bool {
         let wire = Arc::clone(&self.0);
-        if wire.reach(&frame).is_none() {
+        if wire.inbound_of(&frame).is_none() {
             return false;
         }
         wire.hold_back(&mut frame);
@@ -118,7 +118,9 @@ impl Transport for Port {
     fn send_snapshot(&self, frame: RaftFrame, files: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>) {
         let wire = Arc::clone(&self.0);
         tokio::spawn(async move {
-            let Some(inbound) = wire.reach(&frame) else { return done(Err("the host cannot be reached".to_owned())) };
+            let Some(inbound) = wire.inbound_of(&frame) else {
+                return done(Err("the host cannot be reached".to_owned()));
+            };
             let number = wire.folders.fetch_add(1, Ordering::SeqCst);
             let dir = inbound.snapshot_dir().join(format!("in-{number}"));
             fs::create_dir(&dir).expect("a folder");

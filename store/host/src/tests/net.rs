@@ -118,7 +118,7 @@ impl Net {
         filter(from, to, &Message::parse_from_bytes(&message.message).unwrap())
     }
 
-    fn reach(&self, from: u64, to: u64) -> Option<Arc<dyn Inbound>> {
+    fn inbound_of(&self, from: u64, to: u64) -> Option<Arc<dyn Inbound>> {
         if self.cut.lock().contains(&(from, to)) {
             return None;
         }
@@ -132,7 +132,7 @@ pub struct Port(pub Arc<Net>);
 impl Transport for Port {
     fn send(&self, mut frame: RaftFrame) -> bool {
         drop(self.0.gate.read());
-        let Some(inbound) = self.0.reach(frame.from_host, frame.to_host) else { return false };
+        let Some(inbound) = self.0.inbound_of(frame.from_host, frame.to_host) else { return false };
         let (from, to) = (frame.from_host, frame.to_host);
         self.0.keep_late(&mut frame);
         frame.messages.retain(|message| self.0.passes(from, to, message));
@@ -146,7 +146,7 @@ impl Transport for Port {
 
     fn send_snapshot(&self, frame: RaftFrame, files: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>) {
         let fail = self.0.snapshots_to_fail.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| n.checked_sub(1));
-        let inbound = self.0.reach(frame.from_host, frame.to_host).filter(|_| fail.is_err());
+        let inbound = self.0.inbound_of(frame.from_host, frame.to_host).filter(|_| fail.is_err());
         let net = Arc::clone(&self.0);
         std::thread::spawn(move || {
             let Some(inbound) = inbound else { return done(Err("not reachable".to_owned())) };

@@ -87,7 +87,7 @@ fn whoever_waits_for_an_index_is_woken() {
         let applied = Arc::new(AppliedIndex::new(0));
         let waiter = Arc::clone(&applied);
         // If the index is missed, this waits forever.
-        let waiter = loom::thread::spawn(move || loom::future::block_on(waiter.reach(2, || ())));
+        let waiter = loom::thread::spawn(move || loom::future::block_on(waiter.wait_for(2, || ())));
         applied.set(1);
         applied.set(2);
         waiter.join().expect("it ends");

@@ -59,7 +59,7 @@ pub fn all(scene: &Scene<'_>) -> Vec<Process> {
 }
 
 pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    let held_back_min = elections::outlast(HELD_BACK_MIN);
+    let held_back_min = elections::plus_elections(HELD_BACK_MIN);
     for proxy in scene.memory.presence.proxies(scene.now) {
         if let Some((region, waited)) = proxy.held_back.filter(|(_, waited)| *waited >= held_back_min) {
             found.error(Kind::WatchesDelayed, waiting_watches(&proxy.member.name, region, waited));

@@ -13,7 +13,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let status = scene.shared.sequencer.status();
     if let Some(why) = status.behind {
         found.outage(Kind::SequencerStopped, format!("the sequencer has stopped: {why}"));
-    } else if let Some((time, why)) = status.stalled.filter(|(time, _)| *time >= elections::outlast(STALLED)) {
+    } else if let Some((time, why)) = status.stalled.filter(|(time, _)| *time >= elections::plus_elections(STALLED)) {
         found.outage(
             Kind::SequencerStopped,
             format!("nothing can be written: no revision has been assigned for {} s: {why}", time.as_secs()),

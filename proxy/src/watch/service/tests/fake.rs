@@ -156,7 +156,7 @@ impl Source for FakeSource {
         self.state.lock().frontier(id)
     }
 
-    fn reach(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {
+    fn wait_for(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {
         let (state, mut changed) = (Arc::clone(&self.state), self.changed.subscribe());
         Box::pin(async move {
             let there = changed.wait_for(|()| state.lock().frontier(id).is_none_or(|frontier| frontier >= revision));
