@@ -7,11 +7,11 @@
 //! ```
 //!
 //! A connection ends when it fails or misses a ping, and the next call makes a new one. It is also replaced when the process at its
-//! other end is not the one that a call was for ([`door`]).
+//! other end is not the one that a call was for ([`precheck`]).
 
-pub mod door;
 mod link;
 mod name;
+pub mod precheck;
 
 use std::collections::HashMap;
 use std::io;
@@ -31,9 +31,9 @@ use tonic::transport::{Channel, Endpoint, Error, Uri};
 use tower::{Service, service_fn};
 
 use crate::elections::plus_round_trips;
-pub use door::Who;
 pub use link::Link;
 use name::Name;
+pub use precheck::Who;
 
 /// Pause between two checks whether an answer has come. Checks are counted instead of time: if this process itself was suspended, it reads
 /// what has arrived before the next one.

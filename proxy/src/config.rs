@@ -12,9 +12,9 @@ use braid_proto::service::BoxFuture;
 use braid_store_client::deadline::request_timeout;
 
 use crate::auth::config::AuthConfig;
-use door::Door;
+use origin_policy::OriginPolicy;
 
-pub mod door;
+pub mod origin_policy;
 mod terms;
 
 pub use terms::Terms;
@@ -116,7 +116,7 @@ pub struct ProxyConfig {
     /// Settings for passwords and tokens.
     pub auth: AuthConfig,
     /// What is served over HTTP, and to which clients.
-    pub door: Door,
+    pub origin_policy: OriginPolicy,
     /// Describes the process.
     pub describe: Describe,
     /// Its command line without secrets, for `/debug/vars`, which everyone can read.
@@ -155,7 +155,7 @@ impl ProxyConfig {
             strict_reconfig_check: true,
             max_learners: 1,
             auth: AuthConfig::default(),
-            door: Door::default(),
+            origin_policy: OriginPolicy::default(),
             describe: Arc::new(|_| DescribeResponse::default()),
             command_line: Vec::new(),
             metrics: Arc::new(String::new),

@@ -1,6 +1,6 @@
 //! etcd's API as JSON over HTTP, `POST /v3/kv/range` and so on, and the admin API for the console.
 //!
-//! 1. [`crate::config::door`] has decided which hosts and web pages are served.
+//! 1. [`crate::config::origin_policy`] has decided which hosts and web pages are served.
 //! 2. The body is converted to the body of a gRPC call, which goes to the same service, with the same metrics and limits (`requests`).
 //! 3. The responses are converted back to JSON: a single one as it is, those of a stream with one line each (`answers`).
 //! 4. If the client requests it, both directions use the messages of a websocket (`socket`).

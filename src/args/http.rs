@@ -1,7 +1,7 @@
 //! Flags for clients that speak HTTP without gRPC, with etcd's names and meanings.
 
 use braid_proto::typed::{bare, entry};
-use braid_proxy::config::door::Door;
+use braid_proxy::config::origin_policy::OriginPolicy;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
@@ -23,10 +23,14 @@ pub struct HttpArgs {
 
 impl HttpArgs {
     /// These settings as the proxy's type.
-    pub fn door(&self) -> Door {
+    pub fn origin_policy(&self) -> OriginPolicy {
         // An empty list allows everything, as in etcd.
         let named = |list: &[String]| list.iter().filter(|one| !one.is_empty()).cloned().collect();
-        Door { gateway: self.enable_grpc_gateway, origins: named(&self.cors), hosts: named(&self.host_whitelist) }
+        OriginPolicy {
+            gateway: self.enable_grpc_gateway,
+            origins: named(&self.cors),
+            hosts: named(&self.host_whitelist),
+        }
     }
 }
 

@@ -120,7 +120,7 @@ impl ProxyPart {
                 bcrypt_cost: client.bcrypt_cost,
                 by_certificate: client.tls.client_cert_auth,
             },
-            door: client.http.door(),
+            origin_policy: client.http.origin_policy(),
             describe: Arc::clone(&process.describe),
             command_line: process.command_line.clone(),
             metrics: process.render(),

@@ -116,7 +116,7 @@ fn answers_are_those_of_etcd() {
 }
 
 #[test]
-fn flags_close_the_gateway_and_the_door() {
+fn flags_close_the_gateway_and_limit_origins_and_hosts() {
     let flags = ["--enable-grpc-gateway=false", "--host-whitelist=localhost,127.0.0.1", "--cors=http://a.example"];
     let cluster = Cluster::dev(&flags);
     let client = Client::new(&cluster.endpoints[0]);

@@ -9,7 +9,7 @@
 //! - `growth`: the benchmark of growth, at a tiny size.
 //! - `tls`: certificates on every port: good ones, bad ones, new ones.
 //! - `guards`: a process that joins refuses what the members refuse; the manual's TLS, and its growth, word for word.
-//! - `doors`: who is served on which port: every call, asked by programs and by web pages.
+//! - `access`: who is served on which port: every call, asked by programs and by web pages.
 //! - `web`: `/health`, `/version`, `/metrics`.
 //! - `alerts`: alert rules, braid's own and those by etcd's names, on clusters that are well and others.
 //! - `gateway`: etcd's API as JSON, every answer compared with etcd's.
@@ -51,6 +51,7 @@
 //! Clusters start on free loopback ports below the range of outgoing connections, so that a killed process finds its
 //! port free when it comes back. Two clusters run at a time: they share the machine's few cores.
 
+mod access;
 mod addresses;
 mod admin;
 mod alerts;
@@ -69,7 +70,6 @@ mod damage;
 mod delays;
 mod differential;
 mod discovery;
-mod doors;
 mod elections;
 mod empty_folders;
 mod etcdctl;

@@ -23,7 +23,7 @@ use braid_proto::pb::{
     ProxyHeartbeatRequest, ProxyHeartbeatResponse, RegisterStoreRequest, RegisterStoreResponse, RouteRequest,
     RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
-use braid_proto::pool::door::CLUSTER_KEY;
+use braid_proto::pool::precheck::CLUSTER_KEY;
 use braid_proto::pool::{Link, Peer, explain};
 use braid_world::backoff::Backoff;
 use braid_world::world;

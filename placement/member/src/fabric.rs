@@ -10,7 +10,7 @@ use braid_host::Transport;
 use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService, TransportConfig};
 use braid_proto::generation::{Generation, Generations};
 use braid_proto::id::ClusterId;
-use braid_proto::pool::door;
+use braid_proto::pool::precheck;
 use braid_proto::relay;
 use futures::StreamExt as _;
 use tokio::runtime::Handle;
@@ -77,9 +77,9 @@ async fn checked(
     request: Request,
     next: Next,
 ) -> Response {
-    match door::refusal(&request, ours, |domain, id| hosts.get(domain, id).is_some()) {
+    match precheck::refusal(&request, ours, |domain, id| hosts.get(domain, id).is_some()) {
         Some(refusal) => refusal,
-        None => door::stamped(in_its_generation(&generations, request, next).await),
+        None => precheck::stamped(in_its_generation(&generations, request, next).await),
     }
 }
 

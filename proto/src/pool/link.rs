@@ -9,7 +9,7 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::transport::{Channel, Error};
 use tower::{Service, ServiceExt as _};
 
-use super::door::{CLOCK, STRANGER, TO, UNTIL};
+use super::precheck::{CLOCK, STRANGER, TO, UNTIL};
 use super::{Peer, Who};
 use crate::relay;
 use crate::service::BoxFuture;

@@ -89,8 +89,8 @@ impl Simulated for Net {
         });
         let answer = service_fn(move |call: Request<Body>| {
             AT_STORE.set(true);
-            let refusal = door::refusal(&call, CLUSTER, |_, id| id == u64::from(store));
-            let answer = refusal.unwrap_or_else(|| door::stamped(Status::ok("").into_http::<Body>()));
+            let refusal = precheck::refusal(&call, CLUSTER, |_, id| id == u64::from(store));
+            let answer = refusal.unwrap_or_else(|| precheck::stamped(Status::ok("").into_http::<Body>()));
             AT_STORE.set(false);
             ready(Ok::<_, Infallible>(answer))
         });

@@ -3,8 +3,8 @@
 //! KV and Lease calls, which are nearly all, go directly to their service; all others go through one router. If a message is too large to
 //! be received, the error has gRPC's usual code and text, which differ from tonic's.
 //!
-//! Before that, the [`guard`] refuses calls that a web page could make. Requests other than gRPC go through [`crate::config::door`]; calls in
-//! JSON come back here as gRPC ([`gateway`]).
+//! Before that, the [`guard`] refuses calls that a web page could make. Requests other than gRPC go through
+//! [`crate::config::origin_policy`]; calls in JSON come back here as gRPC ([`gateway`]).
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -34,7 +34,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::BoxError;
 
-use crate::config::door::allow;
+use crate::config::origin_policy::allow;
 use crate::console;
 use crate::gateway;
 use crate::in_flight::{Client, Ticket, too_many};
@@ -233,18 +233,18 @@ impl Front {
     async fn http(self, mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
         let config = &self.services.shared.config;
         if !self.is_secure
-            && let Some(refusal) = config.door.refusal(&request)
+            && let Some(refusal) = config.origin_policy.refusal(&request)
         {
             return Ok(refusal);
         }
         gateway::renew_path(request.uri_mut());
         // Without a row, only OPTIONS gets this far.
         let pages = paths::find(Port::Clients, request.uri().path()).map_or(Pages::Read, |row| row.pages);
-        if let Some(why) = config.door.refuses_page(pages, &request) {
+        if let Some(why) = config.origin_policy.refuses_page(pages, &request) {
             return Ok(gateway::failed(&Status::permission_denied(why)));
         }
-        let reader = config.door.reader(pages, request.headers());
-        let is_json = config.door.gateway && matches!(pages, Pages::Own | Pages::Allowed);
+        let reader = config.origin_policy.reader(pages, request.headers());
+        let is_json = config.origin_policy.gateway && matches!(pages, Pages::Own | Pages::Allowed);
         let (receive_bytes_max, budget) = (config.receive_bytes_max(), self.services.shared.budget().clone());
         // Browsers present the client's certificate for any page that sends a request. So such requests need a token.
         let front = if is_of_a_page(request.headers()) { self.without_caller() } else { self };
@@ -362,7 +362,8 @@ impl hyper::service::Service<Request<Incoming>> for Front {
             return FrontFuture::plain(None, Box::pin(std::future::ready(Ok(answer))));
         }
         if let Some(refusal) = guard::refusal(Port::Clients, &request) {
-            let to_console = console::redirect_from_root(&request).filter(|_| self.services.shared.config.door.gateway);
+            let to_console =
+                console::redirect_from_root(&request).filter(|_| self.services.shared.config.origin_policy.gateway);
             let answer = to_console.map_or(refusal, |redirect| redirect.map(Body::new));
             return FrontFuture::plain(None, Box::pin(std::future::ready(Ok(answer))));
         }

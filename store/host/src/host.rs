@@ -35,7 +35,7 @@ use crate::fitness::Vitals;
 use crate::garbage::Garbage;
 use crate::gc::Keep;
 use crate::handle::{PeerHandle, Post};
-use crate::inbound::Door;
+use crate::inbound::Inbox;
 use crate::mail::{Birth, MailBox, Note, Origin};
 use crate::meta::{ApplyState, Found, Key, RegionState};
 use crate::peer::{Env, raft_logger};
@@ -70,7 +70,7 @@ pub struct SupportHeld(Vec<(u64, u64, Now)>);
 /// Runs the raft groups of one process in one folder.
 pub struct Host {
     core: Arc<Core>,
-    inbound: Arc<Door>,
+    inbound: Arc<Inbox>,
     hands: Mutex<Option<Hands>>,
     stopped: Arc<AtomicBool>,
 }
@@ -190,7 +190,7 @@ impl Host {
                 start_threads(&core, queues, Arc::clone(&stopped)).map_err(|error| OpenError::io(&config.dir, error))?
             }
         };
-        let inbound = Arc::new(Door { core: Arc::downgrade(&core), snap_dir, snapshot_pace });
+        let inbound = Arc::new(Inbox { core: Arc::downgrade(&core), snap_dir, snapshot_pace });
         let host = crate::transport::name(config.domain, config.host_id);
         tracing::info!(host, incarnation, dir = %config.dir.display(), "raft host open");
         Ok(Host { core, inbound, hands: Mutex::new(Some(hands)), stopped })

@@ -18,13 +18,13 @@ use crate::support::Now;
 use crate::{Claim, Inbound, parse};
 
 /// The receiver for a host's transport. It can outlive the host, and then drops everything.
-pub(crate) struct Door {
+pub(crate) struct Inbox {
     pub core: Weak<Core>,
     pub snap_dir: PathBuf,
     pub snapshot_pace: Arc<Pace>,
 }
 
-impl Door {
+impl Inbox {
     /// The host, if the frame is meant for it.
     fn admit(&self, frame: &RaftFrame) -> Option<Arc<Core>> {
         let core = self.core.upgrade()?;
@@ -47,7 +47,7 @@ impl Door {
     }
 }
 
-impl Inbound for Door {
+impl Inbound for Inbox {
     fn receive(&self, frame: RaftFrame) {
         let Some(core) = self.admit(&frame) else { return };
         let (host, incarnation) = (frame.from_host, frame.from_incarnation);

@@ -17,7 +17,7 @@ const NOT_OWN: &str = "braid: refused a request to the console's API from a page
 
 /// What is served over HTTP, and to which clients.
 #[derive(Clone, Debug)]
-pub struct Door {
+pub struct OriginPolicy {
     /// Whether the JSON gateway is on.
     pub gateway: bool,
     /// Pages that may read responses, as scheme, host and port. If empty or if it contains `*`, all may.
@@ -26,13 +26,13 @@ pub struct Door {
     pub hosts: Vec<String>,
 }
 
-impl Default for Door {
+impl Default for OriginPolicy {
     fn default() -> Self {
         Self { gateway: true, origins: Vec::new(), hosts: Vec::new() }
     }
 }
 
-impl Door {
+impl OriginPolicy {
     /// Refuses a request without TLS if its host name is not accepted.
     pub fn refusal<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         if is_open(&self.hosts) {
@@ -113,16 +113,16 @@ fn host_of(authority: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn door(origins: &[&str], hosts: &[&str]) -> Door {
+    fn policy(origins: &[&str], hosts: &[&str]) -> OriginPolicy {
         let texts = |list: &[&str]| list.iter().map(|one| (*one).to_owned()).collect();
-        Door { origins: texts(origins), hosts: texts(hosts), ..Door::default() }
+        OriginPolicy { origins: texts(origins), hosts: texts(hosts), ..OriginPolicy::default() }
     }
 
     #[test]
     fn a_server_answers_to_its_names() {
         let refused = |hosts: &[&str], host: &str| {
             let request = Request::builder().header(HOST, host).body(()).expect("a request");
-            door(&[], hosts).refusal(&request).map(|response| response.status().as_u16())
+            policy(&[], hosts).refusal(&request).map(|response| response.status().as_u16())
         };
         for (hosts, host) in [
             (&[][..], "evil.example"),
@@ -157,7 +157,7 @@ mod tests {
     fn pages_read_what_they_may() {
         let reader = |origins: &[&str], origin: Option<&'static str>| {
             let headers = origin.map(|origin| (ORIGIN, HeaderValue::from_static(origin)));
-            let reader = door(origins, &[]).reader(Pages::Allowed, &headers.into_iter().collect());
+            let reader = policy(origins, &[]).reader(Pages::Allowed, &headers.into_iter().collect());
             reader.map(|reader| reader.to_str().expect("text").to_owned())
         };
         assert_eq!(reader(&[], None).as_deref(), Some("*"));
@@ -172,7 +172,7 @@ mod tests {
     fn pages_send_what_they_may() {
         let mine = Request::builder().header("sec-fetch-site", "same-origin").body(()).expect("a request");
         let other = Request::builder().header(ORIGIN, "http://b.example").body(()).expect("a request");
-        let (some, all) = (door(&["http://a.example"], &[]), door(&[], &[]));
+        let (some, all) = (policy(&["http://a.example"], &[]), policy(&[], &[]));
         for (pages, of_some, of_all) in [
             (Pages::Own, Some(NOT_OWN), Some(NOT_OWN)),
             (Pages::Allowed, Some(NOT_ALLOWED), None),

@@ -95,8 +95,8 @@ struct Server {
     _turn: Turn,
 }
 
-/// A way in.
-struct Door {
+/// A connection to one port, with or without TLS.
+struct Connection {
     url: String,
     /// curl's flags for the certificate that it asks for.
     shows: Vec<String>,
@@ -134,30 +134,37 @@ impl Server {
     }
 
     /// Both kinds of visitors at the client port, then at the cluster port.
-    async fn doors(&self) -> [Door; 4] {
+    async fn connections(&self) -> [Connection; 4] {
         let [plain, secured, cluster, ..] = &self.addresses;
         [
-            Door::open(&self.files, "http", plain).await,
-            Door::open(&self.files, "https", secured).await,
-            Door::open(&self.files, "http", cluster).await,
-            Door::open(&self.files, "https", cluster).await,
+            Connection::open(&self.files, "http", plain).await,
+            Connection::open(&self.files, "https", secured).await,
+            Connection::open(&self.files, "http", cluster).await,
+            Connection::open(&self.files, "https", cluster).await,
         ]
     }
 
     /// What becomes of `calls` with a body from the file `body`, in their order.
-    async fn ask(&self, door: &Door, version: Version, calls: &[String], body: &str, headers: &[&str]) -> Vec<Answer> {
+    async fn ask(
+        &self,
+        connection: &Connection,
+        version: Version,
+        calls: &[String],
+        body: &str,
+        headers: &[&str],
+    ) -> Vec<Answer> {
         let body = self.files.path(body);
         match version {
             Version::HTTP_2 => {
                 let body = Bytes::from(fs::read(body).expect("written"));
-                join_all(calls.iter().map(|call| door.ask(call, body.clone(), headers))).await
+                join_all(calls.iter().map(|call| connection.ask(call, body.clone(), headers))).await
             }
-            _ => door.curl(calls, &body, headers),
+            _ => connection.curl(calls, &body, headers),
         }
     }
 }
 
-impl Door {
+impl Connection {
     async fn open(files: &Files, scheme: &str, at: &str) -> Self {
         let url = format!("{scheme}://{at}");
         let endpoint = Endpoint::from_shared(url.clone()).expect("a URL");
@@ -225,8 +232,8 @@ fn answer(status: &str, code: &str) -> Answer {
 #[tokio::test(flavor = "multi_thread")]
 async fn programs_are_served_and_web_pages_are_not() {
     let (server, calls) = (Server::start(), calls());
-    let doors = server.doors().await;
-    let [plain, client, _, cluster] = &doors;
+    let connections = server.connections().await;
+    let [plain, client, _, cluster] = &connections;
     let served = [
         server.ask(client, Version::HTTP_2, &calls, "message", &[GRPC]).await,
         server.ask(cluster, Version::HTTP_2, &calls, "message", &[GRPC]).await,
@@ -239,35 +246,36 @@ async fn programs_are_served_and_web_pages_are_not() {
         assert!(served.iter().any(|port| port[i] == Answer::Served), "no port serves {call}");
     }
     let metrics = format!("http://{}", server.addresses[3]);
-    pages::ask([(Port::Clients, &plain.url), (Port::Cluster, &doors[2].url), (Port::Metrics, &metrics)]);
-    for (door, served) in doors.iter().zip([&served[0], &served[0], &served[1], &served[1]]) {
-        visit(&server, door, &calls, served).await;
+    pages::ask([(Port::Clients, &plain.url), (Port::Cluster, &connections[2].url), (Port::Metrics, &metrics)]);
+    for (connection, served) in connections.iter().zip([&served[0], &served[0], &served[1], &served[1]]) {
+        visit(&server, connection, &calls, served).await;
     }
     let compressed = server.ask(plain, Version::HTTP_2, &calls, "compressed", &[GRPC, "grpc-encoding: gzip"]).await;
     assert_eq!(compressed, served[0], "etcd takes gzip");
     assert_eq!(c_core::ask(&plain.url, &calls, &MESSAGE), calls.len(), "etcd looks at no :authority");
     for scheme in ["http", "https"] {
-        let door = Door::open(&server.files, scheme, &server.addresses[4]).await;
-        let answers = server.ask(&door, Version::HTTP_2, &calls, "message", &[GRPC]).await;
+        let connection = Connection::open(&server.files, scheme, &server.addresses[4]).await;
+        let answers = server.ask(&connection, Version::HTTP_2, &calls, "message", &[GRPC]).await;
         assert_eq!(answers, served[0], "one port takes both");
     }
     json_is_for_pages_that_cors_names(&plain.url);
     clients_of_etcd_are_served(plain.channel.clone()).await;
 }
 
-/// All visitors at one door, whose port serves programs so.
-async fn visit(server: &Server, door: &Door, calls: &[String], served: &[Answer]) {
+/// All visitors on one connection, whose port serves programs so.
+async fn visit(server: &Server, connection: &Connection, calls: &[String], served: &[Answer]) {
     // Browsers speak HTTP/2 only over TLS.
-    let version = if door.shows.is_empty() { Version::HTTP_11 } else { Version::HTTP_2 };
+    let version = if connection.shows.is_empty() { Version::HTTP_11 } else { Version::HTTP_2 };
     for (who, headers, is_served) in VISITORS {
-        let answers = server.ask(door, version, calls, "message", headers).await;
+        let answers = server.ask(connection, version, calls, "message", headers).await;
         for ((call, found), served) in calls.iter().zip(answers).zip(served) {
             let expect = if is_served { *served } else { Answer::Refused };
-            assert_eq!(found, expect, "{who} asks for {call} at {}", door.url);
+            assert_eq!(found, expect, "{who} asks for {call} at {}", connection.url);
         }
     }
-    if let Some(authority) = door.shows.get(..2) {
-        let stranger = Door { url: door.url.clone(), shows: authority.to_vec(), channel: door.channel.clone() };
+    if let Some(authority) = connection.shows.get(..2) {
+        let stranger =
+            Connection { url: connection.url.clone(), shows: authority.to_vec(), channel: connection.channel.clone() };
         assert_eq!(stranger.curl(&calls[..1], &server.files.path("message"), &[GRPC]), [Answer::Refused]);
     }
 }
