@@ -52,8 +52,8 @@ pub fn first_regions(
     let mut regions = Vec::with_capacity(plan.split_keys.len() + 1);
     for (position, (start, end)) in bounds(&plan.split_keys).into_iter().enumerate() {
         let id = next_id();
-        // The first region is always on the store beside placement's leader, even if labels and ring prefer others. The other replicas are
-        // chosen to match.
+        // The first region is always on the store colocated with placement's leader, even if labels and ring prefer others. The other
+        // replicas are chosen to match.
         let own = own.filter(|own| position == 0 && view.store(*own).is_some());
         let mut chosen = Vec::from_iter(own);
         while chosen.len() < plan.replicas {
@@ -118,7 +118,7 @@ mod tests {
         labelled(&vec![(&[][..], 1.0); count])
     }
 
-    /// With placement's leader beside s2.
+    /// With placement's leader colocated with s2.
     fn first_regions(plan: &Plan, view: RegionMap, first_id: u64) -> Vec<Region> {
         super::first_regions(plan, view, &Config::default(), Some(StoreId(2)), first_id)
     }

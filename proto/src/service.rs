@@ -24,7 +24,7 @@ pub trait RegionService: Send + Sync + 'static {
 
     /// Has a replica that does not lead serve a linearizable range, if that costs less than a read at the leader; `None`: it does not. If
     /// it answers anything but a range, ask the leader.
-    fn range_beside(
+    fn follower_read(
         &self,
         region: RegionId,
         epoch: RegionEpoch,

@@ -37,7 +37,7 @@ const REQUEST_BYTES: usize = 8 << 10;
 /// The same for an idle stream.
 const RESTING_BYTES: usize = 4 << 10;
 /// For a single reader, asking the leader how far it is takes as long as asking it for the key. Several readers share one such request.
-pub const BESIDE_FROM: usize = 8;
+pub const FOLLOWER_READS_FROM: usize = 8;
 /// etcd's default for `--watch-progress-notify-interval`.
 pub const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -86,7 +86,7 @@ pub struct ProxyConfig {
     /// The same for one connection.
     pub max_resting_of_client: usize,
     /// From this many requests in progress on, ranges whose leader is elsewhere are served by replicas in this process.
-    pub beside_from: usize,
+    pub follower_reads_from: usize,
     /// Maximum duration of a request. A shorter timeout of the client takes precedence.
     pub request_timeout: Duration,
     /// Interval of progress notifications for idle watches that request them. Up to a tenth is added at random.
@@ -140,7 +140,7 @@ impl ProxyConfig {
             max_in_flight_of_client: MAX_IN_FLIGHT_OF_CLIENT,
             max_resting: MAX_RESTING,
             max_resting_of_client: MAX_RESTING_OF_CLIENT,
-            beside_from: BESIDE_FROM,
+            follower_reads_from: FOLLOWER_READS_FROM,
             request_timeout: request_timeout(),
             watch_progress_interval: WATCH_PROGRESS_INTERVAL,
             watch_shards: 1,

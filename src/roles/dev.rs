@@ -20,7 +20,7 @@ use braid_world::world;
 use super::links::Links;
 use super::peer_port::{DeferredStore, PeerPort};
 use super::process::Process;
-use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
+use super::proxy_part::{self, Colocated, ProxyIdentity, ProxyPart};
 use super::store_part::{self, StorePart};
 use crate::args::roles::DevArgs;
 use crate::args::types::Url;
@@ -149,8 +149,8 @@ impl Dev {
         ports: Waiting,
         peers: &mut PeerPort,
     ) -> Result<()> {
-        let mut beside = Beside::new(member.proxies(), self.folder.path());
-        stores.iter().for_each(|open| beside.add(&open.store));
+        let mut colocated = Colocated::new(member.proxies(), self.folder.path());
+        stores.iter().for_each(|open| colocated.add(&open.store));
         let identity = ProxyIdentity {
             cluster_id: self.membership.cluster_id,
             member_id: self.membership.me().id,
@@ -158,7 +158,7 @@ impl Dev {
             client_urls: client_urls.clone(),
             peer_urls: vec![self.membership.me().url.clone()],
         };
-        let proxy = ProxyPart::start(identity, &self.args.client, links, beside, ports, &self.process);
+        let proxy = ProxyPart::start(identity, &self.args.client, links, colocated, ports, &self.process);
         let result = tokio::select! {
             () = self.say_ready(&client_urls) => Ok(()),
             () = self.process.stop.wanted() => Ok(()),

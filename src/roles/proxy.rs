@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::links::Links;
 use super::process::Process;
-use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
+use super::proxy_part::{self, Colocated, ProxyIdentity, ProxyPart};
 use crate::args::roles::ProxyArgs;
 use crate::args::types::Url;
 use crate::listen::Ports;
@@ -64,7 +64,7 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
         has_stopped: true,
         ..ProxyHeartbeatRequest::default()
     };
-    let proxy = ProxyPart::start(identity, &args.client, &links, Beside::default(), ports, &process);
+    let proxy = ProxyPart::start(identity, &args.client, &links, Colocated::default(), ports, &process);
     let result = tokio::select! {
         () = process.stop.wanted() => Ok(()),
         () = links.placement.is_left_behind() => Err(anyhow!(

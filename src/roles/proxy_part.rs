@@ -43,7 +43,7 @@ pub struct ProxyIdentity {
 
 /// The other parts of the process.
 #[derive(Default)]
-pub struct Beside {
+pub struct Colocated {
     /// Return the condition of its stores.
     stores: Vec<Box<dyn Fn() -> Condition + Send + Sync>>,
     /// The member list as known to its placement member.
@@ -51,7 +51,7 @@ pub struct Beside {
     folder: Option<PathBuf>,
 }
 
-impl Beside {
+impl Colocated {
     /// A process with this data folder, and with a placement member that knows `members`. Stores are added later.
     pub fn new(members: Vec<ProxyMember>, folder: &Path) -> Self {
         Self { members, folder: Some(folder.to_owned()), ..Self::default() }
@@ -86,7 +86,7 @@ impl ProxyPart {
         identity: ProxyIdentity,
         client: &ClientArgs,
         links: &Links,
-        beside: Beside,
+        colocated: Colocated,
         ports: Waiting,
         process: &Process,
     ) -> Self {
@@ -94,7 +94,7 @@ impl ProxyPart {
             warn!(%url, "only clients on this machine can dial the addresses in the member list; see --advertise-client-urls");
         }
         let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
-        let Beside { stores, members, folder } = beside;
+        let Colocated { stores, members, folder } = colocated;
         let has_stores = !stores.is_empty();
         let read = move || database(&stores);
         let config = ProxyConfig {

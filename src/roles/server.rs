@@ -22,7 +22,7 @@ use super::links::Links;
 use super::member::{self, Settled};
 use super::peer_port::{DeferredStore, PeerPort};
 use super::process::Process;
-use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
+use super::proxy_part::{self, Colocated, ProxyIdentity, ProxyPart};
 use super::store_part::{self, StorePart};
 use crate::args::roles::ServerArgs;
 use crate::args::types::Url;
@@ -155,8 +155,8 @@ impl Server {
     ) -> Result<ExitCode> {
         let (dir, storage): (PathBuf, _) = (self.folder.part(STORE)?, &self.args.storage);
         let store = StorePart::open(dir, registered, storage, 1, links, &self.fabric, &self.store).await?;
-        let mut beside = Beside::new(member.proxies(), self.folder.path());
-        beside.add(&store);
+        let mut colocated = Colocated::new(member.proxies(), self.folder.path());
+        colocated.add(&store);
         let identity = ProxyIdentity {
             cluster_id: self.membership.cluster_id,
             member_id: self.membership.me().id,
@@ -164,7 +164,7 @@ impl Server {
             client_urls: self.client_urls.clone(),
             peer_urls: vec![self.membership.me().url.clone()],
         };
-        let proxy = ProxyPart::start(identity, &self.args.client, links, beside, ports, &self.process);
+        let proxy = ProxyPart::start(identity, &self.args.client, links, colocated, ports, &self.process);
         // Other stores may depend on the data of a removed server until it has been copied.
         let (removed, refused) = (member.removed(), store.refused());
         let gone = async {

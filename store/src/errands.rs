@@ -10,7 +10,7 @@ use crate::frontier::Promise;
 use crate::leases::{self, Revocations};
 use crate::merge::Wheel;
 use crate::multi;
-use crate::read::beside::Beside;
+use crate::read::follower_read::FollowerReads;
 use crate::region::{Errands, RegionPeer};
 use crate::regions::Regions;
 use crate::watch::Publisher;
@@ -29,7 +29,7 @@ pub struct PerStore {
 pub struct PerRegion {
     live: Live,
     promise: Promise,
-    beside: Beside,
+    follower_reads: FollowerReads,
     wheel: Wheel,
 }
 
@@ -45,8 +45,8 @@ impl RegionPeer {
     }
 
     /// Reads that wait until the region's leader lets them read here.
-    pub fn beside(&self) -> &Beside {
-        &self.errands().beside
+    pub fn follower_reads(&self) -> &FollowerReads {
+        &self.errands().follower_reads
     }
 
     /// Held by the task that carries out the region's merge.

@@ -34,8 +34,8 @@ use crate::request_scope::{RequestScope, Unanswered};
 
 mod at_length;
 mod behind;
-pub mod beside;
 pub mod cold;
+pub mod follower_read;
 mod txn;
 
 pub use at_length::{Asker, at_length, in_time};

@@ -164,14 +164,14 @@ impl RegionService for LocalRegions {
         }
     }
 
-    fn range_beside(
+    fn follower_read(
         &self,
         region: RegionId,
         epoch: RegionEpoch,
         range: &RangeRequest,
         timeout: Duration,
     ) -> Option<BoxFuture<RegionResponse>> {
-        read::beside::range(&self.regions.get(region)?, range, epoch, timeout)
+        read::follower_read::range(&self.regions.get(region)?, range, epoch, timeout)
     }
 
     fn can_be_followed(&self) -> bool {

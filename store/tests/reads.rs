@@ -159,7 +159,7 @@ async fn readers_beside_writers_miss_nothing() {
 /// Once nobody writes, all replicas that do not lead answer as their leader would, and none misses what was acknowledged before it was
 /// asked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_read_beside_their_leader_and_miss_nothing() {
+async fn follower_reads_miss_nothing() {
     const PUTS: i64 = 10;
     let cluster = two_regions().await;
     let acknowledged = Arc::new(AtomicI64::new(put(&cluster, 1, "a", "first").await));
@@ -175,7 +175,7 @@ async fn replicas_read_beside_their_leader_and_miss_nothing() {
                 if before == i64::MAX {
                     return;
                 }
-                let answer = cluster.store(store).local().range_beside(RegionId(1), HALVES, &range, DEADLINE);
+                let answer = cluster.store(store).local().follower_read(RegionId(1), HALVES, &range, DEADLINE);
                 let answer = match answer {
                     Some(answer) => answer.await.result.expect("a result"),
                     None => region_response::Result::Refusal(Refusal::default()),

@@ -120,8 +120,8 @@ impl MemberList {
     /// Adds the versions of those in one process with one of `stores`: they share its address.
     fn add_versions(&mut self, stores: &[StoreView]) {
         for member in &mut self.members {
-            let beside = stores.iter().find(|store| store.peer_addr == member.peer_addr && !store.is_removed());
-            member.version = beside.map_or_else(String::new, |store| store.version.clone());
+            let colocated = stores.iter().find(|store| store.peer_addr == member.peer_addr && !store.is_removed());
+            member.version = colocated.map_or_else(String::new, |store| store.version.clone());
         }
     }
 
@@ -202,9 +202,9 @@ mod tests {
             ..MemberState::default()
         };
         let mut list = MemberList::from(vec![member("n1", "10.0.0.1:2380"), member("p2", "10.0.0.2:2380")]);
-        let beside = StoreView { version: "0.1.0+1a2b3c4d5".to_owned(), ..store(1, "up", None) };
+        let colocated = StoreView { version: "0.1.0+1a2b3c4d5".to_owned(), ..store(1, "up", None) };
         let removed = StoreView { version: "0.0.9".to_owned(), ..store(2, "removed", None) };
-        list.add_versions(&[removed, beside]);
+        list.add_versions(&[removed, colocated]);
         assert_eq!(
             list.text(),
             "MEMBER            NAME  ADDRESS        ROLE   STATE    VERSION\n\

@@ -83,7 +83,7 @@ pub struct RegionMap {
     /// Every store that has joined, or that a region names.
     stores: BTreeMap<StoreId, StoreView>,
     /// The store in the same process as placement's leader.
-    beside_leader: Option<StoreId>,
+    colocated_with_leader: Option<StoreId>,
     location_labels: Vec<String>,
     preference: Preference,
     teams: Teams,

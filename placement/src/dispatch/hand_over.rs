@@ -23,11 +23,11 @@ pub fn check(shared: &Shared, term: Term) {
     let heir = {
         let memory = shared.memory(term);
         let map = memory.map();
-        let beside = |member| map.store(at(&shared.addr_of(member), &stores, map)?);
+        let colocated = |member| map.store(at(&shared.addr_of(member), &stores, map)?);
         let planner = memory.dispatch.planner();
         let named = members.iter().filter(|member| planner.config().leader_members.contains(&member.name));
         let named: Vec<u64> = named.filter(|_| !planner.is_paused(Kind::Zones)).map(|member| member.id).collect();
-        heir(&peers, shared.member, &named, beside).map(|peer| peer.id)
+        heir(&peers, shared.member, &named, colocated).map(|peer| peer.id)
     };
     if let Some(heir) = heir {
         shared.sequencer.offer(term, PeerId(heir));
@@ -48,15 +48,15 @@ fn at(addr: &str, stores: &[Store], map: &RegionMap) -> Option<StoreId> {
     there.min_by_key(|id| (map.store(*id).map_or(u64::MAX, silence), Reverse(*id)))
 }
 
-/// The member that should lead instead of `own`. `named`: the preferred members. `beside` returns the store beside each member.
+/// The member that should lead instead of `own`. `named`: the preferred members. `colocated` returns the store colocated with each member.
 fn heir<'a, 'p>(
     peers: &'p [Peer],
     own: u64,
     named: &[u64],
-    beside: impl Fn(u64) -> Option<&'a StoreView>,
+    colocated: impl Fn(u64) -> Option<&'a StoreView>,
 ) -> Option<&'p Peer> {
     let drawbacks = |member: u64| {
-        let store = beside(member);
+        let store = colocated(member);
         (
             store.is_some_and(|store| store.slow.is_some()),
             !named.contains(&member),
@@ -64,7 +64,7 @@ fn heir<'a, 'p>(
         )
     };
     let is_well = |member: u64| {
-        beside(member).map_or(named.contains(&member), |store| store.is_fit_to_lead() && store.is_fresh())
+        colocated(member).map_or(named.contains(&member), |store| store.is_fit_to_lead() && store.is_fresh())
     };
     let better = peers
         .iter()

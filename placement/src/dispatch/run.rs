@@ -67,7 +67,7 @@ fn schedule(shared: &Shared, term: Term, meters: &Meters) -> Option<RemoveStore>
     let memory = &mut *guard;
     shared.replica.read(|state| memory.dispatch.sync(state, &memory.presence, &shared.setup.defaults));
     let neighbour = super::hand_over::neighbour(shared, memory.dispatch.planner.map());
-    memory.dispatch.planner.map_mut().set_beside_leader(neighbour);
+    memory.dispatch.planner.map_mut().set_colocated_with_leader(neighbour);
     memory.dispatch.tick();
     memory.heat.maybe_sample(memory.dispatch.planner().map(), memory.dispatch.now_ms());
     let now = Instant::now();

@@ -70,8 +70,8 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeout
         let header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
         return Ok(RangeResponse { header, ..Default::default() });
     }
-    if shared.in_flight.count() >= shared.config.beside_from
-        && let Some(answer) = shared.regions.ask_beside(&span, &request, timeouts)
+    if shared.in_flight.count() >= shared.config.follower_reads_from
+        && let Some(answer) = shared.regions.try_follower_read(&span, &request, timeouts)
         && let Ok(answer) = timeout_at(timeouts.deadline, answer).await
     {
         match answer.result {

@@ -165,7 +165,7 @@ enum How<'a> {
         happened: &'a [TxnId],
         /// For the primary, if the other locks are requested at the same time: the term in which it must be granted, and the newest lock of
         /// that leader that was known before.
-        beside: Option<(u64, u64)>,
+        parallel: Option<(u64, u64)>,
     },
 }
 
@@ -283,12 +283,12 @@ impl Locks {
     }
 
     async fn ask(&self, part: &Part, how: How<'_>, timeouts: Timeouts) -> Result<LockAnswer, NotLocked> {
-        let (decided, beside) = match how {
+        let (decided, parallel) = match how {
             How::Wait => (Vec::new(), None),
-            How::Try { happened, beside } => (happened.to_vec(), beside),
+            How::Try { happened, parallel } => (happened.to_vec(), parallel),
         };
         let (primary_region, (primary_term, primary_seq)) =
-            beside.map_or((0, (0, 0)), |beside| (part.region.0, beside));
+            parallel.map_or((0, (0, 0)), |parallel| (part.region.0, parallel));
         let op = region_request::Op::Lock(LockRequest {
             txn: Some(self.txn),
             primary: self.primary.clone(),

@@ -279,7 +279,7 @@ impl RegionClient {
 
     /// Has the replica in this process serve a linearizable range over `span`, if its region's leader is in another process and answers.
     /// `None`: there is no such replica, or it does not serve the range.
-    pub fn ask_beside(
+    pub fn try_follower_read(
         &self,
         span: &KeyRange,
         range: &RangeRequest,
@@ -292,7 +292,7 @@ impl RegionClient {
         if !is_led_elsewhere || route.trouble.any() || !route.range.contains_range(span) {
             return None;
         }
-        service.range_beside(route.region, route.epoch, range, Duration::from_millis(timeouts.left_ms().into()))
+        service.follower_read(route.region, route.epoch, range, Duration::from_millis(timeouts.left_ms().into()))
     }
 
     /// Returns when the region of `route` answers: at once, unless it is in trouble. This is for callers that would delay others while they

@@ -221,10 +221,14 @@ impl Machine {
         }
         let _leaves = store.as_ref().map(|store| self.serve_store(store, &regions, &fabric, &store_routes));
 
-        // With `beside_from: 1`, a few clients take the paths that otherwise need many.
+        // With `follower_reads_from: 1`, a few clients take the paths that otherwise need many.
         let auth = AuthConfig { bcrypt_cost: BCRYPT_COST, ..AuthConfig::default() };
-        let config =
-            ProxyConfig { beside_from: 1, watch_shards: 2, auth, ..ProxyConfig::new(cluster, id, name(self.number)) };
+        let config = ProxyConfig {
+            follower_reads_from: 1,
+            watch_shards: 2,
+            auth,
+            ..ProxyConfig::new(cluster, id, name(self.number))
+        };
         let proxy = self.has_proxy().then(|| Proxy::start(config, Arc::clone(&client), Arc::clone(&numbers), regions));
         let serving = async {
             let Some(proxy) = &proxy else { return pending().await };

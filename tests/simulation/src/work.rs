@@ -102,14 +102,14 @@ impl RegionService for Regions {
         Watched::begin(request.clone(), most, || self.0.call(request))
     }
 
-    fn range_beside(
+    fn follower_read(
         &self,
         region: RegionId,
         epoch: RegionEpoch,
         range: &RangeRequest,
         timeout: Duration,
     ) -> Option<BoxFuture<RegionResponse>> {
-        let serving = self.0.range_beside(region, epoch, range, timeout)?;
+        let serving = self.0.follower_read(region, epoch, range, timeout)?;
         let read = ReadRequest { range: Some(range.clone()), ..ReadRequest::default() };
         let request = RegionRequest { region_id: region.0, op: Some(Op::Read(read)), ..RegionRequest::default() };
         Some(Watched::begin(request, for_range(range), || serving))

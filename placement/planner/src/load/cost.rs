@@ -2,9 +2,9 @@
 //!
 //! | Region | What counts |
 //! |---|---|
-//! | Its leader gathers (`strain`) | Only that the store beside the sequencer leads it. Leaders that an administrator has placed stay |
+//! | Its leader gathers (`strain`) | Only that the store colocated with the sequencer leads it. Leaders that an administrator has placed stay |
 //! | The scheduler [`owns`] it | The sum of squares of the stores' work, and of their work as leaders |
-//! | Any other | The sum of squares of the stores' numbers of leaders. If that stays the same, the store beside the sequencer wins |
+//! | Any other | The sum of squares of the stores' numbers of leaders. If that stays the same, the store colocated with the sequencer wins |
 //!
 //! A move must clearly reduce its sum, so moving comes to an end. The term for leaders' work gives all stores the same mix, which keeps
 //! them even although the ratio of a leader's work to a follower's is only an estimate.
@@ -188,10 +188,10 @@ impl<'a> Cost<'a> {
         gain > 0.0 && from.led() - to.led() > self.tolerated()
     }
 
-    /// Whether `to` is beside the sequencer, where asking for a revision needs no network, and a transfer leaves the two as even.
+    /// Whether `to` is colocated with the sequencer, where asking for a revision needs no network, and a transfer leaves the two as even.
     fn is_nearer(&self, from: &StoreView, to: &StoreView) -> bool {
-        let is_beside = self.pass.map.beside_leader().is_some_and(|store| store.id == to.id);
-        is_beside && from.led() - to.led() >= (1.0 / from.weight).midpoint(1.0 / to.weight)
+        let is_colocated = self.pass.map.colocated_with_leader().is_some_and(|store| store.id == to.id);
+        is_colocated && from.led() - to.led() >= (1.0 / from.weight).midpoint(1.0 / to.weight)
     }
 
     fn by_work(&self, one: &Move) -> Option<Gain> {

@@ -117,7 +117,8 @@ pub fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
         balance.loaded_until_ms = now_ms + MEMORY_MS;
     }
     let pays = config.gather_ops > 0 && (is_small(map) || now_ms < balance.loaded_until_ms);
-    let near = map.beside_leader().filter(|store| pays && !is_wide && !balance.spreads() && may_gather(map, store));
+    let near =
+        map.colocated_with_leader().filter(|store| pays && !is_wide && !balance.spreads() && may_gather(map, store));
     balance.gathers_on = near.map(|store| store.id);
     map.balance = balance;
 }

@@ -53,8 +53,8 @@ impl RegionMap {
     }
 
     /// The store in the same process as placement's leader, if there is one.
-    pub fn beside_leader(&self) -> Option<&StoreView> {
-        self.store(self.beside_leader?)
+    pub fn colocated_with_leader(&self) -> Option<&StoreView> {
+        self.store(self.colocated_with_leader?)
     }
 
     /// The order in which regions prefer stores.
@@ -77,8 +77,8 @@ impl RegionMap {
     }
 
     /// Sets the store that is in the same process as placement's leader.
-    pub fn set_beside_leader(&mut self, store: Option<StoreId>) {
-        self.beside_leader = store;
+    pub fn set_colocated_with_leader(&mut self, store: Option<StoreId>) {
+        self.colocated_with_leader = store;
     }
 
     /// Sets the stores that count as slow. All others do not.

@@ -26,33 +26,33 @@ fn led(sim: &Sim) -> [usize; 3] {
 }
 
 /// Moves placement's leader into the process of a store, and waits until nothing moves.
-fn beside(sim: &mut Sim, store: u64) {
-    sim.planner.map_mut().set_beside_leader(Some(StoreId(store)));
+fn colocate(sim: &mut Sim, store: u64) {
+    sim.planner.map_mut().set_colocated_with_leader(Some(StoreId(store)));
     sim.run_to_rest(300);
 }
 
 #[test]
 fn schedule_leads_the_only_region_beside_placements_leader() {
     let mut sim = cluster(1, &[500]);
-    beside(&mut sim, 1);
+    colocate(&mut sim, 1);
     assert_eq!((led(&sim), sim.counts.transfers), ([1, 0, 0], 0));
-    beside(&mut sim, 3);
+    colocate(&mut sim, 3);
     assert_eq!((led(&sim), sim.counts.transfers), ([0, 0, 1], 1));
-    beside(&mut sim, 2);
+    colocate(&mut sim, 2);
     assert_eq!((led(&sim), sim.counts.transfers), ([0, 1, 0], 2));
 }
 
 #[test]
 fn schedule_leaves_leaders_with_nothing_to_do_and_those_that_an_administrator_chose() {
     let mut idle = cluster(1, &[3]);
-    beside(&mut idle, 2);
+    colocate(&mut idle, 2);
     assert_eq!(led(&idle), [1, 0, 0]);
 
     let mut sim = cluster(1, &[500]);
     let (region, now_ms) = (sim.planner.map().region(RegionId(1)).unwrap().clone(), sim.now_ms);
     let (_, order) = sim.planner.start(Plan::transfer(&region, StoreId(3)), now_ms).unwrap();
     sim.at(10, order.expect("the order is sent at once"));
-    beside(&mut sim, 2);
+    colocate(&mut sim, 2);
     assert_eq!((led(&sim), sim.counts.transfers), ([0, 0, 1], 1));
 }
 
@@ -63,7 +63,7 @@ fn schedule_comes_to_rest_as_even_as_before_wherever_placement_is_led() {
         let ops: Vec<u64> = (0..1 + dice.roll(12)).map(|_| 20 + dice.roll(2_000) as u64).collect();
         let mut sim = cluster(seed, &ops);
         for store in [3, 1, 2] {
-            beside(&mut sim, store);
+            colocate(&mut sim, store);
             let led = led(&sim);
             let (most, least) = (led.iter().max().unwrap(), led.iter().min().unwrap());
             assert!(most - least <= 1, "seed {seed}, {ops:?}: {led:?}");
@@ -77,7 +77,7 @@ fn led_at(sim: &mut Sim, busy_percent: u32) -> [usize; 3] {
     sim.planner.map_mut().store_mut(StoreId(1)).pace = StorePace { busy_percent, ..StorePace::default() };
     let until_ms = sim.now_ms + 10_000;
     while sim.now_ms < until_ms {
-        beside(sim, 1);
+        colocate(sim, 1);
     }
     led(sim)
 }

@@ -57,8 +57,8 @@ fn any_start(seed: u64) -> Sim {
         (on, bytes, Load { ops, written: ops * [0, 100, 3_000][dice.roll(3)] })
     });
     let mut one = || 1 + dice.roll(stores) as u64;
-    let (beside, drained, lost) = (one(), one(), one());
-    sim.planner.map_mut().set_beside_leader(Some(StoreId(beside)));
+    let (colocated, drained, lost) = (one(), one(), one());
+    sim.planner.map_mut().set_colocated_with_leader(Some(StoreId(colocated)));
     if stores > replicas && dice.one_in(4) {
         sim.planner.map_mut().store_mut(StoreId(drained)).draining = true;
     }

@@ -224,7 +224,7 @@ fn three_servers_split_only_if_the_others_have_cores_to_spare() {
     let mut model = Model::new(1, 3, 2.0);
     model.run(120);
     model.leader_cost = 8.0;
-    model.sim.planner.map_mut().set_beside_leader(Some(StoreId(1)));
+    model.sim.planner.map_mut().set_colocated_with_leader(Some(StoreId(1)));
     model.machine_percent = 98;
     model.run(120);
     assert_eq!((model.sim.counts.splits, model.sim.counts.transfers), (0, 0));

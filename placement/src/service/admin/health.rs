@@ -180,13 +180,13 @@ impl Scene<'_> {
     }
 
     /// Whether a store is in the process of a member: they share an address.
-    fn is_beside(&self, store: StoreId, member: &MemberState) -> bool {
+    fn is_colocated(&self, store: StoreId, member: &MemberState) -> bool {
         self.records.get(&store).is_some_and(|record| record.store.peer_addr == member.peer_addr)
     }
 
     /// The stores in the process of a member. There are two if it has lost its folder.
-    fn beside(&self, member: &MemberState) -> Vec<&StoreView> {
-        let there = |store: &&StoreView| store.state != StoreState::Removed && self.is_beside(store.id, member);
+    fn colocated(&self, member: &MemberState) -> Vec<&StoreView> {
+        let there = |store: &&StoreView| store.state != StoreState::Removed && self.is_colocated(store.id, member);
         self.map().stores().filter(there).collect()
     }
 

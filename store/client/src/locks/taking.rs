@@ -42,31 +42,31 @@ impl<'a> Taking<'a> {
     /// Takes all locks.
     pub async fn run(mut self) -> Result<(Locks, Vec<GrantedLock>), NotLocked> {
         let primary = &self.parts[0];
-        let beside = self.terms.beside(primary.region, primary.key()).filter(|_| self.parts.len() > 1);
-        if beside.is_some() {
-            match self.try_rest(beside).await? {
+        let parallel = self.terms.parallel(primary.region, primary.key()).filter(|_| self.parts.len() > 1);
+        if parallel.is_some() {
+            match self.try_rest(parallel).await? {
                 Tried::All => return Ok((self.locks, self.taken)),
                 Tried::InTheWay if !self.taken.is_empty() => {}
                 Tried::InTheWay => self.begin_again().await,
             }
         }
         loop {
-            self.wait_for_next(beside).await?;
+            self.wait_for_next(parallel).await?;
             if self.taken.len() == self.parts.len() || matches!(self.try_rest(None).await?, Tried::All) {
                 return Ok((self.locks, self.taken));
             }
         }
     }
 
-    /// Tries all locks that are left at once. `beside`: the primary's is one of them, and must be granted in this term.
-    async fn try_rest(&mut self, beside: Option<(u64, u64)>) -> Result<Tried, NotLocked> {
+    /// Tries all locks that are left at once. `parallel`: the primary's is one of them, and must be granted in this term.
+    async fn try_rest(&mut self, parallel: Option<(u64, u64)>) -> Result<Tried, NotLocked> {
         // One of them may have to wait, and the primary needs signs of life meanwhile.
         self.hold();
         let first = self.taken.len();
         let left = &self.parts[first..];
         self.locks.asked.extend(left.iter().map(|part| part.key().clone()));
         let asked = left.iter().enumerate().map(|(at, part)| {
-            let how = How::Try { happened: &self.happened, beside: beside.filter(|_| at == 0) };
+            let how = How::Try { happened: &self.happened, parallel: parallel.filter(|_| at == 0) };
             self.locks.ask(part, how, self.timeouts)
         });
         let answers: Vec<LockAnswer> = join_all(asked).await.into_iter().collect::<Result<_, _>>()?;
@@ -107,8 +107,8 @@ impl<'a> Taking<'a> {
         Ok(Tried::InTheWay)
     }
 
-    /// Takes the next lock, and waits for whatever is in the way. `beside`: the term in which the primary was tried.
-    async fn wait_for_next(&mut self, beside: Option<(u64, u64)>) -> Result<(), NotLocked> {
+    /// Takes the next lock, and waits for whatever is in the way. `parallel`: the term in which the primary was tried.
+    async fn wait_for_next(&mut self, parallel: Option<(u64, u64)>) -> Result<(), NotLocked> {
         let at = self.taken.len();
         let part = &self.parts[at];
         self.locks.asked.push(part.key().clone());
@@ -116,7 +116,7 @@ impl<'a> Taking<'a> {
         if let LockAnswer::Taken { lock, happened, .. } = answer {
             if at == 0 {
                 // If the leader's term has changed, that was why the first attempt was refused.
-                let refused = beside.is_some_and(|(term, _)| term == lock.token.term);
+                let refused = parallel.is_some_and(|(term, _)| term == lock.token.term);
                 match refused || !happened.is_empty() {
                     true => self.terms.met(part.key()),
                     false => self.terms.met_nobody(part.key()),

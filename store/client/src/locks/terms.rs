@@ -35,7 +35,7 @@ const HAPPENED_MAX: usize = 16;
 impl LockTerms {
     /// The term in which the primary `key` of `region` may be locked at the same time as the others, and the newest known lock of its
     /// leader.
-    pub(super) fn beside(&self, region: RegionId, key: &Bytes) -> Option<(u64, u64)> {
+    pub(super) fn parallel(&self, region: RegionId, key: &Bytes) -> Option<(u64, u64)> {
         let term = self.terms.get(&region).map(|term| *term);
         term.filter(|_| !self.is_wanted(key))
     }

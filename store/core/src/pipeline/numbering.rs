@@ -120,7 +120,7 @@ impl<R, W> Reign<R, W> {
                     (Some(counter), counter - 1)
                 }
                 Numbering::Known(revision) => (Some(revision), revision - 1),
-                Numbering::Beside | Numbering::None => (None, counter),
+                Numbering::ResponseBound | Numbering::None => (None, counter),
             };
             self.fill(&mut item, own, before);
             self.numbers.forget(item.applied_seq);

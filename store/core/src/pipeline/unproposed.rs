@@ -19,7 +19,7 @@ pub enum Numbering {
     /// It changes keys at a revision that was assigned elsewhere.
     Known(i64),
     /// It changes no keys, but its response contains a bound.
-    Beside,
+    ResponseBound,
     /// It changes no keys, and needs no revision.
     None,
 }

@@ -11,11 +11,11 @@ const GIVEN_UP: &str =
 
 pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let impact = |member: &MemberState| {
-        let stores = scene.beside(member);
+        let stores = scene.colocated(member);
         if !stores.is_empty() {
             return Some(Impact::of(scene, &stores));
         }
-        let had_store = scene.records.keys().any(|store| scene.is_beside(*store, member));
+        let had_store = scene.records.keys().any(|store| scene.is_colocated(*store, member));
         had_store.then(|| Impact { is_given_up: true, ..Impact::default() })
     };
     judge(scene.members, impact, found);

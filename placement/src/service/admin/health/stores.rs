@@ -61,7 +61,7 @@ fn silent(scene: &Scene<'_>, store: &StoreView, found: &mut Findings) {
         }
         _ if !scene.is_silent(id) => {}
         // The finding about the placement member in the same process says it.
-        _ if scene.members.iter().any(|member| !member.silent.is_empty() && scene.is_beside(id, member)) => {}
+        _ if scene.members.iter().any(|member| !member.silent.is_empty() && scene.is_colocated(id, member)) => {}
         _ if !scene.dispatch().may_need(id) => {
             let remove = format!(", or remove it with `braid admin store remove {id}`");
             let remove = if scene.is_long_silent(id) { remove.as_str() } else { "" };

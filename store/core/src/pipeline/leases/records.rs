@@ -32,7 +32,7 @@ impl<R, W> Evaluator<'_, R, W> {
         add_range(&mut row.ranges, &self.lasting.region.range());
         let response = region_response::Result::GrantLease(GrantLeaseResponse { revision: BEFORE });
         let item = self.lease_item(to, id, Some(row), Became::Granted, response);
-        self.reign.push(Item { numbering: Numbering::Beside, ..item });
+        self.reign.push(Item { numbering: Numbering::ResponseBound, ..item });
     }
 
     /// Adds a range to the record of a lease.
@@ -84,7 +84,7 @@ impl<R, W> Evaluator<'_, R, W> {
     /// Deletes a lease and all of its keys in one entry.
     fn delete_lease(&mut self, to: Option<R>, id: i64, changes: Vec<Change>) {
         let (numbering, revision) =
-            if changes.is_empty() { (Numbering::Beside, BEFORE) } else { (Numbering::Own, OWN) };
+            if changes.is_empty() { (Numbering::ResponseBound, BEFORE) } else { (Numbering::Own, OWN) };
         let response = region_response::Result::RevokeLease(RevokeLeaseResponse { revision });
         let item = self.lease_item(to, id, None, Became::Gone(None), response);
         if !changes.is_empty() {

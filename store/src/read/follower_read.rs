@@ -31,7 +31,7 @@ const REST_MAX: Duration = Duration::from_secs(4);
 
 /// The reads that wait at one replica for its leader's confirmation.
 #[derive(Default)]
-pub struct Beside(Mutex<Turns<oneshot::Sender<bool>>>);
+pub struct FollowerReads(Mutex<Turns<oneshot::Sender<bool>>>);
 
 /// Serves `range` at this replica. `None`: the leader should read it.
 pub fn range(
@@ -48,7 +48,7 @@ pub fn range(
     region.shared().note_request();
     let (sender, receiver) = oneshot::channel();
     let applied = region.handle().applied_index();
-    let turn = region.beside().0.lock().join(sender, applied, Instant::now())?;
+    let turn = region.follower_reads().0.lock().join(sender, applied, Instant::now())?;
     if turn == Turn::Ask {
         region.shared().runtime.spawn(ask(Arc::clone(region)));
     }
@@ -66,12 +66,12 @@ pub fn range(
 /// Asks the leader as long as reads wait for its confirmation.
 async fn ask(region: Arc<RegionPeer>) {
     loop {
-        let waiting = region.beside().0.lock().next();
+        let waiting = region.follower_reads().0.lock().next();
         if waiting.is_empty() {
             return;
         }
         let is_here = frontier::has_newest(&region).await;
-        region.beside().0.lock().answered(is_here, Instant::now());
+        region.follower_reads().0.lock().answered(is_here, Instant::now());
         for reader in waiting {
             _ = reader.send(is_here);
         }
