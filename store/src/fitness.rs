@@ -47,7 +47,7 @@ pub async fn run(
         sabotage!(V2, let hangs = false);
         shared.log_hangs.store(hangs, Ordering::Relaxed);
         if hangs {
-            shared.errands.publisher.disconnect_all();
+            shared.hooks.publisher.disconnect_all();
         }
     }
 }

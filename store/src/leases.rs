@@ -242,7 +242,7 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
         pipeline.reign()
     });
     let Some(reign) = reign else { return };
-    let (cluster, shared) = (Arc::clone(&peer.shared().cluster), Arc::clone(&peer.shared().errands.revocations));
+    let (cluster, shared) = (Arc::clone(&peer.shared().cluster), Arc::clone(&peer.shared().hooks.revocations));
     drop(peer);
     let range = |range: LeaseRange| KeyRange { start: range.start, end: range.end };
     let ranges: Vec<KeyRange> = ranges.into_iter().map(range).collect();

@@ -14,7 +14,7 @@
 //! - Modules that work with regions: `read`, `frontier`, `leases`, `multi`, `merge`, `orders`, `watch`, `hash`, `backup`, `restore`,
 //!   `reports`.
 //! - `request_scope`: whether a peer may answer for some keys now. The only way from a request to a region's data.
-//! - `region` depends on none of these. It calls them through `errands`.
+//! - `region` depends on none of these. It calls them through `hooks`.
 //! - What regions are built on: `engine`, `load`, `flow`, `space`.
 //!
 //! The behaviour of a store depends only on its input and the clock, so that a simulation can repeat it step by step in one thread:
@@ -36,13 +36,13 @@ mod copy_rate;
 mod counts;
 mod earlier_writes;
 pub mod engine;
-mod errands;
 mod fitness;
 mod flow;
 mod force;
 mod frontier;
 mod hash;
 mod heartbeat;
+mod hooks;
 mod in_progress;
 mod leases;
 mod load;

@@ -3,7 +3,7 @@
 //! ```text
 //!   requests, orders, merges ─┐                        ┌─► raft, numbers, answers
 //!   numbers, outcomes ────────┼─► with ─► pipeline ────┤
-//!   the host: `machine` ──────┘                        └─► other regions, and followers of this one: [`Errands`]
+//!   the host: `machine` ──────┘                        └─► other regions, and followers of this one: [`RegionHooks`]
 //! ```
 //!
 //! The modules that do something with regions, such as leases, merges, watches and transactions over several regions, depend on this one.
@@ -55,7 +55,7 @@ use unrest::Mark;
 pub use answers::{etcd_error, refusal};
 pub use barrier::{LOCKS_BLOCKED_MAX, Undrained};
 pub use commit_groups::StoreCommitGroups;
-pub use effects::Errands;
+pub use effects::RegionHooks;
 pub use ended::Ended;
 pub use requester::Requester;
 pub use shared::{Busy, Peers, Shared};
@@ -76,8 +76,8 @@ pub struct RegionPeer {
     /// Its state, for code that does not ask the pipeline.
     life: Life,
     shared: Arc<Shared>,
-    /// What the modules behind [`Errands`] keep with each region.
-    errands: <Self as Errands>::PerRegion,
+    /// What the modules behind [`RegionHooks`] keep with each region.
+    hooks: <Self as RegionHooks>::PerRegion,
     /// Tells the caller that is waiting for a barrier whether it stands.
     drained: Mutex<Option<oneshot::Sender<bool>>>,
     load: Load,
@@ -123,7 +123,7 @@ impl RegionPeer {
             handle,
             life: Life::default(),
             shared,
-            errands: Default::default(),
+            hooks: Default::default(),
             drained: Mutex::new(None),
             load: Load::default(),
             listed: AtomicBool::new(false),
@@ -157,9 +157,9 @@ impl RegionPeer {
         &self.shared
     }
 
-    /// What the modules behind [`Errands`] keep with this region.
-    pub fn errands(&self) -> &<Self as Errands>::PerRegion {
-        &self.errands
+    /// What the modules behind [`RegionHooks`] keep with this region.
+    pub fn hooks(&self) -> &<Self as RegionHooks>::PerRegion {
+        &self.hooks
     }
 
     /// The counters of its load.

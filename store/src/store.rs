@@ -24,10 +24,10 @@ use tokio::time::Instant;
 use crate::compaction::{self, Compaction};
 use crate::counts;
 use crate::engine::{self, Boundary, EngineOptions};
-use crate::errands::PerStore;
 use crate::fitness;
 use crate::flow::{self, Flow};
 use crate::heartbeat::{CpuMeter, Heartbeat, Times, Unled};
+use crate::hooks::PerStore;
 use crate::machine::Machine;
 use crate::multi;
 use crate::orders::Orders;
@@ -146,7 +146,7 @@ impl Store {
         addresses: AddressBook,
     ) -> Result<Self, OpenError> {
         let shared = shared_state(&config, numbers, &cluster);
-        let (space, publisher) = (Arc::clone(&shared.space), Arc::clone(&shared.errands.publisher));
+        let (space, publisher) = (Arc::clone(&shared.space), Arc::clone(&shared.hooks.publisher));
         let engine =
             EngineOptions { block_cache_bytes: config.block_cache_bytes, memtable_bytes: config.memtable_bytes };
         let regions = Arc::new(Regions::new(Arc::clone(&shared)));
@@ -358,7 +358,7 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
         cache_misses: 0.into(),
         busy_percent_max: 0_u32.into(),
         is_asked: false.into(),
-        errands: PerStore { publisher, revocations: Arc::default() },
+        hooks: PerStore { publisher, revocations: Arc::default() },
     })
 }
 

@@ -22,8 +22,8 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::engine::{Boundary, EngineOptions, buffer};
-use crate::errands::PerStore;
 use crate::flow::Flow;
+use crate::hooks::PerStore;
 use crate::machine::Machine;
 use crate::readers::Readers;
 use crate::region::{Busy, Ended, Shared, Unrest};
@@ -98,7 +98,7 @@ impl TestStore {
             cache_misses: 0.into(),
             busy_percent_max: 0_u32.into(),
             is_asked: false.into(),
-            errands: PerStore { publisher, revocations: Arc::default() },
+            hooks: PerStore { publisher, revocations: Arc::default() },
         });
         let region = |id| Region {
             id,

@@ -58,7 +58,7 @@ pub struct Hub {
     state: Mutex<State>,
     /// Its size is limited by what exists: each piece is in it at most once under its current id, and each subscription once for each time
     /// when its receiver was full.
-    errands: mpsc::UnboundedSender<Errand>,
+    jobs: mpsc::UnboundedSender<PlacerJob>,
     stop: watch::Sender<bool>,
     gauges: Gauges,
     begun: Instant,
@@ -78,7 +78,7 @@ struct State {
 }
 
 /// The work of the placer.
-enum Errand {
+enum PlacerJob {
     Place { piece: u64, range: KeyRange, attempt: u32, trouble: Trouble },
     Resume(SubscriptionId),
 }
@@ -116,7 +116,7 @@ impl Hub {
         cluster_id: ClusterId,
         limits: Limits,
     ) -> Arc<Self> {
-        let (errands, line) = mpsc::unbounded_channel();
+        let (jobs, line) = mpsc::unbounded_channel();
         let state = State {
             merge: Merge::new(limits),
             charge: Charge::default(),
@@ -143,7 +143,7 @@ impl Hub {
             numbers,
             cluster_id,
             state,
-            errands,
+            jobs,
             stop,
             gauges,
             begun: Instant::now(),
@@ -152,7 +152,7 @@ impl Hub {
         tokio::spawn(async move {
             tokio::select! {
                 biased;
-                () = placer.run_errands(line) => {}
+                () = placer.run_jobs(line) => {}
                 () = placer.probe() => {}
                 // The sender lives as long as the hub, which this task references.
                 _ = stopped.wait_for(|stopped| *stopped) => {}
@@ -195,7 +195,7 @@ impl Hub {
                 match effect {
                     Effect::Place { piece, range, attempt, trouble } => {
                         // This fails only if the hub has stopped.
-                        _ = self.errands.send(Errand::Place { piece, range, attempt, trouble });
+                        _ = self.jobs.send(PlacerJob::Place { piece, range, attempt, trouble });
                     }
                     Effect::Follow { store, order } => {
                         let id = order.id;
@@ -325,7 +325,7 @@ impl Hub {
         sender
     }
 
-    async fn run_errands(&self, mut line: mpsc::UnboundedReceiver<Errand>) {
+    async fn run_jobs(&self, mut line: mpsc::UnboundedReceiver<PlacerJob>) {
         let (mut placing, mut patient) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut again = VecDeque::new();
         loop {
@@ -338,14 +338,14 @@ impl Hub {
                 biased;
                 Some(()) = placing.next(), if !placing.is_empty() => {}
                 Some(()) = patient.next(), if !patient.is_empty() => {}
-                errand = line.recv(), if placing.len() < PLACING_MAX => match errand {
-                    Some(Errand::Place { piece, range, attempt, trouble }) if attempt < PATIENT => {
+                job = line.recv(), if placing.len() < PLACING_MAX => match job {
+                    Some(PlacerJob::Place { piece, range, attempt, trouble }) if attempt < PATIENT => {
                         placing.push(self.place(piece, range, attempt, trouble));
                     }
-                    Some(Errand::Place { piece, range, attempt, trouble }) => {
+                    Some(PlacerJob::Place { piece, range, attempt, trouble }) => {
                         again.push_back((piece, range, attempt, trouble));
                     }
-                    Some(Errand::Resume(id)) => {
+                    Some(PlacerJob::Resume(id)) => {
                         let newest = self.newest();
                         self.with(|merge| merge.resume(id, newest));
                     }
@@ -451,7 +451,7 @@ impl Source for Hub {
 
     fn resume(&self, id: SubscriptionId) {
         // This fails only if the hub has stopped.
-        _ = self.errands.send(Errand::Resume(id));
+        _ = self.jobs.send(PlacerJob::Resume(id));
     }
 
     fn frontier(&self, id: SubscriptionId) -> Option<i64> {

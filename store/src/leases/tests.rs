@@ -99,7 +99,7 @@ async fn a_revocation_ends_when_its_leader_does_not_lead_any_more() {
     assert!(matches!(registered.await.expect("an answer").result, Some(region_response::Result::RegisterLease(_))));
 
     // No revocation gets its turn, so none can end by itself.
-    let revocations = Arc::clone(&peer.shared().errands.revocations);
+    let revocations = Arc::clone(&peer.shared().hooks.revocations);
     let turns = revocations.turns.acquire_many(REVOCATIONS_MAX as u32).await.expect("never closed");
     assert!(!is_revoking(peer.weak(), LEASE).await, "it lives");
     let (reply, _revoked) = oneshot::channel();

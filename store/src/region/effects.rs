@@ -7,7 +7,7 @@
 //! | `Judge`, `Reply`, `Wake`, `Drained` | notifying the caller | |
 //! | `Resume` | a task of its own | `resume` |
 //! | `Broken` | raft, which begins a new term | |
-//! | `Carry`, `Ask` | modules that know other regions: [`Errands`] | `carried`, `on_outcome` |
+//! | `Carry`, `Ask` | modules that know other regions: [`RegionHooks`] | `carried`, `on_outcome` |
 //! | `Register`, `Revoke` | the same | `registered`, `lease_keys_gone`, `lease_keys_stay` |
 
 use std::sync::Arc;
@@ -29,8 +29,8 @@ use super::{CommitGroup, Effects, RegionPeer, Requester, Waker};
 const _: () = assert!(EFFECT_BYTES_MAX + ROWS_BYTES_MAX + BATCH_BYTES_MAX < PROPOSAL_BYTES_MAX);
 
 /// What a region needs from the modules that know other regions, or that follow it. It knows them only through this trait, which is
-/// implemented once for [`RegionPeer`], in `errands.rs`. So these are plain calls. None of them waits for anything.
-pub trait Errands {
+/// implemented once for [`RegionPeer`], in `hooks.rs`. So these are plain calls. None of them waits for anything.
+pub trait RegionHooks {
     /// What these modules share in a store.
     type PerStore;
     /// What they keep with each region.

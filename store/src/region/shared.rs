@@ -12,7 +12,7 @@ use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::{Ended, Errands, RegionPeer, StoreCommitGroups, Unrest};
+use super::{Ended, RegionHooks, RegionPeer, StoreCommitGroups, Unrest};
 use crate::engine::Boundary;
 use crate::flow::Flow;
 use crate::readers::Readers;
@@ -54,8 +54,8 @@ pub struct Shared {
     pub cache_misses: AtomicU32,
     /// The highest `StorePace::busy_percent` since the last sweep was due.
     pub busy_percent_max: AtomicU32,
-    /// What the modules behind [`Errands`] share.
-    pub errands: <RegionPeer as Errands>::PerStore,
+    /// What the modules behind [`RegionHooks`] share.
+    pub hooks: <RegionPeer as RegionHooks>::PerStore,
 }
 
 impl Shared {

@@ -1,4 +1,4 @@
-//! The errands of regions ([`Errands`]): which modules run them, and the state that these modules keep.
+//! The hooks of regions ([`RegionHooks`]): which modules run them, and the state that these modules keep.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::leases::{self, Revocations};
 use crate::merge::Wheel;
 use crate::multi;
 use crate::read::follower_read::FollowerReads;
-use crate::region::{Errands, RegionPeer};
+use crate::region::{RegionHooks, RegionPeer};
 use crate::regions::Regions;
 use crate::watch::Publisher;
 use crate::watch::live::Live;
@@ -36,33 +36,33 @@ pub struct PerRegion {
 impl RegionPeer {
     /// The follows of this region, which receive what is applied.
     pub fn live(&self) -> &Live {
-        &self.errands().live
+        &self.hooks().live
     }
 
     /// The region's frontier, as far as this replica has been told.
     pub fn promise(&self) -> &Promise {
-        &self.errands().promise
+        &self.hooks().promise
     }
 
     /// Reads that wait until the region's leader lets them read here.
     pub fn follower_reads(&self) -> &FollowerReads {
-        &self.errands().follower_reads
+        &self.hooks().follower_reads
     }
 
     /// Held by the task that carries out the region's merge.
     pub fn wheel(&self) -> &Wheel {
-        &self.errands().wheel
+        &self.hooks().wheel
     }
 }
 
 impl Regions {
     /// Sends the events of regions to watches.
     pub fn publisher(&self) -> &Arc<Publisher> {
-        &self.shared().errands.publisher
+        &self.shared().hooks.publisher
     }
 }
 
-impl Errands for RegionPeer {
+impl RegionHooks for RegionPeer {
     type PerStore = PerStore;
     type PerRegion = PerRegion;
 
@@ -89,13 +89,13 @@ impl Errands for RegionPeer {
 
     fn tell_numbered(&self) {
         if self.live().any() {
-            self.shared().errands.publisher.numbered();
+            self.shared().hooks.publisher.numbered();
         }
     }
 
     fn tell_frontier(&self) {
         if self.live().any() {
-            self.shared().errands.publisher.applied();
+            self.shared().hooks.publisher.applied();
         }
     }
 }
