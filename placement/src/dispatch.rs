@@ -2,7 +2,7 @@
 //! `planner`.
 //!
 //! ```text
-//!  heartbeats ──────────────► Dispatch ──► Planner ──► Queue ──► carry ──► the region's leader
+//!  heartbeats ──────────────► Dispatch ──► Planner ──► Queue ──► send ───► the region's leader
 //!  replicated state ── sync ─────┘ one tick a second    one order per operator    │
 //!       stores, weights, labels, drains, settings, pauses                         │
 //!                                   ▲                                             │
@@ -35,12 +35,12 @@ use crate::membership::roll;
 use crate::presence::Presence;
 use crate::state::{self, State};
 
-mod carry;
 mod hand_over;
 mod meters;
 mod needed;
 pub mod notes;
 pub mod run;
+mod send;
 pub mod spare_ids;
 mod stores;
 #[cfg(test)]

@@ -66,8 +66,8 @@ impl RegionHooks for RegionPeer {
     type PerStore = PerStore;
     type PerRegion = PerRegion;
 
-    fn carry(&self, record: LockToken, txn: TxnId, revision: i64, share: Share) {
-        self.shared().runtime.spawn(multi::carry(self.weak(), record, txn, revision, share));
+    fn deliver(&self, record: LockToken, txn: TxnId, revision: i64, share: Share) {
+        self.shared().runtime.spawn(multi::deliver(self.weak(), record, txn, revision, share));
     }
 
     fn ask(&self, lock: LockToken, txn: TxnId, primary: Bytes) {

@@ -29,7 +29,7 @@ const DELIVER_TIMEOUT: Duration = Duration::from_secs(5);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a failed attempt to deliver a share: its region had no leader for [`DELIVER_TIMEOUT`]. It stays short, because the share's
 /// keys are locked until it is delivered.
-const CARRY_BACKOFF: Backoff = Backoff::from_millis(200, 2_000);
+const DELIVER_BACKOFF: Backoff = Backoff::from_millis(200, 2_000);
 
 /// Ticks every region that has locks or leases, until `stop` is set.
 pub async fn tick(regions: Arc<Regions>, mut stop: watch::Receiver<bool>) {
@@ -45,10 +45,10 @@ pub async fn tick(regions: Arc<Regions>, mut stop: watch::Receiver<bool>) {
 }
 
 /// Delivers a share until it is done, or until this peer no longer leads. Then the next leader finds the record (rule M6).
-pub async fn carry(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, revision: i64, share: Share) {
+pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, revision: i64, share: Share) {
     let (anchor, under) = (share.key.clone(), share.token.unwrap_or_default());
     let op = region_request::Op::Commit(CommitRequest { txn: Some(txn), revision, share: Some(share) });
-    let mut backoff = CARRY_BACKOFF;
+    let mut backoff = DELIVER_BACKOFF;
     loop {
         let Some(region) = record.upgrade() else { return };
         let Some(term) = region.with(|pipeline, _| pipeline.leading()) else { return };
@@ -61,7 +61,9 @@ pub async fn carry(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, revis
             return;
         }
         match answer {
-            Ok(region_response::Result::Commit(_)) => return region.with(|pipeline, _| pipeline.carried(token, under)),
+            Ok(region_response::Result::Commit(_)) => {
+                return region.with(|pipeline, _| pipeline.delivered(token, under));
+            }
             other => {
                 tracing::warn!(?other, region = %region.id(), revision, "a share of a transaction is not done yet")
             }

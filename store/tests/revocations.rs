@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use crate::transactions::cluster::{Cluster, LETTERS, World};
-use crate::transactions::faults::Carrying;
+use crate::transactions::faults::Delivery;
 
 const LEASE: i64 = 7;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -249,7 +249,7 @@ async fn outlives_whoever_has_begun_it(stage: Stage) {
     let before = put(&world, &["u/1"], LEASE).await;
     match stage {
         Stage::Marked => world.sequencer.stop(),
-        Stage::Decided => world.faults.carry(Carrying::Fails),
+        Stage::Decided => world.faults.set_delivery(Delivery::Fails),
     }
     let revocation = region_request::Op::RevokeLease(RevokeLeaseRequest { id: LEASE });
     // It is answered when the lease is gone, and not before.
@@ -260,7 +260,7 @@ async fn outlives_whoever_has_begun_it(stage: Stage) {
     cluster.kill(1).await;
     match stage {
         Stage::Marked => world.sequencer.restart(),
-        Stage::Decided => world.faults.carry(Carrying::Works),
+        Stage::Decided => world.faults.set_delivery(Delivery::Works),
     }
     // The next leader continues by itself. This question about the lease waits until the lease is gone.
     let state = region_request::Op::LeaseState(LeaseStateRequest { id: LEASE, at_once: false });

@@ -10,8 +10,8 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::carry::carry;
 use super::meters::Meters;
+use super::send::send;
 use super::{notes, spare_ids};
 use crate::leader::Shared;
 use crate::presence::DISCONNECTED;
@@ -88,7 +88,7 @@ async fn give(shared: &Shared, term: Term) {
     loop {
         while under_way.len() < ORDERS_MAX {
             let Some(order) = shared.memory(term).dispatch.next_order() else { break };
-            under_way.push(carry(shared, term, order));
+            under_way.push(send(shared, term, order));
         }
         tokio::select! {
             // Continues with orders in progress before it sends new ones. Each iteration looks for new orders anyway.

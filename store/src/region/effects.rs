@@ -7,7 +7,7 @@
 //! | `Judge`, `Reply`, `Wake`, `Drained` | notifying the caller | |
 //! | `Resume` | a task of its own | `resume` |
 //! | `Broken` | raft, which begins a new term | |
-//! | `Carry`, `Ask` | modules that know other regions: [`RegionHooks`] | `carried`, `on_outcome` |
+//! | `Deliver`, `Ask` | modules that know other regions: [`RegionHooks`] | `delivered`, `on_outcome` |
 //! | `Register`, `Revoke` | the same | `registered`, `lease_keys_gone`, `lease_keys_stay` |
 
 use std::sync::Arc;
@@ -36,8 +36,8 @@ pub trait RegionHooks {
     /// What they keep with each region.
     type PerRegion: Default;
 
-    /// Makes sure that another region does its share of a transaction. See [`Effect::Carry`].
-    fn carry(&self, record: LockToken, txn: TxnId, revision: i64, share: Share);
+    /// Makes sure that another region does its share of a transaction. See [`Effect::Deliver`].
+    fn deliver(&self, record: LockToken, txn: TxnId, revision: i64, share: Share);
 
     /// Asks for the outcome of a transaction that has locks here. See [`Effect::Ask`].
     fn ask(&self, lock: LockToken, txn: TxnId, primary: Bytes);
@@ -132,7 +132,7 @@ impl RegionPeer {
                 self.give_up(term);
                 broken(Invariant::Evaluation, format_args!("{} stopped leading in {term}: {why}", self.id()));
             }
-            Effect::Carry { token, txn, revision, share } => self.carry(token, txn, revision, share),
+            Effect::Deliver { token, txn, revision, share } => self.deliver(token, txn, revision, share),
             Effect::Ask { token, txn, primary } => self.ask(token, txn, primary),
             Effect::Register { question, lease, range } => self.register(question, lease, range),
             Effect::Revoke { lease, ranges } => self.revoke(lease, ranges),

@@ -24,7 +24,7 @@ const CHUNK_BYTES_MIN: usize = 4 << 10;
 
 /// What happens to the shares that primaries deliver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Carrying {
+pub enum Delivery {
     /// They arrive.
     #[default]
     Works,
@@ -74,7 +74,7 @@ struct State {
     isolated: HashSet<u64>,
     /// This store is isolated after it has sent this many chunks of a wipe.
     isolate_after: Option<(u64, u32)>,
-    carrying: Carrying,
+    delivery: Delivery,
     unanswered: HashSet<LockToken>,
     no_questions: bool,
     /// How many questions for reads were refused at once; `None`: they are not.
@@ -130,8 +130,8 @@ impl Faults {
     }
 
     /// Sets what happens to shares on their way.
-    pub fn carry(&self, carrying: Carrying) {
-        self.change(|state| state.carrying = carrying);
+    pub fn set_delivery(&self, delivery: Delivery) {
+        self.change(|state| state.delivery = delivery);
     }
 
     /// Sets whether participants can ask primaries.
@@ -318,12 +318,12 @@ impl Faults {
             }
             Some(region_request::Op::Commit(commit)) if from != CLIENT => {
                 let token = commit.share.as_ref().and_then(|share| share.token).unwrap_or_default();
-                let lose = match state.carrying {
-                    Carrying::Works => false,
-                    Carrying::Fails => return Err(Failed::Lost),
-                    Carrying::OnlyOf(txn) if commit.txn != Some(txn) => return Err(Failed::Lost),
-                    Carrying::OnlyOf(_) => false,
-                    Carrying::AnswersOnce => state.unanswered.insert(token),
+                let lose = match state.delivery {
+                    Delivery::Works => false,
+                    Delivery::Fails => return Err(Failed::Lost),
+                    Delivery::OnlyOf(txn) if commit.txn != Some(txn) => return Err(Failed::Lost),
+                    Delivery::OnlyOf(_) => false,
+                    Delivery::AnswersOnce => state.unanswered.insert(token),
                 };
                 state.arrived += 1;
                 drop(state);

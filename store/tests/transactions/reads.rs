@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use super::cluster::{Cluster, World};
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part, TIME_TO_LIVE, absent, after, text, wiped};
-use super::faults::Carrying;
+use super::faults::Delivery;
 use super::witness::{Expect, Witness};
 
 /// Longer than a read takes that waits for nothing, and shorter than the life of any lock.
@@ -83,7 +83,7 @@ async fn a_share_that_is_taken_back_is_not_read_around() {
     let mut coordinator = Coordinator::seed(&world, "back", 1, &[Part::of('a'), Part::of('n')]).await;
     let witness = Witness::watch(&coordinator);
     coordinator.lock_all().await;
-    world.faults.carry(Carrying::Fails);
+    world.faults.set_delivery(Delivery::Fails);
     let decided = coordinator.decide().await;
     let DecisionResult::Revision(revision) = decided else { panic!("{decided:?}") };
     world.sequencer.stop();
@@ -95,8 +95,8 @@ async fn a_share_that_is_taken_back_is_not_read_around() {
     world.sequencer.asked_in_vain().await;
     // ... and then the share arrives.
     let arrived = world.faults.arrived();
-    world.faults.carry(Carrying::Works);
-    timeout(LIMIT, world.faults.arrived_since(arrived)).await.expect("the share is carried");
+    world.faults.set_delivery(Delivery::Works);
+    timeout(LIMIT, world.faults.arrived_since(arrived)).await.expect("the share is delivered");
     assert!(witness.sees_it_at(revision).await, "what has happened at {revision} is there");
     let refused = unnumbered.await.expect("the put ends");
     assert!(matches!(refused, Err(region_response::Result::Refusal(_))), "{refused:?}");
@@ -125,7 +125,7 @@ async fn a_leader_that_waits_is_not_taken_for_gone() {
     let world = Arc::clone(&cluster.world);
     let mut coordinator = Coordinator::seed(&world, "held", 1, &[Part::of('a'), Part::of('n')]).await;
     coordinator.lock_all().await;
-    world.faults.carry(Carrying::Fails);
+    world.faults.set_delivery(Delivery::Fails);
     assert!(matches!(coordinator.decide().await, DecisionResult::Revision(_)));
     let floor = put(&world, "n/other/1").await.expect("a put beside the lock");
     assert_eq!(counts_at_replicas(&world, "n/other/", "n/other0", floor).await, [1; 3]);

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::POINTS;
 use super::cluster::{Cluster, POLL_INTERVAL, World, anchor};
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part, TIME_TO_LIVE};
-use super::faults::Carrying;
+use super::faults::Delivery;
 use super::sequencer::Losing;
 use super::witness::{Expect, Witness};
 
@@ -69,7 +69,7 @@ pub enum Step {
     /// The decision of such a transaction is applied, and its chunks are in progress.
     WipeDecided,
     /// The decision is applied at the primary, but no other region knows of it.
-    DecidedNotCarried,
+    DecidedNotDelivered,
     /// The victim has done some chunks of a wipe, but not all.
     Wiping,
 }
@@ -148,11 +148,11 @@ async fn run(crashes: &[Crash]) {
 async fn run_one(cluster: &mut Cluster, crash: Crash, points: &[Point]) -> usize {
     cluster.arrange().await;
     let world = Arc::clone(&cluster.world);
-    world.faults.carry(match crash {
+    world.faults.set_delivery(match crash {
         // No share arrives anywhere before the crash has happened.
-        Crash::Leader | Crash::Isolation | Crash::Transfer => Carrying::Fails,
-        Crash::ShareAnswers => Carrying::AnswersOnce,
-        _ => Carrying::Works,
+        Crash::Leader | Crash::Isolation | Crash::Transfer => Delivery::Fails,
+        Crash::ShareAnswers => Delivery::AnswersOnce,
+        _ => Delivery::Works,
     });
     let (wiping, others): (Vec<Point>, Vec<Point>) = points.iter().partition(|point| point.step == Step::Wiping);
     let mut runs = join_all(others.into_iter().zip(1..).map(|(point, number)| Run::begin(&world, point, number))).await;
@@ -174,11 +174,11 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [Run]) {
         Crash::Coordinator | Crash::ShareAnswers => {}
         Crash::Leader | Crash::QuietLeader => {
             cluster.kill(VICTIM).await;
-            faults.carry(Carrying::Works);
+            faults.set_delivery(Delivery::Works);
         }
         Crash::Isolation => {
             faults.isolate(VICTIM);
-            faults.carry(Carrying::Works);
+            faults.set_delivery(Delivery::Works);
             runs.iter()
                 .filter(|run| run.point.then == Then::DecidesInVain)
                 .for_each(|run| run.coordinator.send_decision());
@@ -190,7 +190,7 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [Run]) {
         }
         Crash::Transfer => {
             cluster.lead(VICTIMS_REGION, VICTIM % 3 + 1).await;
-            faults.carry(Carrying::Works);
+            faults.set_delivery(Delivery::Works);
         }
         Crash::Sequencer => {
             world.sequencer.stop();
@@ -273,7 +273,7 @@ impl Run {
             Step::ParticipantReleased => coordinator.release(1).await,
             Step::DecisionSent | Step::WipeSent => coordinator.send_decision(),
             Step::WipeDecided => decided = coordinator.decide().await,
-            Step::DecidedNotCarried => {
+            Step::DecidedNotDelivered => {
                 let arrived = world.faults.arrived();
                 decided = coordinator.decide().await;
                 assert_eq!(world.faults.arrived(), arrived, "{}: no share has arrived", point.name);
@@ -281,7 +281,7 @@ impl Run {
             }
             Step::Wiping => {
                 world.faults.isolate_after_chunks(VICTIM, 4);
-                world.faults.carry(Carrying::OnlyOf(coordinator.txn));
+                world.faults.set_delivery(Delivery::OnlyOf(coordinator.txn));
                 coordinator.send_decision();
                 let isolated = tokio::time::timeout(LIMIT, world.faults.isolated(VICTIM)).await;
                 assert!(isolated.is_ok(), "{}: the wipe never began", point.name);

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::cluster::Cluster;
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part, absent, existing};
-use super::faults::Carrying;
+use super::faults::Delivery;
 use super::witness::{Expect, Witness};
 
 /// A split that waits for nothing takes less.
@@ -64,7 +64,7 @@ async fn shares_arrive_though_the_primarys_region_was_split() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
     for (number, name, child) in [(1, "moves", 21), (2, "remains", 22)] {
-        world.faults.carry(Carrying::Fails);
+        world.faults.set_delivery(Delivery::Fails);
         let mut coordinator = Coordinator::seed(&world, name, number, &[Part::of('a'), Part::of('n')]).await;
         let witness = Witness::watch(&coordinator);
         coordinator.lock_all().await;
@@ -74,7 +74,7 @@ async fn shares_arrive_though_the_primarys_region_was_split() {
         let split = cluster.split(&at, child).await;
         assert!(is_done(&split), "{name}: {split:?}");
         assert!(cluster.lock_rows() > 0, "{name}: the record is still there");
-        world.faults.carry(Carrying::Works);
+        world.faults.set_delivery(Delivery::Works);
         witness.judge(Expect::Done, decided).await;
         cluster.forgets_all_locks(LIMIT).await;
     }

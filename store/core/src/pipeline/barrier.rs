@@ -197,7 +197,7 @@ impl<R, W> Pipeline<R, W> {
             (false, 0) => Since::Before,
             (false, _) => Since::Lately,
         };
-        let elsewhere = match (oldest.is_record(), oldest.to_carry.first()) {
+        let elsewhere = match (oldest.is_record(), oldest.undelivered.first()) {
             (false, _) => Elsewhere::Primary(oldest.row.primary.clone()),
             (true, Some(share)) => Elsewhere::Share(RegionId(share.region_id)),
             (true, None) => Elsewhere::Nowhere,

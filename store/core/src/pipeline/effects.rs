@@ -84,8 +84,8 @@ pub enum Effect<R, W> {
         why: String,
     },
     /// The transaction has happened at `revision`. Send `share` to its region, again and again until it is done, then call
-    /// [`super::Pipeline::carried`].
-    Carry {
+    /// [`super::Pipeline::delivered`].
+    Deliver {
         /// The token of the record.
         token: LockToken,
         txn: TxnId,

@@ -146,10 +146,10 @@ impl<R, W> Pipeline<R, W> {
 
     /// The share for the lock `share` is done; `token` is the transaction's record. This may be called any number of times, because a share
     /// may be delivered in several terms at once.
-    pub fn carried(&mut self, token: LockToken, share: LockToken) {
+    pub fn delivered(&mut self, token: LockToken, share: LockToken) {
         let Some(reign) = self.state.reign_mut() else { return };
         if let Some(record) = reign.locks.get_mut(token) {
-            record.to_carry.retain(|left| *left != share);
+            record.undelivered.retain(|left| *left != share);
         }
         // A record whose shares are done blocks nobody, so many of them are deleted together.
         let done = reign.locks.iter().filter(|lock| lock.is_done()).count();
@@ -298,7 +298,7 @@ impl<R, W> Reign<R, W> {
         }
         for token in self.locks.applied(seq) {
             if let Some(lock) = self.locks.get(token) {
-                carry(lock, effects);
+                deliver(lock, effects);
             }
         }
         self.schedule_steps();
@@ -306,9 +306,9 @@ impl<R, W> Reign<R, W> {
     }
 
     /// Continues everything that was decided before the reign began.
-    pub fn carry_all(&mut self, effects: &mut Vec<Effect<R, W>>) {
+    pub fn deliver_all(&mut self, effects: &mut Vec<Effect<R, W>>) {
         for lock in self.locks.iter().filter(|lock| lock.row.revision > 0) {
-            carry(lock, effects);
+            deliver(lock, effects);
         }
         self.schedule_steps();
     }
@@ -330,9 +330,9 @@ impl<R, W> Reign<R, W> {
     }
 }
 
-fn carry<R, W>(lock: &Lock, effects: &mut Vec<Effect<R, W>>) {
+fn deliver<R, W>(lock: &Lock, effects: &mut Vec<Effect<R, W>>) {
     for share in &lock.row.shares {
-        effects.push(Effect::Carry {
+        effects.push(Effect::Deliver {
             token: lock.token(),
             txn: lock.row.txn.unwrap_or_default(),
             revision: lock.row.revision,

@@ -116,8 +116,8 @@ impl<R, W> Pipeline<R, W> {
         self.enter(State::Following, effects);
         sabotage!(O2, let locks = Vec::new());
         let mut reign = Reign::new(led, locks, leases, &mut self.lasting);
-        reign.carry_all(effects);
-        sabotage!(M6, effects.retain(|effect| !matches!(effect, Effect::Carry { .. })));
+        reign.deliver_all(effects);
+        sabotage!(M6, effects.retain(|effect| !matches!(effect, Effect::Deliver { .. })));
         reign.revoke_all(self.lasting.now, effects);
         self.state = State::Leading(Box::new(reign));
     }

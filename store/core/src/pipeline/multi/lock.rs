@@ -46,7 +46,7 @@ pub struct Lock {
     /// The transaction's number, if it is known.
     pub known: Option<i64>,
     /// Locks in other regions whose shares are not known to be done.
-    pub to_carry: Vec<LockToken>,
+    pub undelivered: Vec<LockToken>,
     /// The number of ticks since the lock was created, or since this term began.
     pub age: u32,
     /// The number of ticks since the last sign of life: of the coordinator for a record, otherwise of the primary. If there was none, the
@@ -63,7 +63,7 @@ pub struct Lock {
 impl Lock {
     /// A lock that item `made` creates.
     pub fn new(row: StoredLock, made: u64) -> Self {
-        let (later_than, to_carry) = (row.floor, to_carry(&row));
+        let (later_than, undelivered) = (row.floor, undelivered(&row));
         let known = (row.revision > 0).then_some(row.revision);
         let locked = |exclusive| row.ranges.iter().filter(move |range| range.exclusive == exclusive).map(key_range);
         let (exclusive, shared) = (locked(true).collect(), locked(false).collect());
@@ -83,7 +83,7 @@ impl Lock {
             over: false,
             later_than,
             known,
-            to_carry,
+            undelivered,
             age: 0,
             silent: 0,
             exclusive,
@@ -98,7 +98,7 @@ impl Lock {
         let is_decided_now = self.row.revision == 0;
         self.known = Some(row.revision);
         if is_decided_now {
-            self.to_carry = to_carry(&row);
+            self.undelivered = undelivered(&row);
         }
         (self.row, self.ended, self.stepping) = (row, None, false);
         is_decided_now
@@ -172,10 +172,10 @@ impl Lock {
     }
 
     /// Whether this is the record of a decided transaction that may still hold locks in other regions.
-    pub fn carries(&self) -> bool {
+    pub fn has_undelivered(&self) -> bool {
         match &self.next {
             Some((_, row)) if self.row.revision == 0 => !row.shares.is_empty(),
-            _ => !self.to_carry.is_empty(),
+            _ => !self.undelivered.is_empty(),
         }
     }
 
@@ -208,7 +208,7 @@ impl Lock {
 
     /// Whether only a record is left, and all its shares are done.
     pub fn is_done(&self) -> bool {
-        self.is_only_record() && self.to_carry.is_empty() && self.next.is_none() && self.ended.is_none()
+        self.is_only_record() && self.undelivered.is_empty() && self.next.is_none() && self.ended.is_none()
     }
 
     /// If this returns a revision, the frontier of the keys that the transaction writes must not exceed it (rule F1). An undecided record
@@ -234,7 +234,7 @@ impl Lock {
     }
 }
 
-fn to_carry(record: &StoredLock) -> Vec<LockToken> {
+fn undelivered(record: &StoredLock) -> Vec<LockToken> {
     record.shares.iter().map(|share| share.token.unwrap_or_default()).collect()
 }
 

@@ -207,7 +207,8 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// Transactions that had locked the same keys and were decided here. The response with this list comes after their decision in the log.
     fn decided_before(&self, wanted: &[(KeyRange, bool)]) -> Vec<TxnId> {
-        let before = self.reign.locks.met_by(wanted).filter(|lock| lock.carries()).filter_map(|lock| lock.row.txn);
+        let before =
+            self.reign.locks.met_by(wanted).filter(|lock| lock.has_undelivered()).filter_map(|lock| lock.row.txn);
         before.take(DECIDED_MAX).collect()
     }
 

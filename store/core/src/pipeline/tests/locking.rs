@@ -126,11 +126,11 @@ impl Script {
     }
 
     /// Takes out the shares that the region has to deliver to others.
-    fn carried(&mut self) -> Vec<(LockToken, i64, Share)> {
+    fn delivered(&mut self) -> Vec<(LockToken, i64, Share)> {
         let mut found = Vec::new();
         for effect in std::mem::take(&mut self.effects) {
             match effect {
-                Effect::Carry { token, revision, share, .. } => found.push((token, revision, share)),
+                Effect::Deliver { token, revision, share, .. } => found.push((token, revision, share)),
                 other => self.effects.push(other),
             }
         }
@@ -161,7 +161,7 @@ impl Script {
 
 /// M3, M4: the lock is the record, the decision takes the number, and the record is deleted when every share is done.
 #[test]
-fn a_primary_decides_carries_and_forgets() {
+fn a_primary_decides_delivers_and_forgets() {
     let mut script = Script::leading(10).with_key("a", "old", 5);
     let (token, data) = script.locked(1, lock(M, "a", &["a"], true));
     assert_eq!(data[0].kvs[0].mod_revision, 5);
@@ -172,12 +172,12 @@ fn a_primary_decides_carries_and_forgets() {
     script.number(40);
     assert_eq!(script.answers(), ["2 Decide(DecideResponse { over: false, revision: 41 })"]);
     assert_eq!(script.value("a"), Some(("new".to_owned(), 41)));
-    let carried = script.carried();
-    let [(record, 41, share)] = &carried[..] else { panic!("one share is carried: {carried:?}") };
+    let delivered = script.delivered();
+    let [(record, 41, share)] = &delivered[..] else { panic!("one share is delivered: {delivered:?}") };
     assert_eq!((*record, share.token), (token, Some(ELSEWHERE)));
     assert_eq!(share.changes[0].create_revision, 41, "the placeholder is filled in");
     assert_eq!(script.rows()[0].revision, 41, "the record stays until the share is done");
-    script.pipeline.carried(token, ELSEWHERE);
+    script.pipeline.delivered(token, ELSEWHERE);
     script.pump();
     script.settle();
     assert_eq!(script.rows().len(), 1, "a single record does not get an entry of its own");
@@ -319,12 +319,12 @@ fn every_share_counts_once() {
     script.work(2, decide(vec![share(token, "a", vec![change("a", "new", 5)], vec![1]), other, third]));
     script.number(40);
     for _ in 0..3 {
-        script.pipeline.carried(token, ELSEWHERE);
+        script.pipeline.delivered(token, ELSEWHERE);
         script.pump();
         script.settle();
         assert_eq!(script.rows().len(), 1, "one of two is done");
     }
-    script.pipeline.carried(token, elsewhere_too);
+    script.pipeline.delivered(token, elsewhere_too);
     script.tick();
     script.settle();
     assert!(!script.pipeline.has_locks());
@@ -535,16 +535,16 @@ fn a_new_leader_goes_on_from_the_rows() {
     let other = share(ELSEWHERE, "y", vec![change("y", "new", 0)], vec![1]);
     script.work(3, decide(vec![own, other]));
     script.number(40);
-    assert_eq!(script.carried().len(), 1);
+    assert_eq!(script.delivered().len(), 1);
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     assert!(!script.pipeline.has_locks());
     script.answers();
     let rows = script.rows().into_iter().cloned().collect();
     script.pipeline.on_leader(Term(7), rows, Vec::new(), &mut script.effects);
     script.pump();
-    let carried = script.carried();
-    assert_eq!(carried.len(), 1, "the share is delivered again");
-    assert_eq!(carried[0].1, 41);
+    let delivered = script.delivered();
+    assert_eq!(delivered.len(), 1, "the share is delivered again");
+    assert_eq!(delivered[0].1, 41);
     script.submit(4, put("z", "waits"));
     assert!(script.asks_nothing(), "the undecided lock remains");
     assert!(script.blocker("z", 11).is_some());

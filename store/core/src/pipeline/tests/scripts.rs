@@ -79,7 +79,7 @@ impl World {
             }
             ["done"] => {
                 let share = self.leader(from).token.expect("a lock");
-                self.leader(to).carried(share);
+                self.leader(to).delivered(share);
             }
             ["decide", ref changes @ ..] => {
                 let decision = decide(changes.iter().zip(0..).map(|(changed, sub)| self.share(changed, sub)).collect());
@@ -198,9 +198,9 @@ impl Leader {
     }
 
     /// Another region has done its share.
-    fn carried(&mut self, share: LockToken) {
+    fn delivered(&mut self, share: LockToken) {
         let record = self.token.expect("a record");
-        self.script.pipeline.carried(record, share);
+        self.script.pipeline.delivered(record, share);
         self.script.pump();
     }
 
@@ -282,7 +282,7 @@ impl Leader {
                 (self.askers[reader as usize].clone(), woken.to_owned())
             }
             Effect::Drained(_) => ("placement".to_owned(), "nothing is in flight".to_owned()),
-            Effect::Carry { txn, revision, share, .. } => {
+            Effect::Deliver { txn, revision, share, .. } => {
                 let to = format!("r{}", share.token.unwrap_or_default().region_id);
                 let message = format!("commit @{revision} {}", changed(&share.changes));
                 self.shares.push_back(Work::Commit(CommitRequest { txn: Some(txn), revision, share: Some(share) }));

@@ -61,7 +61,7 @@ fn a_primary_locks_decides_and_deletes_earlier_records_in_one_entry() {
             assert_eq!(script.wants(), wants);
             script.one_entry();
             assert_eq!(script.rows().iter().map(|row| row.revision).collect::<Vec<_>>(), [revision]);
-            script.pipeline.carried(token, ELSEWHERE);
+            script.pipeline.delivered(token, ELSEWHERE);
         }
     }
 }

@@ -76,8 +76,9 @@ fn a_decision_hands_the_key_to_whoever_has_waited_longest() {
         mod_revision = answer.data[0].kvs[0].mod_revision;
         token = answer.token.expect("a lock");
         // The next lock was granted before the last share was done. Now it is.
-        let done = script.carried();
-        done.into_iter().for_each(|(record, _, share)| script.pipeline.carried(record, share.token.expect("a token")));
+        let done = script.delivered();
+        done.into_iter()
+            .for_each(|(record, _, share)| script.pipeline.delivered(record, share.token.expect("a token")));
     }
     assert_eq!(script.pipeline.depth().0, 0, "nobody is left");
 }

@@ -20,7 +20,7 @@ use crate::orders::NoAnswer;
 const ATTEMPT: Duration = Duration::from_secs(12);
 
 /// Sends an order, and passes the answer to the planner.
-pub async fn carry(shared: &Shared, term: Term, order: Order) {
+pub async fn send(shared: &Shared, term: Term, order: Order) {
     let answer = give(shared, term, &order).await;
     {
         let mut memory = shared.memory(term);
