@@ -11,7 +11,7 @@
 //! 4. Cut to `limit`. If this removed keys, `more` is set.
 //! 5. Drop the values if only keys are wanted.
 //!
-//! A [`Sieve`] gets the same result without holding all keys.
+//! A [`TopK`] gets the same result without holding all keys.
 //!
 //! `count` is the number of keys in the range, regardless of limit and filters.
 //!
@@ -26,10 +26,10 @@ use crate::etcd::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResp
 use crate::etcd::mvccpb::KeyValue;
 
 mod filter;
-mod sieve;
+mod top_k;
 
 pub use filter::Filter;
-pub use sieve::Sieve;
+pub use top_k::TopK;
 
 /// How many keys of a range must be read, in key order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -182,7 +182,7 @@ fn many_regions_answer_what_one_would() {
 }
 
 #[test]
-fn a_sieve_leads_to_the_same_response_and_holds_about_twice_the_limit() {
+fn top_k_leads_to_the_same_response_and_holds_about_twice_the_limit() {
     let row =
         |n: i64| -> Row { (format!("k{n:03}").leak(), n * 7 % 5, n * 37 % 101, n * 53 % 211, ROWS[n as usize % 6].4) };
     let rows: Vec<Row> = (0..300).map(row).collect();
@@ -190,9 +190,9 @@ fn a_sieve_leads_to_the_same_response_and_holds_about_twice_the_limit() {
     for (order, target) in orders.into_iter().flatten() {
         for (limit, max_mod_revision, keys_only) in [(1, 0, false), (7, 0, true), (7, 200, false), (20, 5, true)] {
             let request = RangeRequest { max_mod_revision, keys_only, ..request(order, target, limit) };
-            let mut sieve = Sieve::new(&request);
-            let read = rows.iter().take_while(|row| sieve.push(kv(**row)).is_continue()).count();
-            let kept = sieve.into_kept();
+            let mut top_k = TopK::new(&request);
+            let read = rows.iter().take_while(|row| top_k.push(kv(**row)).is_continue()).count();
+            let kept = top_k.into_kept();
             assert!(kept.len() as i64 <= 2 * limit + 1, "{request:?}");
             assert!(order == Descend || target != Key || max_mod_revision == 5 || read < 10, "{request:?}");
             assert_eq!(finish(&request, kept, 300), region(&request, &rows), "{request:?}");

@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
-use braid_proto::range::{Fetch, Filter, Sieve, fetch, finish, finish_filtered, has_filters};
+use braid_proto::range::{Fetch, Filter, TopK, fetch, finish, finish_filtered, has_filters};
 
 use super::run::{ON, Run, Stop, key_value};
 use super::{WaitFor, fail, own_revision};
@@ -159,21 +159,21 @@ fn sift<E>(
     scan: Scan<'_, E>,
     holds: &dyn Fn(usize) -> bool,
 ) -> Result<(Vec<KeyValue>, Option<i64>), E> {
-    let (mut sieve, mut unsure, mut seen, mut flow) = (Sieve::new(request), Vec::new(), 0, ON);
+    let (mut top_k, mut unsure, mut seen, mut flow) = (TopK::new(request), Vec::new(), 0, ON);
     let may_drop = fetch(request) == Fetch::All;
     scan(range, &mut |key, record| {
         seen += 1;
         match key_value(key, record) {
             // Only `shape` can tell whether it passes, and where it belongs.
             kv if may_drop && is_unknown(&kv) => unsure.push(kv),
-            kv => flow = sieve.push(kv),
+            kv => flow = top_k.push(kv),
         }
-        if !holds(sieve.bytes()) {
+        if !holds(top_k.bytes()) {
             flow = ControlFlow::Break(());
         }
         flow
     })?;
-    let mut kvs = sieve.into_kept();
+    let mut kvs = top_k.into_kept();
     if !unsure.is_empty() {
         kvs.append(&mut unsure);
         kvs.sort_by(|a, b| a.key.cmp(&b.key));

@@ -10,7 +10,7 @@ use crate::etcd::etcdserverpb::RangeRequest;
 use crate::etcd::mvccpb::KeyValue;
 
 /// Takes the keys of a range in key order.
-pub struct Sieve<'a> {
+pub struct TopK<'a> {
     request: &'a RangeRequest,
     /// One more than the limit, to see whether there are more.
     wanted: usize,
@@ -20,7 +20,7 @@ pub struct Sieve<'a> {
     bytes: usize,
 }
 
-impl<'a> Sieve<'a> {
+impl<'a> TopK<'a> {
     /// An empty one for `request`.
     pub fn new(request: &'a RangeRequest) -> Self {
         let wanted = limit(request).map_or(usize::MAX, |limit| limit.saturating_add(1));
