@@ -12,7 +12,7 @@
 //! [`wait_for`] waits until a replica has everything up to a revision, however long that takes. A leader waits until nothing is in progress
 //! that may be at or below it, another replica for its leader's answer and then for the index.
 
-mod chase;
+mod leader_query;
 
 use std::pin::pin;
 use std::slice;
@@ -38,12 +38,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::earlier_writes::wait_for_earlier_writes;
 use crate::region::{RegionPeer, refusal};
 use crate::request_scope::RequestScope;
-use chase::{ANSWER_TIMEOUT, Chase, LEADER_WAIT_MAX, Leader};
+use leader_query::{ANSWER_TIMEOUT, LEADER_WAIT_MAX, Leader, LeaderQuery};
 
-pub use chase::Near;
+pub use leader_query::Near;
 
 /// How long a replica that finds no leader continues to look for one, after the read that started the search.
-const CHASE_MAX: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first attempts follow each other without a pause, which is meant for writes. So this starts with a later one.
 const FIRST_ATTEMPT: u32 = 2;
 
@@ -60,7 +60,7 @@ const NEWEST_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct Promise {
     /// Everything up to here is applied, and nothing at or below it will come any more, except in a restore. Never decreases.
     counted: AtomicI64,
-    chase: Mutex<Chase>,
+    query: Mutex<LeaderQuery>,
     /// Notified when one of the two has changed.
     news: Notify,
 }
@@ -79,7 +79,7 @@ impl Promise {
     }
 
     fn leader_has_answered(&self) {
-        self.chase.lock().answered(Instant::now());
+        self.query.lock().answered(Instant::now());
         self.news.notify_waiters();
     }
 
@@ -104,7 +104,7 @@ pub async fn near(region: &Arc<RegionPeer>, floor: i64, within: Duration) -> Nea
     if covers(region, floor) {
         return Near::Reached;
     }
-    if let Some(near) = own_word(region, floor) {
+    if let Some(near) = check_as_leader(region, floor) {
         return near;
     }
     let promise = region.promise();
@@ -117,11 +117,11 @@ pub async fn near(region: &Arc<RegionPeer>, floor: i64, within: Duration) -> Nea
         }
         if region.is_gone() {
             // Here a question ends at once and wakes the readers, who would ask again and again.
-            return Near::Alone;
+            return Near::NoLeader;
         }
-        let wait = promise.chase.lock().join(floor, serving_leader(region), Instant::now());
+        let wait = promise.query.lock().join(floor, serving_leader(region), Instant::now());
         if wait.ask {
-            region.shared().runtime.spawn(chase(Arc::clone(region)));
+            region.shared().runtime.spawn(run_query(Arc::clone(region)));
         }
         if timeout_at(wait.until.min(deadline), news).await.is_err() {
             return if covers(region, floor) { Near::Reached } else { wait.otherwise };
@@ -131,7 +131,7 @@ pub async fn near(region: &Arc<RegionPeer>, floor: i64, within: Duration) -> Nea
 
 /// What the leader can say by itself. The frontier is sampled first, and the lease is checked last (rule F1). `None`: this peer does not
 /// lead, or cannot tell whether it does.
-fn own_word(region: &RegionPeer, floor: i64) -> Option<Near> {
+fn check_as_leader(region: &RegionPeer, floor: i64) -> Option<Near> {
     // `floor` was assigned before, so everything that requests its number from now on gets a greater one.
     let (term, frontier) = region.leads_up_to(floor)?;
     if !region.handle().lease(term) {
@@ -144,23 +144,23 @@ fn own_word(region: &RegionPeer, floor: i64) -> Option<Near> {
     Some(Near::Reached)
 }
 
-/// Asks the leader until this replica has everything that readers need, or no leader has answered for [`CHASE_MAX`].
-async fn chase(region: Arc<RegionPeer>) {
+/// Asks the leader until this replica has everything that readers need, or no leader has answered for [`QUERY_TIMEOUT`].
+async fn run_query(region: Arc<RegionPeer>) {
     let promise = region.promise();
     let (mut begun, mut attempt) = (Instant::now(), FIRST_ATTEMPT);
     loop {
         // A leader that is elected while another one is asked has not been silent yet.
         let asked = serving_leader(&region);
-        let wanted = promise.chase.lock().wanted();
-        let word = word_or_sign_of_life(&region, wanted).await;
-        if matches!(word, Word::NotYet) {
+        let wanted = promise.query.lock().wanted();
+        let reply = ask_leader_with_probe(&region, wanted).await;
+        if matches!(reply, LeaderReply::NotYet) {
             // Readers that are still waiting ask again.
-            promise.chase.lock().put_off();
+            promise.query.lock().put_off();
             return promise.news.notify_waiters();
         }
-        let Word::Confirmed(confirmed) = word else {
-            let ends = begun.elapsed() > CHASE_MAX || region.is_gone();
-            promise.chase.lock().unanswered(asked, Instant::now(), ends);
+        let LeaderReply::Confirmed(confirmed) = reply else {
+            let ends = begun.elapsed() > QUERY_TIMEOUT || region.is_gone();
+            promise.query.lock().unanswered(asked, Instant::now(), ends);
             promise.news.notify_waiters();
             if ends {
                 return;
@@ -175,13 +175,13 @@ async fn chase(region: Arc<RegionPeer>) {
             () = region.destroyed() => return,
             () = region.handle().applied(confirmed.index) => {}
             () = leader_falls_silent(&region) => {
-                promise.chase.lock().unanswered(asked, Instant::now(), true);
+                promise.query.lock().unanswered(asked, Instant::now(), true);
                 return promise.news.notify_waiters();
             }
         }
         promise.count(confirmed.revision);
         (begun, attempt) = (Instant::now(), FIRST_ATTEMPT);
-        let goes_on = promise.chase.lock().applied(here(&region), begun);
+        let goes_on = promise.query.lock().applied(here(&region), begun);
         promise.news.notify_waiters();
         if !goes_on {
             return;
@@ -190,7 +190,7 @@ async fn chase(region: Arc<RegionPeer>) {
 }
 
 /// What a leader says about a revision.
-enum Word {
+enum LeaderReply {
     /// The frontier covers it.
     Confirmed(FrontierResponse),
     /// The leader is there, but cannot confirm that yet.
@@ -199,27 +199,27 @@ enum Word {
     Silence,
 }
 
-/// Like [`word`], but tells a leader that waits from one that is gone. Readers hear of one that waits without delay.
-async fn word_or_sign_of_life(region: &Arc<RegionPeer>, wanted: i64) -> Word {
-    let mut word = pin!(word(region, wanted));
+/// Like [`ask_leader`], but tells a leader that waits from one that is gone. Readers hear of one that waits without delay.
+async fn ask_leader_with_probe(region: &Arc<RegionPeer>, wanted: i64) -> LeaderReply {
+    let mut reply = pin!(ask_leader(region, wanted));
     let probe = async {
         sleep(CONFIRMED_SOON).await;
         is_led(region).await
     };
     tokio::select! {
         biased;
-        word = &mut word => {
-            if matches!(word, Word::NotYet) {
+        reply = &mut reply => {
+            if matches!(reply, LeaderReply::NotYet) {
                 region.promise().leader_has_answered();
                 sleep(BUSY_PAUSE).await;
             }
-            word
+            reply
         }
         true = probe => {
             region.promise().leader_has_answered();
-            match word.await {
-                Word::Silence => Word::NotYet,
-                word => word,
+            match reply.await {
+                LeaderReply::Silence => LeaderReply::NotYet,
+                reply => reply,
             }
         }
     }
@@ -227,7 +227,7 @@ async fn word_or_sign_of_life(region: &Arc<RegionPeer>, wanted: i64) -> Word {
 
 /// Whether a leader answers. It need not wait for anything to confirm revision 0.
 async fn is_led(region: &Arc<RegionPeer>) -> bool {
-    !matches!(word(region, 0).await, Word::Silence)
+    !matches!(ask_leader(region, 0).await, LeaderReply::Silence)
 }
 
 /// Returns once no leader answers. A replica without a vote would not notice that otherwise.
@@ -241,7 +241,7 @@ async fn leader_falls_silent(region: &Arc<RegionPeer>) {
 }
 
 /// The leader's confirmation that the frontier covers `wanted`, if that is true within [`ANSWER_TIMEOUT`].
-async fn word(region: &Arc<RegionPeer>, wanted: i64) -> Word {
+async fn ask_leader(region: &Arc<RegionPeer>, wanted: i64) -> LeaderReply {
     let answer = match (region.with(|pipeline, _| pipeline.leading()), leader(region)) {
         (Some(term), _) => {
             timeout(ANSWER_TIMEOUT, promise_at(region, wanted, term)).await.ok().and_then(|answer| answer.result)
@@ -251,9 +251,11 @@ async fn word(region: &Arc<RegionPeer>, wanted: i64) -> Word {
         (None, (_, None)) => ask(region, wanted, Timeouts::within(LEADER_WAIT_MAX)).await,
     };
     match answer {
-        Some(region_response::Result::Frontier(answer)) => Word::Confirmed(answer),
-        Some(region_response::Result::Refusal(Refusal { reason: Some(refused::Reason::Busy(_)) })) => Word::NotYet,
-        _ => Word::Silence,
+        Some(region_response::Result::Frontier(answer)) => LeaderReply::Confirmed(answer),
+        Some(region_response::Result::Refusal(Refusal { reason: Some(refused::Reason::Busy(_)) })) => {
+            LeaderReply::NotYet
+        }
+        _ => LeaderReply::Silence,
     }
 }
 
@@ -332,7 +334,7 @@ pub async fn serve(
         Some(_) if wanted <= 0 => promise(&region, epoch).await,
         Some(term) => match timeout_at(Instant::now() + timeout, promise_at(&region, wanted, term)).await {
             Ok(promised) => {
-                tell_soon(&region, request.applied, &promised, term);
+                broadcast_commit_index(&region, request.applied, &promised, term);
                 promised
             }
             Err(_) => refusal(timed_out("writes at or below the revision are still in progress")),
@@ -392,7 +394,7 @@ async fn promise_at(region: &Arc<RegionPeer>, wanted: i64, term: Term) -> Region
 
 /// Followers learn from the next entries what is committed, or a moment later if there are none. A replica that has applied less than
 /// `promised` names, and has readers waiting for it, is told at once: a message that asks the quorum for confirmation contains that too.
-fn tell_soon(region: &RegionPeer, applied: u64, promised: &RegionResponse, term: Term) {
+fn broadcast_commit_index(region: &RegionPeer, applied: u64, promised: &RegionResponse, term: Term) {
     if let Some(region_response::Result::Frontier(answer)) = &promised.result
         && (1..answer.index).contains(&applied)
     {
@@ -541,7 +543,7 @@ mod tests {
         let test_store = TestStore::open(1);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
         region.on_destroyed();
-        assert_eq!(near(&region, 1_000, Duration::from_secs(60)).now_or_never(), Some(Near::Alone));
+        assert_eq!(near(&region, 1_000, Duration::from_secs(60)).now_or_never(), Some(Near::NoLeader));
         let refused =
             serve(region, FrontierRequest::default(), RegionEpoch { conf_ver: 1, version: 1 }, Duration::ZERO);
         assert!(matches!(refused.await.result, Some(region_response::Result::Refusal(_))));

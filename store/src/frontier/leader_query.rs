@@ -35,8 +35,8 @@ pub enum Near {
     Reached,
     /// It does not, but its leader answers, or there may soon be another one that does.
     Behind,
-    /// Nobody can tell.
-    Alone,
+    /// No leader answers, so the replica cannot tell.
+    NoLeader,
 }
 
 /// The term, and its leader if the replica knows one.
@@ -68,13 +68,13 @@ enum Stage {
     Behind {
         since: Instant,
         /// When a read first found that there is no leader any more.
-        alone: Option<Instant>,
+        leaderless_since: Option<Instant>,
     },
 }
 
 /// See the module documentation.
 #[derive(Debug, Default)]
-pub struct Chase {
+pub struct LeaderQuery {
     stage: Stage,
     /// The highest revision that a read needs.
     wanted: i64,
@@ -82,7 +82,7 @@ pub struct Chase {
     runs: bool,
 }
 
-impl Chase {
+impl LeaderQuery {
     /// Adds a read that needs `revision`, which this replica may not cover yet.
     pub fn join(&mut self, revision: i64, leader: Leader, now: Instant) -> Wait {
         self.wanted = self.wanted.max(revision);
@@ -95,15 +95,17 @@ impl Chase {
             }
             Stage::Asked { .. } | Stage::Mute { .. } | Stage::Behind { .. } => {}
         }
-        if let Stage::Behind { alone, .. } = &mut self.stage {
-            *alone = if leader.1.is_some() { None } else { alone.or(Some(now)) };
+        if let Stage::Behind { leaderless_since, .. } = &mut self.stage {
+            *leaderless_since = if leader.1.is_some() { None } else { leaderless_since.or(Some(now)) };
         }
         let (until, otherwise) = match self.stage {
             Stage::Known => (now, Near::Reached),
-            Stage::Asked { since } => (since + ANSWER_TIMEOUT, Near::Alone),
-            Stage::Mute { since, .. } => (since + LEADER_WAIT_MAX, Near::Alone),
+            Stage::Asked { since } => (since + ANSWER_TIMEOUT, Near::NoLeader),
+            Stage::Mute { since, .. } => (since + LEADER_WAIT_MAX, Near::NoLeader),
             // The index may have been lost with the leader that named it.
-            Stage::Behind { alone: Some(since), .. } if now >= since + LEADER_WAIT_MAX => (now, Near::Alone),
+            Stage::Behind { leaderless_since: Some(since), .. } if now >= since + LEADER_WAIT_MAX => {
+                (now, Near::NoLeader)
+            }
             Stage::Behind { since, .. } => (since + APPLY_TIMEOUT, Near::Behind),
         };
         Wait { ask: !std::mem::replace(&mut self.runs, true), until, otherwise }
@@ -128,7 +130,7 @@ impl Chase {
 
     /// The leader has answered. Now the index in its answer has to be applied, or the leader itself has to get that far.
     pub fn answered(&mut self, now: Instant) {
-        self.stage = Stage::Behind { since: now, alone: None };
+        self.stage = Stage::Behind { since: now, leaderless_since: None };
     }
 
     /// The leader has not got that far. The next read asks again.
@@ -157,77 +159,77 @@ mod tests {
 
     #[test]
     fn one_question_serves_all_who_came_before_and_another_one_the_rest() {
-        let (mut chase, begun) = (Chase::default(), Instant::now());
-        let first = chase.join(10, LEADER, begun);
-        assert_eq!(first, Wait { ask: true, until: begun + ANSWER_TIMEOUT, otherwise: Near::Alone });
-        assert!(!chase.join(12, LEADER, at(1, begun)).ask);
-        assert_eq!(chase.wanted(), 12);
-        chase.answered(at(2, begun));
-        assert!(!chase.join(14, LEADER, at(3, begun)).ask);
-        assert!(chase.applied(12, at(4, begun)), "14 is wanted by now");
-        assert!(!chase.applied(20, at(5, begun)));
-        assert!(chase.join(21, LEADER, at(6, begun)).ask);
+        let (mut query, begun) = (LeaderQuery::default(), Instant::now());
+        let first = query.join(10, LEADER, begun);
+        assert_eq!(first, Wait { ask: true, until: begun + ANSWER_TIMEOUT, otherwise: Near::NoLeader });
+        assert!(!query.join(12, LEADER, at(1, begun)).ask);
+        assert_eq!(query.wanted(), 12);
+        query.answered(at(2, begun));
+        assert!(!query.join(14, LEADER, at(3, begun)).ask);
+        assert!(query.applied(12, at(4, begun)), "14 is wanted by now");
+        assert!(!query.applied(20, at(5, begun)));
+        assert!(query.join(21, LEADER, at(6, begun)).ask);
     }
 
     #[test]
     fn who_is_behind_says_so_soon() {
-        let (mut chase, begun) = (Chase::default(), Instant::now());
-        chase.join(10, LEADER, begun);
-        chase.answered(begun);
-        let wait = chase.join(11, LEADER, at(500, begun));
+        let (mut query, begun) = (LeaderQuery::default(), Instant::now());
+        query.join(10, LEADER, begun);
+        query.answered(begun);
+        let wait = query.join(11, LEADER, at(500, begun));
         assert_eq!(wait, Wait { ask: false, until: begun + APPLY_TIMEOUT, otherwise: Near::Behind });
     }
 
     #[test]
     fn who_is_behind_does_not_wait_for_a_leader_that_is_lost() {
-        let (mut chase, begun) = (Chase::default(), Instant::now());
-        chase.join(10, LEADER, begun);
-        chase.answered(begun);
+        let (mut query, begun) = (LeaderQuery::default(), Instant::now());
+        query.join(10, LEADER, begun);
+        query.answered(begun);
         let lost = at(500, begun);
         assert_eq!(
-            chase.join(10, NOBODY, lost).otherwise,
+            query.join(10, NOBODY, lost).otherwise,
             Near::Behind,
             "it asks the next leader, if there is one soon"
         );
         let later = lost + LEADER_WAIT_MAX;
-        let wait = Wait { ask: false, until: later, otherwise: Near::Alone };
-        assert_eq!(chase.join(11, NOBODY, later), wait, "it gets what is here, at once");
-        assert_eq!(chase.join(11, LEADER, at(60_100, begun)).otherwise, Near::Behind);
+        let wait = Wait { ask: false, until: later, otherwise: Near::NoLeader };
+        assert_eq!(query.join(11, NOBODY, later), wait, "it gets what is here, at once");
+        assert_eq!(query.join(11, LEADER, at(60_100, begun)).otherwise, Near::Behind);
     }
 
     #[test]
     fn without_a_leader_nobody_waits_but_the_first() {
-        let (mut chase, begun) = (Chase::default(), Instant::now());
-        chase.join(10, NOBODY, begun);
-        chase.unanswered(NOBODY, at(1, begun), false);
-        chase.unanswered(NOBODY, at(300, begun), true);
-        let wait = chase.join(10, NOBODY, at(60_000, begun));
-        assert_eq!(wait, Wait { ask: true, until: begun + LEADER_WAIT_MAX, otherwise: Near::Alone });
+        let (mut query, begun) = (LeaderQuery::default(), Instant::now());
+        query.join(10, NOBODY, begun);
+        query.unanswered(NOBODY, at(1, begun), false);
+        query.unanswered(NOBODY, at(300, begun), true);
+        let wait = query.join(10, NOBODY, at(60_000, begun));
+        assert_eq!(wait, Wait { ask: true, until: begun + LEADER_WAIT_MAX, otherwise: Near::NoLeader });
         // There is a leader again, so it makes sense to wait.
         let elected = at(60_100, begun);
-        assert_eq!(chase.join(10, LEADER, elected).until, elected + ANSWER_TIMEOUT);
+        assert_eq!(query.join(10, LEADER, elected).until, elected + ANSWER_TIMEOUT);
     }
 
     #[test]
     fn a_read_that_hears_of_the_end_of_a_search_begins_the_next_one() {
-        let (mut chase, begun) = (Chase::default(), Instant::now());
-        chase.join(10, LEADER, begun);
+        let (mut query, begun) = (LeaderQuery::default(), Instant::now());
+        query.join(10, LEADER, begun);
         let ended = at(1_001, begun);
-        chase.unanswered(LEADER, ended, false);
-        assert!(!chase.join(10, LEADER, ended).ask, "it goes on");
-        chase.unanswered(LEADER, ended, true);
+        query.unanswered(LEADER, ended, false);
+        assert!(!query.join(10, LEADER, ended).ask, "it goes on");
+        query.unanswered(LEADER, ended, true);
         let elected = (Term(8), Some(StoreId(3)));
-        let wait = Wait { ask: true, until: ended + ANSWER_TIMEOUT, otherwise: Near::Alone };
-        assert_eq!(chase.join(10, elected, ended), wait);
+        let wait = Wait { ask: true, until: ended + ANSWER_TIMEOUT, otherwise: Near::NoLeader };
+        assert_eq!(query.join(10, elected, ended), wait);
     }
 
     #[test]
     fn a_leader_that_was_silent_gets_another_chance_after_a_while() {
-        let (mut chase, begun) = (Chase::default(), Instant::now());
-        chase.join(10, LEADER, begun);
-        chase.unanswered(LEADER, at(1_000, begun), false);
-        assert_eq!(chase.join(10, LEADER, at(1_500, begun)).until, begun + LEADER_WAIT_MAX);
+        let (mut query, begun) = (LeaderQuery::default(), Instant::now());
+        query.join(10, LEADER, begun);
+        query.unanswered(LEADER, at(1_000, begun), false);
+        assert_eq!(query.join(10, LEADER, at(1_500, begun)).until, begun + LEADER_WAIT_MAX);
         let later = at(2_000, begun);
-        assert_eq!(chase.join(10, LEADER, later).until, later + ANSWER_TIMEOUT);
+        assert_eq!(query.join(10, LEADER, later).until, later + ANSWER_TIMEOUT);
     }
 }
