@@ -62,8 +62,8 @@ impl State {
     }
 
     pub(super) fn outcome(&self, region: u64, txn: Option<TxnId>) -> region_response::Result {
-        let stands = self.locks.iter().any(|held| held.txn == txn && held.token.region_id == region);
-        let outcome = if stands { outcome_response::Outcome::Later } else { outcome_response::Outcome::Over };
+        let is_held = self.locks.iter().any(|held| held.txn == txn && held.token.region_id == region);
+        let outcome = if is_held { outcome_response::Outcome::Later } else { outcome_response::Outcome::Over };
         region_response::Result::Outcome(OutcomeResponse { outcome: outcome.into(), revision: 0 })
     }
 

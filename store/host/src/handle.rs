@@ -231,7 +231,7 @@ impl PeerHandle {
     /// Like [`Self::lease`], but also requires that nothing is under way that would end the lease. The lease then lasts as long as
     /// [`Host::support_held`](crate::Host::support_held) returns the same value and
     /// [`RegionMachine::on_lease`](crate::RegionMachine::on_lease) is not called.
-    pub fn lease_stands(&self, term: Term) -> bool {
+    pub fn has_stable_lease(&self, term: Term) -> bool {
         let uncapped = self.0.basis.load().cap.is_none();
         uncapped && self.lease(term)
     }

@@ -73,7 +73,7 @@ impl ReadView<'_> {
     /// The region has changed, or its data cannot be read.
     pub fn snapshot(&self) -> Result<Snapshot, Unread> {
         let snapshot = self.data.snapshot()?;
-        self.stands()?;
+        self.check_unmoved()?;
         Ok(snapshot)
     }
 
@@ -128,7 +128,7 @@ impl ReadView<'_> {
     ) -> Result<RangeResponse, Unread> {
         let is_gone = gone.iter().any(|gone| gone.contains(key));
         let found = if is_gone { None } else { self.data.get_at(key, revision)? };
-        self.stands()?;
+        self.check_unmoved()?;
         let kv = found.map(|record| KeyValue {
             key: strip_user(key).unwrap_or_default(),
             create_revision: record.create_revision,
@@ -183,11 +183,11 @@ impl ReadView<'_> {
 
     fn counting(&self) -> Result<Counting<'_>, Unread> {
         let counting = Counting::new(self.data)?;
-        self.stands()?;
+        self.check_unmoved()?;
         Ok(counting)
     }
 
-    fn stands(&self) -> Result<(), Unread> {
+    fn check_unmoved(&self) -> Result<(), Unread> {
         if (self.still)() { Ok(()) } else { Err(Unread::Moved) }
     }
 }

@@ -154,10 +154,10 @@ impl RegionPeer {
         }
     }
 
-    /// Tells the caller that is waiting for a barrier whether it stands, or never will.
-    pub fn tell_drained(&self, stands: bool) {
+    /// Tells the caller that is waiting for a barrier whether it is in place, or never will be.
+    pub fn tell_drained(&self, is_in_place: bool) {
         if let Some(tell) = self.drained.lock().take() {
-            _ = tell.send(stands);
+            _ = tell.send(is_in_place);
         }
     }
 

@@ -300,7 +300,7 @@ fn check_region(last: Frontier, can_rest: bool, region: &Weak<RegionPeer>, heard
     if !region.handle().lease(term) || region.live().is_held_back() {
         return Found::only(last);
     }
-    let calm = calm && region.handle().lease_stands(term);
+    let calm = calm && region.handle().has_stable_lease(term);
     frontier.revision = frontier.revision.max(last.revision);
     Found { calm, led: Some((region, term)), ..Found::only(frontier) }
 }

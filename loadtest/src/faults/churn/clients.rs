@@ -168,7 +168,7 @@ pub async fn visit(scene: Arc<Scene>, server: usize) {
             range_end: everything.clone(),
             ..Default::default()
         });
-        let stands = loop {
+        let is_created = loop {
             tokio::select! {
                 heard = line.next() => match heard {
                     Heard::Created => break true,
@@ -178,7 +178,7 @@ pub async fn visit(scene: Arc<Scene>, server: usize) {
                 _ = stage.changed() => break false,
             }
         };
-        if stands && scene.modern {
+        if is_created && scene.modern {
             line.ask();
             match ways.random.below(4) {
                 0 => say_farewell(&mut line).await,

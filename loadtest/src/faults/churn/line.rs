@@ -161,23 +161,23 @@ impl Line {
         let (scene, now) = (Arc::clone(&self.scene), self.scene.now());
         let mut court = scene.court();
         if watch_id == EVERY_WATCH && !created && !canceled {
-            let standing = self.watches.values().filter(|(_, stands)| *stands).map(|(number, _)| *number);
+            let standing = self.watches.values().filter(|(_, is_created)| *is_created).map(|(number, _)| *number);
             court.reported(standing, revision, now);
             return Heard::Report;
         }
         // A refusal contains no watch id. Responses come in the order of the requests, so it belongs to the first watch that was not
         // created.
         let refused = watch_id == EVERY_WATCH;
-        let id = match self.watches.iter().find(|(_, (_, stands))| refused && !stands) {
+        let id = match self.watches.iter().find(|(_, (_, is_created))| refused && !is_created) {
             Some((&id, _)) => id,
             None => watch_id,
         };
-        let Some((number, stands)) = self.watches.get_mut(&id) else {
+        let Some((number, is_created)) = self.watches.get_mut(&id) else {
             court.stray(scene.endpoints[self.server].url(), &response, now);
             return Heard::News;
         };
         let number = *number;
-        *stands |= created;
+        *is_created |= created;
         let begin = response.compact_revision;
         let resume = court.hear(number, response, now, spared);
         if canceled {

@@ -51,7 +51,7 @@ impl Until {
         );
         match self {
             Self::Idle => false,
-            Self::Uncut(key) => lock.stands() && is_cut(key, lock.ranges().map(|(range, _)| range)),
+            Self::Uncut(key) => lock.is_held() && is_cut(key, lock.ranges().map(|(range, _)| range)),
             Self::Empty => true,
         }
     }

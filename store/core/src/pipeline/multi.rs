@@ -200,8 +200,8 @@ impl<R, W> Pipeline<R, W> {
 
     /// Wakes `reader` when the lock is released.
     pub fn wait_unlocked(&mut self, token: LockToken, reader: W, effects: &mut Vec<Effect<R, W>>) {
-        let stands = |reign: &&mut Reign<R, W>| reign.locks.get(token).is_some_and(Lock::stands);
-        match self.state.reign_mut().filter(stands) {
+        let is_held = |reign: &&mut Reign<R, W>| reign.locks.get(token).is_some_and(Lock::is_held);
+        match self.state.reign_mut().filter(is_held) {
             Some(reign) => reign.waiters.wait_unlocked(token, reader),
             None => effects.push(Effect::Wake { reader, woken: Woken::Again }),
         }

@@ -66,7 +66,7 @@ impl<R, W> Waiters<R, W> {
 
     /// Wakes readers whose lock has been released.
     pub fn wake_unlocked(&mut self, locks: &LockTable, effects: &mut Vec<Effect<R, W>>) {
-        let gone = |(token, _): &mut (LockToken, W)| !locks.get(*token).is_some_and(|lock| lock.stands());
+        let gone = |(token, _): &mut (LockToken, W)| !locks.get(*token).is_some_and(|lock| lock.is_held());
         let woken = self.at_locks.extract_if(.., gone);
         effects.extend(woken.map(|(_, reader)| Effect::Wake { reader, woken: Woken::Again }));
     }

@@ -73,9 +73,9 @@ impl Peer {
     fn follower_may_sleep(&self, now: Now, env: &Env, standings: &[Standing]) -> bool {
         let raft = &self.raw.raft;
         let Some(followed) = self.guard.followed() else { return false };
-        let stands = standings.iter().find(|standing| standing.host == followed.host);
+        let standing = standings.iter().find(|standing| standing.host == followed.host);
         (followed.peer, followed.term) == (raft.leader_id, raft.term)
-            && stands.is_some_and(|standing| standing.promised == Some(followed.incarnation))
+            && standing.is_some_and(|standing| standing.promised == Some(followed.incarnation))
             && env.support.promised(followed.host, followed.incarnation, now)
     }
 

@@ -198,7 +198,7 @@ fn a_frozen_region_does_nothing_and_stays() {
     eventually("a refusal costs no lease", || handle.lease(term).then_some(()));
 
     let frozen = cluster.freeze(2, 1);
-    assert!(!handle.lease(term) && !handle.lease_stands(term));
+    assert!(!handle.lease(term) && !handle.has_stable_lease(term));
     assert!(handle.report().is_some_and(|report| report.region.unwrap().region_epoch().version == 2));
     assert!(freeze(&handle, term, &target).is_err());
     let child_peer_ids = vec![31, 32, 33];

@@ -23,7 +23,7 @@ use super::lane::Key;
 /// If nothing was to be sent to a host for this long, the link is not wanted any more.
 const WANTED_MS: u64 = 3_000;
 /// A call that has been open for this long has reached the right host.
-const STANDS_MS: u64 = 1_000;
+const ESTABLISHED_MS: u64 = 1_000;
 
 /// Another host that a host of this process wants to be in touch with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(super) struct Link {
     wanted: AtomicU64,
     since: AtomicU64,
     /// Since when a call is open; 0: there is none.
-    stands: AtomicU64,
+    open_since: AtomicU64,
     /// When the last call ended that had been open for long enough.
     reached: AtomicU64,
     heard: AtomicU64,
@@ -89,7 +89,7 @@ impl Link {
 
     /// Called when a call is open.
     pub(super) fn begin(&self) {
-        self.stands.store(now(), Ordering::Relaxed);
+        self.open_since.store(now(), Ordering::Relaxed);
     }
 
     /// Called when there is no open call any more. Returns whether it had reached the host.
@@ -105,8 +105,8 @@ impl Link {
     }
 
     fn end_at(&self, now: u64) -> bool {
-        let stood = self.stands.swap(0, Ordering::Relaxed);
-        let has_reached = stood != 0 && now.saturating_sub(stood) >= STANDS_MS;
+        let open_since = self.open_since.swap(0, Ordering::Relaxed);
+        let has_reached = open_since != 0 && now.saturating_sub(open_since) >= ESTABLISHED_MS;
         if has_reached {
             self.reached.store(now, Ordering::Relaxed);
         }
@@ -118,9 +118,9 @@ impl Link {
         if wanted == 0 || now.saturating_sub(wanted) > WANTED_MS {
             return None;
         }
-        let (since, stands) = (self.since.load(Ordering::Relaxed), self.stands.load(Ordering::Relaxed));
+        let (since, open_since) = (self.since.load(Ordering::Relaxed), self.open_since.load(Ordering::Relaxed));
         let ago = |last: &AtomicU64| Duration::from_millis(now.saturating_sub(last.load(Ordering::Relaxed).max(since)));
-        let reaches = stands != 0 && now.saturating_sub(stands) >= STANDS_MS;
+        let reaches = open_since != 0 && now.saturating_sub(open_since) >= ESTABLISHED_MS;
         let not_reached = if reaches { Duration::ZERO } else { ago(&self.reached) };
         Some(Contact { host, not_reached, not_heard: ago(&self.heard) })
     }
@@ -161,11 +161,11 @@ mod tests {
         let link = Link::default();
         link.want_at(1_000);
         for refused in [1_000, 1_500, 2_000] {
-            link.stands.store(refused, Ordering::Relaxed);
+            link.open_since.store(refused, Ordering::Relaxed);
             link.end_at(refused + 20);
         }
         assert_eq!(silence(&link, 2_500), Some((1_500, 1_500)), "another host listens there");
-        link.stands.store(3_000, Ordering::Relaxed);
+        link.open_since.store(3_000, Ordering::Relaxed);
         link.want_at(3_500);
         assert_eq!(silence(&link, 3_900).map(|(reached, _)| reached), Some(2_900));
         assert_eq!(silence(&link, 4_000).map(|(reached, _)| reached), Some(0));

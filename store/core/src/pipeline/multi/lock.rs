@@ -133,7 +133,7 @@ impl Lock {
     }
 
     /// Whether evaluations have to respect it.
-    pub fn stands(&self) -> bool {
+    pub fn is_held(&self) -> bool {
         sabotage!(
             M8,
             if self.row.revision > 0 && !self.row.wipes.is_empty() {
@@ -145,13 +145,13 @@ impl Lock {
 
     /// Whether its transaction may still attach `lease` to keys here.
     pub fn attaches(&self, lease: i64) -> bool {
-        self.stands() && self.row.attaches.contains(&lease)
+        self.is_held() && self.row.attaches.contains(&lease)
     }
 
     /// Whether it blocks a read, or a write, of `span`.
     pub fn hinders(&self, span: &KeyRange, writes: bool) -> bool {
         sabotage!(M2, return false);
-        self.stands() && self.has_locked(span, writes)
+        self.is_held() && self.has_locked(span, writes)
     }
 
     /// Whether it has locked, or had locked, anything against a read, or a write, of `span`.
@@ -184,7 +184,7 @@ impl Lock {
     pub fn wiped_at(&self, revision: i64) -> Option<&[Wipe]> {
         let row = &self.row;
         let only_wipes = row.revision > 0 && row.revision <= revision && row.changes.is_empty();
-        (only_wipes && self.stands()).then_some(&row.wipes)
+        (only_wipes && self.is_held()).then_some(&row.wipes)
     }
 
     /// Whether a decided transaction still has something to wipe here.

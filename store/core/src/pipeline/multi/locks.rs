@@ -114,13 +114,13 @@ impl LockTable {
     /// Whether work that touches `spans` (true: writes) has to wait.
     pub fn hinder(&self, spans: &[(KeyRange, bool)]) -> bool {
         sabotage!(M2, return false);
-        self.met_by(spans).any(Lock::stands)
+        self.met_by(spans).any(Lock::is_held)
     }
 
     /// Whether `passes` is true for all locks that block work on `spans` (true: writes).
     pub fn hinder_only(&self, spans: &[(KeyRange, bool)], passes: impl Fn(&Lock) -> bool) -> bool {
         sabotage!(M2, return true);
-        self.met_by(spans).filter(|lock| lock.stands()).all(passes)
+        self.met_by(spans).filter(|lock| lock.is_held()).all(passes)
     }
 
     /// Whether work on `spans` (true: writes) has to wait for a lock that may never end.

@@ -78,7 +78,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let first = request.ranges.first().map(|range| &range.start);
         let is_lower = |lock: &Lock| lock.row.ranges.first().map(|range| &range.start) < first;
         let goes_on =
-            LazyCell::new(|| locks.any(|lock| lock.stands() && lock.row.txn == request.txn && is_lower(lock)));
+            LazyCell::new(|| locks.any(|lock| lock.is_held() && lock.row.txn == request.txn && is_lower(lock)));
         // Otherwise, requests that wait for a lock must not be overtaken, because this one could keep them waiting forever.
         let is_before = |parked: &&Parked<R>| {
             wants.meet(&parked.accesses) && !*goes_on && !is_kept_out(parked) && !is_stalled(&parked.accesses)

@@ -31,8 +31,8 @@ impl Alarms {
         self.0.len()
     }
 
-    /// Keeps only the alarms that `stands` returns true for. It gets the time and the id of the lease.
-    pub fn retain(&mut self, stands: impl Fn(u64, i64) -> bool) {
-        self.0.retain(|Reverse((at, id))| stands(*at, *id));
+    /// Keeps only the alarms that `keep` returns true for. It gets the time and the id of the lease.
+    pub fn retain(&mut self, keep: impl Fn(u64, i64) -> bool) {
+        self.0.retain(|Reverse((at, id))| keep(*at, *id));
     }
 }
