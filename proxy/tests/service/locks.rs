@@ -27,11 +27,11 @@ impl State {
             .iter()
             .map(|range| (KeyRange { start: range.start.clone(), end: range.end.clone() }, range.exclusive))
             .collect();
-        let hinders = |held: &Held| {
+        let conflicts = |held: &Held| {
             let pairs = held.ranges.iter().flat_map(|theirs| ranges.iter().map(move |mine| (theirs, mine)));
             pairs.into_iter().any(|((their, x), (mine, y))| (*x || *y) && their.overlaps(mine))
         };
-        if self.locks.iter().any(hinders) {
+        if self.locks.iter().any(conflicts) {
             return region_response::Result::Lock(LockResponse { conflict: true, ..LockResponse::default() });
         }
         let known = |lease: &i64| self.attached.contains(&(region, *lease));

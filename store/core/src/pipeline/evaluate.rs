@@ -79,7 +79,10 @@ impl<R, W> Evaluator<'_, R, W> {
         };
         if !self.reign.locks.is_empty() {
             let accesses = request.accesses();
-            if !self.reign.locks.hinder_only(&accesses, |lock| lock.has_wiped(&accesses) && head.work.may_pass_wipes())
+            if !self
+                .reign
+                .locks
+                .all_conflicting(&accesses, |lock| lock.has_wiped(&accesses) && head.work.may_pass_wipes())
             {
                 self.park(head, accesses);
                 return Ok(());

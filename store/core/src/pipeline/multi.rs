@@ -163,9 +163,9 @@ impl<R, W> Pipeline<R, W> {
     /// `masked`: the reader itself leaves out what [`Self::wiped`] returns.
     pub fn locked(&self, range: &KeyRange, revision: i64, masked: bool) -> Option<Blocker> {
         let passes = |lock: &Lock| masked && lock.wiped_at(revision).is_some();
-        let hinders = |lock: &&Lock| lock.hinders(range, false) && !passes(lock);
+        let conflicts = |lock: &&Lock| lock.conflicts_with(range, false) && !passes(lock);
         let locks = &self.state.reign()?.locks;
-        locks.iter().filter(hinders).find_map(|lock| match (lock.known, &lock.next) {
+        locks.iter().filter(conflicts).find_map(|lock| match (lock.known, &lock.next) {
             (Some(known), _) if known > revision => None,
             (None, _) if lock.later_than >= revision => None,
             // The number of the decision has been requested.

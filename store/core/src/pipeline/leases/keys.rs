@@ -127,7 +127,7 @@ impl<R, W> Evaluator<'_, R, W> {
             return None;
         }
         let accesses: Vec<_> = keys.iter().map(|key| (KeyRange::single(key.clone()), false)).collect();
-        (!locks.hinder_only(&accesses, |lock| !counts(lock))).then_some(accesses)
+        (!locks.all_conflicting(&accesses, |lock| !counts(lock))).then_some(accesses)
     }
 
     /// What a revocation would lock to delete the `found` keys, if an overdue lock is in the way there.
@@ -155,7 +155,7 @@ impl<R, W> Evaluator<'_, R, W> {
             self.refuse(head.to, too_large());
             return Ok(());
         }
-        if let Some(accesses) = self.hindered(id, &found) {
+        if let Some(accesses) = self.blocked_accesses(id, &found) {
             self.park(head, accesses);
             return Ok(());
         }
@@ -214,7 +214,7 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// What the `found` deletes have to wait for, if a transaction over several regions has locked their keys, or may still attach the
     /// lease here.
-    pub fn hindered(&self, id: i64, found: &Deletes) -> Option<Vec<(KeyRange, bool)>> {
+    pub fn blocked_accesses(&self, id: i64, found: &Deletes) -> Option<Vec<(KeyRange, bool)>> {
         let locks = &self.reign.locks;
         if locks.is_empty() {
             return None;
@@ -225,6 +225,6 @@ impl<R, W> Evaluator<'_, R, W> {
         }
         let accesses: Vec<_> =
             found.changes.iter().map(|change| (KeyRange::single(change.key.clone()), true)).collect();
-        (locks.attaches(id) || locks.hinder(&accesses)).then_some(accesses)
+        (locks.attaches(id) || locks.conflict_with(&accesses)).then_some(accesses)
     }
 }

@@ -149,7 +149,7 @@ impl Lock {
     }
 
     /// Whether it blocks a read, or a write, of `span`.
-    pub fn hinders(&self, span: &KeyRange, writes: bool) -> bool {
+    pub fn conflicts_with(&self, span: &KeyRange, writes: bool) -> bool {
         sabotage!(M2, return false);
         self.is_held() && self.has_locked(span, writes)
     }

@@ -112,20 +112,20 @@ impl LockTable {
     }
 
     /// Whether work that touches `spans` (true: writes) has to wait.
-    pub fn hinder(&self, spans: &[(KeyRange, bool)]) -> bool {
+    pub fn conflict_with(&self, spans: &[(KeyRange, bool)]) -> bool {
         sabotage!(M2, return false);
         self.met_by(spans).any(Lock::is_held)
     }
 
     /// Whether `passes` is true for all locks that block work on `spans` (true: writes).
-    pub fn hinder_only(&self, spans: &[(KeyRange, bool)], passes: impl Fn(&Lock) -> bool) -> bool {
+    pub fn all_conflicting(&self, spans: &[(KeyRange, bool)], passes: impl Fn(&Lock) -> bool) -> bool {
         sabotage!(M2, return true);
         self.met_by(spans).filter(|lock| lock.is_held()).all(passes)
     }
 
     /// Whether work on `spans` (true: writes) has to wait for a lock that may never end.
     pub fn stall(&self, spans: &[(KeyRange, bool)]) -> bool {
-        !self.hinder_only(spans, |lock| !lock.is_overdue())
+        !self.all_conflicting(spans, |lock| !lock.is_overdue())
     }
 
     /// Whether a transaction may still attach `lease` to keys here.

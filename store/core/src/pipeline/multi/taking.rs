@@ -84,7 +84,7 @@ impl<R, W> Evaluator<'_, R, W> {
             wants.meet(&parked.accesses) && !*goes_on && !is_kept_out(parked) && !is_stalled(&parked.accesses)
         };
         let mut waiters = self.reign.queue.parked().filter(is_before).peekable();
-        let clear = is_open && !locks.hinder(wanted) && waiters.peek().is_none();
+        let clear = is_open && !locks.conflict_with(wanted) && waiters.peek().is_none();
         match clear {
             true if self.comes_too_late(request) => MayLock::Not,
             true => MayLock::Now,
@@ -95,9 +95,9 @@ impl<R, W> Evaluator<'_, R, W> {
             // an undecided lock, nor behind a request that is about to get one.
             false => {
                 let passes = |waiter: &Parked<R>| {
-                    matches!(waiter.queued.work, Work::Evaluate(_)) && locks.hinder_only(&waiter.accesses, decided)
+                    matches!(waiter.queued.work, Work::Evaluate(_)) && locks.all_conflicting(&waiter.accesses, decided)
                 };
-                let soon = is_open && locks.hinder_only(wanted, decided) && waiters.all(passes);
+                let soon = is_open && locks.all_conflicting(wanted, decided) && waiters.all(passes);
                 if soon { MayLock::Later } else { MayLock::Not }
             }
         }

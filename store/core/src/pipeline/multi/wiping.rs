@@ -125,7 +125,7 @@ impl Lock {
     }
 
     fn parks<R>(&self, parked: &Parked<R>) -> bool {
-        parked.accesses.iter().any(|(span, writes)| self.hinders(span, *writes))
+        parked.accesses.iter().any(|(span, writes)| self.conflicts_with(span, *writes))
     }
 }
 
