@@ -288,7 +288,7 @@ fn clients(tls: &ClientTlsArgs, protocol: &ProtocolArgs, urls: &[Url]) -> Result
         identity: identity(files, tls.auto_tls, protocol, urls),
         authorities: file("--trusted-ca-file", &tls.trusted_ca_file),
         revoked: file("--client-crl-file", &tls.client_crl_file),
-        asks_callers: tls.client_cert_auth || tls.trusted_ca_file.is_some(),
+        require_client_cert: tls.client_cert_auth || tls.trusted_ca_file.is_some(),
         // The client port's certificates are not used for outgoing connections.
         trusts_anybody: true,
         allowed: Allowed {
@@ -319,7 +319,7 @@ fn peers(tls: &PeerTlsArgs, protocol: &ProtocolArgs, urls: &[&Url]) -> Result<Se
         dials_as: pair(certificate, key, ["--peer-client-cert-file", "--peer-client-key-file"])?,
         authorities: file("--peer-trusted-ca-file", &tls.peer_trusted_ca_file),
         revoked: file("--peer-crl-file", &tls.peer_crl_file),
-        asks_callers: tls.peer_client_cert_auth || tls.peer_trusted_ca_file.is_some(),
+        require_client_cert: tls.peer_client_cert_auth || tls.peer_trusted_ca_file.is_some(),
         allowed: Allowed {
             common_names: tls.peer_cert_allowed_cn.clone(),
             hosts: tls.peer_cert_allowed_hostname.clone(),

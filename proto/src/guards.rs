@@ -73,7 +73,7 @@ fn of_settings(settings: &HashMap<String, String>) -> Guards {
         !value(authorities).is_empty() || ["true", "t", "yes", "y", "on", "1"].contains(&&*value(switch).to_lowercase())
     };
     let mut guards = Guards::default();
-    let mut port = |prefix: &str, [names, revoked]: [GuardKind; 2], asks_callers: bool| {
+    let mut port = |prefix: &str, [names, revoked]: [GuardKind; 2], require_client_cert: bool| {
         let allowed = Guard {
             kind: names.into(),
             common_names: list(format!("{prefix}-cert-allowed-cn")),
@@ -84,15 +84,15 @@ fn of_settings(settings: &HashMap<String, String>) -> Guards {
         for (is_given, guard) in
             [(allowed.has_names(), allowed), (has_file, Guard { kind: revoked.into(), ..Guard::default() })]
         {
-            match is_given && asks_callers {
+            match is_given && require_client_cert {
                 true => guards.lists.push(guard),
                 false => guards.lacking.push(guard.kind),
             }
         }
     };
     if ["listen-peer-urls", "placement-endpoints"].into_iter().any(has_tls) {
-        let asks_callers = asks("peer-trusted-ca-file", "peer-client-cert-auth");
-        port("peer", [GuardKind::PeerNames, GuardKind::PeerRevoked], asks_callers);
+        let require_client_cert = asks("peer-trusted-ca-file", "peer-client-cert-auth");
+        port("peer", [GuardKind::PeerNames, GuardKind::PeerRevoked], require_client_cert);
     }
     if has_tls("listen-client-urls") && asks("trusted-ca-file", "client-cert-auth") {
         port("client", [GuardKind::ClientNames, GuardKind::ClientRevoked], true);

@@ -67,8 +67,8 @@ impl Security {
 
     /// The credentials that guards have an effect on. A port that asks for no certificates lets everybody in.
     fn checking(&self) -> impl Iterator<Item = (&Credentials, Kinds)> {
-        let peers = self.peers.as_deref().filter(|peers| peers.settings().asks_callers || !self.listens);
-        let clients = self.clients.as_deref().filter(|clients| clients.settings().asks_callers);
+        let peers = self.peers.as_deref().filter(|peers| peers.settings().require_client_cert || !self.listens);
+        let clients = self.clients.as_deref().filter(|clients| clients.settings().require_client_cert);
         peers.map(|peers| (peers, PEERS)).into_iter().chain(clients.map(|clients| (clients, CLIENTS)))
     }
 }

@@ -161,7 +161,7 @@ impl Trust<'_> {
         let versions = self.settings.protocol.versions();
         let config =
             ServerConfig::builder_with_provider(Arc::clone(self.provider)).with_protocol_versions(&versions)?;
-        let config = match self.settings.asks_callers {
+        let config = match self.settings.require_client_cert {
             true => config.with_client_cert_verifier(Arc::new(self.callers()?)),
             false => config.with_no_client_auth(),
         };

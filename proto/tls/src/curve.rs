@@ -155,7 +155,7 @@ mod tests {
             let credentials = Credentials::load(Settings {
                 identity: Identity::Files { certificate: file("server.pem"), key: file("server.key") },
                 authorities: Some(file("ca.pem")),
-                asks_callers: true,
+                require_client_cert: true,
                 protocol: Protocol::new(version, version, &[]).unwrap(),
                 ..Settings::default()
             })

@@ -146,7 +146,7 @@ fn read(file: &File) -> Result<Vec<u8>, LoadError> {
 /// The machine's own list of authorities, if the process needs it. While it cannot be read, because it is being replaced, the previous one
 /// counts.
 fn listed(settings: &Settings, before: Option<&Contents>) -> Vec<CertificateDer<'static>> {
-    if settings.authorities.is_some() || settings.trusts_anybody && !settings.asks_callers {
+    if settings.authorities.is_some() || settings.trusts_anybody && !settings.require_client_cert {
         return Vec::new();
     }
     let listed = rustls_native_certs::load_native_certs().certs;
@@ -315,7 +315,7 @@ mod tests {
         let settings = Settings {
             identity: Identity::Files { certificate: file("--cert-file", "me"), key: file("--key-file", "key") },
             authorities: Some(file("--trusted-ca-file", "ca")),
-            asks_callers: true,
+            require_client_cert: true,
             ..Settings::default()
         };
         fs::write(dir.path().join("ca"), &authority.pair().certificate).unwrap();

@@ -75,7 +75,7 @@ pub struct Settings {
     /// A list of revoked certificates.
     pub revoked: Option<File>,
     /// Whether callers must show a certificate.
-    pub asks_callers: bool,
+    pub require_client_cert: bool,
     /// Whether outgoing connections accept any certificate.
     pub trusts_anybody: bool,
     /// Which certificates are accepted.

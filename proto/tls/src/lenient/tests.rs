@@ -87,7 +87,7 @@ fn shakes_hands(name: &str, key: &str, version: &str) -> Result<(), Error> {
         Credentials::load(Settings {
             identity: Identity::Files { certificate: file(certificate), key: file(key) },
             authorities: Some(file("ca.pem")),
-            asks_callers: true,
+            require_client_cert: true,
             protocol: Protocol::new(version, version, &[]).unwrap(),
             ..Settings::default()
         })
