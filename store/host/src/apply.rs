@@ -26,7 +26,6 @@ use crossbeam_channel::Receiver;
 use raft::eraftpb::{Entry as RaftEntry, EntryType};
 
 use crate::absorb::put_to_rest;
-use crate::bell::Bell;
 use crate::change;
 use crate::damage::{end_damaged, fatal_for_data};
 use crate::destroy;
@@ -41,6 +40,7 @@ use crate::split::halves;
 use crate::support::Now;
 use crate::tasks::{ApplyTask, Committed, Delegate};
 use crate::waits::Queue;
+use crate::wakeup::Wakeup;
 use crate::{Done, Entry, Outcome};
 
 mod later;
@@ -90,11 +90,11 @@ impl Applier {
     }
 
     /// The main loop of the thread.
-    pub fn run(mut self, bell: &Bell) {
+    pub fn run(mut self, wakeup: &Wakeup) {
         loop {
             match self.step() {
                 Did::Something => {}
-                Did::Nothing => bell.wait(self.rest()),
+                Did::Nothing => wakeup.wait(self.rest()),
                 Did::Stopped => return,
             }
         }

@@ -11,7 +11,6 @@ use braid_proto::pb::{FailedSnapshot, LeaderCause, Peer, Region, RegionEpoch, Re
 use bytes::Bytes;
 
 use crate::applied::AppliedIndex;
-use crate::bell::Ringing;
 use crate::change::{Changed, PeerChange};
 use crate::config::{PATROL_TICKS, Timing};
 use crate::lease::LeaseBasis;
@@ -22,6 +21,7 @@ use crate::reads::Confirmed;
 use crate::split::SplitSpec;
 use crate::support::Now;
 use crate::tasks::{ApplyQueues, ApplyTask};
+use crate::wakeup::WakingSender;
 use crate::{Done, Outcome};
 
 /// Bytes of proposals of one host that may be on their way to its workers.
@@ -46,7 +46,7 @@ pub(crate) struct Post {
     /// From outside. Bounded, so it may refuse mail.
     pub mail: Arc<MailBox>,
     /// For the host's own threads. Each of them sends a bounded number of notes per region.
-    pub notes: Ringing<Note>,
+    pub notes: WakingSender<Note>,
     /// To the apply threads.
     pub apply: ApplyQueues,
     /// Bytes of proposals in `mail` boxes.
@@ -165,10 +165,10 @@ impl PeerHandle {
     /// A handle that belongs to no worker.
     #[cfg(test)]
     pub(crate) fn detached(region: &Region) -> Self {
-        let bell = Arc::default();
-        let mail = Arc::new(MailBox::new(1, Arc::clone(&bell)));
-        let (notes, _) = crate::bell::queue(Arc::clone(&bell));
-        let (apply, _) = ApplyQueues::new(&[bell]);
+        let wakeup = Arc::default();
+        let mail = Arc::new(MailBox::new(1, Arc::clone(&wakeup)));
+        let (notes, _) = crate::wakeup::queue(Arc::clone(&wakeup));
+        let (apply, _) = ApplyQueues::new(&[wakeup]);
         let post = Post { mail, notes, apply, posted_bytes: Arc::default(), slow_log_us: Arc::default() };
         Self::new(region.clone(), region.peers.first().copied().unwrap_or_default(), None, post)
     }

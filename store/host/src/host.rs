@@ -27,7 +27,6 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use crate::apply::Applier;
-use crate::bell::{self, Bell};
 use crate::config::{HostConfig, THREADS_MAX, Timing};
 use crate::dice::Dice;
 use crate::error::{AbortOnPanic, OpenError};
@@ -48,6 +47,7 @@ use crate::support::{Now, SupportTable};
 use crate::table::RegionTable;
 use crate::tasks::{ApplyQueues, ApplyTask, Delegate, HelperTask, Truncated};
 use crate::waits::Waits;
+use crate::wakeup::{self, Wakeup};
 use crate::worker::Worker;
 use crate::{Inbound, StateMachine, Transport, meters};
 
@@ -71,30 +71,30 @@ pub struct SupportHeld(Vec<(u64, u64, Now)>);
 pub struct Host {
     core: Arc<Core>,
     inbound: Arc<Inbox>,
-    hands: Mutex<Option<Hands>>,
+    executor: Mutex<Option<Executor>>,
     stopped: Arc<AtomicBool>,
 }
 
 /// What does the work of a host.
-enum Hands {
+enum Executor {
     Threads {
         workers: Vec<JoinHandle<()>>,
         apply: Vec<JoinHandle<()>>,
         helpers: Vec<JoinHandle<()>>,
         gc: JoinHandle<()>,
-        spill: (JoinHandle<()>, Arc<Bell>),
+        spill: (JoinHandle<()>, Arc<Wakeup>),
     },
     /// One task, in a simulation.
     Task(Arc<Mutex<Steps>>, tokio::task::JoinHandle<()>),
 }
 
-/// The receiving ends of a host's queues, and the bells of the threads that apply and spill.
+/// The receiving ends of a host's queues, and the wakeups of the threads that apply and spill.
 struct Queues {
-    notes: Boxes,
-    apply: (Vec<Receiver<ApplyTask>>, Vec<Arc<Bell>>),
+    notes: NoteReceivers,
+    apply: (Vec<Receiver<ApplyTask>>, Vec<Arc<Wakeup>>),
     helpers: Receiver<HelperTask>,
     gc: Receiver<Truncated>,
-    spill: (Receiver<AfterSync>, Arc<Bell>),
+    spill: (Receiver<AfterSync>, Arc<Wakeup>),
 }
 
 impl Host {
@@ -123,19 +123,19 @@ impl Host {
         }
         let Opened { lock, db, log, snap_dir, incarnation, regions, missed, fences } =
             recover::open(&config, &*machine)?;
-        // In a simulation one task does all the work, and all queues ring its bell.
-        let one = world::is_simulated().then(|| Arc::new(Bell::of_task()));
-        let bell = || one.clone().unwrap_or_default();
-        let apply_bells: Vec<_> = (0..config.appliers).map(|_| bell()).collect();
-        let (apply, apply_tasks) = ApplyQueues::new(&apply_bells);
-        let (notes, posts) = post_boxes(config.workers, &bell, &apply);
-        // The helpers and the log-gc thread block on their queues. Their bells are needed only for that task.
-        let (helpers, helper_tasks) = bell::queue(bell());
-        let (gc, gc_tasks) = bell::queue(bell());
-        let spill_bell = bell();
-        let (after_sync, unsynced) = bell::queue(Arc::clone(&spill_bell));
-        let spill = (unsynced, spill_bell);
-        let queues = Queues { notes, apply: (apply_tasks, apply_bells), helpers: helper_tasks, gc: gc_tasks, spill };
+        // In a simulation one task does all the work, and all queues share its wakeup.
+        let one = world::is_simulated().then(|| Arc::new(Wakeup::of_task()));
+        let wakeup = || one.clone().unwrap_or_default();
+        let apply_wakeups: Vec<_> = (0..config.appliers).map(|_| wakeup()).collect();
+        let (apply, apply_tasks) = ApplyQueues::new(&apply_wakeups);
+        let (notes, posts) = worker_queues(config.workers, &wakeup, &apply);
+        // The helpers and the log-gc thread block on their queues. Their wakeups are needed only for that task.
+        let (helpers, helper_tasks) = wakeup::queue(wakeup());
+        let (gc, gc_tasks) = wakeup::queue(wakeup());
+        let spill_wakeup = wakeup();
+        let (after_sync, unsynced) = wakeup::queue(Arc::clone(&spill_wakeup));
+        let spill = (unsynced, spill_wakeup);
+        let queues = Queues { notes, apply: (apply_tasks, apply_wakeups), helpers: helper_tasks, gc: gc_tasks, spill };
         let keep = Keep { entries: config.log_keep_entries, bytes: config.log_keep_bytes };
         let support = Arc::new(SupportTable::new(config.host_id, incarnation, timing.support).of(config.domain));
         let room = Arc::clone(support.room());
@@ -184,8 +184,8 @@ impl Host {
         }
         core.refresh_neighbours();
         let stopped = Arc::default();
-        let hands = match one {
-            Some(bell) => start_task(&core, queues, bell),
+        let executor = match one {
+            Some(wakeup) => start_task(&core, queues, wakeup),
             None => {
                 start_threads(&core, queues, Arc::clone(&stopped)).map_err(|error| OpenError::io(&config.dir, error))?
             }
@@ -193,7 +193,7 @@ impl Host {
         let inbound = Arc::new(Inbox { core: Arc::downgrade(&core), snap_dir, snapshot_pace });
         let host = crate::transport::name(config.domain, config.host_id);
         tracing::info!(host, incarnation, dir = %config.dir.display(), "raft host open");
-        Ok(Host { core, inbound, hands: Mutex::new(Some(hands)), stopped })
+        Ok(Host { core, inbound, executor: Mutex::new(Some(executor)), stopped })
     }
 
     /// The current periods of support from every host that shares a region with this one. `None` if at least one of them does not support
@@ -430,13 +430,13 @@ impl Host {
     /// transferred. The folder can be opened again once this host and everything opened from it are dropped.
     pub fn shutdown(&self) {
         self.stopped.store(true, Ordering::Release);
-        let Some(hands) = self.hands.lock().take() else { return };
+        let Some(executor) = self.executor.lock().take() else { return };
         self.core.snapshot_pace.close();
         for post in &self.core.posts {
             post.notes.send(Note::Stop);
         }
-        match hands {
-            Hands::Threads { workers, apply, helpers, gc, spill: (spill, spill_bell) } => {
+        match executor {
+            Executor::Threads { workers, apply, helpers, gc, spill: (spill, spill_wakeup) } => {
                 workers.into_iter().for_each(join);
                 for _ in 0..HELPERS {
                     self.core.help(HelperTask::Stop);
@@ -446,10 +446,10 @@ impl Host {
                 apply.into_iter().for_each(join);
                 self.core.gc.send(Truncated::Stop);
                 join(gc);
-                spill_bell.ring();
+                spill_wakeup.notify();
                 join(spill);
             }
-            Hands::Task(steps, task) => {
+            Executor::Task(steps, task) => {
                 task.abort();
                 steps.lock().finish();
             }
@@ -506,15 +506,15 @@ fn overlap(regions: &[Region]) -> Option<(RegionId, RegionId)> {
     found.map(|(one, other)| (one.region_id(), other.region_id()))
 }
 
-type Boxes = Vec<Receiver<Note>>;
+type NoteReceivers = Vec<Receiver<Note>>;
 
-fn post_boxes(workers: usize, bell: &dyn Fn() -> Arc<Bell>, apply: &ApplyQueues) -> (Boxes, Vec<Post>) {
+fn worker_queues(workers: usize, wakeup: &dyn Fn() -> Arc<Wakeup>, apply: &ApplyQueues) -> (NoteReceivers, Vec<Post>) {
     let posted_bytes = Arc::new(AtomicUsize::new(0));
     let post = |_| {
-        let bell = bell();
+        let wakeup = wakeup();
         let room = if world::is_simulated() { MAIL_MAX_SIMULATED } else { MAIL_MAX };
-        let mail = Arc::new(MailBox::new(room, Arc::clone(&bell)));
-        let (notes, noted) = bell::queue(bell);
+        let mail = Arc::new(MailBox::new(room, Arc::clone(&wakeup)));
+        let (notes, noted) = wakeup::queue(wakeup);
         (
             noted,
             Post {
@@ -594,26 +594,26 @@ impl Core {
     }
 }
 
-fn workers_of(core: &Arc<Core>, notes: Boxes) -> impl Iterator<Item = Worker> {
+fn workers_of(core: &Arc<Core>, notes: NoteReceivers) -> impl Iterator<Item = Worker> {
     notes.into_iter().enumerate().map(|(index, notes)| Worker::new(index, Arc::clone(core), notes))
 }
 
-fn start_task(core: &Arc<Core>, queues: Queues, bell: Arc<Bell>) -> Hands {
+fn start_task(core: &Arc<Core>, queues: Queues, wakeup: Arc<Wakeup>) -> Executor {
     let steps = Arc::new(Mutex::new(Steps {
         core: Arc::clone(core),
         workers: workers_of(core, queues.notes).collect(),
         appliers: Applier::all(core, queues.apply.0).into_iter().map(|applier| (applier, Now::default())).collect(),
         helpers: queues.helpers,
         garbage: Garbage::new(Arc::clone(core), queues.gc),
-        spiller: Spiller::new(&core.db, queues.spill.0, &bell),
+        spiller: Spiller::new(&core.db, queues.spill.0, &wakeup),
     }));
-    Hands::Task(Arc::clone(&steps), tokio::spawn(steps::run(steps, bell)))
+    Executor::Task(Arc::clone(&steps), tokio::spawn(steps::run(steps, wakeup)))
 }
 
-fn start_threads(core: &Arc<Core>, queues: Queues, stopped: Arc<AtomicBool>) -> std::io::Result<Hands> {
+fn start_threads(core: &Arc<Core>, queues: Queues, stopped: Arc<AtomicBool>) -> std::io::Result<Executor> {
     let mut apply = Vec::new();
-    for (index, (applier, bell)) in Applier::all(core, queues.apply.0).into_iter().zip(queues.apply.1).enumerate() {
-        apply.push(spawn(format!("apply-{index}"), "apply", move || applier.run(&bell))?);
+    for (index, (applier, wakeup)) in Applier::all(core, queues.apply.0).into_iter().zip(queues.apply.1).enumerate() {
+        apply.push(spawn(format!("apply-{index}"), "apply", move || applier.run(&wakeup))?);
     }
     let mut workers = Vec::new();
     for (index, worker) in workers_of(core, queues.notes).enumerate() {
@@ -626,10 +626,10 @@ fn start_threads(core: &Arc<Core>, queues: Queues, stopped: Arc<AtomicBool>) -> 
     }
     let garbage = Garbage::new(Arc::clone(core), queues.gc);
     let gc = spawn("log-gc".to_owned(), "log gc", move || garbage.run())?;
-    let (unsynced, bell) = queues.spill;
-    let (spiller, heard) = (Spiller::new(&core.db, unsynced, &bell), Arc::clone(&bell));
+    let (unsynced, wakeup) = queues.spill;
+    let (spiller, heard) = (Spiller::new(&core.db, unsynced, &wakeup), Arc::clone(&wakeup));
     let spill = spawn("spill".to_owned(), "spill", move || spiller.run(&heard, &stopped))?;
-    Ok(Hands::Threads { workers, apply, helpers, gc, spill: (spill, bell) })
+    Ok(Executor::Threads { workers, apply, helpers, gc, spill: (spill, wakeup) })
 }
 
 #[allow(clippy::disallowed_methods, reason = "a simulation has `start_task`")]

@@ -30,7 +30,6 @@ use rocksdb::DBCompressionType;
 mod absorb;
 mod applied;
 mod apply;
-mod bell;
 mod by_region;
 mod change;
 pub mod config;
@@ -78,6 +77,7 @@ mod tasks;
 mod tests;
 pub mod transport;
 pub mod waits;
+mod wakeup;
 mod worker;
 
 pub use braid_rows::writes_wait_for_space;

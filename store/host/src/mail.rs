@@ -12,7 +12,6 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use raft::eraftpb::{Message, Snapshot};
 
-use crate::bell::Bell;
 use crate::change::{ChangeRefused, Changed, PeerChange};
 use crate::handle::{PeerHandle, Transferred};
 use crate::meta::{ApplyState, Change, Force};
@@ -21,6 +20,7 @@ use crate::split::SplitSpec;
 use crate::storage::SnapshotFiles;
 use crate::support::Now;
 use crate::tasks::Install;
+use crate::wakeup::Wakeup;
 use crate::{Done, Outcome, RegionMachine};
 
 /// How long a worker waits for the end of a burst of proposals.
@@ -38,14 +38,14 @@ pub(crate) struct MailBox {
     /// Bursts of proposals in progress, see [`crate::Burst`].
     bursts: AtomicUsize,
     /// Wakes the worker.
-    bell: Arc<Bell>,
+    wakeup: Arc<Wakeup>,
 }
 
 impl MailBox {
-    /// A mailbox for `capacity` pieces of mail, whose reader has this bell.
-    pub fn new(capacity: usize, bell: Arc<Bell>) -> Self {
+    /// A mailbox for `capacity` pieces of mail, whose reader has this wakeup.
+    pub fn new(capacity: usize, wakeup: Arc<Wakeup>) -> Self {
         let (sender, receiver) = bounded(capacity);
-        Self { sender, receiver, closed: AtomicBool::new(false), bursts: AtomicUsize::new(0), bell }
+        Self { sender, receiver, closed: AtomicBool::new(false), bursts: AtomicUsize::new(0), wakeup }
     }
 
     /// Posts mail, or returns it because the mailbox is full or closed.
@@ -60,7 +60,7 @@ impl MailBox {
                     self.receiver.try_iter().for_each(drop);
                 }
                 if !is_proposal || self.bursts.load(Ordering::SeqCst) == 0 {
-                    self.bell.ring();
+                    self.wakeup.notify();
                 }
                 Ok(())
             }
@@ -76,11 +76,11 @@ impl MailBox {
         self.bursts.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Rings even if another burst continues, because bursts may overlap for ever.
+    /// Wakes the worker even if another burst continues, because bursts may overlap for ever.
     pub fn end_burst(&self) {
         self.bursts.fetch_sub(1, Ordering::SeqCst);
         if !self.sender.is_empty() {
-            self.bell.ring();
+            self.wakeup.notify();
         }
     }
 
@@ -91,14 +91,14 @@ impl MailBox {
             let now = Now::monotonic();
             match until.get_or_insert(now.plus(BURST_WAIT_MAX)).since(now) {
                 Duration::ZERO => return,
-                left => self.bell.wait(Some(left)),
+                left => self.wakeup.wait(Some(left)),
             }
         }
     }
 
-    /// Rings when there is mail.
-    pub fn bell(&self) -> &Arc<Bell> {
-        &self.bell
+    /// Notified when there is mail.
+    pub fn wakeup(&self) -> &Arc<Wakeup> {
+        &self.wakeup
     }
 
     /// The reading end.

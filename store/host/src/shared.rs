@@ -12,7 +12,6 @@ use braid_rows::DB;
 use braid_world::pace::Pace;
 use parking_lot::{Condvar, Mutex};
 
-use crate::bell::Ringing;
 use crate::handle::{PeerHandle, Post};
 use crate::log::LogStore;
 use crate::mail::Note;
@@ -23,6 +22,7 @@ use crate::support::Now;
 use crate::table::RegionTable;
 use crate::tasks::{ApplyQueues, ApplyTask, HelperTask, Truncated};
 use crate::waits::Waits;
+use crate::wakeup::WakingSender;
 use crate::{StateMachine, Transport};
 
 /// What the threads of a host share.
@@ -56,9 +56,9 @@ pub(crate) struct Core {
     pub still_until: Now,
     /// Hosts that share a region with this one.
     pub neighbours: ArcSwap<Vec<u64>>,
-    pub helpers: Ringing<HelperTask>,
-    pub gc: Ringing<Truncated>,
-    pub after_sync: Ringing<AfterSync>,
+    pub helpers: WakingSender<HelperTask>,
+    pub gc: WakingSender<Truncated>,
+    pub after_sync: WakingSender<AfterSync>,
     pub waits: Waits,
     /// Locks the folder while it is in use.
     pub _lock: std::fs::File,

@@ -11,11 +11,11 @@ use std::time::Duration;
 use braid_rows::DB;
 use crossbeam_channel::Receiver;
 
-use crate::bell::Bell;
 use crate::damage::fatal_for_data;
 use crate::low_priority::share_less;
 use crate::meters;
 use crate::support::Now;
+use crate::wakeup::Wakeup;
 
 /// Time between two checks of a buffer that is not full.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,22 +36,22 @@ pub(crate) struct Spiller {
 }
 
 impl Spiller {
-    /// `bell` is rung when the buffer is full.
-    pub fn new(db: &Arc<DB>, waiting: Receiver<AfterSync>, bell: &Arc<Bell>) -> Self {
-        let bell = Arc::clone(bell);
-        db.when_buffer_fills(move || bell.ring());
+    /// `wakeup` is notified when the buffer is full.
+    pub fn new(db: &Arc<DB>, waiting: Receiver<AfterSync>, wakeup: &Arc<Wakeup>) -> Self {
+        let wakeup = Arc::clone(wakeup);
+        db.when_buffer_fills(move || wakeup.notify());
         Self { db: Arc::clone(db), waiting, next_check: Now::default(), checks: 0, writes: 0 }
     }
 
     /// The thread's body.
-    pub fn run(mut self, bell: &Bell, stopped: &AtomicBool) {
+    pub fn run(mut self, wakeup: &Wakeup, stopped: &AtomicBool) {
         share_less();
         while !stopped.load(Ordering::Acquire) {
-            bell.wait(Some(self.turn(Now::monotonic())));
+            wakeup.wait(Some(self.turn(Now::monotonic())));
         }
     }
 
-    /// Spills and syncs if that is due. Returns how long there is nothing to do unless the bell rings.
+    /// Spills and syncs if that is due. Returns how long there is nothing to do unless the wakeup is notified.
     pub fn turn(&mut self, now: Now) -> Duration {
         let fill = self.db.buffer_fill();
         let waiting: Vec<AfterSync> = self.waiting.try_iter().collect();

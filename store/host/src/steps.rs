@@ -9,13 +9,13 @@ use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
 
 use crate::apply::{Applier, Did};
-use crate::bell::Bell;
 use crate::garbage::Garbage;
 use crate::shared::Core;
 use crate::snapshot::{self};
 use crate::spill::Spiller;
 use crate::support::Now;
 use crate::tasks::HelperTask;
+use crate::wakeup::Wakeup;
 use crate::worker::Worker;
 
 /// Most tasks that the applier does in one turn. The number is random, so that it can fall behind the workers.
@@ -35,7 +35,7 @@ pub(crate) struct Steps {
 }
 
 impl Steps {
-    /// Gives each part one turn, starting with a random one. Returns how long there is nothing to do unless the bell rings.
+    /// Gives each part one turn, starting with a random one. Returns how long there is nothing to do unless the wakeup is notified.
     fn round(&mut self) -> Duration {
         let first = world::draw() % 4;
         let mut rest = Duration::MAX;
@@ -116,13 +116,13 @@ fn rotate<T>(threads: &mut [T]) {
 }
 
 /// Runs until the task is cancelled, when the host is stopped.
-pub(crate) async fn run(steps: Arc<Mutex<Steps>>, bell: Arc<Bell>) {
+pub(crate) async fn run(steps: Arc<Mutex<Steps>>, wakeup: Arc<Wakeup>) {
     loop {
         let rest = steps.lock().round();
         if !rest.is_zero() {
             tokio::select! {
                 biased;
-                () = bell.rung() => {}
+                () = wakeup.notified() => {}
                 () = tokio::time::sleep(rest) => {}
             }
         }

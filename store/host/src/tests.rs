@@ -2,7 +2,6 @@
 
 mod applied;
 mod basics;
-mod bell;
 mod changes;
 mod chaos;
 mod cluster;
@@ -22,3 +21,4 @@ mod snapshots;
 mod splits;
 mod syncs;
 mod threads;
+mod wakeup;

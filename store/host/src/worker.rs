@@ -127,7 +127,7 @@ impl Worker {
     pub fn run(mut self) {
         while let Some(rest) = self.turn() {
             if !rest.is_zero() && !self.drain() {
-                self.mail.bell().wait(Some(rest));
+                self.mail.wakeup().wait(Some(rest));
             }
         }
     }

@@ -9,9 +9,9 @@ use braid_proto::id::RegionId;
 use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
 
-use crate::bell::{self, Bell, Ringing};
 use crate::support::Now;
 use crate::tasks::{ApplyTask, Committed};
+use crate::wakeup::{self, Wakeup, WakingSender};
 
 /// Limits [`Queue::marks`].
 const MARKS_MAX: usize = 1_024;
@@ -21,7 +21,7 @@ const MARKS_MAX: usize = 1_024;
 pub(crate) struct ApplyQueues(Arc<[Queue]>);
 
 struct Queue {
-    tasks: Ringing<ApplyTask>,
+    tasks: WakingSender<ApplyTask>,
     /// Bytes of all committed entries that were sent, and of those that were applied or dropped since.
     sent: AtomicUsize,
     finished: AtomicUsize,
@@ -32,14 +32,14 @@ struct Queue {
 }
 
 impl ApplyQueues {
-    /// Queues for the threads with these bells, and their reading ends.
-    pub fn new(bells: &[Arc<Bell>]) -> (Self, Vec<Receiver<ApplyTask>>) {
-        let queue = |bell: &Arc<Bell>| {
-            let (tasks, receiver) = bell::queue(Arc::clone(bell));
+    /// Queues for the threads with these wakeups, and their reading ends.
+    pub fn new(wakeups: &[Arc<Wakeup>]) -> (Self, Vec<Receiver<ApplyTask>>) {
+        let queue = |wakeup: &Arc<Wakeup>| {
+            let (tasks, receiver) = wakeup::queue(Arc::clone(wakeup));
             let (sent, finished, marks, has_moved) = Default::default();
             (Queue { tasks, sent, finished, marks, has_moved }, receiver)
         };
-        let (queues, receivers): (Vec<_>, Vec<_>) = bells.iter().map(queue).unzip();
+        let (queues, receivers): (Vec<_>, Vec<_>) = wakeups.iter().map(queue).unzip();
         (Self(queues.into()), receivers)
     }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use braid_proto::pb::{RaftFrame, RaftMessage};
 
 use super::{Effects, Note, Worker};
-use crate::bell::Ringing;
 use crate::peer::OutgoingSnapshot;
+use crate::wakeup::WakingSender;
 
 /// Bytes of raft messages in one frame. Only a single larger message may exceed it.
 const FRAME_BYTES_MAX: usize = 1 << 20;
@@ -82,7 +82,7 @@ impl Worker {
 /// Reports to raft how sending a snapshot ended, even if the transport forgets the snapshot. Without a report, the follower would stay
 /// paused for ever.
 struct SnapshotReport {
-    notes: Ringing<Note>,
+    notes: WakingSender<Note>,
     region: u64,
     peer: u64,
     to: u64,

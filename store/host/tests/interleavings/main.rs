@@ -7,29 +7,29 @@
 #[allow(dead_code, reason = "the host's own module, of which one part is run here")]
 #[path = "../../src/applied.rs"]
 mod applied;
-#[allow(dead_code, reason = "the host's own module, of which one part is run here")]
-#[path = "../../src/bell.rs"]
-mod bell;
 #[path = "../../src/seqlock.rs"]
 mod seqlock;
 #[allow(dead_code, reason = "for all that are tested like this")]
 mod sync;
+#[allow(dead_code, reason = "the host's own module, of which one part is run here")]
+#[path = "../../src/wakeup.rs"]
+mod wakeup;
 
 use applied::AppliedIndex;
-use bell::Bell;
 use seqlock::SeqLock;
 use sync::{Arc, Mutex};
+use wakeup::Wakeup;
 
 #[test]
-fn nobody_sleeps_over_what_was_put_there_before_the_bell_rang() {
+fn no_thread_sleeps_over_what_was_queued_before_a_notification() {
     loom::model(|| {
-        let (bell, queue) = (Arc::new(Bell::default()), Arc::new(Mutex::new(Vec::new())));
+        let (wakeup, queue) = (Arc::new(Wakeup::default()), Arc::new(Mutex::new(Vec::new())));
         let writer = {
-            let (bell, queue) = (Arc::clone(&bell), Arc::clone(&queue));
+            let (wakeup, queue) = (Arc::clone(&wakeup), Arc::clone(&queue));
             loom::thread::spawn(move || {
                 for item in [1, 2] {
                     queue.lock().push(item);
-                    bell.ring();
+                    wakeup.notify();
                 }
             })
         };
@@ -37,8 +37,8 @@ fn nobody_sleeps_over_what_was_put_there_before_the_bell_rang() {
         while taken.len() < 2 {
             let found = std::mem::take(&mut *queue.lock());
             if found.is_empty() {
-                // If the bell is missed, this waits forever, and the model fails.
-                bell.wait(None);
+                // If the notification is missed, this waits forever, and the model fails.
+                wakeup.wait(None);
             }
             taken.extend(found);
         }
@@ -50,16 +50,16 @@ fn nobody_sleeps_over_what_was_put_there_before_the_bell_rang() {
 #[test]
 fn a_nudge_wakes_who_sleeps_for_ever() {
     loom::model(|| {
-        let (bell, queue) = (Arc::new(Bell::default()), Arc::new(Mutex::new(None)));
+        let (wakeup, queue) = (Arc::new(Wakeup::default()), Arc::new(Mutex::new(None)));
         let writer = {
-            let (bell, queue) = (Arc::clone(&bell), Arc::clone(&queue));
+            let (wakeup, queue) = (Arc::clone(&wakeup), Arc::clone(&queue));
             loom::thread::spawn(move || {
                 *queue.lock() = Some(1);
-                bell.nudge();
+                wakeup.nudge();
             })
         };
         while queue.lock().take().is_none() {
-            bell.wait(None);
+            wakeup.wait(None);
         }
         writer.join().expect("it ends");
     });

@@ -15,29 +15,29 @@ use crate::sync::{Arc, Condvar, Mutex};
 
 #[derive(Default)]
 struct State {
-    /// Rung since the thread last waited.
-    rung: bool,
+    /// Notified since the thread last waited.
+    notified: bool,
     /// The thread sleeps with a time limit.
     dozes: bool,
 }
 
-/// The bell of one thread. Put something into one of the thread's queues before ringing it.
+/// The wakeup of one thread. Put something into one of the thread's queues before notifying it.
 #[derive(Default)]
-pub(crate) struct Bell {
+pub(crate) struct Wakeup {
     state: Mutex<State>,
     heard: Condvar,
     /// For a task that listens instead of a thread.
     task: Option<Notify>,
 }
 
-impl Bell {
-    /// The bell of a task.
+impl Wakeup {
+    /// The wakeup of a task.
     pub fn of_task() -> Self {
         Self { task: Some(Notify::new()), ..Self::default() }
     }
 
-    /// Waits until the bell has been rung since the task last waited.
-    pub async fn rung(&self) {
+    /// Waits until the wakeup has been notified since the task last waited.
+    pub async fn notified(&self) {
         match &self.task {
             Some(task) => task.notified().await,
             None => std::future::pending().await,
@@ -45,33 +45,33 @@ impl Bell {
     }
 
     /// Wakes the thread, or keeps it from falling asleep.
-    pub fn ring(&self) {
+    pub fn notify(&self) {
         if let Some(task) = &self.task {
             return task.notify_one();
         }
         let mut state = self.state.lock();
-        if !state.rung {
-            state.rung = true;
+        if !state.notified {
+            state.notified = true;
             drop(state);
             self.heard.notify_one();
         }
     }
 
-    /// Like [`Self::ring`], but does not wake a thread that sleeps with a time limit.
+    /// Like [`Self::notify`], but does not wake a thread that sleeps with a time limit.
     pub fn nudge(&self) {
         if self.task.is_some() || !self.state.lock().dozes {
-            self.ring();
+            self.notify();
         }
     }
 
-    /// Sleeps until the bell is rung, or for `rest`. Returns at once if it was rung since the last wait, even if the reason has already
+    /// Sleeps until it is notified, or for `rest`. Returns at once if it was notified since the last wait, even if the reason has already
     /// been dealt with.
     #[allow(clippy::disallowed_methods, reason = "only real threads wait here")]
     pub fn wait(&self, rest: Option<Duration>) {
         let until = rest.map(|rest| Instant::now() + rest);
         let mut state = self.state.lock();
         state.dozes = until.is_some();
-        while !state.rung {
+        while !state.notified {
             match until {
                 Some(until) if self.heard.wait_until(&mut state, until).timed_out() => break,
                 Some(_) => {}
@@ -82,41 +82,41 @@ impl Bell {
     }
 }
 
-/// An unbounded queue to a thread with a bell: its writing and its reading end.
-pub(crate) fn queue<T>(bell: Arc<Bell>) -> (Ringing<T>, Receiver<T>) {
+/// An unbounded queue to a thread with a wakeup: its writing and its reading end.
+pub(crate) fn queue<T>(wakeup: Arc<Wakeup>) -> (WakingSender<T>, Receiver<T>) {
     let (sender, receiver) = unbounded();
-    (Ringing { sender, bell }, receiver)
+    (WakingSender { sender, wakeup }, receiver)
 }
 
-/// The writing end of a queue. It also rings.
-pub(crate) struct Ringing<T> {
+/// The writing end of a queue. It also wakes the reader.
+pub(crate) struct WakingSender<T> {
     sender: Sender<T>,
-    bell: Arc<Bell>,
+    wakeup: Arc<Wakeup>,
 }
 
-impl<T> Ringing<T> {
+impl<T> WakingSender<T> {
     /// Sends an item, which is lost if the thread has ended.
     pub fn send(&self, item: T) {
         self.send_all(std::iter::once(item));
     }
 
-    /// Like [`Self::send`], with one ring for all items.
+    /// Like [`Self::send`], with one notification for all items.
     pub fn send_all(&self, items: impl Iterator<Item = T>) {
         if items.filter_map(|item| self.sender.send(item).ok()).count() > 0 {
-            self.bell.ring();
+            self.wakeup.notify();
         }
     }
 
     /// Like [`Self::send`], for an item that may wait until the thread wakes by itself, if it will.
     pub fn leave(&self, item: T) {
         if self.sender.send(item).is_ok() {
-            self.bell.nudge();
+            self.wakeup.nudge();
         }
     }
 }
 
-impl<T> Clone for Ringing<T> {
+impl<T> Clone for WakingSender<T> {
     fn clone(&self) -> Self {
-        Self { sender: self.sender.clone(), bell: Arc::clone(&self.bell) }
+        Self { sender: self.sender.clone(), wakeup: Arc::clone(&self.wakeup) }
     }
 }
