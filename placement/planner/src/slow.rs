@@ -160,11 +160,11 @@ pub fn suspects(map: &RegionMap) -> Vec<(StoreId, Slowness)> {
 
 /// Decides which stores are slow, from the current figures and earlier ones.
 #[derive(Debug, Default)]
-pub struct Judge(BTreeMap<StoreId, Course>);
+pub struct Judge(BTreeMap<StoreId, StoreHistory>);
 
 /// What is known about one store.
 #[derive(Debug, Default)]
-struct Course {
+struct StoreHistory {
     /// How it is slow, and since when without interruption.
     slow: Option<(Slowness, u64)>,
     /// Since when it has been clearly healthy without interruption.
@@ -172,7 +172,7 @@ struct Course {
     /// Set while it counts as slow: how it was slow most recently.
     counts: Option<Slowness>,
     /// When its last probation ended.
-    let_off_ms: Option<u64>,
+    probation_ended_ms: Option<u64>,
     /// How often its probation has been doubled.
     doubled: u32,
 }
@@ -197,34 +197,34 @@ impl Judge {
         }
         for store in there().filter(|store| !store.is_up()) {
             // Nothing is known about it, not even that it is healthy: its probation starts again when it is back.
-            if let Some(course) = self.0.get_mut(&store.id) {
-                (course.slow, course.well_since_ms) = (None, None);
+            if let Some(history) = self.0.get_mut(&store.id) {
+                (history.slow, history.well_since_ms) = (None, None);
                 // A store that is down leads nothing, and must not keep another slow store from counting.
-                course.counts = course.counts.filter(|_| store.may_come_back());
+                history.counts = history.counts.filter(|_| store.may_come_back());
             }
         }
         // With two stores none may count, because every majority needs both.
         let most = there().count().saturating_sub(1) / 2;
-        let due = |(id, course): (&StoreId, &Course)| {
-            let lasts = course.slow.filter(|(_, since_ms)| now_ms.saturating_sub(*since_ms) >= SLOW_MS_MIN);
-            let slowness = course.counts.or(lasts.map(|(slowness, _)| slowness))?;
+        let due = |(id, history): (&StoreId, &StoreHistory)| {
+            let lasts = history.slow.filter(|(_, since_ms)| now_ms.saturating_sub(*since_ms) >= SLOW_MS_MIN);
+            let slowness = history.counts.or(lasts.map(|(slowness, _)| slowness))?;
             // Stores that already count keep their place, unless there are too many by now.
-            Some((course.counts.is_none(), Reverse(slowness.degree()), *id, slowness))
+            Some((history.counts.is_none(), Reverse(slowness.degree()), *id, slowness))
         };
         let mut due: Vec<_> = self.0.iter().filter_map(due).collect();
         due.sort_unstable_by_key(|(new, degree, id, _)| (*new, *degree, *id));
         for (rank, (_, _, id, slowness)) in due.into_iter().enumerate() {
-            let course = self.0.entry(id).or_default();
+            let history = self.0.entry(id).or_default();
             match rank < most {
-                true => course.count(slowness, now_ms),
-                false => course.counts = None,
+                true => history.count(slowness, now_ms),
+                false => history.counts = None,
             }
         }
-        self.0.iter().filter_map(|(id, course)| Some((*id, course.counts?))).collect()
+        self.0.iter().filter_map(|(id, history)| Some((*id, history.counts?))).collect()
     }
 }
 
-impl Course {
+impl StoreHistory {
     /// `since_ms`: since when it is slow, if it was not slow before.
     fn take(&mut self, pace: StorePace, usual: Usual, now_ms: u64, since_ms: u64) {
         let slowness = usual.slowness(pace).filter(|slowness| slowness.stands_out());
@@ -236,13 +236,13 @@ impl Course {
         self.well_since_ms = well.then(|| self.well_since_ms.unwrap_or(now_ms));
         let over = |since_ms: u64| now_ms.saturating_sub(since_ms) >= PROBATION_MS << self.doubled;
         if self.counts.is_some() && self.well_since_ms.is_some_and(over) {
-            (self.counts, self.let_off_ms) = (None, Some(now_ms));
+            (self.counts, self.probation_ended_ms) = (None, Some(now_ms));
         }
     }
 
     fn count(&mut self, slowness: Slowness, now_ms: u64) {
         if self.counts.is_none() {
-            let relapse = self.let_off_ms.is_some_and(|let_off| now_ms.saturating_sub(let_off) < RELAPSE_MS);
+            let relapse = self.probation_ended_ms.is_some_and(|ended_ms| now_ms.saturating_sub(ended_ms) < RELAPSE_MS);
             self.doubled = if relapse { DOUBLED_MAX.min(self.doubled + 1) } else { 0 };
         }
         self.counts = Some(self.slow.map_or(slowness, |(newest, _)| newest));

@@ -29,9 +29,9 @@ use crate::readiness::{self, Process};
 /// How long a change waits for placement's group.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time that a client waits for a member to leave.
-const LEAVES: Duration = Duration::from_secs(600);
+const LEAVE_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// How long a new leader waits for reports on all regions, before it refuses requests that depend on them.
-const KNOWS: Duration = Duration::from_secs(10);
+const REGION_REPORTS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often it is checked whether a learner has its data.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How many alarms are stored: enough for several for each member.
@@ -75,7 +75,7 @@ fn refused(why: String) -> Failed {
 /// # Errors
 /// See [`Failed`].
 pub async fn change(shared: &Shared, term: Term, request: ChangeMembersRequest) -> Result<u64, Failed> {
-    let client_timeout = Duration::from_millis(request.patience_ms.into()).min(LEAVES);
+    let client_timeout = Duration::from_millis(request.patience_ms.into()).min(LEAVE_TIMEOUT_MAX);
     let (strict, learners_max) = (!request.unchecked, request.learners_max as usize);
     match request.change {
         Some(Change::Add(new)) => return add(shared, term, new, strict, learners_max).await,
@@ -216,7 +216,9 @@ async fn remove(shared: &Shared, term: Term, id: u64, strict: bool, deadline: In
             judged.inspect_err(|why| say_refused(*why, active.as_deref().unwrap_or_default()))
         };
         may_leave(&roll)?;
-        if let Err(why) = leave::refuse_loss(shared, term, member, deadline.min(Instant::now() + KNOWS)).await {
+        if let Err(why) =
+            leave::refuse_loss(shared, term, member, deadline.min(Instant::now() + REGION_REPORTS_TIMEOUT)).await
+        {
             tracing::warn!(name = member.name, why, "the removal of a member was refused");
             return Err(refused(format!("{} is not removed: {why}", member.name)));
         }

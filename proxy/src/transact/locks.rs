@@ -31,7 +31,7 @@ pub async fn take(
     for part in parts {
         shared.regions.ready(&part.route, timeouts).await?;
     }
-    // Transactions that take turns at the same keys would wait for company that waits for them.
+    // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
     let patient = shared.crowd.exists() && !shared.lock_terms.is_wanted(parts[0].key());
     let part = |part: &Part| locks::Part {
         region: part.route.region,

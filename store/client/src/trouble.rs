@@ -25,15 +25,15 @@ const REFUSED_WITHIN: Duration = Duration::from_millis(100);
 /// The trouble of one region; none at first.
 #[derive(Debug, Default)]
 pub struct Trouble {
-    /// Whether there is a `course`. Most requests check only this.
+    /// Whether there is an `episode`. Most requests check only this.
     any: AtomicBool,
-    course: Mutex<Option<Course>>,
+    episode: Mutex<Option<Episode>>,
     questions: Mutex<Questions>,
 }
 
 /// Trouble that has not ended.
 #[derive(Debug)]
-struct Course {
+struct Episode {
     since: Instant,
     /// When a request was last not answered.
     last: Instant,
@@ -66,10 +66,10 @@ struct Questions {
 impl Trouble {
     /// A request was not answered by the region, or by the store that was believed to lead it.
     pub fn unanswered(&self, now: Instant) {
-        let mut course = self.course.lock();
-        match &mut *course {
-            Some(course) if now.saturating_duration_since(course.last) < FORGOTTEN => course.last = now,
-            _ => *course = Some(Course { since: now, last: now, cut_off: false, checked_at: now, search: None }),
+        let mut episode = self.episode.lock();
+        match &mut *episode {
+            Some(episode) if now.saturating_duration_since(episode.last) < FORGOTTEN => episode.last = now,
+            _ => *episode = Some(Episode { since: now, last: now, cut_off: false, checked_at: now, search: None }),
         }
         self.any.store(true, Ordering::Relaxed);
     }
@@ -77,8 +77,8 @@ impl Trouble {
     /// A replica does not lead, or cannot be reached.
     pub fn refused(&self, now: Instant) {
         self.unanswered(now);
-        if let Some(course) = &mut *self.course.lock() {
-            course.search.get_or_insert_default().unrefused_since = None;
+        if let Some(episode) = &mut *self.episode.lock() {
+            episode.search.get_or_insert_default().unrefused_since = None;
         }
     }
 
@@ -88,8 +88,8 @@ impl Trouble {
         if !self.any() {
             return Some(0);
         }
-        let mut course = self.course.lock();
-        let Some(search) = course.as_mut().map(|course| &mut course.search) else { return Some(0) };
+        let mut episode = self.episode.lock();
+        let Some(search) = episode.as_mut().map(|episode| &mut episode.search) else { return Some(0) };
         search.take_if(|search| {
             search.unrefused_since.is_some_and(|since| now - since > plus_round_trips(REFUSED_WITHIN))
         });
@@ -105,7 +105,7 @@ impl Trouble {
     /// The region has answered.
     pub fn answered(&self) {
         if self.any() {
-            *self.course.lock() = None;
+            *self.episode.lock() = None;
             self.any.store(false, Ordering::Relaxed);
         }
     }
@@ -121,21 +121,21 @@ impl Trouble {
         if !self.any() {
             return None;
         }
-        let course = self.course.lock();
-        course.as_ref().filter(|course| !course.cut_off).map(|course| now.saturating_duration_since(course.since))
+        let episode = self.episode.lock();
+        episode.as_ref().filter(|episode| !episode.cut_off).map(|episode| now.saturating_duration_since(episode.since))
     }
 
     /// How long it has lasted, if requests still meet it.
     pub fn still_lasts(&self, now: Instant) -> Option<Duration> {
-        let course = self.course.lock();
-        let met = course.as_ref().filter(|course| now.saturating_duration_since(course.last) < FORGOTTEN);
-        met.map(|course| now.saturating_duration_since(course.since))
+        let episode = self.episode.lock();
+        let met = episode.as_ref().filter(|episode| now.saturating_duration_since(episode.last) < FORGOTTEN);
+        met.map(|episode| now.saturating_duration_since(episode.since))
     }
 
     /// Records whether placement has answered a question about the region.
     pub fn placement_answered(&self, answered: bool) {
-        if let Some(course) = &mut *self.course.lock() {
-            course.cut_off = !answered;
+        if let Some(episode) = &mut *self.episode.lock() {
+            episode.cut_off = !answered;
         }
     }
 
@@ -154,13 +154,13 @@ impl Trouble {
 
     /// Whether it is time to check if the region has recovered. If so, the caller must do it.
     pub fn may_check(&self, now: Instant) -> bool {
-        let mut course = self.course.lock();
-        let Some(course) =
-            course.as_mut().filter(|course| now.saturating_duration_since(course.checked_at) >= CHECK_INTERVAL)
+        let mut episode = self.episode.lock();
+        let Some(episode) =
+            episode.as_mut().filter(|episode| now.saturating_duration_since(episode.checked_at) >= CHECK_INTERVAL)
         else {
             return false;
         };
-        course.checked_at = now;
+        episode.checked_at = now;
         true
     }
 }
