@@ -1,5 +1,5 @@
 //! Holds the pages against the source: the rules and tests of `docs/protocol.md`, the source files that any page names, and the manual's
-//! lists of metrics, files and error messages.
+//! lists of metrics, files and error messages. Also keeps retired names out of the source.
 
 #![allow(clippy::disallowed_methods, reason = "tests run on the machine")]
 
@@ -203,4 +203,64 @@ fn the_program_has_the_error_messages_that_the_manual_explains() {
             assert!(code.contains(part.trim()), "docs/operations/{name}.md explains {part:?}, which no code says");
         }
     }
+}
+
+/// The identifiers in Rust code, outside line comments and strings.
+fn identifiers(mut code: &str) -> Vec<&str> {
+    let mut found = Vec::new();
+    while let Some(first) = code.chars().next() {
+        let (word, rest) = code.split_at(code.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(code.len()));
+        let after_hashes = rest.trim_start_matches('#');
+        code = if let ("r" | "br", Some(raw)) = (word, after_hashes.strip_prefix('"')) {
+            let end = format!("\"{}", &rest[..rest.len() - after_hashes.len()]);
+            raw.split_once(&end).map_or("", |(_, rest)| rest)
+        } else if !word.is_empty() {
+            found.push(word);
+            rest
+        } else if code.starts_with("//") {
+            code.split_once('\n').map_or("", |(_, rest)| rest)
+        } else if let Some(rest) = code.strip_prefix("'\"'").or(code.strip_prefix("'\\\"'")) {
+            rest
+        } else if let Some(string) = code.strip_prefix('"') {
+            let mut chars = string.chars();
+            while let Some(next) = chars.next().filter(|next| *next != '"') {
+                if next == '\\' {
+                    chars.next();
+                }
+            }
+            chars.as_str()
+        } else {
+            &code[first.len_utf8()..]
+        };
+    }
+    found
+}
+
+/// What to write instead of a name that a newcomer cannot guess, or that has had several meanings.
+fn better_name(identifier: &str) -> Option<&'static str> {
+    Some(match identifier {
+        "stands" => "what is true, such as `is_held`",
+        "hinders" => "`conflicts_with`",
+        "asks_callers" => "`require_client_cert`",
+        "Chase" => "`LeaderQuery`",
+        "Look" => "what it holds, such as `ReadView` or `Sample`",
+        "Door" => "what it is, such as `Connection`, `OriginPolicy` or `Inbox`",
+        "Errands" => "`RegionHooks`",
+        "Sieve" => "`TopK`",
+        _ if identifier.contains("PATIENCE") => "what it limits, such as `READ_TIMEOUT`",
+        _ => return None,
+    })
+}
+
+#[test]
+fn the_source_has_no_retired_names() {
+    let sample = "a('\"', \"b\\\"c\", r#\"d\"e\\\"#) // f\ng";
+    assert_eq!(identifiers(sample), ["a", "g"]);
+    let mut refused = BTreeSet::new();
+    for (path, text) in texts(root(), &[".rs"]) {
+        for name in identifiers(&text) {
+            refused.extend(better_name(name).map(|better| format!("{}: for `{name}`, write {better}", path.display())));
+        }
+    }
+    assert!(refused.is_empty(), "{refused:#?}");
 }

@@ -17,7 +17,7 @@ const RECORDS: &str = "rust/records/";
 /// Seconds for which a lease outlives its client's silence: longer than any server is away.
 const TTL: i64 = 60;
 /// How long something may take that must happen.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long one attempt may take.
 const ATTEMPT: Duration = Duration::from_secs(5);
 
@@ -68,7 +68,7 @@ where
         match timeout(ATTEMPT, ask(client.clone())).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(why)) if !passing(&why) => return Err(why.into()),
-            _ if started.elapsed() > PATIENCE => bail!("no answer within {PATIENCE:?}"),
+            _ if started.elapsed() > WAIT_TIMEOUT => bail!("no answer within {WAIT_TIMEOUT:?}"),
             _ => sleep(Duration::from_millis(20)).await,
         }
     }
@@ -149,7 +149,7 @@ async fn watch_was_complete(client: &Client, seen: &Seen, mut acked: BTreeMap<i6
     let versions: i64 = all.kvs().iter().map(etcd_client::KeyValue::version).sum();
     let versions = usize::try_from(versions)?;
     let started = Instant::now();
-    while seen.lock().len() < versions && started.elapsed() < PATIENCE {
+    while seen.lock().len() < versions && started.elapsed() < WAIT_TIMEOUT {
         sleep(Duration::from_millis(5)).await;
     }
     let seen = seen.lock();
