@@ -6,8 +6,8 @@
 //!    newer log (rule G1). A member reports its request before it asks the others, so of two members at least one learns of the other's.
 //! 3. The member notes in its folder that entries are lost, and takes its log as the truth (`braid_host`'s `force`). `ACCEPT-LOSS` leaves
 //!    the same note.
-//! 4. A leader with that note answers nobody until it has made up for the lost entries ([`make_up`]). A crash before that only repeats it.
-//!    A follower with that note has its leader do so ([`report_loss`]): it may have been elected without those entries.
+//! 4. A leader with that note answers nobody until it has made up for the lost entries (`make_up`). A crash before that only repeats it.
+//!    A follower with that note has its leader do so (`report_loss`): it may have been elected without those entries.
 //! 5. Other servers rejoin as long as their stores are not given up (`membership::outdated`, `membership::join`).
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Every request on the client port passes through here: limits on requests in progress, [`admission`], routing to its service, metrics.
+//! Every request on the client port passes through here: limits on requests in progress, `admission`, routing to its service, metrics.
 //!
 //! KV and Lease calls, which are nearly all, go directly to their service; all others go through one router. If a message is too large to
 //! be received, the error has gRPC's usual code and text, which differ from tonic's.

@@ -84,7 +84,7 @@ impl Late {
 pub struct Socket {
     /// It drops them when the socket is closed: `SO_LINGER` is 0.
     pub discards: bool,
-    /// It drops them, and the connection, after [`UNDELIVERED_MAX`]: `TCP_USER_TIMEOUT`.
+    /// It drops them, and the connection, after `UNDELIVERED_MAX`: `TCP_USER_TIMEOUT`.
     pub times_out: bool,
 }
 
