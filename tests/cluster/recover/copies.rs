@@ -96,7 +96,7 @@ fn after_all_have_accepted_a_loss_the_newest_copy_wins_although_it_is_the_last_t
         fs::write(cluster.path(&format!("store-{store}/store/ACCEPT-LOSS")), "").expect("it can be written");
     }
     start(&mut cluster, &["store-1", "store-2"]);
-    says(&cluster, &["health"], "wait after ACCEPT-LOSS");
+    says(&cluster, &["health"], "after ACCEPT-LOSS: start all other stores");
     says(&cluster, &["recover", "--dry-run"], "stores that are silent: store-3");
     start(&mut cluster, &["store-3"]);
     assert_eq!(value(&etcdctl, "z"), "new");
