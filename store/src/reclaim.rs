@@ -21,6 +21,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::DataRange;
+use braid_proto::pb::StoredLock;
 use braid_rows::{DB, LiveFile};
 use braid_world::backoff::Backoff;
 use tokio::time::Instant;
@@ -116,6 +117,8 @@ pub struct Reclaimer {
     backoff: Backoff,
     /// Whether a rewrite has found no room since the last one that succeeded.
     lacks_room: bool,
+    /// Since when a delete that is compacted has waited for room.
+    delete_waits_since: Option<Instant>,
 }
 
 /// One step of the work.
@@ -156,6 +159,7 @@ impl Reclaimer {
             retry: None,
             backoff: RETRY,
             lacks_room: false,
+            delete_waits_since: None,
         }
     }
 
@@ -200,7 +204,22 @@ impl Reclaimer {
             self.jobs = ranges::jobs(&self.db, &self.dead, need.want >= Want::WasFull)?;
             self.dead.clear();
         }
-        self.passes.find_work(&self.db, &self.boundary, need, is_retry)
+        let has_ended = self.passes.find_work(&self.db, &self.boundary, need, is_retry)?;
+        if self.delete_waits_in_vain(need.want, regions, now) {
+            braid_host::ask_for_reserve();
+        }
+        Ok(has_ended)
+    }
+
+    /// Whether a large delete has paused for room, and no rewrite is left that could make any. Its remaining keys become dead rows only if
+    /// it goes on. Before its revision is compacted, that would only move their values to the history.
+    fn delete_waits_in_vain(&mut self, want: Want, regions: Option<&Regions>, now: Instant) -> bool {
+        let is_paused = |lock: &StoredLock| !lock.wipes.is_empty() && (1..=self.floor).contains(&lock.revision);
+        let has_one =
+            |regions: &Regions| regions.all().iter().any(|region| region.data().locks().iter().any(is_paused));
+        let waits = want == Want::Stuck && regions.is_some_and(has_one);
+        self.delete_waits_since = waits.then(|| self.delete_waits_since.unwrap_or(now));
+        self.is_idle() && self.delete_waits_since.is_some_and(|since| now >= since + RETRY.longest())
     }
 
     /// Whether there is nothing to rewrite now.

@@ -3,7 +3,7 @@
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use braid_proto::id::RegionId;
 use braid_proto::key::user_key;
-use braid_proto::pb::{Change, TxnEffect, region_request, region_response};
+use braid_proto::pb::{Change, LockRow, LockToken, TxnEffect, Wipe, region_request, region_response};
 use braid_rows::{Hindrance, IteratorMode, LiveFile, WriteBatch, briefly};
 use braid_scripts::dice::Dice;
 use braid_store_core::record::put_varint;
@@ -275,6 +275,35 @@ async fn the_space_of_a_delete_comes_back_with_its_compaction() {
     assert!(swept(&store) >= 4);
     store.shared.boundary.raise(3).unwrap();
     assert_eq!(swept(&store), 1);
+    store.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_paused_delete_gets_the_reserve_once_it_is_compacted_and_nothing_else_makes_room() {
+    let store = TestStore::open(1);
+    let token = Some(LockToken { region_id: 1, term: 1, seq: 1 });
+    let wipes = vec![Wipe { start: user_key(b"a"), end: user_key(b"b"), ..Wipe::default() }];
+    let lock = Some(StoredLock { token, revision: 3, wipes, ..StoredLock::default() });
+    let rows = [LockRow { key: user_key(b"a"), token, lock }];
+    let region = store.regions.get(RegionId(1)).unwrap();
+    // A new leader would continue the delete.
+    let begun = Instant::now();
+    while !region.leads() {
+        assert!(begun.elapsed() < LIMIT, "it does not lead");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    region.data().apply(&[], &rows, &[], WriteBatch::new()).unwrap();
+    drop(region);
+
+    let mut reclaimer = Reclaimer::new(store.host.db(), Arc::clone(&store.shared.boundary));
+    let mut asks = |want, second| {
+        work(&mut reclaimer, wanting(want), Some(&store.regions), begun + Duration::from_secs(second));
+        braid_host::take_reserve_request()
+    };
+    assert_eq!([asks(Want::Stuck, 0), asks(Want::Stuck, 60)], [false, false], "it is not compacted");
+    store.shared.boundary.raise(3).unwrap();
+    assert_eq!([asks(Want::Full, 61), asks(Want::Full, 120)], [false, false], "it has room");
+    assert_eq!([asks(Want::Stuck, 121), asks(Want::Stuck, 122), asks(Want::Stuck, 130)], [false, false, true]);
     store.close().await;
 }
 
