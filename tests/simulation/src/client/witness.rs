@@ -8,7 +8,7 @@ use braid_proto::key::strip_user;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::checked_region::Verdict;
 use braid_proto::pb::inspect_client::InspectClient;
-use braid_proto::pb::{RegionCheckRequest, RegionCheckResponse, RegionListRequest};
+use braid_proto::pb::{RegionCheckRequest, RegionCheckResponse, RegionListRequest, StoreListRequest, StoreSetRequest};
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -25,6 +25,8 @@ const LEASES_END: Duration = Duration::from_secs(20);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Replicas that were being moved or rebuilt when the faults ended are complete by then.
 const REPLICAS_END: Duration = Duration::from_secs(30);
+/// If they are still incomplete by then, drains may be in the way.
+const DRAINS_END: Duration = Duration::from_secs(5);
 
 impl Book {
     /// Waits until all other clients have finished and the faults have ended, and then reads.
@@ -83,6 +85,10 @@ impl Book {
                 Ok(Ok(checked)) if is_final(checked.get_ref(), now().after(begun)) => break checked.into_inner(),
                 failed => tracing::debug!(?failed, "replicas are not compared yet"),
             }
+            if self.servers > 3 && now().after(begun) > DRAINS_END {
+                let ended = timeout(ANSWER_TIMEOUT, end_drains(self.connect(random))).await;
+                tracing::debug!(?ended, "drains make way for the repair");
+            }
             sleep(PAUSE).await;
         };
         for region in checked.regions {
@@ -129,6 +135,18 @@ impl Book {
 fn is_final(checked: &RegionCheckResponse, after: Duration) -> bool {
     let any = |verdict| checked.regions.iter().any(|region| region.verdict() == verdict);
     any(Verdict::Different) || !any(Verdict::Incomplete) || after > REPLICAS_END
+}
+
+/// Ends all drains if a store was removed. The administrator may have drained the only store that can take over its replicas.
+async fn end_drains(channel: Channel) -> Result<(), Status> {
+    let mut admin = AdminClient::new(channel);
+    let stores = admin.store_list(StoreListRequest::default()).await?.into_inner().stores;
+    if stores.iter().any(|state| state.state == "removed") {
+        for store in stores.into_iter().filter(|state| state.drain.is_some()).filter_map(|state| state.store) {
+            admin.store_set(StoreSetRequest { store_id: store.id, drain: Some(false), ..Default::default() }).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The first key that clients may have in each region.
