@@ -54,19 +54,24 @@ impl World {
 
     /// Registers a store with an empty folder. If that waits for the silence of a namesake, the other stores keep reporting.
     pub async fn join(&mut self, name: &str) -> u64 {
-        let others_report = async {
+        let joined = self.while_stores_report(self.group.register(newcomer(name))).await;
+        assert_eq!(joined.failed, "");
+        self.ids.push(joined.store_id);
+        joined.store_id
+    }
+
+    /// Waits for a call that may take seconds, for example on a slow disk. Without reports, stores would count as silent by its end.
+    async fn while_stores_report<T>(&self, call: impl Future<Output = T>) -> T {
+        let reports = async {
             loop {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 self.beat_all().await;
             }
         };
-        let joined = tokio::select! {
-            joined = self.group.register(newcomer(name)) => joined,
-            never = others_report => never,
-        };
-        assert_eq!(joined.failed, "");
-        self.ids.push(joined.store_id);
-        joined.store_id
+        tokio::select! {
+            answer = call => answer,
+            never = reports => never,
+        }
     }
 
     pub async fn beat_all(&self) {
@@ -143,12 +148,18 @@ impl World {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let request = SchedulerSetRequest { pause: names(pause), resume: names(resume), settings };
-        self.admin().await.scheduler_set(Request::new(request)).await.expect("answered").into_inner().failed
+        let admin = self.admin().await;
+        self.while_stores_report(admin.scheduler_set(Request::new(request)))
+            .await
+            .expect("answered")
+            .into_inner()
+            .failed
     }
 
     pub async fn plan(&self, plan: Wanted) -> Result<OperatorState, String> {
         let request = Request::new(RegionPlanRequest { plan: Some(plan) });
-        let answer = self.admin().await.region_plan(request).await.expect("answered").into_inner();
+        let admin = self.admin().await;
+        let answer = self.while_stores_report(admin.region_plan(request)).await.expect("answered").into_inner();
         answer.operator.ok_or(answer.failed)
     }
 
