@@ -157,9 +157,12 @@ impl World {
     }
 
     pub async fn plan(&self, plan: Wanted) -> Result<OperatorState, String> {
+        self.while_stores_report(self.plan_without_reports(plan)).await
+    }
+
+    async fn plan_without_reports(&self, plan: Wanted) -> Result<OperatorState, String> {
         let request = Request::new(RegionPlanRequest { plan: Some(plan) });
-        let admin = self.admin().await;
-        let answer = self.while_stores_report(admin.region_plan(request)).await.expect("answered").into_inner();
+        let answer = self.admin().await.region_plan(request).await.expect("answered").into_inner();
         answer.operator.ok_or(answer.failed)
     }
 
@@ -741,7 +744,8 @@ async fn a_new_leader_counts_as_caught_up_whatever_its_predecessor_said() {
         world.admin().await.region_transfer_leader(Request::new(transfer)).await.expect("answered").into_inner();
     assert_eq!(moved.failed, "");
     let remove = Wanted::RemovePeer(RemovePeer { region_id: region.id, store_id: leader });
-    let refused = world.plan(remove).await.expect_err("one of the two that would be left has not caught up");
+    let refused =
+        world.plan_without_reports(remove).await.expect_err("one of the two that would be left has not caught up");
     assert!(refused.contains("would have 1 healthy voters of 2") && refused.contains("not caught up"), "{refused}");
     // To a new leader, every follower that has not answered yet seems to lag. So the order waits for its next report.
     let remove = Wanted::RemovePeer(RemovePeer { region_id: region.id, store_id: leader });
