@@ -393,7 +393,7 @@ async fn a_new_leader_waits_for_every_store_and_repairs_what_was_left_half_done(
         world.group.beat(world.group.stores.full_beat(*id)).await;
     }
     let wanted = Wanted::AddPeer(AddPeer { region_id: region.id, store_id: free });
-    let early = world.plan(wanted).await.expect_err("too early");
+    let early = world.plan_without_reports(wanted).await.expect_err("too early");
     assert!(early.contains("is still waiting for reports"), "{early}");
     assert_eq!(world.schedule(&[], &["repair"], &[]).await, "");
     assert_eq!(world.group.stores.changes(), 0);
@@ -537,7 +537,7 @@ async fn scattered_regions_spread_over_all_stores_and_operators_can_be_cancelled
     let here = list(RegionListRequest { store_id: to, ..Default::default() }).await;
     assert_eq!(here.len(), world.group.stores.held(to));
     assert_eq!(list(RegionListRequest { store_id: to, limit: 2, ..Default::default() }).await.len(), 2);
-    let busy = world.plan(wanted).await.expect_err("busy");
+    let busy = world.plan_without_reports(wanted).await.expect_err("busy");
     assert!(busy.contains(&format!("o{} is under way", operator.id)), "{busy}");
     let admin = world.admin().await;
     let cancelled = admin.operator_cancel(Request::new(OperatorCancelRequest { region_id: region.id })).await.unwrap();
@@ -721,7 +721,7 @@ async fn a_store_that_has_just_died_is_given_nothing_though_it_counts_as_up() {
     assert_eq!(world.store(dead).await.state, "up");
     let wanted =
         Wanted::MovePeer(MovePeer { region_id: region.id, from_store: region.peers[1].store_id, to_store: dead });
-    let refused = world.plan(wanted).await.expect_err("refused");
+    let refused = world.plan_without_reports(wanted).await.expect_err("refused");
     // On a busy machine the sleep takes longer.
     let heard = |seconds: u64| refused.starts_with(&format!("s{dead} has not been heard for {seconds} s"));
     assert!((2..5).any(heard), "{refused}");
