@@ -2,6 +2,7 @@
 
 use braid_placement::REPLICAS_MAX;
 use braid_proto::key::{lease_key, user_key};
+use braid_proto::text::counted;
 use bytes::Bytes;
 use thiserror::Error;
 
@@ -24,7 +25,7 @@ pub enum BootstrapError {
     Twice { flag: &'static str, key: String },
     #[error("--replicas is {0}; give 1 to {max}", max = REPLICAS_MAX)]
     Replicas(u32),
-    #[error("--replicas is {replicas}, but the cluster starts with {stores} stores; list more members or lower it")]
+    #[error("--replicas is {replicas}, but the cluster starts with {}; list more members or lower it", counted(*.stores, "store", "stores"))]
     TooMany { replicas: u32, stores: usize },
 }
 

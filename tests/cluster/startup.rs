@@ -52,7 +52,7 @@ fn contradictory_flags_are_named() {
     let data = dir.path().join("data").display().to_string();
     let cases: [(&[&str], &str); 5] = [
         (&["server", "--name", "n9", "--initial-cluster", "n1=http://127.0.0.1:1"], "is not in --initial-cluster"),
-        (&["server", "--replicas", "3"], "starts with 1 stores"),
+        (&["server", "--replicas", "3"], "starts with 1 store;"),
         (&["server", "--initial-cluster-state", "existing"], "names no other member to join"),
         (&["store"], "--placement-endpoints"),
         (&["dev", "--regions", "2", "--split-keys", "m"], "give one of them"),

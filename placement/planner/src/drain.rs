@@ -4,6 +4,7 @@
 //! space. The replica is safe where it is, so the drain waits.
 
 use braid_proto::id::StoreId;
+use braid_proto::text::counted;
 
 use super::map::StoreView;
 use super::plan::Plan;
@@ -29,7 +30,8 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
         let states = draining.iter().map(|store| match store.replicas.len() {
             0 => format!("{} is empty and can be removed", store.title()),
             left => {
-                format!("{} still holds {left} replicas, and operators are under way on their regions", store.title())
+                let left = counted(left, "replica", "replicas");
+                format!("{} still holds {left}, and operators are under way", store.title())
             }
         });
         states.collect::<Vec<_>>().join("; ")

@@ -11,6 +11,8 @@
 
 use std::cmp::Reverse;
 
+use braid_proto::text::counted;
+
 use super::choose;
 use super::map::{RegionView, StoreView};
 use super::plan::Plan;
@@ -46,7 +48,8 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
         let texts = stores.iter().map(|(store, why)| match store.leaders.len() {
             0 => format!("{} {why}", store.title()),
             led => {
-                format!("{} {why}, but still leads {led} regions that cannot go to a better place now", store.title())
+                let led = counted(led, "region", "regions");
+                format!("{} {why}, but still leads {led} that cannot go to a better place now", store.title())
             }
         });
         choose::shortened(texts.collect())

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use braid_proto::id::{RegionId, StoreId};
+use braid_proto::text::counted;
 
 use super::choose;
 use super::map::{RegionView, around};
@@ -59,13 +60,15 @@ fn idle(pass: &Pass, crowded: &[RegionId]) -> String {
     if let Some(region) = crowded.iter().filter_map(|id| map.region(*id)).find(|region| region.goal.is_none()) {
         let refused = refused(pass, region).unwrap_or_else(|| "no single move helps".to_owned());
         return format!(
-            "no store takes a replica of {} regions that are closer together than need be: {refused}{lacking}",
-            crowded.len()
+            "no store takes a replica of {} closer together than need be: {refused}{lacking}",
+            counted(crowded.len(), "region that is", "regions that are")
         );
     }
     let places: BTreeSet<Option<&String>> = map.in_service().map(|store| store.labels.get(widest)).collect();
     let few = match places.len() < pass.config.replicas {
-        true => format!(" ({} places by {widest} for {} replicas)", places.len(), pass.config.replicas),
+        true => {
+            format!(" ({} by {widest} for {} replicas)", counted(places.len(), "place", "places"), pass.config.replicas)
+        }
         false => String::new(),
     };
     format!("replicas are as far apart by {} as stores allow{few}{lacking}", labels.join(", "))

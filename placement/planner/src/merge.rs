@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use braid_proto::id::RegionId;
+use braid_proto::text::counted;
 
 use super::load;
 use super::map::{RegionView, StoreView, around};
@@ -25,7 +26,10 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     let (regions, enough) = (map.regions().len(), stores * config.regions_per_store_min);
     if regions <= enough {
         return Proposal::nothing(format!(
-            "{regions} regions on {stores} stores are few enough; from {} on small ones are merged",
+            "{} on {} {} few enough; from {} on small ones are merged",
+            counted(regions, "region", "regions"),
+            counted(stores, "store", "stores"),
+            if regions == 1 { "is" } else { "are" },
             enough + 1
         ));
     }

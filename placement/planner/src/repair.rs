@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 
 use braid_proto::id::{PeerId, RegionId, StoreId};
+use braid_proto::text::counted;
 
 use super::choose;
 use super::map::{RegionView, StoreState, StoreView, around};
@@ -79,9 +80,12 @@ fn silent(pass: &Pass) -> Option<String> {
 fn idle(pass: &Pass) -> String {
     let under_way = pass.map.index().unwell.len();
     if under_way > 0 {
-        return format!("{under_way} regions are not healthy, and nothing can be started for them now");
+        return format!(
+            "{} not healthy, and no repair can be started now",
+            counted(under_way, "region is", "regions are")
+        );
     }
-    format!("every region has its {} replicas", pass.config.replicas)
+    format!("every region has its {}", counted(pass.config.replicas, "replica", "replicas"))
 }
 
 fn candidates(pass: &Pass) -> BTreeSet<RegionId> {

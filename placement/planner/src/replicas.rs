@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use braid_proto::id::StoreId;
+use braid_proto::text::counted;
 
 use super::map::{RegionView, StoreView, around};
 use super::scheduler::{Found, Pass, Proposal, first_ready};
@@ -111,7 +112,7 @@ fn stays(pass: &Pass, full: &StoreView, empty: &StoreView) -> String {
     }
     let all: usize = reasons.values().sum();
     let reasons: Vec<String> = reasons.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-    format!("of {all} regions on {} that were looked at, {}", full.id, reasons.join(", "))
+    format!("of {} looked at on {}, {}", counted(all, "region", "regions"), full.id, reasons.join(", "))
 }
 
 /// Why a region cannot move from one store to another, whatever state the region is in.

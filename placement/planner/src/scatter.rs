@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::{RegionId, StoreId};
+use braid_proto::text::counted;
 
 use super::Config;
 use super::intent::Spread;
@@ -141,7 +142,8 @@ pub struct Scattered {
 pub fn wish(map: &mut RegionMap, config: &Config, regions: &[RegionId]) -> Result<Scattered, String> {
     let stores = map.in_service().count();
     if stores < config.replicas {
-        return Err(format!("{stores} stores are in service, and {} replicas need as many", config.replicas));
+        let stores = counted(stores, "store is", "stores are");
+        return Err(format!("{stores} in service, and {} replicas need as many", config.replicas));
     }
     if let Some(id) = regions.iter().find(|id| map.region(**id).is_none()) {
         return Err(format!("there is no region {id}"));
@@ -188,8 +190,9 @@ fn describe(map: &RegionMap, config: &Config, wished: &[RegionId], moving: &[Reg
     };
     if stores == config.replicas {
         text += &format!(
-            "; {stores} stores are in service for {} replicas, so that only leaders can move",
-            config.replicas
+            "; {} in service for {}, so that only leaders can move",
+            counted(stores, "store is", "stores are"),
+            counted(config.replicas, "replica", "replicas")
         );
     }
     text
@@ -229,7 +232,9 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     }
     found.proposal("region", || match pass.map.wishes.len() {
         0 => "no regions have to be scattered".to_owned(),
-        left => format!("{left} regions are still to be scattered, and operators are under way on them"),
+        left => {
+            format!("{} still to be scattered, and operators are under way", counted(left, "region is", "regions are"))
+        }
     })
 }
 

@@ -12,6 +12,7 @@ use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{
     AddMember, ChangeMembersRequest, EtcdError, JoinRequest, RaisedAlarm, Readiness, Roll, RollMember, UpdateMember,
 };
+use braid_proto::text::counted;
 use braid_world::world;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -376,7 +377,7 @@ fn lacks(shared: &Shared, term: Term, member: &RollMember) -> Option<String> {
         region.peers().iter().any(|peer| stores.contains(&StoreId(peer.store_id)) && region.is_well(map, peer))
     };
     let missing = map.regions().filter(|region| !has(region)).count();
-    (missing > 0).then(|| format!("its store has yet to receive {missing} regions"))
+    (missing > 0).then(|| format!("its store has yet to receive {}", counted(missing, "region", "regions")))
 }
 
 /// What the probes of a member's process are told.

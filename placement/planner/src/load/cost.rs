@@ -10,6 +10,7 @@
 //! them even although the ratio of a leader's work to a follower's is only an estimate.
 
 use braid_proto::id::StoreId;
+use braid_proto::text::counted;
 
 use super::{owns, strain};
 use crate::choose;
@@ -68,7 +69,8 @@ impl Reason {
                 format!("{ops} operations per second, and {} has more load than {}", from.id, to.id)
             }
             Self::Count => {
-                format!("{} leads {} regions, {} {}", from.id, from.planned.leaders, to.id, to.planned.leaders)
+                let led = counted(from.planned.leaders, "region", "regions");
+                format!("{} leads {led}, {} {}", from.id, to.id, to.planned.leaders)
             }
             Self::Near => format!(
                 "{} is in the same process as placement's leader, which writes and linearizable reads have to ask",

@@ -37,7 +37,7 @@ fn stays(proposal: &Proposal, why: &str) {
 #[test]
 fn schedule_says_which_bytes_nothing_can_move() {
     let sim = lopsided(2, 1, 90);
-    stays(&proposal(&sim, Kind::Replicas), "of 1 regions on s1 that were looked at, 1 too large to make it less");
+    stays(&proposal(&sim, Kind::Replicas), "of 1 region looked at on s1, 1 too large to make it less");
     let leaders = proposal(&sim, Kind::Leaders);
     assert!(!leaders.wants() && !leaders.stays && leaders.message.contains("one leader more or less"), "{leaders:?}");
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use braid_archive::chain::{Chain, linked};
 use braid_archive::name::{Name, shown};
+use braid_proto::text::counted;
 
 use super::place::{Listing, Place, State};
 use super::{now, print, size, whole};
@@ -87,8 +88,10 @@ fn coverage(whole: &[Name], broken: usize) -> String {
         return "nothing can be restored: there is no complete full backup".to_owned();
     };
     let last = last.end();
-    let but =
-        if broken > 0 { format!(", except those of {broken} backups that cannot be restored") } else { String::new() };
+    let but = match broken {
+        0 => String::new(),
+        broken => format!(", except those of {} that cannot be restored", counted(broken, "backup", "backups")),
+    };
     format!(
         "any moment from {} to {} can be restored, revisions {} to {}{but}",
         shown(first.time),

@@ -7,6 +7,7 @@ use anyhow::Result;
 use braid_archive::chain::unneeded;
 use braid_archive::manifest::MANIFEST;
 use braid_archive::name::Name;
+use braid_proto::text::counted;
 
 use super::place::{Listing, Place, State};
 use super::{now, print, say, size, whole};
@@ -53,13 +54,17 @@ pub async fn prune(place: &Place, keep: usize, older_than: Option<Duration>, dry
             _ => {}
         }
     }
+    let fate = |one: bool| match (dry_run, one) {
+        (true, _) => "would be deleted",
+        (false, true) => "was deleted",
+        (false, false) => "were deleted",
+    };
     if left > 0 {
-        let what = if dry_run { "would be deleted" } else { "were deleted" };
-        say(format_args!("{left} files left behind by interrupted runs {what}"));
+        say(format_args!("{} left behind by interrupted runs {}", counted(left, "file", "files"), fate(left == 1)));
     }
-    let (count, what) = (gone.len(), if dry_run { "would be deleted" } else { "were deleted" });
+    let (count, what) = (counted(gone.len(), "backup", "backups"), fate(gone.len() == 1));
     let stay = states.iter().filter(|(name, state)| matches!(state, State::Whole(_)) && !gone.contains(name)).count();
-    say(format_args!("{count} backups with {} {what}, {stay} kept", size(bytes)));
+    say(format_args!("{count} with {} {what}, {stay} kept", size(bytes)));
     Ok(())
 }
 

@@ -9,6 +9,7 @@ use braid_archive::manifest::{Manifest, Part, unhex};
 use braid_archive::merge::Merge;
 use braid_archive::name::{Name, shown};
 use braid_proto::pb::RestoredChange;
+use braid_proto::text::counted;
 use bytes::Bytes;
 
 use super::moment::{self, Others};
@@ -239,11 +240,11 @@ fn one_of(found: &Listing, cluster: Option<u64>) -> Result<u64> {
         let last = of_it.clone().max_by_key(|name| (name.revision, name.time)).expect("it has a backup");
         let bytes: u64 = of_it.clone().flat_map(|name| found.files(*name).values()).sum();
         format!(
-            "\n  --cluster {cluster:016x}   last backed up {} at revision {}; {} in {} backups",
+            "\n  --cluster {cluster:016x}   last backed up {} at revision {}; {} in {}",
             shown(last.time),
             last.revision,
             size(bytes),
-            of_it.count()
+            counted(of_it.count(), "backup", "backups")
         )
     };
     let all: String = clusters.iter().map(of_it).collect();
