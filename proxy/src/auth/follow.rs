@@ -11,6 +11,7 @@ use braid_proto::id::ClusterId;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
 use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
+use braid_world::backoff::Backoff;
 use braid_world::clocks::Moment;
 use braid_world::world;
 use futures::future::join_all;
@@ -25,8 +26,8 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// How long to wait for writes that earlier rights have allowed. Together with the next request, this is shorter than the time for which
 /// this proxy may make decisions.
 const WRITES_END: Duration = Duration::from_millis(700);
-/// Pause after a request without a response.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Pauses after requests without a response. They stay short, because this proxy soon may not decide without one.
+const BACKOFF: Backoff = Backoff::from_millis(100, 400);
 
 impl Auth {
     /// Follows placement for ever.
@@ -34,11 +35,12 @@ impl Auth {
         let who = FollowUsersRequest { cluster_id: cluster_id.0, member_id, life: world::draw(), ..Default::default() };
         // The version reported to placement: no write that older rights have allowed is running any more. The known version may be newer.
         let (mut version, mut generation) = (None, placement.generations().newest());
+        let mut backoff = BACKOFF;
         loop {
             tokio::select! {
                 biased;
                 newer = placement.generations().after(generation) => generation = newer,
-                () = self.poll(&placement, who, &mut version) => continue,
+                () = self.poll(&placement, who, &mut version, &mut backoff) => continue,
             }
             // Rights from before a recovery may be those of a placement that has gone on by itself (rule G3).
             self.gate.store(UNHEARD, Ordering::Release);
@@ -47,17 +49,24 @@ impl Auth {
     }
 
     /// Asks once. `version` is the one to report.
-    async fn poll(&self, placement: &PlacementClient, who: FollowUsersRequest, version: &mut Option<u64>) {
+    async fn poll(
+        &self,
+        placement: &PlacementClient,
+        who: FollowUsersRequest,
+        version: &mut Option<u64>,
+        backoff: &mut Backoff,
+    ) {
         let asked = Moment::now();
         let request = FollowUsersRequest { version: *version, ..who };
         match placement.follow_users(request, Instant::now() + POLL_TIMEOUT).await {
             Ok(answer) => {
+                *backoff = BACKOFF;
                 self.take_in(request.version, answer, asked);
                 *version = self.older_end().await;
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot get users and roles from placement");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(backoff.advance()).await;
             }
         }
     }

@@ -1,18 +1,18 @@
 //! Has the cluster keep the history that a backup reads, regardless of compactions.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Result;
 use braid_command::client::{Client, Session};
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{KeepHistoryRequest, KeepHistoryResponse};
+use braid_world::backoff::Backoff;
 use thiserror::Error;
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
 
-/// Pause before asking another endpoint. Stores keep the history for a minute after the last request.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Pauses before asking another endpoint. Stores keep the history for a minute after the last request.
+const BACKOFF: Backoff = Backoff::from_millis(500, 4_000);
 
 /// The history is kept until this is dropped.
 pub struct History {
@@ -87,6 +87,7 @@ async fn ask(session: &Session, revision: i64) -> Result<(KeepHistoryResponse, A
 async fn go_on(client: Arc<Client>, mut answers: Answers, revision: i64) {
     loop {
         while let Ok(Some(_)) = answers.message().await {}
+        let mut backoff = BACKOFF;
         answers = loop {
             client.pass_over();
             if let Ok(session) = client.session().await
@@ -94,7 +95,7 @@ async fn go_on(client: Arc<Client>, mut answers: Answers, revision: i64) {
             {
                 break answers;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(backoff.advance()).await;
         };
     }
 }

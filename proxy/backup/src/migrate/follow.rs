@@ -10,6 +10,7 @@ use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::pb::{RestorePart, RestoredTxn};
 use braid_proto::text::counted;
 use braid_proto::url::Url;
+use braid_world::backoff::Backoff;
 use braid_world::world;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -32,8 +33,9 @@ const CHANGES: &str = "changes";
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// Maximum bytes of changes waiting for the new side. Beyond that, no more are read from the old one.
 const WAITING_BYTES: usize = 64 << 20;
-/// Pause between retries while a side does not answer, and between two messages about that.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Pauses between retries while a side does not answer.
+const BACKOFF: Backoff = Backoff::from_millis(500, 4_000);
+/// Time between two messages about that.
 const SAY_AGAIN: Duration = Duration::from_secs(60);
 /// The progress bar for the snapshot.
 const FILLED: &str = "{pos} changes of the snapshot are in the new cluster, {per_sec}";
@@ -181,8 +183,9 @@ pub async fn until(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<()> {
 
 /// Repeats `session` through whichever endpoints answer, until it succeeds.
 pub async fn through(sides: &Sides, mut session: impl AsyncFnMut() -> Result<(), Interruption>) -> Result<()> {
-    let mut complained = None::<Instant>;
+    let (mut complained, mut backoff) = (None::<Instant>, BACKOFF);
     loop {
+        let begun = Instant::now();
         let (side, what, status) = match session().await {
             Ok(()) => return Ok(()),
             Err(Interruption::Old(status)) => (&sides.old, OLD, status),
@@ -197,7 +200,11 @@ pub async fn through(sides: &Sides, mut session: impl AsyncFnMut() -> Result<(),
             complained = Some(Instant::now());
         }
         side.pass_over();
-        sleep(PAUSE).await;
+        // A session that lasted has either worked or waited by itself.
+        if begun.elapsed() > BACKOFF.longest() {
+            backoff = BACKOFF;
+        }
+        sleep(backoff.advance()).await;
     }
 }
 
