@@ -12,6 +12,7 @@ import io.etcd.jetcd.options.WatchOption;
 import io.grpc.Status;
 import io.grpc.stub.StreamObserver;
 import java.io.IOException;
+import java.nio.channels.ClosedChannelException;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
@@ -191,6 +192,7 @@ public final class Rounds {
             } catch (TimeoutException | ExecutionException why) {
                 answer.cancel(true);
                 boolean passing = why instanceof TimeoutException
+                    || isClosedChannel(why)
                     || Status.fromThrowable(why).getCode() == Status.Code.UNAVAILABLE;
                 if (!passing || System.nanoTime() > late) {
                     throw why;
@@ -198,6 +200,11 @@ public final class Rounds {
                 Thread.sleep(20);
             }
         }
+    }
+
+    /** gRPC for Java reports a connection that closes while a call is written as UNKNOWN. */
+    private static boolean isClosedChannel(Throwable why) {
+        return why != null && (why instanceof ClosedChannelException || isClosedChannel(why.getCause()));
     }
 
     private static ByteSequence text(String text) {
