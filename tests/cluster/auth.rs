@@ -126,9 +126,11 @@ fn every_cluster_port_answers_and_root_learns_who_is_missing_without_a_leader() 
     for name in ["n1", "n2", "n3"] {
         let port = cluster.metrics_of(name);
         // During an election, a member may have asked one that no longer leads.
-        wait_for("the members at a cluster port", || {
+        wait_for("the members at a cluster port, and why they have no versions", || {
             let output = run(&["admin", "--endpoints", &port, "member", "list"]);
-            String::from_utf8_lossy(&output.stdout).contains("n3").then_some(())
+            let (table, said) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+            (table.contains("n3") && (table.contains("VERSION") || said.contains("versions are not shown")))
+                .then_some(())
         });
     }
 

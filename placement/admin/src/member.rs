@@ -10,6 +10,7 @@ use super::store::{self, view::StoreView};
 use super::table::Table;
 use crate::args::member::MemberCommand;
 use crate::args::types::Output;
+use crate::stderr::{say, with_causes};
 
 /// All members as the leader sees them, or as another member does if there is no leader.
 #[derive(Default, Serialize)]
@@ -47,10 +48,11 @@ pub async fn run(connection: &mut Connection, output: Output, command: MemberCom
     }
     let mut members = list(connection).await?;
     // Without a leader nobody answers this. The members are shown all the same.
-    if members.members.iter().any(|member| member.leads)
-        && let Ok(stores) = store::list::run(connection).await
-    {
-        members.add_versions(&stores.stores);
+    if members.members.iter().any(|member| member.leads) {
+        match store::list::run(connection).await {
+            Ok(stores) => members.add_versions(&stores.stores),
+            Err(why) => say(format_args!("versions are not shown: {}\n", with_causes(&why))),
+        }
     }
     print(output, &members)
 }
