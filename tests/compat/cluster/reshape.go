@@ -8,6 +8,8 @@ import (
 	"os/exec"
 	"strconv"
 	"strings"
+	"sync"
+	"time"
 )
 
 // Reshaper changes where regions are cut and led, for as long as it is left alone.
@@ -16,6 +18,7 @@ type Reshaper struct {
 	options Options
 	stop    context.CancelFunc
 	ended   chan struct{}
+	each    chan struct{} // closed when there has been a change of each kind
 
 	merged, split, moved int
 	last                 error // why something was not done
@@ -24,14 +27,26 @@ type Reshaper struct {
 // Reshape begins to change the regions that begin at the keys of `options`, one after the other.
 func Reshape(cluster *Cluster, options Options) *Reshaper {
 	ctx, stop := context.WithCancel(context.Background())
-	r := &Reshaper{access: cluster.Access, options: options, stop: stop, ended: make(chan struct{})}
+	r := &Reshaper{access: cluster.Access, options: options, stop: stop, ended: make(chan struct{}), each: make(chan struct{})}
+	hadEach := sync.OnceFunc(func() { close(r.each) })
 	go func() {
 		defer close(r.ended)
 		for at := 0; ctx.Err() == nil; at++ {
 			r.change(ctx, options.Regions[at%len(options.Regions)])
+			if min(r.merged, r.split, r.moved) > 0 {
+				hadEach()
+			}
 		}
 	}()
 	return r
+}
+
+// AwaitEach waits for a change of each kind. If one does not come about, Stop says why.
+func (r *Reshaper) AwaitEach() {
+	select {
+	case <-r.each:
+	case <-time.After(Patience):
+	}
 }
 
 // Stop ends the changes, says how many there were, and fails if a kind of them never came about.
@@ -87,7 +102,7 @@ type region struct {
 
 func (r *Reshaper) regions(ctx context.Context) []region {
 	var list struct{ Regions []region }
-	if err := r.admin(ctx, &list, "region", "list"); err != nil {
+	if err := r.admin(ctx, &list, "region", "list"); err != nil && (r.last == nil || ctx.Err() == nil) {
 		r.last = err
 	}
 	return list.Regions

@@ -79,6 +79,16 @@ func drive(options cluster.Options, trouble trouble, reshape bool, command []str
 	if reshape {
 		reshaper := cluster.Reshape(servers, options)
 		defer func() { failed = errors.Join(failed, reshaper.Stop()) }()
+		if first := trouble; first != nil {
+			// A fast braid can be through its trouble before a region has merged.
+			trouble = func(lines *lines, servers *cluster.Cluster) error {
+				err := first(lines, servers)
+				if err == nil {
+					reshaper.AwaitEach()
+				}
+				return err
+			}
+		}
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
