@@ -557,8 +557,8 @@ async fn a_merge_by_hand_takes_along_what_an_earlier_plan_left() {
     let free = |region: &Region| {
         *world.ids.iter().find(|id| region.peer_on(StoreId(**id)).is_none()).expect("a store without it")
     };
-    let merge = Wanted::Merge(MergeInto { region_id: source.id, target_id: target.id });
-    let back = Wanted::Merge(MergeInto { region_id: target.id, target_id: source.id });
+    let merge = MergeInto { region_id: source.id, target_id: target.id };
+    let back = MergeInto { region_id: target.id, target_id: source.id };
     world.group.stores.leave_learner(source.region_id(), 777_777, free(&source));
     let heard = async |world: &World| {
         let one = RegionListRequest { region_id: source.id, ..Default::default() };
@@ -567,10 +567,20 @@ async fn a_merge_by_hand_takes_along_what_an_earlier_plan_left() {
         region.is_some_and(|region| region.peers.len() == 4).then_some(())
     };
     world.until("placement has heard of the learner", heard).await;
-    let why = world.plan(back).await.expect_err("a learner is in the way");
+    // If this process stalls, its stores count as silent for a moment. An order that fails for that reason is given again.
+    let outcome = async |world: &World, wanted: MergeInto| {
+        let ended = match world.plan(Wanted::Merge(wanted)).await {
+            Ok(operator) => Ok(world.until_ended(operator.id).await),
+            Err(why) => Err(why),
+        };
+        let said = ended.as_ref().map_or_else(|why| why, |operator| &operator.said);
+        let met_silence = said.contains("does not answer") || said.contains("is not up");
+        (!met_silence).then_some(ended)
+    };
+    let refused = world.until("an answer to the merge back", async |world| outcome(world, back).await).await;
+    let why = refused.expect_err("a learner is in the way");
     assert!(why.contains(&format!("r{} has a learner left over on s{}", source.id, free(&source))), "{why}");
-    let operator = world.plan(merge).await.expect("begun");
-    let ended = world.until_ended(operator.id).await;
+    let ended = world.until("the merge's end", async |world| outcome(world, merge).await).await.expect("begun");
     assert_eq!(ended.state, "done", "{ended:?}");
     let left = world.group.stores.regions();
     assert_eq!(left.len(), regions.len() - 1);

@@ -259,16 +259,20 @@ fn a_freeze_that_is_refused_or_has_ended_leaves_the_term_whole() {
         let (sender, receiver) = mpsc::channel();
         let (from, key) = (handle.clone(), format!("x{n}"));
         let epoch = handle.region().region_epoch();
+        let (pending, has_ended) = mpsc::channel::<()>();
         let then = Box::new(move |ended: Answer| {
             assert!(ended.is_err());
+            drop(pending);
             // This is before the worker is told of it.
             from.propose(term, format!("{key}=v").into(), Box::new(move |outcome| _ = sender.send(outcome)));
         });
-        // On the apply thread, which cannot apply the bump before the freeze has been asked for.
+        // On the apply thread, which cannot apply the bump before the worker has taken the freeze.
         let (asking, target) = (handle.clone(), (*target).clone());
         let both = Box::new(move |_| {
             asking.propose_bump(term, epoch, Box::new(|ended| assert_eq!(ended, Ok(()))));
             asking.propose_freeze(term, target, then);
+            let is_refused = || has_ended.try_recv() == Err(mpsc::TryRecvError::Disconnected);
+            eventually("the worker has taken the freeze", || (!asking.lease(term) || is_refused()).then_some(()));
         });
         handle.propose(term, "x=v".into(), both);
         assert_eq!(receiver.recv().unwrap(), Outcome::Applied);
