@@ -386,7 +386,8 @@ fn a_backup_goes_on_where_it_was_broken_off_and_a_prefix_comes_back_into_a_clust
     // Nothing comes after the oldest one that is kept but what needs it.
     says(&mut command(&["backup", "create", "--full", &dest, "--endpoints", &url]));
     let pruned = says(&mut command(&["backup", "prune", &dest]));
-    assert!(pruned.contains(" deleted, 1 kept") && ends(&dest).len() == 1, "{pruned}");
+    let has_deleted = pruned.contains("was deleted, 1 kept") || pruned.contains("were deleted, 1 kept");
+    assert!(has_deleted && ends(&dest).len() == 1, "{pruned}");
 }
 
 #[test]
