@@ -21,7 +21,8 @@ endpoint=unix://braid:2379
 ctl() {
     "${ETCDCTL:-etcdctl}" --endpoints=$endpoint "$@"
 }
-export ETCDCTL_API=3
+# etcdctl 3.4 and later use the v3 API by default, and 3.7 warns about this variable.
+unset ETCDCTL_API
 unset ETCDCTL_ENDPOINTS
 
 "${CARGO:-cargo}" install --locked --git "file://$PWD" --root "$root" "$@" braid

@@ -6,7 +6,8 @@ set -eu
 
 endpoints=${ENDPOINTS:-http://127.0.0.1:2379}
 etcdctl=${ETCDCTL:-etcdctl}
-export ETCDCTL_API=3
+# etcdctl 3.4 and later use the v3 API by default, and 3.7 warns about this variable.
+unset ETCDCTL_API
 unset ETCDCTL_ENDPOINTS
 
 ctl() {

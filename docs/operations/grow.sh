@@ -10,7 +10,8 @@ set -eu
 braid=$1
 host=http://127.0.0.1
 endpoint=${2:-$host:23790} peer1=${3:-$host:23791} peer2=${4:-$host:23792} peer3=${5:-$host:23793} peer4=${6:-$host:23794}
-export ETCDCTL_API=3
+# etcdctl 3.4 and later use the v3 API by default, and 3.7 warns about this variable.
+unset ETCDCTL_API
 unset ETCDCTL_ENDPOINTS
 
 work=$(mktemp -d)

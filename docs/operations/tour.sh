@@ -13,7 +13,8 @@ braid=$1
 data=${2:-braid-dev-data}
 etcdctl=${ETCDCTL:-etcdctl}
 endpoint=${BRAID_LISTEN_CLIENT_URLS:-http://127.0.0.1:2379}
-export ETCDCTL_API=3
+# etcdctl 3.4 and later use the v3 API by default, and 3.7 warns about this variable.
+unset ETCDCTL_API
 unset ETCDCTL_ENDPOINTS
 
 say() {
