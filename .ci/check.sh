@@ -11,7 +11,6 @@ since=${1:-HEAD}
 # The crate whose tests judge a file: that of the nearest folder with a Cargo.toml. Files outside of all crates have none.
 crate_of() {
     case $1 in
-    src/*) echo braid && return ;;
     # A test of the proxy compares its paths with this page.
     docs/operations/ports.md) echo braid-proxy && return ;;
     esac
@@ -29,15 +28,14 @@ files=$(git diff --name-only --merge-base "$since" && git ls-files --others --ex
 crates=$(printf '%s\n' "$files" | while read -r file; do crate_of "$file"; done | sort -u)
 
 # Comments anywhere cite rules of docs/protocol.md, which names tests anywhere.
-"$CARGO" test --locked -p braid-proto --test rules
-
-# One crate at a time, as `cargo test -p` is used by hand: the same features, so the same compiled dependencies.
+filter='binary_id(=braid-proto::rules)'
 for crate in $crates; do
     case $crate in
-    braid) only=--bins ;;
-    braid-store | braid-loadtest | braid-simulation) only=--lib ;;
-    *) only= ;;
+    braid-store | braid-loadtest | braid-simulation) filter="$filter | (package(=$crate) & kind(lib))" ;;
+    braid-fuzz) ;; # It has no tests.
+    *) filter="$filter | package(=$crate)" ;;
     esac
-    "$CARGO" test --locked -p "$crate" ${only:+"$only"}
 done
+# With -p instead of --workspace, cargo would resolve other features than for `make test`, and compile everything again.
+"$CARGO" nextest run --locked --workspace -E "$filter"
 echo "check: tested" ${crates:-"no crate, because none has changed since $since; see SINCE in the Makefile"}

@@ -15,7 +15,7 @@ dry_run= place=rocksdb optimise=-O1
 for word in "$@"; do
     case $word in
     --dry-run) dry_run=yes ;;
-    --best) place=rocksdb-best optimise=-O3 ;;
+    --best) place=rocksdb-best optimise=-O2 ;;
     *) echo "setup: rocksdb.sh knows no '$word'" >&2 && exit 2 ;;
     esac
 done

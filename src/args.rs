@@ -47,14 +47,14 @@ use file::File;
 use usage::Exit;
 use variables::Variables;
 
-use crate::VERSION;
+use crate::version;
 
 /// Commands that start a process.
 const ROLES: [&str; 5] = ["dev", "server", "placement", "store", "proxy"];
 
 /// etcd's API on as many raft groups as the data needs.
 #[derive(Parser, Debug)]
-#[command(name = "braid", version = VERSION)]
+#[command(name = "braid", version = version())]
 pub struct Cli {
     /// The command.
     #[command(subcommand)]
@@ -225,7 +225,7 @@ fn called_etcd(command: &clap::Command, mut argv: Vec<OsString>) -> Result<Vec<O
         return Ok(argv);
     }
     if argv.get(1).is_some_and(|word| word == "--version" || word == "-version") {
-        return Err(Exit::Text(format!("etcd Version: {ETCD_VERSION}\nbraid Version: {VERSION}\n")));
+        return Err(Exit::Text(format!("etcd Version: {ETCD_VERSION}\nbraid Version: {}\n", version())));
     }
     if argv.get(1).is_some_and(|word| word == "gateway" || word == "grpc-proxy") {
         let instead = "`braid proxy` serves v3 clients and stores no data";

@@ -5,10 +5,10 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, anyhow};
 use axum::Router;
 use axum::routing::get;
-use braid_backup::Program;
+use braid_backup::{Program, Task};
 use tonic::service::Routes;
 
 use crate::args::types::Url;
@@ -29,20 +29,24 @@ impl Program for Braid {
         stop::on_signals()
     }
 
-    async fn start_metrics(&self, urls: &[Url], stop: &Stop) -> Result<()> {
-        let metrics = Metrics::install().context("cannot start metrics")?;
-        let page = move || std::future::ready(metrics.render());
-        let ports = Ports::bind("--listen-metrics-urls", urls, None).await?;
-        let routes = Routes::from(Router::new().route("/metrics", get(page)));
-        tokio::spawn(ports.serve(routes, stop.clone(), PAGES_GRACE));
-        Ok(())
+    fn start_metrics<'a>(&self, urls: &'a [Url], stop: &'a Stop) -> Task<'a> {
+        Box::pin(async move {
+            let metrics = Metrics::install().context("cannot start metrics")?;
+            let page = move || std::future::ready(metrics.render());
+            let ports = Ports::bind("--listen-metrics-urls", urls, None).await?;
+            let routes = Routes::from(Router::new().route("/metrics", get(page)));
+            tokio::spawn(ports.serve(routes, stop.clone(), PAGES_GRACE));
+            Ok(())
+        })
     }
 
-    async fn serve_cluster(&self, url: &Url, folder: PathBuf) -> Result<()> {
-        let line = ["braid", "dev", "--listen-client-urls", &url.to_string(), "--data-dir"].map(OsString::from);
-        let cli = args::parse(line.into_iter().chain([folder.into()]))
-            .map_err(|_| anyhow!("--branch: cannot serve {url}"))?;
-        let Command::Dev(dev) = cli.command else { unreachable!("the line names it") };
-        dev::run(dev).await
+    fn serve_cluster<'a>(&self, url: &'a Url, folder: PathBuf) -> Task<'a> {
+        Box::pin(async move {
+            let line = ["braid", "dev", "--listen-client-urls", &url.to_string(), "--data-dir"].map(OsString::from);
+            let cli = args::parse(line.into_iter().chain([folder.into()]))
+                .map_err(|_| anyhow!("--branch: cannot serve {url}"))?;
+            let Command::Dev(dev) = cli.command else { unreachable!("the line names it") };
+            dev::run(dev).await
+        })
     }
 }

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use braid_common::generation::{Generation, Generations};
 use braid_host::{Host, PeerHandle};
 use braid_planner::RegionMap;
-use braid_proto::generation::{Generation, Generations};
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, Store};

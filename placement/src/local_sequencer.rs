@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use braid_common::generation::Generation;
 use braid_host::PeerHandle;
-use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, PeerId, Revision, Term};
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_command::Op;

@@ -31,8 +31,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::generation::Generation;
 use braid_host::Host;
-use braid_proto::generation::Generation;
 use braid_proto::id::RegionId;
 use braid_proto::pb::{JoinRequest, JoinResponse, MemberFolder, MemberResponse, Region};
 use braid_world::world;

@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::generation::{Generations, Signed};
+use braid_common::generation::{Generations, Signed};
+use braid_common::pool::{Peer, Who};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::region_store_client::RegionStoreClient;
@@ -13,7 +14,6 @@ use braid_proto::pb::{
     MemberResponse, MergeRegionRequest, MergeRegionResponse, RegionRequest, RegionResponse, RequestFrame,
     SplitRegionRequest, SplitRegionResponse, Store, TaggedRequest, TransferLeaderRequest, TransferLeaderResponse,
 };
-use braid_proto::pool::{Peer, Who};
 use braid_proto::service::BoxFuture;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};

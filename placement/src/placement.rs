@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::generation::Generations;
 use braid_host::config::{HostConfig, Timing};
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, Transport};
 use braid_planner::REPLICAS_MAX;
-use braid_proto::generation::Generations;
 use braid_proto::id::{ClusterId, PeerId, Term};
 use braid_proto::pb::admin_server::AdminServer;
 use braid_proto::pb::comparison_server::ComparisonServer;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use braid_common::backups::Backups;
 use braid_planner::StoreState;
-use braid_proto::backups::Backups;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{
     CertificateEnd, ClientBound, ProxyHeartbeatRequest, ProxyMember, StoreHeartbeatRequest, StoreLink, StorePace,

@@ -10,7 +10,7 @@
 //! 3. a region has fewer voters than it should have, and the next one goes to this server.
 //!
 //! What other servers lack does not count, and neither do moves for balance. If a report is missing that matters here, the answer is
-//! "unknown": [`braid_proto::readiness`] says how a process handles that.
+//! "unknown": [`braid_common::readiness`] says how a process handles that.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

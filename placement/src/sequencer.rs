@@ -27,7 +27,7 @@
 
 use std::time::Duration;
 
-use braid_proto::generation::Generation;
+use braid_common::generation::Generation;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, Term};
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::{NumberAnswer, NumberRequest};

@@ -18,8 +18,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_auth::Book;
+use braid_common::generation::Generation;
 use braid_proto::error::EtcdStatus;
-use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{

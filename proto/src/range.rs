@@ -198,5 +198,13 @@ fn cut(request: &RangeRequest, kvs: &mut Vec<KeyValue>) -> bool {
     }
 }
 
+/// What a key in a response takes besides its name and value: its fields, its allocations, and the room of a list that grows.
+pub const KEY_BYTES: usize = 256;
+
+/// The memory that `kv` takes in a response.
+pub fn kv_bytes(kv: &KeyValue) -> usize {
+    kv.key.len() + kv.value.len() + KEY_BYTES
+}
+
 #[cfg(test)]
 mod tests;

@@ -26,6 +26,7 @@ use braid_proto::etcd::etcdserverpb::SnapshotResponse;
 use braid_proto::key::{KeyRange, all_leases};
 use braid_proto::pb::{FollowUsersRequest, VersionPlace, VersionsRequest, region_request, region_response};
 use braid_proto::{elections, error};
+use braid_snapshot::spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
@@ -44,13 +45,9 @@ use crate::store_response::unexpected;
 pub mod archival;
 mod book;
 mod file;
-pub mod saved;
-pub mod schema;
 pub(crate) mod settings;
-pub mod spool;
 
 use file::Contents;
-use spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
 
 /// The messages for the client.
 pub type Answers = BoxStream<'static, Result<SnapshotResponse, Status>>;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::budget::Budget;
+use braid_common::budget::Budget;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{DescribeResponse, ProxyMember};
 use braid_proto::service::BoxFuture;

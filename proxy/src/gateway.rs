@@ -10,8 +10,8 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use braid_common::budget::Budget;
 use braid_gateway::{Route, admin_route, error_text, http_status, route};
-use braid_proto::budget::Budget;
 use braid_store_client::deadline::Timeouts;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, TE, WWW_AUTHENTICATE};

@@ -1,7 +1,7 @@
 //! Limits the requests in progress: for each client, so that none can lock out the others, and for all clients together.
 //!
 //! Active requests and idle streams are counted separately. A watch, a keep-alive stream or a wait for a lock only takes a few kilobytes of
-//! memory while it exists. What requests hold beyond that is paid for in [`braid_proto::budget`].
+//! memory while it exists. What requests hold beyond that is paid for in [`braid_common::budget`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

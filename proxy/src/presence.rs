@@ -7,13 +7,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use braid_common::backups::Backups;
+use braid_common::readiness::Standing;
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
-use braid_proto::backups::Backups;
 use braid_proto::pb::{
     FollowingBackup, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, RaisedAlarm, StoresSize,
 };
-use braid_proto::readiness::Standing;
 use braid_proto::{certificate, elections, error, limits_reached};
 use braid_store_client::RegionClient;
 use braid_world::invariant;

@@ -17,6 +17,7 @@ use braid_proto::pb::bundle_server::BundleServer;
 use braid_proto::pb::inspect_server::InspectServer;
 use braid_proto::pb::restoration_server::RestorationServer;
 use braid_proto::pb::{InsightStep, Reporter};
+use futures::future::BoxFuture;
 use hyper_util::server::graceful::GracefulShutdown;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -121,16 +122,14 @@ impl Proxy {
 
     /// Serves all connections to a port until [`Proxy::stop`]. May be called for several ports. When it stops, running requests have
     /// `grace` to finish.
-    pub fn serve<A: Future<Output = Arrivals> + Send>(
-        &self,
-        arrivals: A,
-        grace: Duration,
-    ) -> impl Future<Output = ()> + Send + use<A> {
+    ///
+    /// Boxed, because a future is compiled in the crate that polls it.
+    pub fn serve(&self, arrivals: BoxFuture<'static, Arrivals>, grace: Duration) -> BoxFuture<'static, ()> {
         let (front, mut stopped, terms) = (self.front.clone(), self.stop.subscribe(), self.shared.config.connections);
-        async move {
+        Box::pin(async move {
             let stop = async move { _ = stopped.wait_for(|stop| *stop).await };
             serve(front, terms, arrivals.await, stop, grace).await;
-        }
+        })
     }
 
     /// Serves one client, on any kind of connection, until it ends.

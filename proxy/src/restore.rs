@@ -23,6 +23,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::pool::explain;
 use braid_placement_client::{ClientError, Numbers};
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error;
@@ -37,7 +38,6 @@ use braid_proto::pb::{
     RestorePart, RestoreRequest, RestoreStep, RestoredChange, RestoredLease, RestoredSetting, RestoredTxn, UserChange,
     region_request, region_response,
 };
-use braid_proto::pool::explain;
 use braid_store_client::bound::unheard;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::route::Route;

@@ -10,9 +10,9 @@ pub(crate) mod write_streak;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::budget::Budget;
 use braid_placement_client::{Numbers, PlacementClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
-use braid_proto::budget::Budget;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;

@@ -11,11 +11,11 @@ use braid_world::world;
 use tonic::{Request, Response, Status};
 
 use super::process::Process;
-use crate::VERSION;
 use crate::args::effective::Effective;
 use crate::logging::recent::RecentLog;
 use crate::metrics::Metrics;
 use crate::security::Security;
+use crate::version;
 
 /// Further metrics are left out. With the log, a description stays below gRPC's usual limit of 4 MiB.
 const METRICS_BYTES_MAX: usize = 2 << 20;
@@ -26,7 +26,7 @@ pub fn describer(settings: &Effective, metrics: Metrics, log: RecentLog) -> Desc
         process_id: world::draw(),
         name: settings.shown.get("name").unwrap_or(&settings.role).clone(),
         role: settings.role.clone(),
-        version: VERSION.to_owned(),
+        version: version().to_owned(),
         settings: settings.shown.clone(),
         ..DescribeResponse::default()
     };

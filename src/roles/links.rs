@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::budget::Budget;
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
-use braid_proto::budget::Budget;
 use braid_proto::id::ClusterId;
 use braid_proto::service::NumberService;
 use braid_store_client::RegionClient;

@@ -4,6 +4,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Result;
+use braid_common::generation::Generations;
+use braid_common::pool::Peer;
 use braid_host::transport::TransportConfig;
 use braid_member::Member;
 use braid_member::cluster::{MemberList, Membership};
@@ -11,9 +13,7 @@ use braid_member::fabric::Fabric;
 use braid_member::folder::Folder;
 use braid_member::folder::identity::Role;
 use braid_placement_client::{PlacementClient, ProcessMeter, report_steps};
-use braid_proto::generation::Generations;
 use braid_proto::pb::{InsightStep, Reporter};
-use braid_proto::pool::Peer;
 
 use super::member::{self, Settled};
 use super::peer_port::PeerPort;

@@ -27,7 +27,7 @@ use crate::logging::recent::RecentLog;
 use crate::metrics::Metrics;
 use crate::security::Security;
 use crate::stop::{self, Stop};
-use crate::{VERSION, logging, notify, open_files};
+use crate::{logging, notify, open_files, version};
 
 /// Content type of Prometheus text.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -71,7 +71,7 @@ impl Process {
     pub fn begin(args: &ProcessArgs, security: &Security) -> Result<Self> {
         let log = RecentLog::new(&args.effective.secrets);
         logging::start(&args.log_level, args.log_format, &args.log_outputs, log.clone())?;
-        tracing::info!(version = VERSION, "braid is starting");
+        tracing::info!(version = version(), "braid is starting");
         args.remarks.iter().for_each(Remark::say);
         if args.socket_reuse_port {
             listen::share_ports();

@@ -131,7 +131,7 @@ impl ProxyPart {
             Proxy::start(config, Arc::clone(&links.placement), Arc::clone(&links.numbers), Arc::clone(&links.regions));
         let mut serving = JoinSet::new();
         for arrivals in ports.begin() {
-            serving.spawn(proxy.serve(arrivals, GRACE));
+            serving.spawn(proxy.serve(Box::pin(arrivals), GRACE));
         }
         process.set_ready_with(proxy.pages());
         let healthy = process.healthy();

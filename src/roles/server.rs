@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use braid_common::pool::Peer;
 use braid_member::Member;
 use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
@@ -15,7 +16,6 @@ use braid_member::folder::{Folder, STORE};
 use braid_member::meeting::claim;
 use braid_member::registration::{self, Registered, copied, refused};
 use braid_placement_client::PlacementClient;
-use braid_proto::pool::Peer;
 use tracing::info;
 
 use super::links::Links;

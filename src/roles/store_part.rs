@@ -13,10 +13,10 @@ use tracing::info;
 
 use super::links::Links;
 use super::peer_port::DeferredStore;
-use crate::VERSION;
 use crate::args::groups::StorageArgs;
 use crate::args::types::{Label, Url};
 use crate::cache_sizes::CacheSizes;
+use crate::version;
 use crate::{open_files, threads};
 
 /// Bytes of raft log, over all regions of a store, after which old files are purged.
@@ -29,7 +29,7 @@ pub fn request(name: &str, peer: &Url, labels: &[Label], cluster: Option<Cluster
         cluster_id: cluster.map_or(0, |cluster| cluster.0),
         peer_addr: peer.addr.clone(),
         labels: labels.map(|label| (label.name.clone(), label.value.clone())).collect(),
-        version: VERSION.to_owned(),
+        version: version().to_owned(),
         name: name.to_owned(),
         ..RegisterStoreRequest::default()
     }

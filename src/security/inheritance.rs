@@ -11,13 +11,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use braid_common::guards;
+use braid_common::pool::Peer;
 use braid_member::folder::{self, Folder};
 use braid_placement_client::CLUSTER_KEY;
 use braid_proto::elections::plus_round_trips;
-use braid_proto::guards;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Guard, GuardKind, Guards};
-use braid_proto::pool::Peer;
 use braid_tls::error_text;
 use braid_world::backoff::Backoff;
 use futures::future::join_all;

@@ -12,8 +12,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use braid_common::free_space;
 use braid_host::{ASIDE, LOST, StoppedFolder, is_damage};
-use braid_proto::free_space;
 use braid_proto::key::TAG_USER;
 use braid_proto::pb::{Change, CopyRevision, Peer, Region, RegionEntry};
 use braid_rows::DB;

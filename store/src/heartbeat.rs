@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use braid_common::generation::Generation;
 use braid_host::Host;
 use braid_host::transport::AddressBook;
 use braid_placement_client::PlacementClient;
-use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId};
 use braid_proto::pb::{
     Domain, Holdings, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,

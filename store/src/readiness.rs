@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use braid_common::readiness::Standing;
 use braid_proto::id::StoreId;
 use braid_proto::pb::Readiness;
-use braid_proto::readiness::Standing;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

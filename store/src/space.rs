@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use braid_common::free_space::{self, Thresholds};
 use braid_host::support::{Now, SupportTable};
 use braid_host::{Allowance, Host, PeerHandle};
 use braid_proto::etcd::EMPTY_BYTES;
-use braid_proto::free_space::{self, Thresholds};
 use braid_proto::pb::Shortage;
 use braid_proto::pb::store_stats::Full;
 use braid_rows::DB;

@@ -27,9 +27,9 @@ use std::slice;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use braid_common::budget::Budget;
 use braid_host::Host;
 use braid_placement_client::Numbers;
-use braid_proto::budget::Budget;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Follow as FollowOrder, Left, Refusal, WatchFeed, WatchOrder, watch_order};

@@ -1,4 +1,4 @@
-//! Opens stores in this process, with real raft, RocksDB and fsync, and without placement. The example `idle_regions` uses this too.
+//! Opens stores in this process, with real raft, RocksDB and fsync, and without placement.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

@@ -12,7 +12,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{RestoreEnd, RestorePart, RestoreStep, RestoredChange, RestoredTxn, UserChange};
-use braid_proxy::backup::saved::Saved;
+use braid_snapshot::saved::Saved;
 use etcd_client::{Client, Txn, TxnOp};
 use parking_lot::Mutex;
 use serde_json::Value;

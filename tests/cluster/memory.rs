@@ -5,8 +5,8 @@ use std::net::TcpStream;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use braid_common::budget::is_refusal;
 use braid_loadtest::client::range;
-use braid_proto::budget::is_refusal;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};

@@ -2,7 +2,7 @@
 # Runs programs that were written for etcd against braid, while its servers end and come back.
 #
 #   tests/compat/run.sh BRAID          all of them
-#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls patroni juicefs seaweedfs kubernetes apiserver chart upgrade
+#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver chart upgrade
 #   tests/compat/run.sh --tools        only looks whether everything is installed
 #
 # `upgrade` replaces the servers of a released braid, whose path is in RELEASED, by this one.
@@ -21,7 +21,7 @@ braid=$(realpath "$1")
 [ -z "${RELEASED:-}" ] || RELEASED=$(realpath "$RELEASED")
 shift
 cd "$(dirname "$0")"
-[ $# -gt 0 ] || set -- go java node python rust calls patroni juicefs seaweedfs kubernetes apiserver chart upgrade
+[ $# -gt 0 ] || set -- go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver chart upgrade
 
 work=${BRAID_CACHE:-$HOME/.cache/braid}/compat
 mkdir -p "$work"
@@ -90,6 +90,14 @@ run_calls() {
         g++ -std=c++17 -I "$calls/cpp" -o "$calls/calls-cpp" calls/cpp/calls.cc "$calls"/cpp/etcd/*.cc $(pkg-config --cflags --libs grpc++ protobuf)
     fi
     "$work/drive" --braid "$braid" --regions calls/b,calls/lock sh calls/compare.sh "$work" "$protos"
+}
+
+# Watches through etcd's grpc-proxy. With the smallest memory for requests, a delete of 12 MB is too large for them.
+run_grpcproxy() {
+    etcd
+    go build -o "$work/" ./grpcproxy
+    "$work/drive" --braid "$braid" --regions small/2,small/5,small/8,deleted/3 --flags --request-memory-bytes=16MiB \
+        "$work/grpcproxy" "$work/etcd"
 }
 
 run_patroni() {

@@ -14,6 +14,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use braid_command::{confirm, key_text};
+use futures::future::LocalBoxFuture;
 
 use crate::args::{AdminArgs, AdminCommand};
 
@@ -40,7 +41,17 @@ pub mod top;
 use connection::Connection;
 
 /// Runs one command. `version` is that of the program. `export` carries out `recover --export`, which needs the store's engine.
-pub async fn run(args: AdminArgs, version: &'static str, export: fn(&Path) -> Result<()>) -> Result<ExitCode> {
+///
+/// Boxed, because a future is compiled in the crate that polls it.
+pub fn run(
+    args: AdminArgs,
+    version: &'static str,
+    export: fn(&Path) -> Result<()>,
+) -> LocalBoxFuture<'static, Result<ExitCode>> {
+    Box::pin(dispatch(args, version, export))
+}
+
+async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> Result<()>) -> Result<ExitCode> {
     if let AdminCommand::Recover(recover) = &args.command
         && let Some(dir) = &recover.export
     {

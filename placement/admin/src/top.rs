@@ -15,6 +15,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::Result;
+use futures::future::LocalBoxFuture;
 
 use crate::answer;
 use crate::args::top::TopArgs;
@@ -39,7 +40,11 @@ mod view;
 const REGIONS_ONCE: u32 = 20;
 
 /// Shows both screens, until the user quits or only once.
-pub async fn run(args: TopArgs) -> Result<ExitCode> {
+pub fn run(args: TopArgs) -> LocalBoxFuture<'static, Result<ExitCode>> {
+    Box::pin(run_until_quit(args))
+}
+
+async fn run_until_quit(args: TopArgs) -> Result<ExitCode> {
     let begun = async {
         let mut connection = Connection::open(&args.way)?;
         match health(&mut connection).await {

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use braid_common::pool::precheck::CLUSTER_KEY;
+use braid_common::pool::{Link, Peer, explain};
 use braid_proto::elections::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::admin_client::AdminClient;
@@ -23,8 +25,6 @@ use braid_proto::pb::{
     ProxyHeartbeatRequest, ProxyHeartbeatResponse, RegisterStoreRequest, RegisterStoreResponse, RouteRequest,
     RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
-use braid_proto::pool::precheck::CLUSTER_KEY;
-use braid_proto::pool::{Link, Peer, explain};
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use parking_lot::Mutex;

@@ -1,7 +1,7 @@
 //! Ways around broken links: a process that cannot reach a member or a store calls it through a placement member that can (rule V3).
 //!
 //! 1. A caller that gets no answer from an address reports it ([`Detours::doubt`]). One search runs for each address.
-//! 2. Unless the [pool](braid_proto::pool) hears from the address, the search probes it through all members.
+//! 2. Unless the [pool](braid_common::pool) hears from the address, the search probes it through all members.
 //! 3. If a member gets through, the address gets another chance, because it may only have been busy or starting. If it misses that, too,
 //!    the member is its detour.
 //! 4. While there is a detour, the search is repeated with growing pauses, until the address answers or no member gets through.
@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use braid_common::generation::Generations;
+use braid_common::pool::{self, Peer};
 use braid_proto::elections::plus_round_trips;
-use braid_proto::generation::Generations;
-use braid_proto::pool::{self, Peer};
 use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use parking_lot::Mutex;

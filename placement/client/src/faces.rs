@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use braid_proto::generation::{Generation, Generations};
+use braid_common::generation::{Generation, Generations};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::PlacementHeader;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::generation::Generations;
 use braid_proto::elections::plus_elections;
-use braid_proto::generation::Generations;
 
 use crate::{Numbers, PlacementClient};
 

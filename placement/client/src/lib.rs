@@ -20,7 +20,7 @@ mod numbers_core;
 mod reporter;
 mod vitals;
 
-pub use braid_proto::pool::precheck::CLUSTER_KEY;
+pub use braid_common::pool::precheck::CLUSTER_KEY;
 pub use client::{ClientError, PlacementClient};
 pub use detours::Detours;
 pub use numbers::{Done, Numbers, NumbersConfig};

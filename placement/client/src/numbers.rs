@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
+use braid_common::pool::{Link, explain};
 use braid_proto::elections;
 use braid_proto::pb::sequencer_client::SequencerClient;
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
-use braid_proto::pool::{Link, explain};
 use braid_proto::service::NumberService;
 use braid_world::backoff::Backoff;
 use parking_lot::Mutex;

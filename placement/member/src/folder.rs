@@ -14,7 +14,7 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use braid_proto::free_space;
+use braid_common::free_space;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::typed::oddity;
 use braid_world::durable;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::pool::{Link, Peer};
 use braid_proto::elections::plus_round_trips;
 use braid_proto::pb::meeting_client::MeetingClient;
 use braid_proto::pb::meeting_server::{Meeting, MeetingServer};
 use braid_proto::pb::{MeetRequest, MeetResponse};
-use braid_proto::pool::{Link, Peer};
 use braid_tls::error_text;
 use tonic::{Code, Request, Response, Status};
 

@@ -12,10 +12,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::pool::Peer;
 use braid_host::transport::AddressBook;
 use braid_proto::pb::meeting_server::MeetingServer;
 use braid_proto::pb::{ClusterMember, Domain, MeetRequest, MeetResponse, Roll, RollMember};
-use braid_proto::pool::Peer;
 use braid_proto::url::Url;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};

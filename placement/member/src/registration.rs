@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use braid_common::generation::Generation;
 use braid_placement_client::{ClientError, PlacementClient};
-use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{RegisterStoreRequest, StatusRequest};
 use braid_proto::url::Url;

@@ -1,7 +1,7 @@
 //! Metrics of placement's leader about regions, stores, moves and backups. Gauges are set to 0 when it stops leading.
 
+use braid_common::backups::Backups;
 use braid_planner::{By, Kind, StoreState, StoreView, Tally};
-use braid_proto::backups::Backups;
 use braid_world::world;
 use metrics::{counter, gauge};
 use tokio::time::Instant;

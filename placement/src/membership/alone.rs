@@ -18,9 +18,9 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use braid_common::generation::Generation;
 use braid_host::{Host, LEAP, PeerHandle};
 use braid_proto::alarm;
-use braid_proto::generation::Generation;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, JoinRequest, MemberResponse, OpenWindow, RegionEpoch, Roll};

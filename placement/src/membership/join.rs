@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
+use braid_common::generation::Generation;
 use braid_host::{ChangeRefused, PeerChange};
-use braid_proto::generation::Generation;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{JoinRequest, JoinResponse, Peer, Region, RollMember};
 use tokio::time::Instant;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use braid_common::pool::{Peer, Who};
 use braid_host::transport::AddressBook;
 use braid_proto::elections::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::{ChronicleCopy, Domain, JoinRequest, JoinResponse, MemberRequest, MemberResponse};
-use braid_proto::pool::{Peer, Who};
 use braid_proto::service::BoxFuture;
 use tonic::{Code, Status};
 

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::pool::precheck::CLUSTER_KEY;
+use braid_common::pool::{Peer as Process, Who};
 use braid_proto::elections;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::admin_server::Admin;
 use braid_proto::pb::*;
-use braid_proto::pool::precheck::CLUSTER_KEY;
-use braid_proto::pool::{Peer as Process, Who};
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::generation::Generation;
 use braid_proto::alarm;
-use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, Incarnation, Revision, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::placement_server::Placement;

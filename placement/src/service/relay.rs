@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use braid_proto::pool::Peer;
+use braid_common::pool::Peer;
 use braid_proto::relay;
 use braid_proto::service::BoxFuture;
 use tonic::Status;

@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use super::kv_bytes;
 use super::{ends_early, limit, needs_values, passes, sort};
-use crate::budget::kv_bytes;
 use crate::etcd::etcdserverpb::RangeRequest;
 use crate::etcd::mvccpb::KeyValue;
 

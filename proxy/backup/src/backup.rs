@@ -46,7 +46,7 @@ pub fn make_private_files() {
 }
 
 /// Runs one command.
-pub async fn run(program: &impl Program, args: BackupArgs) -> Result<()> {
+pub async fn run(program: &dyn Program, args: BackupArgs) -> Result<()> {
     make_private_files();
     match args.command {
         BackupCommand::Create { dest, full, no_hash, next_within, pace } => {

@@ -32,7 +32,7 @@ impl Behind {
     /// Starts serving `braid_WHAT_behind_seconds` and `braid_WHAT_revision` on `pages`, and keeps `line` up to date.
     pub async fn show(
         &self,
-        program: &impl Program,
+        program: &dyn Program,
         what: &str,
         pages: &[Url],
         line: ProgressBar,

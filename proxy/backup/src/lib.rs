@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use braid_command::stop::Stop;
 use braid_proto::url::Url;
+use futures::future::LocalBoxFuture;
 
 pub mod args;
 mod backup;
@@ -16,9 +17,8 @@ mod local;
 mod migrate;
 mod restore;
 
-pub use backup::run as run_backup;
-pub use migrate::run as run_migrate;
-pub use restore::run as run_restore;
+/// Boxed, because a future is compiled in the crate that polls it.
+pub type Task<'a> = LocalBoxFuture<'a, Result<()>>;
 
 /// What the commands need from the program that runs them.
 pub trait Program {
@@ -26,8 +26,23 @@ pub trait Program {
     fn stop_on_signals(&self) -> io::Result<Stop>;
 
     /// Starts recording metrics, and serving them at `urls` until `stop`.
-    fn start_metrics(&self, urls: &[Url], stop: &Stop) -> impl Future<Output = Result<()>>;
+    fn start_metrics<'a>(&self, urls: &'a [Url], stop: &'a Stop) -> Task<'a>;
 
     /// Serves a new cluster in `folder` at `url`, until a signal or a failure.
-    fn serve_cluster(&self, url: &Url, folder: PathBuf) -> impl Future<Output = Result<()>>;
+    fn serve_cluster<'a>(&self, url: &'a Url, folder: PathBuf) -> Task<'a>;
+}
+
+/// Runs `braid backup`.
+pub fn run_backup(program: &dyn Program, args: args::backup::BackupArgs) -> Task<'_> {
+    Box::pin(backup::run(program, args))
+}
+
+/// Runs `braid restore`.
+pub fn run_restore(program: &dyn Program, args: args::restore::RestoreArgs) -> Task<'_> {
+    Box::pin(restore::run(program, args))
+}
+
+/// Runs `braid migrate`.
+pub fn run_migrate(program: &dyn Program, args: args::migrate::MigrateArgs) -> Task<'_> {
+    Box::pin(migrate::run(program, args))
 }

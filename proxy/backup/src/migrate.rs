@@ -49,7 +49,7 @@ use sides::Sides;
 use undo::GivenUp;
 
 /// Runs one command.
-pub async fn run(program: &impl Program, args: MigrateArgs) -> Result<()> {
+pub async fn run(program: &dyn Program, args: MigrateArgs) -> Result<()> {
     use MigrateCommand::{CutOver, Follow, Undo};
     crate::backup::make_private_files();
     let (Follow { notes, .. } | CutOver { notes, .. } | Undo { notes, .. }) = &args.command;

@@ -15,7 +15,7 @@ use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{RestoreEnd, RestorePart};
 use braid_proto::text::counted;
 use braid_proto::url::Url;
-use braid_proxy::backup::saved::{Summary, Unusable};
+use braid_snapshot::saved::{Summary, Unusable};
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -44,7 +44,7 @@ const PARTS_READY: usize = 4;
 const SENT: &str = "{bar:40} {pos} of {len} changes, {eta} left";
 
 /// Runs the command.
-pub async fn run(program: &impl Program, args: RestoreArgs) -> Result<()> {
+pub async fn run(program: &dyn Program, args: RestoreArgs) -> Result<()> {
     let source = Arc::new(Source::open(&args).await.with_context(|| failed(&args))?);
     if let Some((start, end)) = args.keys() {
         return prefix::run(&args, source, &start, end).await;

@@ -10,14 +10,13 @@ use braid_auth::Book;
 use braid_bolt::{Layout, Writer};
 use braid_proto::etcd::authpb::{Role, User, UserAddOptions};
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, SnapshotResponse};
+use braid_snapshot::schema::{self, Lease, Place};
+use braid_snapshot::spool::Spooled;
 use bytes::Bytes;
 use prost::Message;
 use ring::digest;
 use tokio::sync::mpsc;
 use tonic::Status;
-
-use super::schema::{self, Lease, Place};
-use super::spool::Spooled;
 
 /// Bytes of the file in one message.
 const ANSWER: usize = 128 << 10;

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::pool::Peer;
 use braid_placement_client::CLUSTER_KEY;
 use braid_proto::address::host_port;
 use braid_proto::pb::admin_client::AdminClient;
@@ -13,7 +14,6 @@ use braid_proto::pb::bundle_server::Bundle;
 use braid_proto::pb::{
     DescribeRequest, DescribeResponse, HealthRequest, HealthResponse, KnownProcess, StoreListRequest, StoreState,
 };
-use braid_proto::pool::Peer;
 use braid_store_client::deadline::Timeouts;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};

@@ -3,8 +3,8 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use braid_common::budget::Budget;
 use braid_gateway::{Route, Writer, error_text};
-use braid_proto::budget::Budget;
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;

@@ -4,8 +4,8 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use braid_common::budget::{Budget, Charge, WRITE_COPIES};
 use braid_gateway::{Malformed, Route, Scan, read};
-use braid_proto::budget::{Budget, Charge, WRITE_COPIES};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use hyper::body::{Body, Frame};
 use tonic::Status;

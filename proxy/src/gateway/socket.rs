@@ -9,8 +9,8 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use braid_common::budget::Budget;
 use braid_gateway::Route;
-use braid_proto::budget::Budget;
 use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _};
 use http::header::{

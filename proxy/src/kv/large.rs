@@ -7,9 +7,9 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use braid_proto::budget::Budget;
+use braid_common::budget::Budget;
+use braid_common::pieces::{PIECE_BYTES, Pieces};
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
-use braid_proto::pieces::{PIECE_BYTES, Pieces};
 use bytes::Bytes;
 use hyper::body::Frame;
 use prost::Message;

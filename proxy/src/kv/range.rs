@@ -14,8 +14,8 @@
 
 use std::sync::Arc;
 
+use braid_common::budget;
 use braid_proto::alarm::UNFINISHED_RESTORE;
-use braid_proto::budget;
 use braid_proto::check;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};

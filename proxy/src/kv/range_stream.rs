@@ -13,14 +13,14 @@
 
 use std::sync::Arc;
 
-use braid_proto::budget;
+use braid_common::budget;
+use braid_common::pieces::Parts;
 use braid_proto::check;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::ClientBound;
-use braid_proto::pieces::Parts;
 use braid_proto::range::{forget_leases, has_filters};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};

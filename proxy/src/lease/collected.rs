@@ -1,6 +1,6 @@
 //! Pays for a list that one request collects from several regions at once.
 
-use braid_proto::budget::Charge;
+use braid_common::budget::Charge;
 use parking_lot::Mutex;
 use tonic::Status;
 

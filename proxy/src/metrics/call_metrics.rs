@@ -11,9 +11,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
+use braid_common::budget;
 use braid_insight::calls::{CallKind, CallRecorder, Outcome};
+use braid_proto::error;
 use braid_proto::pb::Failure;
-use braid_proto::{budget, error};
 use braid_store_client::deadline::timeout_of;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use metrics::{Counter, Label};

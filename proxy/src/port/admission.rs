@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use braid_proto::budget::{Budget, Charge, UNCOUNTED_BYTES};
+use braid_common::budget::{Budget, Charge, UNCOUNTED_BYTES};
 use braid_proto::elections::plus_round_trips;
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;

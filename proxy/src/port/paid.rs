@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use braid_proto::budget::{Budget, Charge};
+use braid_common::budget::{Budget, Charge};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};

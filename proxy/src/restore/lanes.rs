@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
-use braid_proto::budget::WRITE_COPIES;
+use braid_common::budget::WRITE_COPIES;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::RestoredTxn;
 use bytes::Bytes;

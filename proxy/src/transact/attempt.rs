@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::budget::{self, Budget, Tab};
+use braid_common::budget::{self, Budget, Tab};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::etcdserverpb::{

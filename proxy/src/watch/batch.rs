@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::OnceLock;
 
-use braid_proto::budget::Budget;
+use braid_common::budget::Budget;
 use braid_proto::etcd::mvccpb::Event;
 use braid_proto::etcd::mvccpb::event::EventType;
 use bytes::{Bytes, BytesMut};

@@ -15,12 +15,12 @@ use std::mem;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use braid_common::budget::Charge;
+use braid_common::pool::Pause;
 use braid_placement_client::Numbers;
-use braid_proto::budget::Charge;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Nudge, Unfollow, WatchFeed, WatchOrder, watch_news, watch_order};
-use braid_proto::pool::Pause;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;

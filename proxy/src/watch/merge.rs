@@ -40,7 +40,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::budget::Budget;
+use braid_common::budget::Budget;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Follow, Refusal, RegionEpoch, RegionEvents, StoreFrontier};

@@ -15,7 +15,7 @@ use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_proto::budget::Budget;
+use braid_common::budget::Budget;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, WatchRequest};
 use braid_proto::pb::ClientBound;

@@ -32,8 +32,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use braid_common::budget::{Budget, Charge, UNCOUNTED_BYTES};
 use braid_insight::load::Usage;
-use braid_proto::budget::{Budget, Charge, UNCOUNTED_BYTES};
 use braid_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest};

@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use braid_common::pool::{MUTE, POLL_INTERVAL, Peer, State, Who};
 use braid_placement_client::Detours;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_watch_client::RegionWatchClient;
 use braid_proto::pb::watch_order::Order;
 use braid_proto::pb::{Joined, WatchFeed, WatchNews, WatchOrder, watch_news};
-use braid_proto::pool::{MUTE, POLL_INTERVAL, Peer, State, Who};
 use braid_proto::service::RegionService;
 use braid_store_client::stores::connection::{self, Down};
 use futures::stream::{self, BoxStream, StreamExt};

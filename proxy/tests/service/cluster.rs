@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use braid_common::budget::{Budget, Charge};
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
-use braid_proto::budget::{Budget, Charge};
 use braid_proto::error;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::admin_server::{Admin, AdminServer};
@@ -118,7 +118,7 @@ impl Cluster {
         let proxy = Proxy::start(config, client, Arc::clone(&numbers), regions);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
-        let serving = tokio::spawn(proxy.serve(std::future::ready(Arrivals::at(listener, None)), GRACE));
+        let serving = tokio::spawn(proxy.serve(Box::pin(std::future::ready(Arrivals::at(listener, None))), GRACE));
         Self { world, placement, proxy, budget, address, serving, placement_process, _feeds: None, numbers }
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::budget::is_refusal;
+use braid_common::budget::is_refusal;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_proto::budget::is_refusal;
+use braid_common::budget::is_refusal;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op, response_op,

@@ -18,8 +18,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use braid_common::budget::Budget;
 use braid_placement_client::{Detours, PlacementClient};
-use braid_proto::budget::Budget;
 use braid_proto::elections::plus_round_trips;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;

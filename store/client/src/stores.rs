@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use braid_common::budget::Budget;
 use braid_placement_client::Detours;
-use braid_proto::budget::Budget;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{
     EtcdError, NotLeader, Refusal, RegionRequest, RegionResponse, Store, Unknown, refusal, region_response,

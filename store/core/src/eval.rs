@@ -17,7 +17,7 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use braid_proto::budget::Tab;
+use braid_common::budget::Tab;
 use braid_proto::error::EtcdStatus;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest, request_op::Request as Op};
 use braid_proto::key::KeyRange;

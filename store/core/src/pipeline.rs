@@ -41,7 +41,7 @@
 
 use std::sync::Arc;
 
-use braid_proto::budget::Budget;
+use braid_common::budget::Budget;
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{self, Peer, Refusal, Region, RegionEpoch, refusal};

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::ops::ControlFlow;
 
-use braid_proto::budget::{Tab, kv_bytes};
+use braid_common::budget::{Tab, kv_bytes};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, strip_user};

@@ -2,7 +2,7 @@
 //! an answer in time. Only some of them run at the same time, because other work needs threads too, such as heartbeats and the reads of
 //! watches that catch up.
 //!
-//! Every read pays for what it collects ([`braid_proto::budget`]). One that finds no room gives back what it has, waits briefly, and starts
+//! Every read pays for what it collects ([`braid_common::budget`]). One that finds no room gives back what it has, waits briefly, and starts
 //! again. So reads that fit one at a time do not all fail halfway.
 
 use std::fmt::Display;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use braid_proto::budget::Tab;
+use braid_common::budget::Tab;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionResponse, region_response};

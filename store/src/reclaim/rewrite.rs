@@ -8,8 +8,8 @@ use std::ffi::{CStr, CString};
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use braid_common::free_space;
 use braid_host::DataRange;
-use braid_proto::free_space;
 use librocksdb_sys as ffi;
 use parking_lot::Mutex;
 use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, NUM_ENTRIES_ACTIVE_MEM_TABLE};

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use braid_common::pool;
 use braid_host::{Host, PeerHandle, goes_on_without, may_start_again, start_again};
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::change_peers_request::Change;
@@ -26,7 +27,6 @@ use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, ChangeVoters, EpochMismatch, LeaderCause, Peer, Refusal, Region, refusal,
 };
-use braid_proto::pool;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::route::Route;

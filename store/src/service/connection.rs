@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use braid_proto::budget::{Budget, UNCOUNTED_BYTES, WRITE_COPIES};
+use braid_common::budget::{Budget, UNCOUNTED_BYTES, WRITE_COPIES};
 use braid_proto::pb::{
     RegionRequest, RegionResponse, RequestFrame, ResponseFrame, TaggedRequest, TaggedResponse, region_request,
     region_response,

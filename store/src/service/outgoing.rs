@@ -7,8 +7,8 @@
 
 use std::collections::VecDeque;
 
+use braid_common::pieces::{PIECE_BYTES, Pieces, answer_bytes};
 use braid_proto::pb::{ResponseFrame, TaggedResponse};
-use braid_proto::pieces::{PIECE_BYTES, Pieces, answer_bytes};
 
 /// Maximum number of answers in one frame.
 const FRAME_ANSWERS_MAX: usize = 512;
@@ -83,10 +83,10 @@ impl Outgoing {
 mod tests {
     use std::collections::BTreeMap;
 
+    use braid_common::pieces::join;
     use braid_proto::etcd::etcdserverpb::RangeResponse;
     use braid_proto::etcd::mvccpb::KeyValue;
     use braid_proto::pb::{RegionResponse, region_response};
-    use braid_proto::pieces::join;
     use bytes::Bytes;
 
     use super::*;

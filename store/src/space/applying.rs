@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use braid_proto::free_space::{self, Thresholds};
+use braid_common::free_space::{self, Thresholds};
 use braid_rows::DB;
 use braid_world::world;
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_proto::budget::{Budget, Charge, SMALL_BYTES};
+use braid_common::budget::{Budget, Charge, SMALL_BYTES};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Joined, Left, Refusal, RegionEvents, StoreFrontier, WatchNews, watch_news};

@@ -72,7 +72,7 @@ func (c *Cluster) start(options Options) error {
 			return err
 		}
 	}
-	ports, err := freePorts(9)
+	ports, err := FreePorts(9)
 	if err != nil {
 		return err
 	}
@@ -171,9 +171,9 @@ func environment(regions []string) []string {
 	return env
 }
 
-// Ports at 127.0.0.1 that nobody listens on, below those from which connections are made: a server that is away for a
+// FreePorts finds ports at 127.0.0.1 that nobody listens on, below those from which connections are made: a server that is away for a
 // moment must find its port free.
-func freePorts(count int) ([]int, error) {
+func FreePorts(count int) ([]int, error) {
 	var ports []int
 	const first, last = 12_000, 20_000
 	for i := 0; i < last-first && len(ports) < count; i++ {

@@ -18,8 +18,9 @@ fn no_circle_has_more_than_five_modules() {
     let manifest = fs::read_to_string(workspace.join("Cargo.toml")).unwrap();
     let members = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
     let (mut large, mut edges) = (Vec::new(), 0);
-    for member in members.split('"').skip(1).step_by(2).filter(|member| !member.starts_with("tests/")).chain(["."]) {
-        let graph = graph(&sources(&workspace.join(member).join("src"), Path::new("")));
+    for member in members.split('"').skip(1).step_by(2).filter(|member| !member.starts_with("tests/")) {
+        let package = if member == "src" { "." } else { member };
+        let graph = graph(&sources(&workspace.join(package).join("src"), Path::new("")));
         edges += graph.values().map(BTreeSet::len).sum::<usize>();
         for circle in circles(&graph).into_iter().filter(|circle| circle.len() > CIRCLE_MAX) {
             let uses = circle.iter().map(|module| format!("\n  {module} uses {:?}", &graph[module] & &circle));

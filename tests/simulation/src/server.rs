@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::Request;
+use braid_common::pool::Peer;
 use braid_host::memory::MemoryDisk;
 use braid_host::transport::TransportConfig;
 use braid_member::cluster::{MemberList, Membership};
@@ -24,7 +25,6 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStoreServer;
 use braid_proto::pb::region_watch_server::RegionWatchServer;
 use braid_proto::pb::{Domain, Region, RegisterStoreRequest};
-use braid_proto::pool::Peer;
 use braid_proto::service::NumberService;
 use braid_proto::url::Url;
 use braid_proxy::auth::config::AuthConfig;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result};
-use braid_proto::generation::{Generation, Generations};
+use braid_common::generation::{Generation, Generations};
 use braid_world::{durable, world};
 use tokio::task::JoinSet;
 

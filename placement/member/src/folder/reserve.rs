@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 
-use braid_proto::free_space::{NO_RESERVE, RELEASE_RESERVE, STORE};
+use braid_common::free_space::{NO_RESERVE, RELEASE_RESERVE, STORE};
 use braid_world::backoff::Backoff;
 use braid_world::world::{self, DiskBytes};
 use tracing::{error, warn};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_proto::free_space;
+use braid_common::free_space;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{StorePace, StoreStats};

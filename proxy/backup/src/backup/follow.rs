@@ -65,7 +65,7 @@ enum End {
 
 /// Runs until it is stopped.
 pub async fn run(
-    program: &impl Program,
+    program: &dyn Program,
     args: &ConnectionArgs,
     dest: &str,
     every: Duration,

@@ -22,7 +22,7 @@ use braid_command::client::Client;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{KeyVersion, ReadVersionsRequest, RestoredChange};
-use braid_proxy::backup::spool::{Spool, Spooled};
+use braid_snapshot::spool::{Spool, Spooled};
 use braid_store_core::hash::EMPTY_HASH;
 use braid_world::pace::Pace;
 use braid_world::world;

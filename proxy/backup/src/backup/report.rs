@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use braid_command::client::Client;
-use braid_proto::backups;
+use braid_common::backups;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{FollowedRequest, FollowingBackup};
 use tokio::time::timeout;

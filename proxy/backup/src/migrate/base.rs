@@ -9,7 +9,7 @@ use braid_command::client::Client;
 use braid_proto::etcd::etcdserverpb::SnapshotRequest;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::pb::RestoredTxn;
-use braid_proxy::backup::saved::{Saved, Summary};
+use braid_snapshot::saved::{Saved, Summary};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;

@@ -38,7 +38,7 @@ const NEAR: i64 = 1_000;
 
 /// Runs the command.
 pub async fn run(
-    program: &impl Program,
+    program: &dyn Program,
     sides: &Sides,
     notes: &mut Notes,
     at_most: Duration,

@@ -63,7 +63,7 @@ impl Goal {
 }
 
 /// Runs the command until it is stopped. `pages` serve the metrics.
-pub async fn run(program: &impl Program, sides: &Sides, notes: &mut Notes, pages: &[Url]) -> Result<()> {
+pub async fn run(program: &dyn Program, sides: &Sides, notes: &mut Notes, pages: &[Url]) -> Result<()> {
     let stop = program.stop_on_signals().context("cannot watch for signals")?;
     sides.behind.show(program, "migrate", pages, ProgressBar::hidden(), &stop).await?;
     tokio::select! {

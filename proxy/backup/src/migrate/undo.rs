@@ -36,7 +36,7 @@ pub struct GivenUp {
 
 /// Runs the command.
 pub async fn run(
-    program: &impl Program,
+    program: &dyn Program,
     sides: &Sides,
     notes: &mut Notes,
     at_most: Duration,

@@ -14,7 +14,7 @@ use crate::args::restore::RestoreArgs;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves it until a signal or a failure.
-pub async fn run(program: &impl Program, mut args: RestoreArgs, source: Arc<Source>, url: Url) -> Result<()> {
+pub async fn run(program: &dyn Program, mut args: RestoreArgs, source: Arc<Source>, url: Url) -> Result<()> {
     let folder = tempfile::tempdir()?;
     // No client has seen revisions of this cluster before, so it can keep those of the backup.
     args.bump_revision = 0;

@@ -15,7 +15,7 @@ use braid_archive::name::shown;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{RestorePart, RestoredChange, RestoredTxn, UsersAndSettings};
 use braid_proto::text::counted;
-use braid_proxy::backup::saved::{Saved, Summary, Unusable};
+use braid_snapshot::saved::{Saved, Summary, Unusable};
 use bytes::Bytes;
 use tokio::runtime::Handle;
 

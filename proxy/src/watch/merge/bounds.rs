@@ -10,7 +10,7 @@
 //!
 //! What all groups store for members that are behind is limited as well.
 
-use braid_proto::budget::KEY_BYTES;
+use braid_common::budget::KEY_BYTES;
 
 use super::group::{Group, Member};
 use super::tiling::{Piece, Place};

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_proto::budget::{Budget, UNCOUNTED_BYTES};
+use braid_common::budget::{Budget, UNCOUNTED_BYTES};
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};

@@ -12,7 +12,7 @@
 //! A large answer arrives in pieces, which are kept until the last one is here. If its caller no longer waits, the store is told not to
 //! send the rest. The store is also told of callers that leave before any answer, so that it does not work for nobody.
 //!
-//! Answers are paid for as they arrive ([`braid_proto::budget`]). A client's read that finds no room ends with the refusal. It cannot wait,
+//! Answers are paid for as they arrive ([`braid_common::budget`]). A client's read that finds no room ends with the refusal. It cannot wait,
 //! because it would hold up all others on the connection.
 //!
 //! While the store owes answers, it is monitored ([`super::remote`]). If it falls silent, waiting requests are refused, and so are new ones
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use braid_proto::budget::{Budget, Charge, KEY_BYTES, result_bytes};
+use braid_common::budget::{Budget, Charge, KEY_BYTES, result_bytes};
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::{
     Busy, EtcdError, RegionRequest, RegionResponse, TaggedRequest, TaggedResponse, TooLarge, refusal,
@@ -53,7 +53,7 @@ const REQUEST_BYTES_MAX: usize = 62 << 20;
 pub enum Answer {
     /// The whole answer.
     Whole(RegionResponse),
-    /// A large answer, which arrives in pieces ([`braid_proto::pieces::join`]). All of them arrive here, once the last one has come.
+    /// A large answer, which arrives in pieces ([`braid_common::pieces::join`]). All of them arrive here, once the last one has come.
     Pieces(oneshot::Receiver<Received>),
     /// There is no answer yet, and the store has fallen silent. If it still answers, the answer arrives here.
     Late(oneshot::Receiver<Answer>),

@@ -18,15 +18,15 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use braid_common::budget::Budget;
+use braid_common::pieces;
+use braid_common::pool::{MUTE, POLL_INTERVAL, Pause, Peer, Who};
 use braid_placement_client::Detours;
-use braid_proto::budget::Budget;
 use braid_proto::elections::plus_round_trips;
 use braid_proto::id::{ClusterId, RegionId, StoreId};
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Unknown, refusal};
-use braid_proto::pieces;
-use braid_proto::pool::{MUTE, POLL_INTERVAL, Pause, Peer, Who};
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use futures::Stream;

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
-use braid_proto::budget::{Tab, kv_bytes};
+use braid_common::budget::{Tab, kv_bytes};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use braid_proto::budget::kv_bytes;
+use braid_common::budget::kv_bytes;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, TAG_USER, strip_user, user_key};

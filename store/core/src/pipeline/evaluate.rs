@@ -2,7 +2,7 @@
 //!
 //! This file handles requests of clients. `multi` and `leases` handle the work for transactions over several regions and for leases.
 
-use braid_proto::budget::{Charge, Tab};
+use braid_common::budget::{Charge, Tab};
 use braid_proto::error::{CORRUPT, EtcdStatus};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, region_response};

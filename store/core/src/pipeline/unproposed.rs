@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use braid_proto::budget::Charge;
+use braid_common::budget::Charge;
 use braid_proto::pb::{Change, LeaseRow, LoadedRows, LockRow, TxnEffect, region_response};
 use prost::Message;
 

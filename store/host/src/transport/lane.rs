@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::pool::{Pause, Peer, explain};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, RaftMessage, Support};
-use braid_proto::pool::{Pause, Peer, explain};
 use futures::stream::{self, StreamExt as _};
 use metrics::counter;
 use parking_lot::Mutex;

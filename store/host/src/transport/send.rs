@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::pool::{Peer, explain};
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, SnapshotChunk};
-use braid_proto::pool::{Peer, explain};
 use braid_world::pace::Pace;
 use braid_world::world;
 use bytes::Bytes;

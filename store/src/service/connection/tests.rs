@@ -215,7 +215,7 @@ async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_proxy_gets_whole_answers() {
-    let channel = braid_proto::pool::Peer::at(&port().await).connect().await.expect("a connection");
+    let channel = braid_common::pool::Peer::at(&port().await).connect().await.expect("a connection");
     let mut client = RegionStoreClient::new(channel).max_decoding_message_size(usize::MAX);
     let request = |id| TaggedRequest { id, request: Some(values(id)) };
     let frames =

@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 
+use braid_common::guards;
+use braid_common::pool::Peer;
+use braid_proto::certificate;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Guard, Guards, MemberState};
-use braid_proto::pool::Peer;
-use braid_proto::{certificate, guards};
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 

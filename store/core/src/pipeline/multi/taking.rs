@@ -11,7 +11,7 @@
 use std::cell::LazyCell;
 use std::ops::ControlFlow;
 
-use braid_proto::budget::{Charge, kv_bytes};
+use braid_common::budget::{Charge, kv_bytes};
 use braid_proto::etcd::etcdserverpb::TxnRequest;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{

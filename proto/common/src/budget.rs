@@ -18,23 +18,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use braid_proto::etcd::etcdserverpb::TxnResponse;
+use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
+use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::limits_reached;
+use braid_proto::pb::{ClientBound, EtcdError, region_response};
+pub use braid_proto::range::{KEY_BYTES, kv_bytes};
 use bytes::Bytes;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use crate::etcd::etcdserverpb::TxnResponse;
-use crate::etcd::etcdserverpb::response_op::Response as Done;
-use crate::etcd::mvccpb::KeyValue;
-use crate::limits_reached;
-use crate::pb::{ClientBound, EtcdError, region_response};
-
 /// Less than this is not counted: a request in progress takes about as much by itself.
 pub const UNCOUNTED_BYTES: usize = 4 << 10;
 /// A request that holds up to this much may use the part of the budget that larger ones leave free.
 pub const SMALL_BYTES: usize = 256 << 10;
-/// What a key in a response takes besides its name and value: its fields, its allocations, and the room of a list that grows.
-pub const KEY_BYTES: usize = 256;
 /// How many times a write is in memory at once: as received, in its raft entry, in the log's batch, and in the write buffer.
 pub const WRITE_COPIES: usize = 4;
 /// A [`Tab`] pays in steps of this size, because all threads share the budget's counter.
@@ -281,11 +279,6 @@ impl<'a> Tab<'a> {
 /// Whether `status` is a [`Budget::refusal`], of this process or another.
 pub fn is_refusal(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted && status.message().starts_with(NO_MEMORY)
-}
-
-/// The memory that `kv` takes in a response.
-pub fn kv_bytes(kv: &KeyValue) -> usize {
-    kv.key.len() + kv.value.len() + KEY_BYTES
 }
 
 /// The memory that the keys in `result` take.

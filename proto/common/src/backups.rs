@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use braid_proto::pb::FollowingBackup;
 use tokio::time::Instant;
-
-use crate::pb::FollowingBackup;
 
 /// How many backups are remembered. If there are more, the one that is furthest behind is forgotten.
 const BACKUPS_MAX: usize = 16;

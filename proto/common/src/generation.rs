@@ -17,7 +17,7 @@ use tonic::transport::Error;
 use tower::Service;
 
 use crate::pool::Link;
-use crate::service::BoxFuture;
+use braid_proto::service::BoxFuture;
 
 /// The header of calls and refusals. Processes of 0.2.0 neither send nor read it.
 const HEADER: &str = "braid-generation";

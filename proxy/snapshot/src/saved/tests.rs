@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::*;
 
 fn fixture(name: &str) -> PathBuf {
-    Path::new("tests/fixtures").join(name)
+    Path::new("../tests/fixtures").join(name)
 }
 
 /// The whole content of a file as text.

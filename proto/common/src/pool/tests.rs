@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::id::{ClusterId, StoreId};
+use braid_proto::id::{ClusterId, StoreId};
 
 const CLUSTER: ClusterId = ClusterId(7);
 const SECOND: Duration = Duration::from_secs(1);

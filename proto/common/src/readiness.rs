@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use crate::pb::Readiness;
-use crate::pb::readiness::Known;
+use braid_proto::pb::Readiness;
+use braid_proto::pb::readiness::Known;
 
 /// For how long an answer of placement's leader counts as current.
 const FRESH: Duration = Duration::from_secs(5);

@@ -20,20 +20,19 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
+use braid_proto::elections::plus_round_trips;
 use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use hyper_util::rt::TokioIo;
+pub use link::Link;
+use name::Name;
 use parking_lot::Mutex;
+pub use precheck::Who;
 use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 use tower::{Service, service_fn};
-
-use crate::elections::plus_round_trips;
-pub use link::Link;
-use name::Name;
-pub use precheck::Who;
 
 /// Pause between two checks whether an answer has come. Checks are counted instead of time: if this process itself was suspended, it reads
 /// what has arrived before the next one.
@@ -151,7 +150,7 @@ impl Peer {
     ///
     /// # Errors
     /// If the peer cannot be reached in time.
-    pub fn connect(&self) -> crate::service::BoxFuture<Result<Link, Error>> {
+    pub fn connect(&self) -> braid_proto::service::BoxFuture<Result<Link, Error>> {
         let (peer, dialled) = (self.clone(), self.dialled());
         let (endpoint, connector) = (dialled.endpoint(STREAM_WINDOW_BYTES), dialled.connector());
         // Boxed, so that HTTP/2 is compiled here and not in every crate that awaits it.

@@ -3,14 +3,13 @@
 //! Every answer tells the time on the answering process's monotonic clock. So a caller can state its limit by that clock, and nobody needs
 //! the time of day. Processes of 0.2.0 neither send these headers nor read them.
 
+use braid_proto::id::{ClusterId, StoreId};
+use braid_proto::pb::Domain;
+use braid_proto::relay;
 use braid_world::clocks::Now;
 use braid_world::sabotage;
 use tonic::Status;
 use tonic::codegen::http::{Request, Response};
-
-use crate::id::{ClusterId, StoreId};
-use crate::pb::Domain;
-use crate::relay;
 
 /// Metadata key for the caller's cluster. Processes of other clusters refuse the call.
 pub const CLUSTER_KEY: &str = "braid-cluster";

@@ -6,14 +6,13 @@
 use std::collections::VecDeque;
 use std::vec;
 
+use braid_proto::etcd::etcdserverpb::RangeResponse;
+use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
+use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::pb::{RegionResponse, region_response};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{self, WireType};
 use prost::{DecodeError, Message};
-
-use crate::etcd::etcdserverpb::RangeResponse;
-use crate::etcd::etcdserverpb::response_op::Response as Done;
-use crate::etcd::mvccpb::KeyValue;
-use crate::pb::{RegionResponse, region_response};
 
 /// Approximate size of a piece in bytes. A piece ends with the key that reaches it.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -298,8 +297,8 @@ impl Buf for Chain {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::etcd::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, ResponseOp, TxnResponse};
-    use crate::pb::{EtcdError, Phases, TogetherResponse};
+    use braid_proto::etcd::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, ResponseOp, TxnResponse};
+    use braid_proto::pb::{EtcdError, Phases, TogetherResponse};
 
     fn range(keys: usize, value_bytes: usize) -> RangeResponse {
         let kv = |number: usize| KeyValue {

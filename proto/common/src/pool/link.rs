@@ -11,8 +11,8 @@ use tower::{Service, ServiceExt as _};
 
 use super::precheck::{CLOCK, STRANGER, TO, UNTIL};
 use super::{Peer, Who};
-use crate::relay;
-use crate::service::BoxFuture;
+use braid_proto::relay;
+use braid_proto::service::BoxFuture;
 
 /// No process has this call, so every role and version answers it at once, without taking a lock.
 const PROBE: &str = "/braid.Nothing/Probe";

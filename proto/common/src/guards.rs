@@ -3,12 +3,11 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use tonic::{Code, Request, Status};
-
-use crate::elections::plus_round_trips;
-use crate::pb::bundle_client::BundleClient;
-use crate::pb::{DescribeRequest, Guard, GuardKind, Guards};
 use crate::pool::Link;
+use braid_proto::elections::plus_round_trips;
+use braid_proto::pb::bundle_client::BundleClient;
+use braid_proto::pb::{DescribeRequest, Guard, GuardKind, Guards};
+use tonic::{Code, Request, Status};
 
 /// Time limit for an answer without revocation lists.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -16,30 +15,6 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const TIMEOUT_WITH_REVOKED: Duration = Duration::from_secs(60);
 /// There are two files with revocation lists, of at most 16 MiB each.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-
-impl Guard {
-    /// The flag that sets it.
-    pub fn flag(&self) -> &'static str {
-        match (self.kind(), self.hosts.is_empty()) {
-            (GuardKind::PeerNames, true) => "--peer-cert-allowed-cn",
-            (GuardKind::PeerNames, false) => "--peer-cert-allowed-hostname",
-            (GuardKind::PeerRevoked, _) => "--peer-crl-file",
-            (GuardKind::ClientNames, true) => "--client-cert-allowed-cn",
-            (GuardKind::ClientNames, false) => "--client-cert-allowed-hostname",
-            (GuardKind::ClientRevoked, _) => "--client-crl-file",
-        }
-    }
-
-    /// Whether it is one of a client port.
-    pub fn is_for_clients(&self) -> bool {
-        matches!(self.kind(), GuardKind::ClientNames | GuardKind::ClientRevoked)
-    }
-
-    /// Whether it has allowed names, and not revocation lists.
-    pub fn has_names(&self) -> bool {
-        !self.common_names.is_empty() || !self.hosts.is_empty()
-    }
-}
 
 /// The question for [`ask`].
 pub fn question(with_revoked: bool) -> Request<DescribeRequest> {

@@ -5,14 +5,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::elections::plus_round_trips;
 use braid_world::{sabotage, world};
 use futures::FutureExt as _;
 use hyper_util::rt::TokioIo;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Uri;
-
-use crate::elections::plus_round_trips;
 
 /// Time limit for connecting, and for waiting for the first answer about a name.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);

@@ -13,8 +13,8 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
+use braid_common::free_space;
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::free_space;
 use braid_proto::pb::KeyVersion;
 use braid_world::world;
 use prost::Message;

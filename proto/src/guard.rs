@@ -1,0 +1,27 @@
+//! Accessors of a guard: a list of allowed certificate names or of revoked certificates.
+
+use crate::pb::{Guard, GuardKind};
+
+impl Guard {
+    /// The flag that sets it.
+    pub fn flag(&self) -> &'static str {
+        match (self.kind(), self.hosts.is_empty()) {
+            (GuardKind::PeerNames, true) => "--peer-cert-allowed-cn",
+            (GuardKind::PeerNames, false) => "--peer-cert-allowed-hostname",
+            (GuardKind::PeerRevoked, _) => "--peer-crl-file",
+            (GuardKind::ClientNames, true) => "--client-cert-allowed-cn",
+            (GuardKind::ClientNames, false) => "--client-cert-allowed-hostname",
+            (GuardKind::ClientRevoked, _) => "--client-crl-file",
+        }
+    }
+
+    /// Whether it is one of a client port.
+    pub fn is_for_clients(&self) -> bool {
+        matches!(self.kind(), GuardKind::ClientNames | GuardKind::ClientRevoked)
+    }
+
+    /// Whether it has allowed names, and not revocation lists.
+    pub fn has_names(&self) -> bool {
+        !self.common_names.is_empty() || !self.hosts.is_empty()
+    }
+}

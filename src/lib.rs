@@ -1,0 +1,103 @@
+//! The `braid` program: parses the command line, runs the command, and reports any failure as one line and an exit code.
+
+use std::io;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::OnceLock;
+
+use anyhow::{Context as _, Result, anyhow};
+use args::types::LogFormat;
+use args::{Cli, Command};
+
+mod args;
+mod bootstrap;
+mod cache_sizes;
+mod certificates;
+mod deferred_service;
+mod listen;
+mod logging;
+mod manual;
+mod memory;
+mod metrics;
+mod notify;
+mod open_files;
+mod program;
+mod roles;
+mod security;
+mod stop;
+mod threads;
+
+static VERSION: OnceLock<&str> = OnceLock::new();
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Runs the command line of this process. `version` includes the commit id.
+pub fn run(version: &'static str) -> ExitCode {
+    VERSION.get_or_init(|| version);
+    memory::keep_small();
+    memory::return_large_blocks();
+    memory::keep_little();
+    let cli = match args::parse(std::env::args_os()) {
+        Ok(cli) => cli,
+        Err(exit) => return exit.report(),
+    };
+    let log_format = cli.command.process().map_or(LogFormat::Text, |process| process.log_format);
+    let code = start(cli).unwrap_or_else(|error| {
+        logging::fatal(&error, log_format);
+        ExitCode::FAILURE
+    });
+    logging::finish();
+    code
+}
+
+/// The version given to [`run`]; in unit tests, that of the package.
+fn version() -> &'static str {
+    VERSION.get().unwrap_or(&env!("CARGO_PKG_VERSION"))
+}
+
+fn start(cli: Cli) -> Result<ExitCode> {
+    if threads::can_wait(&cli.command) {
+        braid_host::lower_priority();
+    }
+    if let Some(process) = cli.command.process() {
+        braid_proto::elections::set(process.elections.read().0);
+        if let Some(keys) = process.keys_at_once {
+            braid_store_core::eval::at_once(keys);
+        }
+        if process.tiny_levels {
+            braid_store::engine::use_tiny_levels();
+        }
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads::for_requests(&cli.command, threads::cores()))
+        .enable_all()
+        .build()
+        .context("cannot start threads")?;
+    runtime.block_on(async {
+        tokio::spawn(memory::give_back());
+        match cli.command {
+            Command::Version => braid_admin::answer::write(&format!("braid {}\n", version())),
+            Command::Completion { shell } => manual::complete(shell),
+            Command::Manual { folder } => manual::write(&folder),
+            Command::Certificates(args) => certificates::run(&args),
+            Command::Admin(args) => return braid_admin::run(args, version(), export).await,
+            Command::Top(args) => return braid_admin::top::run(args).await,
+            Command::Backup(args) => braid_backup::run_backup(&program::Braid, args).await,
+            Command::Restore(args) => braid_backup::run_restore(&program::Braid, args).await,
+            Command::Migrate(args) => braid_backup::run_migrate(&program::Braid, args).await,
+            Command::Dev(args) => roles::dev::run(args).await,
+            Command::Server(args) => return roles::server::run(args).await,
+            Command::Placement(args) => return roles::placement::run(args).await,
+            Command::Store(args) => roles::store::run(args).await,
+            Command::Proxy(args) => roles::proxy::run(args).await,
+        }
+        .map(|()| ExitCode::SUCCESS)
+    })
+}
+
+/// Prints the keys in the data folder of a stopped store. Needs no cluster.
+fn export(dir: &Path) -> Result<()> {
+    braid_store::export(dir, &mut io::BufWriter::new(io::stdout().lock()))
+        .map_err(|why| anyhow!("{}: {why}", dir.display()))
+}

@@ -1,0 +1,8 @@
+//! The tests of the simulation, in one program because each program links the whole server.
+
+mod costs;
+mod explore;
+mod programs;
+mod recoveries;
+mod rules;
+mod seeds;
