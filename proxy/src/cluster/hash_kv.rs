@@ -20,14 +20,14 @@ use braid_proto::pb::{HashRequest, StatusRequest, region_request, region_respons
 use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
-use braid_store_client::retry;
 use braid_store_core::hash::{RangeHash, never_zero};
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{StreamExt, TryStreamExt};
+use tonic::Status;
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
 
 use crate::backup::hold;
+use crate::kv::range::{back_off, is};
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 
@@ -76,10 +76,7 @@ pub async fn hash_kv(
                     hash_revision: revision,
                 });
             }
-            Err(status) if is_compacted(&status) && !timeouts.is_over() => {
-                tokio::time::sleep(retry::pause(attempt)).await;
-                attempt += 1;
-            }
+            Err(status) if is(&status, error::COMPACTED) => back_off(&mut attempt, timeouts).await?,
             Err(status) => return Err(status),
         }
     }
@@ -98,11 +95,6 @@ async fn compacted_before(shared: &Shared, compacted: i64, timeouts: Timeouts) -
         return Err(error::COMPACTED.into());
     }
     Ok(status.compacted_before.unwrap_or(compacted))
-}
-
-/// Whether a store has dropped more than the bound allowed for.
-fn is_compacted(status: &Status) -> bool {
-    status.code() == Code::OutOfRange && status.message() == error::COMPACTED.message
 }
 
 /// The hash of `span` at `revision`.
@@ -130,6 +122,7 @@ async fn hash_piece(shared: &Shared, piece: KeyRange, revision: i64, timeouts: T
         end: piece.end.clone(),
         catch_up_ms: 0,
         piece_bytes: 0,
+        audit: None,
     });
     let within = |range: &KeyRange| range.contains_range(&piece);
     let ask = Ask { anchor: &piece.start, within, op: &op };

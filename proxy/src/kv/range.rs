@@ -26,7 +26,7 @@ use braid_proto::range::{ends_early, for_each_region, has_filters, merge};
 use braid_world::sabotage;
 use futures::future::{BoxFuture, try_join};
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use tokio::time::timeout_at;
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
 use super::replicas;
@@ -107,10 +107,7 @@ async fn at_a_bound(
     loop {
         let bound = bound::take(&shared.numbers, timeouts.renewed()).await?;
         match snapshot(shared, request, span, bound, timeouts).await {
-            Err(status) if overtaken(&status, request.revision) && !timeouts.renewed().is_over() => {
-                tokio::time::sleep(retry::pause(attempt)).await;
-                attempt += 1;
-            }
+            Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, timeouts.renewed()).await?,
             answer => return answer,
         }
     }
@@ -120,6 +117,17 @@ async fn at_a_bound(
 pub(crate) fn overtaken(status: &Status, asked: i64) -> bool {
     sabotage!(Q5, return false);
     asked <= 0 && is(status, error::COMPACTED)
+}
+
+/// Pauses before a read that was [`overtaken`] starts again, and counts the attempt.
+///
+/// # Errors
+/// A timeout if the request's time is over: "compacted" would be about a revision that the client never named.
+pub(crate) async fn back_off(attempt: &mut u32, timeouts: Timeouts) -> Result<(), Status> {
+    let end = Instant::now() + retry::pause(*attempt);
+    *attempt += 1;
+    sleep_until(end.min(timeouts.deadline)).await;
+    if timeouts.is_over() { Err(error::TIMEOUT.into()) } else { Ok(()) }
 }
 
 /// Reads a range at the revision in `request`, or otherwise at the bound.

@@ -8,7 +8,9 @@
 //! client that gives up closes the stream.
 //!
 //! If a compaction overtakes a request without an explicit revision before its first chunk is complete, it starts again with a new bound
-//! (rule Q5). If keys are not sorted by key, all of them have to be read before the first can be sent: then the stream is Range's response
+//! (rule Q5). After that, the stream ends with "compacted", as in etcd.
+//!
+//! If keys are not sorted by key, all of them have to be read before the first can be sent: then the stream is Range's response
 //! in pieces. The same applies to serializable reads, because a replica may not know a newer bound.
 
 use std::sync::Arc;
@@ -27,12 +29,11 @@ use futures::stream::{self, BoxStream};
 use prost::Message;
 use tonic::Status;
 
-use super::range::{next_keys, overtaken, range, snapshot};
+use super::range::{back_off, next_keys, overtaken, range, snapshot};
 use crate::in_flight::{Ticket, too_many};
 use crate::shared::Shared;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::retry;
 
 /// Number of keys in the first chunk.
 const FIRST_CHUNK: i64 = 10;
@@ -69,10 +70,7 @@ pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, timeouts: 
     let mut attempt = 0;
     let (first, walk) = loop {
         match Box::pin(Walk::begin(&shared, &request, timeouts.renewed())).await {
-            Err(status) if overtaken(&status, request.revision) && !timeouts.renewed().is_over() => {
-                tokio::time::sleep(retry::pause(attempt)).await;
-                attempt += 1;
-            }
+            Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, timeouts.renewed()).await?,
             begun => break begun?,
         }
     };

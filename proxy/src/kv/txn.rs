@@ -21,14 +21,13 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::gets;
-use super::range::{overtaken, snapshot};
+use super::range::{back_off, overtaken, snapshot};
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 use crate::transact;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
-use braid_store_client::retry;
 
 /// Maximum number of levels of a transaction that contains others. A store gets it inside a frame, and sends the response in one; with more
 /// levels, the other side could not decode them, which ends the connection for all requests on it.
@@ -114,10 +113,7 @@ async fn at_a_bound(shared: &Shared, ranges: &[&RangeRequest], timeouts: Timeout
     loop {
         let bound = bound::take(&shared.numbers, timeouts).await?;
         match read_all(shared, ranges, bound, timeouts).await {
-            Err((status, asked)) if overtaken(&status, asked) && !timeouts.is_over() => {
-                tokio::time::sleep(retry::pause(attempt)).await;
-                attempt += 1;
-            }
+            Err((status, asked)) if overtaken(&status, asked) => back_off(&mut attempt, timeouts).await?,
             Err((status, _)) => return Err(status),
             Ok(responses) => {
                 let header = header(bound);

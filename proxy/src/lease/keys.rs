@@ -11,14 +11,13 @@ use braid_proto::pb::{
 use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
-use braid_store_client::retry;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::collected::Collected;
-use crate::kv::range::{next_keys, overtaken};
+use crate::kv::range::{back_off, next_keys, overtaken};
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 use crate::user_range::user_range;
@@ -81,10 +80,7 @@ async fn keys_of_piece(
             let mut attempt = 0;
             loop {
                 match read(shared, id, &answer, &piece, timeouts).await {
-                    Err(status) if overtaken(&status, 0) && !timeouts.is_over() => {
-                        tokio::time::sleep(retry::pause(attempt)).await;
-                        attempt += 1;
-                    }
+                    Err(status) if overtaken(&status, 0) => back_off(&mut attempt, timeouts).await?,
                     keys => return keys,
                 }
             }

@@ -1,5 +1,7 @@
 //! Ranges over many regions answer what one region would.
 
+use std::time::Duration;
+
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::*;
@@ -7,6 +9,7 @@ use braid_proto::pb::region_response;
 use tonic::Code;
 
 use crate::client::{Client, fails, fails_as, keys, range, range_op, revision};
+use crate::clock;
 use crate::cluster::Cluster;
 use crate::world::Script;
 
@@ -203,6 +206,34 @@ async fn a_compaction_that_overtakes_a_read_starts_it_again() {
     assert_eq!(client.range(range("a", "\0")).await.expect("started again").count, 12);
     cluster.world.script(2, Script::Answer(region_response::Result::Error(error::COMPACTED.into())));
     fails_as(client.range(RangeRequest { revision: 9, ..range("a", "\0") }).await, error::COMPACTED);
+}
+
+#[tokio::test]
+async fn a_read_that_is_overtaken_until_its_deadline_times_out() {
+    clock::ignore_stalls();
+    let (cluster, mut client) = cluster().await;
+    for _ in 0..1_000 {
+        cluster.world.script(2, Script::Answer(region_response::Result::Error(error::COMPACTED.into())));
+    }
+    client.timeout = Duration::from_secs(2);
+    let (mut second, mut third, all) = (client.clone(), client.clone(), || range("a", "\0"));
+    let txn = TxnRequest { success: vec![range_op(all())], ..Default::default() };
+    let (read, stream, txn) = tokio::join!(client.range(all()), second.stream(all()), third.txn(txn));
+    fails_as(read, error::TIMEOUT);
+    fails_as(stream, error::TIMEOUT);
+    fails_as(txn, error::TIMEOUT);
+}
+
+#[tokio::test]
+async fn a_stream_that_is_overtaken_after_its_first_chunk_ends_as_compacted() {
+    let cluster = Cluster::local(&[]).await;
+    (0..12).for_each(|number| _ = cluster.world.put(&format!("k{number:02}"), "v"));
+    // After the count and the first chunk.
+    cluster.world.script_after(1, 2, Script::Answer(region_response::Result::Error(error::COMPACTED.into())));
+    let mut chunks = cluster.client().await.kv.range_stream(range("k", "l")).await.expect("served").into_inner();
+    let first = chunks.message().await.expect("served").and_then(|chunk| chunk.range_response).expect("a chunk");
+    assert_eq!((first.kvs.len(), first.header), (10, None));
+    fails_as(chunks.message().await, error::COMPACTED);
 }
 
 #[tokio::test]
