@@ -52,7 +52,7 @@ async fn watch(mut client: Client, service: &str) -> Result<()> {
     let after = known.header().map_or(0, |header| header.revision()) + 1;
     let changes = WatchOptions::new().with_prefix().with_prev_key().with_start_revision(after);
     let mut changes = client.watch(prefix, Some(changes)).await?;
-    while let Some(response) = changes.message().await? {
+    while let Some(response) = changes.message().await?.filter(|response| !response.canceled()) {
         for event in response.events() {
             match (event.event_type(), event.kv(), event.prev_kv()) {
                 (EventType::Put, Some(instance), _) => println!("+ {}", instance.value_str()?),

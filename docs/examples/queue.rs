@@ -81,6 +81,6 @@ async fn claim(client: &mut Client, worker: &str, session: &Session) -> Result<O
         let after = jobs.header().map_or(0, |header| header.revision()) + 1;
         let options = WatchOptions::new().with_prefix().with_start_revision(after);
         let mut changes = client.watch("queue/", Some(options)).await?;
-        while changes.message().await?.is_some_and(|response| response.events().is_empty()) {}
+        while changes.message().await?.is_some_and(|response| response.events().is_empty() && !response.canceled()) {}
     }
 }

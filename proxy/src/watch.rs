@@ -46,9 +46,9 @@ pub trait Receiver: Send + Sync + 'static {
     /// room; then this is called again after [`Source::resume`].
     fn end(&self, id: SubscriptionId, begin: i64) -> bool;
 
-    /// There is no memory for the next revision of the subscription: at the moment, or `for_good` because it is too large. If this returns
-    /// true, nothing is offered until [`Source::resume`], and the revision is then fetched again.
-    fn lacks_memory(&self, _: SubscriptionId, _for_good: bool) -> bool {
+    /// There is no memory for the events of the subscription. `too_large` is a revision that will never fit. If this returns true, nothing
+    /// is offered until [`Source::resume`], and the events are then fetched again.
+    fn lacks_memory(&self, _: SubscriptionId, _too_large: Option<i64>) -> bool {
         false
     }
 }

@@ -14,10 +14,12 @@
 mod case;
 mod court;
 pub mod everything;
+mod headers;
 mod requests;
 mod truth;
 
 pub use case::{Around, Asked, Case, End, Known, says_no_leader};
 pub use court::{Counts, Court, STUCK_MAX};
+pub use headers::{ETCD_BATCH, HeaderAhead, Headers};
 pub use requests::draw;
 pub use truth::{Announced, Happened, Truth, key};

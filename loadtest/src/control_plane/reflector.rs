@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use braid_judges::watches::HeaderAhead;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
 use bytes::Bytes;
@@ -174,6 +175,7 @@ impl Reflector {
             match stream.next().await {
                 Ok((_, message)) if self.take(&message)?.is_break() => return Ok(None),
                 Ok(_) => self.attempts.on_success(),
+                Err(error) if error.is::<HeaderAhead>() => return Err(error.context("WRONG")),
                 Err(error) => {
                     if !error.is::<Cancelled>() {
                         self.shared.records.add_resumed_watch();

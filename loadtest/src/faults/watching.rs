@@ -83,6 +83,9 @@ async fn follow(endpoints: Vec<Address>, from: i64, mut end: watch::Receiver<Opt
                     Err(_) => return Ok(events),
                 }
             };
+            if let Ok(Err(error)) = &message {
+                events.header_ahead = events.header_ahead.or(error.downcast_ref().copied());
+            }
             // Whatever ended the stream, the next one starts after the last event. It cannot be a compaction, because no client compacts.
             let Ok(Ok((_, message))) = message else { break };
             let response = WatchResponse::decode(message.bytes().clone()).context("a watch response")?;

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use anyhow::{Context, bail, ensure};
+use braid_judges::watches::{ETCD_BATCH, Headers};
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use bytes::Bytes;
@@ -41,12 +42,13 @@ impl Target {
 /// An open stream. Its watches are numbered from 0 in the order of their targets, and end when it is dropped.
 pub struct WatchStream {
     responses: Streaming<WatchMessage>,
-    watches: usize,
+    /// One for each watch.
+    headers: Vec<Headers>,
     /// Responses with events that arrived while other watches were still being created.
     early: Vec<WatchMessage>,
 }
 
-/// The error when the server has ended a watch, with its response. All other errors are those of the stream.
+/// The error when the server has ended a watch, with its response.
 #[derive(Debug)]
 pub struct Cancelled(pub WatchResponse);
 
@@ -63,7 +65,7 @@ impl WatchStream {
         Self::open_as(channel, targets, |create| create).await
     }
 
-    /// The same, with changes to the requests that create the watches.
+    /// The same, with changes to the requests that create the watches. They must not ask for filters or fragments.
     pub async fn open_as(
         channel: Channel,
         targets: Vec<Target>,
@@ -89,7 +91,8 @@ impl WatchStream {
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let responses = client.streaming(tonic::Request::new(requests), path, WatchCodec).await;
         let responses = responses.map_err(|status| anyhow::anyhow!("no watch stream: {}", status.message()))?;
-        let mut stream = Self { responses: responses.into_inner(), watches, early: Vec::new() };
+        let headers = vec![Headers::allowing_etcd(None); watches];
+        let mut stream = Self { responses: responses.into_inner(), headers, early: Vec::new() };
         let mut missing = watches;
         while missing > 0 {
             let (head, message) = stream.receive().await?;
@@ -103,17 +106,22 @@ impl WatchStream {
     }
 
     pub fn watches(&self) -> usize {
-        self.watches
+        self.headers.len()
     }
 
-    /// The next response with the number of its watch. A watch that ends is an error.
+    /// The next response with the number of its watch. Fails with [`Cancelled`], with [`braid_judges::watches::HeaderAhead`], or because
+    /// the stream broke.
     pub async fn next(&mut self) -> anyhow::Result<(usize, WatchMessage)> {
         let (head, message) = match self.early.pop() {
             Some(message) => (message.head().map_err(tonic::Status::from)?, message),
             None => self.receive().await?,
         };
-        let number = usize::try_from(head.watch_id - 1).ok().filter(|&number| number < self.watches);
-        Ok((number.with_context(|| format!("a response for watch {}, which does not exist", head.watch_id))?, message))
+        let number = usize::try_from(head.watch_id - 1).ok().filter(|&number| number < self.headers.len());
+        let number = number.with_context(|| format!("a response for watch {}, which does not exist", head.watch_id))?;
+        // The first event is enough, unless the revisions have to be counted.
+        let events = message.events().take(if head.events < ETCD_BATCH { 1 } else { head.events });
+        self.headers[number].check(head.revision, false, events.flatten().map(|event| event.revision))?;
+        Ok((number, message))
     }
 
     async fn receive(&mut self) -> anyhow::Result<(Head, WatchMessage)> {
@@ -131,6 +139,6 @@ impl WatchStream {
 
 impl fmt::Debug for WatchStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchStream").field("watches", &self.watches).finish_non_exhaustive()
+        f.debug_struct("WatchStream").field("watches", &self.headers.len()).finish_non_exhaustive()
     }
 }

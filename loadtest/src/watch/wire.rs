@@ -24,6 +24,8 @@ pub struct Head {
     pub created: bool,
     /// The watch has ended.
     pub canceled: bool,
+    /// The number of its events.
+    pub events: usize,
 }
 
 /// One event.
@@ -70,6 +72,7 @@ impl WatchMessage {
                 (2, Value::Varint(id)) => head.watch_id = id as i64,
                 (3, Value::Varint(created)) => head.created = created != 0,
                 (4, Value::Varint(canceled)) => head.canceled = canceled != 0,
+                (11, Value::Bytes(_)) => head.events += 1,
                 _ => {}
             }
         }
@@ -261,7 +264,8 @@ mod tests {
     #[test]
     fn a_response_is_read_as_it_was_meant() {
         let message = message(response().encode_to_vec());
-        let head = Head { watch_id: 77, revision: 1 << 33, created: false, canceled: false };
+        let head =
+            Head { watch_id: 77, revision: 1 << 33, created: false, canceled: false, events: response().events.len() };
         assert_eq!(message.head(), Ok(head));
         let events: Vec<_> = message.events().collect();
         let first = Event { revision: 300, value: b"one", key: b"a key", version: 1 << 40, previous: Some(1) };

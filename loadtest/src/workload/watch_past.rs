@@ -3,6 +3,7 @@
 //! Before the run, each worker puts its own key N times. An operation opens a watch that starts at the first of these puts, and ends when
 //! all of them have arrived, each once and in order.
 
+use braid_judges::watches::HeaderAhead;
 use braid_proto::etcd::etcdserverpb::PutRequest;
 use bytes::Bytes;
 use tonic::Status;
@@ -70,5 +71,8 @@ impl Driver for WatchPast {
 }
 
 fn broke(error: anyhow::Error) -> Trouble {
+    if error.is::<HeaderAhead>() {
+        return wrong(error);
+    }
     Trouble::Failed(Status::unavailable(format!("{error:#}")))
 }

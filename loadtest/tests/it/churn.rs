@@ -44,6 +44,7 @@ async fn every_planted_fault_is_found() {
         (WatchFault::Repeats, "repeated event"),
         (WatchFault::Tears, "torn revision"),
         (WatchFault::RunsAhead, "report ahead"),
+        (WatchFault::HeaderAhead, "header ahead"),
         (WatchFault::Forgets, "wrong prev_kv"),
         (WatchFault::Compacts, "wrong end"),
         (WatchFault::Overhears, "strange event"),

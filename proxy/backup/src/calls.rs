@@ -20,6 +20,11 @@ pub async fn hash(client: &Client, revision: i64) -> Result<Option<u32>> {
     asked.await
 }
 
+/// Whether a watch was ended for its user's rights or token. It then ends as compacted, but can be resumed.
+pub fn is_auth_failure(reason: &str) -> bool {
+    reason.starts_with("rpc error: ")
+}
+
 /// The error of a watch that the server has ended for this reason. Reasons have the text of an error as Go prints it.
 pub fn cancelled(reason: &str) -> Status {
     Status::permission_denied(reason.split_once(" desc = ").map_or(reason, |(_, message)| message))

@@ -17,9 +17,10 @@
 //! 3. Each revision is delivered once: whatever is at or below `done` is dropped.
 //! 4. Progress is reported only as far as the watches have come (`progress`).
 //! 5. Each revision has its own response, unless the watch is behind: while it receives history, or when many revisions are waiting for it,
-//!    several share one, as in etcd. The header of a response with history has the newest revision.
+//!    several share one, as in etcd. The header has the revision of the response's last event (rule F7).
 //! 6. A watch whose events did not fit is resumed when the client has read enough, the longest waiting first.
 //! 7. While memory is short, little may wait for the client. A watch for whose events there is none is resumed after a pause.
+//! 8. A watch that cannot continue ends as compacted, whatever the reason (rule F5). etcd's grpc-proxy forwards no other end.
 
 mod outbox;
 mod progress;
@@ -42,6 +43,7 @@ use braid_proto::pb::ClientBound;
 use braid_proto::{error, limits_reached};
 use braid_store_client::bound::Bound;
 use braid_world::backoff::Backoff;
+use braid_world::sabotage;
 use rustc_hash::FxHashMap;
 
 use super::batch::{Batch, View};
@@ -340,7 +342,7 @@ impl Session {
             }
             let bytes = self.outbox.bytes() + events.bytes.len();
             if events.events > 0 && self.memory.as_ref().is_some_and(|memory| !memory.budget.allows(bytes)) {
-                self.lacks_memory(subscription, false);
+                self.lacks_memory(subscription, None);
                 return at;
             }
             self.pauses = 0;
@@ -353,10 +355,10 @@ impl Session {
                 self.usage.requests += 1;
                 self.usage.keys += events.events as u64;
                 self.usage.bytes += events.bytes.len() as u64;
+                sabotage!(F7, let last = last.max(watch.past));
                 self.outbox.deliver(Delivery {
                     watch_id: watch.id,
                     revision: last,
-                    newest: if revision <= watch.past { watch.past.max(last) } else { last },
                     revisions: run as u32,
                     events,
                     fragment: watch.fragment,
@@ -382,11 +384,17 @@ impl Session {
         true
     }
 
-    /// There is no memory for the next revision of a watch. Unless that is so `for_good`, the watch is resumed after a pause.
-    pub fn lacks_memory(&mut self, subscription: SubscriptionId, for_good: bool) {
-        if for_good {
+    /// There is no memory for the events of a watch. It is resumed after a pause, unless it needs the revision that is `too_large`.
+    pub fn lacks_memory(&mut self, subscription: SubscriptionId, too_large: Option<i64>) {
+        let Some(watch) = self.watches.get(&subscription) else { return };
+        if let Some(revision) = too_large.filter(|revision| *revision > watch.done) {
+            if revision < watch.start {
+                self.orders.push(Order::Unsubscribe(subscription));
+                return self.subscribe_again(subscription, revision + 1);
+            }
             limits_reached::reached(ClientBound::Memory);
-            return self.end_for(subscription, TOO_LARGE);
+            // A client that continues at the reported revision must not meet the same events again.
+            return self.end_for(subscription, TOO_LARGE, Some(revision + 1));
         }
         self.stall(subscription);
         if !mem::replace(&mut self.is_pausing, true) {
@@ -416,8 +424,9 @@ impl Session {
     }
 
     /// The keys of these subscriptions have no leader, and the client wants to know that: their watches end, the others continue.
+    /// They do not end as compacted, because they can be resumed, and grpc-proxy requires no leader for its clients' watches.
     pub fn leaderless(&mut self, subscriptions: &[SubscriptionId]) {
-        subscriptions.iter().for_each(|subscription| self.end_for(*subscription, error::NO_LEADER.message));
+        subscriptions.iter().for_each(|subscription| self.end_for(*subscription, error::NO_LEADER.message, None));
     }
 
     /// If rights have changed, ends the watches that the client may no longer see.
@@ -428,17 +437,25 @@ impl Session {
             return;
         }
         let may = |id: &SubscriptionId| viewer.may_go_on(watched.get(id));
-        let mut over: Vec<_> = self.watches.keys().filter_map(|id| Some((*id, may(id).err()?))).collect();
+        let mut over: Vec<_> = self
+            .watches
+            .iter()
+            .filter_map(|(id, watch)| Some((*id, may(id).err()?, watch.start.max(watch.done + 1))))
+            .collect();
         over.sort_unstable();
-        over.into_iter().for_each(|(subscription, why)| self.end_for(subscription, why));
+        over.into_iter().for_each(|(subscription, why, next)| self.end_for(subscription, why, Some(next)));
     }
 
-    fn end_for(&mut self, subscription: SubscriptionId, cancel_reason: &'static str) {
+    /// Ends a watch and frees its id. With `compacted`, the client is told that its history starts there.
+    fn end_for(&mut self, subscription: SubscriptionId, cancel_reason: &'static str, compacted: Option<i64>) {
         let Some(watch) = self.leave(subscription) else { return };
         self.ids.remove(&watch.id);
         self.orders.push(Order::Unsubscribe(subscription));
-        let (watch_id, revision) = (watch.id, self.newest);
-        self.outbox.answer(Response { watch_id, revision, canceled: true, cancel_reason, ..Default::default() });
+        let end = Response { watch_id: watch.id, canceled: true, cancel_reason, ..Default::default() };
+        self.outbox.answer(match compacted {
+            Some(compact_revision) => Response { compact_revision, ..end },
+            None => Response { revision: watch.done, ..end },
+        });
     }
 
     fn forget(&mut self, subscription: SubscriptionId) -> Option<Watch> {
@@ -607,7 +624,7 @@ impl Session {
         self.orders.push(Order::Subscribe(subscription, wanted));
     }
 
-    /// A watch that starts in the future does not need the compacted history. It is subscribed again from the start of history.
+    /// A watch that starts in the future does not need the history before `begin`. It is subscribed again from there.
     fn subscribe_again(&mut self, subscription: SubscriptionId, begin: i64) {
         let Some(watch) = self.forget(subscription) else { return };
         let range = watch.ahead.as_deref().cloned().unwrap_or_default();

@@ -144,8 +144,8 @@ impl Receiver for Resident {
         self.receiver.end(id, begin)
     }
 
-    fn lacks_memory(&self, id: SubscriptionId, for_good: bool) -> bool {
-        self.receiver.lacks_memory(id, for_good)
+    fn lacks_memory(&self, id: SubscriptionId, too_large: Option<i64>) -> bool {
+        self.receiver.lacks_memory(id, too_large)
     }
 }
 

@@ -28,7 +28,7 @@ pub struct Response {
     pub canceled: bool,
     /// If not 0, it has ended because history starts at this revision.
     pub compact_revision: i64,
-    /// Why it was refused; empty if it was not.
+    /// Why it was refused or ended; empty after a compaction or a client's cancel request.
     pub cancel_reason: &'static str,
     /// More events of the same revision follow.
     pub fragment: bool,

@@ -206,7 +206,7 @@ impl Heard {
         let (first, last) = (events[0].revision, events[events.len() - 1].revision);
         assert!(first > self.newest(), "@{first} after @{}", self.newest());
         assert!(first > self.bookmark, "@{first} although @{} was promised to be all", self.bookmark);
-        assert!(events.is_sorted_by(|a, b| a.revision <= b.revision) && said >= last, "{events:?}");
+        assert!(events.is_sorted_by(|a, b| a.revision <= b.revision) && said == last, "{events:?}");
         self.responses.push(events);
     }
 }

@@ -74,7 +74,7 @@ const fn rare(name: &'static str, situation: fn(Setup) -> Setup, symptoms: Sympt
 }
 
 /// All rules, each with its symptoms, and the first seed that has noticed its breach.
-pub const RULES: [Rule; 70] = [
+pub const RULES: [Rule; 71] = [
     line("R1", &["repeated write", "repeated revision"]),
     part("R2", Bug::NumbersAhead, &["real time"]).since(5),
     rare("R3", restarts, HOLES),
@@ -117,6 +117,7 @@ pub const RULES: [Rule; 70] = [
     rare("F4", late_shares, &["lost event"]),
     part("F5", Bug::LostEvent, &["lost event"]),
     rare("F6", late_numbers, &["lost event"]).since(3),
+    line("F7", &["header ahead"]),
     rare("S1", cut_locks, &["lost event", "in the middle of it", NO_SUCH_KEY]).since(5),
     rare("S2", stuck, TWO_LEADERS),
     rare("S3", split_locks, &["lost event", "split transaction", NO_SUCH_KEY]).since(4),

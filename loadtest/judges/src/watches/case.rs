@@ -1,7 +1,7 @@
 //! One watch as a value: its request, its responses and its end go in, violations come out.
 //!
 //! 1. What needs no history is judged on arrival: events that are out of order, repeated, too early, of the wrong keys, split over two
-//!    responses, or that come after a progress report which covered them.
+//!    responses, or that come after a progress report or a header which covered them.
 //! 2. The rest waits until the truth is settled. Then both are compared step by step, and what is judged is dropped.
 //! 3. A watch is *complete* up to the last revision that it received or that a progress report named. What is missing below is lost, even
 //!    if the watch has ended since. What is missing above may still be on its way.
@@ -21,6 +21,7 @@ use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use bytes::Bytes;
 
+use super::headers::Headers;
 use super::truth::{Happened, Truth, key};
 use crate::ranges::covers;
 use crate::{Moment, Violation};
@@ -95,6 +96,7 @@ pub struct Case {
     unfinished: bool,
     /// According to the server, it has received everything up to here. Inclusive.
     promised: i64,
+    headers: Headers,
     /// Received, but not judged yet.
     told: VecDeque<Told>,
     /// It has never received a previous record.
@@ -138,6 +140,7 @@ impl Case {
             last: (0, Vec::new()),
             unfinished: false,
             promised: 0,
+            headers: Headers::default(),
             told: VecDeque::new(),
             bare: true,
             caught_up: None,
@@ -145,6 +148,12 @@ impl Case {
             ended: false,
             violations: Vec::new(),
         }
+    }
+
+    /// The same if the server may be etcd; see [`Headers::allowing_etcd`].
+    pub fn allowing_etcd(asked: Asked) -> Self {
+        let filtered_from = (!asked.request.filters.is_empty()).then_some(asked.request.start_revision);
+        Self { headers: Headers::allowing_etcd(filtered_from), ..Self::new(asked) }
     }
 
     /// Its request.
@@ -215,6 +224,10 @@ impl Case {
             return self.cancelled(&response, known, around);
         }
         if !response.events.is_empty() {
+            let events = response.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
+            if let Err(ahead) = self.headers.check(revision, response.fragment, events) {
+                self.blame("header ahead", ahead.to_string());
+            }
             self.events(response, known);
             if revision < self.last.0 {
                 self.blame("wrong header", format!("events up to @{} came with revision @{revision}", self.last.0));

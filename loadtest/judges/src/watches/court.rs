@@ -143,7 +143,7 @@ impl Court {
         self.counts.watches += 1;
         let number = self.counts.watches;
         let (server, areas) = (server.to_owned(), Arc::clone(&self.areas));
-        let case = Case::new(Asked { number, server, request, require_leader, shown, areas });
+        let case = Case::allowing_etcd(Asked { number, server, request, require_leader, shown, areas });
         self.cases.insert(number, Open { case, waits: None });
         self.counts.most = self.counts.most.max(self.open_watches());
         number

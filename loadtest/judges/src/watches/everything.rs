@@ -12,6 +12,7 @@ use braid_proto::etcd::etcdserverpb::request_op::Request as OpRequest;
 use braid_proto::etcd::etcdserverpb::response_op::Response as OpResponse;
 use bytes::Bytes;
 
+use super::HeaderAhead;
 use crate::serializability::{History, Op, Outcome, Place};
 use crate::{Answer, Request, Violation};
 
@@ -34,6 +35,8 @@ pub struct Events {
     pub seen: Vec<Seen>,
     /// How many streams were needed.
     pub streams: u64,
+    /// The first event that an earlier header had covered.
+    pub header_ahead: Option<HeaderAhead>,
 }
 
 /// The highest revision that an answer claims.
@@ -60,6 +63,9 @@ pub fn check(history: &History, events: &Events) -> Vec<Violation> {
             violations.push(Violation { property: "watch", text });
         }
     };
+    if let Some(ahead) = events.header_ahead {
+        violated(format!("HEADER: {ahead}"));
+    }
     let mut at: BTreeMap<i64, Vec<&Seen>> = BTreeMap::new();
     let mut last = 0;
     for seen in &events.seen {

@@ -35,6 +35,8 @@ pub enum WatchFault {
     Tears,
     /// A progress report names a revision whose events are sent later.
     RunsAhead,
+    /// Past events come with the newest revision in their header.
+    HeaderAhead,
     /// Deletes are sent without the previous record.
     Forgets,
     /// Sometimes a watch ends as compacted although it is up to date.
@@ -160,7 +162,8 @@ impl Line {
                 let part = if fault == WatchFault::Tears { 1 } else { events.len() };
                 for events in events.chunks(part).map(<[Event]>::to_vec) {
                     self.told += 1;
-                    let told = WatchResponse { header: header(newest), watch_id, events, ..Default::default() };
+                    let header = header(if fault == WatchFault::HeaderAhead { newest } else { *revision });
+                    let told = WatchResponse { header, watch_id, events, ..Default::default() };
                     let twice = fault == WatchFault::Repeats && self.told.is_multiple_of(50);
                     replies.extend(twice.then(|| told.clone()));
                     replies.push(told);

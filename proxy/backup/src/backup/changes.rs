@@ -35,7 +35,7 @@ use tonic::{Status, Streaming};
 use super::full::{self, Work};
 use super::history::{History, OtherCluster, cluster_at};
 use super::others::{self, Reading};
-use crate::calls::cancelled;
+use crate::calls::{cancelled, is_auth_failure};
 
 /// Prefix of the names of files with changes.
 const CHANGES: &str = "changes";
@@ -73,6 +73,8 @@ pub struct Changes {
     written: (i64, u32),
     /// Checksum of the changes received for that revision; `None` if there are none, or they are not known.
     last: Option<u32>,
+    /// A revision that is already backed up and too large for a watch, so a new watch starts after it.
+    too_large: Option<i64>,
     all: Log,
     /// The changes since the last backup; `None`: there was none, so these are all.
     recent: Option<Log>,
@@ -100,6 +102,8 @@ struct Watch {
 pub enum Gap {
     /// Some of them have been compacted.
     Compacted,
+    /// The server has not enough memory to send those of one revision.
+    TooLarge,
     /// The cluster's history up to there is not that of the backup.
     OtherHistory,
 }
@@ -175,13 +179,13 @@ impl Changes {
     /// Starts with the changes after `revision`.
     pub fn after(cluster: u64, revision: i64) -> Result<Self> {
         let (written, all) = ((revision, u32::MAX), Log::after(revision)?);
-        Ok(Self { cluster, written, last: None, all, recent: None, watch: None, reading: None })
+        Ok(Self { cluster, written, last: None, too_large: None, all, recent: None, watch: None, reading: None })
     }
 
     /// Starts again with later changes. The watch stays open.
     pub fn next(self) -> Result<Self> {
-        let Self { cluster, written, last, watch, .. } = self;
-        Ok(Self { last, watch, ..Self::after(cluster, written.0)? })
+        let Self { cluster, written, last, too_large, watch, .. } = self;
+        Ok(Self { last, too_large, watch, ..Self::after(cluster, written.0)? })
     }
 
     /// The revision up to which the changes are complete, as of the last progress response.
@@ -234,6 +238,10 @@ impl Changes {
         let mut watch = match self.watch.take() {
             Some(watch) => watch,
             None => {
+                // A watch that starts in the future reports no progress. Only its creation shows that nothing has changed until `then`.
+                if self.start_revision() > self.written.0 {
+                    sleep_until(then).await;
+                }
                 // A watch would prevent a restore into the cluster if it is new and empty.
                 let cluster = cluster_at(session).await?;
                 if cluster != self.cluster {
@@ -256,14 +264,26 @@ impl Changes {
                 answer = watch.answers.message() => answer?,
             };
             let answer = answer.ok_or_else(|| Status::unavailable("the watch has ended"))?;
-            if answer.canceled && answer.compact_revision > 0 {
-                return Ok(Ok(WatchOutcome::Gap(Gap::Compacted)));
+            if answer.canceled && answer.compact_revision > 0 && !is_auth_failure(&answer.cancel_reason) {
+                if answer.cancel_reason.is_empty() {
+                    return Ok(Ok(WatchOutcome::Gap(Gap::Compacted)));
+                }
+                // After a full backup at that revision, its events are needed neither for the file nor for a comparison.
+                if self.written != (answer.compact_revision - 1, u32::MAX) || self.last.is_some() {
+                    return Ok(Ok(WatchOutcome::Gap(Gap::TooLarge)));
+                }
+                self.too_large = Some(self.written.0);
+                (watch, asked) = (self.begin(session).await?, false);
+                continue;
             }
             if answer.canceled {
                 return Err(cancelled(&answer.cancel_reason));
             }
             work.pace.took(answer.encoded_len()).await;
             let revision = answer.header.as_ref().map_or(0, |header| header.revision);
+            if answer.created && self.start_revision() > self.written.0.max(revision) {
+                return Ok(Ok(WatchOutcome::UpTo(revision)));
+            }
             let is_report = asked && !answer.created && answer.events.is_empty();
             for event in answer.events {
                 match self.take(&mut watch, event) {
@@ -282,14 +302,18 @@ impl Changes {
         }
     }
 
+    /// Where a new watch starts: at the last revision if possible, because some of its changes may be missing, and a watch that started at
+    /// the next one would stay silent until then.
+    fn start_revision(&self) -> i64 {
+        self.written.0 + i64::from(self.too_large == Some(self.written.0))
+    }
+
     async fn begin(&self, session: &Session) -> Result<Watch, Status> {
         let (ask, asked) = mpsc::channel(2);
-        // Some changes of the last revision may be missing. And a watch that started at the next one would stay silent until then.
-        let start_revision = self.written.0;
         let create = WatchCreateRequest {
             key: vec![0].into(),
             range_end: vec![0].into(),
-            start_revision,
+            start_revision: self.start_revision(),
             fragment: true,
             ..WatchCreateRequest::default()
         };

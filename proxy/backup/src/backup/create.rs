@@ -151,6 +151,10 @@ fn why_everything(gap: Gap, revision: i64) -> String {
             "some changes after revision {revision} have been compacted, so everything is backed up; to avoid this, make \
              backups more often or set a longer --auto-compaction-retention"
         ),
+        Gap::TooLarge => format!(
+            "a revision since {revision} has too many changes for the server's memory, so everything is backed up; to \
+             avoid this, delete fewer keys at once or raise --request-memory-bytes"
+        ),
         Gap::OtherHistory => format!(
             "the cluster differs from the last backup at revision {revision}, so everything is backed up: it was \
              restored, or data was moved into it, after that backup"

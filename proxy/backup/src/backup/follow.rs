@@ -118,6 +118,7 @@ pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behi
         let reason = match end {
             End::Stopped => return Ok(()),
             End::Gap(Gap::Compacted) => OVERTAKEN,
+            End::Gap(Gap::TooLarge) => "a revision has too many changes for the server's memory",
             End::Gap(Gap::OtherHistory) => "the cluster differs from the last backup",
             End::Unlinked => UNLINKED,
         };

@@ -38,7 +38,7 @@ pub struct Events {
 pub struct ChangeBatch {
     /// Whole transactions, in order.
     pub txns: Vec<RestoredTxn>,
-    /// The approximate newest revision of that side.
+    /// A revision that this side has reached. It may be far ahead of it.
     pub newest: i64,
     /// The size of the transactions.
     pub bytes: usize,
@@ -91,7 +91,8 @@ impl Events {
     pub async fn next(&mut self) -> Result<ChangeBatch, Interruption> {
         let answer = self.answers.message().await.map_err(self.broken)?;
         let answer = answer.ok_or_else(|| (self.broken)(Status::unavailable("the watch has ended")))?;
-        if answer.canceled && answer.compact_revision > 0 {
+        // If braid gives a reason, such as a lack of memory or rights, the changes still exist.
+        if answer.canceled && answer.compact_revision > 0 && answer.cancel_reason.is_empty() {
             return Err(Interruption::Ended(anyhow!(
                 "changes after revision {} are missing, because everything before {} has been compacted. {}",
                 self.after,

@@ -2,6 +2,7 @@
 //! before the snapshot is taken ([`super::change_log`]).
 
 use std::collections::{BTreeSet, VecDeque};
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -14,6 +15,7 @@ use braid_world::backoff::Backoff;
 use braid_world::world;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio_stream::StreamExt as _;
 
 use super::base::{self, Parts};
 use super::change_log::{ChangeLog, Changes};
@@ -21,7 +23,7 @@ use super::distance::Distance;
 use super::filling::{Filling, steps};
 use super::interruption::Interruption;
 use super::notes::{MoveState, Notes, Stage};
-use super::sides::{NEW, OLD, Sides};
+use super::sides::{NEW, OLD, Sides, now};
 use super::{back, claim, fence, gate, replay};
 use crate::Program;
 use crate::backup::say;
@@ -232,6 +234,10 @@ async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Int
     let mut distance = Distance::begin(&sides.behind);
     let mut ticks = interval(ASK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // braid's headers are as old as their events, so the old side is asked directly. Failures are left to the watch.
+    let mut newest = pin!(
+        tokio_stream::iter(std::iter::repeat(())).throttle(ASK_EVERY).then(|()| now(&sides.old)).filter_map(Result::ok)
+    );
     loop {
         if filling.has_room() {
             // Everything that has arrived in the meantime is sent together.
@@ -254,10 +260,13 @@ async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Int
         tokio::select! {
             told = events.next(), if bytes < WAITING_BYTES => {
                 let told = told?;
-                distance.hears(told.newest);
+                if distance.newest().is_some() {
+                    distance.hears(told.newest);
+                }
                 bytes += told.bytes;
                 waiting.extend(told.txns);
             }
+            Some(now) = newest.next() => distance.hears(now.revision),
             done = filling.done(), if filling.is_busy() => notes.reached(done?)?,
             _ = ticks.tick() => {
                 events.ask();

@@ -117,17 +117,17 @@ impl Merge {
             if self.totals.waiting_memory() <= most / 4 * 3 {
                 break;
             }
-            let is_too_large = self.groups.get(&name).is_some_and(|group| size(group) > most);
-            if is_too_large || *goes_on.get_or_insert(name) != name {
-                self.give_up_group(name, is_too_large);
+            let too_large = self.groups.get(&name).filter(|group| size(group) > most).and_then(Group::first_waiting);
+            if too_large.is_some() || *goes_on.get_or_insert(name) != name {
+                self.give_up_group(name, too_large);
             }
         }
     }
 
-    fn give_up_group(&mut self, name: u64, for_good: bool) {
+    fn give_up_group(&mut self, name: u64, too_large: Option<i64>) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let (range, prev_kv, delivered) = (group.range.clone(), group.prev_kv, group.frontier);
-        let leaves = |member: &mut Member| member.receiver.lacks_memory(member.id, for_good);
+        let leaves = |member: &mut Member| member.receiver.lacks_memory(member.id, too_large);
         for mut member in group.members.extract_if(.., leaves).collect::<Vec<_>>() {
             if !member.behind {
                 member.next = member.next.max(delivered + 1);

@@ -28,7 +28,7 @@ use crate::watch::batch::{Batch, Moment};
 const EVENT_BYTES: usize = 128;
 /// Maximum number of revisions, and approximate size, of a batch. A response that is not read keeps its whole batch in memory.
 const BATCH_REVISIONS: usize = 1_024;
-const BATCH_BYTES: usize = 128 << 10;
+const BATCH_BYTES: usize = BATCH_REVISIONS * (EVENT_BYTES + 16);
 /// The backlog is trimmed again when one in so many of the members that are behind have caught up or left.
 const TRIM_SHARE: usize = 16;
 

@@ -188,9 +188,9 @@ impl Receiver for Inner {
         taken
     }
 
-    fn lacks_memory(&self, id: SubscriptionId, for_good: bool) -> bool {
+    fn lacks_memory(&self, id: SubscriptionId, too_large: Option<i64>) -> bool {
         let mut state = self.state.lock();
-        state.session.lacks_memory(id, for_good);
+        state.session.lacks_memory(id, too_large);
         let waker = state.waker.take();
         drop(state);
         waker.into_iter().for_each(Waker::wake);

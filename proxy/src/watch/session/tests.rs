@@ -171,9 +171,35 @@ fn a_watch_of_the_past_is_created_at_the_newest_revision() {
     script.bound(41);
     assert_eq!(script.orders(), [r#"subscribe 1 b" a"..b" a\0" @5"#, r#"subscribe 2 b" a"..b" a\0" @1"#]);
     assert_eq!(script.heard(), ["0 @41 created", "1 @41 created"]);
-    assert!(script.put(SubscriptionId(1), "a", 7));
-    assert!(script.put(SubscriptionId(1), "a", 42));
-    assert_eq!(script.heard(), ["0 @41 put a@7", "0 @42 put a@42"], "and so is what it catches up with");
+}
+
+#[test]
+fn a_header_names_no_revision_whose_events_are_still_to_come() {
+    let mut script = script();
+    let watch = script.watch(from("a", 5), 41);
+    for revision in [7, 9, 42] {
+        assert!(script.put(watch, "a", revision));
+        assert_eq!(script.heard(), [format!("0 @{revision} put a@{revision}")]);
+    }
+    // The same for a watch that has fallen behind another one, and for its end.
+    let other = script.watch(create("b"), 42);
+    (50..58).for_each(|revision| assert!(script.put(other, "b", revision)));
+    assert!(!script.put(watch, "a", 43));
+    script.heard();
+    assert!(script.put(watch, "a", 43));
+    script.0.leaderless(&[watch]);
+    assert_eq!(script.heard(), ["0 @43 put a@43", "0 @43 canceled: etcdserver: no leader"]);
+}
+
+#[test]
+fn a_revision_that_is_too_large_ends_the_watches_that_need_it_as_compacted() {
+    let mut script = script();
+    let watches = [script.watch(create("a"), 10), script.watch(from("a", 21), 10), script.watch(create("a"), 20)];
+    watches.into_iter().for_each(|watch| script.0.lacks_memory(watch, Some(20)));
+    assert_eq!(script.heard(), [format!("0 @0 canceled compacted 21: {TOO_LARGE}")]);
+    assert_eq!(script.orders()[..3], ["unsubscribe 1", "unsubscribe 2", r#"subscribe 4 b" a"..b" a\0" @21"#]);
+    script.0.paused();
+    assert_eq!(script.orders(), ["resume 3"]);
 }
 
 #[test]
@@ -445,7 +471,7 @@ fn the_past_comes_in_batches_of_whole_revisions_and_the_present_one_by_one() {
 }
 
 #[test]
-fn a_batch_of_the_past_ends_at_a_thousand_revisions() {
+fn a_batch_of_the_past_ends_at_about_a_thousand_revisions() {
     let limits = Limits { bytes_max: 1 << 20, ..LIMITS };
     let mut script = script_with(limits);
     let watch = script.watch(from("a", 2), 5000);
@@ -453,9 +479,9 @@ fn a_batch_of_the_past_ends_at_a_thousand_revisions() {
         assert!(script.put(watch, "a", revision));
     }
     let first = script.0.next_response().expect("a batch");
-    assert_eq!((events_of(&first).len(), first.revision), (1000, 5000));
+    assert_eq!((events_of(&first).len(), first.revision), (1024, 1025));
     let second = script.0.next_response().expect("the rest");
-    assert_eq!((events_of(&second).len(), second.revision), (501, 5000));
+    assert_eq!((events_of(&second).len(), second.revision), (477, 1502));
 }
 
 #[test]
@@ -691,7 +717,7 @@ fn a_report_does_not_speak_for_a_watch_that_ends_before_it_is_told_everything() 
     type End = fn(&mut Script);
     let ends: [(End, &str); 2] = [
         (|script| script.cancel(1), "1 @25 canceled"),
-        (|script| script.0.leaderless(&[SubscriptionId(2)]), "1 @25 canceled: etcdserver: no leader"),
+        (|script| script.0.leaderless(&[SubscriptionId(2)]), "1 @20 canceled: etcdserver: no leader"),
     ];
     for (end, word) in ends {
         let mut script = script();
@@ -732,7 +758,7 @@ fn a_watch_that_is_added_during_a_report_comes_behind_it_or_is_part_of_it() {
     assert!(script.put(SubscriptionId(3), "c", 7));
     assert!(script.put(early, "b", 8));
     script.0.reached(Purpose::HeldReport, 20, &[first, early]);
-    assert_eq!(script.heard(), ["1 @20 put b@8", "-1 @20", "2 @20 created", "2 @20 put c@7"]);
+    assert_eq!(script.heard(), ["1 @8 put b@8", "-1 @20", "2 @20 created", "2 @7 put c@7"]);
 }
 
 #[test]

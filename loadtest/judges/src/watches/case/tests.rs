@@ -200,6 +200,13 @@ fn records_and_what_was_before_are_compared() {
 }
 
 #[test]
+fn a_header_must_not_run_ahead() {
+    let mut ahead = told();
+    ahead[0] = response(12, past().remove(0).1);
+    finds(ahead, &["header ahead: an event of @12 came after a response whose header named @12"]);
+}
+
+#[test]
 fn a_report_must_not_run_ahead_or_go_back() {
     let mut ahead = told();
     ahead.insert(2, response(13, Vec::new()));

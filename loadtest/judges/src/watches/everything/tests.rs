@@ -36,7 +36,7 @@ fn right() -> Vec<Seen> {
 }
 
 fn violations(seen: Vec<Seen>) -> Vec<String> {
-    let events = Events { seen, streams: 1 };
+    let events = Events { seen, streams: 1, header_ahead: None };
     check(&history(), &events).into_iter().map(|violation| violation.text).collect()
 }
 
