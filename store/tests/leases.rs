@@ -60,7 +60,7 @@ const POINTS: &[Point] = &[
 
 macro_rules! blows {
     ($($name:ident: $blow:ident,)*) => {$(
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        #[tokio::test(start_paused = true)]
         async fn $name() {
             scenario::run(Blow::$blow).await;
         }

@@ -155,18 +155,18 @@ async fn merge_under_clients(source: char, target: char, ids: (u64, u64)) {
     cluster.forgets_all_locks(WAIT_TIMEOUT).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_goes_into_its_left_neighbour_under_clients_and_watches() {
     merge_under_clients('n', 'a', (2, 1)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_goes_into_its_right_neighbour_under_clients_and_watches() {
     merge_under_clients('a', 'n', (1, 2)).await;
 }
 
 /// The source's store knows the target only from its own replica.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_goes_into_what_was_split_off_it_a_moment_ago() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -179,7 +179,7 @@ async fn a_region_goes_into_what_was_split_off_it_a_moment_ago() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leases_live_and_end_in_the_merged_region() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -274,25 +274,17 @@ async fn strike(point: Point) {
     clients.go_on(5).await;
     let (into, _) = world.leader(&anchor('a')).await;
     assert_eq!(into.region.0, 1, "{name}");
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        world.faults.stop(point.stop);
-        // The store that has the order may die, and its answer with it.
-        let answer = tokio::select! {
-            biased;
-            _ = world.faults.stopped() => break,
-            answer = cluster.order_merge('n', 'a') => answer,
-        };
+    world.faults.stop(point.stop);
+    // The store that has the order may die, and its answer with it.
+    tokio::select! {
+        biased;
+        _ = world.faults.stopped() => {}
         // Its store may have applied the merge before the source's leader is told.
-        if answer.refusal.is_none() {
+        answer = cluster.merge('n', 'a') => {
             merged(&answer);
             assert!(point.stop.answer, "{name}: merged before a message was held back");
             world.faults.stopped().await;
-            break;
         }
-        // On a busy machine a store may be silent for a moment. Placement would repeat the order, too.
-        assert!(Instant::now() < deadline, "{name}: the merge does not begin: {answer:?}");
-        sleep(POLL_INTERVAL).await;
     }
     match point.blow {
         Blow::Kills(store) => cluster.kill(store).await,
@@ -356,7 +348,7 @@ fn lock_of(key: &str, primary: Bytes) -> LockRequest {
 }
 
 /// A transaction has locked keys of the target, and depends on a region that does not respond.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_merge_that_cannot_happen_freezes_nobody() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -387,7 +379,7 @@ async fn a_merge_that_cannot_happen_freezes_nobody() {
 }
 
 /// Its peers do not count as down yet.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_has_just_fallen_silent_prevents_a_freeze() {
     let mut cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -397,15 +389,14 @@ async fn a_store_that_has_just_fallen_silent_prevents_a_freeze() {
     let before = world.leader(&anchor('n')).await.0.epoch;
     let refused = cluster.order_merge('n', 'a').await.refusal.and_then(|refusal| refusal.reason);
     let Some(refusal::Reason::Busy(busy)) = refused else { panic!("{refused:?}") };
-    // On a busy machine store 1 may be silent for a moment, too.
-    assert!(busy.what.ends_with("has a peer of r2, and does not answer"), "{}", busy.what);
+    assert_eq!(busy.what, "s3 has a peer of r2, and does not answer");
     assert_eq!(world.leader(&anchor('n')).await.0.epoch, before, "it was not frozen");
     cluster.heal().await;
     assert_eq!(merge(&cluster, 'n', 'a').await.id, 1);
 }
 
 /// A transaction is over. Its primary was in the source, and the target has not heard of the outcome: only the frozen region can tell.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_target_learns_from_the_frozen_source_what_became_of_a_transaction() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -416,7 +407,7 @@ async fn a_target_learns_from_the_frozen_source_what_became_of_a_transaction() {
 }
 
 /// The merge may have happened elsewhere already, and the merged region may have the record of the transaction.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_frozen_source_tells_only_its_target_that_a_transaction_is_over() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -460,43 +451,43 @@ async fn regions(world: &World) -> (u64, u64) {
     (found[0], found[1])
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_sources_leader_dies_when_the_region_is_frozen() {
     let stop = at(absorb, 0, false);
     strike(Point { name: "source-dies", stop, blow: Blow::Kills(2), expect: Expect::Apart }).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_targets_leader_dies_before_it_proposes() {
     let stop = at(asks, 2, false);
     strike(Point { name: "target-dies", stop, blow: Blow::Kills(1), expect: Expect::Apart }).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_targets_leader_dies_when_it_has_merged_and_told_nobody() {
     let stop = at(absorb, 0, true);
     strike(Point { name: "target-dies-late", stop, blow: Blow::Kills(1), expect: Expect::Merged }).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_sources_leader_dies_when_it_is_absorbed_and_not_told() {
     let stop = at(absorb, 0, true);
     strike(Point { name: "source-dies-late", stop, blow: Blow::Kills(2), expect: Expect::Merged }).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_store_is_away_and_the_source_goes_on() {
     let stop = at(absorb, 0, false);
     strike(Point { name: "one-away", stop, blow: Blow::Kills(3), expect: Expect::Apart }).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_targets_leader_is_cut_off_when_it_asks() {
     let stop = at(asks, 1, false);
     strike(Point { name: "target-cut-off", stop, blow: Blow::Isolates(1), expect: Expect::Either }).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn everything_stops_with_a_frozen_region_and_the_merge_goes_on_after() {
     let stop = at(absorb, 0, false);
     strike(Point { name: "all-die", stop, blow: Blow::KillsAll, expect: Expect::Either }).await;

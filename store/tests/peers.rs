@@ -185,30 +185,24 @@ async fn a_region_moves_to_another_store_under_clients_and_a_watch_that_notice_n
     }
 }
 
-/// Repeats the order to split until it is done, or is invalid. On a busy machine leaders change, and refuse meanwhile.
+/// Orders a split, which is either done or invalid.
 async fn split(cluster: &Cluster, by: By, child_id: u64) -> SplitRegionResponse {
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        let leader = cluster.leader().await;
-        let request = SplitRegionRequest {
-            region_id: 1,
-            epoch: cluster.region(leader).await.expect("the region").epoch,
-            by: by.into(),
-            child_id,
-            child_peer_ids: (1..=3).map(|peer| child_id * 10 + peer).collect(),
-            ..SplitRegionRequest::default()
-        };
-        let answer = cluster.service(leader).split_region(tonic::Request::new(request)).await;
-        let answer = answer.expect("an answer").into_inner();
-        if answer.refusal.is_none() {
-            return answer;
-        }
-        assert!(Instant::now() < deadline, "{answer:?}");
-        sleep(POLL_INTERVAL).await;
-    }
+    let leader = cluster.leader().await;
+    let request = SplitRegionRequest {
+        region_id: 1,
+        epoch: cluster.region(leader).await.expect("the region").epoch,
+        by: by.into(),
+        child_id,
+        child_peer_ids: (1..=3).map(|peer| child_id * 10 + peer).collect(),
+        ..SplitRegionRequest::default()
+    };
+    let answer = cluster.service(leader).split_region(tonic::Request::new(request)).await;
+    let answer = answer.expect("an answer").into_inner();
+    assert_eq!(answer.refusal, None);
+    answer
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_is_split_at_half_its_size() {
     let cluster = Cluster::start().await;
     let nothing = split(&cluster, By::Size, 2).await;
@@ -237,7 +231,7 @@ async fn a_region_is_split_at_half_its_size() {
 }
 
 // Each load has a cluster of its own. In a shared one, earlier load would still count, depending on how fast the test runs.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_is_split_at_half_its_load() {
     let cluster = Cluster::start().await;
     let nothing = split(&cluster, By::Load, 2).await;
@@ -255,7 +249,7 @@ async fn a_region_is_split_at_half_its_load() {
     assert_eq!((left.end, right.end.len()), (right.start, 0));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_load_of_one_key_splits_no_region() {
     let cluster = Cluster::start().await;
     cluster.put("k123", "v").await;
@@ -267,7 +261,7 @@ async fn the_load_of_one_key_splits_no_region() {
 }
 
 /// Records of leases are split like keys. The leader of each half keeps its own leases alive, and ends them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_of_leases_is_split_between_two_of_them() {
     let cluster = Cluster::start().await;
     for id in 1..=20 {

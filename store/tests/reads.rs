@@ -55,6 +55,7 @@ async fn put(cluster: &Cluster, region: u64, key: &str, value: &str) -> i64 {
             }
         }
         assert!(Instant::now() < deadline, "no store accepts the put");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -77,7 +78,7 @@ fn revision(answer: &RangeResponse) -> i64 {
     answer.header.as_ref().expect("a header").revision
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn every_replica_answers_with_what_was_acknowledged() {
     let cluster = two_regions().await;
     for number in 0..100 {
@@ -92,7 +93,7 @@ async fn every_replica_answers_with_what_was_acknowledged() {
 }
 
 /// One of the regions gets no writes. Its answers are still valid at the newest revision.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_quiet_region_keeps_up_with_the_others() {
     let cluster = two_regions().await;
     let old = put(&cluster, 1, "a", "old").await;
@@ -108,7 +109,7 @@ async fn a_quiet_region_keeps_up_with_the_others() {
 }
 
 /// Writers and readers at the same time: no reader misses what was acknowledged before it started.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn readers_beside_writers_miss_nothing() {
     let cluster = two_regions().await;
     let newest = Arc::new([const { AtomicI64::new(0) }; 2]);
@@ -141,8 +142,8 @@ async fn readers_beside_writers_miss_nothing() {
                 assert!(revision(&answer) >= floor, "store {store}");
                 before = revision(&answer);
                 reads += 1;
-                // A read that waits for nothing does not yield, and readers alone would keep all threads busy.
-                tokio::task::yield_now().await;
+                // A read that waits for nothing does not yield, and readers alone would stop the clock.
+                tokio::time::sleep(POLL_INTERVAL / 20).await;
             }
             reads
         })

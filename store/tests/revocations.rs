@@ -84,7 +84,7 @@ async fn is_there(world: &World) -> bool {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn keys_of_three_regions_go_at_one_revision() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -109,7 +109,7 @@ async fn keys_of_three_regions_go_at_one_revision() {
     assert_eq!(keys(world, revision).await, ["n/2", "u/2"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn keys_of_one_other_region_go_at_one_revision() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -124,7 +124,7 @@ async fn keys_of_one_other_region_go_at_one_revision() {
 }
 
 /// A request that is sent around a broken link arrives once more when the link works again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn late_copies_of_requests_spare_a_new_lease_with_the_same_id() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -147,7 +147,7 @@ async fn late_copies_of_requests_spare_a_new_lease_with_the_same_id() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn of_very_many_keys_only_those_of_the_lease_go() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -169,7 +169,7 @@ async fn of_very_many_keys_only_those_of_the_lease_go() {
     assert_eq!(keys(world, revision + 1).await, others);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn both_halves_of_a_region_that_was_split_are_asked() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -187,7 +187,7 @@ async fn both_halves_of_a_region_that_was_split_are_asked() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_whose_leader_is_dead_is_waited_for() {
     let mut cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -203,7 +203,7 @@ async fn a_region_whose_leader_is_dead_is_waited_for() {
     cluster.heal().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_transfer_of_the_records_region_fails_no_revocation() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -221,7 +221,7 @@ async fn a_transfer_of_the_records_region_fails_no_revocation() {
     let transfer = async {
         // The mark removes the range of the record's own region, which has no keys.
         while ranges().await == unmarked {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
         cluster.lead('a', 2).await;
         world.sequencer.restart();
@@ -285,12 +285,12 @@ async fn outlives_whoever_has_begun_it(stage: Stage) {
     cluster.forgets_all_locks(WAIT_TIMEOUT).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_revocation_outlives_a_leader_that_has_marked_it() {
     outlives_whoever_has_begun_it(Stage::Marked).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_revocation_outlives_a_leader_that_has_decided_it() {
     outlives_whoever_has_begun_it(Stage::Decided).await;
 }

@@ -1,6 +1,7 @@
 //! Tests of whole stores. They are one program, because each program would link RocksDB and compile the same clusters again.
 //!
-//! Most run on the three stores of [`transactions::cluster`].
+//! Most run on the three stores of [`transactions::cluster`]. Tests with `start_paused` run on a simulated clock; tests of races use
+//! real threads.
 
 #![allow(clippy::disallowed_methods, reason = "tests run on the machine")]
 

@@ -11,6 +11,7 @@ use braid_proto::pb::{CreateRegionsRequest, Domain, NumberAnswer, NumberRequest,
 use braid_proto::service::NumberService;
 use braid_store::{SpaceLimits, Store, StoreConfig};
 use braid_store_client::RegionClient;
+use braid_world::world;
 use futures::future::join_all;
 use tempfile::TempDir;
 use tokio::runtime::Handle;
@@ -42,6 +43,7 @@ pub struct Site {
 impl Site {
     /// For stores with these limits.
     pub fn new(space: SpaceLimits) -> Self {
+        braid_test_clock::simulate_if_paused();
         Self { registry: LocalRegistry::default(), sequencer: Arc::new(Counter(AtomicI64::new(1))), space }
     }
 
@@ -100,9 +102,20 @@ pub async fn create_regions(store: &Store, regions: Vec<Region>) {
     assert_eq!(answer.expect("an answer").into_inner().failed, "");
 }
 
-/// Closes `stores`, and blocks until that is done. Call this before their folders are dropped, because a store whose folder disappears
-/// ends the whole process.
+/// Closes `stores`. Their directories must outlive that, because a store whose directory disappears ends the whole process. On the
+/// simulated clock this returns at once, so use [`data_dir`].
 pub fn close_all(stores: impl IntoIterator<Item = Store>) {
     let close = join_all(stores.into_iter().map(Store::close));
-    block_in_place(|| Handle::current().block_on(close));
+    match world::is_simulated() {
+        true => drop(tokio::spawn(close)),
+        false => drop(block_in_place(|| Handle::current().block_on(close))),
+    }
+}
+
+/// A directory that is removed when the test's thread ends, which is after its runtime.
+pub fn data_dir() -> TempDir {
+    thread_local! {
+        static ROOT: TempDir = tempfile::tempdir().expect("a temporary directory");
+    }
+    ROOT.with(|root| tempfile::Builder::new().disable_cleanup(true).tempdir_in(root)).expect("a temporary directory")
 }

@@ -63,7 +63,7 @@ fn writer(world: &Arc<World>, letter: char, name: usize, stop: &Arc<AtomicBool>)
     })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_happens_comes_once_with_values_and_the_past_is_the_same() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -100,7 +100,7 @@ async fn what_happens_comes_once_with_values_and_the_past_is_the_same() {
     assert_eq!(event(deleted).prev_kv, event(updated).kv);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn events_come_together_with_the_frontier_that_releases_them() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -191,7 +191,7 @@ async fn a_frontier_waits_for_transactions_over_several_regions() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_lock_holds_back_those_who_follow_its_keys_and_nobody_else() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -215,7 +215,7 @@ async fn a_lock_holds_back_those_who_follow_its_keys_and_nobody_else() {
     assert_eq!(listener.follows[&all].events.range((revision, 0)..).count(), 2);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_needs_no_sequencer_for_what_a_proxy_has_heard() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -229,7 +229,7 @@ async fn a_store_needs_no_sequencer_for_what_a_proxy_has_heard() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_whose_question_died_with_the_sequencer_asks_again() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -279,7 +279,7 @@ async fn a_new_leader_goes_on_where_the_old_one_ended() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_halves_of_a_split_go_on_where_the_whole_ended() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
@@ -327,7 +327,7 @@ async fn the_halves_of_a_split_go_on_where_the_whole_ended() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn who_does_not_read_is_left_and_comes_back() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;

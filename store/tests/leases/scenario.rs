@@ -210,7 +210,9 @@ fn keep(world: &Arc<World>, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
 fn watch(world: &Arc<World>, lease: i64, name: String) -> JoinHandle<()> {
     let world = Arc::clone(world);
     tokio::spawn(async move {
-        while count(&world, lease).await > 0 {}
+        while count(&world, lease).await > 0 {
+            sleep(POLL_INTERVAL / 10).await;
+        }
         assert_eq!(count(&world, lease).await, 0, "{name}: the keys have come back");
     })
 }

@@ -20,7 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::transactions::cluster::{POLL_INTERVAL, World};
 
-/// Time limit for whatever must happen: a few elections on a slow machine.
+/// A client's pause between two requests. Without it, the simulated clock would stand still.
+const THINK_TIME: Duration = Duration::from_millis(20);
+/// Time limit for whatever must happen: a few elections.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a client waits for an answer to a write: a leader that is cut off never gives one.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -136,6 +138,7 @@ type Run = (Arc<World>, Arc<AtomicBool>, Arc<[AtomicU64; 4]>, Arc<Mutex<Log>>, u
 async fn puts((world, stop, done, log, at): Run, letter: char) {
     let mut turn = 0_u64;
     while !stop.load(Ordering::SeqCst) {
+        sleep(THINK_TIME).await;
         let (key, value) = (format!("{letter}/{:02}", turn % 20), turn.to_string());
         turn += 1;
         log.lock().tried.insert((key.clone(), value.clone()));
@@ -155,6 +158,7 @@ async fn puts((world, stop, done, log, at): Run, letter: char) {
 async fn raises((world, stop, done, log, at): Run) {
     let terms = LockTerms::default();
     while !stop.load(Ordering::SeqCst) {
+        sleep(THINK_TIME).await;
         if let Some((revision, value)) = raise(&world, &terms, &log).await {
             let mut log = log.lock();
             for key in COUNTERS {
@@ -169,6 +173,7 @@ async fn raises((world, stop, done, log, at): Run) {
 async fn reads((world, stop, done, _, at): Run) {
     let mut before = 0;
     while !stop.load(Ordering::SeqCst) {
+        sleep(THINK_TIME).await;
         let bound = world.sequencer.bound().await;
         let mut seen = Vec::new();
         for key in COUNTERS {

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Site, UNLIMITED, close_all, create_regions};
+use crate::support::{Site, UNLIMITED, close_all, create_regions, data_dir};
 
 /// Time limit for whatever must happen.
 pub const DEADLINE: Duration = Duration::from_secs(30);
@@ -49,7 +49,7 @@ impl Cluster {
         let site = Site::new(UNLIMITED);
         let mut cluster = Self { stores: Vec::new(), ways: Vec::new(), _dirs: Vec::new() };
         for id in 1..=STORES {
-            let dir = tempfile::tempdir().expect("a temporary folder");
+            let dir = data_dir();
             let (store, way) = site.open(id, &dir).await;
             cluster.stores.push(store);
             cluster.ways.push(way);

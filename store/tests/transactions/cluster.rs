@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use super::faults::{CLIENT, Faults, Link, Wire};
 use super::sequencer::Sequencer;
-use crate::support::{CLUSTER, UNLIMITED, close_all, config, create_regions, nobody, transport};
+use crate::support::{CLUSTER, UNLIMITED, close_all, config, create_regions, data_dir, nobody, transport};
 
 /// How long the cluster may take to reach the state that a test needs at its start.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -74,11 +74,12 @@ struct Open {
 impl Cluster {
     /// Three stores, each leading one region.
     pub async fn start() -> Self {
+        braid_test_clock::simulate_if_paused();
         let faults = Faults::none();
         let world = World { client: way_to_regions(CLIENT, &faults), sequencer: Arc::new(Sequencer::start()), faults };
         let mut cluster = Self {
             world: Arc::new(world),
-            dirs: (0..3).map(|_| tempfile::tempdir().expect("a temporary folder")).collect(),
+            dirs: (0..3).map(|_| data_dir()).collect(),
             stores: [None, None, None],
             registry: LocalRegistry::default(),
             opened: 0,

@@ -123,7 +123,7 @@ async fn seeded(world: &Arc<World>, name: &str) -> Coordinator {
 }
 
 /// Two processes with many clients each. A transaction takes one lock in each region, and few requests for locks are in vain.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn many_who_want_the_same_keys_take_turns() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -144,7 +144,7 @@ async fn many_who_want_the_same_keys_take_turns() {
 
 /// Many clients of one process queue for a lock, and the process dies. If they were not passed over, each of them would get the keys, and
 /// keep them locked until it is given up.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn waiters_that_have_died_are_passed_over() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -176,7 +176,7 @@ async fn waiters_that_have_died_are_passed_over() {
 }
 
 /// A leader dies that has a queue. Requests that wait there continue at the next leader, and nothing happens twice or only in part.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_queue_survives_its_leader() {
     let mut cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);

@@ -27,7 +27,7 @@ async fn put(world: &World, key: &str) -> Result<i64, region_response::Result> {
 }
 
 /// M7: at or below a lock's floor, a read passes. Above it, the primary's answer lets the read pass, long before the lock is gone.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_dead_coordinators_locks_hold_no_reader_up() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -55,7 +55,7 @@ async fn a_dead_coordinators_locks_hold_no_reader_up() {
     cluster.forgets_all_locks(LIMIT).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_reader_asks_a_primary_that_does_not_answer_after_growing_pauses() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -76,7 +76,7 @@ async fn a_reader_asks_a_primary_that_does_not_answer_after_growing_pauses() {
 
 /// A share that waits behind a write without a number is withdrawn with it if no sequencer answers. Readers that waited for the share must
 /// not continue as if it were done: its revision was assigned long ago.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_share_that_is_taken_back_is_not_read_around() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -119,7 +119,7 @@ async fn counts_at_replicas(world: &World, key: &str, range_end: &str, floor: i6
 }
 
 /// Q4: a share that does not arrive holds back the frontier of its whole region, as a large delete does.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_waits_is_not_taken_for_gone() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -137,7 +137,7 @@ async fn a_leader_that_waits_is_not_taken_for_gone() {
     assert_eq!(counts_at_replicas(&world, "n/other/", "n/other0", floor).await, [1; 3]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_transaction_that_only_reads_passes_a_large_delete_and_sees_its_past() {
     const KEYS: i64 = 4_000;
     let cluster = Cluster::start().await;
@@ -172,7 +172,7 @@ async fn a_transaction_that_only_reads_passes_a_large_delete_and_sees_its_past()
     panic!("the transaction was never answered before the end of the delete");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_reads_its_regions_together_and_leaves_the_others_to_the_caller() {
     let cluster = Cluster::start().await;
     cluster.arrange().await;

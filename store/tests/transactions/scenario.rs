@@ -372,22 +372,22 @@ impl Run {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_coordinator_may_die_be_slow_or_repeat_itself_at_every_step() {
     run(&[Crash::Coordinator, Crash::ShareAnswers]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_may_die_at_every_step() {
     run(&[Crash::Leader, Crash::QuietLeader, Crash::Transfer]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_may_be_cut_off_at_every_step() {
     run(&[Crash::Isolation]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_sequencer_may_die_at_every_step() {
     run(&[Crash::NumberAnswer, Crash::NumberAndSequencer, Crash::Sequencer]).await;
 }

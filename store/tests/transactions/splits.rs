@@ -20,7 +20,7 @@ fn is_done(split: &SplitRegionResponse) -> bool {
 
 /// One transaction has keys on both sides of the split. The split does not wait for the others, because each of their locks goes to one
 /// half. Each of them ends as if nothing had been split: two are decided, and one has to be given up.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_split_waits_for_locks_that_it_would_cut_and_takes_the_others_along() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -59,7 +59,7 @@ async fn a_split_waits_for_locks_that_it_would_cut_and_takes_the_others_along() 
 
 /// The primary's region is split after the decision, and before any share has arrived: once at the primary, so that the record goes to the
 /// new region, and once behind it, so that it stays.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn shares_arrive_though_the_primarys_region_was_split() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use raft::eraftpb::MessageType;
 
-use super::cluster::{Cluster, eventually, propose, region};
+use super::cluster::{Cluster, eventually, mpsc, propose, region};
 use crate::Outcome;
 
 #[test]
@@ -48,18 +48,12 @@ fn what_is_committed_travels_with_entries_and_by_itself_only_when_none_come() {
     // Otherwise, two followers would be told each time.
     let told = empty.load(Ordering::Acquire);
     assert!(told < PUTS, "{told} empty appends for {PUTS} entries");
-    // Heartbeats contain the commit index too, so they are dropped. A stall without them may lead to an election, which also spreads it;
-    // then try again.
-    let mut last = PUTS;
-    eventually("the last commit index is sent without entries", || {
-        last += 1;
-        let (_, _, term) = cluster.leader(1);
-        cluster.net.filter(Box::new(|_, _, message| message.get_msg_type() != MessageType::MsgHeartbeat));
-        cluster.put(1, "k", &last.to_string());
-        (1..=3).for_each(|host| cluster.await_value(host, "k", &last.to_string()));
-        cluster.net.heal();
-        (cluster.leader(1).2 == term).then_some(())
-    });
+    // Heartbeats contain the commit index too, so they are dropped.
+    let (_, _, term) = cluster.leader(1);
+    cluster.net.filter(Box::new(|_, _, message| message.get_msg_type() != MessageType::MsgHeartbeat));
+    cluster.put(1, "k", "last");
+    (1..=3).for_each(|host| cluster.await_value(host, "k", "last"));
+    assert_eq!(cluster.leader(1).2, term, "an election has spread the commit index");
 }
 
 #[test]
@@ -145,7 +139,7 @@ fn leadership_is_confirmed_by_a_quorum_and_by_nothing_less() {
     let cluster = Cluster::three();
     let (leader, handle, term) = cluster.leader(1);
     let ask = || {
-        let (sender, receiver) = std::sync::mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         handle.confirm_leadership(term, Box::new(move |yes| sender.send(yes).unwrap()));
         receiver
     };

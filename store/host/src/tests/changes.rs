@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc;
 use std::time::Duration;
 
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
@@ -10,7 +9,7 @@ use braid_proto::pb::{LeaderCause, Peer, Region};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, EntryType, Message, MessageType};
 
-use super::cluster::{Cluster, eventually, propose, region};
+use super::cluster::{Cluster, eventually, mpsc, propose, region};
 use super::kv::{Event, assert_indexed};
 use super::net::is;
 use crate::peer::UNCOMMITTED_BYTES_MAX;
@@ -245,25 +244,17 @@ fn leaves_joint(message: &Message) -> bool {
 /// A region with voters 1, 2, 3 and an up-to-date learner on host 4. Host 4 is replacing host 3, but the entry that ends the change is
 /// never delivered. Host 1 leads.
 pub fn stuck_in_the_middle() -> (Cluster, PeerHandle, Term) {
-    // On a busy machine host 1 may lose its leadership meanwhile. Then start again.
-    eventually("a change is begun and not ended", try_to_get_stuck)
-}
-
-fn try_to_get_stuck() -> Option<(Cluster, PeerHandle, Term)> {
     let cluster = four();
     cluster.put(1, "k", "v");
     cluster.change(1, &PeerChange::AddLearner(Peer::learner(24, 4)));
     let (handle, term) = cluster.lead(1);
     cluster.net.filter(Box::new(|_, _, message| !leaves_joint(message)));
-    while ask(&handle, term, voters(&[4], &[3])).is_err() {
-        if !handle.is_leader(term) {
-            return None;
-        }
-    }
+    eventually("the learner has caught up", || ask(&handle, term, voters(&[4], &[3])).ok());
     for host in 1..=4 {
         cluster.await_region(host, 1, "joint", Region::is_joint);
     }
-    handle.is_leader(term).then_some((cluster, handle, term))
+    assert!(handle.is_leader(term));
+    (cluster, handle, term)
 }
 
 fn assert_replaced(cluster: &Cluster, hosts: &[u64]) {
@@ -482,7 +473,7 @@ fn a_region_with_a_learner_sleeps_and_wakes_for_changes() {
 
 #[test]
 fn a_change_that_a_full_log_has_refused_does_not_block_the_next_one() {
-    let cluster = Cluster::steady(3);
+    let cluster = Cluster::new(3);
     cluster.create(&[region(1, "", "", &[1, 2])]);
     cluster.put(1, "k", "v");
     let (_, handle, term) = cluster.leader(1);

@@ -1,6 +1,5 @@
 //! Outcomes of proposals while leaders change: entries reported as `Applied` exist on all replicas, entries reported as `Dropped` on none.
 
-use std::sync::mpsc;
 use std::time::Duration;
 
 use braid_proto::id::StoreId;
@@ -8,12 +7,13 @@ use braid_proto::pb::{Peer, Region};
 use braid_scripts::dice::Dice;
 
 use super::changes::voters;
-use super::cluster::{Cluster, eventually, propose, region};
+use super::cluster::{Cluster, clock, eventually, mpsc, propose, region};
 use super::kv::assert_indexed;
 use crate::{ChangeRefused, Outcome, PeerChange};
 
 #[test]
 fn outcomes_tell_the_truth_whatever_happens_to_the_leaders() {
+    clock::use_threads();
     let mut cluster = Cluster::three();
     let mut dice = Dice(0x9E37_79B9_7F4A_7C15);
     let mut asked: Vec<(String, mpsc::Receiver<Outcome>)> = Vec::new();
@@ -65,6 +65,7 @@ fn outcomes_tell_the_truth_whatever_happens_to_the_leaders() {
 
 #[test]
 fn every_proposal_and_question_is_answered_when_a_host_stops() {
+    clock::use_threads();
     let mut cluster = Cluster::three();
     let (leader, handle, term) = cluster.leader(1);
     let (sender, receiver) = mpsc::channel();
@@ -93,6 +94,7 @@ fn every_proposal_and_question_is_answered_when_a_host_stops() {
 
 #[test]
 fn too_many_proposals_end_the_term_instead_of_leaving_a_gap() {
+    clock::use_threads();
     let cluster = Cluster::three();
     let (leader, handle, term) = cluster.leader(1);
     // Nothing can be committed: raft accepts 64 MiB, some more proposals wait, then the leader steps down.
@@ -140,6 +142,7 @@ fn outcomes_tell_the_truth_while_peers_come_and_go() {
 }
 
 fn peers_come_and_go(seed: u64) -> (usize, usize) {
+    clock::use_threads();
     let mut cluster = Cluster::new(0);
     cluster.timing.lonely = Duration::from_secs(2);
     (1..=5).for_each(|host| cluster.start(host));

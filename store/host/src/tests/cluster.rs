@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use braid_proto::id::{ClusterId, PeerId, RegionId, Term};
 use braid_proto::pb::{Domain, Peer, Region, RegionEpoch};
 use braid_rows::DB;
 use tempfile::TempDir;
+use tokio::time::Instant;
 
 use super::kv::{CF, Kv};
 use super::net::{Net, Port};
@@ -17,8 +17,12 @@ use crate::config::{HostConfig, Timing};
 use crate::support::SupportConfig;
 use crate::{Host, OpenError, Outcome, PeerHandle};
 
+pub mod clock;
+pub mod mpsc;
+
 /// Longer than anything here takes on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub struct Node {
     pub host: Host,
@@ -41,7 +45,6 @@ pub struct Cluster {
 pub fn timing() -> Timing {
     Timing {
         tick: Duration::from_millis(25),
-        // A leader must not lose its quorum because the machine is busy with other tests.
         election_ticks: 20,
         log_gc: Duration::from_millis(50),
         purge: Duration::from_millis(200),
@@ -74,24 +77,21 @@ pub fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T 
             return value;
         }
         assert!(Instant::now() < deadline, "did not happen: {what}");
-        std::thread::park_timeout(Duration::from_millis(2));
+        clock::sleep(POLL_INTERVAL);
     }
 }
 
-/// Transfers leadership to the peer `to`. On a busy machine the target may not have answered for a moment; then this tries again.
+/// Transfers leadership to the peer `to`.
 pub fn transfer(handle: &PeerHandle, term: Term, to: u64) -> Result<(), String> {
-    eventually("the target answers", || {
-        let (sender, receiver) = mpsc::channel();
-        handle.transfer_leader(term, PeerId(to), Box::new(move |ended| _ = sender.send(ended)));
-        let ended = receiver.recv().unwrap();
-        let is_silent = ended.as_ref().is_err_and(|why| why.contains("has not answered its leader lately"));
-        (!is_silent).then_some(ended)
-    })
+    let (sender, receiver) = mpsc::channel();
+    handle.transfer_leader(term, PeerId(to), Box::new(move |ended| _ = sender.send(ended)));
+    receiver.recv().unwrap()
 }
 
 impl Cluster {
     /// `hosts` hosts without regions.
     pub fn new(hosts: u64) -> Self {
+        clock::start();
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = Self {
             net: Arc::default(),
@@ -113,9 +113,10 @@ impl Cluster {
         cluster
     }
 
-    /// Like [`Self::new`], for tests that count on one leader: its term, its lease and its transfers outlast a stall of some seconds.
+    /// Like [`Self::new`], on real threads, for tests that count on one leader: its term and its lease outlast a stall of some seconds.
     /// Replacing a lost leader takes as long.
     pub fn steady(hosts: u64) -> Self {
+        clock::use_threads();
         let mut cluster = Self::new(0);
         cluster.timing.election_ticks *= 10;
         cluster.timing.support.period *= 10;
@@ -170,6 +171,8 @@ impl Cluster {
         self.net.detach(host);
         let node = self.nodes.remove(&host).unwrap();
         node.host.shutdown();
+        // A simulated host holds the lock of its directory until the runtime has dropped its task.
+        clock::sleep(POLL_INTERVAL);
     }
 
     /// Whether the state machine of region 1 on `host` was told of `event`, even if the peer is gone by now.
@@ -220,6 +223,15 @@ impl Cluster {
         eventually(&format!("{key} = {value} on {host}"), || {
             (self.get(host, key).as_deref() == Some(value)).then_some(())
         });
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        // Simulated hosts do not stop when they are dropped.
+        while let Some(&host) = self.nodes.keys().next() {
+            self.stop(host);
+        }
     }
 }
 

@@ -3,7 +3,6 @@
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc;
 use std::time::Duration;
 
 use braid_proto::id::{PeerId, RegionId, StoreId};
@@ -13,7 +12,7 @@ use prost::Message as _;
 use raft::eraftpb::MessageType;
 
 use super::changes::voters;
-use super::cluster::{Cluster, eventually, propose, region};
+use super::cluster::{Cluster, eventually, mpsc, propose, region};
 use super::kv::{Event, Kv, assert_indexed};
 use super::net::{dismisses, is};
 use super::splits::{spec, split};
@@ -27,7 +26,10 @@ use crate::{Outcome, PeerChange, recover};
 
 /// A region with voters 1, 2, 3 and an up-to-date learner on host 4.
 fn with_learner(lonely: Duration) -> Cluster {
-    let mut cluster = Cluster::new(0);
+    with_learner_in(Cluster::new(0), lonely)
+}
+
+fn with_learner_in(mut cluster: Cluster, lonely: Duration) -> Cluster {
     cluster.timing.lonely = lonely;
     (1..=4).for_each(|host| cluster.start(host));
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
@@ -51,7 +53,7 @@ fn assert_destroyed(cluster: &Cluster, host: u64) {
 
 #[test]
 fn a_peer_that_applies_its_own_removal_is_destroyed() {
-    let cluster = with_learner(NEVER);
+    let cluster = with_learner_in(Cluster::steady(0), NEVER);
     let (leader, handle, term) = cluster.leader(1);
     // The leader commits the removal, but does not apply it. So it continues to tell the learner what is committed.
     let machine = Arc::clone(&cluster.nodes[&leader].kv.regions.get(&1).unwrap());

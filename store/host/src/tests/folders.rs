@@ -9,7 +9,7 @@ use braid_proto::id::ClusterId;
 use braid_proto::pb::Domain;
 use prost::Message as _;
 
-use super::cluster::{Cluster, region};
+use super::cluster::{Cluster, clock, region};
 use super::kv::Kv;
 use super::net::Port;
 use crate::config::HostConfig;
@@ -18,6 +18,7 @@ use crate::{Host, OpenError, begin_use, is_used, owner};
 
 /// A stopped host with one region and some data.
 fn stopped() -> Cluster {
+    clock::use_threads();
     let mut cluster = Cluster::new(1);
     cluster.create(&[region(1, "", "", &[1])]);
     (0..50).for_each(|n| cluster.put(1, &format!("k{n}"), "value"));
@@ -78,6 +79,7 @@ fn empty_folders_of_the_engines_are_no_sign_of_use() {
 
 #[test]
 fn a_folder_in_use_is_refused() {
+    clock::use_threads();
     let cluster = Cluster::new(1);
     let text = refusal(&cluster, cluster.config(1));
     assert!(text.contains("in use by another running process"), "{text}");
@@ -98,6 +100,7 @@ fn a_damaged_ident_is_refused() {
 /// Otherwise they would take more space every day, until the next start.
 #[test]
 fn the_engines_own_messages_take_a_limited_space() {
+    clock::use_threads();
     let cluster = Cluster::new(1);
     let files = fs::read_dir(cluster.folder(1).join("kv")).unwrap().map(|file| file.unwrap().path());
     let options =

@@ -4,14 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc;
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 use raft::eraftpb::MessageType;
 
 use super::changes::{ask, stuck_in_the_middle};
-use super::cluster::{Cluster, eventually, region};
+use super::cluster::{Cluster, clock, eventually, mpsc, region};
 use super::kv::assert_indexed;
 use super::net::is;
 use crate::{ChangeRefused, Changed, LEAP, PeerChange, PeerHandle};
@@ -92,6 +91,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn after_a_crash_it_is_in_the_log_or_is_asked_for_again() {
+    clock::use_threads();
     let mut cluster = Cluster::three();
     cluster.put(1, "k", "v");
     cluster.await_value(1, "k", "v");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use braid_proto::id::Term;
 use raft::eraftpb::MessageType;
 
-use super::cluster::{Cluster, eventually, propose, region, timing, transfer};
+use super::cluster::{Cluster, eventually, mpsc, propose, region, timing, transfer};
 use super::net::is;
 use crate::Outcome;
 use crate::config::Timing;
@@ -15,11 +15,7 @@ use crate::support::{Now, SupportConfig};
 
 #[test]
 fn an_idle_leader_keeps_its_lease_and_hardly_speaks() {
-    let mut cluster = Cluster::new(0);
-    // Long enough for a busy machine.
-    cluster.timing.support.period = Duration::from_secs(4);
-    (1..=3).for_each(|host| cluster.start(host));
-    cluster.create(&[region(1, "", "", &[1, 2, 3])]);
+    let cluster = Cluster::three();
     cluster.put(1, "k", "v");
     let (_, handle, term) = cluster.leader(1);
     eventually("the lease", || handle.lease(term).then_some(()));
@@ -112,7 +108,7 @@ fn hosts_with_different_election_timeouts_never_have_two_leases() {
 
 #[test]
 fn no_transfer_begins_to_a_host_that_has_fallen_silent_beside_a_resting_leader() {
-    let mut cluster = Cluster::steady_three();
+    let mut cluster = Cluster::three();
     cluster.put(1, "k", "v");
     let (leader, handle, term) = cluster.leader(1);
     let to = leader % 3 + 1;
@@ -121,7 +117,7 @@ fn no_transfer_begins_to_a_host_that_has_fallen_silent_beside_a_resting_leader()
     eventually("contact", || is_heard(&cluster).then_some(()));
     cluster.stop(to);
     eventually("silence", || (!is_heard(&cluster)).then_some(()));
-    let (sender, receiver) = std::sync::mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     handle.transfer_leader(term, braid_proto::id::PeerId(10 + to), Box::new(move |ended| _ = sender.send(ended)));
     assert!(receiver.recv().unwrap().unwrap_err().contains("has not answered"));
     eventually("the lease of the same term", || handle.lease(term).then_some(()));
@@ -170,12 +166,12 @@ fn a_target_that_hears_late_of_its_transfer_breaks_no_lease() {
     let to = leader % 3 + 1;
     cluster.await_value(to, "k", "v");
     cluster.net.delay(MessageType::MsgTimeoutNow);
-    let asked = handle.clone();
-    let ended = std::thread::spawn(move || transfer(&asked, term, 10 + to));
+    let (sender, ended) = mpsc::channel();
+    handle.transfer_leader(term, braid_proto::id::PeerId(10 + to), Box::new(move |ended| _ = sender.send(ended)));
     eventually("the message is held back", || (cluster.net.late() > 0).then_some(()));
     // The target stays in the old term, for which the message is valid, while the leader begins a new one.
     cluster.net.isolate(to);
-    assert!(ended.join().unwrap().is_err());
+    assert!(ended.recv().unwrap().is_err());
     eventually("a lease in a later term", || (handle.term() > term && handle.lease(handle.term())).then_some(()));
     cluster.net.heal();
     cluster.net.deliver_late();
@@ -240,7 +236,7 @@ fn a_restarted_follower_does_not_vote_against_a_lease_it_has_forgotten() {
 #[test]
 fn a_peer_that_voted_before_a_restart_keeps_still_even_if_its_region_is_created_after_it() {
     let mut cluster = Cluster::new(0);
-    // Long enough for a busy machine.
+    // Longer than an election timeout.
     cluster.timing.support.period = Duration::from_secs(2);
     (1..=2).for_each(|host| cluster.start(host));
     let shared = region(1, "", "", &[1, 2]);

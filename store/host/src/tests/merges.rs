@@ -1,7 +1,6 @@
 //! Merges of regions, with replicas that lag, hosts that stop, and merges that are cancelled.
 
 use std::sync::atomic::Ordering;
-use std::sync::mpsc;
 use std::time::Duration;
 
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
@@ -9,7 +8,7 @@ use braid_proto::pb::{Peer, Region, RegionEpoch};
 use raft::eraftpb::{Entry, MessageType};
 
 use super::changes::ask;
-use super::cluster::{Cluster, eventually, propose, region, timing};
+use super::cluster::{Cluster, eventually, mpsc, propose, region, timing};
 use super::kv::{Event, Kv, assert_indexed, merge_row};
 use super::net::is;
 use crate::log::{LogOp, LogWrite};
@@ -126,7 +125,7 @@ fn log_of(cluster: &Cluster, host: u64, region: u64) -> bool {
 #[test]
 fn either_neighbour_takes_in_the_other_one() {
     for (source, target, version) in [(2, 1, 3), (1, 2, 3)] {
-        let mut cluster = steady_two();
+        let mut cluster = two();
         let before = cluster.leader(target);
         eventually("the target's lease", || before.1.lease(before.2).then_some(()));
         let last = cluster.handle(1, source).unwrap();

@@ -1,4 +1,4 @@
-//! A network between hosts in one process. Frames arrive at once, on the sender's thread; each snapshot has a thread of its own.
+//! A network between hosts in one process. Frames arrive at once, on the sender's thread; each snapshot has its own thread or task.
 
 use std::collections::HashMap;
 use std::fs;
@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use braid_proto::pb::{RaftFrame, RaftMessage};
+use braid_world::world;
 use parking_lot::{Mutex, RwLock};
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -148,7 +149,7 @@ impl Transport for Port {
         let fail = self.0.snapshots_to_fail.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| n.checked_sub(1));
         let inbound = self.0.inbound_of(frame.from_host, frame.to_host).filter(|_| fail.is_err());
         let net = Arc::clone(&self.0);
-        std::thread::spawn(move || {
+        let deliver = move || {
             let Some(inbound) = inbound else { return done(Err("not reachable".to_owned())) };
             let number = net.number.fetch_add(1, Ordering::AcqRel);
             let dir = inbound.snapshot_dir().join(format!("in-{}-{number}", frame.to_host));
@@ -165,7 +166,11 @@ impl Transport for Port {
             net.snapshots_sent.fetch_add(1, Ordering::AcqRel);
             inbound.receive_snapshot(frame, dir);
             done(Ok(()));
-        });
+        };
+        match world::is_simulated() {
+            true => drop(world::off_thread(deliver)),
+            false => drop(std::thread::spawn(deliver)),
+        }
     }
 }
 

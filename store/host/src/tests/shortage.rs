@@ -9,7 +9,7 @@ use crate::support::Now;
 
 /// Three hosts with the same data: the leader, then the followers.
 fn three() -> (Cluster, [u64; 3]) {
-    let cluster = Cluster::steady_three();
+    let cluster = Cluster::three();
     cluster.put(1, "before", "v");
     (1..=3).for_each(|host| cluster.await_value(host, "before", "v"));
     let leader = cluster.leader(1).0;

@@ -6,16 +6,13 @@ use std::time::Duration;
 
 use braid_proto::id::Term;
 
-use super::cluster::{Cluster, eventually, propose, region, transfer};
+use super::cluster::{Cluster, clock, eventually, mpsc, propose, region, transfer};
 use crate::support::Now;
 use crate::{Outcome, PeerHandle, SplitSpec};
 
-/// Three hosts with one region that has a value and sleeps on all of them. Support lasts long enough for a busy machine.
+/// Three hosts with one region that has a value and sleeps on all of them.
 fn asleep() -> (Cluster, u64, PeerHandle, Term) {
-    let mut cluster = Cluster::new(0);
-    cluster.timing.support.period = Duration::from_secs(2);
-    (1..=3).for_each(|host| cluster.start(host));
-    cluster.create(&[region(1, "", "", &[1, 2, 3])]);
+    let cluster = Cluster::three();
     cluster.put(1, "k", "v");
     (1..=3).for_each(|host| cluster.await_value(host, "k", "v"));
     let (leader, handle, term) = cluster.leader(1);
@@ -65,7 +62,7 @@ fn a_proposal_wakes_the_leader_and_its_entries_the_followers() {
 #[test]
 fn a_question_wakes_the_leader() {
     let (cluster, _, handle, term) = asleep();
-    let (sender, receiver) = std::sync::mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     handle.confirm_leadership(term, Box::new(move |yes| sender.send(yes).unwrap()));
     assert!(receiver.recv().unwrap());
     all_asleep(&cluster, 1);
@@ -79,7 +76,7 @@ fn a_transfer_and_a_split_wake_the_leader() {
     let (now_leads, handle, term) = cluster.leader(1);
     assert_eq!(now_leads, to);
     all_asleep(&cluster, 1);
-    let (sender, receiver) = std::sync::mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let spec = SplitSpec { key: "m".into(), child_id: braid_proto::id::RegionId(2), child_peer_ids: vec![21, 22, 23] };
     handle.propose_split(term, spec, Box::new(move |outcome| sender.send(outcome).unwrap()));
     assert_eq!(receiver.recv().unwrap(), Outcome::Applied);
@@ -167,8 +164,6 @@ fn a_store_that_is_down_keeps_nobody_awake_and_is_told_what_it_missed() {
 #[test]
 fn long_sleep_makes_nobody_look_down() {
     let mut cluster = Cluster::new(0);
-    // Both are longer than a stall of the disk, during which a follower really is silent.
-    cluster.timing.support.period = Duration::from_secs(4);
     cluster.timing.peer_down = Duration::from_secs(4);
     (1..=3).for_each(|host| cluster.start(host));
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
@@ -187,6 +182,7 @@ fn long_sleep_makes_nobody_look_down() {
 
 #[test]
 fn a_stall_of_everything_costs_no_leader() {
+    clock::use_threads();
     const REGIONS: u64 = 60;
     let mut cluster = Cluster::new(0);
     cluster.timing.support.period = Duration::from_millis(600);

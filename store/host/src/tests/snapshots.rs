@@ -4,13 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use braid_proto::pb::{Peer, Region, SnapshotFile, SnapshotManifest};
 use braid_scripts::dice::Dice;
 use rocksdb::{Options, SstFileWriter};
 
-use super::cluster::{Cluster, eventually, get, region};
+use super::cluster::{Cluster, clock, eventually, get, region};
 use super::kv::{CF, Event, INDEX, Kv, assert_indexed, niceness};
 use crate::log::{LogOp, LogWrite};
 use crate::mail::SnapshotDir;
@@ -97,6 +97,7 @@ fn a_host_too_far_behind_catches_up_by_snapshot() {
 /// On a busy machine, an installation with low priority would keep all writes of its store waiting.
 #[test]
 fn only_the_creation_of_a_raft_snapshot_gives_way_to_other_threads() {
+    clock::use_threads();
     let mut cluster = Cluster::three();
     fall_behind(&mut cluster);
     cluster.start(3);
@@ -153,7 +154,7 @@ fn a_leader_that_cannot_read_its_data_says_so_and_tries_less_and_less_often() {
     let machine = Arc::clone(&cluster.nodes[&leader].kv.regions.get(&1).unwrap());
     let failures = || machine.events.lock().iter().filter(|event| **event == Event::Damaged).count();
     eventually("the machine is told", || (failures() > 0).then_some(()));
-    let begun = Instant::now();
+    let begun = tokio::time::Instant::now();
     eventually("four more tries", || (failures() > 4).then_some(()));
     assert!(begun.elapsed() >= cluster.timing.tick * (2 + 4 + 8), "{:?}", begun.elapsed());
     let failed = handle.failed_snapshots();
@@ -167,6 +168,7 @@ fn a_leader_that_cannot_read_its_data_says_so_and_tries_less_and_less_often() {
 
 #[test]
 fn a_raft_snapshot_that_has_arrived_does_not_wait_behind_those_that_are_made() {
+    clock::use_threads();
     let mut cluster = Cluster::new(0);
     cluster.keep_entries = 20;
     cluster.start(2);

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc;
 
 use braid_proto::id::RegionId;
 use raft::eraftpb::MessageType;
 
-use super::cluster::{Cluster, eventually, region, transfer};
+use super::cluster::{Cluster, clock, eventually, mpsc, region, transfer};
 use super::kv::{Event, assert_indexed};
 use super::net::is;
 use super::snapshots::truncated;
@@ -74,7 +73,7 @@ fn both_halves_go_on_while_proposals_keep_coming() {
 
 #[test]
 fn wrong_splits_are_refused_and_cost_no_lease() {
-    let cluster = Cluster::steady_three();
+    let cluster = Cluster::three();
     let (_, handle, term) = cluster.leader(1);
     eventually("the lease", || handle.lease(term).then_some(()));
     assert_eq!(split(&handle, SplitSpec { child_peer_ids: vec![1], ..spec("m", 2) }), Outcome::Dropped);
@@ -87,7 +86,11 @@ fn wrong_splits_are_refused_and_cost_no_lease() {
 
 #[test]
 fn the_lease_is_not_renewed_while_a_split_is_under_way() {
-    let cluster = Cluster::three();
+    let mut cluster = Cluster::steady(0);
+    // The lease must expire before the blocked thread makes the host unfit to lead.
+    cluster.timing.support = super::cluster::timing().support;
+    (1..=3).for_each(|host| cluster.start(host));
+    cluster.create(&[region(1, "", "", &[1, 2, 3])]);
     let (leader, handle, term) = cluster.leader(1);
     eventually("the lease", || handle.lease(term).then_some(()));
     let (sender, receiver) = mpsc::channel();
@@ -170,6 +173,7 @@ fn a_host_that_missed_the_split_and_its_log_takes_two_snapshots() {
 
 #[test]
 fn a_vote_request_that_is_faster_than_the_split_is_not_lost() {
+    clock::use_threads();
     let mut cluster = Cluster::new(0);
     // A lost vote request is repeated after an election timeout, so that is made long.
     cluster.timing.election_ticks = 12_000;
@@ -204,6 +208,7 @@ fn a_vote_request_that_is_faster_than_the_split_is_not_lost() {
 
 #[test]
 fn creation_and_messages_of_the_same_region_do_not_fight() {
+    clock::use_threads();
     for round in 0..10 {
         let cluster = Cluster::new(3);
         let new = region(1, "", "", &[1, 2, 3]);
@@ -223,7 +228,7 @@ fn creation_and_messages_of_the_same_region_do_not_fight() {
 
 #[test]
 fn a_transfer_moves_leadership_and_refuses_what_cannot_work() {
-    let cluster = Cluster::steady_three();
+    let cluster = Cluster::three();
     cluster.put(1, "k", "v");
     let (leader, handle, term) = cluster.leader(1);
     let to = leader % 3 + 1;
@@ -240,7 +245,7 @@ fn a_transfer_moves_leadership_and_refuses_what_cannot_work() {
 
 #[test]
 fn a_lagging_target_is_refused() {
-    let cluster = Cluster::steady_three();
+    let cluster = Cluster::three();
     let (leader, handle, term) = cluster.leader(1);
     let behind = leader % 3 + 1;
     cluster.net.filter(Box::new(move |_, to, message| to != behind || !is(message, MessageType::MsgAppend)));
@@ -256,7 +261,7 @@ fn a_lagging_target_is_refused() {
 
 #[test]
 fn a_target_that_does_not_hear_the_word_is_told_again() {
-    let cluster = Cluster::steady_three();
+    let cluster = Cluster::three();
     cluster.put(1, "before", "v");
     let (leader, handle, term) = cluster.leader(1);
     let to = leader % 3 + 1;

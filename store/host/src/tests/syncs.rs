@@ -1,12 +1,12 @@
 //! While the database's syncs hang, regions go on, and only the steps wait that must follow a sync.
 
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::Peer;
 use parking_lot::RwLock;
 
-use super::cluster::{Cluster, eventually, region};
+use super::cluster::{Cluster, eventually, mpsc, region};
 use crate::memory::MemoryDisk;
 use crate::{Outcome, PeerChange, SplitSpec};
 

@@ -1,11 +1,11 @@
 //! Hosts with several raft workers and apply threads. Of two, regions 1 and 2 have different ones.
 
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::id::RegionId;
 
-use super::cluster::{Cluster, eventually, propose, region, transfer};
+use super::cluster::{Cluster, clock, eventually, mpsc, propose, region, transfer};
 use crate::Outcome;
 use crate::fitness::Part;
 use crate::mail::Mail;
@@ -22,6 +22,7 @@ fn regions_are_spread_evenly_whatever_the_distance_between_their_ids() {
 
 #[test]
 fn an_apply_thread_that_hangs_stops_no_other_and_is_noticed() {
+    clock::use_threads();
     let cluster = Cluster::new(1);
     cluster.create(&[region(1, "", "m", &[1]), region(2, "m", "", &[1])]);
     let (node, (_, handle, term)) = (&cluster.nodes[&1], cluster.leader(1));
@@ -38,6 +39,7 @@ fn an_apply_thread_that_hangs_stops_no_other_and_is_noticed() {
 
 #[test]
 fn the_leaders_of_any_worker_that_hangs_are_replaced() {
+    clock::use_threads();
     for id in [1, 2] {
         let cluster = Cluster::new(3);
         cluster.create(&[region(id, "", "", &[1, 2, 3])]);

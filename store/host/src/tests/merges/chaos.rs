@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use braid_scripts::dice::Dice;
 
 use super::*;
+use crate::tests::cluster::clock;
 
 #[derive(Default)]
 struct Counts {
@@ -147,6 +148,7 @@ fn every_key_stays_in_one_place_while_regions_split_merge_and_move() {
 }
 
 fn run(seed: u64) -> Counts {
+    clock::use_threads();
     let mut cluster = Cluster::new(0);
     cluster.timing.lonely = Duration::from_secs(2);
     cluster.keep_entries = 30;
