@@ -194,6 +194,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_covers_what_was_said_and_soon_what_happened_elsewhere() {
+        braid_test_clock::ignore_stalls();
         let (seen, counter, numbers) = start();
         counter.newest.store(10, Ordering::SeqCst);
         assert_eq!((seen.floor(&numbers).await, seen.compacted()), (10, 5), "the first one asks");

@@ -1,5 +1,5 @@
 //! Runs a proxy in front of a [`World`]: a placement server on loopback with routes, numbers and heartbeats, the stores
-//! in the proxy's process or behind connections.
+//! in the proxy's process or behind connections. Stalls of the machine do not advance the proxy's clock.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -29,7 +29,6 @@ use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::client::Client;
-use crate::clock;
 use crate::feeds;
 use crate::process::Process;
 use crate::world::World;
@@ -68,9 +67,8 @@ impl Cluster {
         cluster
     }
 
-    /// All stores in the proxy's process; requests are tried only for `timeout`. Stalls of the machine do not count.
+    /// All stores in the proxy's process; requests are tried only for `timeout`.
     pub async fn impatient(timeout: Duration) -> Self {
-        clock::ignore_stalls();
         let configure = |config: &mut ProxyConfig| config.request_timeout = timeout;
         Self::start(World::new(&[]), &[1, 2, 3], HashMap::new(), configure).await
     }
@@ -97,6 +95,7 @@ impl Cluster {
         configure: impl FnOnce(&mut ProxyConfig),
         before: impl FnOnce(&mut Process),
     ) -> Self {
+        braid_test_clock::ignore_stalls();
         let placement = Arc::new(FakePlacement {
             world: Arc::clone(&world),
             remote,

@@ -149,16 +149,11 @@ async fn a_defragmentation_names_the_store_that_stays_full() {
     let full = pb::FullStore { store_id: 7, peer_addr: "n7:2380".to_owned(), ..pb::FullStore::default() };
     cluster.placement.word.lock().full = vec![full];
     let mut client = MaintenanceClient::new(cluster.channel().await);
-    // It ends 100 ms before the client's own time: a busy machine may need another attempt.
-    for attempt in 1.. {
-        let mut request = tonic::Request::new(DefragmentRequest {});
-        request.set_timeout(Duration::from_millis(2_100));
-        let status = client.defragment(request).await.expect_err("there is no room");
-        if status.code() == Code::ResourceExhausted {
-            return assert!(status.message().contains("still full (s7 at n7:2380)"), "{status}");
-        }
-        assert!(attempt < 5, "{status}");
-    }
+    let mut request = tonic::Request::new(DefragmentRequest {});
+    request.set_timeout(Duration::from_millis(2_100));
+    let status = client.defragment(request).await.expect_err("there is no room");
+    assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+    assert!(status.message().contains("still full (s7 at n7:2380)"), "{status}");
 }
 
 #[tokio::test]

@@ -10,7 +10,6 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::client::{Client, fails_as, mod_is, put_op, range, range_op};
-use crate::clock;
 use crate::cluster::Cluster;
 use crate::world::Script;
 
@@ -169,7 +168,6 @@ async fn a_full_disk_is_no_space() {
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a request of a client with [`TIMEOUT`] and returns how it failed; asserts that this was in time, but not early.
-/// Needs [`clock::ignore_stalls`].
 async fn in_time<T: std::fmt::Debug>(
     mut client: Client,
     request: impl AsyncFnOnce(&mut Client) -> Result<T, Status>,
@@ -185,7 +183,6 @@ async fn in_time<T: std::fmt::Debug>(
 
 #[tokio::test]
 async fn without_a_leader_the_answer_comes_before_the_clients_deadline() {
-    clock::ignore_stalls();
     let (cluster, client) = warm().await;
     for store in 1..=3 {
         cluster.world.kill(store);
@@ -205,7 +202,6 @@ async fn without_a_leader_the_answer_comes_before_the_clients_deadline() {
 
 #[tokio::test]
 async fn silence_ends_at_the_deadline() {
-    clock::ignore_stalls();
     let (cluster, client) = warm().await;
     for _ in 0..3 {
         cluster.world.script(1, Script::Hang);
@@ -305,7 +301,6 @@ async fn without_a_timeout_of_the_client_the_proxys_own_ends_a_request() {
 
 #[tokio::test]
 async fn a_cluster_that_is_not_ready_times_out_and_then_serves() {
-    clock::ignore_stalls();
     let cluster = Cluster::local(&[]).await;
     cluster.world.set_not_ready("2 of 3 stores have joined");
     let client = cluster.client().await;
@@ -320,7 +315,6 @@ async fn a_cluster_that_is_not_ready_times_out_and_then_serves() {
 
 #[tokio::test]
 async fn a_stale_read_needs_neither_leader_nor_placement() {
-    clock::ignore_stalls();
     let (mut cluster, mut client) = warm().await;
     cluster.kill_placement();
     cluster.world.kill(1);

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use crate::clock;
 use crate::cluster::Cluster;
 use crate::world::World;
 
@@ -119,7 +118,6 @@ async fn a_stream_ends_with_the_reason() {
 
 #[tokio::test]
 async fn a_client_that_names_a_time_waits_no_longer() {
-    clock::ignore_stalls();
     let cluster = Cluster::local(&[]).await;
     let late = json!({"code": 4, "message": "context deadline exceeded"});
     let mut watch = Call::begin(&cluster, "/v3/watch", "grpc-timeout: 300m\r\n").await;
@@ -139,13 +137,11 @@ async fn a_connection_rests_as_long_as_its_client_likes() {
         let mut answer = [0; 512];
         let length = stream.read(&mut answer).await.expect("answered");
         assert!(answer[..length].starts_with(b"HTTP/1.1 200 OK"), "{}", String::from_utf8_lossy(&answer[..length]));
-        tokio::time::pause();
         tokio::time::advance(Duration::from_secs(3600)).await;
         // Every task that is due gets a turn.
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        tokio::time::resume();
     }
 }
 

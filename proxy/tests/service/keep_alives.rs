@@ -16,7 +16,6 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::client::fails_as;
-use crate::clock;
 use crate::cluster::{CLUSTER, Cluster, MEMBER};
 use crate::world::{Script, World};
 
@@ -156,7 +155,6 @@ async fn what_a_client_repeats_builds_no_queue_and_is_answered() {
 
 #[tokio::test]
 async fn a_lost_region_ends_no_lease_of_others() {
-    clock::ignore_stalls();
     let cluster = spread(|config| config.request_timeout = Duration::from_millis(300)).await;
     let leases = || (1..=500).chain(1_001..=1_500).chain(2_001..=2_500);
     leases().for_each(|id| cluster.world.grant(id, 10));
@@ -276,7 +274,6 @@ async fn keep_alives_follow_their_region() {
 
 #[tokio::test]
 async fn a_stream_without_a_living_lease_ends_with_the_error() {
-    clock::ignore_stalls();
     let cluster = spread(|config| config.request_timeout = Duration::from_millis(200)).await;
     cluster.world.grant(1, 10);
     let mut stream = KeepAlive::open(&cluster).await;

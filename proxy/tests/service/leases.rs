@@ -212,7 +212,7 @@ async fn new_leases_are_spread_over_the_regions_that_are_well() {
     }
 }
 
-/// A request of a client that waits for longer than a busy machine takes to find a region lost.
+/// A request of a client that waits for longer than it takes to find a region lost.
 fn within<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(Duration::from_secs(10));

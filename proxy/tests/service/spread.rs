@@ -15,7 +15,6 @@ use tokio::sync::oneshot;
 use tonic::Code;
 
 use crate::client::{fails, fails_as, keys, mod_is, put_op, range, range_op, revision};
-use crate::clock;
 use crate::cluster::Cluster;
 use crate::world::Script;
 
@@ -271,7 +270,6 @@ async fn a_read_before_the_decision_says_that_there_are_locks() {
 async fn a_transaction_succeeds_on_a_very_slow_store() {
     let cluster = Cluster::local(&["h"]).await;
     let mut client = cluster.client().await;
-    clock::ignore_stalls();
     for _ in 0..100 {
         cluster.world.script(2, Script::Slow(Duration::from_millis(800)));
     }
@@ -295,7 +293,6 @@ async fn an_unknown_decision_is_told_and_never_made_again() {
 #[tokio::test]
 async fn a_large_delete_counts_instead_of_listing() {
     // A slow transaction would also send signs of life.
-    clock::ignore_stalls();
     let cluster = Cluster::local(&["k2", "k4"]).await;
     let mut client = cluster.client().await;
     for n in 0..5_000 {
@@ -348,7 +345,6 @@ async fn a_transaction_may_show_more_than_it_may_write() {
 #[tokio::test]
 async fn a_large_delete_costs_only_a_transaction_that_comes_to_it() {
     // The proxy gives its guess only 50 ms, and each read here walks all keys.
-    clock::ignore_stalls();
     let cluster = Cluster::local(&["k", "x"]).await;
     let mut client = cluster.client().await;
     for n in 0..70_000 {

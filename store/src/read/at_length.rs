@@ -111,7 +111,7 @@ async fn elsewhere<T: Send + 'static>(
         };
         let _wait = trace::wait(Phase::Throttle);
         if now >= until || !budget.may_fit(bytes) || timeout_at(until, room).await.is_err() {
-            let result = Some(region_response::Result::Error(budget.refusal()));
+            let result = Some(region_response::Result::Error(budget.shortage()));
             return Err(RegionResponse { result, phases: None }.into());
         }
     }
@@ -186,6 +186,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_caller_of_a_long_read_hears_that_it_takes_longer() {
+        braid_test_clock::ignore_stalls();
         let (end, ended) = mpsc::channel::<()>();
         let (sender, receiver) = mpsc::channel();
         let late = in_time(Duration::from_millis(50), move || {
@@ -202,6 +203,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_long_read_keeps_its_place_until_it_ends() {
+        braid_test_clock::ignore_stalls();
         static ONE: Semaphore = Semaphore::const_new(1);
         let (end, ended) = mpsc::channel::<()>();
         let first = in_a_place(&ONE, Duration::from_millis(50), move || _ = ended.recv(), world::off_thread);

@@ -46,6 +46,7 @@ mod tests {
 
     #[tokio::test]
     async fn changes_that_placement_waits_for_are_not_given_up_before() {
+        braid_test_clock::ignore_stalls();
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let urls = [Url::of_address(hangs.local_addr().unwrap().to_string())];
         let connection = || Connection::to(&urls, Duration::from_millis(300));

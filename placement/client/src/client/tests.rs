@@ -36,6 +36,7 @@ impl Member {
         script: impl Fn() -> Option<Result<PlacementHeader, Status>> + Send + Sync + 'static,
         takes: Duration,
     ) -> (Self, String) {
+        braid_test_clock::ignore_stalls();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let member = Member { script: Arc::new(script), calls: Arc::default(), takes };
@@ -139,6 +140,7 @@ const SHORT: Duration = BACKOFF.pause().saturating_mul(1 + 2 + 4 + 8);
 
 /// An address where nobody listens.
 async fn nowhere() -> String {
+    braid_test_clock::ignore_stalls();
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string()
 }
 

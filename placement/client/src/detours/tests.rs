@@ -40,6 +40,7 @@ async fn port() -> (TcpListener, String) {
 }
 
 async fn detours() -> (Arc<Detours>, String) {
+    braid_test_clock::ignore_stalls();
     let ((listener, member), detours) = (port().await, Arc::<Detours>::default());
     tokio::spawn(Server::builder().serve_with_incoming(Member, TcpIncoming::from(listener)));
     detours.know(std::slice::from_ref(&member));

@@ -105,6 +105,7 @@ fn refusal(request: &NumberRequest, refusal: Refusal) -> NumberAnswer {
 }
 
 fn client(addresses: &[&str], local: Option<Script>, request_timeout: Duration) -> Arc<Numbers> {
+    braid_test_clock::ignore_stalls();
     let placement = PlacementClient::new(addresses.iter().map(|&address| address.to_owned()).collect());
     let local = local.map(|script| Arc::new(Local(script)) as Arc<dyn NumberService>);
     let answer_timeout = Duration::from_millis(200);
@@ -122,7 +123,7 @@ async fn answer_to(answer: oneshot::Receiver<Result<Block, NumberError>>) -> Res
     tokio::time::timeout(WAIT_TIMEOUT, answer).await.expect("an answer in time").expect("an answer")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_local_sequencer_answers_before_request_returns() {
     let counter = Counter::new(3, 100);
     let numbers = client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), WAIT_TIMEOUT);
@@ -135,7 +136,7 @@ async fn a_local_sequencer_answers_before_request_returns() {
     assert_eq!(ask(&numbers, 0).try_recv().unwrap().unwrap().base, 102);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_callback_may_ask_again_for_ever_and_does_not_grow_the_stack() {
     fn chain(numbers: Arc<Numbers>, left: u32, end: oneshot::Sender<i64>) {
         let again = Arc::clone(&numbers);
@@ -212,7 +213,7 @@ async fn order_holds(numbers: Arc<Numbers>) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_leader_switch_in_the_middle_loses_and_repeats_nothing() {
     let (old, new) = (Counter::new(1, 0), Counter::new(2, 10_000));
     let new_address = Arc::new(Mutex::new(String::new()));
@@ -248,7 +249,7 @@ async fn a_leader_switch_in_the_middle_loses_and_repeats_nothing() {
     assert_eq!(numbers.heard(), (2, 10_100));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_lost_answer_is_repeated_and_gets_the_same_block() {
     let counter = Counter::new(1, 0);
     let lost = AtomicBool::new(false);
@@ -269,7 +270,7 @@ async fn a_lost_answer_is_repeated_and_gets_the_same_block() {
     assert_eq!(seen[0], seen[1]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_dead_leader_is_left_for_another_member() {
     let (old, new) = (Counter::new(1, 0), Counter::new(2, 500));
     let old_member = Member::start(move |request| Some(old.answer(request))).await;
@@ -282,7 +283,7 @@ async fn a_dead_leader_is_left_for_another_member() {
 }
 
 /// N6: at the deadline waiting callers get an error, and the numbers in a later answer are never used.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn past_the_deadline_callers_are_told_and_the_next_request_has_its_own_answer() {
     let counter = Counter::new(1, 0);
     let mute = Arc::new(AtomicBool::new(true));
@@ -303,7 +304,7 @@ async fn past_the_deadline_callers_are_told_and_the_next_request_has_its_own_ans
     assert_eq!(block.base, 4, "the four numbers of the first request are a hole, and are not used");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn nobody_there_is_an_error_in_time() {
     // A port that was free a moment ago.
     let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
@@ -314,7 +315,7 @@ async fn nobody_there_is_an_error_in_time() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn refusals_with_a_reason_reach_the_caller() {
     let stale = |request: &NumberRequest| Some(refusal(request, Refusal::Stale("for another cluster".into())));
     let numbers = client(&["127.0.0.1:1"], Some(Arc::new(stale)), WAIT_TIMEOUT);
@@ -327,7 +328,7 @@ async fn refusals_with_a_reason_reach_the_caller() {
     assert_eq!(why.to_string(), "no sequencer answered in time: restored from a copy");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_busy_local_sequencer_is_asked_again_and_the_network_is_not() {
     let counter = Counter::new(1, 0);
     let asked = AtomicUsize::new(0);
@@ -345,7 +346,7 @@ async fn a_busy_local_sequencer_is_asked_again_and_the_network_is_not() {
     drop(member);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn leadership_moves_between_this_process_and_another() {
     let (here, there) = (Counter::new(1, 0), Counter::new(2, 100));
     let again = Counter::new(3, 200);
@@ -377,7 +378,7 @@ async fn leadership_moves_between_this_process_and_another() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn stopping_tells_everybody_and_refuses_whoever_comes_later() {
     let member = Member::start(|_| None).await;
     let numbers = client(&[&member.address], None, WAIT_TIMEOUT);
@@ -413,7 +414,7 @@ async fn numbers_that_are_on_their_way_at_a_stop_count_as_holes() {
     assert!(counted.contains("braid_revision_holes_total{cause=\"sequencer_timeout\"} 3\n"), "{counted}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_callback_that_panics_harms_only_itself() {
     let counter = Counter::new(1, 0);
     let member = Member::start(move |request| Some(counter.answer(request))).await;

@@ -32,6 +32,7 @@ impl NumberService for Sequencer {
 }
 
 fn world(answers: bool) -> (Arc<WatchStarts>, Arc<Sequencer>) {
+    braid_test_clock::ignore_stalls();
     let sequencer = Arc::new(Sequencer { counter: AtomicI64::new(41), answers: AtomicBool::new(answers) });
     let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()]));
     let local: Arc<dyn NumberService> = sequencer.clone();

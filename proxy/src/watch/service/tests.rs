@@ -44,6 +44,7 @@ struct Talk {
 }
 
 async fn world(configure: impl FnOnce(&mut Settings)) -> World {
+    braid_test_clock::ignore_stalls();
     let (source, cluster) = (FakeSource::new(), FakeCluster::at(10));
     source.close(10);
     let mut settings = Settings::of(&ProxyConfig::new(braid_proto::id::ClusterId(77), 5, "p1"));

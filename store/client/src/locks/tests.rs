@@ -92,6 +92,7 @@ struct World {
 
 impl World {
     fn new(lines: impl IntoIterator<Item = Line>) -> Self {
+        braid_test_clock::ignore_stalls();
         let store = Arc::new(Store::default());
         store.0.lock().lines.extend(lines);
         // Nothing listens there, and nothing needs to.

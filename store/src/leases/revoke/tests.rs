@@ -54,7 +54,7 @@ fn two_regions() -> World {
     World::new(&["m"], &[("a", LEASE), ("n", LEASE), ("o", 0)])
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn keys_of_one_region_go_by_a_decision_too() {
     let world = World::new(&["m"], &[("a", LEASE), ("b", 0), ("c", LEASE), ("d", 9)]);
     assert_eq!(world.revoke(&[("a", "b"), ("c", "e")]).await, 101);
@@ -62,7 +62,7 @@ async fn keys_of_one_region_go_by_a_decision_too() {
     assert_eq!(world.keys(), ["b", "d"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_answer_that_is_lost_is_asked_for_again() {
     let world = World::new(&[], &[("a", LEASE)]);
     world.on("keys", |state, request| {
@@ -89,7 +89,7 @@ async fn nothing_is_deleted_unless_the_revocation_is_confirmed_under_the_locks()
     assert_eq!(world.keys(), ["a", "n", "o"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn keys_of_several_regions_go_at_one_revision() {
     let world = World::new(&["m", "t"], &[("a", LEASE), ("b", 0), ("c", LEASE), ("n", LEASE), ("o", 9), ("z", LEASE)]);
     assert_eq!(world.revoke(&[("a", "d"), ("m", "")]).await, 101);
@@ -153,7 +153,7 @@ async fn a_revocation_that_is_held_up_passes_its_turn_on() {
     assert_eq!(world.keys(), ["o"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn once_a_term_is_known_all_is_locked_at_once() {
     let world = two_regions();
     world.revoke(&[("", "")]).await;
@@ -165,7 +165,7 @@ async fn once_a_term_is_known_all_is_locked_at_once() {
     assert_eq!(world.keys(), ["o"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn where_nothing_is_attached_nothing_is_locked() {
     let world = World::new(&["m"], &[("a", 0), ("n", 9)]);
     world.on("keys", |state, _| {
@@ -178,7 +178,7 @@ async fn where_nothing_is_attached_nothing_is_locked() {
     assert_eq!(world.revoke(&[]).await, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_region_without_keys_is_closed_and_not_locked() {
     let world = World::new(&["m", "t"], &[("a", LEASE), ("z", LEASE)]);
     assert_eq!(world.revoke(&[("", "")]).await, 101);
@@ -187,7 +187,7 @@ async fn a_region_without_keys_is_closed_and_not_locked() {
     assert_eq!(world.keys(), [""; 0]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_region_with_more_than_an_entry_takes_wipes_its_own_keys() {
     let world = World::new(&[], &[("a", 0), ("b", LEASE), ("c", 9), ("d", LEASE), ("e", 0)]);
     world.state().keys_named_max = 1;
@@ -196,7 +196,7 @@ async fn a_region_with_more_than_an_entry_takes_wipes_its_own_keys() {
     assert_eq!(world.keys(), ["a", "c", "e"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn wide_and_listed_regions_are_numbered_in_key_order() {
     let keys = [("a", LEASE), ("n", LEASE), ("o", 0), ("p", LEASE), ("x", 0), ("z", LEASE)];
     let world = World::new(&["m", "t"], &keys);
@@ -207,7 +207,7 @@ async fn wide_and_listed_regions_are_numbered_in_key_order() {
     assert_eq!(world.keys(), ["o", "x"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn values_that_no_answer_holds_are_not_read() {
     let world = two_regions();
     world.on("lock", |_, _| Some(too_large()));
@@ -216,7 +216,7 @@ async fn values_that_no_answer_holds_are_not_read() {
     assert_eq!(world.keys(), ["o"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_region_that_is_split_before_it_is_closed_is_asked_as_two() {
     let world = two_regions();
     world.put("g", LEASE);
@@ -230,7 +230,7 @@ async fn a_region_that_is_split_before_it_is_closed_is_asked_as_two() {
     assert_eq!(world.keys(), ["o"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_region_that_is_split_before_it_is_locked_is_closed_anew() {
     let world = two_regions();
     world.put("g", LEASE);
@@ -246,7 +246,7 @@ async fn a_region_that_is_split_before_it_is_locked_is_closed_anew() {
     assert_eq!(world.locked(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_was_overwritten_before_it_was_locked_stays() {
     let world = two_regions();
     world.put("p", LEASE);
@@ -262,7 +262,7 @@ async fn what_was_overwritten_before_it_was_locked_stays() {
     assert_eq!(world.keys(), ["n", "o"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn where_nothing_is_left_under_the_locks_nothing_is_decided() {
     let world = two_regions();
     world.on("lock", |state, _| {
@@ -276,7 +276,7 @@ async fn where_nothing_is_left_under_the_locks_nothing_is_decided() {
     assert_eq!(world.locked(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_range_that_has_only_the_keys_of_others_left_takes_no_revision() {
     for (overwritten, decisions) in [(&["a", "c"][..], 0), (&["a"][..], 1)] {
         let world = World::new(&["m"], &[("a", LEASE), ("b", 0), ("c", LEASE)]);
@@ -291,7 +291,7 @@ async fn a_range_that_has_only_the_keys_of_others_left_takes_no_revision() {
 }
 
 /// Otherwise two clients that take keys away from both ends could overtake every attempt.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_range_that_has_lost_both_its_ends_is_deleted_under_the_same_lock() {
     let world = World::new(&["m"], &[("a", LEASE), ("b", LEASE), ("c", LEASE)]);
     world.state().keys_named_max = 1;
@@ -303,7 +303,7 @@ async fn a_range_that_has_lost_both_its_ends_is_deleted_under_the_same_lock() {
     assert_eq!((world.locks_asked().len(), world.deleted()), (1, vec![format!("b@{revision}")]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_decision_that_has_happened_is_found_done() {
     let world = two_regions();
     world.on("decide", |state, request| {
@@ -315,7 +315,7 @@ async fn a_decision_that_has_happened_is_found_done() {
     assert_eq!(world.deleted(), ["a@101", "n@101"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_decision_that_is_still_coming_is_called_off() {
     let world = two_regions();
     world.on("decide", |state, request| {
@@ -339,7 +339,7 @@ async fn a_decision_that_is_still_coming_is_called_off() {
     assert_eq!(world.locked(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_decision_that_never_comes_is_made_again() {
     let world = two_regions();
     world.on("decide", |state, _| {
@@ -351,7 +351,7 @@ async fn a_decision_that_never_comes_is_made_again() {
     assert_eq!(world.deleted(), ["a@101", "n@101"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_transaction_that_was_given_up_by_its_primary_begins_again() {
     let world = two_regions();
     world.on("decide", |state, _| {
@@ -364,7 +364,7 @@ async fn a_transaction_that_was_given_up_by_its_primary_begins_again() {
     assert_eq!(world.locked(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn whoever_is_in_the_way_is_waited_for_in_key_order() {
     let world = two_regions();
     world.state().hold("n", other_txn());
@@ -381,7 +381,7 @@ async fn whoever_is_in_the_way_is_waited_for_in_key_order() {
     assert_eq!(world.locked(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_revocation_that_cannot_go_on_says_so_in_time_and_goes_on_later() {
     let world = two_regions();
     world.state().hold("n", other_txn());
@@ -439,7 +439,7 @@ async fn a_long_list_is_not_made_again_while_its_range_is_locked() {
     assert_eq!(world.state().listed, LISTED_KEYS_MAX + 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_knows_no_pages_replaces_those_before() {
     let world = World::new(&["m"], &[("a", LEASE), ("b", LEASE), ("c", LEASE)]);
     world.state().page_keys = Some(2);
@@ -452,7 +452,7 @@ async fn a_leader_that_knows_no_pages_replaces_those_before() {
     assert_eq!(world.locks_asked(), ["r1 lock wait a,b,c"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_error_of_a_region_ends_it() {
     let world = two_regions();
     world.on("keys", |_, _| Some(region_response::Result::Error(error::CORRUPT.into())));
@@ -461,7 +461,7 @@ async fn an_error_of_a_region_ends_it() {
     assert_eq!(world.keys(), ["a", "n", "o"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_region_that_counts_keys_and_names_none_is_not_believed() {
     let world = two_regions();
     let nonsense = AttachedKeysResponse { count: 3, ..AttachedKeysResponse::default() };
@@ -471,7 +471,7 @@ async fn a_region_that_counts_keys_and_names_none_is_not_believed() {
     assert_eq!(world.locks_asked(), [""; 0]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn whoever_drops_it_leaves_no_locks() {
     let world = two_regions();
     world.state().hold("n", other_txn());

@@ -117,6 +117,7 @@ async fn port() -> String {
 }
 
 async fn port_of(service: Arc<dyn RegionService>) -> String {
+    braid_test_clock::ignore_stalls();
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound").to_string();
     let service = RegionStoreServer::new(Port(service)).max_encoding_message_size(usize::MAX);
@@ -135,7 +136,7 @@ fn count(answer: RegionResponse) -> usize {
     range.kvs.len()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_large_answer_comes_and_small_ones_pass_it() {
     let remote = Arc::new(Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default()));
     assert_eq!(count(call(&remote, values(0)).await), 0, "there is a connection");
@@ -155,7 +156,7 @@ async fn a_large_answer_comes_and_small_ones_pass_it() {
     assert!(small.load(Ordering::Relaxed) > 3, "{small:?} small answers came before the large one");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
     let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default());
     for _ in 0..20 {
@@ -171,7 +172,7 @@ async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
     assert_eq!(count(call(&remote, values(3)).await), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_request_ends_at_the_store_when_its_caller_leaves() {
     let (sender, mut begun) = mpsc::unbounded_channel();
     let remote = Remote::new(
@@ -199,7 +200,7 @@ fn too_deep() -> RegionRequest {
     RegionRequest { op: Some(region_request::Op::Txn(txn)), ..RegionRequest::default() }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves() {
     let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default());
     let answer = timeout(LIMIT, call(&remote, too_deep())).await.expect("the connection ends");
@@ -213,7 +214,7 @@ async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves
     timeout(LIMIT, served).await.expect("a new connection");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn an_older_proxy_gets_whole_answers() {
     let channel = braid_common::pool::Peer::at(&port().await).connect().await.expect("a connection");
     let mut client = RegionStoreClient::new(channel).max_decoding_message_size(usize::MAX);

@@ -145,6 +145,7 @@ impl Heir {
 
 /// A region with two replicas, as a proxy knows it: `frozen` leads.
 async fn led_by(frozen: &Frozen) -> (Arc<RegionClient>, Arc<Heir>) {
+    braid_test_clock::ignore_stalls();
     let heir = Arc::new(Heir::default());
     let regions = RegionClient::connect(ClusterId(1), Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()])));
     regions.learn_stores(&[Store { id: FROZEN.0, peer_addr: frozen.serve().await, ..Store::default() }]);
