@@ -10,6 +10,8 @@
 //! 4. Each round begins with another member. It matters which member leads if there are fewer connections than members, so such a row is
 //!    measured equally often at each.
 //! 5. Memory and disk usage are read after loading, at the end, and after the restarts, which come last.
+//!
+//! These long rounds include flushes and compactions, but vary with the machine's speed. `bursts` resolves small differences.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,20 +23,23 @@ use serde::Serialize;
 use crate::cluster::{Binary, Cluster, Setup};
 use crate::keys::{Distribution, KeySpace};
 use crate::loader::Loader;
-use crate::measure::FILLERS;
+use crate::measure::{FILLERS, Measure};
 use crate::progress;
 use crate::report::Report;
 use crate::runner::Plan;
 use crate::watch::ShapeChange;
 use crate::workload::Workload;
 
+mod bursts;
 pub mod chart;
+mod layout;
 mod restart;
 pub mod roles;
 mod row;
 pub mod sizes;
 pub mod table;
 
+pub use bursts::Interval;
 pub use row::{ALL, ALL_KEYS, Row, Work, Yardstick};
 
 /// What to compare.
@@ -47,6 +52,8 @@ pub struct Options {
     /// How the two clusters are set up.
     pub setups: [Setup; 2],
     pub rows: Vec<Row>,
+    /// Measures in alternating bursts, on new clusters in every round.
+    pub bursts: bool,
     /// How often each row is measured on each side, at least.
     pub rounds: usize,
     /// Duration of a measurement; if there is none, it depends on the row.
@@ -68,14 +75,31 @@ pub struct Options {
 impl Options {
     /// Fails before anything is started if a row is impossible.
     pub fn check(&self) -> anyhow::Result<()> {
+        let creates = self.rows.iter().any(|row| row.work == Work::Measure(Measure::Operations(Workload::Create)));
+        for row in &self.rows {
+            if self.bursts {
+                row.burst_workload()?;
+            }
+            let counts_keys = matches!(row.work, Work::Measure(Measure::Operations(Workload::Range(_))));
+            anyhow::ensure!(!(creates && counts_keys), "{row} counts keys, and create adds some: use separate runs");
+            anyhow::ensure!(
+                row.work != Work::Restart || self.braid_stores().is_none(),
+                "{row} restarts servers: measure it without --braid-stores"
+            );
+        }
         let members = self.setups.iter().map(|setup| setup.members).min().unwrap_or(0);
         self.rows.iter().try_for_each(|row| row.check(row.keys(self.keys.count), members))
+    }
+
+    /// The number of braid's stores, if they are separate processes.
+    fn braid_stores(&self) -> Option<usize> {
+        self.setups.iter().find_map(|setup| setup.role_counts).map(|[_, _, stores]| stores)
     }
 
     /// How often a row is measured on each side. With fewer connections than members, that is equally often at each member.
     fn rounds(&self, row: Row) -> usize {
         let members = self.setups[0].members;
-        match row.work != Work::Restart && row.load().0.min(self.connections) < members {
+        match !self.bursts && row.work != Work::Restart && row.load().0.min(self.connections) < members {
             true => self.rounds.next_multiple_of(members),
             false => self.rounds,
         }
@@ -83,7 +107,7 @@ impl Options {
 
     /// Duration of a row's measurements.
     fn duration(&self, row: Row) -> Duration {
-        self.duration.unwrap_or(if row.writes() { WRITING } else { READING })
+        self.duration.unwrap_or(if row.writes() && !self.bursts { WRITING } else { READING })
     }
 
     /// Threads of the client for a row.
@@ -108,6 +132,9 @@ const READING: Duration = Duration::from_secs(4);
 /// The cheap client has one thread for this many CPUs: the more connections a thread has, the more requests it sends and receives at once.
 const LIGHT_SHARE: usize = 4;
 
+/// Transactions in flight while keys are loaded.
+const BULK_FILLERS: usize = 8;
+
 fn cpus() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
@@ -119,6 +146,10 @@ pub struct CompareReport {
     pub cpus: usize,
     /// Members of each cluster.
     pub members: usize,
+    /// If set, braid has this many stores behind a proxy, and `members` replicas of each region.
+    pub braid_stores: Option<usize>,
+    /// Measured in alternating bursts. The servers' CPU time then excludes background threads.
+    pub bursts: bool,
     /// Number of keys loaded before.
     pub keys: u64,
     pub value_bytes: usize,
@@ -126,11 +157,21 @@ pub struct CompareReport {
     pub sides: [Side; 2],
     /// Both sides are the same program with the same settings, so all differences are noise.
     pub same: bool,
+    /// Always null: there are no goals. Kept for programs that read the JSON.
+    pub footprint_wanted: Option<f64>,
     /// The rows in the order in which they were measured.
     pub rows: Vec<RowOutcome>,
 }
 
 impl CompareReport {
+    /// The shape of the clusters, for headings.
+    fn shape(&self) -> String {
+        match self.braid_stores {
+            Some(stores) => format!("{} replicas, braid on {stores} stores behind a proxy", self.members),
+            None => format!("{} members each", self.members),
+        }
+    }
+
     /// Operations that failed or never ended, in all runs.
     pub fn failed(&self) -> u64 {
         self.rows.iter().flat_map(|row| row.rounds.iter().flatten()).map(|run| run.failed() + run.unfinished).sum()
@@ -186,8 +227,12 @@ pub struct RowOutcome {
     pub times_less_server_cpu: Ratio,
     /// How many times as fast the first side is.
     pub ratio: Ratio,
+    /// Always null, like [`CompareReport::footprint_wanted`].
+    pub wanted: Option<f64>,
     /// The ratio of the servers' CPU time for each operation, first side to second side.
     pub server_cpu_ratio: Ratio,
+    /// The same with a confidence interval, after at least two rounds of bursts.
+    pub server_cpu_interval: Option<Interval>,
     /// Every measurement: by round, then by side.
     pub rounds: Vec<[Report; 2]>,
 }
@@ -220,8 +265,12 @@ pub struct Ratio {
 
 /// Starts both clusters in a folder and measures every row. Blocks, and must not be called inside a runtime. `tell` receives a text for
 /// each step.
-pub fn run(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyhow::Result<CompareReport> {
+pub fn run(options: &Options, folder: &Path, tell: impl FnMut(&str)) -> anyhow::Result<CompareReport> {
     options.check()?;
+    if options.bursts { bursts::run(options, folder, tell) } else { run_on_pair(options, folder, tell) }
+}
+
+fn run_on_pair(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyhow::Result<CompareReport> {
     // A build may replace the files during the run.
     let versions = [describe(options, 0)?, describe(options, 1)?];
     let same = options.setups[0] == options.setups[1] && options.binaries[0].is_same_as(&options.binaries[1])?;
@@ -237,6 +286,7 @@ pub fn run(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyh
         let filled = runtime.block_on(fill(options, cluster, name))?;
         tell(&format!("{name}: {} keys loaded, {filled:.0} puts/s", options.keys.count));
         loaded.push((filled, Footprint::of(cluster)?));
+        runtime.block_on(options.keys.read_all(&cluster.endpoints()))?;
     }
     let (restarts, measures): (Vec<_>, Vec<_>) =
         (0..options.rows.len()).partition(|&number| options.rows[number].work == Work::Restart);
@@ -279,11 +329,14 @@ pub fn run(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyh
     };
     Ok(CompareReport {
         cpus: cpus(),
-        members: clusters[0].members.len(),
+        members: options.setups[0].members,
+        braid_stores: options.braid_stores(),
+        bursts: options.bursts,
         keys: options.keys.count,
         value_bytes: options.keys.value_bytes,
         sides: [side(0)?, side(1)?],
         same,
+        footprint_wanted: None,
         rows: rows.collect(),
     })
 }
@@ -294,6 +347,11 @@ fn start(options: &Options, side: usize, folder: &Path, runtime: &tokio::runtime
     std::fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
     let mut cluster = Cluster::start(&options.binaries[side], &options.setups[side], &home)?;
     runtime.block_on(cluster.ready(READY))?;
+    // The client of a secure cluster may not move leaders.
+    let is_open = options.setups.iter().all(|setup| !setup.secure);
+    if cluster.has_separate_roles() || options.bursts && is_open {
+        runtime.block_on(layout::arrange(&mut cluster))?;
+    }
     Ok(cluster)
 }
 
@@ -309,9 +367,12 @@ fn describe(options: &Options, side: usize) -> anyhow::Result<String> {
 }
 
 async fn fill(options: &Options, cluster: &Cluster, name: &str) -> anyhow::Result<f64> {
-    let loader = Loader::spread(&cluster.endpoints(), FILLERS);
+    let loader = |clients| Loader::spread(&cluster.endpoints(), clients);
     let bar = progress::counting(&format!("filling {name}"), options.keys.count);
-    let loaded = options.keys.fill(&loader, options.seed, &bar).await?;
+    let loaded = match options.bursts {
+        true => options.keys.fill_in_bulk(&loader(BULK_FILLERS), options.seed, &bar).await?,
+        false => options.keys.fill(&loader(FILLERS), options.seed, &bar).await?,
+    };
     bar.finish_and_clear();
     Ok(loaded.puts_per_second)
 }
@@ -324,6 +385,9 @@ fn measure(
     clusters: &[Cluster],
     tell: &mut impl FnMut(&str),
 ) -> anyhow::Result<[Report; 2]> {
+    if options.bursts {
+        return bursts::measure(options, row, clusters, tell);
+    }
     let Work::Measure(work) = row.work else { anyhow::bail!("{row} is not measured in a round") };
     let mut side = |cluster: &Cluster, name: &str| -> anyhow::Result<Report> {
         let bar = progress::timing(&format!("{row} {name}"), options.duration(row));
@@ -351,7 +415,8 @@ fn server_cpu(report: &Report) -> f64 {
 fn plan(options: &Options, row: Row, round: u64, cluster: &Cluster) -> Plan {
     let (clients, rate) = row.load();
     let mut endpoints = cluster.endpoints();
-    endpoints.rotate_left(round as usize % cluster.members.len());
+    let first = round as usize % endpoints.len();
+    endpoints.rotate_left(first);
     Plan {
         workload: Workload::Put,
         endpoints,
@@ -394,6 +459,8 @@ fn summarize(row: Row, rounds: Vec<[Report; 2]>) -> RowOutcome {
         medians: [medians(0), medians(1)],
         times_less_server_cpu: ratios(|a, b| server_cpu(b) / server_cpu(a)),
         ratio,
+        wanted: None,
+        server_cpu_interval: None,
         server_cpu_ratio: ratios(|a, b| server_cpu(a) / server_cpu(b)),
         rounds,
     }

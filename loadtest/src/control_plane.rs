@@ -33,7 +33,6 @@ mod cache;
 mod disturbance;
 mod ledger;
 mod life;
-mod line;
 mod objectives;
 pub mod objects;
 mod records;

@@ -8,9 +8,9 @@ use braid_judges::Random;
 use bytes::{BufMut, Bytes, BytesMut};
 use indicatif::ProgressBar;
 
-use crate::client::{prefix_end, range};
+use crate::client::{Address, prefix_end, range};
 use crate::loader::{Loaded, Loader};
-use crate::session::Pool;
+use crate::session::{Policy, Pool};
 
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 
@@ -108,6 +108,20 @@ impl KeySpace {
         // etcd's default limits are 128 operations and 1.5 MiB.
         let at_once = ((1 << 20) / self.entry_bytes()).clamp(1, 128);
         loader.load_by(at_once, self.count, self.entries(seed), bar).await
+    }
+
+    /// Reads every key once through each endpoint, to warm the servers' caches.
+    pub async fn read_all(&self, endpoints: &[Address]) -> anyhow::Result<()> {
+        let page = ((1 << 20) / self.entry_bytes()).max(1);
+        // Each server reads its own replica. Behind a single proxy, the leaders serve all reads.
+        let (pool, serializable) = (Pool::new(endpoints, 1, Policy::default()), endpoints.len() > 1);
+        for first in (0..self.count).step_by(page as usize) {
+            let request = RangeRequest { serializable, ..range(self.key(first), self.key(first + page)) };
+            for endpoint in 0..endpoints.len() {
+                pool.session(endpoint).call(request.clone()).await?;
+            }
+        }
+        Ok(())
     }
 
     fn entries(&self, seed: u64) -> impl Fn(u64) -> (Bytes, Bytes) + use<> {

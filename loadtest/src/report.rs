@@ -41,9 +41,9 @@ pub struct Report {
     pub errors: BTreeMap<String, u64>,
     /// Workers that were still busy when the run was aborted.
     pub unfinished: u64,
-    /// Open loop: scheduled operations for which no client was free by the end. If there are many, the latencies are those of a queue.
+    /// With a rate: scheduled operations for which no client was free by the end. If there are many, the latencies are those of a queue.
     pub backlog: Option<u64>,
-    /// Open loop: how late free workers started. This delay is caused by the client itself.
+    /// With a rate: how late free workers started. This delay is caused by the client itself.
     pub lateness: Option<Summary>,
     /// CPU time of this process for each operation.
     pub client_cpu_us_per_operation: f64,
@@ -156,7 +156,7 @@ impl Report {
         }
     }
 
-    /// Open loop: whether the server kept up with the schedule. A backlog of less than 1% is a short delay near the end.
+    /// With a rate: whether the server kept up with the schedule. A backlog of less than 1% is a short delay near the end.
     pub fn kept_up(&self) -> bool {
         let scheduled = self.rate.map_or(0.0, |rate| rate * self.seconds);
         self.backlog.is_none_or(|backlog| backlog as f64 <= scheduled / 100.0)

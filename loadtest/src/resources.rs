@@ -37,33 +37,36 @@ pub struct Usage {
     pub client: Duration,
     /// All servers, if any were named.
     pub servers: Option<Duration>,
-    /// CPU time of the servers' threads by group, according to their names. Threads that ended in between are not included.
+    /// Between two moments: CPU time of the servers' threads by group, according to their names. Threads that have ended are not included.
     pub groups: BTreeMap<String, Duration>,
+    /// In total: the group and CPU time of each of the servers' threads, by its id.
+    threads: BTreeMap<u32, (String, Duration)>,
 }
 
 impl Usage {
     /// The total up to now.
     pub fn read(servers: &[u32]) -> anyhow::Result<Self> {
-        let mut groups = BTreeMap::new();
+        let mut threads = BTreeMap::new();
         for &pid in servers {
-            for (_, name, time) in thread_times(pid)? {
-                *groups.entry(thread_group(&name)).or_default() += time;
-            }
+            threads.extend(thread_times(pid)?.into_iter().map(|(id, name, time)| (id, (thread_group(&name), time))));
         }
         let all = if servers.is_empty() { None } else { Some(cpu_time_of_all(servers)?) };
-        Ok(Self { client: cpu_time(std::process::id())?, servers: all, groups })
+        Ok(Self { client: cpu_time(std::process::id())?, servers: all, groups: BTreeMap::new(), threads })
     }
 
     /// The difference between an earlier moment and this one.
     pub fn since(&self, before: &Self) -> Self {
-        let groups = self.groups.iter().map(|(name, time)| {
-            let before = before.groups.get(name).copied().unwrap_or_default();
-            (name.clone(), time.saturating_sub(before))
-        });
+        let mut groups = BTreeMap::<String, Duration>::new();
+        for (id, (group, time)) in &self.threads {
+            let before = before.threads.get(id).map_or(Duration::ZERO, |(_, time)| *time);
+            *groups.entry(group.clone()).or_default() += time.saturating_sub(before);
+        }
+        groups.retain(|_, time| !time.is_zero());
         Self {
             client: self.client.saturating_sub(before.client),
             servers: self.servers.map(|time| time.saturating_sub(before.servers.unwrap_or_default())),
-            groups: groups.filter(|(_, time)| !time.is_zero()).collect(),
+            groups,
+            threads: BTreeMap::new(),
         }
     }
 }
@@ -305,6 +308,15 @@ mod tests {
         let ticks = Duration::from_millis(20);
         assert!(used.servers.is_some_and(|all| all + ticks >= used.groups["busy"]), "{used:?}");
         assert_eq!(Usage::read(&[]).unwrap().servers, None);
+    }
+
+    #[test]
+    fn a_thread_that_ends_takes_nothing_from_its_group() {
+        let usage = |threads: [(u32, u64); 2]| Usage {
+            threads: threads.map(|(id, seconds)| (id, ("pool".to_owned(), Duration::from_secs(seconds)))).into(),
+            ..Usage::default()
+        };
+        assert_eq!(usage([(1, 7), (3, 1)]).since(&usage([(1, 5), (2, 9)])).groups["pool"], Duration::from_secs(3));
     }
 
     #[test]

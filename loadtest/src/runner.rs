@@ -1,7 +1,7 @@
 //! Runs a workload for a while and measures it.
 //!
 //! 1. Every thread has its own runtime, with its share of the connections and of their workers. So no operation crosses threads or takes a
-//!    lock. Where possible, `light` replaces the runtime by a loop that takes less CPU time.
+//!    lock.
 //! 2. All workers connect and prepare. The clock starts when the last one is ready.
 //! 3. After the warm-up comes the window, in which operations count. CPU time is read at its start and its end.
 //! 4. At the end each worker finishes its current operation. Operations that take too long are counted as unfinished. That is why no
@@ -9,11 +9,8 @@
 //! 5. Then the workers check the data, and clean up. If the server has broken a guarantee, here or in an operation, the run fails: there is
 //!    no result for wrong answers.
 //!
-//! Closed loop: a worker starts its next operation when the last one is done. Open loop (`rate`): the operations of a thread have a
-//! schedule, and any free worker does the next one. Latency counts from the scheduled start, so if a server is stuck for a second, this
-//! shows in each operation that should have started meanwhile. A worker does one operation at a time, so there are never more in flight
-//! than clients. Scheduled operations that wait for a free worker are the backlog; the report contains its size at the end.
-//! `flood` is an open loop without this limit, for more requests than the servers bear.
+//! The workers run the closed loop (`closed`), with a schedule if there is a `rate`. Scheduled operations that wait for a free worker are
+//! the backlog; the report contains its size at the end. `flood` is the open loop, which does not limit the requests in flight.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -32,12 +29,14 @@ use crate::report::Report;
 use crate::resources::{self, Memory, Usage};
 use crate::workload::{Common, Workload};
 
+pub mod bursts;
+pub(crate) mod closed;
 pub mod flood;
 pub(crate) mod light;
 mod worker;
 
 pub use worker::Measured;
-pub(crate) use worker::Schedule;
+pub(crate) use worker::PAUSE_AFTER_ERROR;
 use worker::Share;
 
 /// What to run.
@@ -66,7 +65,7 @@ pub struct Plan {
     pub seed: u64,
     /// Local server processes whose CPU time is measured.
     pub servers: Vec<u32>,
-    /// Uses a cheap client (`light`) where it can: for a closed loop of single requests. The endpoints must then have neither TLS nor users.
+    /// Uses a cheap client (`light`) for simple workloads without a rate. The endpoints must then have neither TLS nor users.
     pub light: bool,
 }
 
@@ -101,7 +100,7 @@ impl Plan {
 
     /// Whether the cheap client runs it.
     fn is_light(&self) -> bool {
-        self.light && self.rate.is_none() && self.workload.is_unary()
+        self.light && self.rate.is_none() && self.workload.is_light()
     }
 
     /// TTL in seconds of leases without keep-alives: longer than the whole run.
@@ -150,10 +149,7 @@ pub fn run(plan: &Plan, bar: &ProgressBar) -> anyhow::Result<Report> {
             }
         }
         let observed = measured?;
-        if let Some(first) = sum.wrong.first() {
-            let more = if sum.wrong.len() > 1 { format!(", and {} more", sum.wrong.len() - 1) } else { String::new() };
-            anyhow::bail!("{first}{more}");
-        }
+        sum.check()?;
         let server_memory = Memory::of(resident, observed.resident_bytes);
         Ok(Report { server_memory, ..Report::new(plan, sum, &observed.used) })
     })

@@ -11,6 +11,7 @@ use crate::histogram::Latencies;
 
 pub mod client;
 pub mod contended;
+pub mod create;
 pub mod delete;
 pub mod driver;
 pub mod get;
@@ -22,7 +23,6 @@ pub mod mixed;
 pub mod put;
 pub mod range;
 pub mod txn;
-pub mod unary;
 pub mod update;
 pub mod watch_past;
 
@@ -45,6 +45,8 @@ pub enum Workload {
     Txn,
     /// The same, and put a second key half the key space away.
     TxnSpread,
+    /// File creates.
+    Create,
     /// Transactions of all workers on the same keys.
     Contended(contended::Shape),
     /// Linearizable gets, this many in a hundred operations. Two thirds of the others are puts, one third transactions.
@@ -68,13 +70,14 @@ const MIXED_READS: u8 = 70;
 
 impl Workload {
     /// Workloads whose name has no number.
-    const NAMES: [(Self, &'static str); 11] = [
+    const NAMES: [(Self, &'static str); 12] = [
         (Self::Put, "put"),
         (Self::Get, "get"),
         (Self::GetSerializable, "get-serializable"),
         (Self::Delete, "delete"),
         (Self::Txn, "txn"),
         (Self::TxnSpread, "txn-spread"),
+        (Self::Create, "create"),
         (Self::Mixed(MIXED_READS), "mixed"),
         (Self::LeaseKeepAlive, "lease-keepalive"),
         (Self::LeaseChurn, "lease-churn"),
@@ -89,9 +92,12 @@ impl Workload {
         plain.chain(["mixed-READS", watch_past::FORM, kubernetes::NAME]).chain(numbered).collect()
     }
 
-    /// Whether the keys must exist before it starts.
+    /// Whether the keys must exist before it starts. Creates add keys, after which a count no longer shows that some are missing.
     pub fn reads(self) -> bool {
-        matches!(self, Self::Get | Self::GetSerializable | Self::Range(_) | Self::Mixed(_) | Self::Kubernetes(_))
+        matches!(
+            self,
+            Self::Get | Self::GetSerializable | Self::Range(_) | Self::Mixed(_) | Self::Kubernetes(_) | Self::Create
+        )
     }
 
     /// Whether each worker needs its own key.
@@ -104,9 +110,9 @@ impl Workload {
         !matches!(self, Self::Get | Self::GetSerializable | Self::Range(_) | Self::LeaseKeepAlive | Self::WatchPast(_))
     }
 
-    /// Whether each operation is one request with one answer (see `unary`).
-    pub fn is_unary(self) -> bool {
-        matches!(self, Self::Put | Self::Get | Self::GetSerializable | Self::Txn | Self::TxnSpread)
+    /// Whether its operations can use the cheap client.
+    pub fn is_light(self) -> bool {
+        matches!(self, Self::Put | Self::Get | Self::GetSerializable | Self::Txn | Self::TxnSpread | Self::Create)
     }
 
     /// Number of keys that one operation spans.
@@ -200,11 +206,13 @@ pub enum Kind {
     WatchEvent,
     /// A watch from the past, until it has received everything.
     CatchUp,
+    /// Both transactions of a file create.
+    Create,
 }
 
 impl Kind {
     /// All of them, in order of their number.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Put,
         Self::Get,
         Self::Txn,
@@ -224,6 +232,7 @@ impl Kind {
         Self::Compaction,
         Self::WatchEvent,
         Self::CatchUp,
+        Self::Create,
     ];
 
     /// Its name in a report.
@@ -248,6 +257,7 @@ impl Kind {
             Self::Compaction => "compaction",
             Self::WatchEvent => "watch-event",
             Self::CatchUp => "catch-up",
+            Self::Create => "create",
         }
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use clap::builder::ArgPredicate;
 
 use super::WatchShape;
 use crate::cluster::{Binary, Setup, System, disk_folder};
@@ -18,7 +19,8 @@ Examples:
   loadtest compare --all --markdown table.md --chart chart.svg
   loadtest compare --braid-bin target/release/braid --rows put:64,get:256 --rounds 5
   loadtest compare --etcd-bin /usr/local/bin/etcd --rows restart:3,page-500-count:1 --keys 1000000
-  loadtest compare --braid-bin new/braid --braid-bin old/braid --rows put:64 --rounds 6
+  loadtest compare --bursts --braid-bin new/braid --braid-bin old/braid
+  loadtest compare --bursts --braid-stores 6 --rows create:192,create:1
   loadtest compare --rows watch-progress:1000 --braid-regions 24
   loadtest compare --env BRAID_LOG_LEVEL=debug --rows put:64
   loadtest compare --cost-of-security --rows put:64,get:64 --rounds 7";
@@ -45,9 +47,14 @@ pub struct Compare {
         value_name = "ROW,..",
         value_delimiter = ',',
         default_value = "put:64,put:256,get:64,get:256,txn:256,put:1",
-        default_value_if("sizes", clap::builder::ArgPredicate::IsPresent, sizes::ROWS)
+        default_value_if("sizes", ArgPredicate::IsPresent, sizes::ROWS),
+        default_value_if("bursts", "true", "get:192,put:192,create:192")
     )]
     rows: Vec<Row>,
+    /// Send bursts to both sides in turn, on new clusters in every round, and print the CPU ratio with a confidence interval. Excludes
+    /// flushes and compactions. Changes the defaults to --rows get:192,put:192,create:192 --rounds 6 --seconds 4 --connections 3
+    #[arg(long, conflicts_with_all = ["all", "sizes", "threads"])]
+    bursts: bool,
     /// Measure all standard rows, with a million keys that are loaded once
     #[arg(long, conflicts_with = "rows")]
     all: bool,
@@ -59,6 +66,7 @@ pub struct Compare {
     /// How often each row is measured on each side. Rows with fewer connections than members are measured equally often at each member, so
     /// possibly more often
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(default_value_if("bursts", "true", "6"))]
     rounds: u16,
     /// Duration of each measurement [default: 30 for rows that write, 4 for the others]
     #[arg(long, value_name = "S")]
@@ -72,8 +80,9 @@ pub struct Compare {
     /// Bytes of a value
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
-    /// TCP connections of the client, spread over the three endpoints
+    /// TCP connections of the client, spread over the endpoints
     #[arg(long, value_name = "N", default_value_t = 8)]
+    #[arg(default_value_if("bursts", "true", "3"))]
     connections: usize,
     /// Threads of the client [default: one for each CPU; for get, put and txn, one for each four]
     #[arg(long, value_name = "N")]
@@ -82,7 +91,13 @@ pub struct Compare {
     shape: WatchShape,
     /// Number of braid's regions, split evenly over the keys
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(default_value_if("braid_stores", ArgPredicate::IsPresent, "48"))]
     braid_regions: u64,
+    /// Run braid as this many stores, one placement member and one proxy, with replicas and leaders spread evenly. Changes the default of
+    /// --braid-regions to 48
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..))]
+    #[arg(conflicts_with_all = ["all", "sizes", "secure", "cost_of_security"])]
+    braid_stores: Option<u8>,
     /// Number of braid's regions that leases start in
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     braid_lease_regions: u32,
@@ -135,9 +150,12 @@ impl Compare {
         if self.braid_lease_regions > 1 {
             flags.extend(["--initial-lease-regions".to_owned(), self.braid_lease_regions.to_string()]);
         }
+        let stores = |side: usize| self.braid_stores.filter(|_| binaries[side].system == System::Braid);
         let setup = |side: usize| Setup {
             quota_bytes: self.quota_backend_bytes,
-            flags: if binaries[side].system == System::Braid { flags.clone() } else { Vec::new() },
+            separate_roles: stores(side).is_some(),
+            role_counts: stores(side).map(|stores| [1, 1, stores.into()]),
+            placement_flags: if binaries[side].system == System::Braid { flags.clone() } else { Vec::new() },
             env: if side == 0 { self.env.clone() } else { Vec::new() },
             secure: self.secure || self.cost_of_security && side == 0,
             users: self.users,
@@ -150,6 +168,7 @@ impl Compare {
             binaries,
             setups,
             rows,
+            bursts: self.bursts,
             rounds: self.rounds.into(),
             duration,
             warmup: Duration::try_from_secs_f64(self.warmup_seconds).context("--warmup-seconds")?,
@@ -244,6 +263,12 @@ mod tests {
         assert!(systems(&[one, one].concat()).unwrap_err().contains("at most twice"));
         assert!(systems(&[one, ["--etcd-bin", program]].concat()).unwrap_err().contains("takes the place"));
         assert!(flags(&["--env", "A=1", "--etcd-bin", program]).is_err());
+    }
+
+    #[test]
+    fn bursts_and_stores_have_their_own_defaults() {
+        let defaults = |given: &[&str]| flags(given).map(|it| (it.rows.len(), it.rounds, it.braid_regions)).unwrap();
+        assert_eq!([defaults(&[]), defaults(&["--bursts", "--braid-stores=6"])], [(6, 3, 1), (3, 6, 48)]);
     }
 
     #[test]

@@ -70,8 +70,13 @@ pub fn of(outcome: &CompareReport) -> String {
         .collect();
     let title = format!("{} over {}: CPU time of the servers for an operation, and speed", a.name, b.name);
     let below = format!(
-        "{} and {}, {} members each, {} CPUs shared with the client, {} keys of {} bytes",
-        a.version, b.version, outcome.members, outcome.cpus, outcome.keys, outcome.value_bytes
+        "{} and {}, {}, {} CPUs shared with the client, {} keys of {} bytes",
+        a.version,
+        b.version,
+        outcome.shape(),
+        outcome.cpus,
+        outcome.keys,
+        outcome.value_bytes
     );
     svg(&title, &below, &bars)
 }

@@ -125,9 +125,19 @@ impl Row {
     /// Whether the cheap client can run it (`Plan::light`).
     pub fn is_light(self) -> bool {
         match self.work {
-            Work::Measure(Measure::Operations(workload)) => workload.is_unary(),
+            Work::Measure(Measure::Operations(workload)) => workload.is_light(),
             Work::Measure(measure) => measure == Measure::PutIdleWatchers,
             Work::Restart => false,
+        }
+    }
+
+    /// Its workload, if that consists of operations alone.
+    pub fn burst_workload(self) -> anyhow::Result<Workload> {
+        match self.work {
+            Work::Measure(Measure::Operations(workload)) if !matches!(workload, Workload::Kubernetes(_)) => {
+                Ok(workload)
+            }
+            _ => anyhow::bail!("{self} cannot run in bursts: measure it without --bursts"),
         }
     }
 

@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::runtime::Runtime;
 
 use super::chart::{self, Bar};
-use super::{Options, Ratio, Row, Work, cpus, describe, median, plan, server_cpu, start};
+use super::{BULK_FILLERS, Options, Ratio, Row, Work, cpus, describe, median, plan, server_cpu, start};
 use crate::cluster::{Cluster, System};
 use crate::loader::Loader;
 use crate::metrics::Page;
@@ -24,8 +24,6 @@ pub const SIZES: &str = "30000000:alone,5000000,100000/1000,100000/24,100000";
 /// See [`SIZES`].
 pub const ROWS: &str = "put:64,put:256,txn:256,get:256";
 
-/// Transactions in flight while keys are loaded.
-const BULK_FILLERS: usize = 8;
 /// The metrics of entries, syncs and raft messages.
 const COUNTERS: [&str; 3] =
     ["braid_raft_proposals_total", "etcd_disk_wal_fsync_duration_seconds_count", "braid_raft_messages_sent_total"];
@@ -213,6 +211,7 @@ fn at_size(options: &Options, size: Size, folder: &Path, tell: &mut impl FnMut(&
         let loaded = runtime.block_on(options.keys.fill_in_bulk(&loader, options.seed, &bar))?;
         bar.finish_and_clear();
         tell(&format!("{size}: {name} has loaded them in {:.0} s", loaded.seconds));
+        runtime.block_on(options.keys.read_all(&cluster.endpoints()))?;
         // A round that does not count, in which both sides adapt to the load.
         if let Some(first) = options.rows.first() {
             measure(options, *first, 0, &cluster, &runtime)?;

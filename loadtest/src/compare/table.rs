@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::roles::ROLES;
-use super::{CompareReport, Footprint, Medians, Ratio, RowOutcome, Side, errors, median};
+use super::{CompareReport, Footprint, Interval, Medians, Ratio, RowOutcome, Side, errors, median};
 use crate::histogram::Summary;
 use crate::measure::IDLE_WATCHES;
 use crate::report::Report;
@@ -13,9 +13,10 @@ use crate::watch;
 pub fn markdown(outcome: &CompareReport) -> String {
     let mut text = String::new();
     let [a, b] = &outcome.sides;
-    let CompareReport { cpus, members, keys, value_bytes, .. } = outcome;
+    let CompareReport { cpus, keys, value_bytes, .. } = outcome;
+    let shape = outcome.shape();
     push(&mut text, format_args!("{} ({}) against {} ({})", a.name, a.version, b.name, b.version));
-    push(&mut text, format_args!("{members} members each, {keys} keys, values of {value_bytes} bytes, {cpus} CPUs\n"));
+    push(&mut text, format_args!("{shape}, {keys} keys, values of {value_bytes} bytes, {cpus} CPUs\n"));
     let (a, b) = (&a.name, &b.name);
     push(
         &mut text,
@@ -33,6 +34,7 @@ pub fn markdown(outcome: &CompareReport) -> String {
              values are medians of the rounds."
         ),
     );
+    about_bursts(&mut text, outcome);
     about_noise(&mut text, outcome);
     about_roles(&mut text, outcome);
     about_footprints(&mut text, outcome);
@@ -68,6 +70,23 @@ fn line(row: &RowOutcome) -> String {
 pub(super) fn spread(ratio: Ratio) -> String {
     let Ratio { median, min, max } = ratio;
     if median.is_nan() { "–".to_owned() } else { format!("{median:.2} ({min:.2}..{max:.2})") }
+}
+
+/// The confidence intervals.
+fn about_bursts(text: &mut String, outcome: &CompareReport) {
+    if !outcome.bursts {
+        return;
+    }
+    let [a, b] = outcome.sides.each_ref().map(|side| &side.name);
+    push(text, format_args!("\n| row | server CPU, {a} over {b} | 95 % confidence interval |\n|---|--:|--:|"));
+    for RowOutcome { row, server_cpu_ratio, server_cpu_interval, .. } in &outcome.rows {
+        let cells = match server_cpu_interval {
+            Some(Interval { mean, low, high }) => format!("{mean:.3} | {low:.3}..{high:.3}"),
+            None => format!("{:.3} | needs two rounds", server_cpu_ratio.median),
+        };
+        push(text, format_args!("| {row} | {cells} |"));
+    }
+    push(text, format_args!("\nMeasured in alternating bursts. Server CPU excludes braid's log and RocksDB threads."));
 }
 
 /// If both sides are the same, the ratios say how large a difference must be to mean something.
@@ -147,11 +166,12 @@ fn footprints(outcome: &CompareReport) -> Vec<(&'static str, [u64; 2])> {
 /// Memory and disk usage of a member, in total and per million keys.
 fn about_footprints(text: &mut String, outcome: &CompareReport) {
     let [a, b] = [&outcome.sides[0], &outcome.sides[1]];
+    let unit = if outcome.braid_stores.is_some() { "copy of the data" } else { "member" };
     let millions = outcome.keys as f64 / 1e6;
     push(
         text,
         format_args!(
-            "\n| per member | {} | {} | ratio | per million keys |\n|---|--:|--:|--:|--:|\n\
+            "\n| per {unit} | {} | {} | ratio | per million keys |\n|---|--:|--:|--:|--:|\n\
              | keys loaded per second (cluster) | {:.0} | {:.0} | {:.2} | |",
             a.name,
             b.name,

@@ -40,6 +40,9 @@ fn outcome(rounds: Vec<[Report; 2]>) -> CompareReport {
         value_bytes: 1,
         sides: [side("braid"), side("etcd")],
         same: false,
+        braid_stores: None,
+        bursts: false,
+        footprint_wanted: None,
         rows,
     }
 }
@@ -51,6 +54,7 @@ fn options(rows: &[&str]) -> Options {
         binaries: [binary(System::Braid), binary(System::Etcd)],
         setups: [Setup::default(), Setup::default()],
         rows: rows.iter().map(|row| row.parse().unwrap()).collect(),
+        bursts: false,
         rounds: 2,
         duration: None,
         warmup: Duration::ZERO,
@@ -210,5 +214,24 @@ fn the_table_says_what_watches_are_and_what_idle_ones_cost() {
         "etcd: put:64 with 10000 idle watches 1.00 (1.00..1.00) of without",
     ] {
         assert!(text.contains(want), "{want:?} is missing in\n{text}");
+    }
+}
+
+#[test]
+fn the_json_keeps_the_fields_for_goals() {
+    let json = serde_json::to_string(&outcome(vec![[report(1.0, 1.0), report(1.0, 1.0)]])).unwrap();
+    assert!(json.contains(r#""wanted":null"#) && json.contains(r#""footprint_wanted":null"#), "{json}");
+}
+
+#[test]
+fn rows_that_do_not_fit_the_run_are_refused() {
+    let mut stores = options(&["restart:1"]);
+    stores.setups[0].role_counts = Some([1, 1, 6]);
+    for (options, want) in [
+        (stores, "without --braid-stores"),
+        (Options { bursts: true, ..options(&["watch-fanout:1"]) }, "without --bursts"),
+        (options(&["range-10:1", "create:1"]), "separate runs"),
+    ] {
+        assert!(options.check().unwrap_err().to_string().contains(want), "{want}");
     }
 }

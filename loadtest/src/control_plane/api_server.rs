@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::attempts::{ATTEMPT_TIMEOUT, Attempts, unanswered, within};
 use super::cache::Cache;
 use super::ledger::Stamp;
-use super::line::{Line, Unanswered};
 use super::locked;
 use super::objects::Resource;
 use super::records::Request;
@@ -29,6 +28,7 @@ use super::reflector::Reflector;
 use super::shared::Shared;
 use super::values::Age;
 use crate::client::{Address, Channel, Failure, Leases, unlimited};
+use crate::runner::light::{self, Unanswered};
 use crate::workload::kubernetes::compactor::Compactor;
 use crate::workload::kubernetes::event_lease::EventLease;
 use crate::workload::update::{at_revision, found, revision_after};
@@ -44,8 +44,8 @@ pub struct ApiServer {
     /// The number of its own endpoint.
     home: usize,
     /// Connections to each endpoint: for transactions, for gets, and for rare calls.
-    txns: Vec<Line>,
-    gets: Vec<Line>,
+    txns: Vec<light::Channel>,
+    gets: Vec<light::Channel>,
     channels: Vec<Channel>,
     events: tokio::sync::Mutex<EventLease>,
     caches: Mutex<Caches>,
@@ -56,9 +56,10 @@ pub struct ApiServer {
 impl ApiServer {
     /// A server that has not been started. `home` is the number of its own endpoint.
     pub fn new(shared: Arc<Shared>, home: usize) -> anyhow::Result<Self> {
-        let lines =
-            |path| shared.endpoints.iter().map(|address| Line::new(address, path)).collect::<anyhow::Result<_>>();
-        let (txns, gets) = (lines("/etcdserverpb.KV/Txn")?, lines("/etcdserverpb.KV/Range")?);
+        let lines = |path| {
+            shared.endpoints.iter().map(|address| light::Channel::new(address, path)).collect::<anyhow::Result<_>>()
+        };
+        let (txns, gets) = (lines(light::TXN)?, lines(light::RANGE)?);
         let channels = shared.endpoints.iter().map(Address::channel_lazy).collect();
         let (events, caches, ready) = Default::default();
         Ok(Self { shared, home, txns, gets, channels, events, caches, ready })
@@ -205,7 +206,7 @@ impl ApiServer {
     async fn send<A: Message + Default>(
         &self,
         kind: Request,
-        lines: &[Line],
+        lines: &[light::Channel],
         request: &impl Message,
     ) -> Option<Answered<A>> {
         let _in_progress = self.shared.begin_call();

@@ -1,4 +1,4 @@
-//! An open loop with deadlines: requests start on schedule, however many are unanswered. It runs on one thread, with the cheap client.
+//! The open loop, with deadlines: requests start on schedule, however many are unanswered. It runs on one thread, with the cheap client.
 //!
 //! Once in a `TICK`, it
 //! 1. reads the responses that have arrived;

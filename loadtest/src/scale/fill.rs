@@ -1,22 +1,13 @@
-//! A data set of numbered keys, and how it is loaded. Each client loads an equal part of it in key order, with several keys in one
-//! transaction.
+//! A data set of numbered keys, and how it is loaded.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use braid_judges::Random;
-use braid_proto::etcd::etcdserverpb::request_op::Request;
-use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, TxnRequest, TxnResponse};
 use braid_proto::key::strip_user;
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use tokio::task::JoinSet;
-use tonic::{Response, Status};
 
-use crate::client::{Address, Kv};
 use crate::keys::KeySpace;
-use crate::session::{Idempotent, Policy, Pool, Session};
+use crate::loader::{Loaded, Loader};
 
 /// Keys and values.
 #[derive(Debug, Clone)]
@@ -55,6 +46,15 @@ impl DataSet {
         value.into()
     }
 
+    /// Loads all keys, `batch` in each transaction. Concurrent transactions go to different parts of the key space.
+    pub async fn load(&self, loader: &Loader, batch: u64, seed: u64, bar: &ProgressBar) -> anyhow::Result<Loaded> {
+        let (data, count, parts) = (self.clone(), self.space.count, loader.clients as u64);
+        ensure!(parts > 0 && batch > 0, "there must be a client and a put in each transaction");
+        let entry =
+            move |index| (data.key(interleave(index, count, batch, parts)), data.value(&mut Random::new(seed, index)));
+        loader.load_by(batch, count, entry, bar).await
+    }
+
     /// Bytes of all keys and values.
     pub fn bytes(&self) -> u64 {
         self.space.count * self.space.entry_bytes()
@@ -86,85 +86,12 @@ impl DataSet {
     }
 }
 
-/// How to load.
-#[derive(Debug, Clone)]
-pub struct Filler {
-    /// The endpoints, used in turn.
-    pub endpoints: Vec<Address>,
-    /// Transactions in flight.
-    pub clients: u64,
-    /// Puts in one transaction.
-    pub batch: u64,
-    /// Makes values repeatable.
-    pub seed: u64,
-}
-
-impl Filler {
-    /// Loads everything. Returns how long it took.
-    pub async fn load(&self, data: &DataSet, bar: &ProgressBar) -> anyhow::Result<Duration> {
-        ensure!(self.clients > 0 && self.batch > 0, "there must be a client and a put in each transaction");
-        let pool = Pool::new(&self.endpoints, 4, Policy::default());
-        let data = Arc::new(data.clone());
-        let begin = Instant::now();
-        let mut clients = JoinSet::new();
-        for client in 0..self.clients {
-            let piece = piece(data.space.count, client, self.clients);
-            let random = Random::new(self.seed, client);
-            let session = pool.session(client as usize);
-            clients.spawn(fill(Arc::clone(&data), piece, self.batch, session, random, bar.clone()));
-        }
-        while let Some(done) = clients.join_next().await {
-            done.context("a client panicked")??;
-        }
-        Ok(begin.elapsed())
-    }
-}
-
-/// Part number `part` of `parts` equal parts of this many keys.
-fn piece(count: u64, part: u64, parts: u64) -> std::ops::Range<u64> {
-    let at = |part: u64| (u128::from(count) * u128::from(part) / u128::from(parts)) as u64;
-    at(part)..at(part + 1)
-}
-
-/// Puts the keys with these numbers.
-async fn fill(
-    data: Arc<DataSet>,
-    numbers: std::ops::Range<u64>,
-    batch: u64,
-    mut session: Session,
-    mut random: Random,
-    bar: ProgressBar,
-) -> anyhow::Result<()> {
-    let mut next = numbers.start;
-    while next < numbers.end {
-        let end = numbers.end.min(next + batch);
-        let puts = (next..end).map(|number| PutRequest {
-            key: data.key(number),
-            value: data.value(&mut random),
-            ..PutRequest::default()
-        });
-        session.call(Puts(puts.collect())).await?;
-        bar.inc(end - next);
-        next = end;
-    }
-    Ok(())
-}
-
-/// Puts in one transaction. They may be executed twice.
-#[derive(Debug, Clone)]
-struct Puts(Vec<PutRequest>);
-
-impl Idempotent for Puts {
-    type Reply = TxnResponse;
-
-    fn send(self, kv: &mut Kv) -> impl Future<Output = Result<Response<TxnResponse>, Status>> + Send {
-        let success = self.0.into_iter().map(|put| RequestOp { request: Some(Request::RequestPut(put)) }).collect();
-        kv.txn(TxnRequest { success, ..TxnRequest::default() })
-    }
-
-    fn describe(&self) -> String {
-        let first = self.0.first().map(|put| put.key.clone()).unwrap_or_default();
-        format!("{} puts from {}", self.0.len(), first.escape_ascii())
+/// A permutation of `0..count` that takes a batch from each of `parts` equal parts in turn. The remainder comes last.
+fn interleave(index: u64, count: u64, batch: u64, parts: u64) -> u64 {
+    let (number, per_part) = (index / batch, count / batch / parts);
+    match number < per_part * parts {
+        true => (number % parts * per_part + number / parts) * batch + index % batch,
+        false => index,
     }
 }
 
@@ -179,17 +106,9 @@ mod tests {
     }
 
     #[test]
-    fn pieces_hold_everything_once() {
-        let mut pieces = (0..7).map(|part| piece(100, part, 7));
-        let first = pieces.next().unwrap();
-        assert_eq!(first.start, 0);
-        assert_eq!(
-            pieces.fold(first.end, |end, piece| {
-                assert_eq!(end, piece.start);
-                piece.end
-            }),
-            100
-        );
+    fn batches_alternate_between_the_parts_and_hold_every_key_once() {
+        let order: Vec<_> = (0..11).map(|index| interleave(index, 11, 2, 2)).collect();
+        assert_eq!(order, [0, 1, 4, 5, 2, 3, 6, 7, 8, 9, 10]);
     }
 
     #[test]

@@ -19,11 +19,12 @@ use tokio::time::{Instant, sleep};
 
 use super::balance::{self, Rebalanced, Replicas};
 use super::cluster::{Cluster, Setup};
-use super::fill::{DataSet, Filler};
+use super::fill::DataSet;
 use super::foreground::{self, Foreground, Window};
 use super::probe::Probe;
 use crate::admin::{Admin, Ending};
 use crate::cluster::Binary;
+use crate::loader::Loader;
 use crate::progress;
 
 /// How long puts in a region run before a change, for comparison.
@@ -217,11 +218,11 @@ pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, mut tell: impl FnM
 }
 
 async fn load(cluster: &Cluster, plan: &Plan) -> anyhow::Result<f64> {
-    let filler = Filler { endpoints: cluster.endpoints(), clients: plan.fillers, batch: plan.batch, seed: plan.seed };
+    let loader = Loader::spread(&cluster.endpoints(), plan.fillers as usize);
     let bar = progress::counting("loading", plan.data.space.count);
-    let took = filler.load(&plan.data, &bar).await?;
+    let loaded = plan.data.load(&loader, plan.batch, plan.seed, &bar).await?;
     bar.finish_and_clear();
-    Ok(took.as_secs_f64())
+    Ok(loaded.seconds)
 }
 
 fn ratio(now: f64, before: f64) -> f64 {

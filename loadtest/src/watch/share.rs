@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::PutRequest;
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
-use tokio::time::{sleep, sleep_until, timeout_at};
+use tokio::time::{sleep, timeout_at};
 
 use super::ledger::{Ahead, Expected, Seen, Slowest};
 use super::stream::{Target, WatchStream};
@@ -22,10 +22,8 @@ use crate::client::Kv;
 use crate::clock::Clock;
 use crate::histogram::Latencies;
 use crate::keys::{Distribution, Picker};
-use crate::runner::{DRAIN, Schedule};
-
-/// Pause of a writer after an error, so that it does not flood an endpoint that refuses everything.
-const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
+use crate::runner::closed::{ClosedLoop, Schedule};
+use crate::runner::{DRAIN, PAUSE_AFTER_ERROR};
 
 /// The state that all threads of a run share.
 #[derive(Debug)]
@@ -186,7 +184,9 @@ impl Share<'_> {
                 writers.push(Writer {
                     kv: kv.clone(),
                     picker: Picker::new(&plan.written(), Distribution::Uniform, plan.seed, number, count),
-                    schedule: plan.rate.map(|rate| Schedule::new(rate, number, count)),
+                    rate: plan.rate,
+                    number,
+                    count,
                     common: Arc::clone(self.common),
                 });
             }
@@ -328,41 +328,28 @@ async fn write(writers: Vec<Writer>, clock: Clock) -> anyhow::Result<Written> {
 struct Writer {
     kv: Kv,
     picker: Picker,
-    schedule: Option<Schedule>,
+    /// Of all `count` writers together.
+    rate: Option<f64>,
+    number: usize,
+    count: usize,
     common: Arc<Common>,
 }
 
 impl Writer {
     async fn run(mut self, clock: Clock, written: Rc<RefCell<Written>>) {
-        match self.schedule {
-            Some(schedule) => self.run_open(schedule, clock, &written).await,
-            None => self.run_closed(clock, &written).await,
-        }
-    }
-
-    async fn run_closed(&mut self, clock: Clock, written: &RefCell<Written>) {
-        while timeout_at(clock.end.into(), self.common.ahead.start()).await.is_ok() && Instant::now() < clock.end {
-            if !self.put(Instant::now(), clock, written).await {
+        let schedule = self.rate.map(|rate| Schedule::new(clock.start, rate).share(self.number, self.count));
+        let closed = ClosedLoop::new(schedule, Some(clock.end));
+        // Without a schedule, the slowest watch sets the pace.
+        while (schedule.is_some() || timeout_at(clock.end.into(), self.common.ahead.start()).await.is_ok())
+            && let Some(turn) = closed.next().await
+        {
+            if let Some(lateness) = turn.lateness.filter(|_| clock.counts(turn.due)) {
+                written.borrow_mut().lateness.record(lateness);
+            }
+            if !self.put(turn.start(), clock, &written).await && schedule.is_none() {
                 self.common.ahead.finish(1);
                 sleep(PAUSE_AFTER_ERROR).await;
             }
-        }
-    }
-
-    async fn run_open(&mut self, schedule: Schedule, clock: Clock, written: &RefCell<Written>) {
-        let mut scheduled = clock.start + schedule.offset;
-        while scheduled < clock.end {
-            let mut start = scheduled;
-            if Instant::now() < scheduled {
-                sleep_until(scheduled.into()).await;
-                // The writer was free. If it is late now, the timer's inaccuracy is the reason, not the server.
-                start = Instant::now();
-                if clock.counts(scheduled) {
-                    written.borrow_mut().lateness.record(start - scheduled);
-                }
-            }
-            self.put(start, clock, written).await;
-            scheduled += schedule.interval;
         }
     }
 

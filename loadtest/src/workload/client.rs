@@ -6,13 +6,18 @@ use std::time::Instant;
 
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
-use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use braid_proto::etcd::etcdserverpb::{
+    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
+    TxnResponse,
+};
 use braid_proto::etcd::v3lockpb::lock_client::LockClient;
 use tonic::{Code, Status};
 
-use crate::client::{Channel, Kv, Leases};
+use crate::client::{Address, Channel, Kv, Leases, unlimited};
+use crate::runner::light;
 
 /// One worker's clients for all services. Workers on the same connection share it.
+#[derive(Clone)]
 pub struct Client {
     /// Keys.
     pub kv: Kv,
@@ -26,6 +31,8 @@ pub struct Client {
     pub number: usize,
     /// The state that all workers of the run share.
     pub common: Arc<Common>,
+    /// The cheap client's channels for ranges, puts and transactions. Each connects at its first call.
+    pub(crate) light: Option<[light::Channel; 3]>,
 }
 
 /// The state that all workers of a run share.
@@ -49,16 +56,40 @@ impl Common {
 }
 
 impl Client {
-    /// The clients of worker `number` on a connection.
-    pub fn new(channel: Channel, kv: Kv, number: usize, common: Arc<Common>) -> Self {
-        Self {
-            kv,
+    /// Opens a connection, as worker 0. With `is_light`, the methods `range`, `put` and `txn` use the cheap client.
+    pub async fn connect(address: &Address, is_light: bool, common: Arc<Common>) -> anyhow::Result<Self> {
+        let channel = address.channel().await?;
+        let open = |path| light::Channel::new(address, path);
+        Ok(Self {
+            kv: unlimited(channel.clone()),
             leases: LeaseClient::new(channel.clone()),
             watches: WatchClient::new(channel.clone()),
             locks: LockClient::new(channel.clone()),
             channel,
-            number,
+            number: 0,
             common,
+            light: if is_light { Some([open(light::RANGE)?, open(light::PUT)?, open(light::TXN)?]) } else { None },
+        })
+    }
+
+    pub async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        match &self.light {
+            Some([range, _, _]) => Ok(range.call(&request).await?),
+            None => Ok(self.kv.range(request).await?.into_inner()),
+        }
+    }
+
+    pub async fn put(&mut self, request: PutRequest) -> Result<PutResponse, Status> {
+        match &self.light {
+            Some([_, put, _]) => Ok(put.call(&request).await?),
+            None => Ok(self.kv.put(request).await?.into_inner()),
+        }
+    }
+
+    pub async fn txn(&mut self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        match &self.light {
+            Some([_, _, txn]) => Ok(txn.call(&request).await?),
+            None => Ok(self.kv.txn(request).await?.into_inner()),
         }
     }
 

@@ -1,10 +1,9 @@
 //! One type for the drivers of all workloads, so that the runner only runs one type, and operations need no boxing.
 
 use super::lock::Recipe;
-use super::unary::Unary;
 use super::{Client, Driver, Kind, Trouble, Workload};
 use super::{
-    contended, delete, get, kubernetes, lease_churn, lease_keepalive, lock, mixed, put, range, txn, watch_past,
+    contended, create, delete, get, kubernetes, lease_churn, lease_keepalive, lock, mixed, put, range, txn, watch_past,
 };
 use crate::clock::Clock;
 use crate::histogram::Latencies;
@@ -51,6 +50,7 @@ any_driver! {
     Range: range::Range,
     Delete: delete::Delete,
     Txn: txn::Txn,
+    Create: create::Create,
     Contended: contended::Contended,
     Mixed: mixed::Mixed,
     LeaseKeepAlive: lease_keepalive::LeaseKeepAlive,
@@ -71,6 +71,7 @@ impl AnyDriver {
             Workload::Delete => Self::Delete(delete::Delete::new(picker)),
             Workload::Txn => Self::Txn(txn::Txn::new(picker)),
             Workload::TxnSpread => Self::Txn(txn::Txn::spread(picker)),
+            Workload::Create => Self::Create(create::Create::new(picker)),
             Workload::Contended(shape) => Self::Contended(contended::Contended::new(picker, shape)),
             Workload::Mixed(reads) => Self::Mixed(mixed::Mixed::new(picker, reads)),
             Workload::LeaseKeepAlive => Self::LeaseKeepAlive(lease_keepalive::LeaseKeepAlive::new(picker)),
@@ -79,16 +80,6 @@ impl AnyDriver {
             Workload::LockService => Self::Lock(lock::Lock::new(&picker, Recipe::Server)),
             Workload::WatchPast(events) => Self::WatchPast(watch_past::WatchPast::new(picker, events)),
             Workload::Kubernetes(settings) => Self::Kubernetes(kubernetes::Kubernetes::new(picker, settings)),
-        }
-    }
-
-    /// Its operations without a connection, if each is one request (`Workload::is_unary`).
-    pub fn into_unary(self) -> Option<Unary> {
-        match self {
-            Self::Put(put) => Some(Unary::Put(put)),
-            Self::Get(get) => Some(Unary::Get(get)),
-            Self::Txn(txn) => Some(Unary::Txn(txn)),
-            _ => None,
         }
     }
 }

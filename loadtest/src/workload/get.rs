@@ -1,6 +1,6 @@
 //! Gets of one key.
 
-use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
+use braid_proto::etcd::etcdserverpb::RangeRequest;
 use tonic::Status;
 
 use super::{Client, Driver, Kind, Trouble};
@@ -17,11 +17,6 @@ impl Get {
     pub fn new(picker: Picker, serializable: bool) -> Self {
         Self { picker, serializable }
     }
-
-    /// The next request.
-    pub(super) fn request(&mut self) -> RangeRequest {
-        request(&mut self.picker, self.serializable)
-    }
 }
 
 impl Driver for Get {
@@ -34,17 +29,9 @@ impl Driver for Get {
     }
 }
 
-/// One get.
+/// One get. A missing key is an error, because a server that finds nothing is fast.
 pub(super) async fn get(client: &mut Client, picker: &mut Picker, serializable: bool) -> Result<Kind, Trouble> {
-    found(client.kv.range(request(picker, serializable)).await?.get_ref())
-}
-
-fn request(picker: &mut Picker, serializable: bool) -> RangeRequest {
-    RangeRequest { key: picker.key(), serializable, ..RangeRequest::default() }
-}
-
-/// A missing key is an error, because a server that finds nothing is fast.
-pub(super) fn found(reply: &RangeResponse) -> Result<Kind, Trouble> {
+    let reply = client.range(RangeRequest { key: picker.key(), serializable, ..RangeRequest::default() }).await?;
     match reply.kvs.len() {
         1 => Ok(Kind::Get),
         _ => Err(Status::not_found("a loaded key is missing").into()),

@@ -15,11 +15,6 @@ impl Put {
     pub fn new(picker: Picker) -> Self {
         Self { picker }
     }
-
-    /// The next request.
-    pub(super) fn request(&mut self) -> PutRequest {
-        request(&mut self.picker)
-    }
 }
 
 impl Driver for Put {
@@ -34,10 +29,6 @@ impl Driver for Put {
 
 /// One put.
 pub(super) async fn put(client: &mut Client, picker: &mut Picker) -> Result<Kind, Trouble> {
-    client.kv.put(request(picker)).await?;
+    client.put(PutRequest { key: picker.key(), value: picker.value(), ..PutRequest::default() }).await?;
     Ok(Kind::Put)
-}
-
-fn request(picker: &mut Picker) -> PutRequest {
-    PutRequest { key: picker.key(), value: picker.value(), ..PutRequest::default() }
 }

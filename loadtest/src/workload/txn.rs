@@ -5,7 +5,7 @@
 //! key, and the next operation compares with that.
 
 use braid_proto::etcd::etcdserverpb::request_op::Request;
-use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse};
+use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use super::update::{at_revision, revision_after};
 use super::{Client, Driver, Kind, Trouble};
@@ -37,7 +37,7 @@ impl Txn {
     }
 
     /// The next request.
-    pub(super) fn request(&mut self) -> TxnRequest {
+    fn request(&mut self) -> TxnRequest {
         let key = self.picker.own_key();
         let put = |key, value| Request::RequestPut(PutRequest { key, value, ..PutRequest::default() });
         let mut request = at_revision(&key, self.mod_revision, put(key.clone(), self.picker.value()));
@@ -46,12 +46,6 @@ impl Txn {
             request.success.push(RequestOp { request: Some(second) });
         }
         request
-    }
-
-    /// Remembers the revision that the next request compares with.
-    pub(super) fn learn(&mut self, reply: &TxnResponse) -> Result<Kind, Trouble> {
-        self.mod_revision = revision_after(reply)?;
-        Ok(if reply.succeeded { Kind::Txn } else { Kind::TxnConflict })
     }
 }
 
@@ -64,7 +58,8 @@ impl Driver for Txn {
     }
 
     async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
-        let reply = client.kv.txn(self.request()).await?;
-        self.learn(reply.get_ref())
+        let reply = client.txn(self.request()).await?;
+        self.mod_revision = revision_after(&reply)?;
+        Ok(if reply.succeeded { Kind::Txn } else { Kind::TxnConflict })
     }
 }

@@ -11,23 +11,31 @@ use tonic::Status;
 
 /// Changes a key if its mod_revision is `expected` (0: if it does not exist).
 pub fn at_revision(key: &Bytes, expected: i64, change: Request) -> TxnRequest {
-    transaction(key, CompareTarget::Mod, TargetUnion::ModRevision(expected), change)
+    transaction(has_revision(key, expected), change)
 }
 
 /// Changes a key if its version is `expected`.
 pub fn at_version(key: &Bytes, expected: i64, change: Request) -> TxnRequest {
-    transaction(key, CompareTarget::Version, TargetUnion::Version(expected), change)
+    transaction(equals(key, CompareTarget::Version, TargetUnion::Version(expected)), change)
 }
 
-fn transaction(key: &Bytes, target: CompareTarget, expected: TargetUnion, change: Request) -> TxnRequest {
-    let compare = Compare {
+/// The comparison of [`at_revision`].
+pub fn has_revision(key: &Bytes, expected: i64) -> Compare {
+    equals(key, CompareTarget::Mod, TargetUnion::ModRevision(expected))
+}
+
+fn equals(key: &Bytes, target: CompareTarget, expected: TargetUnion) -> Compare {
+    Compare {
         result: CompareResult::Equal.into(),
         target: target.into(),
         key: key.clone(),
         target_union: Some(expected),
         ..Compare::default()
-    };
-    let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+    }
+}
+
+fn transaction(compare: Compare, change: Request) -> TxnRequest {
+    let get = RangeRequest { key: compare.key.clone(), ..RangeRequest::default() };
     TxnRequest {
         compare: vec![compare],
         success: vec![RequestOp { request: Some(change) }],
@@ -44,10 +52,10 @@ pub fn revision_after(reply: &TxnResponse) -> Result<i64, Status> {
     Ok(found(reply)?.map_or(0, |kv| kv.mod_revision))
 }
 
-/// The key that a transaction has read because its comparison failed.
+/// The key that a transaction has read with its first operation.
 pub fn found(reply: &TxnResponse) -> Result<Option<&KeyValue>, Status> {
     match reply.responses.first().and_then(|op| op.response.as_ref()) {
         Some(Response::ResponseRange(range)) => Ok(range.kvs.first()),
-        _ => Err(Status::internal("a failed comparison that was not followed by the read")),
+        _ => Err(Status::internal("the response to a transaction lacks its read")),
     }
 }

@@ -12,6 +12,7 @@ use tonic::Status;
 
 use crate::client::range;
 use crate::keys::{KeySpace, Picker};
+use crate::runner::light;
 
 /// A type of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -62,9 +63,9 @@ impl Request {
     /// The path of its gRPC method.
     pub(super) fn path(self) -> &'static str {
         match self {
-            Self::Put => "/etcdserverpb.KV/Put",
-            Self::Get | Self::Range => "/etcdserverpb.KV/Range",
-            Self::Txn => "/etcdserverpb.KV/Txn",
+            Self::Put => light::PUT,
+            Self::Get | Self::Range => light::RANGE,
+            Self::Txn => light::TXN,
             Self::Lease => "/etcdserverpb.Lease/LeaseGrant",
             Self::Watch => "/etcdserverpb.Watch/Watch",
         }

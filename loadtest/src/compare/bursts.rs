@@ -1,0 +1,107 @@
+//! A comparison by [alternating bursts](crate::runner::bursts), with a confidence interval.
+//!
+//! Two clusters of the same build differ slightly for as long as they run. So every round has a new pair of clusters, which makes the
+//! rounds independent samples. The sides take turns in being started, loaded and called first.
+
+use std::path::Path;
+
+use anyhow::Context;
+use serde::Serialize;
+
+use super::{CompareReport, Options, Row, RowOutcome, plan, roles, run_on_pair, server_cpu, summarize};
+use crate::cluster::Cluster;
+use crate::report::Report;
+use crate::runner::{self, Plan};
+
+/// The geometric mean of ratios, with its 95 % confidence interval.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub struct Interval {
+    pub mean: f64,
+    pub low: f64,
+    pub high: f64,
+}
+
+impl Interval {
+    /// `None` for fewer than two ratios.
+    fn of(ratios: impl IntoIterator<Item = f64>) -> Option<Self> {
+        let logs: Vec<f64> = ratios.into_iter().map(f64::ln).collect();
+        let count = logs.len() as f64;
+        // Student's t. Beyond the table, the formula is right to 0.2 %.
+        let t = [12.706, 4.303, 3.182, 2.776, 2.571].get(logs.len().checked_sub(2)?).copied();
+        let t = t.unwrap_or(1.96 + 2.4 / (count - 2.08));
+        let mean = logs.iter().sum::<f64>() / count;
+        let variance = logs.iter().map(|log| (log - mean).powi(2)).sum::<f64>() / (count - 1.0);
+        let margin = t * (variance / count).sqrt();
+        Some(Self { mean: mean.exp(), low: (mean - margin).exp(), high: (mean + margin).exp() })
+    }
+}
+
+/// Measures all rounds. The footprints in the report are those of the first pair.
+pub(super) fn run(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyhow::Result<CompareReport> {
+    let mut pairs = Vec::new();
+    for round in 1..=options.rounds {
+        let mut one = Options { rounds: 1, seed: options.seed.wrapping_add(round as u64), ..options.clone() };
+        let shift = (round - 1) % 2;
+        one.names.rotate_left(shift);
+        one.binaries.rotate_left(shift);
+        one.setups.rotate_left(shift);
+        let home = tempfile::tempdir_in(folder)?;
+        let mut pair = run_on_pair(&one, home.path(), |step| tell(&format!("{round}/{} {step}", options.rounds)))?;
+        pair.rows.iter_mut().for_each(|row| row.rounds[0].rotate_left(shift));
+        pairs.push(pair);
+    }
+    let rows = options.rows.iter().enumerate().map(|(number, &row)| {
+        let rounds: Vec<_> = pairs.iter().map(|pair| pair.rows[number].rounds[0].clone()).collect();
+        let server_cpu_interval = Interval::of(rounds.iter().map(|[a, b]| server_cpu(a) / server_cpu(b)));
+        RowOutcome { server_cpu_interval, ..summarize(row, rounds) }
+    });
+    Ok(CompareReport { rows: rows.collect(), ..pairs.first().context("there must be at least one round")?.clone() })
+}
+
+/// Measures one row on a pair of clusters.
+pub(super) fn measure(
+    options: &Options,
+    row: Row,
+    clusters: &[Cluster],
+    tell: &mut impl FnMut(&str),
+) -> anyhow::Result<[Report; 2]> {
+    let workload = row.burst_workload()?;
+    let plans = [0, 1].map(|side| Plan { workload, ..plan(options, row, 0, &clusters[side]) });
+    let reports = runner::bursts::run(&plans).with_context(|| row.to_string())?.map(without_background);
+    let ([a, b], [x, y]) = (&options.names, reports.each_ref().map(server_cpu));
+    tell(&format!("{row}: {a} {x:.1}, {b} {y:.1} µs of server CPU/op"));
+    Ok(reports)
+}
+
+/// Flushes and compactions are too rare to average out in seconds. The other threads are added up, because the kernel reports their time
+/// in nanoseconds, but that of a process in ticks of 10 ms.
+fn without_background(report: Report) -> Report {
+    let mut by_role = roles::by_role(&report.server_cpu_us_by_threads);
+    by_role.retain(|role, _| !roles::BACKGROUND.contains(role));
+    Report { server_cpu_us_per_operation: Some(by_role.values().sum()), ..report }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_interval_is_students_for_the_logarithms() {
+        for (count, t) in [(2, 12.706), (4, 3.182), (8, 2.365), (30, 2.045)] {
+            let Interval { mean, low, high } = Interval::of([1.0, 4.0].repeat(count / 2)).unwrap();
+            let margin = t / (count as f64 - 1.0).sqrt();
+            for (got, want) in [(mean, 1.0), (low, 1.0 - margin), (high, 1.0 + margin)] {
+                assert!((got.log2() - want).abs() < 0.002, "{count} ratios: {got}");
+            }
+        }
+        assert_eq!(Interval::of([1.0]), None);
+    }
+
+    #[test]
+    fn flushes_and_compactions_do_not_count() {
+        let threads = [("raft", 20.0), ("spill", 5.0), ("rocksdb:low", 30.0), ("log-gc", 1.0)];
+        let server_cpu_us_by_threads = threads.map(|(name, time)| (name.to_owned(), time)).into();
+        let report = Report { server_cpu_us_per_operation: Some(100.0), server_cpu_us_by_threads, ..Report::default() };
+        assert_eq!(server_cpu(&without_background(report)), 20.0);
+    }
+}
