@@ -41,6 +41,7 @@
 //! - `reads`: answers of any size at every server; serializable reads that miss nothing, and need no quorum.
 //! - `memory`: requests that would hold more memory than there is are refused, and small ones go on.
 //! - `long_run`: the long run of `loadtest`, at a tiny size.
+//! - `compare`: `loadtest compare` in bursts, at a tiny size.
 //! - `overload`: a flood is refused, and what was refused has not happened.
 //! - `ready`: machines are replaced one after the other as soon as probes allow it, and members leave.
 //! - `watch`: every event once and in order, while regions fail and move.
@@ -64,6 +65,7 @@ mod bucket;
 mod clients;
 mod command_lines;
 mod compaction;
+mod compare;
 mod consistency;
 mod console;
 mod damage;

@@ -3,19 +3,24 @@
 use std::time::Duration;
 
 use crate::memory::{Fault, Faults, Memory};
+use crate::window::{has_not_failed, long_enough};
 use braid_judges::Request;
 use braid_loadtest::control_plane::{self, Disturbance, Plan, Report};
 use braid_loadtest::workload::kubernetes::compactor::Compactor;
 
 /// Loads a server and lets a control plane live on it, with these faults in its transactions.
-async fn live(txn_faults: Faults, disturbances: &[Disturbance]) -> (Memory, anyhow::Result<Report>) {
+async fn live(
+    txn_faults: Faults,
+    disturbances: &[Disturbance],
+    duration: Duration,
+) -> anyhow::Result<(Memory, Report)> {
     let server = Memory::start(|_| Fault::None).await;
     let plan = Plan {
         nodes: 600,
         pods_per_node: 1,
         api_servers: 2,
         warmup: Duration::from_millis(300),
-        duration: Duration::from_secs(2),
+        duration,
         compaction: Duration::from_millis(700),
         event_ttl: Duration::from_secs(3_600),
         disturbances: disturbances.to_vec(),
@@ -27,15 +32,12 @@ async fn live(txn_faults: Faults, disturbances: &[Disturbance]) -> (Memory, anyh
     assert_eq!(server.state.lock().await.keys().len() as u64, objects.total());
     server.state.lock().await.txn_faults = txn_faults;
     let report = control_plane::measure(&endpoints, &[std::process::id()], &plan, objects).await;
-    (server, report)
+    Ok((server, report?))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_control_plane_lives_and_its_watches_see_everything() {
-    let (server, report) = live(|_| Fault::None, &[Disturbance::Relist, Disturbance::Kill]).await;
-    let Report { steady, disturbances, server_cpus, server_memory_bytes, .. } = report.unwrap();
-    assert!(steady.failed() == 0 && steady.relists.is_empty(), "{steady:?}");
-    for name in [
+    let names = [
         "list",
         "list page",
         "lease renewal",
@@ -47,10 +49,16 @@ async fn a_control_plane_lives_and_its_watches_see_everything() {
         "endpoint slice",
         "event create",
         "compaction",
-    ] {
-        assert!(steady.requests.get(name).is_some_and(|outcome| outcome.latency.count > 0), "no {name}");
-    }
-    assert!(steady.events.count > 0 && server_cpus > Some(0.0) && server_memory_bytes > Some(0));
+    ];
+    let has = |report: &Report, name: &str| report.steady.requests.get(name).is_some_and(|it| it.latency.count > 0);
+    let is_complete = |report: &Report| report.steady.events.count > 0 && names.iter().all(|name| has(report, name));
+    let run = async |duration| live(|_| Fault::None, &[Disturbance::Relist, Disturbance::Kill], duration).await;
+    let (server, report) =
+        long_enough(2_000, run, |(_, report)| report.steady.failed() == 0 && !is_complete(report)).await.unwrap();
+    assert!(is_complete(&report), "{:?}", report.steady);
+    let Report { steady, disturbances, server_cpus, server_memory_bytes, .. } = report;
+    assert!(steady.failed() == 0 && steady.relists.is_empty(), "{steady:?}");
+    assert!(server_cpus > Some(0.0) && server_memory_bytes > Some(0));
     assert!(server.state.lock().await.model.compacted() > 0);
     let [relist, kill] = &disturbances[..] else { panic!("{disturbances:?}") };
     assert!(relist.done && relist.seen.requests["list"].latency.count == 8, "{relist:?}");
@@ -59,8 +67,12 @@ async fn a_control_plane_lives_and_its_watches_see_everything() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_of_unknown_outcome_is_repeated_and_counts_once() {
-    let (_, report) = live(|revision| if revision % 5 == 0 { Fault::AnswerLost } else { Fault::None }, &[]).await;
-    let steady = report.unwrap().steady;
+    let faults: Faults = |revision| if revision % 5 == 0 { Fault::AnswerLost } else { Fault::None };
+    let run = async |duration| Ok(live(faults, &[], duration).await?.1);
+    let is_too_short = |Report { steady, .. }: &Report| {
+        steady.failed() == 0 || steady.requests.get("lease renewal").is_none_or(|it| it.conflicts == 0)
+    };
+    let steady = long_enough(2_000, run, is_too_short).await.unwrap().steady;
     assert!(steady.failed() > 0 && steady.requests["lease renewal"].conflicts > 0, "{steady:?}");
 }
 
@@ -69,7 +81,8 @@ async fn a_lost_or_repeated_event_fails_the_run() {
     let lost: Faults = |revision| if revision % 3 == 0 { Fault::Untold } else { Fault::None };
     let repeated: Faults = |_| Fault::ToldTwice;
     for (faults, verdict) in [(lost, "LOST"), (repeated, "REPEATED")] {
-        let error = live(faults, &[]).await.1.unwrap_err().to_string();
+        let run = async |duration| live(faults, &[], duration).await.map(drop);
+        let error = long_enough(2_000, run, has_not_failed).await.unwrap_err().to_string();
         assert!(error.contains(verdict), "{error}");
     }
 }

@@ -10,13 +10,13 @@ use braid_loadtest::faults::{self, Check, Fault, Plan, Verdict};
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
 use crate::memory::{self, Faults, Memory};
+use crate::window::long_enough;
 
 fn plan(address: &Address) -> Plan {
     Plan {
         endpoints: vec![address.clone()],
         checks: vec![Check::Durability],
         faults: vec![Fault::Split, Fault::Pause],
-        // Leaves room for both faults, even if the machine stalls during the first.
         duration: Duration::from_secs(2),
         every: Duration::from_millis(200),
         clients: 8,
@@ -26,18 +26,22 @@ fn plan(address: &Address) -> Plan {
     }
 }
 
-async fn durability(faults: Faults) -> Verdict {
-    let server = Memory::start(faults).await;
-    let mut told = Vec::new();
-    let mut nothing = Targets::Running(Vec::new());
-    let verdict = faults::run(&plan(&server.address), &mut nothing, |step| told.push(step.to_owned())).await.unwrap();
+async fn durability(faults: Faults, is_too_short: fn(&Verdict) -> bool) -> Verdict {
+    let run = async |duration| {
+        let server = Memory::start(faults).await;
+        let (mut told, mut nothing) = (Vec::new(), Targets::Running(Vec::new()));
+        let plan = Plan { duration, ..plan(&server.address) };
+        Ok((faults::run(&plan, &mut nothing, |step| told.push(step.to_owned())).await?, told))
+    };
+    let (verdict, told) =
+        long_enough(1_000, run, |(verdict, _)| verdict.refused.len() < 2 || is_too_short(verdict)).await.unwrap();
     assert!(told.iter().any(|step| step.starts_with("split: not done")), "{told:?}");
     verdict
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_keeps_its_promises_is_not_blamed_and_what_was_not_dealt_is_said() {
-    let verdict = durability(|_| memory::Fault::None).await;
+    let verdict = durability(|_| memory::Fault::None, |_| false).await;
     assert_eq!(verdict.violations, Vec::<String>::new());
     assert_eq!(verdict.never_dealt(&[Fault::Split, Fault::Pause]), [Fault::Split, Fault::Pause]);
     assert!(verdict.refused[&Fault::Split].contains("does not support"), "{:?}", verdict.refused);
@@ -47,22 +51,26 @@ async fn a_server_that_keeps_its_promises_is_not_blamed_and_what_was_not_dealt_i
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forgotten_put_is_a_violation() {
-    let verdict = durability(|put| if put % 20 == 19 { memory::Fault::Forgotten } else { memory::Fault::None }).await;
+    let faults = |put| if put % 20 == 19 { memory::Fault::Forgotten } else { memory::Fault::None };
+    let verdict = durability(faults, |verdict| verdict.violations.is_empty()).await;
     assert!(verdict.violations.iter().any(|text| text.starts_with("durability: ")), "{:?}", verdict.violations);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_clients_of_other_servers_feel_of_a_blow_is_told() {
-    let server = Memory::start(|_| memory::Fault::None).await;
     let mut sleeper = std::process::Command::new("sleep").arg("600").spawn().unwrap();
-    let member = RunningMember::new(server.address.clone(), sleeper.id(), None).unwrap();
-    let endpoints = vec![server.address.clone(); 2];
-    let plan = Plan { endpoints, faults: vec![Fault::Pause], ..plan(&server.address) };
-    let (mut told, mut targets) = (Vec::new(), Targets::Running(vec![member]));
-    let verdict = faults::run(&plan, &mut targets, |step| told.push(step.to_owned())).await;
+    let run = async |duration| {
+        let server = Memory::start(|_| memory::Fault::None).await;
+        let member = RunningMember::new(server.address.clone(), sleeper.id(), None)?;
+        let endpoints = vec![server.address.clone(); 2];
+        let plan = Plan { endpoints, faults: vec![Fault::Pause], duration, ..plan(&server.address) };
+        let (mut told, mut targets) = (Vec::new(), Targets::Running(vec![member]));
+        Ok((faults::run(&plan, &mut targets, |step| told.push(step.to_owned())).await?, told))
+    };
+    let outcome = long_enough(2_000, run, |(verdict, _)| verdict.waited.is_empty()).await;
     sleeper.kill().unwrap();
     sleeper.wait().unwrap();
-    let verdict = verdict.unwrap();
+    let (verdict, told) = outcome.unwrap();
     assert!(verdict.dealt[&Fault::Pause] > 0 && verdict.waited[&Fault::Pause] > 0.0, "{verdict:?}");
     assert!(told.iter().any(|step| step.starts_with("pause: ") && step.contains("clients waited up to")), "{told:?}");
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::memory::{Fault, LeaseFault, Memory};
+use crate::window::{has_not_failed, lacks, long_enough};
 use braid_loadtest::keys::{Distribution, KeySpace};
 use braid_loadtest::measure::Measure;
 use braid_loadtest::report::Report;
@@ -11,7 +12,7 @@ use braid_loadtest::watch::ShapeChange;
 use braid_loadtest::workload::Workload;
 use indicatif::ProgressBar;
 
-async fn run(measure: Measure, rate: Option<f64>, fault: LeaseFault) -> anyhow::Result<Report> {
+async fn run(measure: Measure, rate: Option<f64>, fault: LeaseFault, duration: Duration) -> anyhow::Result<Report> {
     let server = Memory::start_with(|_| Fault::None, fault).await;
     let plan = Plan {
         workload: Workload::Put,
@@ -20,7 +21,7 @@ async fn run(measure: Measure, rate: Option<f64>, fault: LeaseFault) -> anyhow::
         connections: 2,
         threads: 2,
         warmup: Duration::from_millis(20),
-        duration: Duration::from_millis(300),
+        duration,
         rate,
         keys: KeySpace { prefix: "bench/".into(), count: 320, value_bytes: 64 },
         distribution: Distribution::Uniform,
@@ -38,6 +39,9 @@ async fn run(measure: Measure, rate: Option<f64>, fault: LeaseFault) -> anyhow::
     report
 }
 
+/// One lease expires in this time. The puts have a schedule, so their number does not depend on the machine.
+const ONE_EXPIRY: Duration = Duration::from_millis(300);
+
 const WORKLOADS: [(Workload, &str); 4] = [
     (Workload::LeaseKeepAlive, "keep-alive"),
     (Workload::LeaseChurn, "lease-cycle"),
@@ -48,7 +52,8 @@ const WORKLOADS: [(Workload, &str); 4] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn workloads_with_leases_run_and_clean_up() {
     for (workload, kind) in WORKLOADS {
-        let report = run(Measure::Operations(workload), None, LeaseFault::None).await.unwrap();
+        let run = async |duration| run(Measure::Operations(workload), None, LeaseFault::None, duration).await;
+        let report = long_enough(300, run, |report| lacks(report, &[])).await.unwrap();
         assert_eq!((report.failed(), report.unfinished), (0, 0), "{workload}: {:?}", report.errors);
         assert!(report.operations > 0 && report.kinds[kind].count == report.operations, "{workload}");
     }
@@ -66,14 +71,15 @@ async fn a_broken_promise_leaves_no_figure() {
         // Two holders at once, or one after the other in the wrong order: which is seen first is random.
         (Workload::LockService, LeaseFault::TwoHolders, "lock"),
     ] {
-        let error = format!("{:#}", run(Measure::Operations(workload), None, fault).await.unwrap_err());
+        let run = async |duration| run(Measure::Operations(workload), None, fault, duration).await;
+        let error = format!("{:#}", long_enough(300, run, has_not_failed).await.unwrap_err());
         assert!(error.contains(want), "{workload}, {fault:?}: {error}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn puts_are_timed_with_and_without_leases_that_expire() {
-    let report = run(Measure::LeaseExpiry, Some(200.0), LeaseFault::None).await.unwrap();
+    let report = run(Measure::LeaseExpiry, Some(200.0), LeaseFault::None, ONE_EXPIRY).await.unwrap();
     assert_eq!((report.workload.as_str(), report.failed()), ("lease-expiry", 0));
     assert!(report.kinds["put"].count > 0 && report.kinds["put-without"].count > 0);
     let expired = report.expired.unwrap();
@@ -84,8 +90,10 @@ async fn puts_are_timed_with_and_without_leases_that_expire() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_that_ends_early_or_in_pieces_leaves_no_figure() {
     for (fault, want) in [(LeaseFault::Early, "EARLY"), (LeaseFault::Scattered, "SCATTERED")] {
-        let error = format!("{:#}", run(Measure::LeaseExpiry, Some(200.0), fault).await.unwrap_err());
+        let error = format!("{:#}", run(Measure::LeaseExpiry, Some(200.0), fault, ONE_EXPIRY).await.unwrap_err());
         assert!(error.contains(want), "{fault:?}: {error}");
     }
-    assert!(run(Measure::LeaseExpiry, None, LeaseFault::None).await.unwrap_err().to_string().contains("rate"));
+    assert!(
+        run(Measure::LeaseExpiry, None, LeaseFault::None, ONE_EXPIRY).await.unwrap_err().to_string().contains("rate")
+    );
 }

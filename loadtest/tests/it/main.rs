@@ -1,5 +1,6 @@
 //! Tests the library with a KV service in memory, which can be told to misbehave. No server program is needed.
 
+mod bursts;
 mod churn;
 mod control_plane;
 mod differential;
@@ -11,3 +12,4 @@ mod memory;
 mod runner;
 mod soak;
 mod watch;
+mod window;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::memory::{Fault, Faults, Memory};
+use crate::window::{has_not_failed, lacks, long_enough};
 use braid_judges::{Answer, Request};
 use braid_loadtest::client::Address;
 use braid_loadtest::keys::{Distribution, KeySpace};
@@ -16,7 +17,7 @@ use braid_loadtest::workload::Workload;
 use braid_loadtest::workload::kubernetes::Settings;
 use indicatif::ProgressBar;
 
-fn plan(workload: Workload, address: &Address) -> Plan {
+pub fn plan(workload: Workload, address: &Address) -> Plan {
     Plan {
         workload,
         endpoints: vec![address.clone()],
@@ -46,15 +47,43 @@ async fn run_with(workload: Workload, faults: Faults, change: impl FnOnce(&mut P
         let pool = Pool::new(&plan.endpoints, 1, Policy::default());
         assert_eq!(plan.keys.present(&pool).await?, plan.keys.count);
     }
+    run_plan(plan).await
+}
+
+async fn run_plan(plan: Plan) -> anyhow::Result<Report> {
     tokio::task::spawn_blocking(move || runner::run(&plan, &ProgressBar::hidden())).await?
 }
 
-async fn run(workload: Workload) -> Report {
-    run_well(workload, |_| ()).await
+/// Like `run_with`, with a window that is long enough.
+async fn run_while(
+    workload: Workload,
+    faults: Faults,
+    change: impl Fn(&mut Plan),
+    is_too_short: impl Fn(&Report) -> bool,
+) -> anyhow::Result<Report> {
+    let run = async |duration| {
+        run_with(workload, faults, |plan| {
+            plan.duration = duration;
+            change(plan);
+        })
+        .await
+    };
+    long_enough(300, run, is_too_short).await
 }
 
-async fn run_well(workload: Workload, change: impl FnOnce(&mut Plan)) -> Report {
-    let report = run_with(workload, |_| Fault::None, change).await.unwrap();
+/// Runs it on a server that the test has prepared, until an operation has failed.
+async fn run_until_failure(plan: Plan) -> Report {
+    let run = async |duration| run_plan(Plan { duration, ..plan.clone() }).await;
+    long_enough(300, run, |report| report.failed() == 0).await.unwrap()
+}
+
+async fn run(workload: Workload) -> Report {
+    run_well(workload, &[], |_| ()).await
+}
+
+/// Runs it until operations of all these kinds have ended.
+async fn run_well(workload: Workload, kinds: &[&str], change: impl Fn(&mut Plan)) -> Report {
+    let report = run_while(workload, |_| Fault::None, change, |report| lacks(report, kinds)).await.unwrap();
     assert_eq!((report.failed(), report.unfinished), (0, 0), "{:?}", report.errors);
     assert!(report.operations > 0);
     assert_eq!(report.latency.count, report.operations);
@@ -70,7 +99,7 @@ async fn every_workload_runs() {
     // Each worker has its own key, so no comparison may fail.
     assert_eq!(run(Workload::Txn).await.kinds.keys().copied().collect::<Vec<_>>(), ["txn"]);
     assert_eq!(run(Workload::WatchPast(20)).await.kinds.keys().copied().collect::<Vec<_>>(), ["catch-up"]);
-    let mixed = run(Workload::Mixed(70)).await;
+    let mixed = run_well(Workload::Mixed(70), &["get", "put", "txn"], |_| ()).await;
     assert!(["get", "put", "txn"].iter().all(|kind| mixed.kinds.contains_key(kind)), "{:?}", mixed.kinds);
 }
 
@@ -79,7 +108,7 @@ async fn the_cheap_client_runs_every_workload_of_single_requests() {
     for (name, kind) in
         [("put", "put"), ("get", "get"), ("get-serializable", "get"), ("txn", "txn"), ("txn-spread", "txn")]
     {
-        let report = run_well(name.parse().unwrap(), |plan| plan.light = true).await;
+        let report = run_well(name.parse().unwrap(), &[kind], |plan| plan.light = true).await;
         // Workers that spread their transactions can meet at a key, and one of them then conflicts.
         let kinds = report.kinds.keys().copied().filter(|kind| name != "txn-spread" || *kind != "txn-conflict");
         assert_eq!(kinds.collect::<Vec<_>>(), [kind], "{name}");
@@ -89,10 +118,9 @@ async fn the_cheap_client_runs_every_workload_of_single_requests() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cheap_client_sends_and_receives_values_larger_than_the_windows() {
     for workload in [Workload::Put, Workload::Get] {
-        run_well(workload, |plan| {
+        run_well(workload, &[], |plan| {
             plan.light = true;
             plan.clients = 2;
-            plan.duration = Duration::from_secs(2);
             plan.keys.count = 4;
             plan.keys.value_bytes = 1_500_000;
         })
@@ -110,16 +138,16 @@ async fn the_cheap_client_counts_what_fails_or_hangs() {
     let change = |plan: &mut Plan| {
         plan.light = true;
         plan.warmup = Duration::ZERO;
-        plan.duration = Duration::from_secs(3);
+        plan.duration *= 5;
     };
-    let report = run_with(Workload::Put, faults, change).await.unwrap();
+    let is_too_short = |report: &Report| report.operations + report.failed() + report.unfinished < 108;
+    let report = run_while(Workload::Put, faults, change, is_too_short).await.unwrap();
     assert_eq!((report.operations, report.unfinished), (75, 8));
     assert_eq!((report.errors["Unavailable: etcdserver: no leader"], report.failed()), (25, 25));
 
     let server = Memory::start(|_| Fault::None).await;
     let plan = Plan { light: true, ..plan(Workload::Get, &server.address) };
-    let report = tokio::task::spawn_blocking(move || runner::run(&plan, &ProgressBar::hidden())).await.unwrap();
-    let report = report.unwrap();
+    let report = run_until_failure(plan).await;
     assert_eq!(report.operations, 0);
     assert!(report.errors["NotFound: a loaded key is missing"] > 0, "{:?}", report.errors);
 }
@@ -149,17 +177,17 @@ async fn a_range_that_shows_too_few_keys_is_no_success() {
     let middle = plan.keys.key(250);
     let deleted = server.state.lock().await.answer(Request::delete(middle)).unwrap();
     assert!(matches!(deleted, Answer::DeleteRange(response) if response.deleted == 1));
-    let report =
-        tokio::task::spawn_blocking(move || runner::run(&plan, &ProgressBar::hidden())).await.unwrap().unwrap();
+    let report = run_until_failure(plan).await;
     // Some ranges contain the missing key.
     assert!(report.errors.keys().any(|text| text.contains("should show 100, but it showed 99")), "{:?}", report.errors);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deletes_find_what_was_put() {
-    let report = run(Workload::Delete).await;
+    let report = run_well(Workload::Delete, &["delete", "put"], |_| ()).await;
     assert_eq!(report.kinds.keys().copied().collect::<Vec<_>>(), ["delete", "put"]);
-    let error = run_with(Workload::Delete, |put| if put == 9 { Fault::Forgotten } else { Fault::None }, |_| ()).await;
+    let faults = |put| if put == 9 { Fault::Forgotten } else { Fault::None };
+    let error = run_while(Workload::Delete, faults, |_| (), has_not_failed).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("LOST"), "{error}");
 }
@@ -167,30 +195,28 @@ async fn deletes_find_what_was_put() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_distribution_runs() {
     for distribution in [Distribution::Sequential, Distribution::Zipf(0.99)] {
-        let report = run_with(Workload::Get, |_| Fault::None, |plan| plan.distribution = distribution).await.unwrap();
-        assert!(report.operations > 0 && report.failed() == 0);
+        run_well(Workload::Get, &[], |plan| plan.distribution = distribution).await;
     }
 }
 
 /// Creates the pods and runs the requests of API servers for a while, including a compaction.
-async fn kubernetes(faults: Faults) -> (anyhow::Result<Report>, Memory) {
-    let server = Memory::start(faults).await;
+async fn kubernetes(duration: Duration) -> anyhow::Result<(Report, Memory)> {
+    let server = Memory::start(|_| Fault::None).await;
     let settings = Settings { compaction_seconds: 1, event_ttl_seconds: 600 };
     let mut plan = plan(Workload::Kubernetes(settings), &server.address);
     // The compaction is due after a second, and counts only if it ends within the run.
-    plan.duration = Duration::from_millis(2_500);
+    plan.duration = duration;
     plan.keys.count = 1_200;
     Measure::Operations(plan.workload).fill(&plan).await.unwrap();
-    let run = tokio::task::spawn_blocking(move || runner::run(&plan, &ProgressBar::hidden()));
-    (run.await.unwrap(), server)
+    Ok((run_plan(plan).await?, server))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kubernetes_reports_its_parts() {
-    let (report, server) = kubernetes(|_| Fault::None).await;
-    let report = report.unwrap();
+    let kinds = ["heartbeat", "update", "event-create", "page", "get", "compaction", "watch-event"];
+    let (report, server) = long_enough(2_500, kubernetes, |(report, _)| lacks(report, &kinds)).await.unwrap();
     assert_eq!((report.failed(), report.unfinished), (0, 0), "{:?}", report.errors);
-    for kind in ["heartbeat", "update", "event-create", "page", "get", "compaction", "watch-event"] {
+    for kind in kinds {
         assert!(report.kinds.contains_key(kind), "no {kind} in {:?}", report.kinds);
     }
     // Watch events are not operations.
@@ -221,13 +247,12 @@ async fn a_server_that_cannot_keep_up_is_said_to_be_so() {
     let slow = |put| if put >= 100 { Fault::Hangs } else { Fault::None };
     let change = |plan: &mut Plan| {
         plan.rate = Some(1_000.0);
-        // Even a busy machine must start the first 108 before the end, or they count as backlog.
-        plan.duration = Duration::from_secs(3);
+        plan.duration *= 5;
     };
-    let report = run_with(Workload::Put, slow, change).await.unwrap();
-    assert_eq!(report.unfinished, 8);
-    // 3,000 were scheduled, plus 20 in the warm-up; 100 were done, and 8 were started.
-    assert_eq!(report.backlog, Some(2_912));
+    // 20 more were scheduled in the warm-up; 100 were done, and 8 were started. Those that start after the end are backlog too.
+    let never_started = |report: &Report| Some((report.seconds * 1e3) as u64 + 20 - 108);
+    let report = run_while(Workload::Put, slow, change, |report| report.backlog > never_started(report)).await.unwrap();
+    assert_eq!((report.unfinished, report.backlog), (8, never_started(&report)));
     assert!(!report.kept_up());
     assert!(report.to_string().contains("CANNOT KEEP UP  1000 operations/s were scheduled"), "{report}");
 }
@@ -236,15 +261,15 @@ async fn a_server_that_cannot_keep_up_is_said_to_be_so() {
 async fn a_get_of_a_key_that_is_not_there_is_no_success() {
     let server = Memory::start(|_| Fault::None).await;
     let plan = plan(Workload::Get, &server.address);
-    let report =
-        tokio::task::spawn_blocking(move || runner::run(&plan, &ProgressBar::hidden())).await.unwrap().unwrap();
+    let report = run_until_failure(plan).await;
     assert_eq!(report.operations, 0);
     assert!(report.failed() > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failures_are_counted_by_their_text() {
-    let report = run_with(Workload::Put, |put| if put % 2 == 1 { Fault::Busy } else { Fault::None }, |_| ()).await;
+    let faults = |put| if put % 2 == 1 { Fault::Busy } else { Fault::None };
+    let report = run_while(Workload::Put, faults, |_| (), |report| report.operations.min(report.failed()) == 0).await;
     let report = report.unwrap();
     assert!(report.operations > 0);
     assert!(report.errors["Unavailable: etcdserver: no leader"] > 0, "{:?}", report.errors);

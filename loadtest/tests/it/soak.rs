@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::memory::{Fault, Faults, Memory};
+use crate::window::long_enough;
 use braid_judges::durability::{History, check};
 use braid_loadtest::client::Address;
 use braid_loadtest::writer::{Plan, Writer};
@@ -10,13 +11,17 @@ use braid_loadtest::writer::{Plan, Writer};
 const LONG: Duration = Duration::from_secs(60);
 
 fn plan(endpoints: Vec<Address>) -> Plan {
-    Plan { attempt: Duration::from_secs(3), ..Plan::new(endpoints) }
+    Plan { attempt: LONG, ..Plan::new(endpoints) }
 }
 
 /// Writes until 1,000 puts are acknowledged. Returns the history and the violated properties.
 async fn soak(faults: Faults) -> (History, Vec<&'static str>) {
+    soak_with_timeout(faults, LONG).await
+}
+
+async fn soak_with_timeout(faults: Faults, attempt: Duration) -> (History, Vec<&'static str>) {
     let server = Memory::start(faults).await;
-    let mut writer = Writer::start(plan(vec![server.address.clone()])).await.unwrap();
+    let mut writer = Writer::start(Plan { attempt, ..plan(vec![server.address.clone()]) }).await.unwrap();
     writer.acked_more(1_000, LONG).await.unwrap();
     let (history, state) = writer.stop().await.unwrap();
     assert!(history.acked().count() >= 1_000 && !history.reads.is_empty());
@@ -47,7 +52,10 @@ async fn unknown_outcomes_are_no_violation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_put_without_an_answer_is_given_up() {
-    let (history, properties) = soak(|put| if put == 100 { Fault::Hangs } else { Fault::None }).await;
+    let faults: Faults = |put| if put == 100 { Fault::Hangs } else { Fault::None };
+    let run = async |attempt| Ok(soak_with_timeout(faults, attempt).await);
+    let (history, properties) =
+        long_enough(3_000, run, |(history, properties)| history.unknown() > 1 && properties.is_empty()).await.unwrap();
     assert_eq!(properties, Vec::<&str>::new());
     assert_eq!(history.unknown(), 1);
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::memory::{Fault, Faults, Memory};
+use crate::window::{lacks, long_enough};
 use braid_loadtest::keys::{Distribution, KeySpace};
 use braid_loadtest::measure::Measure;
 use braid_loadtest::report::Report;
@@ -13,7 +14,7 @@ use braid_loadtest::watch::{self, Plan, Scenario, Shape, ShapeChange};
 use braid_loadtest::workload::Workload;
 use indicatif::ProgressBar;
 
-async fn run(measure: Measure, rate: Option<f64>, faults: Faults) -> anyhow::Result<Report> {
+async fn run(measure: Measure, rate: Option<f64>, faults: Faults, duration: Duration) -> anyhow::Result<Report> {
     let server = Memory::start(faults).await;
     let plan = runner::Plan {
         workload: Workload::Put,
@@ -22,7 +23,7 @@ async fn run(measure: Measure, rate: Option<f64>, faults: Faults) -> anyhow::Res
         connections: 2,
         threads: 2,
         warmup: Duration::from_millis(20),
-        duration: Duration::from_millis(300),
+        duration,
         rate,
         keys: KeySpace { prefix: "bench/".into(), count: 320, value_bytes: 64 },
         distribution: Distribution::Uniform,
@@ -55,7 +56,9 @@ fn watch_plan(scenario: Scenario) -> Plan {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_watch_sees_every_put_of_a_closed_loop() {
     for scenario in [Scenario::Fanout, Scenario::Keys, Scenario::Latency, Scenario::LatencyEverything] {
-        let report = run(Measure::Watch(scenario), None, |_| Fault::None).await.unwrap();
+        let run = async |duration| run(Measure::Watch(scenario), None, |_| Fault::None, duration).await;
+        let report =
+            long_enough(300, run, |report| lacks(report, &["put"]) || report.latency.count == 0).await.unwrap();
         let watching = report.watching.unwrap();
         assert_eq!((report.failed(), report.unfinished), (0, 0), "{scenario:?}: {:?}", report.errors);
         assert!(report.operations > 0 && watching.puts_checked > 0, "{scenario:?}");
@@ -70,14 +73,16 @@ async fn every_watch_sees_every_put_of_a_closed_loop() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_loop_times_each_event_of_each_watch() {
-    let report = run(Measure::Watch(Scenario::Latency), Some(500.0), |_| Fault::None).await.unwrap();
+    let run = async |duration| run(Measure::Watch(Scenario::Latency), Some(500.0), |_| Fault::None, duration).await;
+    let report = long_enough(300, run, |report| lacks(report, &["put"])).await.unwrap();
     // A put's latency counts from its actual start if its writer was free, so a few puts at either end of the window may or may not be in
-    // it. The total number of scheduled puts, 160 in 0.32 s, does not depend on the machine.
+    // it. The total number of scheduled puts does not depend on the machine.
+    let scheduled = (500.0 * (report.seconds + 0.02)).round() as u64;
     let puts = report.kinds["put"].count;
-    assert!((1..=160).contains(&puts), "{puts}");
+    assert!((1..=scheduled).contains(&puts), "{puts}");
     assert_eq!(report.latency.count, puts * 12);
     assert!(report.lateness.is_some());
-    assert_eq!(report.watching.unwrap().puts_checked, 160);
+    assert_eq!(report.watching.unwrap().puts_checked, scheduled);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,19 +108,21 @@ async fn an_event_that_is_lost_or_repeated_fails_the_run() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_put_is_counted_and_holds_nobody_up() {
-    let report = run(Measure::Watch(Scenario::Fanout), None, |put| match put % 10 {
+    let faults: Faults = |put| match put % 10 {
         3 => Fault::Busy,
         7 => Fault::AnswerLost,
         _ => Fault::None,
-    });
-    let report = report.await.unwrap();
+    };
+    let run = async |duration| run(Measure::Watch(Scenario::Fanout), None, faults, duration).await;
+    let report = long_enough(300, run, |report| report.operations == 0 || report.errors.len() < 2).await.unwrap();
     assert!(report.operations > 0);
     assert!(report.errors.keys().any(|error| error.contains("no leader")), "{:?}", report.errors);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_watches_stand_beside_puts() {
-    let report = run(Measure::PutIdleWatchers, None, |_| Fault::None).await.unwrap();
+    let run = async |duration| run(Measure::PutIdleWatchers, None, |_| Fault::None, duration).await;
+    let report = long_enough(300, run, |report| lacks(report, &[])).await.unwrap();
     assert_eq!(report.workload, "put-idle-watchers");
     assert!(report.operations > 0 && report.watching.is_none());
 }
