@@ -1,4 +1,6 @@
 //! Whole placement groups in one process: real raft hosts on real folders, with a network and stores that the tests control.
+//!
+//! Tests with `start_paused` run on a simulated clock. Only tests of threads and sockets use the real one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,12 +74,8 @@ impl Group {
         Self::start_with(members, |_, _| {}).await
     }
 
-    /// A running group whose election timeout outlasts a slow disk. For tests in which leaders change only by handover.
-    async fn start_steady(members: u64) -> Self {
-        Self::start_with(members, |_, tuning| tuning.timing.election_ticks = 150).await
-    }
-
     async fn start_with(members: u64, change: impl FnOnce(&mut PlacementConfig, &mut Tuning)) -> Self {
+        braid_test_clock::simulate_if_paused();
         let member = |id| MemberConfig { id, name: format!("n{id}"), peer_addr: format!("n{id}:1") };
         let mut config = PlacementConfig {
             dir: PathBuf::new(),
@@ -142,7 +140,7 @@ impl Group {
         eventually("a leader", async || self.members.values().find(serves)).await
     }
 
-    /// The leader's response. A leader that is too busy to keep its lease refuses; then the request is repeated.
+    /// The leader's response. A member that has just lost its lease refuses; then the request is repeated.
     async fn ask<T>(&self, call: impl AsyncFn(&Placement) -> (Option<PlacementHeader>, T)) -> T {
         let answered = async || {
             let (header, answer) = call(self.leader().await).await;
@@ -191,7 +189,7 @@ impl Group {
         let mut member = self.members.remove(&id).expect("it runs");
         member.end_tasks().await;
         let host = Arc::clone(&member.host);
-        tokio::task::spawn_blocking(move || host.shutdown()).await.expect("it stops");
+        world::off_thread(move || host.shutdown()).await.expect("it stops");
     }
 
     /// Stops a member as its administrator would.

@@ -4,7 +4,7 @@ use prost::Message as _;
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_heartbeats_answer_names_only_new_stores_also_from_a_new_leader() {
     let mut group = Group::start(1).await;
     let store_id = group.register(newcomer("first")).await.store_id;

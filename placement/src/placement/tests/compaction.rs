@@ -44,7 +44,7 @@ impl Group {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn revisions_are_judged_in_etcds_order_and_zero_can_be_compacted_once() {
     let mut group = Group::start(1).await;
     let compacted = || Err(EtcdError::from(error::COMPACTED));
@@ -64,7 +64,7 @@ async fn revisions_are_judged_in_etcds_order_and_zero_can_be_compacted_once() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn every_later_sequencer_carries_the_boundary() {
     let mut group = Group::start(3).await;
     group.number(1, 99).await;
@@ -85,7 +85,7 @@ async fn every_later_sequencer_carries_the_boundary() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_wait_for_disks_ends_when_every_live_store_has_reported() {
     let mut group = Group::start(1).await;
     for store in ["s1", "s2"] {
@@ -118,7 +118,7 @@ async fn a_wait_for_disks_ends_when_every_live_store_has_reported() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_wait_for_disks_does_not_wait_for_a_store_that_is_gone() {
     let mut group = Group::start(1).await;
     group.register(newcomer("s1")).await;
@@ -130,7 +130,7 @@ async fn a_wait_for_disks_does_not_wait_for_a_store_that_is_gone() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_compacts_by_itself_what_is_older_than_its_window() {
     let window = Duration::from_millis(500);
     let mut group = Group::start_with(1, |config, _| config.auto_compaction = AutoCompaction::Periodic(window)).await;
@@ -146,7 +146,7 @@ async fn a_leader_compacts_by_itself_what_is_older_than_its_window() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_goes_on_with_the_window_of_the_last_one() {
     let window = Duration::from_secs(6);
     let mut group = Group::start_with(3, |config, _| config.auto_compaction = AutoCompaction::Periodic(window)).await;
@@ -167,7 +167,7 @@ async fn a_new_leader_goes_on_with_the_window_of_the_last_one() {
 }
 
 /// Otherwise no backup could be restored into a new cluster that has waited for longer than the window.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_without_any_write_is_not_compacted_by_itself() {
     let window = Duration::from_millis(500);
     let mut group = Group::start_with(1, |config, _| config.auto_compaction = AutoCompaction::Periodic(window)).await;
@@ -184,7 +184,7 @@ async fn a_cluster_without_any_write_is_not_compacted_by_itself() {
 }
 
 /// `braid restore` and `braid migrate` may still bring changes from below the newest revision.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nothing_is_compacted_by_itself_while_changes_are_refused() {
     let window = Duration::from_millis(500);
     let mut group = Group::start_with(1, |config, _| config.auto_compaction = AutoCompaction::Periodic(window)).await;

@@ -56,7 +56,7 @@ fn other_hashes(count: usize) -> Vec<region_response::Result> {
     vec![region_response::Result::Hash(HashResponse { crc: 1, ..HashResponse::default() }); count]
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_difference_counts_the_second_time_and_never_during_a_restore() {
     let (mut world, region) = start().await;
     let odd = world.ids[2];
@@ -73,7 +73,7 @@ async fn a_difference_counts_the_second_time_and_never_during_a_restore() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_without_a_hash_is_asked_again_and_then_named_with_the_reason() {
     let (mut world, region) = start().await;
     let reason = Some(Reason::TimedOut(TimedOut { what: "it lags".to_owned() }));
@@ -85,7 +85,7 @@ async fn a_replica_without_a_hash_is_asked_again_and_then_named_with_the_reason(
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn both_halves_of_a_region_that_is_split_meanwhile_are_compared() {
     let (mut world, region) = start().await;
     assert_eq!(world.compare(9_000, LIMIT).await.failed, "there is no such region");

@@ -2,7 +2,7 @@
 
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::etcd::etcdserverpb::AlarmType;
-use braid_proto::id::{StoreId, Term};
+use braid_proto::id::StoreId;
 use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
@@ -32,7 +32,7 @@ async fn end_server(world: &mut World) -> usize {
     victim as usize
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_server_that_is_down_is_one_finding_which_also_names_a_full_disk() {
     let mut world = World::start(3, 3, paused).await;
     world.until_ready().await;
@@ -57,7 +57,7 @@ async fn a_server_that_is_down_is_one_finding_which_also_names_a_full_disk() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_that_refuses_changes_is_not_healthy() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -76,7 +76,7 @@ async fn a_cluster_that_refuses_changes_is_not_healthy() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn data_at_revisions_that_were_never_assigned_is_an_error_except_in_a_restore() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -97,7 +97,7 @@ async fn data_at_revisions_that_were_never_assigned_is_an_error_except_in_a_rest
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn stores_without_which_keys_cannot_be_read_come_before_a_drain_that_waits_for_them() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -118,7 +118,7 @@ async fn stores_without_which_keys_cannot_be_read_come_before_a_drain_that_waits
 }
 
 /// It has no reports on what they hold.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_does_not_call_silent_stores_empty() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -135,7 +135,7 @@ async fn a_new_leader_does_not_call_silent_stores_empty() {
 }
 
 /// Exit code 1 would tell a script that availability is not at risk.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_without_reports_does_not_stop_at_a_warning() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -144,15 +144,13 @@ async fn a_new_leader_without_reports_does_not_stop_at_a_warning() {
     world.group.open(1).await;
     let answered = async |world: &World| Some(world.health().await).filter(|health| !health.is_empty());
     let health = world.until("the new leader answers", answered).await;
-    // On a slow machine the stores count as silent by now, which is an error too.
-    let is_error =
-        |line: &str| line.starts_with("error: ") && (line.contains("not known yet") || line.contains(" is down"));
+    let is_error = |line: &str| line.starts_with("error: ") && line.contains("not known yet");
     assert!(health.lines().any(is_error), "{health}");
     world.group.stop_all().await;
 }
 
 /// The leader is ready at once, because every store has reported all the regions that it leads: none.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_that_is_ready_reports_an_error_while_no_store_leads_a_region() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -169,7 +167,7 @@ async fn a_new_leader_that_is_ready_reports_an_error_while_no_store_leads_a_regi
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_concludes_nothing_from_reports_that_could_not_have_arrived() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -178,14 +176,9 @@ async fn a_new_leader_concludes_nothing_from_reports_that_could_not_have_arrived
     world.group.stop(1).await;
     world.group.open(1).await;
     world.group.beat(world.group.stores.full_beat(first)).await;
-    let shared = Arc::clone(&world.group.leader().await.shared);
     let health = world.health().await;
-    // On a slow machine the others count as silent by now.
-    let is_awaited = |id: &u64| shared.memory(Term::INVALID).presence.is_up(StoreId(*id), tokio::time::Instant::now());
-    if world.ids.iter().all(is_awaited) {
-        assert!(health.contains("nothing is scheduled yet"), "{health}");
-        assert!(["no quorum", "do not answer", "no known leader"].iter().all(|it| !health.contains(it)), "{health}");
-    }
+    assert!(health.contains("nothing is scheduled yet"), "{health}");
+    assert!(["no quorum", "do not answer", "no known leader"].iter().all(|it| !health.contains(it)), "{health}");
     assert!(!health.contains("admin recover"), "{health}");
     world.group.stop_all().await;
 }
@@ -195,7 +188,7 @@ async fn set_zone(world: &World, store_id: u64, zone: &str) {
     assert_eq!(world.set_store(StoreSetRequest { store_id, labels, ..Default::default() }).await, "");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_zone_with_a_majority_is_reported_until_the_advice_is_followed() {
     let mut world = World::start(1, 3, lively).await;
     world.until_balanced().await;
@@ -214,7 +207,7 @@ async fn a_zone_with_a_majority_is_reported_until_the_advice_is_followed() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn regions_are_named_once_most_of_their_stores_are_full() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -228,7 +221,7 @@ async fn regions_are_named_once_most_of_their_stores_are_full() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;

@@ -26,19 +26,6 @@ async fn join(group: &Group, count: u64) -> Vec<u64> {
     ids
 }
 
-/// Lets the stores send heartbeats until `poll` returns something. They do not report that they lead regions. A leader that takes over in
-/// the meantime has to hear them, too.
-async fn beating<T>(group: &Group, stores: &[u64], what: &str, poll: impl AsyncFn() -> Option<T>) -> T {
-    let seen = async || {
-        for store in stores {
-            let beat = StoreHeartbeatRequest { leaders: Vec::new(), ..group.stores.full_beat(*store) };
-            group.beat(beat).await;
-        }
-        poll().await
-    };
-    eventually(what, seen).await
-}
-
 /// Lets the stores report their regions until the cluster has started.
 async fn bootstrapped(group: &Group, stores: &[u64]) {
     let reported = async || {
@@ -50,15 +37,15 @@ async fn bootstrapped(group: &Group, stores: &[u64]) {
     eventually("every first region has a leader", reported).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn first_regions_wait_for_their_stores_and_are_created_with_the_leader_last() {
     let mut group = Group::start(3).await;
     let mut ids = join(&group, 2).await;
     let waits = "2 of 3 stores have joined";
-    let status = async || Some(group.status().await).filter(|status| status.waiting_for == waits);
-    assert!(!beating(&group, &ids, "a cluster that waits", status).await.bootstrapped);
-    let routes = async || Some(group.routes().await).filter(|routes| routes.not_ready == waits);
-    assert_eq!(beating(&group, &ids, "no routes yet", routes).await.routes.len(), 0);
+    let status = group.status().await;
+    assert_eq!((status.bootstrapped, status.waiting_for.as_str()), (false, waits));
+    let routes = group.routes().await;
+    assert_eq!((routes.routes.len(), routes.not_ready.as_str()), (0, waits));
     ids.push(join_as(&group, "n3").await);
     bootstrapped(&group, &ids).await;
 
@@ -99,7 +86,7 @@ async fn replicas_wanted(group: &Group) -> usize {
     eventually("the leader's settings", wanted).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_number_of_replicas_at_the_beginning_does_not_change_with_later_flags() {
     for (first, flag, later) in [(5, 3, 3), (5, 5, 3), (3, 3, 5)] {
         let mut group = Group::start_with(1, |config, _| (config.replicas, config.replicas_max) = (first, flag)).await;
@@ -118,7 +105,7 @@ async fn the_number_of_replicas_at_the_beginning_does_not_change_with_later_flag
 }
 
 /// Otherwise the number at the beginning would replace what an administrator has set at the same time.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_number_of_replicas_at_the_beginning_waits_for_the_change_before_it() {
     let mut group = Group::start_with(1, |config, _| config.replicas = 5).await;
     let mut ids = join(&group, 4).await;
@@ -150,7 +137,7 @@ async fn the_number_of_replicas_at_the_beginning_waits_for_the_change_before_it(
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_of_five_does_not_wait_for_ever_for_those_that_do_not_come() {
     let mut group = Group::start_with(1, |config, tuning| {
         config.replicas = 5;
@@ -169,7 +156,7 @@ async fn a_cluster_of_five_does_not_wait_for_ever_for_those_that_do_not_come() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_is_down_does_not_keep_the_others_from_beginning() {
     let mut group = Group::start(1).await;
     group.config.replicas = 3;
@@ -181,7 +168,7 @@ async fn a_store_that_is_down_does_not_keep_the_others_from_beginning() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_that_has_not_begun_waits_for_the_folders_of_its_stores() {
     let mut group = Group::start(1).await;
     let mut ids = join(&group, 2).await;
@@ -201,7 +188,7 @@ async fn a_cluster_that_has_not_begun_waits_for_the_folders_of_its_stores() {
 }
 
 /// Otherwise regions could depend on a store whose process has ended without having saved its id.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_has_joined_when_it_sends_heartbeats() {
     let mut group = Group::start(1).await;
     let store = group.register(newcomer("n1")).await.store_id;
@@ -215,11 +202,11 @@ async fn a_store_has_joined_when_it_sends_heartbeats() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_takes_over_in_the_middle_goes_on() {
     let mut group = Group::start(3).await;
     let ids = join(&group, 3).await;
-    beating(&group, &ids, "stores are told", async || (!group.stores.creations().is_empty()).then_some(())).await;
+    eventually("stores are told", async || (!group.stores.creations().is_empty()).then_some(())).await;
     // No region leader has been reported when this member dies.
     let first = group.leader().await.id();
     group.kill(first).await;
@@ -229,7 +216,7 @@ async fn a_leader_that_takes_over_in_the_middle_goes_on() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn who_may_join_and_under_which_id() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
@@ -268,7 +255,7 @@ async fn who_may_join_and_under_which_id() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn members_that_do_not_lead_say_who_does() {
     let mut group = Group::start(3).await;
     let leader = group.leader().await.id();
@@ -283,7 +270,7 @@ async fn members_that_do_not_lead_say_who_does() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_has_heard_more_than_was_given_out_stops_the_sequencer() {
     // N3, through a heartbeat: placement's state was restored from an old copy.
     let mut group = Group::start(1).await;

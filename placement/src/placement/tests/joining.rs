@@ -77,7 +77,7 @@ impl Placement {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_group_begins_when_the_last_member_is_there() {
     let mut group = Group::start(3).await;
     for id in 1..=3 {
@@ -99,7 +99,7 @@ async fn the_group_begins_when_the_last_member_is_there() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_was_there_at_the_beginning_begins_late_with_the_same_folder() {
     let mut group = Group::start_anew(&[3]).await;
     let begun = |id: u64| group.members[&id].host.handle(REGION).is_some();
@@ -114,7 +114,7 @@ async fn a_member_that_was_there_at_the_beginning_begins_late_with_the_same_fold
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_folder_that_has_lost_its_peer_is_a_lost_folder() {
     let mut group = Group::start(3).await;
     group.leader().await;
@@ -131,7 +131,7 @@ async fn a_folder_that_has_lost_its_peer_is_a_lost_folder() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_without_its_folder_takes_part_anew_again_and_again() {
     let mut group = Group::start(3).await;
     let mut known = Vec::new();
@@ -162,7 +162,7 @@ async fn a_member_without_its_folder_takes_part_anew_again_and_again() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_without_its_folder_takes_part_anew() {
     let mut group = Group::start(3).await;
     allocate(&group, 5).await;
@@ -175,7 +175,7 @@ async fn a_leader_without_its_folder_takes_part_anew() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_second_majority_with_a_member_that_has_forgotten() {
     let mut group = Group::start(3).await;
     group.leader().await;
@@ -199,7 +199,7 @@ async fn no_second_majority_with_a_member_that_has_forgotten() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_takes_part_cannot_be_replaced() {
     let mut group = Group::start(3).await;
     let follower = group.follower().await;
@@ -262,17 +262,17 @@ async fn two_folders_are_away(first_takes_part: bool) {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn two_folders_that_were_away_for_a_while_are_back_and_all_is_well() {
     two_folders_are_away(true).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn two_folders_that_were_away_at_once_are_back_and_all_is_well() {
     two_folders_are_away(false).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replacement_that_was_broken_off_gives_way_to_the_old_folder() {
     let mut group = Group::start(3).await;
     for steps in 1..=3 {

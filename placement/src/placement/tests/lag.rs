@@ -6,7 +6,7 @@ use braid_proto::pb::{StoreLink, StorePace};
 use super::scheduling::{World, paused};
 use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn health_warns_while_a_store_lags_in_applying() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -21,7 +21,7 @@ async fn health_warns_while_a_store_lags_in_applying() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn health_names_a_lack_of_cpu_before_the_network() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;

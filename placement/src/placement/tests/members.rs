@@ -63,7 +63,7 @@ fn says(status: EtcdStatus) -> Option<&'static str> {
     Some(status.message)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_group_of_one_grows_to_three_and_shrinks_to_the_last_that_came() {
     let mut group = Group::start(1).await;
     let mut ids = allocate(&group, 5).await;
@@ -90,7 +90,7 @@ async fn a_group_of_one_grows_to_three_and_shrinks_to_the_last_that_came() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_change_whose_client_has_gone_is_not_undone_by_the_next() {
     let mut group = Group::start(1).await;
     let alarm = |member_id| RaisedAlarm { member_id, kind: 1 };
@@ -117,7 +117,7 @@ async fn a_change_whose_client_has_gone_is_not_undone_by_the_next() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn whoever_lowers_all_alarms_does_not_open_a_cluster_with_an_unfinished_restore() {
     let mut group = Group::start(1).await;
     for alarm in [UNFINISHED_RESTORE, RaisedAlarm { member_id: 1, kind: 1 }] {
@@ -132,7 +132,7 @@ async fn whoever_lowers_all_alarms_does_not_open_a_cluster_with_an_unfinished_re
 }
 
 /// Each of them could be added alone.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn of_two_members_that_are_added_at_once_the_eighth_is_refused() {
     let mut group = Group::start(1).await;
     let add = async |number: u64| {
@@ -153,7 +153,7 @@ async fn of_two_members_that_are_added_at_once_the_eighth_is_refused() {
 }
 
 /// Builds before 0.1.0 let a cluster grow further. If its members did not start, none could be removed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_with_more_members_than_can_be_added_starts_and_shrinks() {
     let mut group = Group::start(1).await;
     let ids = 1..=MEMBERS_MAX as u64 + 1;
@@ -183,7 +183,7 @@ async fn a_cluster_with_more_members_than_can_be_added_starts_and_shrinks() {
 }
 
 /// Each of them could be removed alone. Together they would leave one member of two that has been started.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn of_two_members_that_are_removed_at_once_one_has_to_stay() {
     let mut group = Group::start(3).await;
     let waits = AddMember { peer_urls: vec!["http://x:1".into()], learner: false };
@@ -199,7 +199,7 @@ async fn of_two_members_that_are_removed_at_once_one_has_to_stay() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_learner_has_no_vote_until_it_is_promoted() {
     let mut group = Group::start(1).await;
     let waits =
@@ -226,7 +226,7 @@ async fn a_learner_has_no_vote_until_it_is_promoted() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_learner_does_not_delay_a_voter_that_has_lost_its_folder() {
     let mut group = Group::start(3).await;
     let learner = group.add("n4", true).await;
@@ -242,7 +242,7 @@ async fn a_learner_does_not_delay_a_voter_that_has_lost_its_folder() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_is_down_can_be_removed_but_none_can_be_added_beside_it() {
     let mut group = Group::start(3).await;
     let down = group.follower().await;

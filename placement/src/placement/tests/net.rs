@@ -6,11 +6,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use braid_host::{Inbound, Transport};
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::{ChronicleCopy, JoinRequest, JoinResponse, MemberRequest, RaftFrame};
 use braid_proto::service::BoxFuture;
+use braid_world::world;
 use parking_lot::Mutex;
 use tonic::{Request, Response};
 
@@ -87,7 +89,7 @@ impl Transport for Port {
     fn send_snapshot(&self, frame: RaftFrame, files: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>) {
         let Some(inbound) = self.0.inbound_of(&frame) else { return done(Err("not reachable".to_owned())) };
         let number = self.0.snapshots.fetch_add(1, Ordering::AcqRel);
-        std::thread::spawn(move || {
+        let deliver = move || {
             let dir = inbound.snapshot_dir().join(format!("in-{number}"));
             match copy(&files, &dir) {
                 Ok(()) => {
@@ -96,7 +98,11 @@ impl Transport for Port {
                 }
                 Err(error) => done(Err(error.to_string())),
             }
-        });
+        };
+        match world::is_simulated() {
+            true => drop(world::off_thread(deliver)),
+            false => drop(std::thread::spawn(deliver)),
+        }
     }
 }
 
@@ -123,7 +129,12 @@ impl Others for Company {
 
     fn join(&self, member: &MemberConfig, request: JoinRequest) -> BoxFuture<Option<JoinResponse>> {
         let service = self.net.service(self.from, member.id);
-        Box::pin(async move { Some(service?.join(Request::new(request)).await.ok()?.into_inner()) })
+        Box::pin(async move {
+            let answer = service?.join(Request::new(request)).await;
+            // A member repeats this call until it has applied its promotion. Without latency, the simulated clock would stand still.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            Some(answer.ok()?.into_inner())
+        })
     }
 }
 

@@ -1,15 +1,15 @@
 //! The sequencer over real raft groups: clients request numbers without a pause, while leaders are killed, stopped, cut off and started
-//! again.
+//! again. The tests of crashes and partitions run on real threads, so that requests race with the change of leaders.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::time::Instant;
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::{NumberAnswer, NumberRequest};
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
 use super::*;
 
@@ -45,7 +45,7 @@ impl Sequencers {
         })
     }
 
-    fn ask_until_answered(&self, request: &NumberRequest) -> NumberAnswer {
+    async fn ask_until_answered(&self, request: &NumberRequest) -> NumberAnswer {
         let deadline = Instant::now() + LIMIT;
         loop {
             if let Some(answer) = self.ask(request) {
@@ -53,7 +53,7 @@ impl Sequencers {
             }
             assert!(Instant::now() < deadline, "not answered in {LIMIT:?}: {request:?}");
             // A client's pause between two attempts. There is no event to wait for when a new leader is elected.
-            std::thread::sleep(CLIENT_PAUSE);
+            sleep(CLIENT_PAUSE).await;
         }
     }
 }
@@ -68,8 +68,8 @@ impl Ledger {
     }
 }
 
-/// A client on its own thread, with one outstanding request, which it repeats until it is answered.
-fn client(id: u64, sequencers: &Sequencers, ledger: &Ledger) {
+/// A client with one outstanding request, which it repeats until it is answered.
+async fn client(id: u64, sequencers: &Sequencers, ledger: &Ledger) {
     let mut heard = (0, 0);
     for seq in 1.. {
         if ledger.over.load(Ordering::Acquire) {
@@ -87,13 +87,16 @@ fn client(id: u64, sequencers: &Sequencers, ledger: &Ledger) {
             cluster_id: CLUSTER.0,
             above: 0,
         };
-        let answer = sequencers.ask_until_answered(&request);
+        let answer = sequencers.ask_until_answered(&request).await;
         assert!(answer.base >= before, "R2, R5: {} after {before} was acknowledged", answer.base);
         assert!(answer.epoch >= heard.0 && answer.base >= heard.1, "{answer:?} after {heard:?}");
         let last = answer.base + i64::from(answer.count);
         ledger.enter(id, answer.base + 1..=last);
         ledger.acknowledged.fetch_max(last, Ordering::SeqCst);
         heard = (answer.epoch, last);
+        if world::is_simulated() {
+            sleep(CLIENT_PAUSE).await;
+        }
     }
 }
 
@@ -101,7 +104,7 @@ fn client(id: u64, sequencers: &Sequencers, ledger: &Ledger) {
 struct Load {
     sequencers: Arc<Sequencers>,
     ledger: Arc<Ledger>,
-    clients: Vec<std::thread::JoinHandle<()>>,
+    clients: Vec<JoinHandle<()>>,
 }
 
 impl Load {
@@ -110,7 +113,7 @@ impl Load {
         sequencers.set(&group.members);
         let clients = (1..=4).map(|id| {
             let (sequencers, ledger) = (Arc::clone(&sequencers), Arc::clone(&ledger));
-            std::thread::spawn(move || client(id, &sequencers, &ledger))
+            world::off_thread_in_steps(async move { client(id, &sequencers, &ledger).await })
         });
         let clients = clients.collect();
         Self { sequencers, ledger, clients }
@@ -126,8 +129,7 @@ impl Load {
     async fn end(self) -> i64 {
         self.ledger.over.store(true, Ordering::Release);
         for client in self.clients {
-            let ended = tokio::task::spawn_blocking(move || client.join()).await.expect("joined");
-            assert!(ended.is_ok(), "a client saw a broken promise");
+            assert!(client.await.is_ok(), "a client saw a broken promise");
         }
         let used = self.ledger.used.lock();
         let last = used.keys().next_back().copied().unwrap_or(1);
@@ -175,9 +177,9 @@ async fn a_leader_that_is_cut_off_gives_out_nothing_once_another_one_does() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn planned_stops_leave_no_hole() {
-    let mut group = Group::start_steady(3).await;
+    let mut group = Group::start(3).await;
     group.leader().await;
     let load = Load::start(&group);
     load.progress(2_000).await;
@@ -194,9 +196,9 @@ async fn planned_stops_leave_no_hole() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leaders_that_are_moved_on_purpose_leave_no_hole_whoever_takes_over() {
-    let mut group = Group::start_steady(3).await;
+    let mut group = Group::start(3).await;
     group.leader().await;
     let load = Load::start(&group);
     load.progress(2_000).await;
@@ -226,7 +228,7 @@ async fn leaders_that_are_moved_on_purpose_leave_no_hole_whoever_takes_over() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_single_member_goes_on_exactly_where_it_stopped_and_above_where_it_died() {
     let mut group = Group::start(1).await;
     let take = async |group: &Group, seq| {
@@ -249,7 +251,7 @@ async fn a_single_member_goes_on_exactly_where_it_stopped_and_above_where_it_die
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_stop_without_a_majority_does_not_hang() {
     let mut group = Group::start(3).await;
     let leader = group.leader().await.id();
@@ -261,7 +263,7 @@ async fn a_stop_without_a_majority_does_not_hang() {
 }
 
 /// It has waited for another handover, and this member leads again by now.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_late_request_to_hand_over_does_not_interrupt_numbering() {
     let mut group = Group::start(3).await;
     let leader = group.leader().await;

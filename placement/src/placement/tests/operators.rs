@@ -52,7 +52,7 @@ fn region(state: &RegionState) -> Region {
     state.report.as_ref().and_then(|report| report.region.clone()).expect("a region")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_split_makes_both_halves_known_at_once() {
     let (mut group, admin, ids) = running().await;
     let answer = split(&admin, b"\x20k").await;
@@ -75,7 +75,7 @@ async fn a_split_makes_both_halves_known_at_once() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_split_follows_leaders_and_epochs_that_placement_has_not_heard_of() {
     let (mut group, admin, ids) = running().await;
     // The leader has moved and the region was split, but placement does not know.
@@ -92,7 +92,7 @@ async fn a_split_follows_leaders_and_epochs_that_placement_has_not_heard_of() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_split_whose_answer_was_lost_is_recognised() {
     let (mut group, admin, ids) = running().await;
     group.stores.lose_next_split_answer();
@@ -112,7 +112,7 @@ async fn a_split_whose_answer_was_lost_is_recognised() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_cannot_get_better_fails_at_once() {
     let (mut group, admin, _) = running().await;
     group.stores.refuse_next_split(Reason::DiskFull(DiskFull {}));
@@ -121,7 +121,7 @@ async fn what_cannot_get_better_fails_at_once() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_goes_to_a_store_with_a_voter_and_nowhere_else() {
     let (mut group, admin, ids) = running().await;
     let known = regions(&admin).await[0].clone();
@@ -141,7 +141,7 @@ async fn leadership_goes_to_a_store_with_a_voter_and_nowhere_else() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn stores_are_listed_with_what_they_say() {
     let (mut group, admin, ids) = running().await;
     let listed = admin.store_list(Request::new(StoreListRequest {})).await.expect("answered").into_inner().stores;

@@ -69,7 +69,7 @@ fn ids(members: &[ProxyMember]) -> Vec<u64> {
     members.iter().map(|member| member.member_id).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn who_was_listed_once_stays_listed_whoever_leads() {
     let mut group = Group::start(3).await;
     group.founded().await;
@@ -99,7 +99,7 @@ async fn who_was_listed_once_stays_listed_whoever_leads() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_silent_proxy_is_removed_and_nobody_else() {
     let mut group = Group::start(1).await;
     group.founded().await;
@@ -120,9 +120,9 @@ async fn a_silent_proxy_is_removed_and_nobody_else() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_client_chooses_who_leads() {
-    let mut group = Group::start_steady(3).await;
+    let mut group = Group::start(3).await;
     group.founded().await;
     for id in [1, 2, 3, 50] {
         group.proxy_beat(proxy(id)).await;
@@ -140,7 +140,7 @@ async fn a_client_chooses_who_leads() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn clients_are_told_a_leader_that_they_find_and_the_stores_size() {
     let mut group = Group::start(1).await;
     assert_eq!(group.proxy_beat(proxy(60)).await.leader_member, 60, "placement's member serves no clients");
@@ -162,7 +162,7 @@ async fn clients_are_told_a_leader_that_they_find_and_the_stores_size() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn health_knows_broken_invariants_and_watches_that_wait() {
     let mut group = Group::start(1).await;
     let store = group.register(newcomer("n1")).await.store_id;
@@ -215,7 +215,7 @@ async fn health_knows_broken_invariants_and_watches_that_wait() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn health_misses_members_that_are_gone_though_nothing_is_written_and_nobody_leads() {
     let mut group = Group::start(3).await;
     let about_members = |health: &HealthResponse| -> Vec<String> {

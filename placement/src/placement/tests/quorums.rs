@@ -8,7 +8,7 @@ use super::scheduling::{World, paused};
 use super::*;
 
 /// Such a store never reports its replicas, and one of them may be the newest.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nothing_is_given_up_while_a_store_of_an_older_version_is_up() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;

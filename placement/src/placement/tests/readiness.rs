@@ -34,7 +34,7 @@ impl World {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_server_is_ready_once_its_replicas_are_made_anew_and_the_others_all_the_time() {
     let mut world = World::start(1, 3, lively).await;
     for name in ["n1", "n2", "n3"] {

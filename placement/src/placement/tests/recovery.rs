@@ -35,7 +35,7 @@ pub async fn same_state(group: &Group, member: u64) {
     eventually("equal states", same).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_refill_skips_all_ids_that_are_in_use() {
     let mut group = Group::start(1).await;
     let wanted_afterwards = async || {
@@ -51,7 +51,7 @@ async fn one_refill_skips_all_ids_that_are_in_use() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn ids_never_repeat_over_leader_changes() {
     let mut group = Group::start(3).await;
     let mut taken = BTreeSet::new();
@@ -71,7 +71,7 @@ async fn ids_never_repeat_over_leader_changes() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
     let mut group = Group::start_with(3, |_, tuning| {
         tuning.log_keep_entries = 20;
@@ -102,7 +102,7 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn folders_of_others_and_wrong_configurations_are_refused() {
     let mut group = Group::start(1).await;
     group.leader().await;
@@ -142,7 +142,7 @@ async fn folders_of_others_and_wrong_configurations_are_refused() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_joined_after_the_copy_of_the_last_member_keeps_its_id() {
     let mut group = Group::start(3).await;
     let last = group.follower().await;
@@ -167,6 +167,7 @@ async fn a_store_that_joined_after_the_copy_of_the_last_member_keeps_its_id() {
     group.stop_all().await;
 }
 
+/// On real threads, because loading fails with a panic, which aborts a simulated test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_row_is_named_and_nothing_is_started() {
     let mut group = Group::start(1).await;
@@ -203,7 +204,7 @@ fn damage_rows(kv: &Path) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_whose_disk_has_damaged_its_rows_takes_part_anew() {
     let mut group = Group::start(3).await;
     allocate(&group, 5).await;
@@ -234,7 +235,7 @@ async fn a_member_whose_disk_has_damaged_its_rows_takes_part_anew() {
 }
 
 /// Otherwise it would keep another member from continuing alone.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_follower_that_is_left_alone_reports_no_leader() {
     let mut group = Group::start(3).await;
     let last = group.follower().await;
@@ -247,7 +248,7 @@ async fn a_follower_that_is_left_alone_reports_no_leader() {
 }
 
 /// The start of a member that was told to continue alone has ended after that was decided, and before the member had noted it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_already_continues_alone_is_not_taken_for_a_majority() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;

@@ -48,7 +48,7 @@ impl World {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_removed_store_is_rebuilt_at_once_and_refused_for_ever() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -87,7 +87,7 @@ async fn a_removed_store_is_rebuilt_at_once_and_refused_for_ever() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_is_not_removed_while_regions_need_it_unless_it_must_be() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -113,7 +113,7 @@ async fn a_store_is_not_removed_while_regions_need_it_unless_it_must_be() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_removal_does_not_rely_on_a_store_that_is_on_its_way_out() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -138,7 +138,7 @@ async fn a_removal_does_not_rely_on_a_store_that_is_on_its_way_out() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_lost_its_folder_takes_the_place_of_its_old_self_but_not_of_one_that_lives() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -178,7 +178,7 @@ async fn a_store_that_lost_its_folder_takes_the_place_of_its_old_self_but_not_of
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_id_that_a_folder_has_kept_goes_to_no_other_folder_though_it_has_no_replicas() {
     let mut world = World::start(1, 4, paused).await;
     let first = world.ids[3];
@@ -197,7 +197,7 @@ async fn an_id_that_a_folder_has_kept_goes_to_no_other_folder_though_it_has_no_r
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_is_told_of_a_removed_peer_it_never_asked_about() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -219,7 +219,7 @@ async fn a_store_is_told_of_a_removed_peer_it_never_asked_about() {
 }
 
 /// A leader of placement that has just been elected has received reports from some stores but not from others.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_a_young_leader_has_not_heard_yet_is_not_down() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -237,7 +237,7 @@ async fn a_store_that_a_young_leader_has_not_heard_yet_is_not_down() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_was_dispensable_before_another_one_was_admitted_stays_if_a_store_fails_meanwhile() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;

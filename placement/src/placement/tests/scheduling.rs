@@ -60,7 +60,7 @@ impl World {
         joined.store_id
     }
 
-    /// Waits for a call that may take seconds, for example on a slow disk. Without reports, stores would count as silent by its end.
+    /// Waits for a call that may take seconds. Without reports, stores would count as silent by its end.
     async fn while_stores_report<T>(&self, call: impl Future<Output = T>) -> T {
         let reports = async {
             loop {
@@ -90,7 +90,7 @@ impl World {
                     return seen;
                 }
                 last.fetch_add(1, Ordering::Relaxed);
-                tokio::time::sleep(Duration::from_millis(5)).await;
+                tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
         match seen.await {
@@ -191,18 +191,10 @@ impl World {
             schedulers.iter().all(|one| !one.said.contains("still waiting for reports")).then_some(())
         };
         self.until("the schedulers are ready", ready).await;
-        // No store reports while a step of the start waits for a slow disk, and the schedulers hear of its return only at their next run.
-        let are_up = async |world: &World| {
-            let shared = &world.group.leader().await.shared;
-            let memory = shared.memory(shared.leading()?);
-            let is_up = |id: &u64| memory.map().store(StoreId(*id)).is_some_and(braid_planner::StoreView::is_up);
-            world.ids.iter().all(|id| world.group.stores.is_down(*id) || is_up(id)).then_some(())
-        };
-        self.until("the schedulers know that the stores are up", are_up).await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_joins_gets_its_share_and_then_nothing_moves() {
     let mut world = World::start(1, 3, lively).await;
     world.until_balanced().await;
@@ -229,7 +221,7 @@ async fn a_store_that_joins_gets_its_share_and_then_nothing_moves() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn replicas_of_a_store_that_is_down_for_long_are_rebuilt_and_health_says_so_meanwhile() {
     let world = World::start(1, 4, lively).await;
     world.until_balanced().await;
@@ -247,7 +239,7 @@ async fn replicas_of_a_store_that_is_down_for_long_are_rebuilt_and_health_says_s
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_is_drained_and_tells_how_far_it_is_and_why_it_waits() {
     let mut world = World::start(1, 4, lively).await;
     world.until_balanced().await;
@@ -282,7 +274,7 @@ async fn a_store_is_drained_and_tells_how_far_it_is_and_why_it_waits() {
 }
 
 /// Each of them could be drained alone. Together they would wait for each other.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn of_two_drains_that_begin_at_once_the_second_is_refused() {
     let mut world = World::start(1, 4, lively).await;
     world.until_balanced().await;
@@ -293,7 +285,7 @@ async fn of_two_drains_that_begin_at_once_the_second_is_refused() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_is_about_to_get_a_replica_is_not_empty() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -308,7 +300,7 @@ async fn a_store_that_is_about_to_get_a_replica_is_not_empty() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_administrators_set_outlives_a_leader() {
     let mut world = World::start(3, 4, lively).await;
     let store = world.ids[3];
@@ -340,7 +332,7 @@ async fn what_administrators_set_outlives_a_leader() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_an_administrator_has_placed_stays_when_placement_has_another_leader() {
     let mut world = World::start(3, 3, paused).await;
     world.until_ready().await;
@@ -363,7 +355,7 @@ async fn a_leader_that_an_administrator_has_placed_stays_when_placement_has_anot
 }
 
 /// Builds before 0.1.0 (768648f) had no limit for sizes. Here the larger one is reduced, and is no longer four times the other.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn settings_of_another_version_that_contradict_each_other_prevent_no_change_of_others() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -378,7 +370,7 @@ async fn settings_of_another_version_that_contradict_each_other_prevent_no_chang
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_waits_for_every_store_and_repairs_what_was_left_half_done() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -403,7 +395,7 @@ async fn a_new_leader_waits_for_every_store_and_repairs_what_was_left_half_done(
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn replicas_are_kept_apart_by_the_labels_that_an_administrator_sets() {
     let mut world = World::start(1, 4, lively).await;
     let zones: BTreeMap<u64, &str> = world.ids.iter().copied().zip(["a", "a", "b", "c"]).collect();
@@ -425,7 +417,7 @@ async fn replicas_are_kept_apart_by_the_labels_that_an_administrator_sets() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn operators_split_merge_and_move_what_an_administrator_names() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -491,7 +483,7 @@ async fn operators_split_merge_and_move_what_an_administrator_names() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn scattered_regions_spread_over_all_stores_and_operators_can_be_cancelled() {
     let mut world = World::start(1, 5, paused).await;
     world.until_ready().await;
@@ -548,7 +540,7 @@ async fn scattered_regions_spread_over_all_stores_and_operators_can_be_cancelled
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_merge_by_hand_takes_along_what_an_earlier_plan_left() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -567,20 +559,10 @@ async fn a_merge_by_hand_takes_along_what_an_earlier_plan_left() {
         region.is_some_and(|region| region.peers.len() == 4).then_some(())
     };
     world.until("placement has heard of the learner", heard).await;
-    // If this process stalls, its stores count as silent for a moment. An order that fails for that reason is given again.
-    let outcome = async |world: &World, wanted: MergeInto| {
-        let ended = match world.plan(Wanted::Merge(wanted)).await {
-            Ok(operator) => Ok(world.until_ended(operator.id).await),
-            Err(why) => Err(why),
-        };
-        let said = ended.as_ref().map_or_else(|why| why, |operator| &operator.said);
-        let met_silence = said.contains("does not answer") || said.contains("is not up");
-        (!met_silence).then_some(ended)
-    };
-    let refused = world.until("an answer to the merge back", async |world| outcome(world, back).await).await;
-    let why = refused.expect_err("a learner is in the way");
+    let why = world.plan(Wanted::Merge(back)).await.expect_err("a learner is in the way");
     assert!(why.contains(&format!("r{} has a learner left over on s{}", source.id, free(&source))), "{why}");
-    let ended = world.until("the merge's end", async |world| outcome(world, merge).await).await.expect("begun");
+    let operator = world.plan(Wanted::Merge(merge)).await.expect("begun");
+    let ended = world.until_ended(operator.id).await;
     assert_eq!(ended.state, "done", "{ended:?}");
     let left = world.group.stores.regions();
     assert_eq!(left.len(), regions.len() - 1);
@@ -588,7 +570,7 @@ async fn a_merge_by_hand_takes_along_what_an_earlier_plan_left() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn wrong_orders_are_refused_with_what_would_do() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -656,7 +638,7 @@ async fn wrong_orders_are_refused_with_what_would_do() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_nothing_can_move_is_named_and_not_waited_for() {
     let mut world = World::start(1, 3, lively).await;
     world.until_balanced().await;
@@ -674,7 +656,7 @@ async fn what_nothing_can_move_is_named_and_not_waited_for() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn operators_under_way_and_paused_schedulers_are_what_is_waited_for() {
     let mut world = World::start(1, 4, lively).await;
     world.until_balanced().await;
@@ -707,7 +689,7 @@ async fn operators_under_way_and_paused_schedulers_are_what_is_waited_for() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn scattering_one_region_says_why_nothing_is_to_be_moved() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -719,7 +701,7 @@ async fn scattering_one_region_says_why_nothing_is_to_be_moved() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_has_just_died_is_given_nothing_though_it_counts_as_up() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -732,13 +714,11 @@ async fn a_store_that_has_just_died_is_given_nothing_though_it_counts_as_up() {
     let wanted =
         Wanted::MovePeer(MovePeer { region_id: region.id, from_store: region.peers[1].store_id, to_store: dead });
     let refused = world.plan_without_reports(wanted).await.expect_err("refused");
-    // On a busy machine the sleep takes longer.
-    let heard = |seconds: u64| refused.starts_with(&format!("s{dead} has not been heard for {seconds} s"));
-    assert!((2..5).any(heard), "{refused}");
+    assert!(refused.starts_with(&format!("s{dead} has not been heard for 2 s")), "{refused}");
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_counts_as_caught_up_whatever_its_predecessor_said() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -765,7 +745,7 @@ async fn a_new_leader_counts_as_caught_up_whatever_its_predecessor_said() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn regions_that_lag_are_listed_without_the_others() {
     let mut world = World::start(1, 3, paused).await;
     let lagging = async |world: &World, limit: u32| {

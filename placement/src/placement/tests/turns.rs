@@ -17,7 +17,7 @@ fn one_is_refused(mut answers: [String; 2], why: &str) {
     assert!(answers[0].is_empty() && answers[1].contains(why), "{answers:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn of_two_settings_that_contradict_each_other_the_second_is_refused() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -36,7 +36,7 @@ async fn of_two_settings_that_contradict_each_other_the_second_is_refused() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_change_does_not_wait_without_end_for_the_one_before() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
@@ -51,7 +51,7 @@ async fn a_change_does_not_wait_without_end_for_the_one_before() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn of_two_new_stores_with_one_name_the_second_is_refused() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
@@ -72,7 +72,7 @@ async fn of_two_new_stores_with_one_name_the_second_is_refused() {
 }
 
 /// Otherwise two stores that are up would have the same name.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_silent_store_keeps_its_name_if_it_comes_back_before_another_one_gets_its_turn() {
     let mut group = Group::start(1).await;
     let store = group.register(newcomer("n1")).await.store_id;
@@ -103,7 +103,7 @@ async fn a_silent_store_keeps_its_name_if_it_comes_back_before_another_one_gets_
 }
 
 /// Otherwise the next store of the same name would not find this one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_registration_has_its_turn_until_it_is_decided() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
@@ -118,7 +118,7 @@ async fn a_registration_has_its_turn_until_it_is_decided() {
 }
 
 /// The store has lost the answer to its first request. Meanwhile another leader may have removed it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_known_store_gets_no_answer_from_a_member_that_has_stopped_leading() {
     let mut group = Group::start(3).await;
     assert_eq!(group.register(newcomer("n1")).await.failed, "");
@@ -135,7 +135,7 @@ async fn a_known_store_gets_no_answer_from_a_member_that_has_stopped_leading() {
 }
 
 /// If both were decided at once, the second decision would replace the first one, and the regions would never continue.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn replicas_that_were_chosen_for_lost_regions_outlive_a_request_made_at_the_same_time() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;

@@ -39,7 +39,7 @@ fn role(name: &str) -> Change {
     Change::AddRole(AuthRoleAddRequest { name: name.into() })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_change_is_answered_when_who_decides_has_asked_again_with_it() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
@@ -69,7 +69,7 @@ async fn a_change_is_answered_when_who_decides_has_asked_again_with_it() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_is_refused_because_it_is_done_applies_everywhere() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
@@ -91,7 +91,7 @@ async fn what_is_refused_because_it_is_done_applies_everywhere() {
     group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_proxy_that_does_not_ask_for_users_is_named_before_authentication_is_enabled() {
     let mut group = Group::start(3).await;
     let leader = group.leader().await;
@@ -108,7 +108,7 @@ async fn a_proxy_that_does_not_ask_for_users_is_named_before_authentication_is_e
 }
 
 /// Nothing stops such a proxy: as long as it does not know that there are users, it serves everyone.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_proxy_that_does_not_hear_of_authentication_is_named() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
@@ -142,7 +142,7 @@ async fn a_proxy_that_does_not_hear_of_authentication_is_named() {
 }
 
 /// The previous leader may have been cut off together with it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_proxy_that_a_new_leader_has_not_heard_is_named() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
@@ -158,13 +158,12 @@ async fn a_proxy_that_a_new_leader_has_not_heard_is_named() {
     let list = Op::FoundCluster(FoundCluster { proxy, ..Default::default() });
     assert!(leader.shared.commit(term, list).await.is_ok());
 
-    let leads_since = |since| leader.shared.memory(term).presence = Presence::new(since);
     let enable = || change(leader, Change::Enable(AuthEnableRequest {}));
-    leads_since(Instant::now());
+    leader.shared.memory(term).presence = Presence::new(Instant::now());
     let refused = enable().await.expect_err("it may serve everyone");
     assert!(refused.message().contains("x8 does not reach placement"), "{refused}");
     assert!(!leader.shared.replica.read(|state| state.users().is_enabled()));
-    leads_since(Instant::now().checked_sub(PROXY_DOWN).expect("the machine runs for longer"));
+    tokio::time::sleep(PROXY_DOWN).await;
     assert_eq!(enable().await.expect("it has been silent for long enough").error, None);
     group.stop_all().await;
 }

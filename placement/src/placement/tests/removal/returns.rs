@@ -34,7 +34,7 @@ async fn warnings(world: &World) -> String {
     eventually("an answer of the leader", answer).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn two_of_three_stores_start_with_empty_folders_for_a_while_and_nothing_is_lost() {
     let mut world = World::start(1, 3, lively).await;
     world.until_ready().await;
@@ -68,7 +68,7 @@ async fn two_of_three_stores_start_with_empty_folders_for_a_while_and_nothing_is
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn both_are_back_before_anything_was_copied() {
     let mut world = World::start(1, 3, lively).await;
     world.until_ready().await;
@@ -94,7 +94,7 @@ async fn both_are_back_before_anything_was_copied() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_was_begun_in_place_of_a_store_gives_way_when_it_is_heard_again() {
     let mut world = World::start(1, 3, lively).await;
     world.until_ready().await;
@@ -122,7 +122,7 @@ async fn what_was_begun_in_place_of_a_store_gives_way_when_it_is_heard_again() {
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_removed_store_that_comes_back_serves_until_its_replicas_are_elsewhere() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
@@ -157,7 +157,7 @@ async fn a_removed_store_that_comes_back_serves_until_its_replicas_are_elsewhere
     world.group.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_process_with_a_copy_of_a_stores_folder_takes_no_leader_off_the_map() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
