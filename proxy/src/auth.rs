@@ -29,9 +29,9 @@ use std::time::Duration;
 use braid_auth::{Access, Book, Keys, Needs};
 use braid_proto::admin::USERS_UNKNOWN;
 use braid_proto::error::{self, EtcdStatus};
-use braid_store_client::admission::caller;
 use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::trace::{self, Phase};
 use braid_tls::CommonName;
 use braid_world::clocks::{Moment, cycles::Rate};
 use http::header::AUTHORIZATION;
@@ -187,12 +187,16 @@ impl Auth {
         rights: RightsAge,
         timeouts: Timeouts,
     ) -> Result<Caller, Status> {
-        self.heard(rights, timeouts).await?;
-        let name = match self.name(credentials, rights) {
-            Err(Refused::NewKey) => self.name_by_new_key(credentials, rights, timeouts).await,
-            name => name,
-        };
-        self.named(name)
+        loop {
+            self.heard(rights, timeouts).await?;
+            let name = match self.name(credentials, rights) {
+                Err(Refused::NewKey) => self.name_by_new_key(credentials, rights, timeouts).await,
+                name => name,
+            };
+            if name != Err(Refused::UsersUnknown) {
+                return self.named(name);
+            }
+        }
     }
 
     /// The same for requests that can be decided immediately. `None` if they have to wait.
@@ -269,6 +273,7 @@ impl Auth {
         if self.knows(rights) {
             return Ok(());
         }
+        let _wait = trace::wait(Phase::Retry);
         let mut heard = self.heard.subscribe();
         while !self.knows(rights) {
             if !matches!(timeout_at(timeouts.leader_deadline(), heard.changed()).await, Ok(Ok(()))) {
@@ -296,10 +301,11 @@ impl Auth {
 
     /// The user with these credentials; `None` if authentication is off.
     fn name(&self, credentials: &Credentials, rights: RightsAge) -> Result<Option<Arc<str>>, Refused> {
-        if self.gate.load(Ordering::Acquire) != ON {
-            return Ok(None);
+        match self.gate.load(Ordering::Acquire) {
+            ON => self.name_in(&self.state.read(), credentials.shown(), rights).map(Some),
+            gate if gate == OFF || rights == RightsAge::Any => Ok(None),
+            _ => Err(Refused::UsersUnknown),
         }
-        self.name_in(&self.state.read(), credentials.shown(), rights).map(Some)
     }
 
     fn name_in(&self, state: &State, shown: Shown<'_>, rights: RightsAge) -> Result<Arc<str>, Refused> {
@@ -441,7 +447,6 @@ impl Caller {
     pub(crate) fn note_user(&self) {
         if let Some(known) = &self.0 {
             crate::requests::note::user(&known.name);
-            caller::note_user(&known.name);
         }
     }
 

@@ -42,10 +42,16 @@ impl Auth {
                 newer = placement.generations().after(generation) => generation = newer,
                 () = self.poll(&placement, who, &mut version, &mut backoff) => continue,
             }
-            // Rights from before a recovery may be those of a placement that has gone on by itself (rule G3).
-            self.gate.store(UNHEARD, Ordering::Release);
+            self.forget();
             version = None;
         }
+    }
+
+    /// Stops using the known rights. After a recovery they may be those of a placement that has gone on by itself (rule G3).
+    pub(super) fn forget(&self) {
+        // Without the lock, a concurrent `take_in` could put them back in force.
+        let _state = self.state.write();
+        self.gate.store(UNHEARD, Ordering::Release);
     }
 
     /// Asks once. `version` is the one to report.
@@ -114,6 +120,10 @@ impl Auth {
     /// Processes the response to a request that was sent at `asked` with `version`.
     pub(super) fn take_in(&self, version: Option<u64>, answer: FollowUsersResponse, asked: Moment) {
         let mut state = self.state.write();
+        if version.is_some() && self.known().is_none() {
+            // The request was sent before the rights were forgotten.
+            return;
+        }
         state.rate.sample(asked);
         let is_next = answer.whole || (self.known() == version && version.is_some());
         // Rights that were forgotten are replaced whatever their version.

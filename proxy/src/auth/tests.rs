@@ -258,4 +258,36 @@ async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_ena
     auth.gate.store(ON, Ordering::Release);
     session.judge();
     assert_eq!(session.watches(), 0);
+    let end = std::iter::from_fn(|| session.next_response()).last().expect("a response");
+    assert!(end.canceled && end.cancel_reason.ends_with("user name is empty"), "{end:?}");
+    assert_eq!(end.compact_revision, 2, "grpc-proxy forwards it, and a client that continues there misses nothing");
+}
+
+#[tokio::test(start_paused = true)]
+async fn nobody_passes_while_a_recovery_has_made_the_users_unknown() {
+    let (auth, book) = (Auth::new(&AuthConfig::default()), book());
+    auth.take_in(None, whole(&book, 3_000), Moment::now());
+    let viewer = Viewer::new(Arc::clone(&auth), Credentials::default());
+    // A token of the next key makes its request wait, after the users were found to be known.
+    let mut renewed = book.clone();
+    renewed.apply(Change::TokenKey(TokenKey { id: 1, secret: "t".into(), since_ms: 2 })).expect("done");
+    let token = auth.tokens.issue("ann", book.revision(), &renewed).expect("signed");
+    let mut waiting = Box::pin(caller(&auth, Some(&token), RightsAge::Newest));
+    assert!(futures::poll!(&mut waiting).is_pending());
+
+    auth.forget();
+    auth.heard.send_replace(());
+    assert!(futures::poll!(&mut waiting).is_pending());
+    assert!(viewer.may_begin(&braid_proto::key::all_leases()).is_err_and(|why| why.contains("auth store is old")));
+    auth.take_in(None, whole(&renewed, 3_000), Moment::now());
+    assert_eq!(waiting.await.expect("known").name(), Some("ann"));
+}
+
+#[test]
+fn a_late_response_does_not_bring_forgotten_rights_back() {
+    let auth = Auth::new(&AuthConfig::default());
+    auth.take_in(None, whole(&Book::default(), 3_000), Moment::now());
+    auth.forget();
+    auth.take_in(Some(0), FollowUsersResponse::default(), Moment::now());
+    assert!(!auth.is_off());
 }

@@ -45,6 +45,8 @@ pub enum Refused {
     Old,
     /// The token is signed with a key that this proxy may learn of soon.
     NewKey,
+    /// This proxy has discarded its users after a recovery, and has not received the current ones yet.
+    UsersUnknown,
 }
 
 impl From<Refused> for EtcdStatus {
@@ -52,7 +54,7 @@ impl From<Refused> for EtcdStatus {
         match refused {
             Refused::Nobody => error::USER_EMPTY,
             Refused::Invalid | Refused::NewKey => error::INVALID_AUTH_TOKEN,
-            Refused::Old => error::AUTH_OLD_REVISION,
+            Refused::Old | Refused::UsersUnknown => error::AUTH_OLD_REVISION,
         }
     }
 }

@@ -59,7 +59,7 @@ impl Viewer {
         let name = self.auth.name(&self.credentials, RightsAge::Known).map_err(|refused| match refused {
             Refused::Nobody => NOBODY,
             Refused::Invalid | Refused::NewKey => INVALID,
-            Refused::Old => OLD,
+            Refused::Old | Refused::UsersUnknown => OLD,
         })?;
         let Some(name) = name else { return Ok(()) };
         *self.name.lock() = Some(Arc::clone(&name));
@@ -78,7 +78,10 @@ impl Viewer {
         match (name, range) {
             (Some(name), Some(range)) => self.may(&name, range),
             // The client can create it again if it identifies itself.
-            _ => Err(if self.auth.name(&self.credentials, RightsAge::Known).is_ok() { OLD } else { NOBODY }),
+            _ => match self.auth.name(&self.credentials, RightsAge::Known) {
+                Ok(_) | Err(Refused::UsersUnknown) => Err(OLD),
+                Err(_) => Err(NOBODY),
+            },
         }
     }
 
