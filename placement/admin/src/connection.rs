@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use braid_command::client::{Client, Denied, Session, reason};
 use braid_proto::admin::TOO_EARLY;
+use braid_proto::error::USER_EMPTY;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::inspect_client::InspectClient;
 use braid_proto::pb::{CancelRemovalRequest, PlacementHeader, RegionCheckRequest, RegionCheckResponse, StatusRequest};
@@ -52,6 +53,12 @@ enum QueryError<A> {
     Weak(A),
 }
 
+impl<A> QueryError<A> {
+    fn needs_login(&self) -> bool {
+        matches!(self, Self::Status(status) if status.message() == USER_EMPTY.message)
+    }
+}
+
 impl<A> From<Status> for QueryError<A> {
     fn from(status: Status) -> Self {
         Self::Status(status)
@@ -84,7 +91,14 @@ impl Connection {
 
     /// Returns the answer of placement's leader.
     pub async fn ask<Q: Ask>(&mut self, question: Q) -> Result<Q::Answer> {
-        let asked = self.client.ask_any(self.timeout, Q::IS_DIAGNOSIS, |session| send(session, question.clone())).await;
+        let call = |session| send(session, question.clone());
+        let mut asked = self.client.ask_any(self.timeout, Q::IS_DIAGNOSIS, call).await;
+        // A server may learn that authentication is on between the login and the call.
+        let needs_login = asked.as_ref().is_err_and(|failures| failures.iter().any(|(_, failed)| failed.needs_login()));
+        if needs_login && self.way.user.is_some() {
+            self.reopen()?;
+            asked = self.client.ask_any(self.timeout, Q::IS_DIAGNOSIS, call).await;
+        }
         self.answered |= asked.is_ok();
         match (asked.or_else(|failures| self.best(failures)), &self.done) {
             (Err(error), Some(done)) => {
@@ -263,6 +277,7 @@ mod tests {
 
     #[tokio::test]
     async fn who_hangs_and_who_is_not_there_are_named_within_the_time() {
+        braid_test_clock::ignore_stalls();
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let urls = [hangs.local_addr().unwrap(), gone].map(|addr| Url::of_address(addr.to_string()));
@@ -304,6 +319,28 @@ mod tests {
         connection.reopen().unwrap();
         connection.ask(StatusRequest {}).await.unwrap_err();
         assert_eq!(logins.load(Ordering::Relaxed), 3);
+    }
+
+    #[tokio::test]
+    async fn a_user_logs_in_again_if_the_server_has_learned_of_users_since_the_login() {
+        for first in [Status::unavailable(braid_proto::admin::USERS_UNKNOWN), error::AUTH_NOT_ENABLED.into()] {
+            let logins = Arc::new(AtomicUsize::new(0));
+            let log_in = move || {
+                let is_first = logins.fetch_add(1, Ordering::Relaxed) == 0;
+                let status = if is_first { first.clone() } else { error::AUTH_FAILED.into() };
+                std::future::ready(status.into_http::<Body>())
+            };
+            let refuse = || std::future::ready(Status::from(USER_EMPTY).into_http::<Body>());
+            let routes =
+                Router::new().route("/etcdserverpb.Auth/Authenticate", axum::routing::post(log_in)).fallback(refuse);
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = Url::of_address(listener.local_addr().unwrap().to_string());
+            let server = Server::builder().add_routes(Routes::from(routes));
+            tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+            let way = WayArgs { user: Some("ann:pass".to_owned()), ..Connection::to(&[url], Duration::ZERO).way };
+            let error = Connection::open(&way).unwrap().ask(HealthRequest {}).await.unwrap_err();
+            assert_eq!(error.to_string(), "--user: wrong name or password");
+        }
     }
 
     #[tokio::test]
@@ -350,6 +387,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_order_without_an_answer_may_have_been_carried_out() {
+        braid_test_clock::ignore_stalls();
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         for (at, is_open) in [(hangs.local_addr().unwrap(), true), (gone, false)] {
@@ -365,6 +403,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_query_that_fails_after_an_order_does_not_hide_that_it_was_carried_out() {
+        braid_test_clock::ignore_stalls();
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let urls = [Url::of_address(hangs.local_addr().unwrap().to_string())];
         let connection = Connection::to(&urls, Duration::from_secs(1));
@@ -379,6 +418,7 @@ mod tests {
 
     #[tokio::test]
     async fn missing_rights_are_said_once() {
+        braid_test_clock::ignore_stalls();
         let urls = ["10.0.0.1:2379", "10.0.0.2:2379"].map(|addr| Url::of_address(addr.to_owned()));
         let connection = Connection::to(&urls, Duration::from_secs(1));
         let denied =
