@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use anyhow::{Context as _, Result, anyhow};
 use args::types::LogFormat;
 use args::{Cli, Command};
+use braid_placement::PlacementError;
 
 mod args;
 mod bootstrap;
@@ -27,6 +28,9 @@ mod security;
 mod stop;
 mod threads;
 
+/// Exit code after `--force-new-cluster` was refused. A supervisor must not retry: it would succeed during the next network outage.
+const EXIT_RECOVERY_REFUSED: u8 = 4;
+
 static VERSION: OnceLock<&str> = OnceLock::new();
 
 #[global_allocator]
@@ -45,7 +49,10 @@ pub fn run(version: &'static str) -> ExitCode {
     let log_format = cli.command.process().map_or(LogFormat::Text, |process| process.log_format);
     let code = start(cli).unwrap_or_else(|error| {
         logging::fatal(&error, log_format);
-        ExitCode::FAILURE
+        match error.downcast_ref() {
+            Some(PlacementError::RecoveryRefused(_)) => ExitCode::from(EXIT_RECOVERY_REFUSED),
+            _ => ExitCode::FAILURE,
+        }
     });
     logging::finish();
     code

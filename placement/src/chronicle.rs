@@ -29,7 +29,10 @@ pub struct Chronicle {
 
 /// An event of the leader of `term` that happens now.
 pub fn event(term: Term, kind: Kind) -> ClusterEvent {
-    let is_warning = matches!(kind, Kind::StoreSilent | Kind::StoreDown | Kind::ReplicasDiffer);
+    let is_warning = matches!(
+        kind,
+        Kind::StoreSilent | Kind::StoreDown | Kind::ReplicasDiffer | Kind::Recovery | Kind::ChangesDropped
+    );
     ClusterEvent { kind: kind.into(), at_ms: world::unix_ms(), term: term.0, is_warning, ..Default::default() }
 }
 
@@ -45,13 +48,14 @@ impl Chronicle {
         self.recorded.notify_one();
     }
 
-    /// Adds an event that may be reported repeatedly, unless it was added a moment ago.
-    pub fn record_once(&self, event: ClusterEvent, text: String) {
+    /// Adds an event that may be reported repeatedly, unless it was added a moment ago. Returns whether it is new.
+    pub fn record_once(&self, event: ClusterEvent, text: String) -> bool {
         let is_same = |known: &ClusterEvent| known.at_ms + REPEATS_WITHIN_MS > event.at_ms && known.text == text;
         let is_known = self.log.lock().of_kind(event.kind()).any(is_same);
         if !is_known {
             self.record(event, || text);
         }
+        !is_known
     }
 
     /// Records a backup that a proxy reports.
@@ -72,6 +76,11 @@ impl Chronicle {
     /// The newest event of a kind.
     pub fn last(&self, kind: Kind) -> Option<ClusterEvent> {
         self.log.lock().of_kind(kind).next().cloned()
+    }
+
+    /// The events of a kind, newest first.
+    pub fn of_kind(&self, kind: Kind) -> Vec<ClusterEvent> {
+        self.log.lock().of_kind(kind).cloned().collect()
     }
 
     /// The newest event of each separate proxy, by member id.

@@ -15,6 +15,9 @@ pub enum PlacementError {
     /// The configuration contradicts itself, or the folder.
     #[error("{0}")]
     Config(String),
+    /// The member must not become the only one of its group.
+    #[error("--force-new-cluster: {0}")]
+    RecoveryRefused(String),
     /// The replicated state in the folder cannot be used.
     #[error("{0}")]
     Data(String),

@@ -10,7 +10,7 @@ use braid_host::{Host, PeerHandle};
 use braid_planner::RegionMap;
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, Store};
+use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, StateSummary, Store};
 use braid_world::{crashes, world};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use thiserror::Error;
@@ -145,6 +145,8 @@ pub struct Shared {
     pub folder: OwnFolder,
     /// Whether this start has to make the member the only one. Set before other members can ask.
     pub is_forced: AtomicBool,
+    /// The state that it had when this start made it the only member.
+    pub forced_from: OnceLock<StateSummary>,
     /// Whether its log may lack entries that were committed, and it has not made up for them yet ([`crate::alone`]).
     pub has_lost: watch::Sender<bool>,
     /// The newest generation that its process has heard of.
@@ -208,6 +210,7 @@ impl Shared {
             orders,
             folder,
             is_forced: AtomicBool::default(),
+            forced_from: OnceLock::new(),
             has_lost: watch::Sender::default(),
             generations,
             left_behind: watch::Sender::default(),
@@ -390,6 +393,7 @@ impl Shared {
             // Starts the wait for what earlier leaders have granted, even if no proxy asks.
             drop(self.followers(term));
         }
+        memory.presence.note_running(Instant::now());
         memory
     }
 

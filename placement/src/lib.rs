@@ -67,4 +67,5 @@ pub use error::PlacementError;
 pub use membership::alone;
 pub use membership::roll::{MEMBERS_MAX, MemberConfig};
 pub use placement::{Placement, PlacementConfig};
+pub use planning::STORE_HEARTBEAT;
 pub use service::{AdminService, MembersService, PlacementService, SequencerService, UsersService};

@@ -44,6 +44,7 @@ use crate::machine::drawn_life;
 
 pub mod alone;
 pub mod change;
+mod dropped;
 mod gate;
 pub mod join;
 pub mod leave;
@@ -275,7 +276,8 @@ async fn ask_leader(shared: &Shared, peer_id: u64) -> Option<JoinResponse> {
     let (cluster_id, member_id) = (shared.cluster_id.0, shared.member);
     let me = shared.founders.iter().find(|member| member.id == member_id);
     let name = me.map(|me| me.name.clone()).unwrap_or_default();
-    let request = JoinRequest { cluster_id, member_id, peer_id, name, has_lost: false };
+    let dropped = if peer_id == 0 { dropped::summary(shared) } else { None };
+    let request = JoinRequest { cluster_id, member_id, peer_id, name, has_lost: false, dropped };
     for member in others(shared) {
         let Some(answer) = shared.others.join(&member, request.clone()).await else { continue };
         let Some(header) = &answer.header else { continue };

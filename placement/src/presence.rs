@@ -30,6 +30,8 @@ pub const DOWN: Duration = Duration::from_secs(60);
 pub const PROXY_DOWN: Duration = Duration::from_secs(10);
 /// How many proxies are remembered. A proxy may have a new id after each restart.
 pub const PROXIES_MAX: usize = 10_000;
+/// A leader that runs looks at its reports every second. Any time beyond this between two looks is a pause of its own.
+const IDLE_MAX: Duration = Duration::from_millis(1_500);
 
 /// The result of a store's heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +47,8 @@ struct Heard {
     /// The first contact in this leader's term.
     first: Option<Instant>,
     at: Option<Instant>,
+    /// The value of [`Presence::paused`] at that contact.
+    paused: Duration,
     stats: Option<StoreStats>,
     /// The start that sent the last heartbeat.
     start: Start,
@@ -84,6 +88,12 @@ pub struct ProxyHeard {
 pub struct Presence {
     /// When this leader started to receive reports. A silence is counted from here at the earliest.
     since: Instant,
+    /// When this leader was last seen running.
+    ran_at: Instant,
+    /// For how long it has been paused in all.
+    paused: Duration,
+    /// The end of its last pause in which stores could have seemed disconnected, or `since`.
+    resumed_at: Instant,
     stores: BTreeMap<StoreId, Heard>,
     starts: BTreeMap<StoreId, Starts>,
     /// What earlier leaders have reported.
@@ -100,14 +110,44 @@ impl Presence {
     pub fn new(now: Instant) -> Self {
         let (stores, starts, proxies) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let (before, backups) = (EarlierLeaders::default(), Backups::default());
-        Self { since: now, stores, starts, before, proxies, restore_heard: now, backups }
+        Self {
+            since: now,
+            ran_at: now,
+            paused: Duration::ZERO,
+            resumed_at: now,
+            stores,
+            starts,
+            before,
+            proxies,
+            restore_heard: now,
+            backups,
+        }
+    }
+
+    /// Notes that this leader runs. While its process was paused it could not receive reports, so that time is nobody's silence (rule K3).
+    /// Earlier silence still counts: otherwise a leader that stalls often would never find a store down.
+    pub fn note_running(&mut self, now: Instant) {
+        let gap = now.saturating_duration_since(std::mem::replace(&mut self.ran_at, now));
+        let Some(pause) = gap.checked_sub(IDLE_MAX) else { return };
+        self.paused += pause;
+        for at in self.proxies.values_mut().map(|heard| &mut heard.at).chain([&mut self.restore_heard]) {
+            *at = now.min(*at + pause);
+        }
+        if gap > DISCONNECTED {
+            self.resumed_at = now;
+        }
+    }
+
+    /// How long this leader has run without a long pause.
+    pub fn running_for(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.resumed_at)
     }
 
     /// A store has registered.
     pub fn store_joined(&mut self, id: StoreId, now: Instant) {
         let heard = self.stores.entry(id).or_default();
         heard.first.get_or_insert(now);
-        heard.at = Some(now);
+        (heard.at, heard.paused) = (Some(now), self.paused);
     }
 
     /// Forgets the size of a store until it reports it again, because another store has replaced it.
@@ -142,6 +182,7 @@ impl Presence {
         *heard = Heard {
             first: heard.first.or(Some(now)),
             at: Some(now),
+            paused: self.paused,
             stats: beat.stats,
             start: start(beat),
             said_all,
@@ -216,8 +257,9 @@ impl Presence {
 
     /// How long a store has been silent, as far as this leader knows.
     pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
-        let heard = self.stores.get(&store).and_then(|heard| heard.at);
-        now.saturating_duration_since(heard.unwrap_or(self.since))
+        let heard = self.stores.get(&store).and_then(|heard| Some((heard.at?, heard.paused)));
+        let (at, paused_before) = heard.unwrap_or((self.since, Duration::ZERO));
+        now.saturating_duration_since(at + self.paused.saturating_sub(paused_before))
     }
 
     /// The same, also counting the terms of earlier leaders. Their reports count only once the store is down according to this leader's own
@@ -357,7 +399,7 @@ impl Presence {
 
     /// How long a proxy has been silent, as far as this leader knows.
     pub fn proxy_silence(&self, member_id: u64, now: Instant) -> Duration {
-        now.saturating_duration_since(self.proxies.get(&member_id).map_or(self.since, |heard| heard.at))
+        now.saturating_duration_since(self.proxies.get(&member_id).map_or(self.since + self.paused, |heard| heard.at))
     }
 }
 
@@ -407,6 +449,23 @@ mod tests {
         assert_eq!(silent_for(DOWN + INSTANT), "down");
         assert!(presence.is_up(STORE, now));
         assert!(!presence.is_up(STORE, now + DOWN));
+    }
+
+    #[test]
+    fn a_pause_of_the_leader_is_nobodys_silence() {
+        let (begun, dead) = (Instant::now(), StoreId(2));
+        let at = |seconds| begun + Duration::from_secs(seconds);
+        let mut presence = Presence::new(begun);
+        (1..=10).for_each(|second| presence.note_running(at(second)));
+        presence.store_beat(&beat(1, true), at(10));
+        presence.proxy_beat(&ProxyHeartbeatRequest::default(), at(10));
+        presence.note_running(at(100));
+        assert_eq!([STORE, dead].map(|store| presence.state(store, at(100))), ["up", "disconnected"]);
+        assert_eq!((presence.proxies(at(100)).len(), presence.running_for(at(100))), (1, Duration::ZERO));
+        presence.store_beat(&beat(1, true), at(100));
+        (101..=150).for_each(|second| presence.note_running(at(second)));
+        assert_eq!(presence.silence(STORE, at(150)), Duration::from_secs(50));
+        assert_eq!(presence.state(dead, at(150)), "down");
     }
 
     #[test]

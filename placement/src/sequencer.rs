@@ -546,10 +546,12 @@ impl Sequencer {
             Phase::Idle { leader } => Err(Refusal::NotLeader(leader.clone())),
             Phase::HandedOver => Err(Refusal::Busy("handing over to another member".into())),
             Phase::Behind(why) => Err(Refusal::Behind(why.clone())),
-            // Starting above it would make this placement pass for the recovered one (rule G3).
+            // Starting above it would make this placement pass for the recovered one (rule G3). Stopping would let a recovered copy
+            // of one server stop the cluster.
             Phase::Starting(start) if generation(epoch) > generation(start.before.0) => {
-                Err(Refusal::Behind("a client follows a placement that was recovered without this one".into()))
+                Err(Refusal::NotLeader(String::new()))
             }
+            Phase::Serving if generation(epoch) > generation(self.epoch) => Err(Refusal::NotLeader(String::new())),
             Phase::Starting(start) => {
                 start.heard = (start.heard.0.max(epoch), start.heard.1.max(revision));
                 Err(Refusal::Busy("elected, committing the first window".into()))

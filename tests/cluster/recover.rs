@@ -126,6 +126,8 @@ fn a_server_does_not_continue_alone_while_it_has_a_majority() {
     let status = cluster.process("n1").wait(WAIT_TIMEOUT).expect("it ends");
     let log = cluster.process("n1").log_tail(10);
     assert!(!status.success() && log.contains("--force-new-cluster: the cluster has its majority"), "{log}");
+    assert_eq!(status.code(), Some(4));
+    assert!(include_str!("../../docs/deploy/systemd/braid.service").contains("\nRestartPreventExitStatus=3 4\n"));
 
     // The refused request has no effect later.
     *cluster.process("n1") = Process::start(usual).expect("it starts");

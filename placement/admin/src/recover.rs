@@ -190,7 +190,9 @@ impl Region {
             [newest, others @ ..] => {
                 let learner = if newest.learner { ", a learner" } else { "" };
                 let damaged = if newest.damaged { ", damaged" } else { "" };
-                let from = format!("{} ({}{learner}{damaged})", StoreId(newest.store), size(newest.bytes));
+                // A store estimates sizes by the blocks of its files, so a few keys may count as nothing.
+                let size = if newest.bytes == 0 { "under 1 MiB".to_owned() } else { size(newest.bytes) };
+                let from = format!("{} ({size}{learner}{damaged})", StoreId(newest.store));
                 (from, others.iter().map(|copy| copy.beside(newest)).collect::<Vec<_>>().join(", "))
             }
         };
@@ -303,6 +305,13 @@ mod tests {
         let empty = empty.iter().cloned().map(|(start, end)| pb::Region { start, end, ..Default::default() }).collect();
         let without_copy = without_copy.to_owned();
         Recovery::from(RecoverResponse { lost, empty, without_copy, ..RecoverResponse::default() })
+    }
+
+    #[test]
+    fn a_copy_that_is_too_small_to_measure_is_not_shown_as_empty() {
+        let regions = vec![LostRegion { region: None, copies: vec![RegionCopy { store_id: 1, ..Default::default() }] }];
+        let text = Recovery::from(RecoverResponse { regions, ..Default::default() }).text();
+        assert!(text.contains("s1 (under 1 MiB)"), "{text}");
     }
 
     #[test]

@@ -85,9 +85,16 @@ async fn checked(
 
 /// Serves a call that states a generation only while that is the newest one (rule G3).
 async fn in_its_generation(generations: &Generations, request: Request, next: Next) -> Response {
-    let Some(theirs) = Generation::stated(request.headers()).filter(|_| !relay::is_wrapped(&request)) else {
+    if relay::is_wrapped(&request) {
         return next.run(request).await;
-    };
+    }
+    // Placement refuses such a heartbeat itself, after it has asked the store for confirmation.
+    if let Some(refusal) = generations.refusal_of_newer(request.headers())
+        && request.uri().path() != braid_placement::STORE_HEARTBEAT
+    {
+        return refusal;
+    }
+    let Some(theirs) = Generation::stated(request.headers()) else { return next.run(request).await };
     if let Some(refusal) = generations.refusal(theirs) {
         return refusal;
     }

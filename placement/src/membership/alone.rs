@@ -22,6 +22,7 @@ use braid_common::generation::Generation;
 use braid_host::{Host, LEAP, PeerHandle};
 use braid_proto::alarm;
 use braid_proto::id::{StoreId, Term};
+use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, JoinRequest, MemberResponse, OpenWindow, RegionEpoch, Roll};
 use braid_world::backoff::Backoff;
@@ -30,7 +31,8 @@ use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::change;
+use super::{change, dropped};
+use crate::chronicle::event;
 use crate::error::PlacementError;
 use crate::leader::{CommitError, Shared};
 use crate::machine::REGION;
@@ -145,7 +147,7 @@ pub(crate) async fn fulfil(
     if !shared.is_forced.load(Ordering::Relaxed) {
         return Ok(ControlFlow::Continue(()));
     }
-    let refused = |why: &str| PlacementError::Config(format!("--force-new-cluster: {why}"));
+    let refused = |why: &str| PlacementError::RecoveryRefused(why.to_owned());
     let handle = host.handle(REGION).ok_or_else(|| {
         refused(
             "this member has no data of placement's group; use a member that has, or create a new cluster from a backup",
@@ -161,6 +163,9 @@ pub(crate) async fn fulfil(
         }
         if shared.members().iter().all(|member| member.id != shared.member) {
             return Err(refused(REMOVED));
+        }
+        if let Some(summary) = dropped::summary(shared) {
+            shared.forced_from.get_or_init(|| summary);
         }
         note_loss(shared)?;
         go_on(shared, &handle).await.map_err(|why| refused(&why))?;
@@ -265,6 +270,8 @@ async fn campaign(handle: &PeerHandle) {
 
 /// If entries are lost, the leader of `term` makes up for them, and only then begins to work. The only member also begins a generation.
 pub(crate) async fn make_up(shared: &Shared, term: Term) {
+    // If it has joined a recovered leader of 0.2.0, only its state knows the generation that callers will ask for.
+    shared.generations.hear(shared.generation());
     if !*shared.has_lost.borrow() {
         return;
     }
@@ -304,7 +311,7 @@ pub(crate) async fn report_loss(shared: &Shared, leader: Option<u64>) {
             let (cluster_id, member_id) = (shared.cluster_id.0, shared.member);
             // With the id of its peer, a leader of 0.2.0 changes nothing.
             let peer_id = shared.peer().map_or(0, |handle| handle.peer().id);
-            let request = JoinRequest { cluster_id, member_id, peer_id, name: String::new(), has_lost: true };
+            let request = JoinRequest { cluster_id, member_id, peer_id, has_lost: true, ..Default::default() };
             if peer_id != 0 && shared.others.join(&leader, request).await.is_some_and(|answer| answer.is_made_up_for) {
                 return is_made_up_for(shared);
             }
@@ -336,6 +343,11 @@ async fn commit_entries(shared: &Shared, term: Term) -> Result<(), CommitError> 
     for op in ops {
         shared.commit(term, op).await?;
     }
+    let name = members.iter().find(|member| member.id == shared.member).map_or("", |member| &member.name);
+    shared.chronicle.record(event(term, Kind::Recovery), || match is_alone {
+        true => format!("placement was recovered from the state of {name}, which became its only member"),
+        false => "placement was recovered after a member had lost log entries".to_owned(),
+    });
     Ok(())
 }
 

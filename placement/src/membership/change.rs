@@ -345,7 +345,7 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_time
         member_id: id,
         peer_id,
         name: member.name.clone(),
-        has_lost: false,
+        ..JoinRequest::default()
     };
     let answer = join::join(shared, term, request).await;
     if !answer.joined {

@@ -17,7 +17,7 @@ use crate::leader::Shared;
 use crate::machine::propose_change;
 use crate::membership::others::Says;
 use crate::membership::roll::{self, MemberConfig};
-use crate::membership::{alone, change, trust};
+use crate::membership::{alone, change, dropped, trust};
 use crate::overview::address;
 use crate::state::State;
 
@@ -73,6 +73,7 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
         alone::make_up_for_another(shared).await;
         return JoinResponse { is_made_up_for: true, ..Default::default() };
     }
+    dropped::report(shared, term, &request);
     let member = StoreId(request.member_id);
     let Some(handle) = shared.peer() else { return waits("placement's group has not begun".to_owned()) };
     let _one_at_a_time = shared.joining.lock().await;

@@ -1,7 +1,7 @@
 //! How a member learns that placement's group was recovered without its copy, and what it does then (rule G3).
 //!
 //! 1. It asks the members that it does not hear, and a leader also asks the stores that are silent. A healthy cluster asks nobody. Its own
-//!    store and proxy, and the heartbeats of other stores, tell it too.
+//!    store and proxy tell it too. A heartbeat only prompts a question.
 //! 2. From then on it neither votes nor leads, but keeps its copy: the recovered placement may be lost again.
 //! 3. If the leader of that placement takes it back, it ends its peer, and joins like any member without one. Otherwise its process ends.
 //!
@@ -91,6 +91,14 @@ pub async fn ask_stores(shared: &Shared, term: Term) {
         if answers.iter().flatten().any(|says| has_given_up(says, shared)) {
             shared.left_behind.send_replace(Some(GIVEN_UP));
         }
+    }
+}
+
+/// Asks a store at its registered address, after a heartbeat in its name has `claimed` a newer generation. The heartbeat proves nothing: it
+/// may come from a copy of the store's directory, on which a recovery is rehearsed.
+pub async fn confirm(shared: &Shared, store: StoreId, claimed: Generation) {
+    if let Some(store) = shared.store(store).filter(|_| claimed > shared.generations.newest()) {
+        shared.orders.greet(&store, plus_round_trips(BACKOFF.pause())).await;
     }
 }
 

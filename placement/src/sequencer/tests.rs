@@ -568,3 +568,15 @@ fn g2_after_a_recovery_revisions_go_on_above_every_store() {
     let beyond = sequencer.prepare_report(Revision(5 * SKIPPED), Generation(9));
     assert!(matches!(sequencer.release(beyond, true).refusal, Some(Refusal::Behind(_))));
 }
+
+#[test]
+fn g3_a_client_of_a_newer_generation_is_refused_and_stops_nothing() {
+    let (mut group, mut member) = (Group::default(), sequencer());
+    let newer = NumberRequest { heard_epoch: Generation(9).first_epoch(), heard_revision: SKIPPED, ..request(1, 1, 1) };
+    group.begin(&mut member);
+    assert!(matches!(refusal(ask(&mut member, &newer)), Refusal::NotLeader(_)));
+    group.commit_next(&mut member).expect("it starts");
+    assert!(matches!(refusal(ask(&mut member, &newer)), Refusal::NotLeader(_)));
+    let answer = ask(&mut member, &request(1, 1, 1));
+    assert!(answer.refusal.is_none() && answer.base < SKIPPED, "{answer:?}");
+}

@@ -23,6 +23,7 @@ use crate::compaction::{self, Failed};
 use crate::founding;
 use crate::leader::Shared;
 use crate::machine::ProposeError;
+use crate::membership::outdated;
 use crate::presence::{Beat, Word};
 use crate::proxies;
 use crate::state::{Applied, StoreRecord};
@@ -373,8 +374,10 @@ impl Placement for PlacementService {
         request: Request<StoreHeartbeatRequest>,
     ) -> Result<Response<StoreHeartbeatResponse>, Status> {
         let beat = request.into_inner();
-        if beat.cluster_id == self.shared.cluster_id.0 && self.is_member(StoreId(beat.store_id)) {
-            self.shared.generations.hear(Generation(beat.generation));
+        if beat.cluster_id == self.shared.cluster_id.0 && Generation(beat.generation) > self.shared.generation() {
+            outdated::confirm(&self.shared, StoreId(beat.store_id), Generation(beat.generation)).await;
+            let header = Some(PlacementHeader { refused: true, ..self.shared.header().0 });
+            return Ok(Response::new(StoreHeartbeatResponse { header, ..Default::default() }));
         }
         let (header, term) = self.shared.header();
         let mut answer = StoreHeartbeatResponse { header: Some(header), ..Default::default() };

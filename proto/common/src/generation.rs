@@ -21,6 +21,9 @@ use braid_proto::service::BoxFuture;
 
 /// The header of calls and refusals. Processes of 0.2.0 neither send nor read it.
 const HEADER: &str = "braid-generation";
+/// The header of calls to placement. Unlike at a store, an older caller is served, because it learns from the response. Processes of
+/// 0.3.0 neither send nor read it.
+pub const MINIMUM_HEADER: &str = "braid-generation-min";
 /// A generation has so many sequencer epochs. A recovery by 0.2.0 skips as many, so it begins a generation too.
 const EPOCHS: u64 = 1 << 20;
 
@@ -101,6 +104,13 @@ impl Generations {
     /// Makes calls on `link` state `generation`.
     pub fn sign_as(&self, generation: Generation, link: Link) -> Signed {
         Signed { link, generation, generations: self.clone() }
+    }
+
+    /// A member's answer to a call with these headers, if the caller follows a recovery that this process has not heard of.
+    pub fn refusal_of_newer<B: Default>(&self, headers: &HeaderMap) -> Option<Response<B>> {
+        let minimum = Generation(headers.get(MINIMUM_HEADER)?.to_str().ok()?.parse().ok()?);
+        let why = "the caller follows a placement that was recovered without this member";
+        (minimum > self.newest()).then(|| Status::unavailable(why).into_http())
     }
 
     /// A store's answer to a call that states the generation `theirs`, if it must not serve it.

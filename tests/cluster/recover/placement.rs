@@ -1,9 +1,15 @@
 //! However placement's group is recovered, one placement is left, with the newest state that answered.
 
 use std::fs;
+use std::time::Duration;
 
+use braid_common::generation::Generation;
 use braid_loadtest::process::Process;
+use braid_placement_client::PlacementClient;
+use braid_proto::pb::{CompactRequest, StatusRequest, StoreHeartbeatRequest, StoreStats};
+use tokio::time::Instant;
 
+use super::copies::says;
 use super::{recover, restart_with};
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, WAIT_TIMEOUT, stop, wait_for};
@@ -69,10 +75,12 @@ fn an_old_majority_that_has_a_leader_again_gives_way() {
     wait_for("the old placement to serve", || {
         Etcdctl::at(&cluster.endpoints[1]).output(&["put", "key", "old"], b"").status.success().then_some(())
     });
+    add_user(&cluster.endpoints[1]);
 
     cluster.process("n1").restart().expect("it starts again");
     members(&cluster.endpoints[0], 3);
     cluster.wait_healthy();
+    says(&cluster, &["health"], "which had other users or roles");
     for endpoint in &cluster.endpoints {
         let etcdctl = Etcdctl::at(endpoint);
         etcdctl.put("key", endpoint);
@@ -103,6 +111,9 @@ fn a_member_is_not_recovered_beside_one_with_a_newer_log() {
     force(&mut cluster, "n2");
     members(&current, 2);
     assert_eq!(Etcdctl::at(&current).lines(&["user", "list"]), ["ann"]);
+    cluster.endpoints = vec![current];
+    let events = cluster.admin(&["events"]).to_string();
+    assert!(events.contains("recovered from the state of n2") && !events.contains("changes_dropped"), "{events}");
 }
 
 #[test]
@@ -190,4 +201,35 @@ fn a_server_that_was_given_up_ends_although_its_recovery_is_the_later_one() {
     assert!(!status.success() && log.contains("was given up by a placement that still runs"), "{log}");
     assert!(put_at(&cluster.endpoints[0]) > before);
     assert!(members(&cluster.endpoints[0], 1).contains("n1"));
+}
+
+/// The client stands for a copy of n1 on which a recovery was rehearsed, and which still has the real cluster among its endpoints.
+#[test]
+fn calls_from_a_recovered_copy_change_nothing() {
+    let mut cluster = Cluster::servers_of(1, &[]);
+    cluster.wait_healthy();
+    let [old, revision] = [(); 2].map(|()| put_at(&cluster.endpoints[0]));
+    let etcdctl = Etcdctl::of(&cluster);
+    let listed = etcdctl.json(&["member", "list"]);
+    let url = listed["members"][0]["peerURLs"][0].as_str().expect("a URL");
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        let copy = PlacementClient::new(vec![url.trim_start_matches("http://").to_owned()]);
+        let status = copy.get_status(StatusRequest {}, Instant::now() + WAIT_TIMEOUT).await.expect("it leads");
+        copy.generations().hear(Generation(9));
+        let beat = StoreHeartbeatRequest {
+            cluster_id: status.header.expect("a header").cluster_id,
+            store_id: 1,
+            incarnation: u64::MAX,
+            generation: 9,
+            followed: 9,
+            stats: Some(StoreStats { heard_revision: 1_000_000_000, ..Default::default() }),
+            ..Default::default()
+        };
+        let deadline = Instant::now() + Duration::from_secs(1);
+        copy.compact(CompactRequest { revision }, deadline).await.expect_err("it is refused");
+        copy.store_heartbeat(beat, deadline + Duration::from_secs(1)).await.expect_err("it is refused");
+    });
+    assert!(put_at(&cluster.endpoints[0]) > revision);
+    assert_eq!(etcdctl.lines(&["get", "key", "--rev", &old.to_string()]), ["key", "value"]);
+    assert!(fs::metadata(cluster.path("n1/generation")).is_err());
 }

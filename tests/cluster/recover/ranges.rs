@@ -91,6 +91,8 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     });
     goes(&etcdctl, "gone");
 
+    says(&cluster, &["events"], "regions were recovered with 2 key ranges left empty");
+    says(&cluster, &["health"], "a recovery found no copy of keys below \"g\"");
     let commands: Vec<&str> = said.lines().filter(|line| line.starts_with("braid restore BACKUP")).collect();
     assert_eq!(commands.len(), 2, "{said}");
     for command in commands {
@@ -98,6 +100,10 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     }
     ["PUT", "q", "saved"].iter().for_each(|line| resumed.says(line));
     assert!(standing.line().contains(r#""key":"cQ==""#));
+    wait_for("the notice to go", || {
+        let health = String::from_utf8(cluster.admin_output(&["health"]).stdout).ok()?;
+        (!health.contains("found no copy")).then_some(())
+    });
     let all = ["a", "saved", "h", "newer", "q", "saved", "z", "newer"];
     assert_eq!(etcdctl.lines(&["get", "", "--prefix"]), all);
     run(&cluster, &format!("braid backup create BACKUP --full --endpoints {}", cluster.endpoints[0]));

@@ -42,6 +42,7 @@ mod members;
 pub mod namesakes;
 mod processes;
 mod proxies;
+mod recoveries;
 mod regions;
 mod replicas;
 mod schedulers;
@@ -61,7 +62,7 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type Check = fn(&Scene<'_>, &mut Findings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [Check; 19] = [
+const CHECKS: [Check; 20] = [
     calls::check,
     sequencer::check,
     alarms::check,
@@ -71,6 +72,7 @@ const CHECKS: [Check; 19] = [
     regions::check,
     replicas::check,
     damage::check,
+    recoveries::check,
     differences::check,
     space::check,
     zones::check,

@@ -7,15 +7,18 @@ use braid_planner::{Gap, Gaps, RegionView};
 use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
+use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
     ChosenCopy, CopyRevision, CreateRegionsRequest, LostRegion, LostStore, RecoverRequest, RecoverResponse, Recovery,
     Region, RegionCopy, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
+use braid_proto::text::counted;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::texts::listed;
 use super::{Failed, not_committed};
+use crate::chronicle::event;
 use crate::leader::{Memory, Shared};
 use crate::recovery::census::Census;
 use crate::recovery::decision::{self, Stage};
@@ -129,6 +132,12 @@ async fn decide(shared: &Shared, term: Term, request: Option<&RecoverRequest>) -
     shared.commit_in_turn(turn, term, Op::Recover(recovery)).await.map_err(not_committed)?;
     if regions > 0 || !given_up.is_empty() {
         tracing::warn!(given_up, regions, "regions continue from the newest copies that are left");
+        let how = match empty.len() {
+            0 => "from the newest copies that were left".to_owned(),
+            ranges => format!("with {} left empty", counted(ranges, "key range", "key ranges")),
+        };
+        let without = if given_up.is_empty() { String::new() } else { format!(", without {given_up}") };
+        shared.chronicle.record(event(term, Kind::Recovery), || format!("regions were recovered {how}{without}"));
     }
     for keys in empty {
         tracing::warn!(keys = in_words(&[keys]), "no copy is left, so these keys get an empty region");
@@ -263,7 +272,8 @@ fn entry(
     let epoch = decision::epoch_after(known.chain(given));
     let mut copies: Vec<ChosenCopy> = choices.iter().map(|choice| decision::chosen(choice, epoch, next_id)).collect();
     copies.sort_by_key(|chosen| chosen.region_id);
-    let revision = |from: Replica<'_>| CopyRevision { region_id: from.region.id, revision: from.held.revision };
+    // 0 is reserved for regions without any copy. No write has revision 1.
+    let revision = |from: Replica<'_>| CopyRevision { region_id: from.region.id, revision: from.held.revision.max(1) };
     let mut revisions: Vec<CopyRevision> = choices.iter().map(|choice| revision(choice.from)).collect();
     revisions.sort_by_key(|copy| (copy.region_id, -copy.revision));
     Recovery { copies, revisions, epoch: Some(epoch), ..Recovery::default() }

@@ -32,10 +32,10 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     restless(scene, found);
     frozen(scene, &ill, found);
     if let Some(gaps) = gaps(scene, |id| ill.contains(&id)) {
-        let advice = if scene.dispatch().unknown_for() > world::span(DOWN) { RECOVER } else { "" };
-        found.outage(Kind::NoQuorum, format!(
-            "no store that is up has a replica of {gaps}, or knows who leads them: start the stores that are silent{advice}"
-        ));
+        let advice = if is_lasting(scene, scene.dispatch().unknown_for()) { RECOVER } else { "" };
+        // A store that has just started may hold replicas of them: it reports those without a leader only after some seconds.
+        let text = format!("no store has reported a leader for {gaps}: start the stores that are silent{advice}");
+        found.outage(Kind::NoQuorum, text);
     }
 }
 
@@ -64,8 +64,13 @@ fn no_quorum(scene: &Scene<'_>, stopped: &BTreeSet<RegionId>, found: &mut Findin
 
 /// Whether a peer has not responded for so long that it may be lost for good.
 fn is_long_gone(scene: &Scene<'_>, region: &RegionView, peer: &Peer) -> bool {
-    let is_long = |(id, since_ms): &(PeerId, u64)| id.0 == peer.id && age(scene, *since_ms) > world::span(DOWN);
+    let is_long = |(id, since_ms): &(PeerId, u64)| id.0 == peer.id && is_lasting(scene, age(scene, *since_ms));
     scene.is_long_silent(StoreId(peer.store_id)) || region.down_since.iter().any(is_long)
+}
+
+/// Whether this leader has observed a problem of this age for long enough to advise a recovery (rule K3).
+fn is_lasting(scene: &Scene<'_>, age: Duration) -> bool {
+    age.min(scene.memory.presence.running_for(scene.now)) > world::span(DOWN)
 }
 
 /// Regions that have a quorum, but no known leader.

@@ -1,0 +1,60 @@
+//! What recoveries have lost: changes of users and settings, and key ranges without a copy.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use braid_planner::{Gap, RegionView};
+use braid_proto::id::RegionId;
+use braid_proto::key::user_key;
+use braid_proto::pb::cluster_event;
+use braid_world::world;
+
+use super::{Findings, Kind, Rank, Scene};
+use crate::service::admin::texts::listed;
+
+/// Dropped changes are a warning for this long. Nothing shows that they were repeated, and rolling restarts wait for a healthy cluster.
+const WARNING_TIME: Duration = Duration::from_secs(3_600);
+/// They remain a notice until they are this old.
+const NOTICE_TIME: Duration = Duration::from_secs(7 * 24 * 3_600);
+
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
+    dropped_changes(scene, found);
+    empty_ranges(scene, found);
+}
+
+fn dropped_changes(scene: &Scene<'_>, found: &mut Findings) {
+    let mut seen = BTreeSet::new();
+    for event in scene.shared.chronicle.of_kind(cluster_event::Kind::ChangesDropped) {
+        let age = Duration::from_millis(world::unix_ms().saturating_sub(event.at_ms));
+        if age < NOTICE_TIME && seen.insert(event.text.clone()) {
+            let rank = if age < WARNING_TIME { Rank::Warning } else { Rank::Notice };
+            found.add(
+                Kind::ChangesDropped,
+                rank,
+                format!("{}: check these, and repeat the changes that are missing", event.text),
+            );
+        }
+    }
+}
+
+/// Regions that a recovery has created empty, until they have keys. Only a notice, because they may never have had any.
+fn empty_ranges(scene: &Scene<'_>, found: &mut Findings) {
+    let created: Vec<RegionId> = scene.shared.replica.read(|state| {
+        let without_copy = state.recovery().revisions.iter().filter(|copy| copy.revision == 0);
+        without_copy.map(|copy| RegionId(copy.region_id)).collect()
+    });
+    let if_empty = |region: &RegionView| {
+        let range = region.news.region.range();
+        let is_for_leases = !range.end.is_empty() && range.end <= user_key(b"");
+        let is_empty = region.news.leader.is_valid() && region.news.keys == 0 && !is_for_leases;
+        is_empty.then(|| Gap { start: range.start, end: range.end, region: Some(region.id()) })
+    };
+    let empty: Vec<Gap> = created.into_iter().filter_map(|id| if_empty(scene.map().region(id)?)).collect();
+    if !empty.is_empty() {
+        let ranges = listed(empty.iter());
+        found.add(Kind::RangesEmpty, Rank::Notice, format!(
+            "a recovery found no copy of {ranges}, and there are none now: `braid restore --from --to` restores them \
+             from a backup"
+        ));
+    }
+}
