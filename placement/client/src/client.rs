@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use braid_common::generation::{Generation, MINIMUM_HEADER};
 use braid_common::pool::precheck::CLUSTER_KEY;
 use braid_common::pool::{Link, Peer, explain};
 use braid_proto::elections::plus_round_trips;
@@ -179,12 +180,16 @@ impl PlacementClient {
         while listed_at.changed().await.is_ok() && listed_at.borrow().as_deref() == Some(addr) {}
     }
 
-    /// Makes a request of `message`, with the caller's cluster in its metadata if it is known.
+    /// Makes a request of `message`, with the caller's cluster and its last recovery in the metadata, if they are known.
     pub(crate) fn signed<T>(&self, message: T) -> Request<T> {
         let (mut request, cluster) = (Request::new(message), self.state.lock().faces.cluster);
         if cluster.is_valid() {
             let name = MetadataValue::try_from(cluster.to_string()).expect("a cluster id is valid metadata");
             request.metadata_mut().insert(CLUSTER_KEY, name);
+        }
+        let generation = self.generations().newest();
+        if generation > Generation::FIRST {
+            request.metadata_mut().insert(MINIMUM_HEADER, generation.0.into());
         }
         request
     }
