@@ -1,12 +1,15 @@
 //! Damaged files cost a replica, never an acknowledged write.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use braid_loadtest::judges::seeds;
+use braid_scripts::dice::Dice;
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, stop, wait_for};
+use crate::harness::{Cluster, http_get, stop, wait_for};
 use crate::partial_folders::copy;
 
 const REGIONS: usize = 2;
@@ -162,4 +165,73 @@ fn a_replica_is_rebuilt_although_its_region_has_none_of_its_former_keys() {
         let region = ask(&cluster, &["region", "at-key", "a"])?;
         region["region"]["peers"].as_array()?.iter().any(|peer| !first.contains(&peer["id"])).then_some(())
     });
+}
+
+/// The files below `dir`, by their paths without numbers.
+fn kinds_of_files(dir: &Path, kinds: &mut BTreeMap<String, Vec<PathBuf>>) {
+    let mut paths: Vec<_> = fs::read_dir(dir).expect("a directory").map(|file| file.expect("a file").path()).collect();
+    paths.sort();
+    for path in paths {
+        match path.is_dir() {
+            true => kinds_of_files(&path, kinds),
+            false => kinds.entry(path.to_string_lossy().replace(char::is_numeric, "")).or_default().push(path),
+        }
+    }
+}
+
+/// Starts the only server. Returns whether it serves; otherwise it must have refused to start.
+fn serves(cluster: &mut Cluster) -> bool {
+    cluster.process("n1").restart().expect("the program starts");
+    let ended = wait_for("the server to serve or to end", || {
+        let is_healthy = http_get(&cluster.endpoints[0], "/health").is_ok_and(|(status, _)| status == 200);
+        if is_healthy { Some(None) } else { cluster.process("n1").ended().expect("it can be asked").map(Some) }
+    });
+    assert!(ended.is_none_or(|status| status.code() == Some(1)), "{ended:?}");
+    assert!(!cluster.process("n1").log_tail(200).contains("panicked"));
+    ended.is_none()
+}
+
+/// It is alone, so no other replica can hide a loss.
+#[test]
+fn a_server_has_everything_or_refuses_to_start_whichever_file_is_lost() {
+    let mut cluster = Cluster::servers_of(1, &[]);
+    let (etcdctl, dir, whole) = (Etcdctl::of(&cluster), cluster.path("n1"), cluster.path("whole"));
+    let write = |name: &str| {
+        etcdctl.put(name, VALUE);
+        etcdctl.lines(&["role", "add", name]);
+    };
+    let read = || [etcdctl.lines(&["get", "", "--prefix"]), etcdctl.lines(&["role", "list"])];
+    write("in-a-table");
+    assert!(stop(cluster.process("n1")).success() && serves(&mut cluster));
+    write("in-a-log");
+    let (expected, mut kinds) = (read(), BTreeMap::new());
+    assert!(stop(cluster.process("n1")).success());
+    // It is large, and has no contents.
+    fs::write(Path::new(&dir).join("RESERVE"), "").expect("it can be written");
+    copy(dir.as_ref(), whole.as_ref(), true);
+    kinds_of_files(dir.as_ref(), &mut kinds);
+
+    for seed in (seeds::first()..).take(seeds::count(1, 6) as usize) {
+        let mut dice = Dice::new(seed);
+        for (kind, files) in &kinds {
+            fs::remove_dir_all(&dir).expect("it can be removed");
+            copy(whole.as_ref(), dir.as_ref(), true);
+            let file = dice.pick(files).expect("a file of this kind");
+            let bytes = fs::read(&file).expect("a file");
+            let left = [None, Some(0), Some(dice.roll(bytes.len().max(1)))][dice.roll(3)];
+            eprintln!("seed {seed}: {left:?} bytes of {}", file.display());
+            left.map_or_else(|| fs::remove_file(&file), |left| fs::write(&file, &bytes[..left]))
+                .expect("it can be changed");
+            if kind.ends_with("kv/.log") {
+                assert!(!serves(&mut cluster));
+                // The raft log still has what is lost.
+                fs::write(file.with_file_name("../ACCEPT-LOSS"), "").expect("it can be written");
+                assert!(serves(&mut cluster));
+            } else if !serves(&mut cluster) {
+                continue;
+            }
+            assert_eq!(read(), expected);
+            cluster.process("n1").kill().expect("it can be killed");
+        }
+    }
 }

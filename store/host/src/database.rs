@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use braid_rows::{ColumnFamilyDescriptor, DB, Options};
+use braid_rows::{ColumnFamilyDescriptor, DB, Error, Options};
 use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode};
 
 use crate::StateMachine;
@@ -11,6 +11,7 @@ use crate::config::HostConfig;
 use crate::error::OpenError;
 use crate::memory::MemoryDisk;
 use crate::meta::CF_HOST;
+use crate::recover::IDENT;
 
 /// Bytes of a file of RocksDB's messages (`LOG`), after which the next one begins.
 const MESSAGES_BYTES_MAX: usize = 16 << 20;
@@ -20,12 +21,32 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     if let Some(disk) = MemoryDisk::at(&config.dir) {
         return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer).with_lanes(config.appliers));
     }
-    // Otherwise each new file takes its full size from the disk at once, which no measurement of the free space foresees.
-    let settings = format!("allow_fallocate=false;avoid_flush_during_recovery={}", lacks_room_to_flush(dir));
+    DB::check_lengths(dir).map_err(|why| OpenError::engine(dir, why))?;
+    let db = open_rocksdb(config, dir, machine, true).or_else(|error| {
+        // RocksDB's check of its logs also fails in two states that have lost nothing. After a write has found the disk full, a log is
+        // shorter than the next one says; a column family is flushed beyond it only once it is synced. And an interrupted first start may
+        // leave no log at all.
+        let is_first_start = !config.dir.join(IDENT).exists();
+        match error.as_ref().contains("Column family inconsistency") || is_first_start {
+            true => open_rocksdb(config, dir, machine, false),
+            false => Err(error),
+        }
+    });
+    Ok(db.map_err(|error| OpenError::engine(dir, error))?.with_buffer(config.buffer).with_lanes(config.appliers))
+}
+
+/// With `chains_logs`, each write-ahead log says where the one before it has ended.
+fn open_rocksdb(config: &HostConfig, dir: &Path, machine: &dyn StateMachine, chains_logs: bool) -> Result<DB, Error> {
+    // With fallocate, each new file takes its full size from the disk at once, which no measurement of the free space foresees.
+    let settings = format!(
+        "allow_fallocate=false;avoid_flush_during_recovery={};track_and_verify_wals={chains_logs}",
+        lacks_room_to_flush(dir)
+    );
     let mut options = Options::default().get_options_from_string(settings).expect("RocksDB has these options");
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    // A hole in the WAL must not be skipped: an apply state could get ahead of its data.
+    // Replay stops at a broken record, or where the chain of logs is broken: a power failure can take the end of one log and leave the
+    // next. If it went on, an apply state would get ahead of its data.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_paranoid_checks(true);
     options.set_max_total_wal_size(2 * config.memtable_bytes as u64);
@@ -48,8 +69,7 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     // After a write has found the disk full, RocksDB waits for room for its largest memtable.
     unused.set_write_buffer_size(64 << 10);
     families.push(ColumnFamilyDescriptor::new("default", unused));
-    let db = DB::open_cf_descriptors(&options, dir, families).map_err(|error| OpenError::engine(dir, error))?;
-    Ok(db.with_buffer(config.buffer).with_lanes(config.appliers))
+    DB::open_cf_descriptors(&options, dir, families)
 }
 
 /// Whether the write-ahead logs in `dir` would take most of the free space if they were written to files. They stay in memory then.

@@ -136,6 +136,12 @@ pub trait StateMachine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// This start has accepted a loss, so the rows may not fit the entries that are in the log. `last_indexes` has the last one of each
+    /// region. Called before any region is opened.
+    fn loss_accepted(&self, last_indexes: std::collections::BTreeMap<u64, u64>) {
+        _ = last_indexes;
+    }
+
     /// Entries with this data, of any regions, will probably be applied next, and reads wait for the disk. Brings what they need into the
     /// caches, and changes nothing. Called on an apply thread.
     fn read_ahead(&self, db: &DB, entries: &[&Bytes]) {

@@ -174,6 +174,9 @@ impl EngineLog {
         let io = |error| Unopened::Failed(OpenError::io(dir, error));
         durable::create_dir(dir).map_err(io)?;
         let disk = Disk::new(dir, lenient).map_err(io)?;
+        if let Some(what) = disk.shortened().map_err(io)? {
+            return Err(Unopened::Lost(what));
+        }
         let target_file_size = (purge_bytes / 8).clamp(1 << 20, 64 << 20);
         let purge_bytes = purge_bytes.max(target_file_size);
         let config = Config {

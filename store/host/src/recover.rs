@@ -41,7 +41,7 @@ use checks::{Checks, read};
 pub use stopped::StoppedFolder;
 
 /// Says whose folder it is. Written at the first start, before any region is created.
-const IDENT: &str = "IDENT";
+pub(crate) const IDENT: &str = "IDENT";
 /// Its name while it is being written. It is renamed then, so it never exists in a folder that has had regions.
 const IDENT_NEW: &str = "IDENT.new";
 
@@ -149,6 +149,7 @@ fn go_on(
     let recovery = Recovery { dir, db: &db, log: &*log, machine, snap_dir: &snap_dir, accepts };
     if accepts {
         recovery.go_on_with_what_is_left(&states, StoreId(config.host_id))?;
+        machine.loss_accepted(log.regions().into_iter().filter_map(|id| Some((id, log.span(id)?.1))).collect());
     }
     let lacks_rows = data_loss::is_noted(dir) || states.iter().any(|(_, state)| lacks_file(&snap_dir, state).is_some());
     let regions = recovery.regions(states)?;

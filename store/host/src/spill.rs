@@ -2,7 +2,7 @@
 //! process had in its buffer is applied again from the raft log.
 //!
 //! The same thread syncs the database for those that must wait until a write is durable ([`AfterSync`]). They share one sync, and apply
-//! threads and raft workers go on meanwhile.
+//! threads and raft workers go on meanwhile. It also syncs after RocksDB has flushed or compacted, which records the lengths of its files.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -55,7 +55,8 @@ impl Spiller {
     pub fn turn(&mut self, now: Now) -> Duration {
         let fill = self.db.buffer_fill();
         let waiting: Vec<AfterSync> = self.waiting.try_iter().collect();
-        let mut is_due = fill >= 1.0 || !waiting.is_empty();
+        let syncs = !waiting.is_empty() || now >= self.next_check && self.db.has_unrecorded_files();
+        let mut is_due = fill >= 1.0 || syncs;
         if now >= self.next_check {
             let writes = self.db.latest_sequence_number();
             self.checks += u32::from(fill > 0.0);
@@ -64,7 +65,7 @@ impl Spiller {
         }
         if is_due {
             self.checks = 0;
-            let written = if waiting.is_empty() { self.db.spill() } else { self.db.flush_wal(true) };
+            let written = if syncs { self.db.flush_wal(true) } else { self.db.spill() };
             if let Err(error) = written {
                 let kv = self.db.path();
                 fatal_for_data(kv, format_args!("{} cannot be written", kv.display()), error.as_ref());

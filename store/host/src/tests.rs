@@ -13,6 +13,7 @@ mod force;
 mod kept_log;
 mod kv;
 mod leases;
+mod lost_files;
 mod merges;
 mod net;
 mod shortage;

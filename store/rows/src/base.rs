@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
+use parking_lot::Mutex;
+
 use crate::batch::Change;
 use crate::memory::{Moment, Opened, Walk};
 use crate::read::{Pinned, PinnedKind};
-use crate::{DiskWaits, Error, ReadOptions, waits};
+use crate::{DiskWaits, Error, Lengths, ReadOptions, waits};
 
 pub(crate) enum Base {
     Disk(Files),
@@ -16,6 +18,8 @@ pub(crate) enum Base {
 pub(crate) struct Files {
     pub db: rocksdb::DB,
     pub names: Vec<String>,
+    /// The lengths that were last recorded since it was opened. Locked during a sync.
+    pub recorded: Mutex<Lengths>,
 }
 
 impl Files {
@@ -48,9 +52,8 @@ impl Base {
             Change::Row { family, key, value: None } => batch.delete_cf(families[family], key),
             Change::DeleteRange { family, start, end } => batch.delete_range_cf(families[family], start, end),
         });
-        let mut options = rocksdb::WriteOptions::default();
-        options.set_sync(sync);
-        files.db.write_opt(batch, &options)
+        files.db.write(batch)?;
+        if sync { files.sync() } else { Ok(()) }
     }
 
     pub fn get(

@@ -14,6 +14,7 @@ mod batch;
 mod buffer;
 mod files;
 mod hits;
+mod lengths;
 mod many;
 pub mod memory;
 mod merged;
@@ -39,6 +40,7 @@ use files::PASSING;
 pub use files::TableWriter;
 pub use hits::CacheHits;
 use hits::HitSampler;
+pub use lengths::Lengths;
 pub use many::WARM_KEYS_MAX;
 pub use merged::{IteratorMode, RawRows};
 pub use no_space::{is_no_space, until_it_fits, writes_wait_for_space};
@@ -91,7 +93,7 @@ impl DB {
         let db = rocksdb::DB::open_cf_descriptors(options, &path, families)?;
         // Files that an earlier process has left there. If they cannot be deleted, they do no harm.
         _ = std::fs::remove_dir_all(path.as_ref().join(PASSING));
-        let files = Files { db, names };
+        let files = Files { db, names, recorded: parking_lot::Mutex::default() };
         // A full disk must not keep the database from opening. The first ingestion repeats this, and reports a failure.
         _ = salvage::journal::tidy(&files);
         Ok(Self::over(Base::Disk(files)))
@@ -250,9 +252,7 @@ impl DB {
     /// If it cannot be synced.
     pub fn flush_wal(&self, sync: bool) -> Result<(), Error> {
         self.spill()?;
-        let Some(db) = self.disk() else { return self.base.write(std::iter::empty(), 0, sync) };
-        // If the log has found the disk full before, only a write names that as the cause.
-        until_it_fits(|| self.base.write(std::iter::empty(), 0, false).and_then(|()| db.flush_wal(sync)))
+        until_it_fits(|| self.base.write(std::iter::empty(), 0, sync))
     }
 
     /// Iterates over rows in order, from where the caller seeks to.

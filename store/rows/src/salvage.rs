@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use crc32c::crc32c;
 use rocksdb::{BlockBasedOptions, DBCompressionType, Options, WriteBatch};
 
-use crate::DB;
 use crate::files::PASSING;
+use crate::{DB, Lengths};
 
 pub(crate) mod journal;
 
@@ -48,6 +48,7 @@ impl DB {
 
 fn salvage(dir: &Path) -> Result<(), Box<dyn Error>> {
     File::create(dir.join(UNFINISHED))?;
+    Lengths::default().record(dir)?;
     let mut options = Options::default();
     options.create_if_missing(true);
     options.set_disable_auto_compactions(true);

@@ -10,17 +10,19 @@
 //! 4. *No file is deleted while something that replaces it is not synced.* For raft-engine, a write supersedes the older raft state or note
 //!    at once, synced or not. A power failure could then take the new one after a purge has taken the old one. So the newest file is synced
 //!    before any is deleted. raft-engine does that itself before it renames one for reuse.
+//! 5. *The lengths of full files are recorded* ([`Lengths`]). If one is cut between two records, raft-engine goes on with the next file, and
+//!    misses entries or panics.
 //!
-//! RocksDB needs nothing like this: when it opens, it writes the contents of its own log and its manifest to new files. The exception is a
-//! start on a disk that has no room for that.
+//! RocksDB needs nothing like step 3: when it opens, it writes the contents of its own log and its manifest to new files. The exception is
+//! a start on a disk that has no room for that.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use braid_rows::until_it_fits;
+use braid_rows::{Lengths, until_it_fits};
 use parking_lot::Mutex;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
@@ -41,6 +43,7 @@ const PIECE_BYTES: usize = 1 << 20;
 pub struct Disk(Arc<Shared>);
 
 struct Shared {
+    dir: PathBuf,
     marks: Marks,
     /// The loss of synced data is accepted.
     lenient: bool,
@@ -72,7 +75,21 @@ impl Disk {
     pub fn new(dir: &Path, lenient: bool) -> io::Result<Self> {
         let marks = Marks::open(dir)?;
         let (trusted, files, loss) = (AtomicBool::new(false), Mutex::default(), Mutex::default());
-        Ok(Self(Arc::new(Shared { marks, lenient, trusted, files, newest: Mutex::default(), loss })))
+        Ok(Self(Arc::new(Shared {
+            dir: dir.to_owned(),
+            marks,
+            lenient,
+            trusted,
+            files,
+            newest: Mutex::default(),
+            loss,
+        })))
+    }
+
+    /// Describes a full file that has lost its end. Must be called before raft-engine opens the log.
+    pub fn shortened(&self) -> io::Result<Option<String>> {
+        let (synced, now) = (Lengths::recorded(&self.0.dir)?, self.0.full_files()?);
+        Ok(now.0.keys().find_map(|name| synced.loss(&now, name)))
     }
 
     /// If raft-engine could not open the log because synced data is unreadable: a description of that data.
@@ -100,6 +117,7 @@ impl Disk {
                 shared.marks.put(queue, Mark { file: *number, end })?;
             }
         }
+        shared.record_lengths();
         shared.trusted.store(true, Ordering::Release);
         Ok(())
     }
@@ -121,6 +139,21 @@ impl Disk {
 }
 
 impl Shared {
+    /// All files but the newest of each queue. raft-engine syncs a file before it begins the next.
+    fn full_files(&self) -> io::Result<Lengths> {
+        let files = Lengths::measure(&self.dir, |name| place(name.as_ref()).is_some())?;
+        let newest: BTreeMap<Queue, u64> = files.0.keys().filter_map(|name| place(name.as_ref())).collect();
+        let is_full = |(queue, file)| newest.get(&queue).is_some_and(|newest| file < *newest);
+        // Again, because the other queue may have cut the unused end off a file and begun the next one meanwhile.
+        Lengths::measure(&self.dir, |name| place(name.as_ref()).is_some_and(is_full))
+    }
+
+    fn record_lengths(&self) {
+        if let Err(error) = self.full_files().and_then(|files| files.record(&self.dir)) {
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot record the lengths of the raft log's files");
+        }
+    }
+
     /// Syncs a file, and marks how far.
     fn sync(&self, open: &Open) -> io::Result<()> {
         if !self.trusted.load(Ordering::Acquire) {
@@ -245,6 +278,9 @@ impl FileSystem for Disk {
         let plain = DefaultFileSystem.new_writer(Arc::clone(&file.open.plain))?;
         if let Some((Queue::Append, _)) = file.open.place {
             *self.0.newest.lock() = Some(Arc::clone(&file.open));
+        }
+        if self.0.trusted.load(Ordering::Acquire) {
+            self.0.record_lengths();
         }
         Ok(Writer { plain, file, at: 0 })
     }

@@ -70,3 +70,18 @@ fn a_thread_that_reads_two_logs_gets_the_entries_of_each() {
         }
     }
 }
+
+#[test]
+fn a_full_file_that_is_cut_between_two_records_is_a_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let (first, data) = (dir.path().join("0000000000000001.raftlog"), "x".repeat(50_000));
+    write(&*open(dir.path()), 1, vec![LogOp::Append(vec![entry(6, 5, "a")])]);
+    let one_record = std::fs::read(&first).unwrap();
+    let log = open(dir.path());
+    (7..40).for_each(|index| write(&*log, 1, vec![LogOp::Append(vec![entry(index, 5, &data)])]));
+    drop(log);
+    std::fs::write(first, one_record).unwrap();
+    for lenient in [false, true] {
+        assert!(matches!(EngineLog::open(dir.path(), 1 << 20, lenient), Err(Unopened::Lost(_))));
+    }
+}

@@ -54,7 +54,7 @@ impl StoppedFolder {
     /// Visits the rows in key order.
     ///
     /// # Errors
-    /// One cannot be read, or `visit` fails.
+    /// One cannot be read, some are lost, or `visit` fails.
     pub fn rows(&self, mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), String>) -> Result<(), String> {
         let mut rows = self.db.raw_iterator_cf(self.db.cf_handle(self.family).expect("opened with the database"));
         rows.seek_to_first();
@@ -62,7 +62,8 @@ impl StoppedFolder {
             visit(key, value)?;
             rows.next();
         }
-        rows.status().map_err(String::from)
+        rows.status()?;
+        braid_rows::DB::check_lengths(self.db.path())
     }
 
     /// Visits the data entries that are in the log and not in the rows, in order for each region. The last ones may not be committed.
@@ -132,7 +133,7 @@ fn mirror(from: &Path, to: &Path) -> io::Result<()> {
     let mut names = names.collect::<io::Result<Vec<String>>>()?;
     names.sort_unstable();
     let mut copied = Ok(());
-    for kind in ["SYNCED", ".raftlog", ".rewrite"] {
+    for kind in ["SYNCED", "LENGTHS", ".raftlog", ".rewrite"] {
         let mut files = names.iter().filter(|name| name.ends_with(kind));
         let Some(newest) = files.next_back() else { continue };
         files.try_for_each(|name| symlink(from.join(name), to.join(name)))?;

@@ -1,0 +1,174 @@
+//! The file `LENGTHS`, which says how long the append-only files in its directory were at a sync. Without it, a file that has lost its end
+//! looks like one that a crash has interrupted, and a missing file like one that is no longer needed.
+//!
+//! It has a line `<name> <bytes>` for each file, and then `=<CRC-32C of those lines>`. It is overwritten in place, which works on a full
+//! disk, and is not synced: an older list is still true, and a torn one is ignored. So versions that do not write it can run in between.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use crc32c::crc32c;
+
+use crate::base::Files;
+use crate::{DB, Error, Options};
+
+const FILE: &str = "LENGTHS";
+
+/// Bytes by file name.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Lengths(pub BTreeMap<String, u64>);
+
+impl Lengths {
+    /// The present lengths of the files in `dir` whose names are `wanted`.
+    ///
+    /// # Errors
+    /// If the directory cannot be read.
+    pub fn measure(dir: &Path, wanted: impl Fn(&str) -> bool) -> io::Result<Self> {
+        let mut lengths = Self::default();
+        for file in fs::read_dir(dir)? {
+            let name = file?.file_name().to_string_lossy().into_owned();
+            if wanted(&name)
+                && let Some(found) = unless_missing(fs::metadata(dir.join(&name)))?
+            {
+                lengths.0.insert(name, found.len());
+            }
+        }
+        Ok(lengths)
+    }
+
+    /// The lengths that were recorded in `dir`; none if the list is missing or torn.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub fn recorded(dir: &Path) -> io::Result<Self> {
+        let bytes = unless_missing(fs::read(dir.join(FILE)))?.unwrap_or_default();
+        Ok(Self::decode(&String::from_utf8_lossy(&bytes)).unwrap_or_default())
+    }
+
+    /// Records them in `dir`. The files must be synced that far.
+    ///
+    /// # Errors
+    /// If the list cannot be written.
+    pub fn record(&self, dir: &Path) -> io::Result<()> {
+        let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(FILE))?;
+        file.write_all(self.encode().as_bytes())
+    }
+
+    /// Describes the loss, if the file `name` is listed, and is missing or shorter `now`.
+    pub fn loss(&self, now: &Self, name: &str) -> Option<String> {
+        let synced = self.0.get(name)?;
+        let Some(bytes) = now.0.get(name) else { return Some(format!("{name} is missing")) };
+        (bytes < synced).then(|| format!("{name} ends at byte {bytes}, but was synced up to {synced}"))
+    }
+
+    fn encode(&self) -> String {
+        let lines: Vec<String> = self.0.iter().map(|(name, bytes)| format!("{name} {bytes}\n")).collect();
+        let lines = lines.concat();
+        format!("{lines}={}\n", crc32c(lines.as_bytes()))
+    }
+
+    /// What follows the checksum is left of a longer list.
+    fn decode(text: &str) -> Option<Self> {
+        let (lines, rest) = text.split_once('=')?;
+        if rest.split_once('\n')?.0.parse() != Ok(crc32c(lines.as_bytes())) {
+            return None;
+        }
+        let file =
+            |line: &str| line.split_once(' ').and_then(|(name, bytes)| Some((name.to_owned(), bytes.parse().ok()?)));
+        lines.lines().map(file).collect::<Option<_>>().map(Self)
+    }
+}
+
+impl DB {
+    /// Checks that the closed RocksDB in `dir` has all that was synced of its manifest and its write-ahead logs. RocksDB checks only its
+    /// table files, and would open without the rows of the others. Changes nothing.
+    ///
+    /// # Errors
+    /// If something is lost, which is reported as RocksDB reports corruption, or cannot be read.
+    pub fn check_lengths(dir: &Path) -> Result<(), String> {
+        let unread = |error: io::Error| format!("{}: {error}", dir.display());
+        let lost =
+            |what: Option<String>| what.map_or(Ok(()), |what| Err(format!("Corruption: {}/{what}", dir.display())));
+        let synced = Lengths::recorded(dir).map_err(unread)?;
+        if synced.0.is_empty() {
+            return Ok(());
+        }
+        let now = Lengths::measure(dir, is_appended).map_err(unread)?;
+        lost(synced.loss(&now, &manifest(dir).map_err(unread)?))?;
+        let logs = synced.0.keys().filter_map(|name| log_number(name).zip(synced.loss(&now, name)));
+        let Some((number, what)) = logs.max() else { return Ok(()) };
+        // RocksDB may have flushed its rows and deleted it since.
+        let db = rocksdb::DB::open_for_read_only(&Options::default(), dir, false)?;
+        let first_needed = db.property_int_value("rocksdb.min-log-number-to-keep")?;
+        lost((Some(number) >= first_needed).then_some(what))
+    }
+
+    /// Whether RocksDB has flushed or compacted since the last sync. Until the next one, [`Self::check_lengths`] does not cover that.
+    pub fn has_unrecorded_files(&self) -> bool {
+        // A sync that is in progress holds the lock.
+        let Some(recorded) = self.files().and_then(|files| files.recorded.try_lock()) else { return false };
+        let Ok(name) = manifest(self.path()) else { return false };
+        fs::metadata(self.path().join(&name)).is_ok_and(|file| recorded.0.get(&name) != Some(&file.len()))
+    }
+}
+
+impl Files {
+    /// Syncs the write-ahead logs, and records their lengths and that of the manifest.
+    pub fn sync(&self) -> Result<(), Error> {
+        let (dir, mut recorded) = (self.db.path(), self.recorded.lock());
+        let lengths = Lengths::measure(dir, is_appended);
+        // Waits for writes and changes of the log that are in progress, so that the sync covers all that was measured. And if the log has
+        // found the disk full before, only a write names that as the cause.
+        self.db.write(rocksdb::WriteBatch::default())?;
+        self.db.flush_wal(true)?;
+        // If this fails, the rows are durable all the same, and the next sync tries again.
+        _ = lengths.and_then(|lengths| {
+            for (name, bytes) in &lengths.0 {
+                // RocksDB does not sync logs that it has kept from before the start.
+                let is_synced = log_number(name).is_some() && !recorded.0.is_empty();
+                if !is_synced && recorded.0.get(name) != Some(bytes) {
+                    File::open(dir.join(name))?.sync_data()?;
+                }
+            }
+            lengths.record(dir).map(|()| *recorded = lengths)
+        });
+        Ok(())
+    }
+}
+
+/// The name of the manifest in use.
+fn manifest(dir: &Path) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read(dir.join("CURRENT"))?).trim_end().to_owned())
+}
+
+fn log_number(name: &str) -> Option<u64> {
+    name.strip_suffix(".log")?.parse().ok()
+}
+
+fn is_appended(name: &str) -> bool {
+    name.starts_with("MANIFEST-") || log_number(name).is_some()
+}
+
+fn unless_missing<T>(read: io::Result<T>) -> io::Result<Option<T>> {
+    match read {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_torn_list_is_the_old_one_the_new_one_or_none() {
+        let old = Lengths([("000004.log".to_owned(), 70_000), ("MANIFEST-000005".to_owned(), 199)].into());
+        let new = Lengths([("000009.log".to_owned(), 12)].into());
+        let (before, after) = (old.encode(), new.encode());
+        let torn = |at: usize| Lengths::decode(&[&after[..at], &before[at..]].concat());
+        assert!((0..after.len()).filter_map(torn).all(|read| read == old || read == new));
+        assert_eq!([torn(0), torn(after.len())], [Some(old), Some(new)]);
+    }
+}
