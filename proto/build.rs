@@ -20,8 +20,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={ROOT}");
     let braid = proto_files("braid")?;
     if !braid.is_empty() {
-        // Few responses have phases, and all would have to carry their size.
-        let mut builder = builder().boxed(".braid.RegionResponse.phases");
+        // Few messages have phases or audits, and all would have to carry their size.
+        let mut builder = builder()
+            .boxed(".braid.RegionResponse.phases")
+            .boxed(".braid.HashRequest.audit")
+            .boxed(".braid.HashedPiece.audit");
         for package in ETCD_PACKAGES {
             builder = builder.extern_path(format!(".{package}"), format!("crate::etcd::{package}"));
         }

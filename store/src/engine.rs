@@ -25,6 +25,7 @@
 //! Deliberately absent: numbers, leadership, writes in flight, and retries of failed reads (damage is reported, not hidden).
 
 mod apply;
+mod audit;
 mod boundary;
 mod changes;
 mod compaction_filter;
@@ -46,6 +47,7 @@ mod read_view;
 mod recent;
 mod region;
 mod rows;
+mod salvaged;
 mod scan;
 pub(crate) mod shape;
 mod size;
@@ -66,7 +68,9 @@ pub use key::{ATTACHED, CountsPart, EVENTS, HISTORY, LATEST, LEASES, LOCKS, Stor
 pub use lease_index::{collect, forget};
 pub use loaded::rows_of;
 pub use merge::merge;
-pub use options::{EngineOptions, buffer, column_families, data_ranges, file_options, use_tiny_levels};
+pub use options::{
+    EngineOptions, HISTORY_FILE_BYTES, buffer, column_families, data_ranges, file_options, use_tiny_levels,
+};
 pub use point::{Gone, Unread};
 pub use pressure::{Debt, LEVEL0_FULL, LEVEL0_SLOW, Pressure};
 pub use read_view::{Effort, QUICK_RECORDS_MAX, ReadView, Still, quick_records_max};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{HashRequest, RegionEpoch, RegionResponse, region_response};
+use braid_proto::pb::{Audit, HashRequest, RegionEpoch, RegionResponse, region_response};
 use braid_store_client::deadline::Timeouts;
 use braid_store_core::pipeline::timed_out;
 use tokio::sync::Semaphore;
@@ -38,20 +38,28 @@ pub async fn serve(
         0 => timeouts,
         ms => Timeouts::within(timeout.min(Duration::from_millis(ms.into()))),
     };
-    let HashRequest { revision, boundary, start, end, piece_bytes, .. } = request;
+    let HashRequest { revision, boundary, start, end, piece_bytes, .. } = request.clone();
     let is_piece = piece_bytes > 0;
     let places = if is_piece { &PIECE_SCANS } else { &SCANS };
     let params =
         ReadParams { keys: KeyRange { start, end }, epoch, revision, timeouts, catch_up, places, gives_way: is_piece };
-    let hash =
-        replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, go_on| match is_piece {
-            true => snapshot
-                .hash_piece(range, boundary, revision, piece_bytes, go_on)
-                .map(region_response::Result::HashedPiece),
-            false => {
-                snapshot.hash(range, boundary, revision, go_on).map(|hash| region_response::Result::Hash(hash.into()))
-            }
-        });
+    let (all, applied_index) = (Arc::clone(&regions), region.handle().applied_index());
+    let hash = replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, go_on| {
+        if request.audit.is_some() {
+            // A raft snapshot may have replaced the peer that the request has found.
+            let region = all.get(snapshot.region()).ok_or(Unhashed::GivenUp)?;
+            // In this order, and after the engine snapshot was taken: the result must not be too low.
+            let applied_now = region.handle().applied_index();
+            let leases_index = region.data().leases_index().unwrap_or(applied_now);
+            let mut piece = region.data().audit(snapshot, range, &request, go_on)?;
+            piece.audit = piece.audit.map(|audit| Box::new(Audit { applied_index, leases_index, ..*audit }));
+            Ok(region_response::Result::HashedPiece(piece))
+        } else if is_piece {
+            snapshot.hash_piece(range, boundary, revision, piece_bytes, go_on).map(region_response::Result::HashedPiece)
+        } else {
+            snapshot.hash(range, boundary, revision, go_on).map(|hash| region_response::Result::Hash(hash.into()))
+        }
+    });
     match hash.await {
         Ok(Ok(hash)) => RegionResponse { result: Some(hash), phases: None },
         Ok(Err(Unhashed::Compacted)) => etcd_error(error::COMPACTED),

@@ -3,6 +3,7 @@
 //!
 //! [`RegionPeer`]: crate::region::RegionPeer
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use braid_host::{DataRange, PeerHandle, RegionMachine, StateMachine};
@@ -69,6 +70,10 @@ impl StateMachine for Machine {
 
     fn started(&self, db: &DB, last: Option<u64>, incarnation: u64) -> Result<(), String> {
         engine::continue_series(db, &self.regions.shared().boundary, last, incarnation).map_err(|damage| damage.0)
+    }
+
+    fn loss_accepted(&self, last_indexes: BTreeMap<u64, u64>) {
+        _ = self.regions.shared().boundary.salvaged_upto.set(last_indexes);
     }
 
     fn read_ahead(&self, db: &DB, entries: &[&Bytes]) {

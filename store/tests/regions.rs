@@ -344,8 +344,14 @@ async fn what_was_acknowledged_survives_a_stop_of_all_stores() {
 
 fn hash(revision: i64, start: &[u8], end: &[u8]) -> region_request::Op {
     let key = bytes::Bytes::copy_from_slice;
-    let request =
-        HashRequest { revision, boundary: 0, start: key(start), end: key(end), catch_up_ms: 200, piece_bytes: 0 };
+    let request = HashRequest {
+        revision,
+        boundary: 0,
+        start: key(start),
+        end: key(end),
+        catch_up_ms: 200,
+        ..HashRequest::default()
+    };
     region_request::Op::Hash(request)
 }
 

@@ -276,12 +276,12 @@ fn one_damaged_value_is_found_and_its_store_named() {
     assert_eq!(all.iter().filter(|hash| **hash == sound).count(), 2, "{all:?}");
 }
 
-/// Deletes one old version in a store that does not run.
-fn lose_a_version(store: &str) {
+/// Deletes the row at one `end` of a column family, in a store that does not run.
+fn lose_a_row(store: &str, family: &str, end: IteratorMode<'_>) {
     let db = database_of(store);
-    let history = db.cf_handle("history").expect("the family of old versions");
-    let (row, _) = db.iterator_cf(history, IteratorMode::Start).next().expect("there is history").expect("readable");
-    db.delete_cf(history, row).expect("written");
+    let family = db.cf_handle(family).expect("a family of the engine");
+    let (row, _) = db.iterator_cf(family, end).next().expect("there are rows").expect("readable");
+    db.delete_cf(family, row).expect("written");
     db.flush_wal(true).expect("synced");
 }
 
@@ -296,7 +296,7 @@ fn two_replicas_that_lack_history_are_rebuilt_from_the_third() {
     let [first, second, right] = ["n1", "n2", "n3"].map(|name| store_of(&mut cluster, name));
     for name in ["n1", "n2"] {
         stop(cluster.process(name));
-        lose_a_version(&cluster.path(name));
+        lose_a_row(&cluster.path(name), "history", IteratorMode::Start);
         cluster.process(name).restart().expect("it starts again");
         cluster.wait_healthy();
     }

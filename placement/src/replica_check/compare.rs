@@ -4,6 +4,9 @@
 //! history refuses, and the piece is tried again. Only a restore writes below a revision that was read, so no difference counts during one.
 //! Even without one, a difference counts only if it appears a second time.
 //!
+//! Each replica also audits the rows that the hash does not cover, unless its version is older than 0.4.0. Lease records have no revision,
+//! so they are compared only if no entry has changed them between the indexes at which the replicas have read them.
+//!
 //! The pieces of a region share one revision. So followers ask their leader once how far it is, and nothing is added to its log.
 //!
 //! In the background, pieces are small and paced, and wait for the end of a restore. On request, a piece is a whole region, and the result
@@ -19,7 +22,8 @@ use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
-    HashRequest, HashedPiece, Peer, Refusal, Region, RegionRequest, ReplicaDifference, region_request, region_response,
+    Audit, EventsBalance, HashRequest, HashedPiece, Peer, Refusal, Region, RegionRequest, ReplicaDifference,
+    region_request, region_response,
 };
 use braid_world::backoff::Backoff;
 use bytes::Bytes;
@@ -76,6 +80,14 @@ pub struct Window {
     pub revision: i64,
 }
 
+/// What one piece passes on to the next.
+#[derive(Default)]
+pub struct Progress {
+    window: Option<Window>,
+    /// By store.
+    events: BTreeMap<u64, EventsBalance>,
+}
+
 /// One attempt to compare one piece.
 #[derive(Default)]
 pub struct Attempt {
@@ -87,6 +99,8 @@ pub struct Attempt {
     pub window: Window,
     /// The answers, by store.
     pub pieces: Vec<(u64, HashedPiece)>,
+    /// The audits that came with them.
+    audits: BTreeMap<u64, Audit>,
     /// The stores of voters that have not answered, each with the reason.
     pub missing: Vec<(u64, String)>,
     /// Another attempt may get more answers.
@@ -100,6 +114,32 @@ enum NoPiece {
 }
 
 impl Attempt {
+    /// The stores whose hashes differ from the majority's, or else those with flaws.
+    pub fn differing(&self) -> Vec<u64> {
+        let stores = minority(&self.pieces);
+        if stores.is_empty() { self.flaws().into_keys().collect() } else { stores }
+    }
+
+    /// What is wrong with the rows that the hash does not cover, by store.
+    pub fn flaws(&self) -> BTreeMap<u64, String> {
+        let audits = || self.audits.iter().map(|(store, audit)| (*store, audit));
+        let (changed, read) =
+            (audits().map(|(_, it)| it.leases_index).max(), audits().map(|(_, it)| it.applied_index).min());
+        let are_comparable =
+            changed <= read && self.pieces.windows(2).all(|two| two[0].1.next_key == two[1].1.next_key);
+        let leases: Vec<_> = audits().filter(|_| are_comparable).map(|(store, it)| (store, it.leases_crc)).collect();
+        let leases = minority(&leases).into_iter().map(|store| (store, "its lease records differ".to_owned()));
+        leases
+            .chain(audits().filter(|(_, it)| !it.flaw.is_empty()).map(|(store, it)| (store, it.flaw.clone())))
+            .collect()
+    }
+
+    /// The first key that a difference puts in doubt. Events are compared for many pieces together.
+    fn first_in_doubt(&self) -> Bytes {
+        let flawed = self.audits.values().filter(|audit| !audit.flaw.is_empty());
+        flawed.filter_map(|audit| Some(&audit.events.as_ref()?.start)).fold(&self.keys.start, Ord::min).clone()
+    }
+
     /// Whether some voter has not been compared.
     fn is_partial(&self) -> bool {
         self.region.id == 0 || !self.missing.is_empty()
@@ -111,6 +151,7 @@ impl Attempt {
             self.pieces.drain(..).map(|(store, _)| store).chain(self.missing.drain(..).map(|(store, _)| store));
         let missing = stores.map(|store| (store, why.to_owned())).collect();
         self.missing = missing;
+        self.audits.clear();
     }
 }
 
@@ -149,17 +190,17 @@ impl<'a> Comparer<'a> {
 
     /// Compares all replicas of `keys`.
     pub async fn compare(&self, mut keys: KeyRange) -> Outcome {
-        let (mut outcome, mut window) = (Outcome::default(), None);
+        let (mut outcome, mut progress) = (Outcome::default(), Progress::default());
         loop {
-            let attempt = self.settle(&keys, &mut window, outcome.is_partial).await;
+            let attempt = self.settle(&keys, &mut progress, outcome.is_partial).await;
             outcome.is_partial |= attempt.is_partial();
-            let stores = minority(&attempt.pieces);
+            let stores = attempt.differing();
             keys.start = match &attempt.pieces[..] {
                 [(_, piece), _, ..] if stores.is_empty() && !piece.next_key.is_empty() => piece.next_key.clone(),
                 _ => attempt.keys.end.clone(),
             };
             if !stores.is_empty() {
-                let KeyRange { start, end } = attempt.keys;
+                let (start, end) = (attempt.first_in_doubt(), attempt.keys.end);
                 outcome.differences.push(ReplicaDifference { region_id: attempt.region.id, stores, start, end });
             }
             if keys.start.is_empty() || keys.is_empty() {
@@ -170,18 +211,21 @@ impl<'a> Comparer<'a> {
 
     /// Compares the first piece of `keys` until the result can be trusted. With `is_partial`, a replica has been left out before, and two
     /// answers are enough.
-    pub async fn settle(&self, keys: &KeyRange, window: &mut Option<Window>, is_partial: bool) -> Attempt {
+    pub async fn settle(&self, keys: &KeyRange, progress: &mut Progress, is_partial: bool) -> Attempt {
         let (mut retries, mut has_differed) = (0, false);
         loop {
-            let revisions = match (*window, self.deadline) {
+            let revisions = match (progress.window, self.deadline) {
                 (Some(revisions), _) => revisions,
                 (None, None) => self.newest_window().await,
                 // After the deadline, no replica is asked.
                 (None, Some(deadline)) => timeout_at(deadline, self.newest_window()).await.unwrap_or_default(),
             };
             let was_filled = self.is_filled();
-            let mut attempt = self.attempt(keys, revisions, retries).await;
-            let (differs, is_filled) = (!minority(&attempt.pieces).is_empty(), was_filled || self.is_filled());
+            let mut attempt = self.attempt(keys, revisions, &progress.events, retries).await;
+            let (differs, is_filled) = (!attempt.differing().is_empty(), was_filled || self.is_filled());
+            if is_filled {
+                progress.events.clear();
+            }
             let is_enough = !attempt.may_improve || retries == RETRIES_MAX || (is_partial && attempt.pieces.len() > 1);
             let is_confirmed = differs && has_differed && !is_filled;
             let pause = PAUSE.after(retries);
@@ -189,7 +233,12 @@ impl<'a> Comparer<'a> {
                 if has_differed && !differs && !attempt.is_partial() {
                     tracing::warn!(region = attempt.region.id, "replicas have differed once, and agree now");
                 }
-                *window = Some(revisions);
+                let events = attempt
+                    .audits
+                    .iter()
+                    .filter(|_| !is_filled)
+                    .filter_map(|(store, audit)| Some((*store, audit.events.clone()?)));
+                *progress = Progress { window: Some(revisions), events: events.collect() };
                 return attempt;
             }
             if self.deadline.is_some_and(|deadline| (differs && is_filled) || Instant::now() + pause >= deadline) {
@@ -203,7 +252,7 @@ impl<'a> Comparer<'a> {
             }
             has_differed |= differs && !is_filled;
             sleep(pause).await;
-            (*window, retries) = (None, RETRIES_MAX.min(retries + 1));
+            (progress.window, retries) = (None, RETRIES_MAX.min(retries + 1));
         }
     }
 
@@ -221,12 +270,17 @@ impl<'a> Comparer<'a> {
         }
     }
 
-    async fn attempt(&self, keys: &KeyRange, window: Window, retries: u32) -> Attempt {
+    async fn attempt(
+        &self,
+        keys: &KeyRange,
+        window: Window,
+        events: &BTreeMap<u64, EventsBalance>,
+        retries: u32,
+    ) -> Attempt {
         let keys = self.first_part(keys);
         let Some((region, peers)) = self.replicas_at(&keys.start) else {
             return Attempt { keys, may_improve: true, ..Attempt::default() };
         };
-        let request = self.request(&region, &keys, window, retries);
         let mut attempt = Attempt { keys, region, window, ..Attempt::default() };
         let stores: Vec<u64> = peers.iter().map(|peer| peer.store_id).collect();
         if self.deadline.is_none() {
@@ -235,11 +289,15 @@ impl<'a> Comparer<'a> {
                 return attempt;
             }
         }
-        let asks: Vec<_> = stores.iter().map(|store| self.ask_while_up(StoreId(*store), request.clone())).collect();
+        let request = |store| self.request(&attempt, events.get(store).cloned().unwrap_or_default(), retries);
+        let asks: Vec<_> = stores.iter().map(|store| self.ask_while_up(StoreId(*store), request(store))).collect();
         let answers = join_all(asks).await;
         for (peer, answer) in peers.iter().zip(answers) {
             match answer {
-                Ok(piece) => attempt.pieces.push((peer.store_id, piece)),
+                Ok(mut piece) => {
+                    attempt.audits.extend(piece.audit.take().map(|audit| (peer.store_id, *audit)));
+                    attempt.pieces.push((peer.store_id, piece));
+                }
                 Err(_) if peer.learner => {}
                 Err(NoPiece::Lasting(why)) => attempt.missing.push((peer.store_id, why.to_owned())),
                 Err(NoPiece::Temporary(why)) => {
@@ -317,8 +375,10 @@ impl<'a> Comparer<'a> {
         Err(NoPiece::Temporary(why))
     }
 
-    fn request(&self, region: &Region, keys: &KeyRange, window: Window, retries: u32) -> RegionRequest {
+    fn request(&self, attempt: &Attempt, events: EventsBalance, retries: u32) -> RegionRequest {
+        let Attempt { region, keys, window, .. } = attempt;
         let whole = HashRequest {
+            audit: Some(Box::new(events)),
             revision: window.revision,
             boundary: window.boundary,
             catch_up_ms: plus_round_trips(CATCH_UP).as_millis() as u32,
@@ -340,5 +400,27 @@ impl<'a> Comparer<'a> {
             op: Some(region_request::Op::Hash(hash)),
             ..Default::default()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_records_differ_only_between_replicas_that_have_applied_the_same_changes() {
+        let differing = |audits: &[(u32, u64, u64)]| {
+            let audit = |&(leases_crc, leases_index, applied_index)| Audit {
+                leases_crc,
+                leases_index,
+                applied_index,
+                ..Audit::default()
+            };
+            let pieces = (1..=3).map(|store| (store, HashedPiece::default())).collect();
+            Attempt { pieces, audits: (1..).zip(audits.iter().map(audit)).collect(), ..Attempt::default() }.differing()
+        };
+        assert_eq!(differing(&[(7, 10, 15), (7, 10, 12), (8, 11, 11)]), [3]);
+        assert!(differing(&[(7, 10, 15), (7, 10, 12), (8, 6, 9)]).is_empty(), "the third one lags");
+        assert!(differing(&[(7, 10, 15)]).is_empty(), "the others run an older version");
     }
 }

@@ -1,7 +1,6 @@
 //! `braid admin region check`: compares whole regions at full speed, and says what each replica has. [`super::compare`] decides what
 //! counts as a difference. Nothing is remembered.
 
-use braid_insight::replicas::minority;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::checked_region::Verdict;
@@ -10,7 +9,7 @@ use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::TICK;
-use super::compare::{Attempt, Comparer};
+use super::compare::{Attempt, Comparer, Progress};
 use crate::leader::Shared;
 
 /// Regions that are compared at the same time. A store computes few hashes at once, so this only keeps several stores busy.
@@ -69,7 +68,7 @@ async fn check_regions(
 async fn check_part(comparer: &Comparer<'_>, keys: KeyRange) -> Vec<CheckedRegion> {
     let (mut regions, mut rest) = (Vec::new(), Some(keys));
     while let Some(keys) = rest {
-        let attempt = comparer.settle(&keys, &mut None, false).await;
+        let attempt = comparer.settle(&keys, &mut Progress::default(), false).await;
         rest = after(keys, &attempt.keys);
         regions.push(checked(attempt));
     }
@@ -83,7 +82,7 @@ fn after(keys: KeyRange, first: &KeyRange) -> Option<KeyRange> {
 }
 
 fn checked(attempt: Attempt) -> CheckedRegion {
-    let differing_stores = minority(&attempt.pieces);
+    let (differing_stores, mut flaws) = (attempt.differing(), attempt.flaws());
     let verdict = match (differing_stores.is_empty(), attempt.missing.is_empty()) {
         (false, _) => Verdict::Different,
         (true, true) => Verdict::Same,
@@ -91,8 +90,15 @@ fn checked(attempt: Attempt) -> CheckedRegion {
     };
     let hashed = attempt.pieces.into_iter().map(|(store, piece)| (store, piece.hash, String::new()));
     let missing = attempt.missing.into_iter().map(|(store, why)| (store, None, why));
-    let mut replicas: Vec<CheckedReplica> =
-        hashed.chain(missing).map(|(store_id, hash, failed)| CheckedReplica { store_id, hash, failed }).collect();
+    let mut replicas: Vec<CheckedReplica> = hashed
+        .chain(missing)
+        .map(|(store_id, hash, failed)| CheckedReplica {
+            store_id,
+            hash,
+            failed,
+            flaw: flaws.remove(&store_id).unwrap_or_default(),
+        })
+        .collect();
     replicas.sort_by_key(|replica| replica.store_id);
     CheckedRegion {
         region: Some(attempt.region),

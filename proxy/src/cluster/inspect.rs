@@ -61,6 +61,7 @@ impl Inspect for InspectService {
 /// The result for `regions` if placement's leader has a version before 0.3.0, which compares no replicas on request.
 fn not_compared(regions: Vec<RegionState>) -> RegionCheckResponse {
     let replica = |peer: &Peer| CheckedReplica {
+        flaw: String::new(),
         store_id: peer.store_id,
         hash: None,
         failed: "placement's leader runs an older version: upgrade it first".to_owned(),

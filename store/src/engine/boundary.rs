@@ -16,6 +16,7 @@
 //!   floor early, as a raft snapshot from another store does, harms only such watches.
 //! - Filters ignore RocksDB's snapshots. Readers compare with the boundary after their last read, not before (rule C2).
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -47,6 +48,8 @@ pub struct Boundary {
     written: AtomicU64,
     /// The series of stored counts that are valid. Here for the same reason.
     pub(super) series: OnceLock<u64>,
+    /// Set if this start has accepted a loss: the last index that the log of each region had then. Here for the same reason.
+    pub salvaged_upto: OnceLock<BTreeMap<u64, u64>>,
     /// See [`Self::hold_compactions`].
     compactions_wait: AtomicBool,
     /// Revisions of backups in progress, and until when each is held.

@@ -25,7 +25,7 @@ use super::scan::{decode_live, superseded_by};
 use super::snapshot::Snapshot;
 
 /// Rows between two checks whether to continue.
-const ROWS_BETWEEN_CHECKS: usize = 1_024;
+pub(super) const ROWS_BETWEEN_CHECKS: usize = 1_024;
 
 /// Why there is no hash.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -71,6 +71,18 @@ impl Snapshot {
         bytes_max: u64,
         go_on: &dyn Fn() -> bool,
     ) -> Result<HashedPiece, Unhashed> {
+        self.hash_visiting(range, (boundary, revision), bytes_max, go_on, &mut |_| Ok(()))
+    }
+
+    /// The same, and visits every row of the piece, also those outside of the window. It may visit the newest rows of the next key, too.
+    pub(super) fn hash_visiting(
+        &self,
+        range: &KeyRange,
+        (boundary, revision): (i64, i64),
+        bytes_max: u64,
+        go_on: &dyn Fn() -> bool,
+        visit: &mut dyn FnMut(&Version<'_>) -> Result<(), Damaged>,
+    ) -> Result<HashedPiece, Unhashed> {
         let window = Window::new(boundary, revision).ok_or(Unhashed::Compacted)?;
         let mut hash = RangeHash::default();
         let mut newest_key = Vec::new();
@@ -80,6 +92,7 @@ impl Snapshot {
             if rows % ROWS_BETWEEN_CHECKS == 0 && !go_on() {
                 return Ok(ControlFlow::Break(()));
             }
+            visit(&version)?;
             let Version { key, made, superseded, record, .. } = version;
             read_bytes += (key.len() + record.len()) as u64;
             let Some(end) = window.end_of(made.0, superseded.0) else { return Ok(ControlFlow::Continue(())) };
@@ -102,7 +115,7 @@ impl Snapshot {
         if self.floor() > boundary {
             return Err(Unhashed::Compacted);
         }
-        Ok(HashedPiece { hash: Some(hash.into()), next_key, read_bytes })
+        Ok(HashedPiece { hash: Some(hash.into()), next_key, read_bytes, audit: None })
     }
 
     /// Visits every row of `range`, by key and newest first.

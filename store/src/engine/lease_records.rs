@@ -1,6 +1,8 @@
 //! Lease records, each at its internal key. They have no revision and no history: only the newest state is stored.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::{LeaseRow, StoredLease};
@@ -13,6 +15,20 @@ use super::region::RegionData;
 use super::scan::Reader;
 
 impl RegionData {
+    /// Called before the entries with these `indexes` are applied.
+    pub fn note_entries(&self, indexes: RangeInclusive<u64>, change_leases: bool) {
+        if change_leases {
+            self.leases_index.store(*indexes.end(), Ordering::SeqCst);
+        } else if !indexes.is_empty() && self.leases_index().is_none() {
+            self.leases_index.store(indexes.start().saturating_sub(1), Ordering::SeqCst);
+        }
+    }
+
+    /// An index after which no entry has changed a lease record. `None`: none was applied since the data was opened.
+    pub fn leases_index(&self) -> Option<u64> {
+        Some(self.leases_index.load(Ordering::SeqCst)).filter(|index| *index > 0)
+    }
+
     /// All leases whose records are in the region's current range, as applied, in key order.
     ///
     /// # Errors

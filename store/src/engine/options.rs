@@ -28,7 +28,7 @@ const LATEST_HASH_RATIO: f64 = 0.75;
 /// Block size of rows that are read in sequence.
 const RUN_BLOCK_BYTES: usize = 16 << 10;
 /// Size of files of history and events: small, so that a pass over them can be made in small steps.
-const HISTORY_FILE_BYTES: u64 = 16 << 20;
+pub const HISTORY_FILE_BYTES: u64 = 16 << 20;
 /// Part of a memtable that its bloom filter takes.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.05;
 /// A new file is compacted if, among so many neighbouring rows, so many are deletes. Until then, a scan over deleted keys steps over every

@@ -9,7 +9,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use braid_proto::id::{RegionId, Revision};
 use braid_proto::key::KeyRange;
@@ -80,6 +80,8 @@ pub struct RegionData {
     pub(super) ceiling: AtomicI64,
     /// Whether the region has a mark on disk. Until then, it has no data either.
     pub(super) marked: AtomicBool,
+    /// No entry after this index has changed a lease record. Raised before the write; 0 until an entry is applied.
+    pub(super) leases_index: AtomicU64,
     /// Held while the counts are built.
     pub(super) counting: Mutex<()>,
     /// Locked after `counting`, and before `inner`.
@@ -136,6 +138,7 @@ impl RegionData {
             inner: RwLock::new(Inner { published: Arc::new(published), deltas: None, given_up: None, locks }),
             ceiling: AtomicI64::new(applied.max(events.mark)),
             marked: AtomicBool::new(events.marked),
+            leases_index: AtomicU64::new(0),
             counting: Mutex::new(()),
             stored: Mutex::default(),
             earlier_frontiers: Mutex::default(),

@@ -20,6 +20,7 @@ use super::*;
 const ALL: Effort<'static> = Effort::While(&|| true);
 
 mod ahead;
+mod audit;
 mod caches;
 mod compacted;
 mod concurrent;
@@ -33,6 +34,7 @@ mod lease_index;
 mod loaded;
 mod merge;
 mod moments;
+mod salvaged;
 mod size;
 mod split;
 mod stored_counts;

@@ -52,7 +52,11 @@ impl RegionMachine for RegionPeer {
             locks.extend(decoded.locks);
             leases.extend(decoded.leases);
         }
-        let txns = batched.all();
+        let first = entries.first().map_or(u64::MAX, |entry| entry.index);
+        let rebased = self.data().predates_salvage(first).then(|| self.data().rebase(batched.all())).transpose();
+        let rebased = rebased.unwrap_or_else(|damage| self.cannot_apply(newest(entries), &damage));
+        let txns = rebased.as_deref().unwrap_or(batched.all());
+        self.data().note_entries(first..=newest(entries), !leases.is_empty());
         // Follows may have been told that there is nothing up to a higher revision. They read from disk when they start again.
         if is_restored && self.live().any() {
             self.live().leave(Term(u64::MAX), &self.not_leader());

@@ -122,3 +122,30 @@ async fn splits_moves_merges_and_compactions_under_load_are_events_and_no_differ
     assert_eq!(events(&cluster, "replicas_differ"), Vec::<Value>::new());
     compare_replicas(&cluster);
 }
+
+#[test]
+fn lost_events_and_lease_rows_are_differences() {
+    let mut cluster = Cluster::servers(&["--initial-regions", "1", "--corrupt-check-time", "1s"]);
+    wait_whole(&cluster, 1);
+    let etcdctl = Etcdctl::of(&cluster);
+    // The key of the lost event is in the first of two pieces.
+    for key in ["b", "c", "d"] {
+        etcdctl.lines_with(&["put", key], &"x".repeat(600_000));
+    }
+    let granted = etcdctl.lines(&["lease", "grant", "3600"]).remove(0);
+    etcdctl.lines(&["put", "a", "v", "--lease", granted.split(' ').nth(1).expect("an id")]);
+    compare_replicas(&cluster);
+    for (name, family, flaw) in [("n1", "events", "events"), ("n2", "attached", "index"), ("n3", "leases", "records")] {
+        let store = store_of(&mut cluster, name);
+        stop(cluster.process(name));
+        lose_a_row(&cluster.path(name), family, IteratorMode::End);
+        cluster.process(name).restart().expect("it starts again");
+        cluster.wait_healthy();
+        wait_for(&format!("the loss in {family} to be found"), || {
+            let region = check_replicas(&cluster).remove(0);
+            let replica = region["replicas"].as_array()?.iter().find(|replica| replica["store"] == store)?;
+            (region["verdict"] == "different" && replica["flaw"].as_str()?.contains(flaw)).then_some(())
+        });
+        wait_difference(&cluster, true);
+    }
+}

@@ -43,6 +43,9 @@ struct ReplicaHash {
     /// Why there is no hash.
     #[serde(skip_serializing_if = "Option::is_none")]
     failed: Option<String>,
+    /// What is wrong with the rows that the hash does not cover.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    flaw: Option<String>,
 }
 
 /// Compares the replicas of `region`, or of all regions.
@@ -112,6 +115,7 @@ impl From<CheckedReplica> for ReplicaHash {
             keys: replica.hash.map(|hash| hash.keys),
             versions: replica.hash.map(|hash| hash.versions),
             failed: replica.hash.is_none().then_some(replica.failed),
+            flaw: Some(replica.flaw).filter(|flaw| !flaw.is_empty()),
         }
     }
 }
@@ -125,7 +129,11 @@ impl RegionVerdict {
             let why = replica.failed.as_ref()?;
             Some(format!("{} not compared: {why}", StoreId(replica.store)))
         });
-        let parts: Vec<String> = differing.into_iter().chain(failed).collect();
+        let flaws = self
+            .replicas
+            .iter()
+            .filter_map(|replica| Some(format!("{}: {}", StoreId(replica.store), replica.flaw.as_ref()?)));
+        let parts: Vec<String> = differing.into_iter().chain(flaws).chain(failed).collect();
         if parts.is_empty() { self.verdict.to_owned() } else { format!("{}: {}", self.verdict, parts.join("; ")) }
     }
 }
@@ -160,6 +168,7 @@ mod tests {
             store_id,
             hash: crc.map(|crc| HashResponse { crc, bytes: 9, keys: 1, versions: 2 }),
             failed: "the store cannot be reached".to_owned(),
+            flaw: String::new(),
         };
         RegionVerdict::from(CheckedRegion {
             region: Some(Region { id, ..Region::default() }),

@@ -1,0 +1,230 @@
+//! Checks the rows that the hash does not cover, in the same walk.
+//!
+//! Events, the index of leases and the counts differ between sound replicas, but follow from the keys and their versions. So each replica
+//! compares them with its own keys. Lease records follow from nothing, and get a checksum of their own.
+//!
+//! Events are in the order of revisions, so a lookup for each version would read at random. Instead, each piece adds the checksums of its
+//! versions' changes to a balance, and subtracts those of about as many events. The caller passes the balance on to the next piece, and the
+//! last one must bring it to 0. If a split, a merge or a compaction comes in between, a new balance begins with the remaining keys.
+
+use braid_proto::key::KeyRange;
+use braid_proto::pb::{Audit, EventsBalance, HashRequest, HashedPiece};
+use braid_store_core::buckets::Buckets;
+use braid_store_core::record::Head;
+use braid_store_core::view::Damaged;
+use bytes::Bytes;
+use crc32c::crc32c_append;
+
+use super::changes::{Change, ChangeKind};
+use super::events::Cursor;
+use super::hash::{ROWS_BETWEEN_CHECKS, Unhashed, Version};
+use super::key::{self, ATTACHED, EVENTS, LEASES};
+use super::region::RegionData;
+use super::rows::StoredRows;
+use super::snapshot::Snapshot;
+use super::unreadable;
+
+impl RegionData {
+    /// Hashes and audits the first piece of `range` in `snapshot`, or all of it. The caller fills in the raft indexes.
+    ///
+    /// # Errors
+    /// See [`Unhashed`].
+    pub fn audit(
+        &self,
+        snapshot: &Snapshot,
+        range: &KeyRange,
+        request: &HashRequest,
+        go_on: &dyn Fn() -> bool,
+    ) -> Result<HashedPiece, Unhashed> {
+        let (published, stored) = (snapshot.published(), self.load_counts(snapshot)?);
+        let mut counts: Vec<_> =
+            published.counts.iter().chain(&stored).map(|it| Recount::new(snapshot, range, it)).collect();
+        let (mut events, mut is_indexed) = (Events::new(snapshot, range, request), true);
+        let bytes_max = if request.piece_bytes == 0 { u64::MAX } else { request.piece_bytes };
+        let window = (request.boundary, request.revision);
+        let mut piece = snapshot.hash_visiting(range, window, bytes_max, go_on, &mut |version| {
+            events.add(version);
+            if version.superseded.0 == 0 && version.made.0 <= published.sound_upto {
+                counts.iter_mut().for_each(|counts| counts.add(version.key));
+                is_indexed &= has_index_row(snapshot, version)?;
+            }
+            Ok(())
+        })?;
+        let is_last = piece.next_key.is_empty();
+        let keys =
+            KeyRange { start: range.start.clone(), end: if is_last { &range.end } else { &piece.next_key }.clone() };
+        let mut is_counted = true;
+        for counts in counts {
+            is_counted &= counts.is_right(snapshot, &keys)?;
+        }
+        let events = events.subtract(snapshot, &mut piece, go_on)?;
+        // Rows may have been dropped while they were read (rule C2).
+        if snapshot.floor() > request.boundary {
+            return Err(Unhashed::Compacted);
+        }
+        let checks = [
+            (
+                !is_last || events.sum == 0 || snapshot.floor() > events.after,
+                "its events do not match its keys' versions",
+            ),
+            (is_indexed, "its lease index lacks keys"),
+            (is_counted, "its key counts are wrong"),
+        ];
+        let flaws: Vec<&str> = checks.into_iter().filter(|(holds, _)| !holds).map(|(_, flaw)| flaw).collect();
+        let leases_crc = leases_crc(snapshot, &keys)?;
+        piece.audit =
+            Some(Box::new(Audit { flaw: flaws.join(", "), events: Some(events), leases_crc, ..Audit::default() }));
+        Ok(piece)
+    }
+}
+
+/// The balance of events during one piece.
+struct Events {
+    balance: EventsBalance,
+    /// How many changes the piece has added.
+    added: usize,
+    /// The key of the last version, the sum before that key, and the position of that version.
+    key: Vec<u8>,
+    sum_before: u32,
+    newer: Option<Cursor>,
+}
+
+impl Events {
+    fn new(snapshot: &Snapshot, range: &KeyRange, request: &HashRequest) -> Self {
+        let (region_id, complete_above) = (snapshot.region().0, snapshot.published().events_mark.max(snapshot.floor()));
+        let continued = request.audit.as_deref().cloned().filter(|it| {
+            (it.region_id, &it.next_key, &it.end) == (region_id, &range.start, &range.end) && it.after >= complete_above
+        });
+        let balance = continued.unwrap_or_else(|| {
+            let (KeyRange { start, end }, after) = (range.clone(), complete_above.max(request.boundary));
+            let upto = request.revision;
+            EventsBalance { region_id, start, end, after, upto, next_revision: after + 1, ..EventsBalance::default() }
+        });
+        Self { sum_before: balance.sum, balance, added: 0, key: Vec::new(), newer: None }
+    }
+
+    /// Adds the put of `version`, and the delete that has ended it.
+    fn add(&mut self, version: &Version<'_>) {
+        if self.key != version.key {
+            version.key.clone_into(&mut self.key);
+            (self.sum_before, self.newer) = (self.balance.sum, None);
+        }
+        let delete =
+            (self.newer.replace(version.made) != Some(version.superseded)).then_some((version.superseded, true));
+        for (position, is_delete) in delete.into_iter().chain([(version.made, false)]) {
+            if self.balance.after < position.0 && position.0 <= self.balance.upto {
+                self.balance.sum = self.balance.sum.wrapping_add(checksum(position, is_delete, version.key));
+                self.added += 1;
+            }
+        }
+    }
+
+    /// Subtracts the share of `piece` of the events; for the last piece, all that are left.
+    fn subtract(
+        self,
+        snapshot: &Snapshot,
+        piece: &mut HashedPiece,
+        go_on: &dyn Fn() -> bool,
+    ) -> Result<EventsBalance, Unhashed> {
+        // Any other piece has ended within the rows of the next one's first key.
+        let (sum, share) =
+            if piece.next_key.is_empty() { (self.balance.sum, usize::MAX) } else { (self.sum_before, self.added) };
+        let mut balance = EventsBalance { sum, next_key: piece.next_key.clone(), ..self.balance };
+        let keys = KeyRange { start: balance.start.clone(), end: balance.end.clone() };
+        let (mut start, mut end) = (Vec::new(), Vec::new());
+        key::event_key(&mut start, snapshot.region(), balance.next_revision, balance.next_sub);
+        key::event_key(&mut end, snapshot.region(), balance.upto.max(balance.after) + 1, 0);
+        let (mut rows, mut read, mut subtracted) = (rows(snapshot, EVENTS, &start, &end), 0, 0);
+        while subtracted < share
+            && let Some((row, value)) = rows.item()?
+        {
+            read += 1;
+            if read % ROWS_BETWEEN_CHECKS == 0 && !go_on() {
+                return Err(Unhashed::GivenUp);
+            }
+            piece.read_bytes += (row.len() + value.len()) as u64;
+            let Change { revision, sub, kind, key } = Change::decode(row, value)?;
+            if keys.contains(key) {
+                balance.sum = balance.sum.wrapping_sub(checksum((revision, sub), kind == ChangeKind::Deleted, key));
+                subtracted += 1;
+            }
+            (balance.next_revision, balance.next_sub) =
+                sub.checked_add(1).map_or((revision + 1, 0), |sub| (revision, sub));
+            rows.next();
+        }
+        Ok(balance)
+    }
+}
+
+/// Counts the keys of the buckets that begin in a piece.
+struct Recount {
+    /// From the piece's first key on: the start of each bucket, and how many of its keys were not found yet.
+    buckets: Vec<(Bytes, i64)>,
+    /// The last key that was found.
+    last: Vec<u8>,
+}
+
+impl Recount {
+    fn new(snapshot: &Snapshot, range: &KeyRange, counts: &Buckets) -> Self {
+        // The first bucket begins before the region. The first piece of all begins at a zero byte.
+        let first = snapshot.range().start.clone().max(Bytes::from_static(&[0]));
+        let buckets = counts.parts().map(|(start, keys)| (start.max(&first).clone(), keys as i64));
+        Self { buckets: buckets.filter(|(start, _)| *start >= range.start).collect(), last: Vec::new() }
+    }
+
+    fn add(&mut self, key: &[u8]) {
+        key.clone_into(&mut self.last);
+        if let Some(at) = self.buckets.partition_point(|(start, _)| start[..] <= *key).checked_sub(1) {
+            self.buckets[at].1 -= 1;
+        }
+    }
+
+    /// Whether the buckets that begin in `piece` are right. The last one may reach beyond it.
+    fn is_right(&self, snapshot: &Snapshot, piece: &KeyRange) -> Result<bool, Damaged> {
+        let (begun, later) = self.buckets.split_at(self.buckets.partition_point(|(start, _)| piece.contains(start)));
+        let Some(((start, left), whole)) = begun.split_last() else { return Ok(true) };
+        let start = start.clone().max([&self.last[..], &[0]].concat().into());
+        let end = later.first().map(|(start, _)| start.clone()).unwrap_or_default();
+        let rest = KeyRange { start, end }.intersect(snapshot.range());
+        let found =
+            if rest.is_empty() { 0 } else { snapshot.reader().count_latest(&rest, snapshot.published().sound_upto)? };
+        Ok(found as i64 == *left && whole.iter().all(|(_, left)| *left == 0))
+    }
+}
+
+/// Whether a revocation would find the live `version`, if it has a lease. Extra rows in the index do no harm.
+fn has_index_row(snapshot: &Snapshot, version: &Version<'_>) -> Result<bool, Damaged> {
+    let lease = Head::decode(version.record)?.0.lease;
+    if lease == 0 {
+        return Ok(true);
+    }
+    let (reader, mut row) = (snapshot.reader(), Vec::new());
+    key::attached_key(&mut row, lease, version.key);
+    let found = reader.db.get_pinned_cf_opt(reader.family(ATTACHED), row, &reader.options());
+    Ok(found.map_err(|error| unreadable(ATTACHED, &error))?.is_some())
+}
+
+fn leases_crc(snapshot: &Snapshot, keys: &KeyRange) -> Result<u32, Damaged> {
+    let (mut rows, mut crc) = (rows(snapshot, LEASES, &keys.start, &keys.end), 0);
+    while let Some((row, value)) = rows.item()? {
+        crc = [row, value].into_iter().fold(crc, crc32c_append);
+        rows.next();
+    }
+    Ok(crc)
+}
+
+fn checksum((revision, sub): Cursor, is_delete: bool, key: &[u8]) -> u32 {
+    [&revision.to_le_bytes()[..], &sub.to_le_bytes(), &[is_delete.into()], key].into_iter().fold(0, crc32c_append)
+}
+
+/// The rows from `start` to `end`, which is unbounded if it is empty. They do not go into the block cache.
+fn rows<'a>(snapshot: &'a Snapshot, family: &'static str, start: &[u8], end: &[u8]) -> StoredRows<'a> {
+    let mut options = snapshot.reader().options();
+    options.fill_cache(false);
+    if !end.is_empty() {
+        options.set_iterate_upper_bound(end);
+    }
+    let mut rows = snapshot.reader().rows(family, options);
+    rows.seek(start);
+    rows
+}
