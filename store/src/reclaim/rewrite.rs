@@ -5,7 +5,7 @@
 //! that is next to nothing.
 
 use std::ffi::{CStr, CString};
-use std::ptr::{null, null_mut};
+use std::ptr::null_mut;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_common::free_space;
@@ -20,7 +20,7 @@ use rocksdb::{
 
 use super::Failure;
 use super::ranges::{keys_of, overlaps};
-use crate::engine::{EVENTS, Fate, HISTORY, fate};
+use crate::engine::{EVENTS, Fate, HISTORY, HISTORY_FILE_BYTES, fate};
 use crate::space::free_bytes;
 
 /// Only for an input up to this size are rows read to find out how much would be left.
@@ -70,12 +70,13 @@ pub fn write_down(db: &braid_rows::DB, families: &[&str]) -> Result<bool, Error>
     Ok(has_room)
 }
 
-/// Rewrites one file of history or events in its own level, without what is below `floor`.
+/// Rewrites one file of history or events in its own level, without what is below `floor`. RocksDB adds its [`neighbours`].
 pub fn in_place(db: &DB, file: &LiveFile, floor: i64) -> Result<Outcome, Failure> {
     let _others_wait = ONE_REWRITE.lock();
     let cf = if file.column_family_name == EVENTS { EVENTS } else { HISTORY };
-    let (input, room) = (file.size as u64, room(db, &[HISTORY])?);
-    if !fits(db, input, &keys_of(cf, file), floor, room)? {
+    let (files, room) = (neighbours(db.live_files()?, file), room(db, &[HISTORY])?);
+    let input = files.iter().map(|file| file.size as u64).sum();
+    if !fits(db, input, &widened(&keys_of(cf, file), files.iter()), floor, room)? {
         return Ok(Outcome::NoRoom);
     }
     let name = CString::new(file.name.as_str())?;
@@ -84,6 +85,15 @@ pub fn in_place(db: &DB, file: &LiveFile, floor: i64) -> Result<Outcome, Failure
         Err(why) if TAKEN.iter().any(|sign| why.contains(sign)) => Ok(Outcome::Taken),
         Err(why) => Err(format!("the file {} of {cf} cannot be rewritten: {why}", file.name).into()),
     }
+}
+
+/// `file`, and those in its level that are chained to it by shared border keys, as files are that a range delete spans. Empty if it is
+/// no longer there.
+fn neighbours(mut files: Vec<LiveFile>, file: &LiveFile) -> Vec<LiveFile> {
+    files.retain(|other| other.level == file.level && other.column_family_name == file.column_family_name);
+    files.sort_by(|a, b| (&a.start_key, &a.end_key).cmp(&(&b.start_key, &b.end_key)));
+    let mut chains = files.chunk_by(|left, right| file.level > 0 && left.end_key >= right.start_key);
+    chains.find(|chain| chain.iter().any(|other| other.name == file.name)).unwrap_or_default().to_vec()
 }
 
 /// Compacts `range` from memory down to the last level, so that its deletes meet the rows that they hide. RocksDB does not say whether that
@@ -146,12 +156,16 @@ fn writing<T>(bytes: u64, rewrite: impl FnOnce() -> T) -> T {
 #[allow(unsafe_code, reason = "the crate rocksdb lacks this call of the C interface")]
 fn compact_file(db: &DB, family: &ColumnFamily, name: &CStr, level: i32) -> Result<(), String> {
     let (names, mut error) = ([name.as_ptr()], null_mut());
-    // SAFETY: The database, its column family and the one name are borrowed for the call. Null stands for the default options, and for
-    // results that are not wanted. An error is a C string that belongs to the caller.
+    // SAFETY: The database, its column family and the one name are borrowed for the call, and the options are freed after it. Null stands
+    // for results that are not wanted. An error is a C string that belongs to the caller.
     unsafe {
         let (db, family, names) = (db.as_raw_ptr(), family.inner(), names.as_ptr());
         let (outputs, count, job) = (null_mut(), null_mut(), null_mut());
-        ffi::rocksdb_compact_files_cf(db, family, null(), names, 1, level, -1, outputs, count, job, &raw mut error);
+        let options = ffi::rocksdb_compaction_options_create();
+        // A file of the usual size stays in one piece.
+        ffi::rocksdb_compaction_options_set_output_file_size_limit(options, 2 * HISTORY_FILE_BYTES);
+        ffi::rocksdb_compact_files_cf(db, family, options, names, 1, level, -1, outputs, count, job, &raw mut error);
+        ffi::rocksdb_compaction_options_destroy(options);
         if error.is_null() {
             return Ok(());
         }
@@ -240,6 +254,14 @@ mod tests {
         let with = |more: LiveFile| [&deep[..], &[more]].concat();
         assert_eq!(bytes(&with(file(0, "b", "y", 16)), &front), 16 + 1 + 2 + 4);
         assert_eq!(bytes(&with(file(0, "x", "y", 16)), &front), 1 + 4, "it is elsewhere");
+    }
+
+    #[test]
+    fn a_file_takes_along_those_that_share_its_borders() {
+        let files =
+            [(6, "c", "e"), (6, "a", "c"), (6, "e", "f"), (6, "g", "h"), (5, "f", "g"), (0, "b", "y"), (0, "d", "z")];
+        let files = files.map(|(level, start, end)| LiveFile { name: start.to_owned(), ..file(level, start, end, 1) });
+        assert_eq!(files.each_ref().map(|file| neighbours(files.to_vec(), file).len()), [3, 3, 3, 1, 1, 1, 1]);
     }
 
     #[test]
