@@ -197,9 +197,10 @@ fn a_revision_that_is_too_large_ends_the_watches_that_need_it_as_compacted() {
     let watches = [script.watch(create("a"), 10), script.watch(from("a", 21), 10), script.watch(create("a"), 20)];
     watches.into_iter().for_each(|watch| script.0.lacks_memory(watch, Some(20)));
     assert_eq!(script.heard(), [format!("0 @0 canceled compacted 21: {TOO_LARGE}")]);
-    assert_eq!(script.orders()[..3], ["unsubscribe 1", "unsubscribe 2", r#"subscribe 4 b" a"..b" a\0" @21"#]);
     script.0.paused();
-    assert_eq!(script.orders(), ["resume 3"]);
+    let orders = script.orders();
+    assert_eq!(orders[..3], ["unsubscribe 1", "unsubscribe 2", r#"subscribe 4 b" a"..b" a\0" @21"#]);
+    assert_eq!(orders[4..], ["resume 3"], "after the order to pause");
 }
 
 #[test]
