@@ -21,6 +21,9 @@ pub const OWN_PREFIX: &str = "BRAID_";
 /// Commands without environment and config file: they take arguments, not settings.
 const NO_SETTINGS: [&str; 2] = ["certificates", "version"];
 
+/// Flags without a variable, because it means something else in another command.
+const NO_VARIABLE: [(&str, &str); 2] = [("restore", "from"), ("restore", "to")];
+
 /// Gives every flag the variable `BRAID_<FLAG>`. For `admin`, only the flags before its commands have one.
 pub fn with_environment(command: Command) -> Command {
     let roles: Vec<String> = command
@@ -33,7 +36,9 @@ pub fn with_environment(command: Command) -> Command {
 
 fn variables(role: Command) -> Command {
     let says_nothing = |name: &String| env::var_os(name).is_some_and(|value| value.is_empty());
-    role.mut_args(|arg| match arg.get_long().map(variable).filter(|name| !says_nothing(name)) {
+    let command = role.get_name().to_owned();
+    let has_one = |flag: &&str| !NO_VARIABLE.contains(&(command.as_str(), *flag));
+    role.mut_args(|arg| match arg.get_long().filter(has_one).map(variable).filter(|name| !says_nothing(name)) {
         Some(name) if !is_without_setting(&arg) => arg.env(name),
         _ => arg,
     })

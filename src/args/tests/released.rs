@@ -1,5 +1,7 @@
 //! Command lines that worked with a released program still work.
 
+use std::collections::BTreeMap;
+
 use clap::error::ErrorKind;
 
 use super::{ROLES, line, must_refuse, read};
@@ -41,4 +43,23 @@ fn every_role_starts_without_forcing_a_new_cluster_and_only_members_can_force_on
             assert!(must_refuse(&line).contains("only `braid server` and `braid placement`"), "{role}");
         }
     }
+}
+
+/// A shell that is set up for one command must not change what another one does.
+#[test]
+fn a_variable_means_one_thing_in_all_commands() {
+    // Their help texts differ only in defaults and in the role that they name.
+    const REWORDED: [&str; 4] = ["BRAID_DATA_DIR", "BRAID_LISTEN_PEER_URLS", "BRAID_NAME", "BRAID_USER"];
+    let program = crate::args::layers::with_environment(crate::args::command());
+    let mut meanings = BTreeMap::new();
+    for command in program.get_subcommands() {
+        for flag in command.get_arguments() {
+            let Some(variable) = flag.get_env().and_then(|name| name.to_str()) else { continue };
+            let help = flag.get_help().filter(|_| !REWORDED.contains(&variable)).map(ToString::to_string);
+            let meaning = (flag.get_value_names(), help);
+            let (first, expected) = meanings.entry(variable).or_insert((command.get_name(), meaning.clone()));
+            assert_eq!(meaning, *expected, "{variable} in {} and in {first}", command.get_name());
+        }
+    }
+    assert_eq!((meanings["BRAID_FROM"].0, meanings["BRAID_TO"].0), ("migrate", "migrate"));
 }
