@@ -56,7 +56,7 @@ impl Authority {
     /// # Errors
     /// If the machine provides no random numbers.
     pub fn new(name: &str) -> Result<Self, IssueError> {
-        let (params, key) = (authority(name)?, KeyPair::generate()?);
+        let (params, key) = (authority(name)?, new_key()?);
         let pair = Pair { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() };
         Ok(Self { issuer: Issuer::new(params, key), pair })
     }
@@ -88,7 +88,7 @@ impl Authority {
     /// # Errors
     /// If a host is neither a name nor an address.
     pub fn certificate(&self, name: &str, hosts: &[String], days: i64) -> Result<Pair, IssueError> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let certificate = leaf(name, hosts, days)?.signed_by(&key, &self.issuer)?;
         Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
     }
@@ -122,9 +122,14 @@ impl Authority {
 
 /// Makes a self-signed certificate.
 pub fn self_signed(name: &str, hosts: &[String], days: i64) -> Result<Pair, IssueError> {
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     let certificate = leaf(name, hosts, days)?.self_signed(&key)?;
     Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
+}
+
+/// A P-256 key. With rcgen's default, P-384, a handshake takes four times the CPU.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn authority(name: &str) -> Result<CertificateParams, rcgen::Error> {

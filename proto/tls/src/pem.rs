@@ -225,7 +225,7 @@ mod tests {
         }
         assert!(key(format!("{}{}", pair.certificate, pair.key).as_bytes()).is_ok(), "a key after its certificate");
         let public = public_key(&plain[0]).unwrap();
-        assert_eq!((public.len(), public[0]), (97, 4), "a point on P-384");
+        assert_eq!((public.len(), public[0]), (65, 4), "a point on P-256");
         assert_eq!(public_key(format!("{}{}", pair.key, pair.certificate).as_bytes()).as_ref(), Ok(&public));
         let info = x509_cert::Certificate::from_der(&plain[0]).unwrap().tbs_certificate.subject_public_key_info;
         assert_eq!(public_key(&info.to_der().unwrap()), Ok(public), "a public key as DER");

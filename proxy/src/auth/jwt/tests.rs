@@ -89,8 +89,8 @@ fn keys_are_read_as_people_save_them() {
     }
     let pair = Authority::new("test").and_then(|authority| authority.certificate("a", &[], 1)).expect("a certificate");
     let (certificate, key) = (pair.certificate.as_bytes(), pair.key.as_bytes());
-    let signer = Jwt::new("ES384", Some(certificate), Some(key), MINUTE).expect("they belong together");
-    let checker = Jwt::new("ES384", Some(certificate), None, MINUTE).expect("a public key");
+    let signer = Jwt::new("ES256", Some(certificate), Some(key), MINUTE).expect("they belong together");
+    let checker = Jwt::new("ES256", Some(certificate), None, MINUTE).expect("a public key");
     assert_eq!(checker.read(&signer.sign("ann", 7, NOW).expect("signed"), NOW), claims("ann"));
 }
 
