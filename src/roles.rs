@@ -6,7 +6,7 @@
 //! 2. Logging, metrics and signal handling start ([`process`]).
 //! 3. Ports are bound.
 //! 4. The data folder is locked, and its identity is compared with the process (`braid_member::folder`). A member with a new folder asks the
-//!    others which cluster it belongs to ([`member::settle`]). Guards that the flags lack come from the members
+//!    others which cluster it belongs to ([`member::settle`]). A process that joins inherits the guards that its flags lack
 //!    ([`crate::security::inheritance`]).
 //! 5. The parts open: placement ([`member`]), then the store ([`store_part`]), then the proxy ([`proxy_part`]). Each needs the ones before
 //!    it. The cluster port ([`peer_port`]) is served from the first part on.

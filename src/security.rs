@@ -11,13 +11,14 @@
 //! single one without TLS would bypass all certificates. Only while a running cluster is being switched do they accept both on the same
 //! address (`--peer-tls-optional`).
 //!
-//! Lists of allowed names and of revoked certificates are its [`guards`]. Those that the flags lack come from the members ([`inheritance`]).
+//! Lists of allowed names and of revoked certificates are its [`guards`]. A process that joins without them takes those of the members
+//! ([`inheritance`]).
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use braid_proto::pb::{CertificateEnd, ClientBound, Guards};
+use braid_proto::pb::{CertificateEnd, ClientBound};
 use braid_proto::{certificate, limits_reached};
 use braid_tls::{
     Acceptor, Allowed, Credentials, Dialler, File, Identity, LoadError, Loaded, Protocol, ProtocolError, Settings,
@@ -71,8 +72,10 @@ pub struct Security {
     idle: Vec<&'static str>,
     /// Flags whose lists allow only certificates with empty names.
     nameless: Vec<&'static str>,
-    /// The hosts that the process announces, with the certificates for them.
-    announced: Vec<(Arc<Credentials>, Vec<String>)>,
+    /// The addresses that the process announces to clients.
+    client_urls: Vec<Url>,
+    /// The one for other processes. A member knows it only after it has asked the others.
+    peer_url: Arc<OnceLock<Url>>,
 }
 
 impl Security {
@@ -138,14 +141,14 @@ impl Security {
         Ok(self)
     }
 
-    /// Has health check whether the certificates name the hosts at which clients and other processes are told to connect.
-    pub fn announced_at(mut self, clients: &[Url], peers: &[Url]) -> Self {
-        for (credentials, urls) in [(&self.clients, clients), (&self.peers, peers)] {
-            let Some(credentials) = credentials else { continue };
-            let urls = urls.iter().filter(|url| url.has_tls() && url.socket().is_none() && !url.is_wildcard());
-            self.announced.push((Arc::clone(credentials), urls.map(|url| url.host().to_owned()).collect()));
-        }
-        self
+    /// Has health check whether the certificate names the hosts at which clients are told to connect.
+    pub fn announced_at(self, client_urls: &[Url]) -> Self {
+        Self { client_urls: client_urls.to_vec(), ..self }
+    }
+
+    /// The same for the peer port. Call it once.
+    pub fn announce_peer(&self, url: &Url) {
+        _ = self.peer_url.set(url.clone());
     }
 
     /// The acceptor for the client port.
@@ -206,23 +209,29 @@ impl Security {
     }
 
     /// Reports when the certificates expire, in the metrics and in the process's health, which announced host they do not name, and which
-    /// guards the process lacks.
+    /// guards the process lacks or has inherited.
     fn tell(&self) {
         let loaded: Vec<Loaded> = self.all().flat_map(|credentials| credentials.loaded()).collect();
         for Loaded { file, ends } in &loaded {
             metrics::gauge!("braid_certificate_expiry_timestamp_seconds", "file" => file.to_string()).set(*ends as f64);
         }
         let first = loaded.into_iter().min_by_key(|loaded| loaded.ends);
-        let lacks = |(credentials, hosts): &(Arc<Credentials>, Vec<String>)| {
-            hosts.iter().find_map(|host| Some((host.clone(), credentials.lacks(host)?.to_string())))
-        };
-        let (unnamed_host, unnamed_in) = self.announced.iter().find_map(lacks).unwrap_or_default();
+        let clients = self.client_urls.iter().map(|url| (&self.clients, url));
+        let (unnamed_host, unnamed_in) = clients
+            .chain(self.peer_url.get().map(|url| (&self.peers, url)))
+            .filter(|(_, url)| url.has_tls() && url.socket().is_none() && !url.is_wildcard())
+            .find_map(|(credentials, url)| {
+                Some((url.host().to_owned(), credentials.as_ref()?.lacks(url.host())?.to_string()))
+            })
+            .unwrap_or_default();
+        let mut guards = self.guards(false);
+        guards.lists.retain(|guard| guard.is_inherited);
         certificate::tell(first.map(|Loaded { file, ends }| CertificateEnd {
             file: file.to_string(),
             ends,
             unnamed_host,
             unnamed_in,
-            guards: Some(Guards { lists: Vec::new(), ..self.guards(false) }),
+            guards: Some(guards),
         }));
     }
 }

@@ -20,6 +20,11 @@ impl Guard {
         matches!(self.kind(), GuardKind::ClientNames | GuardKind::ClientRevoked)
     }
 
+    /// Whether it is the wildcard, which allows every name.
+    pub fn allows_all(&self) -> bool {
+        self.common_names == ["*"]
+    }
+
     /// Whether it has allowed names, and not revocation lists.
     pub fn has_names(&self) -> bool {
         !self.common_names.is_empty() || !self.hosts.is_empty()

@@ -7,11 +7,9 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use braid_member::cluster::source::Source;
 use braid_member::cluster::{MemberList, Membership};
-use braid_member::fabric::Fabric;
 use braid_member::folder::Folder;
 use braid_member::folder::identity::{Identity, Role};
 use braid_member::{Layout, Settings, discovery};
-use braid_proto::pb::Domain;
 use braid_proto::url::Url;
 use tonic::service::Routes;
 use tracing::warn;
@@ -36,8 +34,6 @@ pub struct Settled {
     pub membership: Membership,
     /// Its cluster ports, which are not being served yet.
     pub ports: Ports,
-    /// What it has inherited from the other members, for [`follow_guards`].
-    pub guards: Inheritance,
 }
 
 /// Reads the flags of a new cluster. `stores` is the number of stores that the cluster starts with, if the flags determine it.
@@ -94,9 +90,10 @@ pub async fn discover(
 ) -> Result<Option<MemberList>> {
     let settings = args.settings();
     let register = async |token: &str, me: &(String, Url)| registry_client::meet(&args.discovery, token, me).await;
+    let size = async |token: &str| registry_client::size(&args.discovery, token).await;
     tokio::select! {
         biased;
-        found = discovery::complete(listed, &settings, role, folder, register) => found.map(Some),
+        found = discovery::complete(listed, &settings, role, folder, register, size) => found.map(Some),
         () = stop.wanted() => Ok(None),
     }
 }
@@ -110,8 +107,10 @@ pub async fn settle(
     ports: Ports,
     process: &Process,
 ) -> Result<Option<Settled>> {
-    let mut guards = Inheritance::recall(&process.security, Some(folder))?;
-    if folder.identity().is_none() {
+    let mut guards = Inheritance::of_member(&process.security, folder)?;
+    let is_empty = folder.identity().is_none();
+    if is_empty {
+        // CRASH: joined, and started again. Safe: the guards are saved first.
         let others = listed.others().map(|(_, url)| url.addr.clone()).collect();
         // The members of a new cluster cannot wait for each other here, because none of them answers yet.
         if settings.is_new {
@@ -137,10 +136,16 @@ pub async fn settle(
     };
     let settled = braid_member::meeting::settle(settings, role, listed, folder, serve).await?;
     let Some(membership) = settled else { return Ok(None) };
-    guards.belong_to(membership.cluster_id);
-    // The port still answers meanwhile, because the others do the same.
-    let others = membership.endpoints().into_iter().skip(1).collect();
-    let Some(()) = process.unless_stopped(guards.learn(others)).await? else { return Ok(None) };
+    process.security.announce_peer(&membership.me().url);
+    if is_empty && (!settings.is_new || membership.is_founded || membership.has_changed) {
+        guards.belong_to(membership.cluster_id);
+        let others = membership.endpoints().into_iter().skip(1).collect();
+        let Some(()) = process.unless_stopped(guards.learn(others)).await? else { return Ok(None) };
+    } else if is_empty {
+        // It founds the cluster, so only its own flags count.
+        guards.clear()?;
+    }
+    guards.save().await?;
     stop.send_replace(true);
     if let Some(task) = serving {
         task.await??;
@@ -149,13 +154,7 @@ pub async fn settle(
         Some(ports) => ports,
         None => Ports::bind("--listen-peer-urls", &settings.listen_peer_urls, tls).await?,
     };
-    Ok(Some(Settled { membership, ports, guards }))
-}
-
-/// Keeps the inherited guards up to date with the members that `fabric` knows.
-pub fn follow_guards(guards: Inheritance, fabric: &Fabric) {
-    let addresses = fabric.addresses.clone();
-    guards.follow(move || addresses.all(Domain::Placement).into_iter().map(|(_, addr)| addr.to_string()).collect());
+    Ok(Some(Settled { membership, ports }))
 }
 
 /// Exit code after the member was removed. A supervisor can stop restarting the process then.

@@ -32,7 +32,6 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let path = member::data_dir(&args.member, &listed)?;
     let security =
         Security::default().with_peers(&args.member.tls, &args.process.protocol, listed.urls(&settings), true)?;
-    let security = security.announced_at(&[], std::slice::from_ref(&listed.me().1));
 
     let process = Process::begin(&args.process, &security)?;
     let ports = Ports::bind("--listen-peer-urls", &args.member.listen_peer_urls, security.peer_port()).await?;
@@ -42,14 +41,13 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let found = member::discover(listed, &args.member, Role::Placement, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let settled = member::settle(&settings, Role::Placement, &listed, &mut folder, ports, &process).await?;
-    let Some(Settled { membership, ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
+    let Some(Settled { membership, ports }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let run = braid_member::Run::begin(&folder);
     let _own = Peer::own(&membership.me().url.addr, ports.addresses());
     let fabric = Arc::new(Fabric::new(membership.cluster_id, TransportConfig::default(), Generations::default()));
     let mut member =
         Member::open(&membership, settings.is_new, layout, auto_compaction, checks, &folder, &fabric).await?;
-    member::follow_guards(guards, &fabric);
     member.remember_in(folder.path(), membership.roster());
     let mut peers = PeerPort::serve(&fabric, ports, member.add_to(fabric.routes()), &process);
     let serving = async {

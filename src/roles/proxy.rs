@@ -31,14 +31,14 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
         &args.placement_endpoints,
         false,
     )?;
-    let security = security.announced_at(&args.client.advertise_client_urls, &[]);
+    let security = security.announced_at(&args.client.advertise_client_urls);
 
     let process = Process::begin(&args.process, &security)?;
     proxy_part::announce_console(&client_urls);
     let ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let ports = process.wait_at(ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut guards = Inheritance::recall(&security, None)?;
+    let mut guards = Inheritance::following(&security, None)?;
     let joining = async {
         let cluster_id = cluster_of(&placement).await?;
         guards.belong_to(cluster_id);
@@ -46,8 +46,7 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
         anyhow::Ok(cluster_id)
     };
     let Some(cluster_id) = process.unless_stopped(joining).await? else { return Ok(()) };
-    let members = Arc::clone(&placement);
-    guards.follow(move || members.endpoints());
+    guards.follow(Arc::clone(&placement));
     let links = Links::new(cluster_id, placement, None, &args.process);
     let identity = ProxyIdentity {
         cluster_id,

@@ -59,7 +59,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
         listed.urls(&settings),
         true,
     )?;
-    let security = security.announced_at(&args.client.advertise_client_urls, std::slice::from_ref(&listed.me().1));
+    let security = security.announced_at(&args.client.advertise_client_urls);
 
     let process = Process::begin(&args.process, &security)?;
     proxy_part::announce_console(&client_urls);
@@ -76,7 +76,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let layout = member::layout(&args.member.bootstrap, listed.first_members())?;
     let settled = member::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
-    let Some(Settled { membership, ports: peer_ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
+    let Some(Settled { membership, ports: peer_ports }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let run = braid_member::Run::begin(&folder);
     let _own = Peer::own(&membership.me().url.addr, peer_ports.addresses());
@@ -94,7 +94,6 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
         &server.fabric,
     )
     .await?;
-    member::follow_guards(guards, &server.fabric);
     member.remember_in(server.folder.path(), server.membership.roster());
     let routes = server.store.add_to(member.add_to(server.fabric.routes()));
     let mut peers = PeerPort::serve(&server.fabric, peer_ports, routes, &server.process);

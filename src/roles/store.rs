@@ -40,7 +40,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let mut peer = advertised(&args)?;
     let urls = args.placement_endpoints.iter().chain(&args.listen_peer_urls).chain([&peer]);
     let security = Security::default().with_peers(&args.tls, &args.process.protocol, urls, true)?;
-    let security = security.announced_at(&[], std::slice::from_ref(&peer));
+    security.announce_peer(&peer);
 
     let process = Process::begin(&args.process, &security)?;
     let (ports, chosen_port) = if chooses_address {
@@ -61,7 +61,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
 
     // The port is served once the store is open. Before a store has registered, nothing is sent to it.
     let request = store_part::request(&args.name, &peer, &args.labels.labels, None);
-    let mut guards = Inheritance::recall(&security, Some(&folder))?.required();
+    let mut guards = Inheritance::following(&security, Some(&folder))?;
     let joining = async {
         if folder.identity().is_none() {
             // CRASH: admitted, and started again while no member answers. Safe: the guards are saved first.
@@ -75,8 +75,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     };
     let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
     let run = braid_member::Run::begin(&folder);
-    let members = Arc::clone(&placement);
-    guards.follow(move || members.endpoints());
+    guards.follow(Arc::clone(&placement));
     let fabric =
         Arc::new(Fabric::new(registered.cluster_id, args.storage.transport(), placement.generations().clone()));
     let _generation = generation::follow(&folder, &fabric.generations)?;

@@ -41,7 +41,16 @@ impl Security {
         let peers = self.peers.iter().flat_map(|_| PEERS);
         let clients = self.checking().filter(|(_, kinds)| *kinds == CLIENTS).flat_map(|_| CLIENTS);
         let lacking = peers.chain(clients).filter(|kind| lists.iter().all(|guard| guard.kind() != *kind));
-        Guards { lacking: lacking.map(Into::into).collect(), lists }
+        let ports = [("client", &self.clients), ("peer", &self.peers)].into_iter();
+        let refusals = ports.filter_map(|(port, credentials)| {
+            Some(format!("{port} port, from {}", credentials.as_ref()?.recent_refusal()?))
+        });
+        Guards {
+            lacking: lacking.map(Into::into).collect(),
+            lists,
+            is_tls_optional: self.plain_peers,
+            refusals: refusals.collect(),
+        }
     }
 
     /// The kinds that the process could apply, and that its flags do not set.
@@ -53,13 +62,13 @@ impl Security {
         unset.flatten().collect()
     }
 
-    /// Applies `guards` where the flags have none.
-    pub(super) fn inherit(&self, guards: &[Guard]) -> Result<(), LoadError> {
+    /// Applies `guards` where the flags have none. See [`Lists::is_unconfirmed`].
+    pub(super) fn inherit(&self, guards: &[Guard], is_unconfirmed: bool) -> Result<(), LoadError> {
         let of = |kind| guards.iter().find(|guard| guard.kind() == kind).cloned().unwrap_or_default();
         for (credentials, [names, revoked]) in self.checking() {
             let Guard { common_names, hosts, .. } = of(names);
             let revoked = of(revoked).revoked.into_iter().map(Vec::from).collect();
-            credentials.inherit(Lists { allowed: Allowed { common_names, hosts }, revoked })?;
+            credentials.inherit(Lists { allowed: Allowed { common_names, hosts }, revoked, is_unconfirmed })?;
         }
         self.tell();
         Ok(())

@@ -1,20 +1,24 @@
-//! Takes the guards that the flags of a process lack from the members of its cluster.
+//! Gives a process that joins a cluster the guards that its flags lack, so that it is no more open than the members.
 //!
-//! 1. At its start, the process applies what its folder has saved, and asks the members. Any member answers, with or without a leader.
-//! 2. A process with a new folder, or none, waits for an answer before it serves. It saves the guards before the folder belongs to the
-//!    cluster.
-//! 3. It keeps asking, because revocation lists change, and members are restarted with other flags.
+//! | Process | Asks the members | Keeps an inherited guard |
+//! |---|---|---|
+//! | Store, proxy | At its start, and every few seconds | Until all members answer that they have none |
+//! | Member | Once, when it joins with an empty data directory | Until a flag of its own replaces it |
 //!
-//! A guard is replaced, but never dropped: the folder has those of the flags too, so a cluster stays closed when a flag is forgotten.
+//! Any member answers, with or without a leader. A process that has saved nothing waits for an answer before it serves.
+//!
+//! Members do not follow each other and do not save their flags, because one flag would become a permanent setting of the cluster.
+//! Version 0.3.0 did both. What it has saved stays in force until a flag replaces it.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use braid_common::guards;
 use braid_common::pool::Peer;
 use braid_member::folder::{self, Folder};
-use braid_placement_client::CLUSTER_KEY;
+use braid_placement_client::{CLUSTER_KEY, PlacementClient};
 use braid_proto::elections::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Guard, GuardKind, Guards};
@@ -43,10 +47,14 @@ pub struct Inheritance {
     wanted: Vec<GuardKind>,
     /// The inherited guards in force.
     held: Vec<Guard>,
+    /// Whether the process is a store or a proxy.
+    follows_members: bool,
+    /// The peer names in `held` are from before this start. The members may have other names by now.
+    is_unconfirmed: bool,
     /// The data folder, if there is one, and whether its file has the guards in force.
     folder: Option<PathBuf>,
     is_saved: bool,
-    /// Whether the process has not been part of the cluster before this start.
+    /// Whether the process has saved nothing before this start.
     is_new: bool,
     /// Once it is known, members of other clusters refuse the questions.
     cluster: Option<ClusterId>,
@@ -63,35 +71,48 @@ struct Answers {
 }
 
 impl Inheritance {
-    /// Applies what `folder` has saved.
-    pub fn recall(security: &Security, folder: Option<&Folder>) -> Result<Self> {
+    /// For a member. Applies what `folder` has saved.
+    pub fn of_member(security: &Security, folder: &Folder) -> Result<Self> {
+        Self::recall(security, Some(folder), false)
+    }
+
+    /// The same for a store, or for a proxy, which has no folder.
+    pub fn following(security: &Security, folder: Option<&Folder>) -> Result<Self> {
+        Self::recall(security, folder, true)
+    }
+
+    fn recall(security: &Security, folder: Option<&Folder>, follows_members: bool) -> Result<Self> {
+        let own = security.guards(false).lists;
         let mut this = Self {
             security: security.clone(),
             wanted: security.inheritable(),
             held: Vec::new(),
+            follows_members,
+            is_unconfirmed: follows_members,
             folder: folder.map(|folder| folder.path().to_owned()),
-            is_saved: security.guards(false) == Guards::default(),
-            is_new: folder.is_none_or(|folder| folder.identity().is_none()),
+            is_saved: true,
+            is_new: true,
             cluster: folder.and_then(|folder| folder.identity()?.cluster_id()),
         };
-        let Some(folder) = folder.filter(|_| !this.wanted.is_empty()) else { return Ok(this) };
+        let Some(folder) = folder.filter(|_| !this.wanted.is_empty() || !own.is_empty()) else { return Ok(this) };
+        let file = folder.path().join(folder::guards::FILE);
         let mut recall = || {
             let saved = Guards::decode(folder::guards::recall(folder)?.as_slice())?.lists;
-            let saved = saved.into_iter().map(|guard| Guard { is_inherited: true, ..guard });
-            this.hold(saved.filter(|guard| this.wanted.contains(&guard.kind())).collect())
+            let kept = saved.into_iter().filter(|guard| own.iter().all(|flag| flag.kind != guard.kind));
+            this.hold(kept.map(|guard| Guard { is_inherited: true, ..guard }).collect())
         };
         recall().with_context(|| {
-            let file = folder.path().join(folder::guards::FILE);
-            format!("cannot use {}; delete it, and start the process while a member is running", file.display())
+            format!(
+                "cannot use {}; delete it, and give the process its lists of names and revocations as flags",
+                file.display()
+            )
         })?;
-        Ok(this)
+        Ok(Self { is_new: !file.exists(), ..this })
     }
 
-    /// Treats the process as new if its folder has never saved guards, as one of 0.2.0. A member cannot wait like that: the others may be
-    /// lost.
-    pub fn required(self) -> Self {
-        let has_file = self.folder.as_ref().is_some_and(|folder| folder.join(folder::guards::FILE).exists());
-        Self { is_new: self.is_new || !has_file, ..self }
+    /// Drops all inherited guards.
+    pub fn clear(&mut self) -> Result<()> {
+        self.hold(Vec::new())
     }
 
     /// Sets the cluster of the process.
@@ -101,7 +122,7 @@ impl Inheritance {
 
     /// Asks the members at these addresses once, and takes what those say that answer quickly.
     pub async fn ask(&mut self, members: Vec<String>) {
-        self.try_round(members, plus_round_trips(SHORT_TIMEOUT)).await;
+        self.try_round(members, &[], plus_round_trips(SHORT_TIMEOUT)).await;
     }
 
     /// The same, but a new process asks until one of them has answered.
@@ -111,7 +132,7 @@ impl Inheritance {
             return Ok(());
         }
         let mut backoff = BACKOFF;
-        while let Some(error) = self.round(members.clone(), Duration::MAX).await? {
+        while let Some(error) = self.round(members.clone(), &[], Duration::MAX).await? {
             warn!(error, "waiting for a placement member to say which certificates the cluster refuses");
             sleep(backoff.advance()).await;
         }
@@ -119,27 +140,27 @@ impl Inheritance {
     }
 
     /// Keeps asking, until the process ends.
-    pub fn follow(mut self, members: impl Fn() -> Vec<String> + Send + 'static) {
+    pub fn follow(mut self, placement: Arc<PlacementClient>) {
         if self.wanted.is_empty() {
             return;
         }
         tokio::spawn(async move {
             loop {
-                let members = members();
-                self.try_round(members, Duration::MAX).await;
+                self.try_round(placement.endpoints(), &placement.reported_members(), Duration::MAX).await;
                 sleep(INTERVAL).await;
             }
         });
     }
 
-    async fn try_round(&mut self, members: Vec<String>, limit: Duration) {
-        if let Err(error) = self.round(members, limit).await {
+    async fn try_round(&mut self, members: Vec<String>, all: &[String], limit: Duration) {
+        if let Err(error) = self.round(members, all, limit).await {
             warn!(error = format!("{error:#}"), "cannot inherit the guards of the members now");
         }
     }
 
     /// Asks, applies and saves. Returns the reasons if the guards could not be had. `limit` shortens the usual wait for an answer.
-    async fn round(&mut self, mut members: Vec<String>, limit: Duration) -> Result<Option<String>> {
+    /// `all` are the addresses of all current members; empty: they are not known.
+    async fn round(&mut self, mut members: Vec<String>, all: &[String], limit: Duration) -> Result<Option<String>> {
         if self.wanted.is_empty() || members.is_empty() {
             self.save().await?;
             return Ok(None);
@@ -147,14 +168,19 @@ impl Inheritance {
         members.sort();
         members.dedup();
         let mut answers = self.ask_all(&members, false, limit).await;
-        if choose(&self.wanted, &self.held, &answers.guards).iter().any(lacks_contents) {
+        let is_complete = !all.is_empty() && all.iter().all(|member| answers.members.contains(member));
+        if self.choose(&answers, is_complete).iter().any(lacks_contents) {
             answers = self.ask_all(&answers.members, true, Duration::MAX).await;
             if !answers.failures.is_empty() {
                 return Ok(Some(answers.failures.join("; ")));
             }
         }
-        let chosen = choose(&self.wanted, &self.held, &answers.guards);
-        if chosen != self.held {
+        let chosen = self.choose(&answers, is_complete);
+        let mut offered = answers.guards.iter().flat_map(|answer| &answer.lists);
+        let has_names = offered.any(|guard| guard.kind() == GuardKind::PeerNames);
+        let confirms = self.is_unconfirmed && (is_complete || has_names);
+        if chosen != self.held || confirms {
+            self.is_unconfirmed &= !confirms;
             self.hold(chosen)?;
         }
         if answers.guards.is_empty() {
@@ -162,6 +188,16 @@ impl Inheritance {
         }
         self.save().await?;
         Ok(None)
+    }
+
+    fn choose(&self, answers: &Answers, is_complete: bool) -> Vec<Guard> {
+        let of_kind = |kind: &GuardKind| {
+            let offered = answers.guards.iter().flat_map(|answer| &answer.lists);
+            let offered: Vec<&Guard> = offered.filter(|guard| guard.kind() == *kind).collect();
+            let chosen = choose(self.held.iter().find(|guard| guard.kind() == *kind), &offered, is_complete)?;
+            Some(Guard { follows_members: chosen.follows_members && self.follows_members, ..chosen })
+        };
+        self.wanted.iter().filter_map(of_kind).collect()
     }
 
     async fn ask_all(&self, members: &[String], with_revoked: bool, limit: Duration) -> Answers {
@@ -192,18 +228,28 @@ impl Inheritance {
     }
 
     fn hold(&mut self, guards: Vec<Guard>) -> Result<()> {
-        self.security.inherit(&guards)?;
+        self.security.inherit(&guards, self.is_unconfirmed)?;
         for guard in guards.iter().filter(|guard| !self.held.contains(guard)) {
             let names = guard.has_names().then(|| [&guard.common_names[..], &guard.hosts].concat().join(","));
-            info!(flag = guard.flag(), names, "this process lacks a flag, and applies the list of the members instead");
+            info!(flag = guard.flag(), names, "this process lacks a flag, and applies an inherited list instead");
+        }
+        for guard in self.held.iter().filter(|held| guards.iter().all(|guard| guard.kind != held.kind)) {
+            info!(flag = guard.flag(), "dropped an inherited list");
         }
         (self.held, self.is_saved) = (guards, false);
         Ok(())
     }
 
-    async fn save(&mut self) -> Result<()> {
+    /// Writes the guards to the folder, if they have changed.
+    pub async fn save(&mut self) -> Result<()> {
         let Some(folder) = self.folder.clone().filter(|_| !self.is_saved) else { return Ok(()) };
-        let contents = Guards { lacking: Vec::new(), ..self.security.guards(true) }.encode_to_vec();
+        let mut lists = self.held.clone();
+        if self.follows_members {
+            // If a flag is removed, its list covers the time until the members answer.
+            let own = self.security.guards(true).lists.into_iter().filter(|guard| !guard.is_inherited);
+            lists.extend(own.map(|guard| Guard { follows_members: true, ..guard }));
+        }
+        let contents = Guards { lists, ..Guards::default() }.encode_to_vec();
         let file = folder.join(folder::guards::FILE);
         let written = spawn_blocking(move || folder::guards::write(&folder, &contents)).await?;
         written.map_err(|error| anyhow!("cannot write {}: {error}", file.display()))?;
@@ -212,27 +258,33 @@ impl Inheritance {
     }
 }
 
-/// For each wanted kind: the guard of the first member that has it by a flag, with the names of other such members. Otherwise the one that
-/// is held, which may be newer than what other processes have inherited. Otherwise one of those.
-fn choose(wanted: &[GuardKind], held: &[Guard], answers: &[Guards]) -> Vec<Guard> {
-    let of_kind = |kind: &GuardKind| {
-        let offered = answers.iter().flat_map(|answer| &answer.lists);
-        let mut offered = offered.filter(|guard| guard.kind() == *kind && (guard.has_names() || guard.digest != 0));
-        let held = held.iter().find(|guard| guard.kind() == *kind);
-        let chosen = offered.clone().find(|guard| !guard.is_inherited).or(held).or_else(|| offered.next())?;
-        let chosen = held.filter(|held| held.digest != 0 && held.digest == chosen.digest).unwrap_or(chosen);
-        let mut chosen = Guard { is_inherited: true, ..chosen.clone() };
-        // Members of 0.2.0 may each list only the others.
-        let flagged = answers.iter().flat_map(|answer| &answer.lists).filter(|guard| !guard.is_inherited);
-        for guard in flagged.filter(|guard| *kind == GuardKind::PeerNames && guard.kind() == *kind) {
-            for (all, more) in [(&mut chosen.common_names, &guard.common_names), (&mut chosen.hosts, &guard.hosts)] {
-                let new: Vec<_> = more.iter().filter(|name| !all.contains(name)).cloned().collect();
-                all.extend(new);
-            }
+/// Chooses among guards of one kind. `is_complete`: every member has answered.
+///
+/// 1. That of the first member with a flag. For peer names, the union of all flags, because members may each list only the others.
+/// 2. The one that is held, unless it follows the members and none of them has the flag any more.
+/// 3. One that a member has saved.
+fn choose(held: Option<&Guard>, offered: &[&Guard], is_complete: bool) -> Option<Guard> {
+    // A member of 0.2.0 cannot send its revocation lists.
+    let usable = offered.iter().copied().filter(|guard| guard.has_names() || guard.digest != 0);
+    let (saved, flagged): (Vec<&Guard>, Vec<&Guard>) = usable.partition(|guard| guard.is_inherited);
+    let is_withdrawn = is_complete && offered.iter().all(|guard| guard.is_inherited);
+    if flagged.is_empty() && held.is_some_and(|held| !held.follows_members || !is_withdrawn) {
+        return held.cloned();
+    }
+    let first = *flagged.first().or(saved.first())?;
+    let first = held.filter(|held| held.digest != 0 && held.digest == first.digest).unwrap_or(first);
+    let mut chosen = first.clone();
+    for guard in flagged.into_iter().filter(|guard| guard.kind() == GuardKind::PeerNames) {
+        if guard.allows_all() {
+            chosen = guard.clone();
+            break;
         }
-        Some(chosen)
-    };
-    wanted.iter().filter_map(of_kind).collect()
+        for (all, more) in [(&mut chosen.common_names, &guard.common_names), (&mut chosen.hosts, &guard.hosts)] {
+            let new: Vec<_> = more.iter().filter(|name| !all.contains(name)).cloned().collect();
+            all.extend(new);
+        }
+    }
+    Some(Guard { is_inherited: true, follows_members: true, ..chosen })
 }
 
 /// Whether it stands for revocation lists that were not sent.
@@ -244,31 +296,48 @@ fn lacks_contents(guard: &Guard) -> bool {
 mod tests {
     use super::*;
 
-    fn told(guards: &[&Guard]) -> Vec<Guards> {
-        guards.iter().map(|guard| Guards { lists: vec![(*guard).clone()], lacking: Vec::new() }).collect()
+    fn flag(names: &str) -> Guard {
+        Guard { common_names: names.split(',').map(str::to_owned).collect(), ..Guard::default() }
+    }
+
+    fn saved(names: &str) -> Guard {
+        Guard { is_inherited: true, ..flag(names) }
+    }
+
+    fn followed(names: &str) -> Guard {
+        Guard { follows_members: true, ..saved(names) }
     }
 
     #[test]
-    fn a_flag_of_a_member_counts_most_and_no_guard_is_dropped() {
-        let names =
-            |name: &str, is_inherited| Guard { common_names: vec![name.to_owned()], is_inherited, ..Guard::default() };
-        let (flag, held, handed_on) = (names("flag", false), [names("held", true)], names("handed on", true));
-        let chosen = |held: &[Guard], answers: &[&Guard]| choose(&[GuardKind::PeerNames], held, &told(answers));
-        assert_eq!(chosen(&held, &[&handed_on, &flag]), [names("flag", true)]);
-        assert_eq!(chosen(&held, &[&handed_on]), held);
-        assert_eq!(chosen(&held, &[]), held);
-        assert_eq!(chosen(&[], &[&handed_on]), [names("handed on", true)]);
-        assert_eq!(chosen(&held, &[&flag, &names("other", false), &flag])[0].common_names, ["flag", "other"]);
-        assert_eq!(choose(&[GuardKind::ClientNames], &[], &told(&[&flag])), []);
+    fn a_list_is_dropped_only_when_every_member_has_answered() {
+        let held = followed("a");
+        assert_eq!(choose(Some(&held), &[], true), None);
+        assert_eq!(choose(Some(&held), &[], false), Some(followed("a")));
+        assert_eq!(choose(Some(&held), &[&saved("b")], false), Some(followed("a")));
+        assert_eq!(choose(Some(&held), &[&saved("b")], true), Some(followed("b")));
+    }
+
+    #[test]
+    fn a_saved_list_stays_until_a_flag_replaces_it() {
+        assert_eq!(choose(Some(&saved("a")), &[], true), Some(saved("a")));
+        assert_eq!(choose(Some(&saved("a")), &[&saved("b"), &flag("c")], false), Some(followed("c")));
+        assert_eq!(choose(None, &[&saved("b")], false), Some(followed("b")), "members pass it on");
+    }
+
+    #[test]
+    fn peer_names_are_those_that_any_member_allows() {
+        for (one, other, expect) in [("a,b", "b,c", "a,b,c"), ("*", "a", "*"), ("a", "*", "*")] {
+            assert_eq!(choose(None, &[&flag(one), &flag(other)], false), Some(followed(expect)));
+        }
     }
 
     #[test]
     fn revocation_lists_are_fetched_only_when_they_have_changed() {
         let list = |digest| Guard { kind: GuardKind::PeerRevoked.into(), digest, ..Guard::default() };
-        let held = [Guard { revoked: vec!["list".into()], is_inherited: true, ..list(1) }];
-        let chosen = |digest| choose(&[GuardKind::PeerRevoked], &held, &told(&[&list(digest)]));
+        let held = Guard { revoked: vec!["list".into()], is_inherited: true, follows_members: true, ..list(1) };
+        let chosen = |digest| choose(Some(&held), &[&list(digest)], true).expect("a member has one");
         assert_eq!(chosen(1), held);
-        assert!(lacks_contents(&chosen(2)[0]));
+        assert!(lacks_contents(&chosen(2)));
         assert_eq!(chosen(0), held, "a member of an older version cannot send its own");
     }
 }

@@ -8,6 +8,7 @@ use braid_loadtest::process::Process;
 use crate::clients::output;
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, braid, free_url, stop, texts, wait_for};
+use crate::members::id_of;
 use crate::startup::refusal;
 
 /// What a server was started with.
@@ -169,4 +170,45 @@ fn three_servers_move_to_other_ports_one_after_the_other_and_keep_their_data() {
         ids.map(str::to_owned).collect()
     };
     assert_eq!((ids(&before), ids(&before).len()), (ids(&after), 2));
+}
+
+#[test]
+fn member_update_and_a_new_listen_address_move_a_server() {
+    let mut cluster = Cluster::servers(&[]);
+    let third = Etcdctl::at(&cluster.endpoints[2]);
+    let moves = ["n1", "n2"].map(|name| (name, free_url()));
+    let update = |(name, url): &(&str, String)| {
+        let line = ["member", "update", &id_of(&third, name), "--peer-urls", url];
+        wait_for("the update", || third.output(&line, b"").status.success().then_some(()));
+    };
+
+    // n1 is down during its update, and has no flag for its address. It does not start until the others have told it.
+    stop(cluster.process("n1"));
+    let mut spec = cluster.process("n1").spec().clone();
+    for flag in ["--initial-cluster", "--initial-advertise-peer-urls", "--listen-peer-urls"] {
+        let at = spec.args.iter().position(|arg| arg == flag).expect("the flag is given");
+        spec.args.drain(at..at + 2);
+    }
+    spec.args.extend(texts(&["--listen-peer-urls", &moves[0].1]));
+    let line = refusal(&output(braid().args(&spec.args), b""), 1);
+    assert!(line.contains(&format!("but it listens at {}", moves[0].1)), "{line}");
+    update(&moves[0]);
+    *cluster.process("n1") = Process::start(spec).expect("the program starts");
+    cluster.wait_healthy();
+
+    // n2 keeps its old flags, and starts while no other member answers.
+    update(&moves[1]);
+    let file = format!("{}/members.toml", cluster.path("n2"));
+    let wait_saved = |text: &str| wait_for(text, || fs::read_to_string(&file).ok()?.contains(text).then_some(()));
+    wait_saved("updated-address");
+    cluster.processes.iter_mut().for_each(|process| process.kill().expect("it can be killed"));
+    restart_with(&mut cluster, "n2", &[("--listen-peer-urls", &moves[1].1)]);
+    wait_saved(&moves[1].1);
+    ["n1", "n3"].iter().for_each(|name| cluster.process(name).restart().expect("it starts again"));
+    cluster.wait_healthy();
+    wait_for("the stores to register the new addresses", || {
+        let stores = cluster.admin(&["store", "list"]).to_string();
+        moves.iter().all(|(_, url)| stores.contains(url.trim_start_matches("http://"))).then_some(())
+    });
+    cluster.endpoints.iter().for_each(|endpoint| Etcdctl::at(endpoint).put("k", "moved"));
 }

@@ -59,3 +59,15 @@ fn three_members_meet_in_an_etcd_and_a_fourth_is_refused() {
     });
     client.put("k", "2");
 }
+
+#[test]
+fn a_server_that_began_alone_does_not_pass_for_one_of_three() {
+    let (mut cluster, etcd) = (Cluster::empty(), Etcd::start());
+    cluster.member("n1", &free_url(), &[]);
+    cluster.wait_healthy();
+    stop(cluster.process("n1"));
+    Etcdctl::at(&etcd.url).put(SIZE, "3");
+    let flags = ["--discovery-endpoints", &etcd.url, "--discovery-token", "new-cluster"];
+    let line = refusal(&output(braid().args(&cluster.process("n1").spec().args).args(flags), b""), 1);
+    assert!(line.contains("began alone, but discovery describes one of 3 members"), "{line}");
+}

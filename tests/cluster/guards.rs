@@ -1,5 +1,5 @@
 //! A process that joins is no more open than the members: with the manual's commands, and where only the first server has lists of names
-//! and of revoked certificates.
+//! and of revoked certificates. A member's lists are its own flags.
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
@@ -9,6 +9,8 @@ use std::process::{Child, Command, Stdio};
 use braid_loadtest::process::{Process, free_port};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_proto::pb::{Guard, Guards};
+use prost::Message as _;
 use tempfile::TempDir;
 use tonic::transport::Endpoint;
 
@@ -249,26 +251,97 @@ async fn a_process_without_lists_refuses_what_the_members_refuse() {
     });
 }
 
+/// Starts servers n1, n2 and so on, each with its own flags. Returns their peer URLs and their client URLs with TLS.
+fn servers<const N: usize>(cluster: &mut Cluster, files: &Files, flags: [&[&str]; N]) -> [(String, String); N] {
+    let urls = flags.map(|_| (free_tls_url(), free_tls_url()));
+    let all: Vec<String> = urls.iter().zip(1..).map(|((peer, _), number)| format!("n{number}={peer}")).collect();
+    for (((peer, clients), own), number) in urls.iter().zip(flags).zip(1..) {
+        let (all, plain) = (all.join(","), free_url());
+        let clients = format!("--listen-client-urls={plain},{clients}");
+        let flags = [&["--initial-cluster", &all, "--listen-peer-urls", peer, &clients], own].concat();
+        start(cluster, files, "server", &format!("n{number}"), &flags);
+        cluster.endpoints.push(plain);
+    }
+    cluster.wait_healthy();
+    urls
+}
+
+/// Starts a stopped process without its lists of names, and with `flags`.
+fn restart(cluster: &mut Cluster, name: &str, flags: &[impl AsRef<str>]) {
+    let mut spec = cluster.process(name).spec().clone();
+    spec.args.retain(|arg| !arg.contains("-allowed-cn="));
+    spec.args.extend(flags.iter().map(|flag| flag.as_ref().to_owned()));
+    *cluster.process(name) = Process::start(spec).expect("the program starts");
+}
+
+fn wait_served(files: &Files, url: &str, name: &str) {
+    wait_for(&format!("{url} to serve {name}"), || serves(files, url, name).then_some(()));
+}
+
+fn wait_findings(cluster: &Cluster, kinds: &[&str]) {
+    wait_for(&format!("health to report {kinds:?}"), || {
+        let health = String::from_utf8(cluster.admin_output(&["health", "--output", "json"]).stdout).ok()?;
+        kinds.iter().all(|kind| health.contains(&format!("{kind:?}"))).then_some(())
+    });
+}
+
 #[test]
-fn a_server_whose_flags_are_forgotten_keeps_its_lists() {
+fn a_list_on_one_server_binds_no_other_and_ends_with_its_flag() {
     let (files, mut cluster) = (Files::new(), Cluster::empty());
-    ["peer", "mallory", "lost"].iter().for_each(|name| drop(files.sign(name, 100)));
-    files.revoke(&["lost"]);
-    let (n1, clients) = (free_tls_url(), free_url());
-    let (alone, revoked) = (format!("--initial-cluster=n1={n1}"), format!("--peer-crl-file={}", files.path("revoked")));
-    let flags = [alone.as_str(), "--listen-peer-urls", &n1, "--listen-client-urls", &clients];
-    start(
-        &mut cluster,
-        &files,
-        "server",
-        "n1",
-        &[&flags[..], &["--peer-cert-allowed-cn=peer,lost", &revoked]].concat(),
-    );
-    cluster.endpoints.push(clients.clone());
+    ["peer", "app"].iter().for_each(|name| drop(files.sign(name, 100)));
+    let [(n1, n1_clients), (_, n2_clients)] = servers(&mut cluster, &files, [&["--client-cert-allowed-cn=peer"], &[]]);
+    let proxy = free_tls_url();
+    start(&mut cluster, &files, "proxy", "x1", &["--placement-endpoints", &n1, "--listen-client-urls", &proxy]);
+    wait_for("the proxy to inherit", || cluster.process("x1").log_tail(100).contains("inherited list").then_some(()));
+    for url in [&n1_clients, &proxy] {
+        assert!(files.refusal(url, &files.client("app")).contains(NOT_ALLOWED));
+    }
+    wait_findings(&cluster, &["certificate_list", "handshake_refused"]);
+    wait_served(&files, &n2_clients, "app");
+
+    stop(cluster.process("n1"));
+    restart(&mut cluster, "n1", &["--peer-tls-optional"]);
+    wait_served(&files, &n1_clients, "app");
+    wait_served(&files, &proxy, "app");
+    wait_findings(&cluster, &["tls_optional"]);
+}
+
+#[test]
+fn a_list_that_an_older_version_saved_stays_until_a_flag_replaces_it() {
+    const NO_FLAGS: &[&str] = &[];
+    let (files, mut cluster) = (Files::new(), Cluster::empty());
+    ["peer", "other"].iter().for_each(|name| drop(files.sign(name, 100)));
+    let [(n1, _)] = servers(&mut cluster, &files, [NO_FLAGS]);
+    stop(cluster.process("n1"));
+    let lists = vec![Guard { common_names: texts(&["peer"]), ..Guard::default() }];
+    fs::write(cluster.path("n1/guards"), Guards { lists, ..Guards::default() }.encode_to_vec()).unwrap();
+    for _ in 0..2 {
+        restart(&mut cluster, "n1", NO_FLAGS);
+        wait_findings(&cluster, &["certificate_list_saved"]);
+        assert!(files.refusal(&n1, &files.client("other")).contains(NOT_ALLOWED));
+        stop(cluster.process("n1"));
+    }
+    restart(&mut cluster, "n1", &["--peer-cert-allowed-cn=peer"]);
     cluster.wait_healthy();
     stop(cluster.process("n1"));
-    cluster.processes.clear();
+    restart(&mut cluster, "n1", NO_FLAGS);
+    wait_served(&files, &n1, "other");
+}
 
-    start(&mut cluster, &files, "server", "n1", &flags);
-    must_be_guarded(&files, &n1);
+#[test]
+fn a_store_learns_names_that_changed_while_it_was_stopped() {
+    let (files, mut cluster) = (Files::new(), Cluster::empty());
+    ["peer", "renamed"].iter().for_each(|name| drop(files.sign(name, 100)));
+    let ([(n1, _)], disk) = (servers(&mut cluster, &files, [&["--peer-cert-allowed-cn=peer"]]), free_tls_url());
+    start(&mut cluster, &files, "store", "disk", &["--placement-endpoints", &n1, "--listen-peer-urls", &disk]);
+    wait_served(&files, &disk, "peer");
+    cluster.processes.iter_mut().for_each(|process| process.kill().expect("it can be killed"));
+
+    let mut flags = files.flags("peer-", "renamed");
+    restart(&mut cluster, "disk", &flags);
+    wait_served(&files, &disk, "peer");
+    flags.push("--peer-cert-allowed-cn=renamed".to_owned());
+    restart(&mut cluster, "n1", &flags);
+    wait_served(&files, &disk, "renamed");
+    assert!(files.refusal(&disk, &files.client("peer")).contains(NOT_ALLOWED));
 }

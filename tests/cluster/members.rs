@@ -31,7 +31,7 @@ pub fn wait_copies(cluster: &Cluster, copies: usize) {
 }
 
 /// What `member add` and `member list` call a member.
-fn id_of(etcdctl: &Etcdctl, name: &str) -> String {
+pub fn id_of(etcdctl: &Etcdctl, name: &str) -> String {
     let lines = etcdctl.lines(&["member", "list"]);
     let fields = lines.iter().map(|line| line.split(", ").collect::<Vec<_>>());
     let found = fields.into_iter().find(|fields| fields.get(2) == Some(&name)).unwrap_or_else(|| panic!("{lines:?}"));

@@ -199,6 +199,11 @@ impl PlacementClient {
         self.state.lock().members.endpoints().to_vec()
     }
 
+    /// The addresses of all members, as placement has last reported them; empty until then.
+    pub fn reported_members(&self) -> Vec<String> {
+        self.state.lock().members.reported.clone()
+    }
+
     calls! {
         /// Registers a store.
         register_store(Grpc, RegisterStoreRequest, Freely, life) -> RegisterStoreResponse;

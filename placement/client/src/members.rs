@@ -7,6 +7,8 @@ pub(crate) struct Members {
     given: Vec<String>,
     /// The configured addresses, and those that placement has reported.
     endpoints: Vec<String>,
+    /// The addresses of all members, as placement has last reported them.
+    pub(crate) reported: Vec<String>,
     /// The address to ask next: one of `endpoints`, or one that a member named.
     target: String,
     /// Position in `endpoints` of the last one chosen without a hint.
@@ -18,13 +20,14 @@ impl Members {
     /// If `endpoints` is empty.
     pub(crate) fn new(endpoints: Vec<String>) -> Self {
         let target = endpoints.first().expect("at least one placement endpoint").clone();
-        Members { given: endpoints.clone(), endpoints, target, position: 0 }
+        Members { given: endpoints.clone(), endpoints, reported: Vec::new(), target, position: 0 }
     }
 
     /// Updates the members' addresses.
     pub(crate) fn know(&mut self, addresses: &[String]) {
         let new = addresses.iter().filter(|address| !self.given.contains(address) && !address.is_empty());
         self.endpoints = self.given.iter().chain(new).cloned().collect();
+        addresses.clone_into(&mut self.reported);
         self.position %= self.endpoints.len();
     }
 

@@ -24,7 +24,7 @@ pub mod restart;
 pub mod roster;
 pub mod source;
 
-use roster::{KnownMember, Roster};
+use roster::{AddressUpdate, KnownMember, Roster};
 use source::{Source, SourceError};
 
 /// The members as the flags list them, or as they have found each other: they have names and URLs, and no ids.
@@ -67,6 +67,8 @@ pub struct Membership {
     pub is_first: bool,
     /// See [`Roster::is_founded`].
     pub is_founded: bool,
+    /// See [`Roster::update`].
+    pub update: Option<AddressUpdate>,
     me: usize,
 }
 
@@ -101,6 +103,17 @@ pub enum MembershipError {
          --initial-advertise-peer-urls http://HOST:PORT, and the same in --initial-cluster"
     )]
     Loopback { own: Url, other: Url },
+    #[error(
+        "the cluster knows this member at {known}, but it listens at {listens}; correct --listen-peer-urls, or give the \
+         address at which the others reach it with etcdctl member update or --initial-advertise-peer-urls"
+    )]
+    ListensElsewhere { known: Url, listens: Url },
+    #[error(
+        "the data directory belongs to a cluster that this member began alone, but discovery describes one of {0} \
+         members; to join that one, use an empty --data-dir; to keep the data, remove the discovery flags, and add the \
+         others with etcdctl member add"
+    )]
+    BeganAlone(usize),
     #[error(
         "the data folder belongs to cluster {cluster:016x} of {known}, but --initial-cluster has {given}; correct \
          --initial-cluster or --data-dir, or let the cluster know of a new member first: etcdctl member add"
@@ -242,7 +255,7 @@ impl MemberList {
             |(name, url): &(String, Url)| KnownMember { id: id(name, url), name: name.clone(), url: url.clone() };
         let members = self.members.iter().map(member).collect();
         let token = self.token.clone();
-        Roster { cluster_id, token, members, has_changed: false, is_first: false, is_founded: false }
+        Roster { cluster_id, token, members, has_changed: false, is_first: false, is_founded: false, update: None }
     }
 
     /// The same for a cluster that has begun with the flags as they are when ids of clusters were hashes of them.
@@ -271,7 +284,16 @@ impl Membership {
         };
         refuse_exchanged(&members)?;
         let (cluster_id, is_founded, token) = (roster.cluster_id, roster.is_founded, roster.token.clone());
-        Ok(Self { cluster_id, token, members, has_changed: false, is_first: false, is_founded, me: listed.me })
+        Ok(Self {
+            cluster_id,
+            token,
+            members,
+            has_changed: false,
+            is_first: false,
+            is_founded,
+            update: roster.update.clone(),
+            me: listed.me,
+        })
     }
 
     /// The same where members have come or gone: as in etcd, the flags are those of the day when this member came. What they
@@ -288,14 +310,23 @@ impl Membership {
             return Err(MembershipError::Names { cluster: roster.cluster_id.0, known, given });
         };
         let (cluster_id, is_founded, token) = (roster.cluster_id, roster.is_founded, roster.token.clone());
-        Ok(Self { cluster_id, token, members, has_changed: true, is_first: roster.is_first, is_founded, me })
+        Ok(Self {
+            cluster_id,
+            token,
+            members,
+            has_changed: true,
+            is_first: roster.is_first,
+            is_founded,
+            update: roster.update.clone(),
+            me,
+        })
     }
 
     /// A group of one, whose URL may be another one at each start.
     pub fn alone(cluster_id: ClusterId, name: &str, url: Url) -> Self {
         let member = Member { id: stable(["alone", name]), name: name.to_owned(), last: url.clone(), url };
         let (token, members) = (String::new(), vec![member]);
-        Self { cluster_id, token, members, has_changed: false, is_first: false, is_founded: false, me: 0 }
+        Self { cluster_id, token, members, has_changed: false, is_first: false, is_founded: false, update: None, me: 0 }
     }
 
     /// Addresses of placement members. The one in this process comes first, because it always knows the leader's current address. For the
@@ -317,10 +348,18 @@ impl Membership {
             |member: &Member| KnownMember { id: member.id, name: member.name.clone(), url: member.last.clone() };
         let members = self.members.iter().map(known).collect();
         let (token, has_changed, is_founded) = (self.token.clone(), self.has_changed, self.is_founded);
-        Roster { cluster_id: self.cluster_id, token, members, has_changed, is_first: false, is_founded }
+        Roster {
+            cluster_id: self.cluster_id,
+            token,
+            members,
+            has_changed,
+            is_first: false,
+            is_founded,
+            update: self.update.clone(),
+        }
     }
 
-    /// The members as placement's group has them now. This process stays as it is, even if it was removed: it knows best where it is.
+    /// The members as placement's group has them now. This process stays as it is, even if it was removed or given a new address.
     pub fn after(&self, roll: &Roll) -> Self {
         if roll.members.is_empty() {
             return self.clone();
@@ -330,7 +369,9 @@ impl Membership {
         members.push(self.me().clone());
         members.sort_by(|one, other| one.name.cmp(&other.name));
         let me = members.iter().position(|member| member.id == self.me().id).expect("it was just added");
-        Self { members, has_changed: true, me, ..self.clone() }
+        let update =
+            AddressUpdate::of(self.me().id, &roll.members, self.update.as_ref()).or_else(|| self.update.clone());
+        Self { members, has_changed: true, update, me, ..self.clone() }
     }
 
     /// A member that is on the roll, unless it has never been started: then nobody knows its name.

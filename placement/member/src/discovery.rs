@@ -2,9 +2,10 @@
 //! ([`registry`]), or by SRV records.
 //!
 //! Only a member with a new folder looks for others. Any other knows them by its folder, whatever the flags say. Either way, it does
-//! not go on with a loopback address if others are on other machines.
+//! not go on with a loopback address if others are on other machines. A member that began alone is refused if discovery expects several.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::Result;
 use braid_proto::url::Url;
@@ -12,7 +13,7 @@ use futures::future::join_all;
 use tokio::net::UdpSocket;
 use tracing::{info, warn};
 
-use crate::cluster::restart::is_loopback;
+use crate::cluster::restart::{addresses, began_alone, is_loopback};
 use crate::cluster::roster::Roster;
 use crate::cluster::source::Source;
 use crate::cluster::{MemberList, MembershipError, Names};
@@ -27,17 +28,39 @@ pub mod registry;
 use dns::{Resolver, Service};
 use records::{Host, RecordsError};
 
-/// Adds the members that the flags do not list. `register` enters this member under a token, and returns all that are there.
+/// Time limit for asking discovery at a restart, which must also work without it.
+const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Adds the members that the flags do not list. `register` enters this member under a token, and returns all that are there. `size`
+/// reads how many there should be.
 pub async fn complete(
     listed: MemberList,
     settings: &Settings,
     role: Role,
     folder: &Folder,
     register: impl AsyncFnOnce(&str, &(String, Url)) -> Result<Vec<(String, Url)>>,
+    size: impl AsyncFnOnce(&str) -> Result<usize>,
 ) -> Result<MemberList> {
     let source = Source::of(settings)?;
     // Before others hear of a name: it is for ever.
     folder.admit(meeting::claim(role, settings, None))?;
+    if folder.identity().is_some() && folder.roster()?.as_ref().is_some_and(began_alone) {
+        let expected = async {
+            match source {
+                Source::Flags => Ok(1),
+                Source::Registry { token } => size(token).await,
+                Source::Records { domain, service } => {
+                    let name = records::name(domain, service, listed.me().1.has_tls());
+                    Ok(BTreeSet::from_iter(Resolver::of_machine()?.services(&name).await?).len())
+                }
+            }
+        };
+        match tokio::time::timeout(SIZE_TIMEOUT, expected).await {
+            Ok(Ok(count @ 2..)) => return Err(MembershipError::BeganAlone(count).into()),
+            Ok(Ok(_)) => {}
+            _ => warn!("discovery does not say how many members it expects; this one continues as a cluster of one"),
+        }
+    }
     let all = match source {
         _ if folder.identity().is_some() => recall(listed, settings, source, folder.roster()?).await,
         Source::Flags => listed,
@@ -66,9 +89,6 @@ async fn recall(listed: MemberList, settings: &Settings, source: Source<'_>, ros
     let (name, own) = listed.me().clone();
     if listed.token != settings.initial_cluster_token {
         info!("the cluster keeps the token in the data folder; --initial-cluster-token counts only for an empty one");
-    }
-    if !settings.initial_advertise_peer_urls.contains(&own) {
-        info!(url = %own, "the member announces this address; --initial-advertise-peer-urls sets another one");
     }
     if source != Source::Flags {
         info!("the data folder says who the members of the cluster are; flags for discovery are passed over");
@@ -123,17 +143,6 @@ async fn look_up(listed: &MemberList, resolver: &Resolver, domain: &str, service
     let own = records::own_url(&name, own, &addresses(own).await, &hosts)?;
     let urls: Vec<Url> = hosts.into_iter().map(|host| host.url).collect();
     Ok(listed.at_hosts(&own, &urls))
-}
-
-/// What the host of `url` stands for; nothing if nobody knows.
-async fn addresses(url: &Url) -> Vec<SocketAddr> {
-    match braid_world::world::look_up(&url.addr).await {
-        Ok(addresses) => addresses,
-        Err(error) => {
-            warn!(%url, %error, "the host cannot be looked up");
-            Vec::new()
-        }
-    }
 }
 
 #[cfg(test)]

@@ -30,8 +30,8 @@ use super::identify::{self, IdentityService};
 use crate::Settings;
 use crate::cluster::admission::{JoinError, Next, Reply, cluster_of_caller, is_duplicate, judge, majority_is_foreign};
 use crate::cluster::names::{NameLookup, names};
-use crate::cluster::roster::Roster;
-use crate::cluster::{Member, MemberList, Membership};
+use crate::cluster::roster::{AddressUpdate, Roster};
+use crate::cluster::{Member, MemberList, Membership, restart};
 use crate::folder::Folder;
 use crate::folder::identity::{Claim, Role};
 
@@ -85,8 +85,17 @@ pub async fn settle(
             let membership = Membership::new(listed, &roster)?;
             folder.admit(claim(role, settings, Some(&membership)))?;
             let current = listed.with_changes(&roster);
-            let met = meeting.ask_all(&current, SHORT_TIMEOUT).await;
-            refuse_copy(settings, listed, &membership, &met, folder.path()).await?;
+            let is_elsewhere = restart::listens_elsewhere(settings, &listed.me().1).await;
+            let met = meeting.ask_all(&current, if is_elsewhere { REPLY_TIMEOUT } else { SHORT_TIMEOUT }).await;
+            let own = restart::current_url(settings, membership.me(), updates(&membership, &met)).await;
+            let moved = listed.clone().at(own.as_ref().unwrap_or(&listed.me().1));
+            // A copy listens elsewhere too, and must not be advised to move the member.
+            refuse_copy(settings, &moved, &Membership::new(&moved, &roster)?, &met, folder.path()).await?;
+            let own = own?;
+            if !settings.initial_advertise_peer_urls.contains(&own) {
+                info!(url = %own, "the member announces this address; --initial-advertise-peer-urls sets another one");
+            }
+            meeting = Meeting::new(&moved, settings);
             match majority_is_foreign(&current, roster.cluster_id, &met) {
                 None => Found::Roster(roster),
                 Some(_) => {
@@ -112,6 +121,17 @@ pub async fn settle(
         }
     };
     write(settings, role, &meeting.listed(), folder, &roster).map(Some)
+}
+
+/// What the member list says about this member's address. The others' copies come first: it may have changed while this one was down.
+fn updates(membership: &Membership, met: &[Reply]) -> Vec<AddressUpdate> {
+    let reported = met.iter().filter_map(|met| match met {
+        Reply::Member(answer) if answer.cluster_id == membership.cluster_id.0 => {
+            AddressUpdate::of(membership.me().id, &answer.updated, membership.update.as_ref())
+        }
+        _ => None,
+    });
+    reported.chain(membership.update.clone()).collect()
 }
 
 /// Refuses a folder if another process answers as its member, at the address in the folder, or one that the others have. Two
@@ -426,6 +446,7 @@ fn introduction(listed: &MemberList, roster: Option<&Roster>, begins: bool) -> M
         begins,
         has_changed: roster.is_some_and(|roster| roster.has_changed),
         is_founded: roster.is_some_and(|roster| roster.is_founded),
+        updated: Vec::new(),
     }
 }
 

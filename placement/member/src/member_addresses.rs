@@ -112,6 +112,14 @@ impl Directory {
         let mut known: BTreeMap<u64, (Member, AbortHandle)> = BTreeMap::new();
         loop {
             let now = self.membership.borrow().after(&roll.borrow_and_update());
+            if let Some(update) = now.update.as_ref().filter(|update| update.moves(&now.me().url)) {
+                warn!(
+                    announced = now.me().url.addr,
+                    listed = update.addr,
+                    "the member list has a new address for this member: restart it there, and update or remove \
+                     --initial-advertise-peer-urls"
+                );
+            }
             known.retain(|id, (member, tracker)| {
                 let stays = now.others().any(|other| other.id == *id && other.url == member.url);
                 if !stays {
@@ -154,6 +162,8 @@ impl Directory {
         };
         let mut members: Vec<ClusterMember> = membership.members.iter().map(member).collect();
         members.extend(self.expected());
+        let mut updated = self.roll.borrow().members.clone();
+        updated.retain(|member| !member.peer_urls_before.is_empty());
         MeetResponse {
             name: membership.me().name.clone(),
             token: membership.token.clone(),
@@ -162,6 +172,7 @@ impl Directory {
             begins: self.begins,
             has_changed: membership.has_changed,
             is_founded: (self.is_founded)(),
+            updated,
         }
     }
 

@@ -122,8 +122,10 @@ impl Acceptor {
                 None
             }
             Err(why) => {
-                if matches!(why, NotAccepted::Crowded) {
-                    (self.when_full)();
+                match &why {
+                    NotAccepted::Crowded => (self.when_full)(),
+                    NotAccepted::Refused(why) => self.credentials.record_refusal(&from, why),
+                    _ => {}
                 }
                 tracing::warn!(from, %why, "a connection was refused");
                 None

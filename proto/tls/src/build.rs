@@ -86,6 +86,7 @@ pub fn build(settings: &Settings, contents: &Contents, now: i64) -> Result<Built
     let trust = Trust { settings, provider: &provider, own, trusted, now, revoked: Arc::clone(&revoked), allowed };
 
     let server = me.map(|me| trust.server(me)).transpose()?;
+    let trust = if in_force.lists.is_unconfirmed { Trust { allowed: Allowed::default(), ..trust } } else { trust };
     let client = trust.client(dials_as)?;
     Ok(Built { server, client, loaded, shown, in_force: Arc::new(in_force), revoked, since: now, until })
 }
@@ -104,7 +105,9 @@ fn lists(settings: &Settings, contents: &Contents) -> Result<(InForce, Revoked),
         Some(file) => LoadError::List { file: file.clone(), why },
         None => LoadError::InheritedList { why },
     })?;
-    let lists = Lists { allowed: allowed.clone(), revoked: lists.iter().map(|der| der.to_vec()).collect() };
+    let is_unconfirmed = inherited.is_unconfirmed && settings.allowed.is_empty();
+    let lists =
+        Lists { allowed: allowed.clone(), revoked: lists.iter().map(|der| der.to_vec()).collect(), is_unconfirmed };
     let mut digest = DefaultHasher::new();
     lists.revoked.hash(&mut digest);
     Ok((InForce { lists, revoked_digest: digest.finish().max(1) }, revoked))

@@ -99,7 +99,8 @@ pub fn of_certificate(error: &CertificateError) -> String {
         }
         CertificateError::ApplicationVerificationFailure => {
             "has none of the names that are allowed here (--peer-cert-allowed-cn, --peer-cert-allowed-hostname, \
-             --client-cert-allowed-cn, --client-cert-allowed-hostname)"
+             --client-cert-allowed-cn, --client-cert-allowed-hostname; without these flags, a list that was inherited \
+             from the members or is saved in the file `guards` of the data directory)"
                 .to_owned()
         }
         other => format!("cannot be used: {other}"),

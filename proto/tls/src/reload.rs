@@ -9,6 +9,7 @@
 //! Where the settings have no list of names or of revoked certificates, [`Credentials::inherit`] supplies that of another process.
 
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use arc_swap::ArcSwap;
@@ -24,6 +25,8 @@ use crate::settings::{File, Identity, Lists, Settings};
 
 /// A certificate that braid has made itself is replaced this long before it expires.
 const RENEWED_BEFORE_SECONDS: i64 = 86_400;
+/// How long a refused handshake is reported. gRPC clients wait up to two minutes before they try again.
+const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(180);
 /// Maximum size of a file. Thousands of certificates fit.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
@@ -173,6 +176,8 @@ pub struct Credentials {
     settings: Settings,
     built: ArcSwap<Built>,
     seen: Mutex<(Contents, Option<Trouble>)>,
+    /// When the last incoming handshake was refused, with the caller and the reason.
+    refusal: Mutex<Option<(Instant, String)>>,
 }
 
 impl Credentials {
@@ -183,7 +188,7 @@ impl Credentials {
     pub fn load(settings: Settings) -> Result<Self, LoadError> {
         let contents = Contents::read(&settings, None)?;
         let built = ArcSwap::from_pointee(build(&settings, &contents, now())?);
-        Ok(Self { settings, built, seen: Mutex::new((contents, None)) })
+        Ok(Self { settings, built, seen: Mutex::new((contents, None)), refusal: Mutex::default() })
     }
 
     /// Reads the files again. Blocks while it reads from disk.
@@ -211,6 +216,16 @@ impl Credentials {
     /// The lists that it applies now.
     pub fn in_force(&self) -> Arc<InForce> {
         Arc::clone(&self.built.load().in_force)
+    }
+
+    /// The caller and the reason of the last refused handshake, if that was recent.
+    pub fn recent_refusal(&self) -> Option<String> {
+        let (at, refusal) = self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        (at.elapsed() < REFUSAL_REPORTED_FOR).then_some(refusal)
+    }
+
+    pub(crate) fn record_refusal(&self, from: &str, why: &str) {
+        *self.refusal.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), format!("{from}: {why}")));
     }
 
     /// Checks a certificate, and the others that were shown with it, against those lists.

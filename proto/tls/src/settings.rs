@@ -61,6 +61,8 @@ pub struct Lists {
     pub allowed: Allowed,
     /// Revocation lists, as DER.
     pub revoked: Vec<Vec<u8>>,
+    /// The names may be outdated, so they apply only to incoming connections: the process must be able to fetch newer ones.
+    pub is_unconfirmed: bool,
 }
 
 /// All TLS settings for one kind of ports and connections.

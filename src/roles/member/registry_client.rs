@@ -54,6 +54,14 @@ pub async fn meet(args: &DiscoveryArgs, token: &str, me: &(String, Url)) -> Resu
     }
 }
 
+/// The number of members that the cluster of `token` is meant to have.
+pub async fn size(args: &DiscoveryArgs, token: &str) -> Result<usize> {
+    let registry = Registry::new(token);
+    let (folder, limit) = (registry.folder(), args.discovery_request_timeout.unless_zero());
+    let (entries, _) = ask(&open(args, &folder)?, limit, async |session| read(session, &folder).await).await?;
+    Ok(registry.size(&entries)?)
+}
+
 fn open(args: &DiscoveryArgs, folder: &str) -> Result<Client> {
     let configure = |mut endpoint: Endpoint| {
         if let Some(limit) = args.discovery_dial_timeout.unless_zero() {

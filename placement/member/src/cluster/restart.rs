@@ -4,17 +4,19 @@
 //! |---|---|
 //! | Name and token | The folder. A name that belongs to another member shows that this is the wrong folder, and is refused later |
 //! | The others' addresses | `--initial-cluster`, else the folder |
-//! | Its own address | `--initial-advertise-peer-urls`, else `--initial-cluster`, else the folder |
+//! | Its own address | A flag, else the member list: the address that it last announced, or that `member update` has set since |
 //!
 //! If members have never changed, a stranger in `--initial-cluster` is refused later too. Otherwise servers that have each begun alone,
 //! and are then listed together, would serve as several clusters that look like one.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use braid_proto::url::Url;
+use futures::future::join_all;
+use tracing::warn;
 
-use super::roster::{KnownMember, Roster};
-use super::{MemberList, advertised, dialled, entries};
+use super::roster::{AddressUpdate, KnownMember, Roster};
+use super::{Member, MemberList, MembershipError, advertised, dialled, entries};
 use crate::Settings;
 
 /// Gives `settings` the name and the roster of their folder, unless they are meant for another member.
@@ -32,7 +34,7 @@ pub fn continue_as(settings: &mut Settings, name: &str, roster: Roster) {
         }
         // These flags describe another cluster.
         let is_known = |(name, url): &(String, Url)| is_member(name) || roster.members.iter().any(|it| it.url == *url);
-        if entries.len() > 1 && !entries.iter().any(is_known) {
+        if entries.len() > 1 && !entries.iter().any(is_known) || uses_discovery(settings) && began_alone(&roster) {
             return;
         }
         // Its entry is under the name that is ignored.
@@ -41,6 +43,68 @@ pub fn continue_as(settings: &mut Settings, name: &str, roster: Roster) {
         settings.ignored_name = Some(std::mem::replace(&mut settings.name, name.to_owned()));
     }
     settings.roster = Some(roster);
+}
+
+/// Whether the cluster has never had another member.
+pub(crate) fn began_alone(roster: &Roster) -> bool {
+    roster.members.len() == 1 && !roster.has_changed
+}
+
+fn uses_discovery(settings: &Settings) -> bool {
+    settings.has_discovery_endpoints || settings.discovery_srv.is_some()
+}
+
+/// The address that `me` announces, once the `updates` of the member list are known.
+///
+/// An update applies unless the member does not listen there yet. It overrides an entry of `--initial-cluster` that it has replaced,
+/// because that flag is never edited for etcd. It overrides `--initial-advertise-peer-urls` only if the member has also left that address.
+pub(crate) async fn current_url(
+    settings: &Settings,
+    me: &Member,
+    updates: Vec<AddressUpdate>,
+) -> Result<Url, MembershipError> {
+    let is_given = advertised(settings, &entries(settings)?)?.is_some_and(|given| given == me.url);
+    let is_elsewhere = listens_elsewhere(settings, &me.url).await;
+    if settings.initial_advertise_peer_urls.contains(&me.url) && !is_elsewhere {
+        return Ok(me.url.clone());
+    }
+    for AddressUpdate { addr, replaced } in updates {
+        let url = Url { addr, ..me.url.clone() };
+        let applies =
+            if is_given { replaced.contains(&me.url.addr) } else { is_elsewhere || replaced.contains(&me.last.addr) };
+        if applies && !url.is_wildcard() && !listens_elsewhere(settings, &url).await {
+            return Ok(url);
+        }
+    }
+    // With a flag, something may forward the address.
+    if is_elsewhere && !is_given && !uses_discovery(settings) {
+        return Err(MembershipError::ListensElsewhere {
+            known: me.url.clone(),
+            listens: settings.listen_peer_urls[0].clone(),
+        });
+    }
+    Ok(me.url.clone())
+}
+
+/// Like [`has_left`], but accepts two spellings of one address.
+pub(crate) async fn listens_elsewhere(settings: &Settings, url: &Url) -> bool {
+    if !has_left(url, &settings.listen_peer_urls) {
+        return false;
+    }
+    let there = addresses(url).await;
+    let here = join_all(settings.listen_peer_urls.iter().map(addresses)).await;
+    !here.iter().flatten().any(|address| there.contains(address))
+}
+
+/// What the host of `url` stands for; nothing if nobody knows.
+pub(crate) async fn addresses(url: &Url) -> Vec<SocketAddr> {
+    match braid_world::world::look_up(&url.addr).await {
+        Ok(addresses) => addresses,
+        Err(error) => {
+            warn!(%url, %error, "the host cannot be looked up");
+            Vec::new()
+        }
+    }
 }
 
 /// The members of `roster`, where the flags have them: this one at `given`, the others at their `entries`.
@@ -72,11 +136,11 @@ pub(super) fn members(
     MemberList { token: roster.token.clone(), members, are_first: !roster.has_changed, me }
 }
 
-/// The address that the member announces, which was `saved` the last time.
+/// The address of the member by its flags, which was `saved` the last time. [`current_url`] has the last word.
 fn own_url(settings: &Settings, given: Option<Url>, saved: Url, others: &[(String, Url)]) -> Url {
     let listens = &settings.listen_peer_urls;
-    // Such a member may never have had a flag for its address.
-    let begins_unlisted = others.is_empty() || settings.has_discovery_endpoints || settings.discovery_srv.is_some();
+    // Such a member may never have had a flag for its address, or has no cluster in which to update it.
+    let begins_unlisted = others.is_empty() || uses_discovery(settings) || settings.force_new_cluster;
     let wanted = match given.filter(|url| !url.is_wildcard()) {
         Some(given) => given,
         None if begins_unlisted && has_left(&saved, listens) => dialled(&listens[0]),
@@ -87,14 +151,16 @@ fn own_url(settings: &Settings, given: Option<Url>, saved: Url, others: &[(Strin
     if is_cut_off && !is_loopback(&saved) { saved } else { wanted }
 }
 
-/// Whether the addresses at which a member `listens` show that it is no longer at `saved`. A host name may lead to any of them.
+/// Whether the addresses at which a member `listens` show that it is no longer at `saved`. A host name may lead to any IP address.
 fn has_left(saved: &Url, listens: &[Url]) -> bool {
     let port = |url: &Url| url.addr[url.host().len()..].to_owned();
     let serves = |url: &Url| {
-        let has_host = url.is_wildcard() || url.host() == saved.host() || is_loopback(url) && is_loopback(saved);
+        let is_alias = is_loopback(url) && is_loopback(saved) && (ip(url).is_none() || ip(saved).is_none());
+        let has_host = url.is_wildcard() || url.host() == saved.host() || is_alias;
         has_host && port(url) == port(saved)
     };
-    let is_replaced = is_loopback(saved) || ip(saved).is_some() && !is_loopback(&dialled(&listens[0]));
+    let is_comparable = ip(saved).is_some() || listens.iter().all(|url| ip(url).is_none());
+    let is_replaced = is_loopback(saved) || is_comparable && !is_loopback(&dialled(&listens[0]));
     is_replaced && !listens.iter().any(serves)
 }
 
@@ -183,6 +249,8 @@ mod tests {
             ("localhost:1", "127.0.0.1:1", "localhost:1"),
             ("10.0.0.1:1", "10.0.0.2:1", "10.0.0.2:1"),
             ("localhost:1", "10.0.0.1:1", "10.0.0.1:1"),
+            ("old.db:1", "new.db:1", "new.db:1"),
+            ("127.0.0.1:1", "127.0.0.2:1", "127.0.0.2:1"),
             ("localhost:1", "0.0.0.0:2", "localhost:2"),
         ] {
             let listed =
@@ -212,5 +280,45 @@ mod tests {
         assert!(refused.contains("of n1, but --initial-cluster has n1, n2, n3"), "{refused}");
         let shrunk = Roster { has_changed: true, ..alone };
         assert_eq!(restarted(&shrunk, &format!("--initial-cluster {THREE}")).members.len(), 1, "they have left");
+    }
+
+    #[test]
+    fn a_member_that_began_alone_gets_no_new_name_for_discovery() {
+        for flags in ["--discovery-srv x", "--discovery-endpoints http://a:1 --discovery-token t"] {
+            for (members, expect) in [("n1=http://10.0.0.1:1", "other"), (THREE, "n1")] {
+                let mut settings = Settings::of_flags(&format!("--name other {flags}"));
+                continue_as(&mut settings, "n1", folder(members));
+                assert_eq!(settings.name, expect, "{flags} with a folder of {members}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn the_address_comes_from_a_flag_or_else_from_the_member_list() {
+        let (old, new, third, any) = ("10.0.0.1:1", "10.0.0.8:1", "10.0.0.9:1", "0.0.0.0:1");
+        let (stale, flag) =
+            (format!("--initial-cluster {THREE}"), format!("--initial-advertise-peer-urls http://{old}"));
+        for (saved, is_updated, listens, flags, expect) in [
+            (old, true, new, "", Some(new)),
+            (old, true, any, "", Some(new)),
+            (old, true, old, "", Some(old)),
+            (old, true, any, &stale, Some(new)),
+            (new, true, any, &stale, Some(new)),
+            (old, true, any, &flag, Some(old)),
+            (old, true, new, &flag, Some(new)),
+            (new, true, any, &stale.replace(old, third), Some(third)),
+            (third, true, any, "", Some(third)),
+            (old, false, new, &flag, Some(old)),
+            (old, false, new, "", None),
+            (old, true, third, "", None),
+        ] {
+            let roster = folder(&THREE.replace(old, saved));
+            let mut settings = Settings::of_flags(&format!("--name n1 --listen-peer-urls http://{listens} {flags}"));
+            continue_as(&mut settings, "n1", roster.clone());
+            let membership = Membership::new(&MemberList::of(&settings).unwrap(), &roster).unwrap();
+            let update = is_updated.then(|| AddressUpdate { addr: new.to_owned(), replaced: [old.to_owned()].into() });
+            let url = current_url(&settings, membership.me(), Vec::from_iter(update)).await;
+            assert_eq!(url.ok().map(|url| url.addr).as_deref(), expect, "{saved}, {is_updated}, {listens}, {flags}");
+        }
     }
 }

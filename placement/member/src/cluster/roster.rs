@@ -1,7 +1,9 @@
 //! Who the members of a cluster are: what folders remember, and what members tell those whose folder is new.
 
+use std::collections::BTreeSet;
+
 use braid_proto::id::ClusterId;
-use braid_proto::pb::{ClusterMember, MeetResponse};
+use braid_proto::pb::{ClusterMember, MeetResponse, RollMember};
 use braid_proto::url::Url;
 
 use super::Names;
@@ -21,6 +23,33 @@ pub struct Roster {
     /// Placement's group existed when this folder learned the cluster's id. Saved with the id, or new folders could pass that on to each
     /// other and create a second group under it.
     pub is_founded: bool,
+    /// What `member update` has done to this member's address, as far as it knows.
+    pub update: Option<AddressUpdate>,
+}
+
+/// A member's address in the member list, after `member update`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressUpdate {
+    /// `host:port`.
+    pub addr: String,
+    /// The addresses that this update and earlier ones have replaced. The member's flags may still have any of them.
+    pub replaced: BTreeSet<String>,
+}
+
+impl AddressUpdate {
+    /// The update of member `id` among `members`, if there is one.
+    pub fn of(id: u64, members: &[RollMember], earlier: Option<&Self>) -> Option<Self> {
+        let member = members.iter().find(|member| member.id == id)?;
+        let addr = |urls: &[String]| Some(urls.first()?.parse::<Url>().ok()?.addr);
+        let mut replaced = earlier.map(|earlier| earlier.replaced.clone()).unwrap_or_default();
+        replaced.insert(addr(&member.peer_urls_before)?);
+        Some(Self { addr: addr(&member.peer_urls)?, replaced })
+    }
+
+    /// Whether it moves a member that is at `url`.
+    pub fn moves(&self, url: &Url) -> bool {
+        self.addr != url.addr && self.replaced.contains(&url.addr)
+    }
 }
 
 /// A member as others know it.
@@ -46,7 +75,15 @@ impl Roster {
         members.sort_by(|one, other| one.name.cmp(&other.name));
         let cluster_id = ClusterId(answer.cluster_id);
         let (token, has_changed, is_founded) = (answer.token.clone(), answer.has_changed, answer.is_founded);
-        cluster_id.is_valid().then_some(Self { cluster_id, token, members, has_changed, is_first: false, is_founded })
+        cluster_id.is_valid().then_some(Self {
+            cluster_id,
+            token,
+            members,
+            has_changed,
+            is_first: false,
+            is_founded,
+            update: None,
+        })
     }
 
     /// The same with one member elsewhere.

@@ -158,7 +158,7 @@ impl Registry {
     }
 
     /// How many members the cluster has.
-    fn size(&self, entries: &[Entry]) -> Result<usize, RegistryError> {
+    pub fn size(&self, entries: &[Entry]) -> Result<usize, RegistryError> {
         let key = self.size_key();
         let Some(entry) = entries.iter().find(|entry| entry.key == key) else {
             return Err(RegistryError::NoSize { token: self.token.clone(), key });

@@ -1,4 +1,4 @@
-//! The file with the guards of a process, so that it has them after a restart without their flags, and while no member answers.
+//! The file with the inherited guards of a process, so that it has them after a restart, also while no member answers.
 
 use std::path::Path;
 use std::{fs, io};

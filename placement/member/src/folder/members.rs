@@ -4,6 +4,7 @@
 //! Written before `identity.toml` says that the folder belongs to the cluster, and anew whenever a member is found
 //! elsewhere.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 
 use super::identity::{Hex, IdentityError, one_line};
 use super::write_retry::WriteRetry;
-use crate::cluster::roster::{KnownMember, Roster};
+use crate::cluster::roster::{AddressUpdate, KnownMember, Roster};
 
 /// The file's name.
 pub const MEMBERS_FILE: &str = "members.toml";
@@ -37,6 +38,11 @@ struct Stored {
     has_changed: bool,
     #[serde(default)]
     is_founded: bool,
+    /// See [`AddressUpdate`]. Older versions ignore both keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    updated_address: Option<String>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    replaced_addresses: BTreeSet<String>,
     members: Vec<StoredMember>,
 }
 
@@ -69,7 +75,16 @@ fn parse(text: &str) -> Result<Roster, String> {
     };
     let members = stored.members.into_iter().map(known).collect::<Result<_, _>>()?;
     let (cluster_id, has_changed) = (ClusterId(stored.cluster_id.0), stored.has_changed);
-    Ok(Roster { cluster_id, token: stored.token, members, has_changed, is_first: false, is_founded: stored.is_founded })
+    let update = stored.updated_address.map(|addr| AddressUpdate { addr, replaced: stored.replaced_addresses });
+    Ok(Roster {
+        cluster_id,
+        token: stored.token,
+        members,
+        has_changed,
+        is_first: false,
+        is_founded: stored.is_founded,
+        update,
+    })
 }
 
 /// Writes it into `folder`, so that after a crash the folder has the old file or the new one.
@@ -81,7 +96,16 @@ pub fn write(folder: &Path, roster: &Roster) -> io::Result<()> {
     };
     let members = roster.members.iter().map(stored).collect();
     let (cluster_id, token) = (Hex(roster.cluster_id.0), roster.token.clone());
-    let stored = Stored { cluster_id, token, has_changed: roster.has_changed, is_founded: roster.is_founded, members };
+    let (updated_address, replaced) = roster.update.clone().map(|update| (update.addr, update.replaced)).unzip();
+    let stored = Stored {
+        cluster_id,
+        token,
+        has_changed: roster.has_changed,
+        is_founded: roster.is_founded,
+        updated_address,
+        replaced_addresses: replaced.unwrap_or_default(),
+        members,
+    };
     let text = toml::to_string(&stored).map_err(io::Error::other)?;
     durable::replace(folder, MEMBERS_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
 }
@@ -135,6 +159,7 @@ mod tests {
             has_changed: true,
             is_first: false,
             is_founded: true,
+            update: Some(AddressUpdate { addr: "b:1".to_owned(), replaced: ["a:1".to_owned()].into() }),
         }
     }
 

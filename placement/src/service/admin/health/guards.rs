@@ -1,8 +1,8 @@
-//! Processes that accept certificates which a member refuses, because they lack one of its lists and could not inherit it.
+//! Lists of allowed names and of revoked certificates that are missing, differ, have no flag or can be bypassed, and refused handshakes.
 //!
 //! Stores and proxies report what they lack in their heartbeats. Members are asked, and so are stores before 0.3.0.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use braid_common::guards;
 use braid_common::pool::Peer;
@@ -12,7 +12,7 @@ use braid_proto::pb::{Guard, Guards, MemberState};
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 
-use super::{Findings, Kind, Scene};
+use super::{Findings, Kind, Rank, Scene};
 use crate::leader::Shared;
 
 /// How many processes are asked at a time.
@@ -53,55 +53,127 @@ async fn ask_one(address: String) -> Option<(String, Guards)> {
     Some((address, guards))
 }
 
+/// A process that responds.
+struct Process<'a> {
+    who: String,
+    /// `None`: it does not say.
+    guards: Option<&'a Guards>,
+    is_proxy: bool,
+}
+
+/// A guard, and the name of the member that has it.
+type MemberGuard<'a> = (&'a Guard, &'a str);
+
 pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    // One guard of each kind, with the name of a member that has it.
-    let mut expected = BTreeMap::new();
+    let mut lists = Vec::new();
     for member in scene.members {
-        for guard in scene.guards.get(&member.peer_addr).into_iter().flat_map(|guards| &guards.lists) {
-            expected.entry(guard.kind).or_insert((guard, member.name.as_str()));
+        let guards = scene.guards.get(&member.peer_addr).into_iter().flat_map(|guards| &guards.lists);
+        lists.extend(guards.map(|guard| (guard, member.name.as_str())));
+    }
+    // The first of each kind is the reference for the others, so flags come first.
+    lists.sort_by_key(|(guard, _)| (guard.kind, guard.is_inherited));
+    compare_members(&lists, found);
+
+    let (presence, stores) = (&scene.memory.presence, scene.shared.stores());
+    for store in stores.iter().filter(|store| presence.speaks(StoreId(store.id), scene.now)) {
+        // Without a certificate it has no TLS, which members accept only while they accept everybody.
+        let Some(told) = presence.certificate(StoreId(store.id)) else { continue };
+        let guards = scene.guards.get(&store.peer_addr).or(told.guards.as_ref());
+        judge(&Process { who: scene.name(StoreId(store.id)), guards, is_proxy: false }, &lists, found);
+    }
+    for member in scene.members.iter().filter(|member| member.silent.is_empty()) {
+        if stores.iter().all(|store| store.peer_addr != member.peer_addr) {
+            let (who, guards) = (format!("placement member {}", member.name), scene.guards.get(&member.peer_addr));
+            judge(&Process { who, guards, is_proxy: false }, &lists, found);
         }
     }
-    let (presence, stores) = (&scene.memory.presence, scene.shared.stores());
-    for (guard, owner) in expected.into_values() {
-        let mut check = |who: String, has: Option<&Guards>| {
-            if let Some(text) = judge(&who, has, guard, owner) {
-                found.error(Kind::CertificateList, text);
-            }
-        };
-        for store in stores.iter().filter(|store| presence.speaks(StoreId(store.id), scene.now)) {
-            // Without a certificate it has no TLS, which members accept only while they accept everybody.
-            let Some(told) = presence.certificate(StoreId(store.id)) else { continue };
-            check(scene.name(StoreId(store.id)), scene.guards.get(&store.peer_addr).or(told.guards.as_ref()));
+    for proxy in presence.proxies(scene.now).into_iter().filter(|proxy| proxy.member.peer_urls.is_empty()) {
+        let guards = proxy.certificate.as_ref().and_then(|told| told.guards.as_ref());
+        if guards.is_some() || proxy.member.client_urls.iter().any(|url| url.starts_with("https://")) {
+            judge(&Process { who: format!("proxy {}", proxy.member.name), guards, is_proxy: true }, &lists, found);
         }
-        for member in scene.members.iter().filter(|member| member.silent.is_empty()) {
-            if stores.iter().all(|store| store.peer_addr != member.peer_addr) {
-                check(format!("placement member {}", member.name), scene.guards.get(&member.peer_addr));
+    }
+}
+
+fn by_kind<'a>(lists: &'a [MemberGuard<'a>]) -> impl Iterator<Item = &'a [MemberGuard<'a>]> {
+    lists.chunk_by(|(one, _), (other, _)| one.kind == other.kind)
+}
+
+fn compare_members(lists: &[MemberGuard<'_>], found: &mut Findings) {
+    for same_kind in by_kind(lists) {
+        let (first, owner) = same_kind[0];
+        for (guard, name) in same_kind {
+            if guard.is_inherited {
+                report_saved(name, guard, found);
             }
-        }
-        for proxy in presence.proxies(scene.now).into_iter().filter(|proxy| proxy.member.peer_urls.is_empty()) {
-            let has = proxy.certificate.as_ref().and_then(|told| told.guards.as_ref());
-            // One before 0.3.0 cannot be asked, because it has no cluster port. So only its client port is in doubt.
-            let has_tls = proxy.member.client_urls.iter().any(|url| url.starts_with("https://"));
-            if has.is_some() || guard.is_for_clients() && has_tls {
-                check(format!("proxy {}", proxy.member.name), has);
+            if differ(first, guard) {
+                // Flags may allow different names on purpose. Any other difference is an outdated list.
+                let rank = if guard.has_names() && !guard.is_inherited { Rank::Notice } else { Rank::Warning };
+                let text = format!(
+                    "{owner} and {name} have different lists for {}, so one may accept a certificate that the other \
+                     refuses: give them the same",
+                    guard.flag()
+                );
+                found.add(Kind::CertificateListsDiffer, rank, text);
             }
         }
     }
 }
 
-/// What is wrong if `who` has these guards (`None`: it does not say), and the member `owner` has `guard`.
-fn judge(who: &str, has: Option<&Guards>, guard: &Guard, owner: &str) -> Option<String> {
-    let flag = guard.flag();
-    let authorities = if guard.is_for_clients() { "--trusted-ca-file" } else { "--peer-trusted-ca-file" };
-    match has {
-        Some(has) if has.lacking.contains(&guard.kind) => Some(format!(
-            "{who} accepts certificates that {owner} refuses by {flag}: restart it with that flag and {authorities}"
-        )),
-        Some(_) => None,
-        None => Some(format!(
-            "{who} may accept certificates that {owner} refuses by {flag}, because it does not say whether it has that \
-             flag: upgrade it if it runs an older version, or else ask again"
-        )),
+fn differ(one: &Guard, other: &Guard) -> bool {
+    let names = |guard: &Guard| [&guard.common_names, &guard.hosts].map(|names| BTreeSet::from_iter(names.clone()));
+    names(one) != names(other) || one.digest != other.digest && one.digest != 0 && other.digest != 0
+}
+
+fn report_saved(who: &str, guard: &Guard, found: &mut Findings) {
+    let text = format!(
+        "{who} has no {}, and applies the list that is saved in the file `guards` of its data directory: restart it \
+         with that flag to replace the list",
+        guard.flag()
+    );
+    found.add(Kind::CertificateListSaved, Rank::Notice, text);
+}
+
+/// Checks one process against the `lists` of the members.
+fn judge(Process { who, guards, is_proxy }: &Process<'_>, lists: &[MemberGuard<'_>], found: &mut Findings) {
+    for (guard, owner) in by_kind(lists).filter_map(|lists| lists.iter().find(|(guard, _)| !guard.allows_all())) {
+        let flag = guard.flag();
+        let authorities = if guard.is_for_clients() { "--trusted-ca-file" } else { "--peer-trusted-ca-file" };
+        match guards {
+            Some(guards) if guards.lacking.contains(&guard.kind) => {
+                let text = format!(
+                    "{who} accepts certificates that {owner} refuses by {flag}: restart it with that flag and \
+                     {authorities}"
+                );
+                found.error(Kind::CertificateList, text);
+            }
+            // A proxy has no peer port, so only its client port is in doubt.
+            None if !is_proxy || guard.is_for_clients() => {
+                let text = format!(
+                    "{who} may accept certificates that {owner} refuses by {flag}, because it does not say whether it \
+                     has that flag: upgrade it if it runs an older version, or else ask again"
+                );
+                found.add(Kind::CertificateList, Rank::Notice, text);
+            }
+            _ => {}
+        }
+    }
+    let Some(guards) = guards else { return };
+    for guard in guards.lists.iter().filter(|guard| guard.is_inherited && !is_proxy) {
+        if lists.iter().all(|(listed, _)| listed.kind != guard.kind) {
+            report_saved(who, guard, found);
+        }
+    }
+    if guards.is_tls_optional {
+        let text = format!(
+            "{who} has --peer-tls-optional, so it accepts peers without TLS or a certificate: restart it without that \
+             flag once all processes use https://"
+        );
+        found.warning(Kind::TlsOptional, text);
+    }
+    for refusal in &guards.refusals {
+        let text = format!("{who} has recently refused a TLS handshake at its {refusal}");
+        found.add(Kind::HandshakeRefused, Rank::Notice, text);
     }
 }
 
@@ -111,14 +183,57 @@ mod tests {
 
     use super::*;
 
+    fn names(names: &str) -> Guard {
+        Guard { common_names: names.split(',').map(str::to_owned).collect(), ..Guard::default() }
+    }
+
+    fn saved(guard: Guard) -> Guard {
+        Guard { is_inherited: true, ..guard }
+    }
+
+    fn revoked(digest: u64) -> Guard {
+        Guard { kind: GuardKind::PeerRevoked.into(), digest, ..Guard::default() }
+    }
+
+    fn findings(check: impl FnOnce(&mut Findings)) -> Vec<(Kind, Rank)> {
+        let mut found = Findings::default();
+        check(&mut found);
+        found.0.into_iter().map(|(kind, rank, _)| (kind, rank)).collect()
+    }
+
     #[test]
-    fn a_process_that_lacks_a_guard_or_does_not_say_is_named_with_the_flag() {
-        let guard = Guard { kind: GuardKind::PeerRevoked.into(), ..Guard::default() };
-        let lacking = |kind: GuardKind| Guards { lists: Vec::new(), lacking: vec![kind.into()] };
-        let judged = |has: Option<&Guards>| judge("disk4 (s4)", has, &guard, "n1").unwrap_or_default();
-        let open = judged(Some(&lacking(GuardKind::PeerRevoked)));
-        assert!(open.starts_with("disk4 (s4) accepts certificates that n1 refuses by --peer-crl-file: "), "{open}");
-        assert!(judged(None).starts_with("disk4 (s4) may accept certificates that n1 refuses by --peer-crl-file, "));
-        assert_eq!(judged(Some(&lacking(GuardKind::PeerNames))), "");
+    fn a_process_is_checked_against_the_lists_of_the_members() {
+        let lacking = |kind: GuardKind| Some(Guards { lacking: vec![kind.into()], ..Guards::default() });
+        let inherited = Some(Guards { lists: vec![saved(names("a"))], ..Guards::default() });
+        let optional = Some(Guards { is_tls_optional: true, ..Guards::default() });
+        for (guards, list, expect) in [
+            (lacking(GuardKind::PeerRevoked), revoked(1), Some((Kind::CertificateList, Rank::Error))),
+            (lacking(GuardKind::PeerNames), revoked(1), None),
+            (lacking(GuardKind::PeerNames), names("*"), None),
+            (None, revoked(1), Some((Kind::CertificateList, Rank::Notice))),
+            (inherited.clone(), names("a"), None),
+            (inherited, revoked(1), Some((Kind::CertificateListSaved, Rank::Notice))),
+            (optional, names("a"), Some((Kind::TlsOptional, Rank::Warning))),
+        ] {
+            let process = Process { who: "disk4".to_owned(), guards: guards.as_ref(), is_proxy: false };
+            let found = findings(|found| judge(&process, &[(&list, "n1")], found));
+            assert_eq!(found, expect.as_slice(), "{guards:?} and {list:?}");
+        }
+    }
+
+    #[test]
+    fn members_with_different_or_saved_lists_are_reported() {
+        let (is_saved, differs) = ((Kind::CertificateListSaved, Rank::Notice), Kind::CertificateListsDiffer);
+        for (one, other, expect) in [
+            (names("a,b"), names("b,a"), vec![]),
+            (names("a"), names("b"), vec![(differs, Rank::Notice)]),
+            (names("a"), saved(names("a")), vec![is_saved]),
+            (names("a"), saved(names("a,b")), vec![is_saved, (differs, Rank::Warning)]),
+            (revoked(1), revoked(2), vec![(differs, Rank::Warning)]),
+            (revoked(1), revoked(0), vec![]),
+        ] {
+            let found = findings(|found| compare_members(&[(&one, "n1"), (&other, "n2")], found));
+            assert_eq!(found, expect, "{one:?} and {other:?}");
+        }
     }
 }
