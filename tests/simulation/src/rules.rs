@@ -117,7 +117,7 @@ pub const RULES: [Rule; 71] = [
     rare("F4", late_shares, &["lost event"]),
     part("F5", Bug::LostEvent, &["lost event"]),
     rare("F6", late_numbers, &["lost event"]).since(3),
-    line("F7", &["header ahead"]),
+    line("F7", &["header ahead"]).since(4),
     rare("S1", cut_locks, &["lost event", "in the middle of it", NO_SUCH_KEY]).since(5),
     rare("S2", stuck, TWO_LEADERS),
     rare("S3", split_locks, &["lost event", "split transaction", NO_SUCH_KEY]).since(4),
