@@ -7,6 +7,7 @@
 use braid_proto::pb::{Peer as PeerMeta, Region};
 
 use super::Peer;
+use crate::force::has_leapt;
 
 /// How many peers outside of its region a peer remembers, or answers, at once. Others will write again.
 const STRANGERS_MAX: usize = 16;
@@ -63,9 +64,13 @@ impl Members {
     /// raft uses another configuration from now on.
     pub fn change(&mut self, peers: &[PeerMeta], conf_ver: u64) {
         let before = std::mem::replace(&mut self.peers, peers.to_vec());
-        self.conf_ver = conf_ver;
+        let is_forced = has_leapt(std::mem::replace(&mut self.conf_ver, conf_ver), conf_ver);
         let gone = |known: &PeerMeta| !peers.iter().any(|peer| peer.id == known.id);
         self.strangers.retain(gone);
+        // A recovery may be rehearsed on a copy, which must not remove the real peers. Peers that were really lost ask when they return.
+        if is_forced {
+            return;
+        }
         self.farewells.extend(before.into_iter().filter(gone).map(|peer| (peer, FAREWELLS)));
         let excess = self.farewells.len().saturating_sub(STRANGERS_MAX);
         self.farewells.drain(..excess);
@@ -195,4 +200,19 @@ impl Peer {
 
 fn is_same(one: &PeerMeta, other: &PeerMeta) -> bool {
     one.id == other.id && one.store_id == other.store_id
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peers_that_a_recovery_removes_are_not_told_unasked() {
+        let peers = [1, 2].map(|id| PeerMeta { id, ..PeerMeta::default() });
+        for (conf_ver, are_told) in [(2, true), (1 + crate::force::LEAP, false)] {
+            let mut members = Members::new(peers.to_vec(), 1);
+            members.change(&peers[..1], conf_ver);
+            assert_eq!(members.has_farewells(), are_told);
+        }
+    }
 }
