@@ -266,7 +266,11 @@ impl Inheritance {
 fn choose(held: Option<&Guard>, offered: &[&Guard], is_complete: bool) -> Option<Guard> {
     // A member of 0.2.0 cannot send its revocation lists.
     let usable = offered.iter().copied().filter(|guard| guard.has_names() || guard.digest != 0);
-    let (saved, flagged): (Vec<&Guard>, Vec<&Guard>) = usable.partition(|guard| guard.is_inherited);
+    let (saved, mut flagged): (Vec<&Guard>, Vec<&Guard>) = usable.partition(|guard| guard.is_inherited);
+    // One member's `*` does not open a peer port that the list of another closes.
+    if !flagged.iter().all(|guard| guard.allows_all()) {
+        flagged.retain(|guard| guard.kind() != GuardKind::PeerNames || !guard.allows_all());
+    }
     let is_withdrawn = is_complete && offered.iter().all(|guard| guard.is_inherited);
     if flagged.is_empty() && held.is_some_and(|held| !held.follows_members || !is_withdrawn) {
         return held.cloned();
@@ -275,10 +279,6 @@ fn choose(held: Option<&Guard>, offered: &[&Guard], is_complete: bool) -> Option
     let first = held.filter(|held| held.digest != 0 && held.digest == first.digest).unwrap_or(first);
     let mut chosen = first.clone();
     for guard in flagged.into_iter().filter(|guard| guard.kind() == GuardKind::PeerNames) {
-        if guard.allows_all() {
-            chosen = guard.clone();
-            break;
-        }
         for (all, more) in [(&mut chosen.common_names, &guard.common_names), (&mut chosen.hosts, &guard.hosts)] {
             let new: Vec<_> = more.iter().filter(|name| !all.contains(name)).cloned().collect();
             all.extend(new);
@@ -325,8 +325,8 @@ mod tests {
     }
 
     #[test]
-    fn peer_names_are_those_that_any_member_allows() {
-        for (one, other, expect) in [("a,b", "b,c", "a,b,c"), ("*", "a", "*"), ("a", "*", "*")] {
+    fn peer_names_are_those_that_any_member_lists() {
+        for (one, other, expect) in [("a,b", "b,c", "a,b,c"), ("*", "a", "a"), ("a", "*", "a"), ("*", "*", "*")] {
             assert_eq!(choose(None, &[&flag(one), &flag(other)], false), Some(followed(expect)));
         }
     }
