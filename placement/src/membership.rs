@@ -115,6 +115,10 @@ pub async fn keep(shared: Arc<Shared>, host: Arc<Host>, gate: Arc<Gate>, group: 
         let joins = async {
             takes_part.await;
             join_anew(&shared, &host, &gate, id, &mut log).await;
+            // This member may not have applied its promotion yet.
+            if shared.taking_part(&host).is_none() {
+                tokio::time::sleep(JOIN_PAUSE).await;
+            }
         };
         tokio::select! {
             biased;
