@@ -10,8 +10,7 @@ use crate::StateMachine;
 use crate::config::HostConfig;
 use crate::error::OpenError;
 use crate::memory::MemoryDisk;
-use crate::meta::CF_HOST;
-use crate::recover::IDENT;
+use crate::meta::{CF_HOST, IDENT};
 
 /// Bytes of a file of RocksDB's messages (`LOG`), after which the next one begins.
 const MESSAGES_BYTES_MAX: usize = 16 << 20;

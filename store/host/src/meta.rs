@@ -101,6 +101,9 @@ impl Key {
     }
 }
 
+/// The file that holds [`Ident`]. Written at the first start, before any region is created.
+pub(crate) const IDENT: &str = "IDENT";
+
 /// The owner of a folder. Written once, to the file `IDENT`, when the folder is new.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Ident {

@@ -29,7 +29,7 @@ use crate::log::{EngineLog, LogOp, LogStore, LogWrite, Unopened};
 use crate::memory::MemoryDisk;
 use crate::merge::Frozen;
 use crate::meta::{
-    ApplyState, CF_HOST, FORMAT, Found, INCARNATION_LEAP, Ident, Key, PeerState, RaftState, RegionState,
+    ApplyState, CF_HOST, FORMAT, Found, IDENT, INCARNATION_LEAP, Ident, Key, PeerState, RaftState, RegionState,
 };
 use crate::snapshot::{replace_data, write_normal};
 use crate::{StateMachine, damage};
@@ -40,9 +40,7 @@ mod stopped;
 use checks::{Checks, read};
 pub use stopped::StoppedFolder;
 
-/// Says whose folder it is. Written at the first start, before any region is created.
-pub(crate) const IDENT: &str = "IDENT";
-/// Its name while it is being written. It is renamed then, so it never exists in a folder that has had regions.
+/// The name of [`IDENT`] while it is being written. It is renamed then, so it never exists in a folder that has had regions.
 const IDENT_NEW: &str = "IDENT.new";
 
 /// Whether a host has been opened in `dir`, or is about to be. If a host had replicas there before and this is false, it must not use its

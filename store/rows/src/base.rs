@@ -23,6 +23,10 @@ pub(crate) struct Files {
 }
 
 impl Files {
+    pub fn sync(&self) -> Result<(), Error> {
+        crate::lengths::sync(&self.db, &self.recorded)
+    }
+
     pub fn family(&self, family: usize) -> &rocksdb::ColumnFamily {
         self.db.cf_handle(&self.names[family]).expect("opened with the database")
     }

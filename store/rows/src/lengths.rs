@@ -10,8 +10,8 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use crc32c::crc32c;
+use parking_lot::Mutex;
 
-use crate::base::Files;
 use crate::{DB, Error, Options};
 
 const FILE: &str = "LENGTHS";
@@ -114,28 +114,26 @@ impl DB {
     }
 }
 
-impl Files {
-    /// Syncs the write-ahead logs, and records their lengths and that of the manifest.
-    pub fn sync(&self) -> Result<(), Error> {
-        let (dir, mut recorded) = (self.db.path(), self.recorded.lock());
-        let lengths = Lengths::measure(dir, is_appended);
-        // Waits for writes and changes of the log that are in progress, so that the sync covers all that was measured. And if the log has
-        // found the disk full before, only a write names that as the cause.
-        self.db.write(rocksdb::WriteBatch::default())?;
-        self.db.flush_wal(true)?;
-        // If this fails, the rows are durable all the same, and the next sync tries again.
-        _ = lengths.and_then(|lengths| {
-            for (name, bytes) in &lengths.0 {
-                // RocksDB does not sync logs that it has kept from before the start.
-                let is_synced = log_number(name).is_some() && !recorded.0.is_empty();
-                if !is_synced && recorded.0.get(name) != Some(bytes) {
-                    File::open(dir.join(name))?.sync_data()?;
-                }
+/// Syncs the write-ahead logs, and records their lengths and that of the manifest.
+pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<Lengths>) -> Result<(), Error> {
+    let (dir, mut recorded) = (db.path(), recorded.lock());
+    let lengths = Lengths::measure(dir, is_appended);
+    // Waits for writes and changes of the log that are in progress, so that the sync covers all that was measured. And if the log has
+    // found the disk full before, only a write names that as the cause.
+    db.write(rocksdb::WriteBatch::default())?;
+    db.flush_wal(true)?;
+    // If this fails, the rows are durable all the same, and the next sync tries again.
+    _ = lengths.and_then(|lengths| {
+        for (name, bytes) in &lengths.0 {
+            // RocksDB does not sync logs that it has kept from before the start.
+            let is_synced = log_number(name).is_some() && !recorded.0.is_empty();
+            if !is_synced && recorded.0.get(name) != Some(bytes) {
+                File::open(dir.join(name))?.sync_data()?;
             }
-            lengths.record(dir).map(|()| *recorded = lengths)
-        });
-        Ok(())
-    }
+        }
+        lengths.record(dir).map(|()| *recorded = lengths)
+    });
+    Ok(())
 }
 
 /// The name of the manifest in use.

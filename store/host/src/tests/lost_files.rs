@@ -10,7 +10,8 @@ use super::cluster::{Cluster, eventually, get};
 use super::kv::{CF, Kv};
 use crate::database::open_db;
 use crate::meta::CF_HOST;
-use crate::recover::{self, IDENT};
+use crate::meta::IDENT;
+use crate::recover::{self};
 
 /// All files below `dir`, in order.
 fn files(dir: &Path) -> Vec<PathBuf> {
