@@ -55,7 +55,7 @@ release: setup-best
 measure: release
 	install -D -t $(TARGET_DIR)/measure $(TARGET_DIR)/release/braid $(TARGET_DIR)/release/loadtest
 
-# Links the libraries of `make release` again, statically.
+# Links the libraries of `make release` again, statically. The next `make release` restores its own program.
 package: setup-best
 	@# RocksDB asks for libstdc++ as a shared library: where there is none beside it, the archive is taken.
 	@mkdir -p $(TARGET_DIR)/static && ln -sf "$$(g++ -print-file-name=libstdc++.a)" $(TARGET_DIR)/static/

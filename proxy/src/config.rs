@@ -77,6 +77,8 @@ pub struct ProxyConfig {
     pub max_request_bytes: usize,
     /// Maximum number of compares, and of operations in each branch of a transaction.
     pub max_txn_ops: usize,
+    /// Off only in the simulation, which compares runs with and without it.
+    pub admission_control: bool,
     /// Maximum number of requests in progress.
     pub max_in_flight: usize,
     /// The same for one connection.
@@ -136,6 +138,7 @@ impl ProxyConfig {
             peer_urls: Vec::new(),
             max_request_bytes: MAX_REQUEST_BYTES,
             max_txn_ops: MAX_TXN_OPS,
+            admission_control: true,
             max_in_flight: MAX_IN_FLIGHT,
             max_in_flight_of_client: MAX_IN_FLIGHT_OF_CLIENT,
             max_resting: MAX_RESTING,

@@ -141,6 +141,7 @@ async fn vars(State(shared): State<Arc<Shared>>) -> Response {
 
 async fn metrics(State(shared): State<Arc<Shared>>) -> Response {
     metrics::gauge!("braid_proxy_queued").set(shared.admission.waiting() as f64);
+    metrics::gauge!("braid_proxy_queued_bytes").set(shared.inbox.held() as f64);
     let resting = shared.resting.count();
     metrics::gauge!("braid_proxy_in_flight").set((shared.in_flight.count() + resting) as f64);
     metrics::gauge!("braid_proxy_resting").set(resting as f64);

@@ -6,20 +6,23 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use braid_common::budget::Budget;
 use braid_proto::limits_reached;
 pub use braid_proto::limits_reached::too_many;
 use braid_proto::pb::ClientBound;
-use braid_store_client::admission::Flow;
 use braid_world::world;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::admission::Flow;
 use crate::config::ProxyConfig;
 
 mod flood;
+pub(crate) mod unsent;
 
 use flood::FloodScore;
+use unsent::Unsent;
 
 /// A counter of requests in progress, with a limit.
 #[derive(Debug)]
@@ -77,22 +80,18 @@ pub struct Client {
     /// Its address, for the log.
     from: String,
     /// Its requests without a user.
-    pub flow: Flow,
+    pub(crate) flow: Flow,
+    pub(crate) unsent: Arc<Unsent>,
     score: Mutex<FloodScore>,
 }
 
 impl Client {
     /// A client at `from`, without requests.
-    pub fn new(config: &ProxyConfig, from: String) -> Arc<Self> {
+    pub fn new(config: &ProxyConfig, budget: &Budget, from: String) -> Arc<Self> {
         let requests = InFlight::new(config.max_in_flight_of_client);
         let flow = Flow::new(from.rsplit_once(':').map_or(&from, |(host, _)| host), world::draw());
         let resting = InFlight::new(config.max_resting_of_client);
-        Arc::new(Self { requests, resting, from, flow, score: Mutex::default() })
-    }
-
-    /// The number of its requests that are in progress or wait.
-    pub fn requests(&self) -> usize {
-        self.requests.count()
+        Arc::new(Self { requests, resting, from, flow, unsent: Unsent::new(budget.clone()), score: Mutex::default() })
     }
 
     /// Whether it has half of the requests that it may have.

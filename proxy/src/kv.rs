@@ -8,6 +8,7 @@ pub mod put;
 pub mod range;
 pub mod range_stream;
 pub(crate) mod replicas;
+mod reread;
 pub mod single;
 pub mod txn;
 
@@ -26,6 +27,7 @@ use braid_proto::span::txn_writes;
 use braid_store_client::deadline::{Timeouts, is_page, reads_pages};
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::eval;
+use braid_world::batch;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -39,6 +41,8 @@ use crate::metrics::operations::{Count, Operations};
 use crate::ready;
 use crate::requests::note;
 use crate::shared::Shared;
+use crate::shared::admit::{Admitted, Demand, Origin};
+use reread::{Reread, with_room};
 
 /// The gRPC service. Messages can have at most `bytes_max`.
 pub fn server(kv: Arc<KvService>, bytes_max: usize) -> KvServer<KvService> {
@@ -56,15 +60,8 @@ impl KvService {
         Self { shared, operations: Operations::default() }
     }
 
-    /// It is the whole request that must be `in_pages`: the parts of a huge range, one for each region, would all be small enough.
-    fn range_timeouts<T>(&self, request: &Request<T>, in_pages: bool) -> Timeouts {
-        let timeouts = self.shared.timeouts(request.metadata());
-        if in_pages { timeouts.reading(request.metadata()) } else { timeouts }
-    }
-
     async fn may_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<AllowedRequest, Status> {
         let range = request.get_ref();
-        note::read(&range.key, &range.range_end);
         let rights = if range.serializable { RightsAge::Known } else { RightsAge::Newest };
         let caller = self.shared.caller(request, rights, timeouts).await?;
         caller.asks(|| check::range(range).map(|()| Needs::range(range)))
@@ -75,31 +72,45 @@ impl KvService {
         lease::rights::may_all(&self.shared, caller, Access::Write, asked.leases(), timeouts).await
     }
 
-    async fn serve_range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let _charge = self.shared.budget().take(request.get_ref().key.len() + request.get_ref().range_end.len())?;
-        let timeouts = self.range_timeouts(&request, is_page(request.get_ref()));
-        let asked = self.may_range(&request, timeouts).await?;
-        let request = request.into_inner();
-        if ready::is_probe(&request) {
+    async fn try_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<RangeResponse, Status> {
+        let timeouts = range_timeouts(request, timeouts, is_page(request.get_ref()));
+        let asked = self.may_range(request, timeouts).await?;
+        if ready::is_probe(request.get_ref()) {
             Box::pin(ready::probe(&self.shared)).await?;
         }
-        let keys = request.keys_only.then(|| request.clone());
-        let mut answer = range::range(&self.shared, request, timeouts).await?;
-        asked.still_may()?;
-        if let Some(request) = keys {
-            forget_leases(&request, &mut answer.kvs);
+        let answer = range::range(&self.shared, request.get_ref().clone(), timeouts).await?;
+        asked.still_may().and(Ok(answer))
+    }
+
+    async fn serve_range(&self, mut request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+        note::read(&request.get_ref().key, &request.get_ref().range_end);
+        let mut reread = Reread::default();
+        let mut answer = loop {
+            let demand = Demand::range(request.get_ref());
+            let admitted = self.shared.admit(&mut request, demand).await?;
+            let begun = batch::now();
+            let answer = self.try_range(&request, admitted.timeouts).await;
+            if reread.is_final(&answer) {
+                break answer.inspect(|_| admitted.finish())?;
+            }
+            drop(admitted);
+            Box::pin(reread.wait(&self.shared, answer.err(), begun, request.metadata_mut())).await?;
+        };
+        if request.get_ref().keys_only {
+            forget_leases(request.get_ref(), &mut answer.kvs);
         }
         answer.header = self.shared.complete(answer.header);
         self.operations.add(Count::RANGE);
         note::range_response(&answer);
-        Ok(large::response(answer, Done::ResponseRange, self.shared.budget()))
+        Ok(large::response(answer, Done::ResponseRange, false, self.shared.budget()))
     }
 
-    async fn serve_put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+    async fn serve_put(&self, mut request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let size = request.get_ref().encoded_len();
         note::write(&request.get_ref().key, &Bytes::new(), size);
-        let _charge = self.shared.budget().take_for_write(size)?;
-        let timeouts = self.shared.timeouts(request.metadata());
+        let demand = Demand::write(&request.get_ref().key, size);
+        let admitted = self.shared.admit(&mut request, demand).await?;
+        let timeouts = admitted.timeouts;
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let put = request.get_ref();
         let asked = caller.asks(|| check::put(put).map(|()| Needs::put(put)))?;
@@ -107,56 +118,86 @@ impl KvService {
         let _changing = self.shared.may_change(|| true, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
         let mut answer = put::put(&self.shared, request.into_inner(), timeouts).await?;
+        admitted.finish();
         self.operations.add(Count::PUT);
         answer.header = self.shared.complete(answer.header);
-        Ok(large::response(answer, Done::ResponsePut, self.shared.budget()))
+        Ok(large::response(answer, Done::ResponsePut, true, self.shared.budget()))
     }
 
     async fn serve_delete_range(
         &self,
-        request: Request<DeleteRangeRequest>,
+        mut request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let timeouts = self.shared.timeouts(request.metadata());
+        let size = request.get_ref().encoded_len();
+        note::write(&request.get_ref().key, &request.get_ref().range_end, size);
+        let demand = Demand::write(&request.get_ref().key, size);
+        let admitted = self.shared.admit(&mut request, demand).await?;
+        let timeouts = admitted.timeouts;
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let delete = request.get_ref();
-        note::write(&delete.key, &delete.range_end, delete.encoded_len());
-        let _charge = self.shared.budget().take_for_write(delete.encoded_len())?;
         let _asked = caller.asks(|| check::delete_range(delete).map(|()| Needs::delete_range(delete)))?;
         let _changing = self.shared.may_change(|| false, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
         let mut answer = delete_range::delete_range(&self.shared, request.into_inner(), timeouts).await?;
+        admitted.finish();
         note::delete_response(&answer);
         self.operations.add(Count::DELETE);
         answer.header = self.shared.complete(answer.header);
-        Ok(large::response(answer, Done::ResponseDeleteRange, self.shared.budget()))
+        Ok(large::response(answer, Done::ResponseDeleteRange, true, self.shared.budget()))
     }
 
-    async fn serve_txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let size = request.get_ref().encoded_len();
-        note::txn(request.get_ref(), size);
-        let _charge = self.shared.budget().take_for_write(size)?;
-        let timeouts = self.range_timeouts(&request, reads_pages(request.get_ref()));
-        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+    async fn try_txn(
+        &self,
+        request: &mut Request<TxnRequest>,
+        is_write: bool,
+        timeouts: Timeouts,
+    ) -> Result<TxnResponse, Status> {
+        let timeouts = range_timeouts(request, timeouts, reads_pages(request.get_ref()));
+        let caller = self.shared.caller(request, RightsAge::Newest, timeouts).await?;
         let (txn, ops_max) = (request.get_ref(), self.shared.config.max_txn_ops);
         let asked = caller.asks(|| check::txn(txn, ops_max).map(|()| Needs::txn(txn)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
-        let request = request.into_inner();
-        let _changing = match txn_writes(&request) {
-            true => Some(self.shared.may_change(|| eval::Request::Txn(request.clone()).puts(), timeouts).await?),
+        let _changing = match is_write {
+            true => Some(self.shared.may_change(|| eval::Request::Txn(txn.clone()).puts(), timeouts).await?),
             false => None,
         };
         self.shared.watch_starts.wait_for_bounds().await;
-        let keys = asks_for_keys(&request).then(|| request.clone());
-        let mut answer = txn::txn(&self.shared, request, timeouts).await?;
+        let has_keys = asks_for_keys(txn);
+        // A write is never repeated, so it needs no copy.
+        let txn = if is_write && !has_keys { std::mem::take(request.get_mut()) } else { txn.clone() };
+        let mut answer = txn::txn(&self.shared, txn, timeouts).await?;
+        asked.still_may()?;
+        if has_keys {
+            forget_leases_in(request.get_ref(), &mut answer);
+        }
+        Ok(answer)
+    }
+
+    async fn serve_txn(&self, mut request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        let (size, is_write) = (request.get_ref().encoded_len(), txn_writes(request.get_ref()));
+        note::txn(request.get_ref(), size);
+        let mut reread = Reread::default();
+        let mut answer = loop {
+            let demand = Demand::txn(request.get_ref(), size);
+            let admitted = self.shared.admit(&mut request, demand).await?;
+            let begun = batch::now();
+            let answer = self.try_txn(&mut request, is_write, admitted.timeouts).await;
+            if is_write || reread.is_final(&answer) {
+                break answer.inspect(|_| admitted.finish())?;
+            }
+            drop(admitted);
+            Box::pin(reread.wait(&self.shared, answer.err(), begun, request.metadata_mut())).await?;
+        };
         note::txn_response(&answer);
         self.operations.add_txn(&answer);
-        asked.still_may()?;
-        if let Some(request) = keys {
-            forget_leases_in(&request, &mut answer);
-        }
         answer.header = self.shared.complete(answer.header);
-        Ok(large::response(answer, Done::ResponseTxn, self.shared.budget()))
+        Ok(large::response(answer, Done::ResponseTxn, is_write, self.shared.budget()))
     }
+}
+
+/// It is the whole request that must be `in_pages`: the parts of a huge range, one for each region, would all be small enough.
+fn range_timeouts<T>(request: &Request<T>, timeouts: Timeouts, in_pages: bool) -> Timeouts {
+    if in_pages { timeouts.reading(request.metadata()) } else { timeouts }
 }
 
 #[tonic::async_trait]
@@ -167,12 +208,30 @@ impl Kv for KvService {
         self.serve_range(request).await
     }
 
-    async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let timeouts = self.range_timeouts(&request, !request.get_ref().serializable);
+    async fn range_stream(
+        &self,
+        mut request: Request<RangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        note::read(&request.get_ref().key, &request.get_ref().range_end);
+        let demand = Demand::range(request.get_ref());
+        let admitted = self.shared.admit(&mut request, demand).await?;
+        let timeouts = range_timeouts(&request, admitted.timeouts, !request.get_ref().serializable);
         let asked = self.may_range(&request, timeouts).await?;
         let shared = Arc::clone(&self.shared);
+        let (unsent, wait_max) =
+            (Origin::with(|origin| Arc::clone(&origin.client.unsent)), timeouts.client_deadline() - batch::now());
         // Boxed: it needs much space, also while it waits.
-        let stream = Box::pin(range_stream::range_stream(shared, request.into_inner(), timeouts)).await?;
+        let first = Box::pin(range_stream::range_stream(Arc::clone(&shared), request.into_inner(), timeouts));
+        // A client that does not read keeps no slot.
+        let admitted = unsent.as_ref().is_none_or(|unsent| unsent.allows_large_read()).then_some(admitted);
+        let stream = with_room(&shared, unsent.as_deref(), timeouts.client_deadline(), first).await??;
+        admitted.into_iter().for_each(Admitted::finish);
+        let stream =
+            futures::stream::try_unfold((stream, shared, unsent), move |(mut stream, shared, unsent)| async move {
+                let chunk =
+                    with_room(&shared, unsent.as_deref(), batch::now() + wait_max, stream.next()).await?.transpose()?;
+                Ok::<_, Status>(chunk.map(|chunk| (chunk, (stream, shared, unsent))))
+            });
         self.operations.add(Count::RANGE);
         let count = note::chunk_counter();
         let stream = stream.inspect(move |chunk| {

@@ -39,9 +39,11 @@ use braid_store_client::regions::{Ask, NoAnswer};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::admission::Class;
 use crate::auth::{Credentials, RightsAge};
 use crate::in_flight::too_many;
 use crate::shared::Shared;
+use crate::shared::admit::Demand;
 use crate::store_response::unexpected;
 use allowed::Allowed;
 use keep_alive::KeepAlives;
@@ -63,18 +65,26 @@ impl LeaseService {
 impl Lease for LeaseService {
     type LeaseKeepAliveStream = KeepAlives;
 
-    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
-        let timeouts = self.shared.timeouts(request.metadata());
+    async fn lease_grant(
+        &self,
+        mut request: Request<LeaseGrantRequest>,
+    ) -> Result<Response<LeaseGrantResponse>, Status> {
+        let admitted = self.shared.admit(&mut request, Demand::of(Class::Write)).await?;
+        let timeouts = admitted.timeouts;
         self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let _changing = self.shared.may_change(|| true, timeouts).await?;
-        grant::grant(&self.shared, request.into_inner(), timeouts).await.map(Response::new)
+        grant::grant(&self.shared, request.into_inner(), timeouts)
+            .await
+            .inspect(|_| admitted.finish())
+            .map(Response::new)
     }
 
     async fn lease_revoke(
         &self,
-        request: Request<LeaseRevokeRequest>,
+        mut request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let timeouts = self.shared.timeouts(request.metadata()).naming_lost();
+        let admitted = self.shared.admit(&mut request, Demand::of(Class::Write)).await?;
+        let timeouts = admitted.timeouts.naming_lost();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let _writing = caller.writes();
         let reading = timeouts.reading(request.metadata());
@@ -83,6 +93,7 @@ impl Lease for LeaseService {
         let _changing = self.shared.may_change(|| false, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
         let revision = revoke(&self.shared, request.get_ref().id, timeouts).await?;
+        admitted.finish();
         Ok(Response::new(LeaseRevokeResponse { header: self.shared.header(revision) }))
     }
 
@@ -102,9 +113,11 @@ impl Lease for LeaseService {
 
     async fn lease_time_to_live(
         &self,
-        request: Request<LeaseTimeToLiveRequest>,
+        mut request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let timeouts = self.shared.timeouts(request.metadata()).naming_lost();
+        let class = if request.get_ref().keys { Class::Scan } else { Class::Get };
+        let admitted = self.shared.admit(&mut request, Demand::of(class)).await?;
+        let timeouts = admitted.timeouts.naming_lost();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let reading = timeouts.reading(request.metadata());
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
@@ -112,6 +125,7 @@ impl Lease for LeaseService {
         // The lease's region only knows the revisions that it was involved in; other regions may have returned newer ones (rule R5).
         let header = self.shared.header(bound::take(&self.shared.numbers, timeouts).await?.revision);
         if state.granted_ttl == 0 {
+            admitted.finish();
             return Ok(Response::new(LeaseTimeToLiveResponse {
                 header,
                 id,
@@ -126,20 +140,23 @@ impl Lease for LeaseService {
             false => Vec::new(),
         };
         caller.may_all(Access::Read, keys.iter().map(|key| &key[..]))?;
+        admitted.finish();
         Ok(Response::new(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys }))
     }
 
     async fn lease_leases(
         &self,
-        request: Request<LeaseLeasesRequest>,
+        mut request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let timeouts = self.shared.timeouts(request.metadata()).naming_lost();
+        let admitted = self.shared.admit(&mut request, Demand::of(Class::Scan)).await?;
+        let timeouts = admitted.timeouts.naming_lost();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let list = list::list(&self.shared, timeouts).await?;
         if caller.root().is_err() {
             let ids: Vec<i64> = list.leases.iter().map(|lease| lease.id).collect();
             rights::may_all(&self.shared, &caller, Access::Read, &ids, timeouts.reading(request.metadata())).await?;
         }
+        admitted.finish();
         Ok(Response::new(list))
     }
 }

@@ -51,6 +51,7 @@ pub mod shared;
 mod transact;
 pub mod watch;
 
+mod admission;
 mod auth_service;
 mod capabilities;
 mod cluster;

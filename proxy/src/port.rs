@@ -1,6 +1,5 @@
 //! The client port: its connections, and the way of a request to its service.
 
-pub(crate) mod admission;
 mod authority;
 mod connection_executor;
 pub mod front;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use braid_common::budget::Budget;
 use braid_placement_client::{Numbers, PlacementClient, ProcessMeter, report_steps};
 use braid_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use braid_proto::etcd::etcdserverpb::cluster_server::ClusterServer;
@@ -26,6 +27,7 @@ use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
+use crate::admission::Admission;
 use crate::auth::Auth;
 use crate::auth_service::AuthService;
 use crate::backup::archival::ArchivalService;
@@ -43,7 +45,6 @@ use crate::kv::KvService;
 use crate::lease::LeaseService;
 use crate::metrics::call_metrics::CallMetrics;
 use crate::metrics::meters;
-use crate::port::admission;
 use crate::port::front::Front;
 use crate::port::serve::arrivals::Arrivals;
 use crate::port::serve::{converse, serve};
@@ -85,6 +86,7 @@ impl Proxy {
         meters::introduce(config.member_id);
         let seen = Arc::default();
         let presence = Presence::new(Arc::clone(&placement), Arc::clone(&regions), &config);
+        let [inbox, request_share] = [5, 4].map(|eighths| Budget::new(regions.budget().limit() / 8 * eighths));
         let shared = Arc::new(Shared {
             regions,
             lock_terms: LockTerms::default(),
@@ -95,7 +97,10 @@ impl Proxy {
             auth: Auth::new(&config.auth),
             presence,
             requests: Requests::new(&config),
-            admission: admission::new(),
+            admission: Admission::default(),
+            inbox,
+            request_share,
+            rereads: Arc::default(),
             in_flight: InFlight::new(config.max_in_flight),
             resting: InFlight::new(config.max_resting),
             watch_starts: WatchStarts::new(Arc::clone(&numbers), Arc::clone(&seen)),

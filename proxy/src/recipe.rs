@@ -115,7 +115,10 @@ impl Recipes {
     }
 
     async fn txn(&self, request: TxnRequest, by: &By) -> Result<TxnResponse, Status> {
-        let _charge = self.shared.budget().take_for_write(request.encoded_len())?;
+        let size = request.encoded_len();
+        let received = self.shared.receive(size)?;
+        let _charge = self.shared.budget().take_for_write(size, self.timeouts(by).deadline).await?;
+        drop(received);
         let _asked = self.ask(Needs::txn(&request), by).await?;
         let timeouts = self.timeouts(by);
         let _changing = self.shared.may_change(|| eval::Request::Txn(request.clone()).puts(), timeouts).await?;

@@ -112,10 +112,10 @@ pub struct Recording {
 }
 
 impl Recording {
-    /// Begins to record `call`.
-    pub fn begin(meter: &Arc<ClientMeter>, call: &Call) -> Self {
-        let notes = Notes::new(Arc::clone(meter), call.name().1);
-        Self { trace: Some(Trace::new(call.begun())), notes: Some(notes) }
+    /// Begins to record `call`. Without a `meter` it is only traced, for admission control.
+    pub fn begin(meter: Option<&Arc<ClientMeter>>, call: &Call) -> Self {
+        let notes = meter.map(|meter| Notes::new(Arc::clone(meter), call.name().1));
+        Self { trace: Some(Trace::new(call.begun())), notes }
     }
 
     /// Runs a part of the call.

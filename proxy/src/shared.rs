@@ -1,5 +1,6 @@
 //! What all services of a proxy share.
 
+pub(crate) mod admit;
 pub mod alarms;
 pub(crate) mod crowd;
 pub mod page_counts;
@@ -10,7 +11,7 @@ pub(crate) mod write_streak;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::{Budget, WaitQueue};
 use braid_placement_client::{Numbers, PlacementClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
@@ -18,13 +19,13 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
+use crate::admission::Admission;
 use crate::auth::{Auth, Caller, Credentials, RightsAge, Shown};
 use crate::config::ProxyConfig;
 use crate::in_flight::InFlight;
 use crate::presence::Presence;
 use crate::requests::Requests;
 use braid_store_client::RegionClient;
-use braid_store_client::admission::Admission;
 use braid_store_client::bound::{self, unheard};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::LockTerms;
@@ -60,7 +61,13 @@ pub struct Shared {
     /// Slow calls, and the sources of load.
     pub(crate) requests: Arc<Requests>,
     /// Decides which calls begin under load.
-    pub admission: Arc<Admission>,
+    pub(crate) admission: Admission,
+    /// The memory for requests that arrive or wait. It is apart from the budget, or they could hold all the memory that they wait for.
+    pub inbox: Budget,
+    /// The half of the budget that requests in progress may take. They need the rest for the values that they read or replace.
+    pub(crate) request_share: Budget,
+    /// Reads that wait for memory.
+    pub(crate) rereads: WaitQueue,
     /// Requests in progress.
     pub in_flight: Arc<InFlight>,
     /// Idle streams and waits.

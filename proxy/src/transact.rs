@@ -26,8 +26,9 @@ mod locks;
 mod plan;
 mod wipe;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
+use braid_common::budget::{Budget, Charge, WRITE_COPIES};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeResponse;
 use braid_proto::pb::{ClientBound, EtcdError, region_response};
@@ -102,6 +103,21 @@ pub async fn run(
     }
 }
 
+/// A call has paid for its request. If it ends before its task, this lets the task pay instead.
+struct Handover<'a> {
+    budget: &'a Budget,
+    bytes: usize,
+    to: Weak<OnceLock<Charge>>,
+}
+
+impl Drop for Handover<'_> {
+    fn drop(&mut self) {
+        if let Some(charge) = self.to.upgrade() {
+            charge.get_or_init(|| self.budget.take_anyway(self.bytes));
+        }
+    }
+}
+
 async fn in_a_task(
     shared: &Arc<Shared>,
     request: Arc<Request>,
@@ -110,7 +126,8 @@ async fn in_a_task(
     // Counted in addition to its request, which ends when the client disconnects, while this goes on.
     let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
     let size = if let Request::Txn(txn) = &*request { txn.encoded_len() } else { 0 };
-    let charge = shared.budget().take_for_write(size)?;
+    let charge = Arc::new(OnceLock::new());
+    let _handover = Handover { budget: shared.budget(), bytes: size * WRITE_COPIES, to: Arc::downgrade(&charge) };
     let shared = Arc::clone(shared);
     let work = tokio::spawn(trace::traced(move || async move {
         let _tickets = (ticket, charge);

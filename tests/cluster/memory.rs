@@ -21,7 +21,7 @@ use futures::stream::{self, StreamExt as _};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::harness::{Cluster, free_url, http_get, texts, wait_for};
+use crate::harness::{Cluster, free_url, http_get, run, texts, wait_for};
 
 /// The smallest budget. Large requests can have 14 MiB of it.
 const BUDGET: [&str; 2] = ["--request-memory-bytes", "16MiB"];
@@ -179,7 +179,10 @@ async fn a_response_that_is_not_read_stays_counted_and_small_requests_go_on() {
     // Its beginning, so that the store has read all of it.
     unread.read_exact(&mut [0; 8]).expect("an answer");
 
-    refused(kv.range(first(8)).await);
+    let waiting = tokio::spawn({
+        let mut kv = kv.clone();
+        async move { kv.range(first(8)).await }
+    });
     refused(kv.put(put("large".to_owned(), 1 << 20)).await);
     let mut answer = String::new();
     let large = serde_json::json!({ "key": STANDARD.encode("large"), "value": STANDARD.encode(vec![7; 1 << 20]) });
@@ -193,6 +196,7 @@ async fn a_response_that_is_not_read_stays_counted_and_small_requests_go_on() {
     let answer: serde_json::Value =
         serde_json::from_str(answer.split_once("\r\n\r\n").expect("a body").1).expect("JSON");
     assert_eq!(answer["responses"][0]["response_range"]["kvs"].as_array().map(Vec::len), Some(54));
+    assert_eq!(waiting.await.expect("no panic").expect("it has waited for memory").into_inner().kvs.len(), 8);
     wait_until_nothing_is_held(url);
     kv.put(put("large".to_owned(), 1 << 20)).await.expect("there is room again");
 }
@@ -237,8 +241,37 @@ async fn a_revision_that_is_too_large_ends_only_the_watches_that_need_all_of_it(
     for mut responses in [live, watch(url, revision, true).await] {
         let end = responses.message().await.expect("served").expect("a response");
         assert!(end.canceled && end.cancel_reason.contains("without prev_kv"), "{:?}", end.cancel_reason);
+        assert_eq!(end.compact_revision, revision + 1);
     }
     assert_eq!(keys.message().await.expect("served").expect("a response").events.len(), KEYS);
+    let mut resumed = watch(url, revision + 1, true).await;
+    kv.put(put(key(0), 1)).await.expect("acknowledged");
+    assert_eq!(resumed.message().await.expect("served").expect("a response").events.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revision_that_is_too_large_costs_one_full_backup() {
+    let cluster = Cluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
+    let (url, dest) = (&cluster.endpoints[0], cluster.path("backups"));
+    let falls_back = || {
+        let output = run(&["backup", "create", &dest, "--endpoints", url]);
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success(), "{text}");
+        text.contains("so everything is backed up")
+    };
+    let mut kv = client(url).await;
+    kv.put(put("a".to_owned(), 1)).await.expect("acknowledged");
+    assert!(!falls_back());
+    for number in 0..KEYS {
+        kv.put(put(key(number).repeat(30_000), 1)).await.expect("acknowledged");
+    }
+    kv.delete_range(DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false })
+        .await
+        .expect("acknowledged");
+    assert!(falls_back());
+    assert!(!falls_back(), "nothing has changed");
+    kv.put(put("b".to_owned(), 1)).await.expect("acknowledged");
+    assert!(!falls_back(), "the changes after it can be watched");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -256,11 +289,53 @@ async fn watches_with_long_keys_are_paid_for() {
         match responses.message().await {
             Ok(Some(WatchResponse { canceled: false, .. })) => created += 1,
             Ok(Some(_)) => break,
-            Err(status) if is_refusal(&status) => break,
+            Err(status) if status.code() == Code::Unavailable && status.message().contains("not enough memory") => {
+                break;
+            }
             other => panic!("{other:?}"),
         }
     }
     assert!((1..KEYS / 2).contains(&created), "{created} were created");
     drop((creates, responses));
     wait_until_nothing_is_held(url);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_requests_that_fit_one_after_the_other_are_all_served() {
+    let (mut cluster, url, peer) = (Cluster::empty(), free_url(), free_url());
+    cluster.server("n1", &peer, &format!("n1={peer}"), &BUDGET);
+    let proxy = ["proxy", "--name", "proxy", "--placement-endpoints", &peer, "--listen-client-urls", &url];
+    cluster.spawn("proxy", texts(&[&proxy[..], &BUDGET].concat()));
+    cluster.endpoints.push(url.clone());
+    cluster.wait_healthy();
+    let kv = client(&url).await;
+    // The second round also needs memory for the old values.
+    for _ in 0..2 {
+        join_all((0..8).map(async |number| kv.clone().put(put(key(number), 1 << 20)).await.expect("acknowledged")))
+            .await;
+    }
+    let lists = (0..12).map(async |_| client(&url).await.range(first(4)).await.expect("served").into_inner().kvs.len());
+    assert_eq!(join_all(lists).await, [4; 12]);
+    assert_eq!(metric(&url, REFUSED), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_does_not_read_leaves_memory_for_others() {
+    let cluster = Cluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
+    let url = &cluster.endpoints[0];
+    let mut kv = client(url).await;
+    fill(&mut kv).await;
+    let endpoint = Channel::from_shared(url.clone()).expect("a URL").initial_stream_window_size(0);
+    let stopped = KvClient::new(endpoint.connect().await.expect("it listens"));
+    for _ in 0..KEYS {
+        let mut stopped = stopped.clone();
+        let mut streaming = stopped.clone();
+        tokio::spawn(async move { streaming.range_stream(first(1)).await?.into_inner().message().await });
+        tokio::spawn(async move { stopped.range(first(1)).await });
+    }
+    wait_for("unread responses", || metric(url, HELD).filter(|held| *held > f64::from(2 << 20)));
+    for _ in 0..8 {
+        kv.put(put("large".to_owned(), 1 << 20)).await.expect("acknowledged");
+        assert_eq!(kv.range(first(16)).await.expect("served").into_inner().kvs.len(), 16);
+    }
 }

@@ -10,24 +10,23 @@ use braid_proto::error::TOO_MANY_REQUESTS;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use futures::stream::{self, StreamExt as _};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
 use tonic::{Code, Request};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT};
 
-/// No machine serves this many within their deadline.
+/// This budget has room for 2,048 calls, so the flood exceeds it on any machine.
+const SERVER: [&str; 4] = ["--stores", "1", "--request-memory-bytes", "16MiB"];
 const AT_ONCE: usize = 15_000;
-const DEADLINE: Duration = Duration::from_secs(1);
+/// Longer than any stall of this process: tonic closes its connection after 1,024 responses that it reads too late. The simulation floods
+/// through tonic with short deadlines.
+const DEADLINE: Duration = Duration::from_secs(30);
 /// The flood lasts until this many are refused.
 const REFUSALS: usize = 5_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
-    let cluster = Cluster::dev(&["--stores", "1"]);
-    // Without tonic's timer, which cancels calls: the library ends a connection after a thousand answers that cross a cancellation.
-    let connection = Client::builder(TokioExecutor::new()).http2_only(true).build_http::<tonic::body::Body>();
-    let mut kv = KvClient::with_origin(connection, cluster.endpoints[0].parse().expect("a URL"));
+    let cluster = Cluster::dev(&SERVER);
+    let mut kv = KvClient::connect(cluster.endpoints[0].clone()).await.expect("it listens");
     kv.put(PutRequest { key: "first".into(), ..PutRequest::default() }).await.expect("served");
     let refusals = Cell::new(0);
     let put = |number: usize| {
@@ -39,12 +38,15 @@ async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
             let has_happened = match kv.put(request).await {
                 Ok(_) => true,
                 Err(status) if status.message() == TOO_MANY_REQUESTS.message => false,
-                Err(status) if status.message().contains("timed out") => return None,
+                Err(status) if status.message().contains("timed out") => {
+                    return None;
+                }
                 Err(status) if matches!(status.code(), Code::ResourceExhausted | Code::DeadlineExceeded) => {
                     return None;
                 }
                 Err(status) => panic!("{key}: {status}"),
             };
+
             refusals.set(refusals.get() + usize::from(!has_happened));
             Some((key, has_happened))
         }

@@ -1,6 +1,6 @@
 //! The memory that all requests of a process may hold together, in its proxy and in its stores.
 //!
-//! Code that collects or receives something takes a [`Charge`] first, and is refused if there is no room. A charge can be
+//! Code that collects or receives something takes a [`Charge`] first, and waits or is refused if there is no room. A charge can be
 //! [attached](Charge::attach) to the bytes that it pays for. It then lasts as long as they do, whoever has them by then: a response is
 //! counted from the store's read until the socket has taken it, and nothing in between has to know.
 //!
@@ -25,8 +25,8 @@ use braid_proto::limits_reached;
 use braid_proto::pb::{ClientBound, EtcdError, region_response};
 pub use braid_proto::range::{KEY_BYTES, kv_bytes};
 use bytes::Bytes;
-use tokio::sync::{Mutex, MutexGuard};
-use tokio::time::sleep;
+use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
 
 /// Less than this is not counted: a request in progress takes about as much by itself.
@@ -54,6 +54,8 @@ struct Account {
     held: AtomicUsize,
     /// See [`Budget::turn`].
     turn: Mutex<()>,
+    /// Small and large writes that wait for room.
+    writes: [WaitQueue; 2],
 }
 
 /// Memory that is counted until this is dropped.
@@ -83,7 +85,7 @@ impl Default for Budget {
 impl Budget {
     /// A budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Account { limit, held: AtomicUsize::new(0), turn: Mutex::new(()) }))
+        Self(Arc::new(Account { limit, held: AtomicUsize::new(0), turn: Mutex::new(()), writes: Default::default() }))
     }
 
     /// Its size.
@@ -111,16 +113,36 @@ impl Budget {
     /// # Errors
     /// The [refusal](Self::refusal), if there is no room.
     pub fn take(&self, bytes: usize) -> Result<Charge, EtcdError> {
-        let mut charge = Charge::default();
-        if self.resize(&mut charge, bytes) { Ok(charge) } else { Err(self.refusal()) }
+        self.try_take(bytes).ok_or_else(|| self.refusal())
     }
 
-    /// The same for a write whose request has `bytes`.
+    /// Takes `bytes`, if there is room.
+    pub fn try_take(&self, bytes: usize) -> Option<Charge> {
+        let mut charge = Charge::default();
+        self.resize(&mut charge, bytes).then_some(charge)
+    }
+
+    /// Takes the memory for a write whose request has `bytes`, and waits for it if necessary.
     ///
     /// # Errors
-    /// Those of [`Self::take`].
-    pub fn take_for_write(&self, bytes: usize) -> Result<Charge, EtcdError> {
-        self.take(bytes.saturating_mul(WRITE_COPIES))
+    /// The [refusal](Self::refusal): at `deadline`, or at once if the write can never fit.
+    pub async fn take_for_write(&self, bytes: usize, deadline: Instant) -> Result<Charge, EtcdError> {
+        let bytes = bytes.saturating_mul(WRITE_COPIES);
+        let mut charge = self.try_take(bytes);
+        if charge.is_none() && self.fits_alone(bytes) {
+            let queue = &self.0.writes[usize::from(bytes > SMALL_BYTES)];
+            let is_taken = || {
+                charge = self.try_take(bytes);
+                charge.is_some()
+            };
+            Box::pin(wait_in(queue, deadline, is_taken)).await;
+        }
+        charge.ok_or_else(|| self.refusal())
+    }
+
+    /// Whether a request of this size fits when nothing else is held.
+    pub fn fits_alone(&self, bytes: usize) -> bool {
+        bytes <= self.ceiling(bytes)
     }
 
     /// Counts `bytes`, also if there is no room.
@@ -169,6 +191,11 @@ impl Budget {
     /// Counts a refusal, and returns the error for the client. etcd's clients repeat a request only after UNAVAILABLE.
     pub fn refusal(&self) -> EtcdError {
         limits_reached::reached(ClientBound::Memory);
+        self.shortage()
+    }
+
+    /// The same error, but not counted: the proxy may still repeat the read.
+    pub fn shortage(&self) -> EtcdError {
         let message = format!(
             "{NO_MEMORY}: all requests of a server may hold {} MiB together. Read with a limit, in pages or with RangeStream; \
              send fewer large requests at once; or give the server more memory",
@@ -274,6 +301,26 @@ impl<'a> Tab<'a> {
     pub fn settle(&self) -> Charge {
         self.charge.take()
     }
+}
+
+/// Requests that wait for memory, in order of arrival.
+pub type WaitQueue = Arc<Mutex<()>>;
+
+/// Waits until the caller is first in `queue` and `has_room`. The next request waits until the result is dropped. `None`: `deadline` has
+/// passed.
+pub async fn wait_in(
+    queue: &WaitQueue,
+    deadline: Instant,
+    mut has_room: impl FnMut() -> bool,
+) -> Option<OwnedMutexGuard<()>> {
+    let room = async {
+        let first = Arc::clone(queue).lock_owned().await;
+        while !has_room() {
+            sleep(POLL_INTERVAL).await;
+        }
+        first
+    };
+    timeout_at(deadline, room).await.ok().filter(|_| Instant::now() < deadline)
 }
 
 /// Whether `status` is a [`Budget::refusal`], of this process or another.

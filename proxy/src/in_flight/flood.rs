@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::admission::OVERLOAD_MEMORY;
+
 /// A refusal adds this to the score, and any other call takes 1 off.
 const REFUSAL: u32 = 2;
 /// From this score on it is a flood.
@@ -18,11 +20,7 @@ const FLOOD: u32 = 256;
 const SCORE_MAX: u32 = 16 * FLOOD;
 /// A flood has ended after this time without a refusal.
 const CALM: Duration = Duration::from_millis(500);
-/// The queue of a flood doubles after each such time in which no call was too late.
-const DOUBLING: Duration = Duration::from_secs(4);
-const DOUBLINGS_MAX: u32 = 16;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct FloodScore {
     score: u32,
@@ -55,10 +53,10 @@ impl FloodScore {
         self.at(now) >= FLOOD
     }
 
-    /// How many times as long as the shortest one its queue may be.
+    /// How many times as long as the shortest one its queue may be. That doubles at intervals while no call is too late.
     pub fn stretch(&self, now: Instant) -> usize {
-        let doublings = self.late.map_or(0.0, |late| (now - late).div_duration_f64(DOUBLING));
-        1 << (doublings as u32).min(DOUBLINGS_MAX)
+        let doublings = self.late.map_or(0.0, |late| (now - late).div_duration_f64(OVERLOAD_MEMORY));
+        1 << (doublings as u32).min(u16::BITS)
     }
 
     fn at(&self, now: Instant) -> u32 {
@@ -91,9 +89,9 @@ mod tests {
     fn the_queue_of_a_flood_grows_until_a_call_is_too_late() {
         let (now, mut score) = (Instant::now(), FloodScore::default());
         score.note_refused(now);
-        score.note_shed(now + DOUBLING * 3);
-        assert_eq!([0, 1, 3, 999].map(|times| score.stretch(now + DOUBLING * times)), [1, 2, 8, 1 << DOUBLINGS_MAX]);
-        score.note_refused(now + DOUBLING * 3);
-        assert_eq!(score.stretch(now + DOUBLING * 3), 1);
+        score.note_shed(now + OVERLOAD_MEMORY * 3);
+        assert_eq!([0, 1, 3, 999].map(|times| score.stretch(now + OVERLOAD_MEMORY * times)), [1, 2, 8, 1 << u16::BITS]);
+        score.note_refused(now + OVERLOAD_MEMORY * 3);
+        assert_eq!(score.stretch(now + OVERLOAD_MEMORY * 3), 1);
     }
 }

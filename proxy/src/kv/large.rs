@@ -17,6 +17,7 @@ use tonic::body::Body;
 use tonic::{Response, Status};
 
 use super::single::success;
+use crate::shared::admit::Origin;
 
 /// A response that is encoded piece by piece.
 #[derive(Clone)]
@@ -28,8 +29,9 @@ struct Large {
 }
 
 /// The service's response for `answer`, which is of this `kind`.
-pub fn response<T: Message + Default>(answer: T, kind: fn(T) -> Done, budget: &Budget) -> Response<T> {
+pub fn response<T: Message + Default>(answer: T, kind: fn(T) -> Done, is_write: bool, budget: &Budget) -> Response<T> {
     let length = answer.encoded_len();
+    Origin::with(|origin| origin.response = Some(origin.client.unsent.add(length, is_write)));
     if length <= PIECE_BYTES {
         return Response::new(answer);
     }

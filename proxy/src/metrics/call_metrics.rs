@@ -88,14 +88,13 @@ const USUAL_METHODS: [&str; 2] = ["MemberList", "Status"];
 /// Calls that are idle most of the time, waiting for events.
 const RESTING: [&str; 5] = ["Watch", "LeaseKeepAlive", "Observe", "Lock", "Campaign"];
 
-/// Calls that wait for their turn under load. Those that keep leases alive, give up locks, or ask what is wrong do not.
-const QUEUED: [&str; 10] = [
+/// Calls that wait for their turn under load. Watches, keep-alives, locks and diagnostics do not.
+const QUEUED: [&str; 9] = [
     "Range",
     "RangeStream",
     "Put",
     "DeleteRange",
     "Txn",
-    "Watch",
     "LeaseGrant",
     "LeaseRevoke",
     "LeaseTimeToLive",

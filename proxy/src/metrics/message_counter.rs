@@ -1,8 +1,6 @@
 //! Counts the gRPC messages in the body of a stream.
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -17,18 +15,12 @@ pub struct MessageCounter<B> {
     body: B,
     counter: Counter,
     prefixes: Prefixes,
-    first: Option<Arc<AtomicBool>>,
 }
 
 impl<B> MessageCounter<B> {
     /// Counts the messages of `body` with `counter`.
     pub fn new(body: B, counter: Counter) -> Self {
-        Self { body, counter, prefixes: Prefixes::default(), first: None }
-    }
-
-    /// The same, and sets `first` when the first message arrives.
-    pub fn noting(self, first: Arc<AtomicBool>) -> Self {
-        Self { first: Some(first), ..self }
+        Self { body, counter, prefixes: Prefixes::default() }
     }
 }
 
@@ -46,9 +38,6 @@ impl<B: Body<Data = Bytes> + Unpin> Body for MessageCounter<B> {
         {
             let count = self.prefixes.count(data);
             self.counter.increment(count);
-            if let Some(first) = self.first.take() {
-                first.store(true, Ordering::Relaxed);
-            }
         }
         Poll::Ready(frame)
     }

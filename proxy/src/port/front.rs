@@ -1,4 +1,4 @@
-//! Every request on the client port passes through here: limits on requests in progress, `admission`, routing to its service, metrics.
+//! Every request on the client port passes through here: limits on requests in progress, routing to its service, metrics.
 //!
 //! KV and Lease calls, which are nearly all, go directly to their service; all others go through one router. If a message is too large to
 //! be received, the error has gRPC's usual code and text, which differ from tonic's.
@@ -9,17 +9,16 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
+use braid_common::budget;
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use braid_proto::pb::ClientBound;
 use braid_proto::{error, limits_reached};
-use braid_store_client::admission::caller::{self, Caller};
-use braid_store_client::admission::{Outcome, Slot};
+use braid_store_client::deadline::timeout_of;
 use braid_tls::CommonName;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -34,6 +33,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::BoxError;
 
+use crate::admission::{Class, TARGET};
 use crate::config::origin_policy::allow;
 use crate::console;
 use crate::gateway;
@@ -43,12 +43,12 @@ use crate::lease::LeaseService;
 use crate::metrics::call_metrics::{self, CallMetrics};
 use crate::metrics::message_counter::MessageCounter;
 use crate::paths::{self, Pages, Port};
-use crate::port::admission::{self, Decision, Origin};
 use crate::port::guard::{self, is_grpc, is_of_a_page};
 use crate::port::poll_budget::PollBudget;
 use crate::port::{paid, shed};
 use crate::requests::{ClientMeter, Recording};
 use crate::shared::Shared;
+use crate::shared::admit::{BACKLOG_SHARE, Origin};
 
 /// Metadata of requests that must fail if there is no leader.
 static WANTS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -101,13 +101,11 @@ impl Next {
 
 /// A response in progress.
 type PendingResponse = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
-/// The wait for a call's turn; `None` if it has not come in time.
-type PendingTurn = BoxFuture<'static, Option<(Slot, PendingResponse)>>;
 
 impl Front {
     /// Sends KV calls to `kv`, Lease calls to `lease`, and everything else to `rest`, within the limits.
     pub fn new(kv: Arc<KvService>, lease: LeaseServer<LeaseService>, rest: Router, shared: Arc<Shared>) -> Self {
-        let client = Client::new(&shared.config, String::new());
+        let client = Client::new(&shared.config, shared.budget(), String::new());
         let call_metrics = Arc::new(CallMetrics::new().with_series(shared.config.record_requests));
         let turns = Arc::new(Semaphore::new(Handle::current().metrics().num_workers()));
         let (services, budget, next) =
@@ -128,7 +126,11 @@ impl Front {
     /// A copy for a new connection from `from`.
     pub fn for_client(&self, from: String) -> Self {
         let meter = self.services.shared.requests.meter(&from);
-        Self { client: Client::new(&self.services.shared.config, from), meter, ..self.clone() }
+        Self {
+            client: Client::new(&self.services.shared.config, self.services.shared.budget(), from),
+            meter,
+            ..self.clone()
+        }
     }
 
     /// A copy for a connection with TLS. `caller` is the name in the client's certificate, and is ignored unless certificates identify
@@ -170,41 +172,18 @@ impl Front {
                 return FrontFuture::refusing(counted, request, status.into_http());
             }
         };
-        let decision =
-            counted.is_queued().then(|| admission::decide(shared, self.origin(), request.headers(), counted.begun()));
         if let Some(caller) = &self.caller {
             request.extensions_mut().insert(caller.clone());
         }
-        let received = counted.received().map(|counter| (counter, Arc::<AtomicBool>::default()));
-        let (has_asked, is_unary) = (received.as_ref().map(|(_, has_asked)| Arc::clone(has_asked)), !counted.streams());
-        let caller = decision.is_some().then(|| Caller::new(self.client.flow));
-        let (slot, stage) = match decision {
-            None => (None, Stage::Answer(self.services.call(request, received, is_unary))),
-            Some(Decision::Begin(slot)) => {
-                self.client.score().note_begun();
-                (Some(slot), Stage::Answer(self.services.call(request, received, is_unary)))
-            }
-            Some(Decision::Wait(wait)) => {
-                let (services, client) = (Arc::clone(&self.services), Arc::clone(&self.client));
-                let turn = async move {
-                    let Some((slot, request)) = wait.turn(&services.shared, request, is_unary).await else {
-                        client.score().note_refused(Instant::now());
-                        return None;
-                    };
-                    client.score().note_begun();
-                    Some((slot, services.call(request, received, is_unary)))
-                };
-                (None, Stage::Turn(Box::pin(turn)))
-            }
-            Some(Decision::Refuse) => {
-                self.client.score().note_refused(counted.begun());
-                self.note_turned_away(&counted, error::TOO_MANY_REQUESTS.message);
-                return FrontFuture::refusing(counted, request, admission::refusal());
-            }
-        };
-        let recording = self.meter.as_ref().map(|meter| Recording::begin(meter, &counted)).unwrap_or_default();
-        let call = Some(Call { counted, place: Some(place), slow: shared.config.slow_call, has_asked });
-        FrontFuture { call, recording, work: Work { stage, slot, caller } }
+        let origin = counted.is_queued().then(|| Origin {
+            client: Arc::clone(&self.client),
+            backlog: self.budget.backlog(),
+            response: None,
+        });
+        let answer = self.services.call(request, counted.received(), !counted.streams());
+        let recording = Recording::begin(self.meter.as_ref(), &counted);
+        let call = Some(Call { counted, place: Some(place), slow: shared.config.slow_call });
+        FrontFuture { call, recording, origin, answer }
     }
 
     fn note_turned_away(&self, call: &call_metrics::Call, message: &str) {
@@ -213,19 +192,21 @@ impl Front {
         }
     }
 
-    fn origin(&self) -> Origin<'_> {
-        Origin { client: &self.client, budget: &self.budget, name: self.caller.as_ref() }
-    }
-
     /// Checks the limits for a call. The limit per client is checked before the common one.
     fn place(&self, call: &call_metrics::Call) -> Result<Place, Status> {
         let of_client = self.client.begin(call.rests())?;
-        // A stream is counted among the idle ones when it starts. Until then, it counts as a request.
-        let (all, bound) = match call.rests() && !call.streams() {
-            true => (&self.services.shared.resting, ClientBound::Resting),
-            false => (&self.services.shared.in_flight, ClientBound::Requests),
+        let shared = &self.services.shared;
+        let of_all = match (call.rests(), call.streams()) {
+            // Its service counts a stream among the idle ones when it starts. Until then, it takes any free place.
+            (true, true) => shared.in_flight.begin().or_else(|| shared.resting.begin()),
+            (true, false) => shared.resting.begin(),
+            (false, _) => shared.in_flight.begin(),
         };
-        let of_all = all.begin().ok_or_else(|| too_many(bound))?;
+        let of_all = of_all.ok_or_else(|| match call.rests() {
+            true => too_many(ClientBound::Resting),
+            false if shared.lacks_leader() => error::NO_LEADER.into(),
+            false => too_many(ClientBound::Requests),
+        })?;
         Ok(Place { of_client, _of_all: of_all })
     }
 
@@ -263,21 +244,16 @@ impl Front {
 }
 
 impl Services {
-    /// Begins a gRPC call. If the client's messages are a stream, `received` counts them, and notes the first.
-    fn call<B>(
-        &self,
-        request: Request<B>,
-        received: Option<(Counter, Arc<AtomicBool>)>,
-        is_unary: bool,
-    ) -> PendingResponse
+    /// Begins a gRPC call. If the client's messages are a stream, `received` counts them.
+    fn call<B>(&self, request: Request<B>, received: Option<Counter>, is_unary: bool) -> PendingResponse
     where
         B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
         B::Error: Into<BoxError> + Send + 'static,
     {
         let wants_leader = is_unary && request.headers().get(&WANTS_LEADER).is_some_and(|it| it == "true");
         let answer = match received {
-            Some((counter, has_asked)) => {
-                let counted = |body| axum::body::Body::new(MessageCounter::new(body, counter).noting(has_asked));
+            Some(counter) => {
+                let counted = |body| axum::body::Body::new(MessageCounter::new(body, counter));
                 self.dispatch(request.map(counted))
             }
             None => self.dispatch(request),
@@ -332,9 +308,15 @@ impl shed::Judge for Front {
         if !self.call_metrics.is_queued(path) {
             return false;
         }
-        if !admission::sheds(&self.services.shared, self.origin(), headers, Instant::now()) {
+        let (shared, now, is_range) = (&self.services.shared, Instant::now(), path.strip_prefix(KV) == Some("Range"));
+        let (flow, mut score) = (shared.flow(&self.client, headers, self.caller.as_ref()), self.client.score());
+        let allowed = timeout_of(headers).unwrap_or(Duration::MAX).min(shared.config.request_timeout);
+        let is_old = self.budget.behind_since().is_some_and(|since| now - since > allowed / BACKLOG_SHARE);
+        let room = || shared.admission.room(flow, score.stretch(now), if is_range { Class::Get } else { Class::Write });
+        if !is_old && self.budget.count_call((flow, is_range), room) {
             return false;
         }
+        score.note_shed(now);
         limits_reached::turned_away(ClientBound::Time);
         let counted = self.call_metrics.start(path, headers);
         self.note_turned_away(&counted, error::TOO_MANY_REQUESTS.message);
@@ -343,7 +325,7 @@ impl shed::Judge for Front {
     }
 
     fn may_rest(&self) -> bool {
-        self.budget.behind_since().is_none() && (self.is_pressed() || self.services.shared.admission.is_saturated())
+        self.budget.behind_since().is_none() && self.is_pressed()
     }
 
     fn note_dropped(&self, bytes: usize) {
@@ -387,20 +369,8 @@ pub struct FrontFuture {
     /// `None` for plain HTTP.
     call: Option<Call>,
     recording: Recording,
-    work: Work,
-}
-
-/// A call until its response begins.
-struct Work {
-    stage: Stage,
-    /// For a stream, kept until its first message.
-    slot: Option<Slot>,
-    caller: Option<Caller>,
-}
-
-enum Stage {
-    Turn(PendingTurn),
-    Answer(PendingResponse),
+    origin: Option<Origin>,
+    answer: PendingResponse,
 }
 
 struct Call {
@@ -408,18 +378,12 @@ struct Call {
     place: Option<Place>,
     /// Calls that take longer are logged. The time of streaming the responses does not count.
     slow: Option<Duration>,
-    /// If the client's messages are a stream: whether one has arrived.
-    has_asked: Option<Arc<AtomicBool>>,
 }
 
 impl FrontFuture {
     /// A response that is not recorded.
     fn plain(call: Option<Call>, answer: PendingResponse) -> Self {
-        Self {
-            call,
-            recording: Recording::default(),
-            work: Work { stage: Stage::Answer(answer), slot: None, caller: None },
-        }
+        Self { call, recording: Recording::default(), origin: None, answer }
     }
 
     /// Refuses `request` with `response`.
@@ -430,30 +394,23 @@ impl FrontFuture {
         let message = counted.received().is_none().then(|| request.into_body());
         let answer = async move {
             if let Some(message) = message {
-                admission::discard(message).await;
+                discard(message).await;
             }
             Ok(response)
         };
-        Self::plain(Some(Call { counted, place: None, slow: None, has_asked: None }), Box::pin(answer))
+        Self::plain(Some(Call { counted, place: None, slow: None }), Box::pin(answer))
     }
 }
 
-impl Work {
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<Response<Body>, Infallible>> {
-        let answer = loop {
-            match &mut self.stage {
-                Stage::Answer(answer) => break answer,
-                Stage::Turn(turn) => match ready!(turn.as_mut().poll(context)) {
-                    Some((slot, answer)) => (self.slot, self.stage) = (Some(slot), Stage::Answer(answer)),
-                    None => return Poll::Ready(Ok(admission::refusal())),
-                },
-            }
-        };
-        let answer = caller::enter(&mut self.caller, || answer.as_mut().poll(context));
-        if let Some(slot) = self.slot.take_if(|_| self.caller.is_some_and(Caller::is_stalled)) {
-            slot.end(Outcome::Withdrawn);
-        }
-        answer
+/// Drops the message of a call that is refused. If it arrived after the call has ended, it would be an error of the client, and the
+/// connection is closed after [many of those](super::serve::STRAY_FRAMES_MAX).
+async fn discard(mut body: impl hyper::body::Body + Unpin) {
+    let mut end = std::future::poll_fn(|context| {
+        while let Some(Ok(_)) = ready!(Pin::new(&mut body).poll_frame(context)) {}
+        Poll::Ready(())
+    });
+    if futures::poll!(&mut end).is_pending() {
+        _ = tokio::time::timeout(TARGET, end).await;
     }
 }
 
@@ -461,31 +418,27 @@ impl Future for FrontFuture {
     type Output = Result<Response<Body>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { recording, work, .. } = &mut *self;
-        let mut answer = large::written(ready!(recording.enter(|| work.poll(context)))?);
-        let Some(Call { counted, place, slow, has_asked }) = self.call.take() else { return Poll::Ready(Ok(answer)) };
+        let Self { recording, origin, answer, .. } = &mut *self;
+        let mut answer =
+            large::written(ready!(recording.enter(|| Origin::enter(origin, || answer.as_mut().poll(context))))?);
+        if let Some(response) = origin.as_mut().and_then(|origin| origin.response.take()) {
+            answer = answer.map(|body| response.attach(body));
+        }
+        let Some(Call { counted, place, slow }) = self.call.take() else { return Poll::Ready(Ok(answer)) };
+        make_retryable(&counted, answer.headers_mut());
         if let Some(limit) = slow.filter(|_| !counted.streams()) {
             tell_if_slow(counted.name(), counted.took(), limit);
         }
         let code = end(answer.headers_mut());
         let status = code.and_then(|_| Status::from_header_map(answer.headers()));
         self.recording.end(&counted, code.unwrap_or(Code::Ok), status.as_ref().map_or("", Status::message));
-        if let Some(slot) = self.work.slot.take_if(|_| code.is_some() || !counted.streams()) {
-            slot.end(admission::outcome(code.unwrap_or(Code::Ok)));
-        }
         match code {
             Some(code) => counted.end(code),
             None if counted.streams() => {
                 let (ticket, sent) = (place.map(|place| place.of_client), counted.sent());
                 answer = answer.map(|body| {
                     let body = MessageCounter::new(body, sent);
-                    Body::new(Streaming {
-                        body,
-                        counted: Some(counted),
-                        slot: self.work.slot.take(),
-                        has_asked,
-                        _ticket: ticket,
-                    })
+                    Body::new(Streaming { body, counted: Some(counted), origin: self.origin.take(), _ticket: ticket })
                 });
             }
             // A unary call that has begun its response has succeeded.
@@ -498,9 +451,9 @@ impl Future for FrontFuture {
 impl Drop for FrontFuture {
     /// Records a call that its client has given up. These are often the slowest.
     fn drop(&mut self) {
-        let Self { call: Some(call), recording, work } = self else { return };
+        let Self { call: Some(call), recording, answer, .. } = self else { return };
         // Dropping the work ends its waits.
-        recording.enter(|| work.stage = Stage::Answer(Box::pin(std::future::pending())));
+        recording.enter(|| *answer = Box::pin(std::future::pending()));
         recording.end(&call.counted, Code::Cancelled, "");
     }
 }
@@ -509,8 +462,8 @@ impl Drop for FrontFuture {
 struct Streaming {
     body: MessageCounter<Body>,
     counted: Option<call_metrics::Call>,
-    slot: Option<Slot>,
-    has_asked: Option<Arc<AtomicBool>>,
+    /// `None` for watches and keep-alives, which limit their own backlog.
+    origin: Option<Origin>,
     _ticket: Option<Ticket>,
 }
 
@@ -522,26 +475,21 @@ impl hyper::body::Body for Streaming {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
-            // A stream on which nothing was asked is no load.
-            let is_idle =
-                self.slot.is_some() && self.has_asked.as_ref().is_some_and(|has| !has.load(Ordering::Relaxed));
-            if let Some(slot) = self.slot.take_if(|_| is_idle) {
-                slot.end(Outcome::Withdrawn);
-            }
-            return Poll::Pending;
-        };
+        let mut frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        if let (Some(Ok(frame)), Some(call)) = (&mut frame, &self.counted)
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            make_retryable(call, trailers);
+        }
         let code = match &frame {
             Some(Ok(frame)) => frame.trailers_ref().map(|trailers| code_of(trailers).unwrap_or(Code::Unknown)),
             Some(Err(_)) | None => Some(Code::Unknown),
         };
-        if let Some(slot) = self.slot.take() {
-            slot.end(admission::outcome(code.unwrap_or(Code::Ok)));
-        }
         if let Some((code, counted)) = code.and_then(|code| Some((code, self.counted.take()?))) {
             counted.end(code);
         }
-        Poll::Ready(frame)
+        let Some(origin) = &self.origin else { return Poll::Ready(frame) };
+        Poll::Ready(frame).map_ok(|frame| frame.map_data(|chunk| origin.client.unsent.count(chunk)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -550,6 +498,14 @@ impl hyper::body::Body for Streaming {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+/// Changes the code of a long-lived stream that ends because of load to UNAVAILABLE. Clients take RESOURCE_EXHAUSTED as final.
+fn make_retryable(call: &call_metrics::Call, headers: &mut HeaderMap) {
+    let is_load = |status: Status| status.message() == error::TOO_MANY_REQUESTS.message || budget::is_refusal(&status);
+    if call.rests() && call.streams() && Status::from_header_map(headers).is_some_and(is_load) {
+        headers.insert(Status::GRPC_STATUS, (Code::Unavailable as i32).into());
     }
 }
 

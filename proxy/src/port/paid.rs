@@ -1,11 +1,12 @@
 //! Pays for the messages of calls that tonic serves: for a request while it arrives, and for a response until the socket has taken it.
 //!
-//! A request is paid for when its length is known, as if it were a write. If there is no room, it is refused. It cannot wait: what its client
-//! has sent would wait in the connection, uncounted, and block the other calls there. A message that stops arriving ends its
-//! call, and gives its memory back.
+//! A request is paid for from the [inbox](Shared::inbox) when its length is known. If there is no room, it is refused. It cannot wait here:
+//! what its client has sent would stay in the connection, uncounted, and block the other calls there. A message that stops arriving ends
+//! its call, and gives its memory back.
 
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ const RESTORE: &str = "/braid.Restoration/";
 pub fn call<S, B, A>(
     mut service: S,
     request: Request<B>,
-    shared: &Shared,
+    shared: &Arc<Shared>,
 ) -> BoxFuture<'static, Result<Response<tonic::body::Body>, Infallible>>
 where
     S: Service<Request<axum::body::Body>, Response = Response<A>, Error = Infallible, Future: Send + 'static>,
@@ -40,8 +41,8 @@ where
     let bytes_max = if request.uri().path().starts_with(RESTORE) { 0 } else { shared.config.receive_bytes_max() };
     let (budget, timeout) = (shared.budget().clone(), shared.config.request_timeout);
     let receiving = |body| {
-        let (budget, prefixes) = (budget.clone(), Prefixes::default());
-        axum::body::Body::new(Receiving { body, budget, bytes_max, prefixes, paid: None, timeout, stall: None })
+        let (shared, prefixes) = (Arc::clone(shared), Prefixes::default());
+        axum::body::Body::new(Receiving { body, shared, bytes_max, prefixes, paid: None, timeout, stall: None })
     };
     let answer = service.call(request.map(receiving));
     Box::pin(async move { Ok(answer.await?.map(|body| tonic::body::Body::new(Sending { body, budget }))) })
@@ -50,7 +51,7 @@ where
 /// The body of a request.
 struct Receiving<B> {
     body: B,
-    budget: Budget,
+    shared: Arc<Shared>,
     /// No message costs more than one of this size. Longer ones get another error.
     bytes_max: usize,
     prefixes: Prefixes,
@@ -94,7 +95,7 @@ where
                 return Poll::Ready(Some(Err(refused.into())));
             }
             if let Some(length) = incomplete.filter(|_| begins) {
-                me.paid = Some(me.budget.take_for_write(length.min(me.bytes_max)).map_err(Status::from));
+                me.paid = Some(me.shared.receive(length.min(me.bytes_max)));
             }
             if !matches!(me.paid, Some(Err(_))) {
                 return Poll::Ready(frame);

@@ -13,11 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
-use braid_store_client::admission::Flow;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::Instant;
+
+use crate::admission::Flow;
+use crate::shared::admit::Backlog;
 
 /// Bytes per poll: some 2,600 keep-alives.
 const POLL_BYTES: usize = 64 << 10;
@@ -37,8 +39,8 @@ pub struct PollBudget(Arc<Reading>);
 struct Reading {
     /// Bytes in the current poll.
     bytes: AtomicUsize,
-    /// Calls that were read in the current poll.
-    calls: Mutex<Vec<(Flow, usize)>>,
+    /// See [`PollBudget::count_call`].
+    calls: Mutex<Vec<((Flow, bool), usize)>>,
     /// See [`PollBudget::behind_since`].
     behind: watch::Sender<Option<Instant>>,
 }
@@ -49,22 +51,20 @@ impl PollBudget {
         *self.0.behind.borrow()
     }
 
-    /// Returns when the connection has read everything that has arrived.
-    pub async fn caught_up(&self) {
-        let since = self.behind_since();
-        // The sender is in `self`.
-        _ = self.0.behind.subscribe().wait_for(|now| now.is_none() || *now != since).await;
+    /// The backlog of a call that is read now, if the connection is behind.
+    pub(crate) fn backlog(&self) -> Option<Backlog> {
+        self.behind_since().map(|since| Backlog { age: since.elapsed(), end: self.0.behind.subscribe() })
     }
 
-    /// Counts a call of `flow` if it `fits` behind the others of this poll, which reach the queue only at its end.
-    pub fn count_call(&self, flow: Flow, fits: impl FnOnce(usize) -> bool) -> bool {
+    /// Counts a call of a flow and method, if there is `room`. That is asked once per poll, because calls reach the queue only at its end.
+    pub(crate) fn count_call(&self, key: (Flow, bool), room: impl FnOnce() -> usize) -> bool {
         let mut calls = self.0.calls.lock();
-        let at = calls.iter().position(|(known, _)| *known == flow).unwrap_or_else(|| {
-            calls.push((flow, 0));
+        let at = calls.iter().position(|(known, _)| *known == key).unwrap_or_else(|| {
+            calls.push((key, room()));
             calls.len() - 1
         });
-        let fits = fits(calls[at].1);
-        calls[at].1 += usize::from(fits);
+        let fits = calls[at].1 > 0;
+        calls[at].1 -= usize::from(fits);
         fits
     }
 

@@ -1,7 +1,7 @@
 //! Refuses the calls of a flood before our HTTP/2 library sees them.
 //!
 //! To receive a call and answer it costs the library a fifth of what a whole put costs, so a flood of five times the capacity would leave no
-//! time for anything else. Here it costs about a tenth of that. Whatever is passed on is judged again by [`super::admission`].
+//! time for anything else. Here it costs about a tenth of that. Whatever is passed on is judged again by [`crate::admission`].
 //!
 //! ```text
 //!   socket ─► `filter` ─► the library ─► its frames ─┬─► socket
@@ -32,7 +32,7 @@ pub use filter::{Judge, STAND_IN};
 const CHUNK: usize = 16 << 10;
 /// Nothing more is read from a client that leaves this many bytes of refusals unread.
 const ANSWERS_MAX: usize = 256 << 10;
-/// While calls wait for their turn anyway, a connection that has been read to its end rests this long. Each read costs system calls, a
+/// A flooding connection that has been read to its end rests this long. Each read costs system calls, a
 /// packet and a stand-in, so it should be shared by many calls.
 const REST: Duration = Duration::from_millis(40);
 

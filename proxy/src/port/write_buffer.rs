@@ -4,6 +4,8 @@
 //! own. This type holds back everything until the connection flushes, which it does when it has nothing more to send in the current poll.
 //! The library also flushes early for messages that it does not copy: those of at least 1 KiB, or of at least 256 bytes if the stream
 //! supports vectored writes. So this type does not report that it supports them.
+//!
+//! It also stops reading from a client whose socket takes nothing, because even rejections would pile up.
 
 use std::io;
 use std::pin::Pin;
@@ -15,6 +17,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const HELD_MAX: usize = 16 << 10;
 /// Larger buffers are freed when they are empty, because most connections are idle.
 const KEPT_MAX: usize = 4 << 10;
+/// How much is still read while the socket takes nothing, so that pings, window updates and keep-alives get through.
+const READ_WHILE_BLOCKED_MAX: usize = 256 << 10;
 
 /// A stream that buffers writes until it is flushed.
 #[derive(Debug)]
@@ -23,12 +27,24 @@ pub struct WriteBuffer<S> {
     held: Vec<u8>,
     /// How many of the held bytes were written.
     written: usize,
+    /// Bytes read since the socket has stopped taking any.
+    read_while_blocked: Option<usize>,
 }
 
 impl<S> WriteBuffer<S> {
     /// Buffers writes to `stream`.
     pub fn new(stream: S) -> Self {
-        Self { stream, held: Vec::new(), written: 0 }
+        Self { stream, held: Vec::new(), written: 0, read_while_blocked: None }
+    }
+
+    /// Records whether a write is blocked. The task that writes is also the one that reads.
+    fn note_write<T>(&mut self, write: Poll<T>, context: &Context<'_>) -> Poll<T> {
+        if write.is_pending() {
+            self.read_while_blocked.get_or_insert(0);
+        } else if self.read_while_blocked.take() >= Some(READ_WHILE_BLOCKED_MAX) {
+            context.waker().wake_by_ref();
+        }
+        write
     }
 }
 
@@ -36,7 +52,8 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
     /// Writes everything that is held.
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.held.len() {
-            let wrote = ready!(Pin::new(&mut self.stream).poll_write(context, &self.held[self.written..]))?;
+            let write = Pin::new(&mut self.stream).poll_write(context, &self.held[self.written..]);
+            let wrote = ready!(self.note_write(write, context))?;
             if wrote == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
@@ -52,11 +69,12 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
         while self.written < self.held.len() {
             let held = &self.held[self.written..];
             let both = [io::IoSlice::new(held), io::IoSlice::new(bytes)];
-            let wrote = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, &both))?;
+            let write = Pin::new(&mut self.stream).poll_write_vectored(context, &both);
+            let wrote = ready!(self.note_write(write, context))?;
             if wrote == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            let more = wrote.saturating_sub(held.len());
+            let more = wrote.saturating_sub(self.held.len() - self.written);
             self.written += wrote - more;
             if more > 0 {
                 self.forget();
@@ -91,7 +109,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteBuffer<S> {
             }
         }
         if bytes.len() > HELD_MAX {
-            return Pin::new(&mut self.stream).poll_write(context, bytes);
+            let write = Pin::new(&mut self.stream).poll_write(context, bytes);
+            return self.note_write(write, context);
         }
         self.held.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
@@ -107,7 +126,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteBuffer<S> {
             ready!(self.poll_drain(context))?;
         }
         if bytes > HELD_MAX {
-            return Pin::new(&mut self.stream).poll_write_vectored(context, parts);
+            let write = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
+            return self.note_write(write, context);
         }
         parts.iter().for_each(|part| self.held.extend_from_slice(part));
         Poll::Ready(Ok(bytes))
@@ -130,7 +150,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteBuffer<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for WriteBuffer<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, into)
+        if self.read_while_blocked >= Some(READ_WHILE_BLOCKED_MAX) {
+            return Poll::Pending;
+        }
+        let before = into.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(context, into);
+        self.read_while_blocked = self.read_while_blocked.map(|bytes| bytes + into.filled().len() - before);
+        read
     }
 }
 
@@ -249,5 +275,21 @@ mod tests {
         }
         while flush(&mut buffer).is_pending() {}
         assert_eq!(buffer.stream.writes.concat(), [b"before", &much[..]].concat());
+    }
+
+    #[tokio::test]
+    async fn reading_pauses_while_the_socket_takes_nothing() {
+        use futures::FutureExt as _;
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+        let (socket, mut client) = tokio::io::duplex(1);
+        let mut stream = WriteBuffer::new(tokio::io::join(tokio::io::repeat(0), socket));
+        stream.write_all(b"ab").await.unwrap();
+        assert!(stream.flush().now_or_never().is_none());
+        stream.read_exact(&mut vec![0; READ_WHILE_BLOCKED_MAX]).await.unwrap();
+        assert!(stream.read_u8().now_or_never().is_none());
+        client.read_u8().await.unwrap();
+        stream.flush().await.unwrap();
+        assert!(stream.read_u8().now_or_never().is_some());
     }
 }

@@ -494,12 +494,16 @@ async fn large_writes_in_progress_are_limited_by_their_size() {
         tokio::spawn(async move { client.put("k", &large).await })
     };
     cluster.world.reached(before, 1).await;
-    assert!(is_refusal(&client.put("k", &large).await.expect_err("no room")));
     cluster.world.grant(1, 60);
     let campaign = CampaignRequest { name: "e".into(), lease: 1, value: large.clone().into() };
-    assert!(is_refusal(&ElectionClient::new(cluster.channel().await).campaign(campaign).await.expect_err("no room")));
+    let mut election = ElectionClient::new(cluster.channel().await);
+    let campaign = tokio::spawn(async move { election.campaign(campaign).await });
+    client.timeout = std::time::Duration::from_secs(2);
+    assert!(is_refusal(&client.put("k", &large).await.expect_err("no room before its deadline")));
     client.put("k", "1").await.expect("a small one");
+    assert!(!campaign.is_finished(), "it waits for memory");
     hanging.abort();
+    campaign.await.expect("no panic").expect("elected");
     while cluster.proxy.in_flight() > 0 {
         tokio::task::yield_now().await;
     }

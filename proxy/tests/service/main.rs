@@ -4,7 +4,6 @@
 #![allow(clippy::disallowed_methods, reason = "tests run on the machine")]
 
 mod client;
-mod clock;
 mod cluster;
 mod endpoints;
 mod faults;

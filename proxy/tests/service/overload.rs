@@ -15,7 +15,6 @@ use tonic::Code;
 use tower::ServiceExt as _;
 
 use crate::client::{Client, range};
-use crate::clock;
 use crate::cluster::Cluster;
 use crate::world::{Script, World};
 
@@ -33,9 +32,8 @@ async fn slow(takes: Duration) -> (Cluster, Client) {
 
 #[tokio::test]
 async fn puts_whose_turn_comes_too_late_are_refused_and_reach_no_store() {
-    clock::ignore_stalls();
     let (cluster, mut client) = slow(Duration::from_millis(400)).await;
-    let before = cluster.world.reached_so_far();
+    cluster.world.take_calls();
     client.timeout = Duration::from_secs(1);
     let put = |number| {
         let mut client = client.clone();
@@ -47,7 +45,8 @@ async fn puts_whose_turn_comes_too_late_are_refused_and_reach_no_store() {
     };
     let refused: Vec<_> = (0..3 * FLOOD).filter(|number| answers[*number].as_ref().is_err_and(is_refused)).collect();
     assert!(!refused.is_empty() && answers.iter().any(Result::is_ok));
-    assert!(cluster.world.reached_so_far() - before <= 3 * FLOOD - refused.len());
+    let reached = cluster.world.take_calls().iter().filter(|call| call.ends_with("put")).count();
+    assert!(reached > 0 && reached <= 3 * FLOOD - refused.len());
     for number in refused {
         assert_eq!(cluster.world.oracle(&range(&format!("k{number}"), "")).count, 0);
     }

@@ -9,7 +9,6 @@ use braid_proto::pb::region_response;
 use tonic::Code;
 
 use crate::client::{Client, fails, fails_as, keys, range, range_op, revision};
-use crate::clock;
 use crate::cluster::Cluster;
 use crate::world::Script;
 
@@ -210,7 +209,6 @@ async fn a_compaction_that_overtakes_a_read_starts_it_again() {
 
 #[tokio::test]
 async fn a_read_that_is_overtaken_until_its_deadline_times_out() {
-    clock::ignore_stalls();
     let (cluster, mut client) = cluster().await;
     for _ in 0..1_000 {
         cluster.world.script(2, Script::Answer(region_response::Result::Error(error::COMPACTED.into())));

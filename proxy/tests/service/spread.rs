@@ -68,8 +68,8 @@ async fn a_transaction_counts_as_in_progress_until_it_ends_even_without_its_clie
 #[tokio::test]
 async fn a_large_transaction_takes_its_room_until_it_ends_even_without_its_client() {
     let cluster = Cluster::local(&["m"]).await;
-    // Its call and its task each take 800 KB.
-    let _others = cluster.leave_memory(2 << 20);
+    // It takes 800 KB.
+    let _others = cluster.leave_memory(3 << 19);
     let mut client = cluster.client().await;
     let large = "x".repeat(200_000);
     let spread = || TxnRequest { success: vec![put_op("a", &large), put_op("x", "1")], ..Default::default() };
@@ -85,7 +85,9 @@ async fn a_large_transaction_takes_its_room_until_it_ends_even_without_its_clien
     while cluster.proxy.in_flight() > 1 {
         tokio::task::yield_now().await;
     }
-    assert!(is_refusal(&client.txn(spread()).await.expect_err("no room")));
+    let mut hurried = client.clone();
+    hurried.timeout = std::time::Duration::from_secs(2);
+    assert!(is_refusal(&hurried.txn(spread()).await.expect_err("no room")));
     release.send(()).expect("it goes on");
     while cluster.proxy.in_flight() > 0 {
         tokio::task::yield_now().await;

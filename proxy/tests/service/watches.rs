@@ -12,7 +12,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::client::{Client, fails_as};
+use crate::client::Client;
 use crate::cluster::{CLUSTER, Cluster, MEMBER};
 use crate::world::World;
 
@@ -115,7 +115,12 @@ async fn a_client_that_ends_no_watches_keeps_only_itself_out() {
 
     let others = cluster.channel().await;
     let _third = watch(&others).await.expect("there is a place for somebody else");
-    fails_as(watch(&others).await, error::TOO_MANY_REQUESTS);
+    let full = watch(&others).await.expect_err("all places are taken");
+    assert_eq!(
+        (full.code(), full.message()),
+        (Code::Unavailable, error::TOO_MANY_REQUESTS.message),
+        "clients retry that"
+    );
     drop(first);
     // The proxy hears of it a moment later.
     while cluster.proxy.in_flight() > 2 {

@@ -181,6 +181,12 @@ impl Timeouts {
         if self.leader_by.is_some() { self.cut_off() } else { self.renewed() }
     }
 
+    /// Until when a read may wait to begin: the client's own deadline, if it has one.
+    pub fn client_deadline(&self) -> Instant {
+        self.deadline
+            + if self.spare_ms == u32::MAX { READING_MAX } else { Duration::from_millis(self.spare_ms.into()) }
+    }
+
     /// Until when the request waits for leaders, and for placement.
     pub fn leader_deadline(&self) -> Instant {
         self.leader_by.map_or(self.deadline, |by| by.min(self.deadline))

@@ -11,7 +11,6 @@
 //! |---|---|
 //! | [`regions`], [`retry`] | one request to one region: attempts, and how to react to refusals |
 //! | [`route`], [`router`] | which region holds a key, and whether it is in trouble |
-//! | [`admission`] | which requests begin, wait or are refused under load |
 //! | [`stores`] | calls and connections to stores |
 //! | [`locks`] | the locks of a transaction over several regions |
 //! | [`lost`], [`trouble`] | regions that do not answer |
@@ -24,7 +23,6 @@
 // There is one for each request in progress. What requests hardly ever need, such as a call to placement, should be boxed.
 #![warn(clippy::large_futures)]
 
-pub mod admission;
 pub mod bound;
 pub mod deadline;
 pub mod locks;

@@ -3,7 +3,7 @@
 //! 1. Find the region of the request's first key. If the request needs other regions, too, return [`NoAnswer::Spread`].
 //! 2. Ask the store that is believed to lead. If none is known, ask one replica after the other. A store that could not be reached is
 //!    skipped for one round, even if other replicas name it as the leader. Only a few requests look for a leader; the others wait until
-//!    one has answered. A client's request also waits for its [turn at the store](crate::admission).
+//!    one has answered.
 //! 3. An answer ends the request. After a refusal, [`crate::retry`] decides what to do. If a store falls silent, requests that may be
 //!    repeated are sent to another one at once, while the answer of the silent store still counts. Writes wait for their answer, the end
 //!    of their connection, or their deadline.
@@ -25,10 +25,9 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::limits_reached::too_many;
 use braid_proto::pb::{
-    ClientBound, FrontierRequest, NotLeader, Peer, Refusal, Region, RegionNotFound, RegionRequest, RegionResponse,
-    Store, refusal, region_request, region_response,
+    FrontierRequest, NotLeader, Peer, Refusal, Region, RegionNotFound, RegionRequest, RegionResponse, Store, refusal,
+    region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_world::{batch, world};
@@ -37,7 +36,6 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use crate::admission::{Outcome, Slot, caller};
 use crate::bound::no_leader;
 use crate::deadline::Timeouts;
 use crate::lost::lost;
@@ -48,18 +46,15 @@ use crate::router::{NoRoute, Router};
 use crate::stores::{Answering, Stores};
 use crate::trace::{self, Phase};
 
-mod admit;
 mod overdue;
 mod silent;
-use admit::{StoreAdmissions, Work};
 use silent::{InHand, Question};
 
 /// Time limit for placement to say where a region is.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a request waits for that if it already has a route, even a doubtful one.
 const REFRESH_WAIT: Duration = Duration::from_millis(100);
-/// How many requests may wait for regions that do not answer: a third of what a proxy can have in progress. Further ones are refused as too
-/// many.
+/// How many requests may wait for regions that do not answer: a third of what a proxy can have in progress. Further ones fail at once.
 const STALLED_MAX: usize = 32_768;
 /// If a region has not answered for this long, it counts as in trouble, and requests that run out of time name it.
 const SILENT: Duration = Duration::from_millis(500);
@@ -76,7 +71,6 @@ pub struct RegionClient {
     stores: Arc<Stores>,
     /// Limits the requests that wait for regions that do not answer.
     stalled: Semaphore,
-    admissions: StoreAdmissions,
 }
 
 /// A request to one region.
@@ -98,9 +92,6 @@ pub enum NoAnswer {
     /// The error for the client.
     Failed(Status),
 }
-
-/// The answer to one attempt, and the store that has sent it.
-type AttemptAnswer = Result<(StoreId, region_response::Result), NoAnswer>;
 
 /// The attempts of one request so far.
 #[derive(Default)]
@@ -135,8 +126,8 @@ impl RegionClient {
     ) -> Arc<Self> {
         let stores = Arc::new(Stores::new(cluster_id, Arc::clone(placement.detours()), streams, budget));
         let router = Router::new(placement, Arc::clone(&stores));
-        let (stalled, admissions) = (Semaphore::new(STALLED_MAX), StoreAdmissions::default());
-        Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled, admissions })
+        let stalled = Semaphore::new(STALLED_MAX);
+        Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled })
     }
 
     /// The memory for requests. It is kept here because the proxy and the stores of a process share this client.
@@ -166,7 +157,6 @@ impl RegionClient {
         let mut timeouts = timeouts.for_next_step();
         let mut attempts = Attempts::default();
         let Rule { kind, any_replica } = rule(ask.op);
-        let queued_as = caller::take_flow().zip(Work::of(ask.op, kind));
         loop {
             let route = match self.router.known(ask.anchor) {
                 Some(route) => route,
@@ -182,16 +172,10 @@ impl RegionClient {
             };
             attempts.turns = attempts.turns.max(tried);
             let store = self.choose(&route, &attempts, any_replica);
-            let mut slot = None;
-            if let Some(queued_as) = queued_as {
-                let entered = self.admissions.enter(&route, store, queued_as, timeouts.deadline).await;
-                let Some(entered) = entered.map_err(NoAnswer::Failed)? else { continue };
-                slot = Some(entered);
-            }
             let begun = batch::now();
             let question = Question { key: ask.anchor, op: ask.op, kind };
             let in_hand = &mut attempts.in_hand;
-            let refusal = match end_slot(self.attempt(&route, store, question, in_hand, timeouts).await, slot) {
+            let refusal = match self.attempt(&route, store, question, in_hand, timeouts).await {
                 Ok((_, region_response::Result::Refusal(refusal))) => refusal,
                 Ok((from, answer)) => {
                     if !any_replica {
@@ -545,24 +529,11 @@ fn result_of(answer: Option<RegionResponse>) -> Result<region_response::Result, 
     Ok(answer.result.unwrap_or_else(|| region_response::Result::Refusal(Refusal::default())))
 }
 
-/// Gives the slot of an attempt back, and passes its answer on. As a variable, the answer would enlarge the future of every request.
-fn end_slot(answer: AttemptAnswer, slot: Option<Slot>) -> AttemptAnswer {
-    if let Some(slot) = slot {
-        slot.end(match &answer {
-            Ok((_, region_response::Result::Refusal(_))) => Outcome::Withdrawn,
-            Ok(_) => Outcome::Served,
-            Err(_) => Outcome::Unanswered,
-        });
-    }
-    answer
-}
-
 impl<'a> Attempts<'a> {
     /// Takes one of the `places` for requests that wait for a leader, unless it has one.
     fn stall(&mut self, places: &'a Semaphore) -> Result<(), NoAnswer> {
-        caller::stall();
         if self.stalled.is_none() {
-            let full = |_| NoAnswer::Failed(too_many(ClientBound::Requests));
+            let full = |_| NoAnswer::Failed(error::NO_LEADER.into());
             self.stalled = Some(places.try_acquire().map_err(full)?);
         }
         Ok(())

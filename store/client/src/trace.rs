@@ -32,6 +32,8 @@ pub struct Trace {
     pub region_requests: u32,
     /// The microseconds of the longest one, and where it went.
     pub longest: Option<(u64, RegionId, StoreId)>,
+    /// The longest time that one of them spent on the network, including any queue in front of its store.
+    pub round_trip_us: u64,
     begun: Instant,
     /// Waits in progress.
     open: u32,
@@ -50,6 +52,7 @@ impl Trace {
             phases: Phases::default(),
             region_requests: 0,
             longest: None,
+            round_trip_us: 0,
             begun,
             open: 0,
             changed_us: 0,
@@ -77,6 +80,10 @@ impl Trace {
         let share = took.min(self.unassigned_us);
         self.unassigned_us -= share;
         self.open = self.open.saturating_sub(1);
+        if wait.target.is_some() && wait.phase == Phase::Network {
+            let in_store_us = self.reported.as_deref().into_iter().flat_map(phases).map(|(_, micros)| micros).sum();
+            self.round_trip_us = self.round_trip_us.max(took.saturating_sub(in_store_us));
+        }
         match self.reported.take() {
             Some(reported) => {
                 for (phase, micros) in phases(&fit(&fit(&reported, took, wait.phase), share, wait.phase)) {
@@ -136,6 +143,7 @@ pub fn absorb(task: &Trace) {
         trace.reported = (took >= REPORTED_US_MIN).then(|| Box::new(fit(&task.phases, took, Phase::Proxy)));
         trace.region_requests += task.region_requests;
         trace.longest = trace.longest.max(task.longest);
+        trace.round_trip_us = trace.round_trip_us.max(task.round_trip_us);
     });
 }
 
@@ -204,7 +212,8 @@ fn begin(phase: Phase, target: Option<(RegionId, StoreId)>) -> Option<Wait> {
     })
 }
 
-fn with<T>(change: impl FnOnce(&mut Trace) -> T) -> Option<T> {
+/// Calls `change` with the trace of the current request, if it has one.
+pub fn with<T>(change: impl FnOnce(&mut Trace) -> T) -> Option<T> {
     CURRENT.try_with(|current| current.borrow_mut().as_mut().map(change)).ok().flatten()
 }
 

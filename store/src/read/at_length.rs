@@ -111,7 +111,7 @@ async fn elsewhere<T: Send + 'static>(
         };
         let _wait = trace::wait(Phase::Throttle);
         if now >= until || !budget.may_fit(bytes) || timeout_at(until, room).await.is_err() {
-            let result = Some(region_response::Result::Error(budget.shortage()));
+            let result = Some(region_response::Result::Error(budget.refusal()));
             return Err(RegionResponse { result, phases: None }.into());
         }
     }

@@ -135,9 +135,11 @@ fn call(local: &dyn RegionService, budget: &Budget, request: RegionRequest) -> B
     if bytes * WRITE_COPIES < UNCOUNTED_BYTES {
         return local.call(request);
     }
-    match budget.take_for_write(bytes) {
-        Ok(charge) => local.call(request).inspect(move |_| drop(charge)).boxed(),
-        Err(refused) => ready(RegionResponse { result: Some(region_response::Result::Error(refused)), phases: None }),
+    match budget.try_take(bytes * WRITE_COPIES) {
+        Some(charge) => local.call(request).inspect(move |_| drop(charge)).boxed(),
+        // It waits at its proxy, which holds it anyway.
+        None if budget.fits_alone(bytes * WRITE_COPIES) => ready(refusal(busy("waiting for memory"))),
+        None => ready(RegionResponse { result: Some(region_response::Result::Error(budget.refusal())), phases: None }),
     }
 }
 

@@ -67,8 +67,8 @@ impl<'a> Past<'a> {
             let writes = rows.into_iter().map(|(key, value)| {
                 let mut kv = kv.clone();
                 async move {
-                    while is_refused(kv.put(key.clone(), value.clone(), None).await) {}
-                    while is_refused(kv.delete(key.clone(), None).await) {}
+                    kv.put(key.clone(), value, None).await.expect("put");
+                    kv.delete(key, None).await.expect("deleted");
                 }
             });
             join_all(writes).await;
@@ -79,15 +79,6 @@ impl<'a> Past<'a> {
             scope.spawn(move || runtime().block_on(write));
         });
         self.versions += versions;
-    }
-}
-
-/// Whether a write has to be repeated, because a slow machine could not take the whole burst in time. Other errors end the test.
-fn is_refused<T>(answer: Result<T, etcd_client::Error>) -> bool {
-    match answer {
-        Ok(_) => false,
-        Err(error) if error.to_string().contains(braid_proto::error::TOO_MANY_REQUESTS.message) => true,
-        Err(error) => panic!("a write has failed: {error}"),
     }
 }
 

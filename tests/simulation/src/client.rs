@@ -47,9 +47,11 @@ mod tenant;
 mod victim;
 mod watch_probe;
 mod witness;
+mod workday;
 
 pub(super) use channel::{Channel, connect_to};
 pub use flooder::Flood;
+pub use workday::{Delay, Workday};
 
 /// How long a client waits for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

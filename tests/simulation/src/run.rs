@@ -202,7 +202,8 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
             clock: setup.drift.then(|| machine::rate(setup.seed, number)),
             slow_disk: setup.slow_disks.iter().find(|(slow, _)| *slow == number).map(|(_, write)| *write),
             disk_bytes: setup.disks.get(number as usize - 1).copied(),
-            speed: setup.flood.map(|flood| flood.rate),
+            speed: setup.flood.map(|flood| flood.rate).or(setup.workday.and_then(|day| day.delay.speed())),
+            admits_everything: setup.workday.is_some_and(|day| !day.admission_control),
             bug: setup.bug,
             mishap: setup.mishap,
             ..Machine::default()
@@ -310,7 +311,7 @@ fn only_client(book: Book, setup: &Setup) -> Option<LocalBoxFuture<'static, Outc
         (_, Some(mishap)) => Some(Box::pin(book.meet(seed, mishap))),
         _ if setup.rights => Some(Box::pin(book.change_rights(seed))),
         _ if setup.reuses_ids => Some(Box::pin(book.reuse_lease_ids(seed))),
-        _ => None,
+        _ => Some(Box::pin(book.work(seed, setup.workday?.delay))),
     }
 }
 

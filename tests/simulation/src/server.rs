@@ -93,6 +93,8 @@ pub struct Machine {
     pub disk_bytes: Option<u64>,
     /// How many requests its store serves in a second, if that is limited.
     pub speed: Option<u32>,
+    /// Its proxy runs without admission control.
+    pub admits_everything: bool,
     pub bug: Option<Bug>,
     /// What its cluster goes through.
     pub mishap: Option<Mishap>,
@@ -226,6 +228,7 @@ impl Machine {
         let config = ProxyConfig {
             follower_reads_from: 1,
             watch_shards: 2,
+            admission_control: !self.admits_everything,
             auth,
             ..ProxyConfig::new(cluster, id, name(self.number))
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use braid_judges::Random;
 
 use crate::ambush::Change;
-use crate::client::Flood;
+use crate::client::{Flood, Workday};
 use crate::faults::{ALWAYS, Away, Handicap, Kind, Mishap, Outage};
 use crate::machine::Cpu;
 use crate::net::{Address, Late};
@@ -107,6 +107,8 @@ pub struct Setup {
     pub disks: Vec<u64>,
     /// The stores have a finite speed, and the only clients are a flood and a light one.
     pub flood: Option<Flood>,
+    /// The only client sends load that admission control must not reject.
+    pub workday: Option<Workday>,
     /// Whether there are two more processes: one with only a store, and one with only a proxy.
     pub separate: bool,
     /// Whether the last server then has only its placement member.
@@ -188,6 +190,7 @@ impl Setup {
             slow_disks: Vec::new(),
             disks: Vec::new(),
             flood: None,
+            workday: None,
             separate: false,
             bare: false,
             file_crashes: false,

@@ -6,6 +6,7 @@ use braid_judges::Random;
 
 use crate::Setup;
 use crate::client::Flood;
+pub use crate::client::{Delay, Workday};
 use crate::faults::{Away, Handicap, Kind, Mishap, Outage};
 use crate::machine::Cpu;
 use crate::net::Late;
@@ -85,6 +86,18 @@ pub fn flooded(setup: Setup) -> Setup {
     let calm =
         Setup { orders: None, threads: Duration::ZERO, small: false, copies: false, minute: MINUTE, ..busy(setup) };
     Setup { flood, latency: Duration::from_millis(3), cpu: None, ..calm }
+}
+
+/// Calls wait for something other than overload.
+pub fn delayed(workday: Workday, setup: Setup) -> Setup {
+    let mut random = Random::new(setup.seed, 26_000);
+    let calm = Setup { flood: None, workday: Some(workday), ..flooded(setup) };
+    let mut millis = |least: u64| Duration::from_millis(least + random.below(least));
+    match workday.delay {
+        Delay::SlowSyncs => Setup { slow_disks: (1..=3).map(|server| (server, millis(200))).collect(), ..calm },
+        Delay::LongRoundTrips => Setup { latency: millis(60), ..calm },
+        _ => calm,
+    }
 }
 
 /// Raft has no room for a second entry.

@@ -1,5 +1,6 @@
 //! The tests of the simulation, in one program because each program links the whole server.
 
+mod admission;
 mod costs;
 mod explore;
 mod programs;

@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep};
 
 use super::silent::Question;
 use super::{NoAnswer, RegionClient};
-use crate::admission::caller;
 use crate::deadline::Timeouts;
 use crate::lost::lost;
 use crate::operation::rule;
@@ -49,10 +48,7 @@ impl RegionClient {
         let (begun, mut was_replaced) = (Instant::now(), false);
         loop {
             let answering = match word {
-                Word::Silence(rest) if !is_read => {
-                    caller::stall();
-                    rest
-                }
+                Word::Silence(rest) if !is_read => rest,
                 Word::Overdue(rest) if was_replaced && can_leave => return Ok(Word::Silence(rest)),
                 Word::Overdue(rest) => rest,
                 word => return Ok(word),
@@ -63,9 +59,7 @@ impl RegionClient {
             }
             let (route, now) = (self.router.known(question.key), Instant::now());
             was_replaced = route.as_ref().and_then(|route| route.leader()).is_some_and(|leader| leader != store);
-            if was_replaced {
-                caller::stall();
-            } else {
+            if !was_replaced {
                 self.doubt_leader(question.key, store);
             }
             if timeouts.is_over() {

@@ -103,7 +103,7 @@ impl IfNoRoom {
 
     fn pay(self, budget: &Budget, bytes: usize) -> Result<Charge, EtcdError> {
         match self {
-            Self::Refuse => budget.take(bytes),
+            Self::Refuse => budget.try_take(bytes).ok_or_else(|| budget.shortage()),
             Self::Keep => Ok(budget.take_anyway(bytes)),
         }
     }

@@ -69,6 +69,11 @@ impl Book {
                 format!("a put of a light client, sent after {:?}, took {:?}: {:?}", put.sent, put.took, put.result);
             self.violated("kept waiting", text);
         }
+        let is_lost =
+            |status: &&Status| std::error::Error::source(status).is_some() && status.message() != "Timeout expired";
+        if let Some(status) = heavy.iter().filter_map(|put| put.result.as_ref().err()).find(is_lost) {
+            self.violated("connection lost", format!("a put of a flood failed with {status}"));
+        }
         self.judge_refusals(&heavy, channels[0].clone()).await?;
         *self.busy.borrow_mut() = 0;
         Ok(())

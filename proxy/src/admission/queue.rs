@@ -1,29 +1,37 @@
 //! The order in which waiting requests begin. Pure.
 //!
-//! Clients take turns, and so do the connections of each client. Within a connection the oldest request is first. So a client that sends
-//! little waits for one request of each other client, however many those have queued.
+//! Round robin over clients, over the connections of a client, and over the ranges that a connection scans; then the earliest deadline
+//! first. So a client that sends little waits for one request of each other client, however many those have queued.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::ops::Bound::{Excluded, Unbounded};
 
-/// Where a request comes from. Both parts are hashes, so that new clients and connections are spread over a round of turns.
+use tokio::time::Instant;
+
+/// Where a request comes from. All parts are hashes, so that new clients and connections are spread over a round of turns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flow {
     /// Its host and user.
     client: u64,
     connection: u64,
+    range: u64,
 }
 
 impl Flow {
     /// The requests without a user of one connection from `host`.
     pub fn new(host: &str, connection: u64) -> Self {
-        Self { client: hash(host), connection: hash(connection) }
+        Self { client: hash(host), connection: hash(connection), range: 0 }
     }
 
     /// The requests of `user` on the same connection.
     pub fn of_user(self, user: &str) -> Self {
         Self { client: hash((self.client, user)), ..self }
+    }
+
+    /// Its scans that end at `range_end`. The pages of one list share that, and cost about the same.
+    pub fn of_range(self, range_end: &[u8]) -> Self {
+        Self { range: hash(range_end), ..self }
     }
 }
 
@@ -31,13 +39,15 @@ impl Flow {
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
     flow: Flow,
-    serial: u64,
+    order: Order,
 }
 
-/// See the module documentation.
+/// A deadline and a serial number.
+type Order = (Instant, u64);
+
 pub struct FairQueue<T> {
-    /// By client, connection and serial. None of the inner maps is empty.
-    clients: Rotation<Rotation<BTreeMap<u64, T>>>,
+    /// By client, connection and range. None of the inner maps is empty.
+    clients: Rotation<Rotation<Rotation<BTreeMap<Order, T>>>>,
     len: usize,
     serial: u64,
 }
@@ -60,36 +70,50 @@ impl<T> FairQueue<T> {
         self.len == 0
     }
 
-    /// About how many requests would begin before a new one of `flow`, if so many `others` of that flow are added first.
-    pub fn ahead(&self, flow: Flow, others: usize) -> usize {
+    /// About how many requests would begin before a new one of `flow`.
+    pub fn ahead(&self, flow: Flow) -> usize {
         let client = self.clients.members.get(&flow.client);
-        let own = client.and_then(|client| client.members.get(&flow.connection)).map_or(0, BTreeMap::len);
-        let connections = client.map_or(1, |client| client.members.len());
-        (self.len + others).min((own + others + 1) * connections * self.clients.members.len())
+        let connection = client.and_then(|client| client.members.get(&flow.connection));
+        let own = connection.and_then(|ranges| ranges.members.get(&flow.range)).map_or(0, BTreeMap::len);
+        let siblings =
+            client.map_or(1, |client| client.members.len()) * connection.map_or(1, |ranges| ranges.members.len());
+        self.len.min((own + 1) * siblings * self.clients.members.len())
     }
 
     /// Adds a request.
-    pub fn push(&mut self, flow: Flow, request: T) -> Place {
+    pub fn push(&mut self, flow: Flow, deadline: Instant, request: T) -> Place {
         (self.len, self.serial) = (self.len + 1, self.serial + 1);
-        let client = self.clients.members.entry(flow.client).or_default();
-        client.members.entry(flow.connection).or_default().insert(self.serial, request);
-        Place { flow, serial: self.serial }
+        let (client, order) = (self.clients.members.entry(flow.client).or_default(), (deadline, self.serial));
+        client
+            .members
+            .entry(flow.connection)
+            .or_default()
+            .members
+            .entry(flow.range)
+            .or_default()
+            .insert(order, request);
+        Place { flow, order }
     }
 
     /// Takes out the request whose turn it is.
     pub fn pop(&mut self) -> Option<T> {
         let (client, connections) = self.clients.next()?;
-        let (connection, requests) = connections.next()?;
-        let serial = *requests.keys().next()?;
-        self.remove(Place { flow: Flow { client, connection }, serial })
+        let (connection, ranges) = connections.next()?;
+        let (range, requests) = ranges.next()?;
+        let order = *requests.keys().next()?;
+        self.remove(Place { flow: Flow { client, connection, range }, order })
     }
 
     /// Takes out the request at `place`, if it still waits.
-    pub fn remove(&mut self, Place { flow, serial }: Place) -> Option<T> {
+    pub fn remove(&mut self, Place { flow, order }: Place) -> Option<T> {
         let client = self.clients.members.get_mut(&flow.client)?;
-        let requests = client.members.get_mut(&flow.connection)?;
-        let request = requests.remove(&serial)?;
+        let connection = client.members.get_mut(&flow.connection)?;
+        let requests = connection.members.get_mut(&flow.range)?;
+        let request = requests.remove(&order)?;
         if requests.is_empty() {
+            connection.members.remove(&flow.range);
+        }
+        if connection.members.is_empty() {
             client.members.remove(&flow.connection);
         }
         if client.members.is_empty() {
@@ -135,10 +159,9 @@ mod tests {
         let mut queue = FairQueue::default();
         let flows = [Flow::new("a", 1), Flow::new("a", 2), Flow::new("a", 3).of_user("u"), Flow::new("b", 4)];
         for (number, flow) in flows.into_iter().enumerate() {
-            (0..100).for_each(|serial| _ = queue.push(flow, (number, serial)));
+            (0..100).for_each(|serial| _ = queue.push(flow, Instant::now(), (number, serial)));
         }
-        assert_eq!([flows[0], Flow::new("a", 5), Flow::new("c", 6)].map(|flow| queue.ahead(flow, 0)), [400, 6, 3]);
-        assert_eq!([flows[0], Flow::new("c", 6)].map(|flow| queue.ahead(flow, 9)), [409, 30]);
+        assert_eq!([flows[0], Flow::new("a", 5), Flow::new("c", 6)].map(|flow| queue.ahead(flow)), [400, 6, 3]);
         let first: Vec<_> = std::iter::from_fn(|| queue.pop()).take(60).collect();
         for (number, count) in [10, 10, 20, 20].into_iter().enumerate() {
             let serials = first.iter().filter(|(of, _)| *of == number).map(|(_, serial)| *serial);
@@ -147,9 +170,19 @@ mod tests {
     }
 
     #[test]
+    fn on_one_connection_an_earlier_deadline_or_another_range_passes_a_backlog() {
+        let (mut queue, flow, now) = (FairQueue::default(), Flow::new("a", 1), Instant::now());
+        let later = now + std::time::Duration::from_secs(60);
+        (0..100).for_each(|_| _ = queue.push(flow.of_range(b"pods"), later, "list"));
+        queue.push(flow.of_range(b"pods"), now, "urgent");
+        queue.push(flow.of_range(b"locks"), later, "other");
+        assert!([queue.pop(), queue.pop()].iter().all(|first| matches!(first, Some("urgent" | "other"))));
+    }
+
+    #[test]
     fn a_request_that_leaves_takes_its_flow_along() {
         let mut queue = FairQueue::default();
-        let place = queue.push(Flow::new("a", 1), 7);
+        let place = queue.push(Flow::new("a", 1), Instant::now(), 7);
         assert_eq!([queue.remove(place), queue.remove(place), queue.pop()], [Some(7), None, None]);
         assert!(queue.is_empty() && queue.clients.members.is_empty());
     }

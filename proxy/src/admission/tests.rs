@@ -1,15 +1,16 @@
 //! Clients and a server in paused time.
 
+use braid_store_client::trace::Phase;
 use futures::future::join_all;
 
 use super::*;
 
-const TARGET: Duration = Duration::from_millis(150);
+const TICK: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Works on one request after the other, also for callers that have left.
 struct Server {
-    admission: Arc<Admission>,
+    admission: Arc<Lane>,
     cost: Duration,
     /// Added to each request, without delaying others.
     distance: Duration,
@@ -26,7 +27,7 @@ enum End {
 impl Server {
     fn new(rate: u32, distance: Duration) -> Arc<Self> {
         let free_at = Arc::new(Mutex::new(Instant::now()));
-        Arc::new(Self { admission: Admission::new(TARGET), cost: SECOND / rate, distance, free_at })
+        Arc::new(Self { admission: Lane::new(Class::Write), cost: SECOND / rate, distance, free_at })
     }
 
     async fn work(&self) {
@@ -35,24 +36,23 @@ impl Server {
             *free_at = Instant::now().max(*free_at) + self.cost;
             *free_at
         };
-        tokio::time::sleep_until(done + self.distance).await;
+        tokio::time::sleep_until(done).await;
+        trace::sleep_until(Phase::Replicas, done + self.distance).await;
     }
 
     async fn call_with(&self, connection: u64, timeout: Duration, work: impl Future<Output = ()>) -> End {
         let (now, flow) = (Instant::now(), Flow::new("host", connection));
-        let slot = match self.admission.try_enter(now, now + timeout) {
-            Some(slot) => Some(slot),
-            None => match self.admission.queue(flow, now, now + timeout, false) {
-                Some(waiting) => waiting.turn().await,
-                None => None,
-            },
+        let call = || async {
+            let Ok(slot) = self.admission.enter(flow, now + timeout, false).await else {
+                return End::Refused(now.elapsed());
+            };
+            if timeout_at(now + timeout, work).await.is_err() {
+                return End::TimedOut;
+            }
+            slot.finish();
+            End::Served(now.elapsed())
         };
-        let Some(slot) = slot else { return End::Refused(now.elapsed()) };
-        if timeout_at(now + timeout, work).await.is_err() {
-            return End::TimedOut;
-        }
-        slot.end(Outcome::Served);
-        End::Served(now.elapsed())
+        trace::traced(call).await.0
     }
 
     async fn call(self: Arc<Self>, connection: u64, timeout: Duration) -> End {
@@ -101,7 +101,7 @@ async fn a_flood_is_served_at_full_speed_and_the_rest_refused_at_once_while_a_li
 async fn several_proxies_do_not_take_each_others_load_for_a_slow_server() {
     let server = Server::new(100, Duration::from_millis(5));
     let proxy =
-        |()| Arc::new(Server { admission: Admission::new(TARGET), free_at: Arc::clone(&server.free_at), ..*server });
+        |()| Arc::new(Server { admission: Lane::new(Class::Write), free_at: Arc::clone(&server.free_at), ..*server });
     let proxies = [(); 3].map(proxy);
     let ends = offer(400, 20, |number| Arc::clone(&proxies[number as usize % 3]).call(1, SECOND)).await;
     assert!(served(&ends).len() > 900 && !ends.contains(&End::TimedOut), "{} served", served(&ends).len());
@@ -109,14 +109,11 @@ async fn several_proxies_do_not_take_each_others_load_for_a_slow_server() {
 
 #[tokio::test(start_paused = true)]
 async fn a_store_that_slows_down_does_not_stop_the_queue_until_its_backlog_is_done() {
-    let (admission, now) = (Admission::new(TARGET), Instant::now());
-    let deadline = now + 60 * SECOND;
+    let (lane, now) = (Lane::new(Class::Write), Instant::now());
     // Far more than the limit, as after a time at full speed.
-    let mut begun: Vec<_> =
-        (0..999).map(|_| admission.slot(admission.state.lock().limit.begin(now, deadline))).collect();
-    let _light = admission.queue(Flow::new("light", 1), now, deadline, false).expect("queued");
-    begun.drain(..SERVED_FOR_ONE as usize).for_each(|slot| slot.end(Outcome::Served));
-    assert_eq!(admission.waiting(), 0);
+    (0..999).for_each(|_| _ = lane.state.lock().limit.begin());
+    lane.enter(Flow::new("light", 1), now + 60 * SECOND, false).await.expect("admitted");
+    assert!(now.elapsed() <= 2 * TARGET);
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,7 +160,7 @@ async fn two_seconds_at_half_speed_cost_no_request_that_can_wait_for_them() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_store_gets_enough_requests_to_fill_its_batches() {
-    // Each batch takes 100 ms, however large it is, and 2 ms for each request.
+    // Each write of the log takes 100 ms, however large it is, and 2 ms for each request.
     let (server, (sender, mut waiting)) = (Server::new(1, Duration::ZERO), tokio::sync::mpsc::unbounded_channel());
     tokio::spawn(async move {
         let mut batch: Vec<oneshot::Sender<()>> = Vec::new();
@@ -177,6 +174,7 @@ async fn a_slow_store_gets_enough_requests_to_fill_its_batches() {
         let work = async move {
             let (done, answer) = oneshot::channel();
             sender.send(done).expect("it runs");
+            let _wait = trace::wait(Phase::LogSync);
             answer.await.expect("answered");
         };
         async move { server.call_with(1, 5 * SECOND, work).await }
@@ -216,16 +214,27 @@ async fn requests_that_are_stuck_do_not_keep_others_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_that_leaves_at_its_turn_gives_its_slot_back() {
-    let (admission, now) = (Admission::new(TARGET), Instant::now());
-    let enter = || admission.try_enter(now, now + SECOND);
+    let (lane, deadline) = (Lane::new(Class::Write), Instant::now() + SECOND);
+    let (enter, queued) = (|| lane.try_enter(deadline), || lane.state.lock().queue.len());
     let mut slots: Vec<_> = std::iter::from_fn(enter).collect();
-    let queue = |connection, is_crowded| admission.queue(Flow::new("host", connection), now, now + SECOND, is_crowded);
+    let queue = |connection, is_crowded| {
+        let mut call = Box::pin(lane.enter(Flow::new("host", connection), deadline, is_crowded));
+        futures::FutureExt::now_or_never(&mut call).is_none().then_some(call)
+    };
     let waiting: Vec<_> = (0..9).map(|_| queue(1, false)).collect();
     assert!(queue(1, true).is_none() && queue(2, true).is_some(), "the last places are for those who have few");
-    drop(admission.queue(Flow::new("host", 3), now, now + Duration::from_nanos(5), false));
-    assert_eq!(admission.waiting(), 9);
+    assert_eq!(queued(), 9);
     slots.pop();
-    assert!(admission.waiting() == 8 && enter().is_none());
+    assert!(queued() == 8 && enter().is_none());
     drop(waiting);
-    assert!(admission.waiting() == 0 && enter().is_some());
+    assert!(queued() == 0 && enter().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cold_lane_on_a_slow_disk_rejects_nothing() {
+    let server = Server::new(100_000, Duration::from_millis(600));
+    sleep(60 * SECOND).await;
+    let burst = (0..3_000).map(|_| tokio::spawn(Arc::clone(&server).call(1, 5 * SECOND)));
+    let ends: Vec<_> = join_all(burst).await.into_iter().flatten().collect();
+    assert_eq!(served(&ends).len(), 3_000);
 }

@@ -1,0 +1,236 @@
+//! Admission control: limits the calls in progress, queues the others fairly, and rejects those that run out of time in the queue.
+//!
+//! ```text
+//!            ┌─ below the limit ───────────► in progress ─► `Slot` is dropped ─► `limit` adapts
+//!   enter ───┴─ `queue` ─┬─ its turn ───────────┘
+//!                        └─ its deadline nears: rejected
+//! ```
+//!
+//! Each store has a *lane* for each [`Class`] of calls, so a flooded store or a slow class delays no other. A lane rejects by prediction
+//! only after a call has really expired in its queue (`docs/decisions/0009-flow-control.md`).
+
+mod limit;
+mod queue;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_proto::id::StoreId;
+use braid_store_client::trace;
+use braid_world::batch;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+pub use limit::TARGET;
+use limit::{LIMIT_MIN, Limit, Sample};
+pub use queue::Flow;
+use queue::{FairQueue, Place};
+
+/// How many gets or writes an idle lane begins at once.
+pub const BURST: usize = 256;
+/// For how long a rejected call is evidence of overload.
+pub const OVERLOAD_MEMORY: Duration = Duration::from_secs(4);
+
+/// Calls of one class cost about the same, and wait for the same things.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Class {
+    Write,
+    /// Reads of single keys.
+    Get,
+    /// Reads of ranges.
+    Scan,
+}
+
+/// Why a call was not admitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejected {
+    Overloaded,
+    /// Its lane serves nothing, which is an outage.
+    Stalled,
+}
+
+/// The lanes of a proxy.
+#[derive(Default)]
+pub struct Admission(RwLock<BTreeMap<(StoreId, Class), Arc<Lane>>>);
+
+pub struct Lane {
+    class: Class,
+    state: Mutex<State>,
+}
+
+struct State {
+    limit: Limit,
+    /// Each call is sent the period in which it begins.
+    queue: FairQueue<oneshot::Sender<u64>>,
+    /// When the lane last served a call or was idle, and when a call was last rejected.
+    served: Option<Instant>,
+    rejected: Option<Instant>,
+    is_ticking: bool,
+}
+
+/// A call in progress. Dropping it reports the waits in the current [trace].
+pub struct Slot {
+    lane: Arc<Lane>,
+    period: u64,
+    begun: Instant,
+    deadline: Instant,
+    is_served: bool,
+}
+
+/// A call in the queue. Dropping it takes the call out.
+struct Queued<'a> {
+    lane: &'a Lane,
+    place: Place,
+    turn: oneshot::Receiver<u64>,
+}
+
+impl Admission {
+    pub fn lane(&self, store: StoreId, class: Class) -> Arc<Lane> {
+        let known = self.0.read().get(&(store, class)).cloned();
+        known.unwrap_or_else(|| Arc::clone(self.0.write().entry((store, class)).or_insert_with(|| Lane::new(class))))
+    }
+
+    /// The number of queued calls.
+    pub fn waiting(&self) -> usize {
+        self.0.read().values().map(|lane| lane.state.lock().queue.len()).sum()
+    }
+
+    /// How many more calls of `flow` and `class` would begin within so many `periods`.
+    pub fn room(&self, flow: Flow, periods: usize, class: Class) -> usize {
+        let (mut slots, mut ahead) = (0, 0);
+        for lane in self.0.read().values().filter(|lane| lane.class == class) {
+            let state = lane.state.lock();
+            if !state.queue.is_empty() {
+                (slots, ahead) = (slots + state.limit.calls_max, ahead + state.queue.ahead(flow));
+            }
+        }
+        (if slots == 0 { BURST } else { slots } * periods).saturating_sub(ahead)
+    }
+}
+
+impl Lane {
+    fn new(class: Class) -> Arc<Self> {
+        // One scan can cost as much as thousands of gets.
+        let limit = Limit::new(if class == Class::Scan { LIMIT_MIN } else { BURST }, Instant::now());
+        let state = State { limit, queue: FairQueue::default(), served: None, rejected: None, is_ticking: false };
+        Arc::new(Self { class, state: Mutex::new(state) })
+    }
+
+    /// A slot, if one is free and no call is queued.
+    pub fn try_enter(self: &Arc<Self>, deadline: Instant) -> Option<Slot> {
+        let mut state = self.state.lock();
+        let now = batch::now();
+        if state.limit.running() == 0 {
+            state.served = Some(now);
+        }
+        state.admit(now);
+        state.limit.has_room().then(|| self.slot(state.limit.begin(), deadline))
+    }
+
+    /// Waits for a slot. If the proxy `is_crowded`, its last places are kept for flows that have few calls queued.
+    pub async fn enter(self: &Arc<Self>, flow: Flow, deadline: Instant, is_crowded: bool) -> Result<Slot, Rejected> {
+        let (mut queued, last_start) = {
+            let (mut state, now) = (self.state.lock(), Instant::now());
+            let (ahead, last_start) = (state.queue.ahead(flow), state.limit.last_start(now, deadline));
+            let in_time = state.limit.served_within(last_start - now).max(LIMIT_MIN);
+            if (is_recent(state.rejected, now) && ahead > in_time) || (is_crowded && 2 * ahead > state.queue.len()) {
+                return Err(state.reject(now));
+            }
+            let (sender, turn) = oneshot::channel();
+            let place = state.queue.push(flow, deadline, sender);
+            state.admit(now);
+            if !std::mem::replace(&mut state.is_ticking, true) {
+                tokio::spawn(Arc::clone(self).tick());
+            }
+            (Queued { lane: self, place, turn }, last_start)
+        };
+        if let Ok(Ok(period)) = timeout_at(last_start, &mut queued.turn).await {
+            return Ok(self.slot(period, deadline));
+        }
+        Err(self.state.lock().reject(Instant::now()))
+    }
+
+    /// Ends periods while calls are queued and none ends.
+    async fn tick(self: Arc<Self>) {
+        loop {
+            sleep(TARGET).await;
+            let mut state = self.state.lock();
+            state.admit(Instant::now());
+            if state.queue.is_empty() {
+                state.is_ticking = false;
+                return;
+            }
+        }
+    }
+
+    fn slot(self: &Arc<Self>, period: u64, deadline: Instant) -> Slot {
+        Slot { lane: Arc::clone(self), period, begun: batch::now(), deadline, is_served: false }
+    }
+}
+
+impl State {
+    /// Gives the free slots to queued calls.
+    fn admit(&mut self, now: Instant) {
+        self.limit.advance(now);
+        while self.limit.has_room()
+            && let Some(turn) = self.queue.pop()
+        {
+            // The receiver lives until its call has left the queue.
+            _ = turn.send(self.limit.begin());
+        }
+    }
+
+    fn reject(&mut self, now: Instant) -> Rejected {
+        self.rejected = Some(now);
+        if is_recent(self.served, now) { Rejected::Overloaded } else { Rejected::Stalled }
+    }
+}
+
+impl Slot {
+    /// Ends a call that was answered.
+    pub fn finish(mut self) {
+        self.is_served = true;
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let (now, micros) = (batch::now(), Duration::from_micros);
+        let (latency, allowed) = (now - self.begun, self.deadline - self.begun);
+        let mut sample = Sample { is_served: self.is_served, latency, allowed, ..Sample::default() };
+        trace::with(|trace| {
+            let phases = &trace.phases;
+            // A scan computes while it reads; a get waits for the disk.
+            let disk_us = phases.log_sync_us + if self.lane.class == Class::Scan { 0 } else { phases.read_us };
+            sample.waiting = micros(disk_us + phases.replicas_us + phases.lock_us + phases.number_us + phases.retry_us);
+            (sample.network, sample.round_trip) = (micros(phases.network_us), micros(trace.round_trip_us));
+            sample.requests = trace.region_requests;
+        });
+        let mut state = self.lane.state.lock();
+        if self.is_served {
+            state.served = Some(now);
+        }
+        state.limit.end(self.period, sample);
+        state.admit(now);
+    }
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        let mut state = self.lane.state.lock();
+        if state.queue.remove(self.place).is_none()
+            && let Ok(period) = self.turn.try_recv()
+        {
+            state.limit.end(period, Sample::default());
+            state.admit(Instant::now());
+        }
+    }
+}
+
+fn is_recent(then: Option<Instant>, now: Instant) -> bool {
+    then.is_some_and(|then| now - then < OVERLOAD_MEMORY)
+}

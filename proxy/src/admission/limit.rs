@@ -1,0 +1,166 @@
+//! How many calls of one lane may be in progress. Pure: the caller provides the time.
+//!
+//! A call's latency is *waiting* (for syncs, replicas, locks, leaders and round trips) plus *load* (everything else). Once per period:
+//!
+//! ```text
+//!   limit = throughput × (TARGET + mean waiting)
+//! ```
+//!
+//! By Little's law, a saturated server then adds [`TARGET`] to each call, whatever calls cost and however many proxies there are. While the
+//! load is below half of the target, throughput says nothing about capacity, so the limit is also at least twice what was used.
+//!
+//! A call counts only in the period in which it begins and in the next one, so calls that are stuck do not block the others.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// What load may add to a call in progress. Less makes batches smaller, and each call more expensive.
+pub const TARGET: Duration = Duration::from_millis(100);
+/// The lowest limit, unless even so few calls miss their deadlines.
+pub const LIMIT_MIN: usize = 16;
+/// The share of its time that a call may be expected to need. The rest covers variance.
+const DEADLINE_SHARE: f64 = 0.75;
+/// No call adds more to the mean load, so that a few outliers do not lower the limit. Also the longest round trip that counts as waiting.
+const SAMPLE_MAX: Duration = Duration::from_millis(450);
+/// The estimate of the round trip rises by at most one part in this many of the elapsed time, because a queue looks like a longer path.
+const ROUND_TRIP_INERTIA: u32 = 32;
+
+/// A call that has ended.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Sample {
+    pub is_served: bool,
+    /// From its admission to its end.
+    pub latency: Duration,
+    /// From its admission to its deadline.
+    pub allowed: Duration,
+    /// Without the network.
+    pub waiting: Duration,
+    /// Round trips, and queues in front of stores.
+    pub network: Duration,
+    /// The longest single part of that, and how many requests went to regions.
+    pub round_trip: Duration,
+    pub requests: u32,
+}
+
+#[derive(Debug)]
+pub struct Limit {
+    pub calls_max: usize,
+    /// Calls served per second in the last period.
+    throughput: f64,
+    /// Their mean latency.
+    latency: Duration,
+    /// The limit of an idle lane whose calls do not wait.
+    burst: usize,
+    /// The shortest recent round trip to the store.
+    round_trip: Duration,
+    /// Calls in progress that began in this period, and in the previous one.
+    running: [usize; 2],
+    /// The number and the start of this period.
+    period: u64,
+    started: Instant,
+    sums: Sums,
+}
+
+/// The calls that have ended in one period.
+#[derive(Debug, Default)]
+struct Sums {
+    ended: u32,
+    served: u32,
+    load: Duration,
+    allowed: Duration,
+    /// Of served calls only.
+    waiting: Duration,
+    latency: Duration,
+    running_max: usize,
+}
+
+impl Limit {
+    pub fn new(burst: usize, now: Instant) -> Self {
+        Self {
+            calls_max: burst,
+            throughput: 0.0,
+            latency: Duration::ZERO,
+            burst,
+            round_trip: SAMPLE_MAX,
+            running: [0; 2],
+            period: 0,
+            started: now,
+            sums: Sums::default(),
+        }
+    }
+
+    pub fn has_room(&self) -> bool {
+        self.running() < self.calls_max
+    }
+
+    /// Counts a call, and returns its period.
+    pub fn begin(&mut self) -> u64 {
+        self.running[0] += 1;
+        self.sums.running_max = self.sums.running_max.max(self.running());
+        self.period
+    }
+
+    /// A call that began in `period` has ended.
+    pub fn end(&mut self, period: u64, call: Sample) {
+        if let Some(running) = self.running.get_mut((self.period - period) as usize) {
+            *running -= 1;
+        }
+        if call.is_served && !call.round_trip.is_zero() {
+            self.round_trip = self.round_trip.min(call.round_trip);
+        }
+        let mut waiting = call.waiting + call.network.min(self.round_trip * call.requests);
+        if call.is_served {
+            // Disks and locks saturate too. That shows as waits that approach the deadline.
+            waiting = waiting.min(call.latency).min(call.allowed.mul_f64(DEADLINE_SHARE));
+            self.sums.served += 1;
+            self.sums.waiting += waiting;
+            self.sums.latency += waiting;
+        }
+        let load = call.latency.saturating_sub(waiting);
+        // A quick failure says nothing about the load.
+        if call.is_served || load > TARGET {
+            self.sums.ended += 1;
+            self.sums.allowed += call.allowed;
+            self.sums.load += load.min(SAMPLE_MAX);
+            self.sums.latency += load;
+        }
+    }
+
+    /// Sets the next limit, if the period has lasted as long as the target and as its calls.
+    pub fn advance(&mut self, now: Instant) {
+        let lasted = now - self.started;
+        let latency = self.sums.latency.checked_div(self.sums.ended).unwrap_or(self.latency);
+        if lasted < TARGET.max(latency) {
+            return;
+        }
+        let sums = std::mem::take(&mut self.sums);
+        if sums.ended > 0 {
+            let window = TARGET + sums.waiting / sums.served.max(1);
+            (self.throughput, self.latency) = (f64::from(sums.served) / lasted.as_secs_f64(), latency);
+            let least = match sums.load / sums.ended < TARGET / 2 {
+                false => self.served_within(sums.allowed / sums.ended).clamp(2, LIMIT_MIN),
+                true if sums.running_max >= self.calls_max => 2 * sums.running_max,
+                true => (2 * sums.running_max).max((self.burst as f64 * window.div_duration_f64(TARGET)) as usize),
+            };
+            self.calls_max = least.max((self.throughput * window.as_secs_f64()) as usize);
+        }
+        self.round_trip = SAMPLE_MAX.min(self.round_trip + lasted / ROUND_TRIP_INERTIA);
+        self.sums.running_max = self.running();
+        (self.period, self.started, self.running) = (self.period + 1, now, [0, self.running[0]]);
+    }
+
+    /// How many calls can safely be served within `time`.
+    pub fn served_within(&self, time: Duration) -> usize {
+        (self.throughput * time.as_secs_f64() * DEADLINE_SHARE).ceil() as usize
+    }
+
+    /// The last moment at which a call that arrives `now` is worth beginning.
+    pub fn last_start(&self, now: Instant, deadline: Instant) -> Instant {
+        deadline - (2 * (TARGET + self.latency)).min((deadline - now) / 2)
+    }
+
+    pub fn running(&self) -> usize {
+        self.running[0] + self.running[1]
+    }
+}

@@ -1,0 +1,124 @@
+//! Responses that the socket of a connection has not taken yet. Too many delay that connection's calls, so a client that does not read
+//! harms only itself.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use braid_common::budget::{Budget, Charge, SMALL_BYTES, UNCOUNTED_BYTES, WaitQueue};
+use bytes::Bytes;
+use hyper::body::{Body as HttpBody, Frame};
+use parking_lot::Mutex;
+use tonic::Status;
+use tonic::body::Body;
+
+/// What HTTP/2 holds for an unsent response, besides its message.
+const STREAM_BYTES: usize = 1 << 10;
+
+#[derive(Debug)]
+pub struct Unsent {
+    budget: Budget,
+    sums: Mutex<Sums>,
+    /// The calls that wait for [`Self::allows_call`].
+    pub calls: WaitQueue,
+    /// The reads that wait for [`Self::allows_large_read`].
+    pub reads: WaitQueue,
+}
+
+#[derive(Debug, Default)]
+struct Sums {
+    /// Bytes of large reads, which can be dropped and repeated later.
+    large_reads: usize,
+    /// Bytes of all other responses.
+    others: usize,
+    /// For those, because the budget does not count small responses one by one.
+    charge: Charge,
+}
+
+/// Counts one response until it is dropped.
+pub struct UnsentResponse {
+    of: Arc<Unsent>,
+    large_reads: usize,
+    others: usize,
+}
+
+impl Unsent {
+    pub fn new(budget: Budget) -> Arc<Self> {
+        Arc::new(Self { budget, sums: Mutex::default(), calls: Arc::default(), reads: Arc::default() })
+    }
+
+    /// Whether another call may begin.
+    pub fn allows_call(&self) -> bool {
+        self.sums.lock().others <= self.share() / 8
+    }
+
+    /// Whether the response of another large read may be kept.
+    pub fn allows_large_read(&self) -> bool {
+        self.sums.lock().large_reads <= self.share()
+    }
+
+    /// Counts a response of `bytes`.
+    pub fn add(self: &Arc<Self>, bytes: usize, is_write: bool) -> UnsentResponse {
+        let (large_reads, others) =
+            if is_write || bytes < UNCOUNTED_BYTES { (0, bytes + STREAM_BYTES) } else { (bytes, 0) };
+        self.update(|sums| (sums.large_reads, sums.others) = (sums.large_reads + large_reads, sums.others + others));
+        UnsentResponse { of: Arc::clone(self), large_reads, others }
+    }
+
+    /// Counts a chunk of a RangeStream until it is dropped.
+    pub fn count(self: &Arc<Self>, chunk: Bytes) -> Bytes {
+        let response = Arc::new(self.add(chunk.len(), false));
+        Bytes::from_owner(Counted(chunk, response))
+    }
+
+    /// Half of the free memory, so some is left however many connections stop reading.
+    fn share(&self) -> usize {
+        self.budget.limit().saturating_sub(self.budget.held()) / 2
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Sums)) {
+        let mut sums = self.sums.lock();
+        change(&mut sums);
+        // In steps, because all threads share the budget's counter. More than `allows_call` permits is a large response, and counted already.
+        let bytes = sums.others.min(self.budget.limit() / 16) / SMALL_BYTES * SMALL_BYTES;
+        self.budget.resize_anyway(&mut sums.charge, bytes);
+    }
+}
+
+impl UnsentResponse {
+    /// Keeps counting until the last byte of `body` is dropped.
+    pub fn attach(self, body: Body) -> Body {
+        Body::new(Counted(body, Arc::new(self)))
+    }
+}
+
+impl Drop for UnsentResponse {
+    fn drop(&mut self) {
+        self.of.update(|sums| {
+            (sums.large_reads, sums.others) = (sums.large_reads - self.large_reads, sums.others - self.others)
+        });
+    }
+}
+
+/// A response's body, or a part of its data.
+struct Counted<T>(T, Arc<UnsentResponse>);
+
+impl AsRef<[u8]> for Counted<Bytes> {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl HttpBody for Counted<Body> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = Pin::new(&mut self.0).poll_frame(context);
+        frame.map_ok(|frame| frame.map_data(|data| Bytes::from_owner(Counted(data, Arc::clone(&self.1)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+}

@@ -1,0 +1,239 @@
+//! What a decoded call waits for before it begins: its connection, its turn in a [lane](crate::admission), and memory.
+//!
+//! A read may wait until its client's deadline, and its time limit starts afterwards. A write waits within its time limit (rule P4).
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_common::budget::{Charge, WRITE_COPIES, wait_in};
+use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
+use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
+use braid_proto::id::StoreId;
+use braid_proto::key::user_key;
+use braid_proto::pb::ClientBound;
+use braid_proto::span::txn_writes;
+use braid_proto::{error, limits_reached};
+use braid_store_client::deadline::{Timeouts, set_timeout, timeout_of};
+use braid_store_client::trace::{self, Phase};
+use braid_tls::CommonName;
+use bytes::Bytes;
+use http::HeaderMap;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
+
+use super::Shared;
+use crate::admission::{Class, Flow, Lane, Rejected, Slot};
+use crate::in_flight::Client;
+use crate::in_flight::unsent::UnsentResponse;
+
+/// A connection catches up when its backlog is older than this part of a call's time.
+pub const BACKLOG_SHARE: u32 = 4;
+
+thread_local! {
+    static CURRENT: RefCell<Option<Origin>> = const { RefCell::new(None) };
+}
+
+/// Where a call comes from. The client port lends it to the thread while it polls the call, like its trace.
+pub struct Origin {
+    pub client: Arc<Client>,
+    pub backlog: Option<Backlog>,
+    /// Set by the service when it responds.
+    pub response: Option<UnsentResponse>,
+}
+
+/// Calls may have waited in the socket of a connection that is behind, so they count as old as its backlog. That is too old if the backlog
+/// never ends, so a connection that has been behind for long first catches up: none of its calls begins until all are read.
+pub struct Backlog {
+    pub age: Duration,
+    /// Changes when the connection has caught up.
+    pub end: watch::Receiver<Option<Instant>>,
+}
+
+/// What a call needs.
+#[derive(Clone)]
+pub struct Demand {
+    pub class: Class,
+    /// The internal key whose leader serves it; `None` if that is not one store.
+    pub key: Option<Bytes>,
+    pub range_end: Bytes,
+    /// The size of its request.
+    pub bytes: usize,
+}
+
+/// A call that may begin.
+pub struct Admitted {
+    pub timeouts: Timeouts,
+    slot: Option<Slot>,
+    _charges: [Charge; 2],
+}
+
+impl Origin {
+    /// Runs a part of a call.
+    pub fn enter<T>(origin: &mut Option<Self>, work: impl FnOnce() -> T) -> T {
+        trace::lend(&CURRENT, origin, work)
+    }
+
+    /// Calls `change` with the origin of the current call.
+    pub fn with<T>(change: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        CURRENT.with_borrow_mut(|origin| origin.as_mut().map(change))
+    }
+}
+
+impl Demand {
+    /// A small call that goes to no particular store.
+    pub fn of(class: Class) -> Self {
+        Self { class, key: None, range_end: Bytes::new(), bytes: 0 }
+    }
+
+    pub fn write(key: &[u8], bytes: usize) -> Self {
+        Self { key: Some(user_key(key)), bytes, ..Self::of(Class::Write) }
+    }
+
+    pub fn range(range: &RangeRequest) -> Self {
+        Self {
+            class: if range.range_end.is_empty() { Class::Get } else { Class::Scan },
+            key: (!range.serializable).then(|| user_key(&range.key)),
+            range_end: range.range_end.clone(),
+            bytes: range.key.len() + range.range_end.len(),
+        }
+    }
+
+    /// That of its first write, otherwise of a scan, otherwise of a get.
+    pub fn txn(txn: &TxnRequest, bytes: usize) -> Self {
+        let mut read: Option<&RangeRequest> = None;
+        for op in txn.success.iter().chain(&txn.failure).flat_map(|op| &op.request) {
+            match op {
+                Op::RequestPut(put) => return Self::write(&put.key, bytes),
+                Op::RequestDeleteRange(delete) => return Self::write(&delete.key, bytes),
+                Op::RequestTxn(nested) if txn_writes(nested) => return Self::txn(nested, bytes),
+                Op::RequestRange(range) if read.is_none_or(|read| read.range_end.is_empty()) => read = Some(range),
+                Op::RequestRange(_) | Op::RequestTxn(_) => {}
+            }
+        }
+        Self { bytes, ..read.map_or_else(|| Self::of(Class::Scan), Self::range) }
+    }
+}
+
+impl Admitted {
+    /// Ends a call that was answered.
+    pub fn finish(self) {
+        if let Some(slot) = self.slot {
+            slot.finish();
+        }
+    }
+}
+
+impl Shared {
+    /// Waits until a call may begin. For a read, the timeout in its metadata is reduced by the wait.
+    pub(crate) async fn admit<T>(&self, request: &mut Request<T>, demand: Demand) -> Result<Admitted, Status> {
+        let (mut timeouts, is_write) = (self.timeouts(request.metadata()), demand.class == Class::Write);
+        let deadline = if is_write { timeouts.deadline } else { timeouts.client_deadline() };
+        let _received = self.receive(demand.bytes)?;
+        let leader = demand.key.as_ref().and_then(|key| self.regions.router.known(key)?.leader());
+        let lane = self.admission.lane(leader.unwrap_or(StoreId::INVALID), demand.class);
+        let is_clear = |origin: &mut Origin| {
+            origin.client.unsent.allows_call()
+                && !origin.backlog.as_ref().is_some_and(|backlog| backlog.is_long(deadline))
+        };
+        let mut slot = Origin::with(is_clear).unwrap_or(true).then(|| lane.try_enter(timeouts.deadline)).flatten();
+        if slot.is_none()
+            && let Some((client, backlog)) = Origin::with(|origin| (Arc::clone(&origin.client), origin.backlog.take()))
+        {
+            let (queued, flow) =
+                (Instant::now(), self.flow(&client, request.metadata().as_ref(), request.extensions().get()));
+            let flow = if demand.class == Class::Scan { flow.of_range(&demand.range_end) } else { flow };
+            // Boxed, because few calls get here.
+            slot = Box::pin(self.queue(&lane, &client, flow, backlog, deadline)).await?;
+            if !is_write {
+                deduct(request.metadata_mut(), queued.elapsed());
+                timeouts = self.timeouts(request.metadata());
+            }
+        }
+        Origin::with(|origin| origin.client.score().note_begun());
+        // A request that is larger than the share takes most of it.
+        let share =
+            self.request_share.take_for_write(demand.bytes.min(self.request_share.limit() / 5), timeouts.deadline);
+        let share = share.await.map_err(|_| self.budget().shortage())?;
+        let charge = self.budget().take_for_write(demand.bytes, timeouts.deadline).await?;
+        Ok(Admitted { timeouts, slot, _charges: [share, charge] })
+    }
+
+    /// Pays for a request that arrives or waits. One that could never begin is rejected here.
+    pub(crate) fn receive(&self, bytes: usize) -> Result<Charge, Status> {
+        let charge =
+            self.inbox.try_take(bytes).filter(|_| self.budget().fits_alone(bytes.saturating_mul(WRITE_COPIES)));
+        charge.ok_or_else(|| self.budget().refusal().into())
+    }
+
+    /// The flow of a call with these `headers`, and this `name` in its certificate.
+    pub(crate) fn flow(&self, client: &Client, headers: &HeaderMap, name: Option<&CommonName>) -> Flow {
+        self.auth.known_user(headers, name).map_or(client.flow, |user| client.flow.of_user(&user))
+    }
+
+    /// Whether calls pile up because placement has no leader that this server reaches, rather than because of load.
+    pub(crate) fn lacks_leader(&self) -> bool {
+        self.presence.is_cut_off() || self.presence.status().leader() == 0
+    }
+
+    /// Whether a call may wait for its client to read. Such calls leave half of the proxy's places to others.
+    pub(crate) fn may_park(&self) -> bool {
+        !self.in_flight.is_half_full() && !self.inbox.is_tight()
+    }
+
+    /// `None`: the call may begin without a slot.
+    async fn queue(
+        &self,
+        lane: &Arc<Lane>,
+        client: &Client,
+        flow: Flow,
+        backlog: Option<Backlog>,
+        mut deadline: Instant,
+    ) -> Result<Option<Slot>, Status> {
+        let (_wait, unsent) = (trace::wait(Phase::Throttle), &client.unsent);
+        let is_crowded = self.in_flight.is_nearly_full() || self.inbox.held() > self.inbox.limit() / 4 * 3;
+        if !unsent.allows_call()
+            && (!self.may_park() || wait_in(&unsent.calls, deadline, || unsent.allows_call()).await.is_none())
+        {
+            return Err(self.budget().refusal().into());
+        }
+        if !self.config.admission_control || self.lacks_leader() {
+            return Ok(None);
+        }
+        let reject = |bound| {
+            client.score().note_refused(Instant::now());
+            limits_reached::too_many(bound)
+        };
+        if let Some(mut backlog) = backlog {
+            let (is_long, reserve) = (backlog.is_long(deadline), (deadline - Instant::now()) / BACKLOG_SHARE);
+            deadline -= backlog.age;
+            // Otherwise the rest of a long burst is better left in the socket.
+            if is_long && !client.is_half_full() && !self.in_flight.is_half_full() {
+                _ = timeout_at(deadline - reserve, backlog.end.changed()).await;
+            }
+            if Instant::now() >= deadline - reserve {
+                return Err(reject(ClientBound::Time));
+            }
+        }
+        match lane.enter(flow, deadline, is_crowded).await {
+            Ok(slot) => Ok(Some(slot)),
+            Err(Rejected::Overloaded) if !self.lacks_leader() => Err(reject(ClientBound::TimeAtStore)),
+            Err(_) => Err(error::TIMEOUT.into()),
+        }
+    }
+}
+
+impl Backlog {
+    fn is_long(&self, deadline: Instant) -> bool {
+        self.age > (deadline - braid_world::batch::now()) / BACKLOG_SHARE
+    }
+}
+
+/// Reduces the timeout in `metadata` by the time that its call has `spent`.
+pub fn deduct(metadata: &mut MetadataMap, spent: Duration) {
+    if let Some(timeout) = timeout_of(metadata.as_ref()) {
+        set_timeout(metadata.as_mut(), timeout.saturating_sub(spent));
+    }
+}
