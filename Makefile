@@ -6,7 +6,7 @@
 # make test-all the same with the slowest tests, the long forms of the others, and the documentation
 # make explore  random tests with new seeds, for MINUTES=60; from SEED=N on, or from a random one
 # make fuzz     fuzzes braid's own parsers, for MINUTES=60; all, or TARGETS='bolt yaml'
-# make measure  the same as `make release`, with copies of braid and loadtest in target/measure
+# make measure  builds target/measure/braid and loadtest: a release without LTO, which is ready sooner after a change
 # make compat   runs programs written for etcd against braid: clients in Go, Java and Node, Patroni, JuiceFS, SeaweedFS, Kubernetes'
 #               own tests; and tries the Helm chart on an API server, and with RELEASED=PATH an upgrade from that braid
 # make release  builds target/release/braid as fast as it can be: for use and for figures
@@ -46,14 +46,15 @@ run: setup-build
 	$(CARGO) build --locked --workspace --profile quick --bin braid
 	@BRAID_TOUR_GROW=$(GROW) docs/operations/tour.sh $(TARGET_DIR)/quick/braid $(DATA_DIR)
 
-release explore package: export ROCKSDB_LIB_DIR := $(BRAID_CACHE)/rocksdb-best
+release measure explore package: export ROCKSDB_LIB_DIR := $(BRAID_CACHE)/rocksdb-best
+
+# The last commit that can have changed the program, so that one to the manual or to scripts does not repeat LTO.
+SOURCES := '*.rs' '*Cargo.*' src proto placement store proxy docs/operations/metrics.md .ci/rocksdb.sh
+release: export BRAID_COMMIT ?= $(shell git log -1 --abbrev=9 --format=%h -- $(SOURCES) 2>/dev/null)
 
 # Not --workspace: the simulation enables tokio's test clock.
-release: setup-best
-	$(CARGO) build --locked --release -p braid -p braid-loadtest --bins
-
-measure: release
-	install -D -t $(TARGET_DIR)/measure $(TARGET_DIR)/release/braid $(TARGET_DIR)/release/loadtest
+release measure: setup-best
+	$(CARGO) build --locked --profile $@ -p braid -p braid-loadtest --bins
 
 # Links the libraries of `make release` again, statically. The next `make release` restores its own program.
 package: setup-best
@@ -79,8 +80,8 @@ test-all: TEST_BUILD := --config .config/optimised.toml
 test-all: test doc
 
 explore: setup setup-best
-	$(CARGO) build --locked --release -p braid-simulation
-	@ROCKSDB_LIB_DIR="$(BRAID_CACHE)/rocksdb" .ci/explore.sh "$(TARGET_DIR)/release/braid-simulation" "$(MINUTES)" "$(SEED)"
+	$(CARGO) build --locked --profile measure -p braid-simulation
+	@ROCKSDB_LIB_DIR="$(BRAID_CACHE)/rocksdb" .ci/explore.sh "$(TARGET_DIR)/measure/braid-simulation" "$(MINUTES)" "$(SEED)"
 
 fuzz: setup-build
 	@tests/fuzz/run.sh "$(MINUTES)" $(TARGETS)

@@ -15,10 +15,10 @@ fn main() {
         println!("cargo:rustc-env=BRAID_VERSION={version}+debug");
         return;
     }
-    // Every commit, checkout and reset adds a line to this log.
-    let log = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists());
-    println!("cargo:rerun-if-changed={}", log.as_deref().unwrap_or("build.rs"));
     let commit = env::var("BRAID_COMMIT").ok().filter(|commit| !commit.is_empty());
+    // Every commit, checkout and reset adds a line to this log.
+    let log = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|log| commit.is_none() && Path::new(log).exists());
+    println!("cargo:rerun-if-changed={}", log.as_deref().unwrap_or("build.rs"));
     let commit = commit.or_else(|| git(&["rev-parse", "--short=9", "HEAD"]));
     let commit = commit.map_or_else(String::new, |commit| format!("+{commit}"));
     println!("cargo:rustc-env=BRAID_VERSION={version}{commit}");

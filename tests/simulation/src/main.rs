@@ -1,16 +1,16 @@
 //! Runs simulated clusters, for any number of seeds.
 //!
 //! ```text
-//! cargo run --release -p braid-simulation -- 1 100000     seeds 1 to 100,000, on all cores
+//! cargo run --profile measure -p braid-simulation -- 1 100000     seeds 1 to 100,000, on all cores
 //! cargo run -p braid-simulation -- 18                           one seed; RUST_LOG=info shows what its servers say
 //! cargo run -p braid-simulation -- --shrink 18                  the least that still finds what it has found
 //! cargo run -p braid-simulation -- --planted 1 20               which seeds find the planted bugs
 //! cargo run -p braid-simulation -F sabotage -- --broken 1 60 [O7 S2]  the first seed that notices each broken rule, or these
 //! cargo run -p braid-simulation -- --kept 1 60 [O7 S2]          what the same clusters find if the rules are kept
 //! cargo run -p braid-simulation -- --twice 1 20                 whether each seed does the same again
-//! cargo run --release -p braid-simulation -- --seen 1 300 which lines of the servers' log no seed reaches
-//! cargo run --release -p braid-simulation -- --rare 1 100 setups that make rare situations frequent, and how often they do
-//! cargo run --release -p braid-simulation -- --programs 1 1000    random programs, whose answers a model foretells
+//! cargo run --profile measure -p braid-simulation -- --seen 1 300 which lines of the servers' log no seed reaches
+//! cargo run --profile measure -p braid-simulation -- --rare 1 100 setups that make rare situations frequent, and how often they do
+//! cargo run --profile measure -p braid-simulation -- --programs 1 1000    random programs, whose answers a model foretells
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
