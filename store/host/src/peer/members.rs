@@ -67,7 +67,7 @@ impl Members {
         let is_forced = has_leapt(std::mem::replace(&mut self.conf_ver, conf_ver), conf_ver);
         let gone = |known: &PeerMeta| !peers.iter().any(|peer| peer.id == known.id);
         self.strangers.retain(gone);
-        // A recovery may be rehearsed on a copy, which must not remove the real peers. Peers that were really lost ask when they return.
+        // A recovery may be rehearsed on a copy, which must not remove the real peers. Lost peers ask the region or placement when they return.
         if is_forced {
             return;
         }

@@ -141,6 +141,11 @@ fn where_all_have_forgotten_nobody_decides_before_the_loss_is_accepted() {
     cluster.force(2, 1);
     cluster.put_among(1, "after", "v", &[2]);
     assert_eq!(cluster.get(2, "k").as_deref(), Some("v"));
+    // Placement orders this, when stores report their fenced peers.
+    for host in [1, 3].map(|host| &cluster.nodes[&host].host) {
+        let (region, peer) = host.missed().pop().expect("it is reported");
+        assert!(host.destroy_peer(region.region_id(), peer, region.region_epoch()));
+    }
     eventually("the end of all fences", || {
         cluster.nodes.values().all(|node| node.host.fenced().is_empty()).then_some(())
     });
