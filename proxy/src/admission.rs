@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Each store has a *lane* for each [`Class`] of calls, so a flooded store or a slow class delays no other. A lane rejects by prediction
-//! only after a call has really expired in its queue (`docs/decisions/0009-flow-control.md`).
+//! only once its queue has lasted (`docs/decisions/0009-flow-control.md`).
 
 mod limit;
 mod queue;
@@ -25,15 +25,15 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-pub use limit::TARGET;
 use limit::{LIMIT_MIN, Limit, Sample};
+pub use limit::{OVERLOAD_MEMORY, TARGET};
 pub use queue::Flow;
 use queue::{FairQueue, Place};
 
 /// How many gets or writes an idle lane begins at once.
 pub const BURST: usize = 256;
-/// For how long a rejected call is evidence of overload.
-pub const OVERLOAD_MEMORY: Duration = Duration::from_secs(4);
+/// A backlog is more than a burst once it is older than this part of a call's time.
+pub const BACKLOG_SHARE: u32 = 4;
 
 /// Calls of one class cost about the same, and wait for the same things.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +69,8 @@ struct State {
     /// When the lane last served a call or was idle, and when a call was last rejected.
     served: Option<Instant>,
     rejected: Option<Instant>,
-    is_ticking: bool,
+    /// Since when calls have been queued, and [`Lane::tick`] has run.
+    queued_since: Option<Instant>,
 }
 
 /// A call in progress. Dropping it reports the waits in the current [trace].
@@ -116,19 +117,20 @@ impl Lane {
     fn new(class: Class) -> Arc<Self> {
         // One scan can cost as much as thousands of gets.
         let limit = Limit::new(if class == Class::Scan { LIMIT_MIN } else { BURST }, Instant::now());
-        let state = State { limit, queue: FairQueue::default(), served: None, rejected: None, is_ticking: false };
+        let state = State { limit, queue: FairQueue::default(), served: None, rejected: None, queued_since: None };
         Arc::new(Self { class, state: Mutex::new(state) })
     }
 
-    /// A slot, if one is free and no call is queued.
-    pub fn try_enter(self: &Arc<Self>, deadline: Instant) -> Option<Slot> {
+    /// A slot, if one is free. A connection with few `calls` in progress need not wait for the batch of a flood to end.
+    pub fn try_enter(self: &Arc<Self>, calls: usize, deadline: Instant) -> Option<Slot> {
         let mut state = self.state.lock();
         let now = batch::now();
         if state.limit.running() == 0 {
             state.served = Some(now);
         }
         state.admit(now);
-        state.limit.has_room().then(|| self.slot(state.limit.begin(), deadline))
+        let has_room = state.limit.has_room() || (calls <= LIMIT_MIN && state.limit.take_extra());
+        has_room.then(|| self.slot(state.limit.begin(), deadline))
     }
 
     /// Waits for a slot. If the proxy `is_crowded`, its last places are kept for flows that have few calls queued.
@@ -136,14 +138,20 @@ impl Lane {
         let (mut queued, last_start) = {
             let (mut state, now) = (self.state.lock(), Instant::now());
             let (ahead, last_start) = (state.queue.ahead(flow), state.limit.last_start(now, deadline));
-            let in_time = state.limit.served_within(last_start - now).max(LIMIT_MIN);
-            if (is_recent(state.rejected, now) && ahead > in_time) || (is_crowded && 2 * ahead > state.queue.len()) {
+            let (time, has_waited) = (deadline - now, state.queued_since.map_or(Duration::ZERO, |since| now - since));
+            let is_late = match is_recent(state.rejected, now) {
+                true => ahead > state.limit.served_within(last_start - now),
+                // A burst arrives before the capacity is known.
+                false => has_waited > time / BACKLOG_SHARE && state.limit.exceeds_capacity(ahead, time),
+            };
+            if (is_late && ahead > LIMIT_MIN) || (is_crowded && 2 * ahead > state.queue.len()) {
                 return Err(state.reject(now));
             }
             let (sender, turn) = oneshot::channel();
             let place = state.queue.push(flow, deadline, sender);
             state.admit(now);
-            if !std::mem::replace(&mut state.is_ticking, true) {
+            if state.queued_since.is_none() {
+                state.queued_since = Some(now);
                 tokio::spawn(Arc::clone(self).tick());
             }
             (Queued { lane: self, place, turn }, last_start)
@@ -161,7 +169,7 @@ impl Lane {
             let mut state = self.state.lock();
             state.admit(Instant::now());
             if state.queue.is_empty() {
-                state.is_ticking = false;
+                state.queued_since = None;
                 return;
             }
         }

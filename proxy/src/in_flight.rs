@@ -94,6 +94,11 @@ impl Client {
         Arc::new(Self { requests, resting, from, flow, unsent: Unsent::new(budget.clone()), score: Mutex::default() })
     }
 
+    /// The number of its requests that are in progress or wait.
+    pub fn requests(&self) -> usize {
+        self.requests.count()
+    }
+
     /// Whether it has half of the requests that it may have.
     pub fn is_half_full(&self) -> bool {
         self.requests.is_half_full()

@@ -6,7 +6,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use braid_loadtest::client::range;
-use braid_proto::error::TOO_MANY_REQUESTS;
+use braid_proto::error::{NO_LEADER, TOO_MANY_REQUESTS};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use futures::stream::{self, StreamExt as _};
@@ -37,7 +37,7 @@ async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
             request.set_timeout(DEADLINE + Duration::from_micros(number as u64 % 1_000));
             let has_happened = match kv.put(request).await {
                 Ok(_) => true,
-                Err(status) if status.message() == TOO_MANY_REQUESTS.message => false,
+                Err(status) if [TOO_MANY_REQUESTS.message, NO_LEADER.message].contains(&status.message()) => false,
                 Err(status) if status.message().contains("timed out") => {
                     return None;
                 }

@@ -6,8 +6,8 @@
 //!   limit = throughput × (TARGET + mean waiting)
 //! ```
 //!
-//! By Little's law, a saturated server then adds [`TARGET`] to each call, whatever calls cost and however many proxies there are. While the
-//! load is below half of the target, throughput says nothing about capacity, so the limit is also at least twice what was used.
+//! By Little's law, a saturated server then adds [`TARGET`] to each call, whatever calls cost and however many proxies there are. While calls
+//! do little but wait, throughput says nothing about capacity, so the limit is also at least twice what was used.
 //!
 //! A call counts only in the period in which it begins and in the next one, so calls that are stuck do not block the others.
 
@@ -16,7 +16,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// What load may add to a call in progress. Less makes batches smaller, and each call more expensive.
-pub const TARGET: Duration = Duration::from_millis(100);
+pub const TARGET: Duration = Duration::from_millis(70);
+/// For how long a rejected call is evidence of overload, and a throughput of capacity.
+pub const OVERLOAD_MEMORY: Duration = Duration::from_secs(4);
 /// The lowest limit, unless even so few calls miss their deadlines.
 pub const LIMIT_MIN: usize = 16;
 /// The share of its time that a call may be expected to need. The rest covers variance.
@@ -48,7 +50,10 @@ pub struct Limit {
     pub calls_max: usize,
     /// Calls served per second in the last period.
     throughput: f64,
-    /// Their mean latency.
+    /// The highest recent one.
+    throughput_max: f64,
+    /// Whether the calls of the last period did more than wait, and their mean latency.
+    is_loaded: bool,
     latency: Duration,
     /// The limit of an idle lane whose calls do not wait.
     burst: usize,
@@ -73,6 +78,8 @@ struct Sums {
     waiting: Duration,
     latency: Duration,
     running_max: usize,
+    /// Calls that asked to begin beyond the limit.
+    extra: usize,
 }
 
 impl Limit {
@@ -80,6 +87,8 @@ impl Limit {
         Self {
             calls_max: burst,
             throughput: 0.0,
+            throughput_max: 0.0,
+            is_loaded: false,
             latency: Duration::ZERO,
             burst,
             round_trip: SAMPLE_MAX,
@@ -92,6 +101,12 @@ impl Limit {
 
     pub fn has_room(&self) -> bool {
         self.running() < self.calls_max
+    }
+
+    /// Whether a call may begin beyond the limit. Each period allows that for an eighth of it.
+    pub fn take_extra(&mut self) -> bool {
+        self.sums.extra += 1;
+        self.sums.extra <= self.calls_max / 8
     }
 
     /// Counts a call, and returns its period.
@@ -138,12 +153,22 @@ impl Limit {
         if sums.ended > 0 {
             let window = TARGET + sums.waiting / sums.served.max(1);
             (self.throughput, self.latency) = (f64::from(sums.served) / lasted.as_secs_f64(), latency);
-            let least = match sums.load / sums.ended < TARGET / 2 {
+            let load = sums.load / sums.ended;
+            let is_waiting = load < TARGET / 2 && load <= latency / 8;
+            let least = match load < TARGET / 2 {
                 false => self.served_within(sums.allowed / sums.ended).clamp(2, LIMIT_MIN),
-                true if sums.running_max >= self.calls_max => 2 * sums.running_max,
-                true => (2 * sums.running_max).max((self.burst as f64 * window.div_duration_f64(TARGET)) as usize),
+                true if sums.running_max >= self.calls_max => self.calls_max + LIMIT_MIN,
+                true => (self.burst as f64 * window.div_duration_f64(TARGET)) as usize,
             };
-            self.calls_max = least.max((self.throughput * window.as_secs_f64()) as usize);
+            // Calls end in batches, so one period can overstate the throughput: the limit rises only halfway.
+            let ideal = (self.throughput * window.as_secs_f64()) as usize;
+            self.calls_max = least.max(if is_waiting {
+                ideal.max(2 * sums.running_max)
+            } else {
+                ideal.min(ideal.midpoint(self.calls_max))
+            });
+            let remembered = self.throughput_max * (1.0 - lasted.div_duration_f64(OVERLOAD_MEMORY));
+            (self.throughput_max, self.is_loaded) = (self.throughput.max(remembered), !is_waiting);
         }
         self.round_trip = SAMPLE_MAX.min(self.round_trip + lasted / ROUND_TRIP_INERTIA);
         self.sums.running_max = self.running();
@@ -153,6 +178,11 @@ impl Limit {
     /// How many calls can safely be served within `time`.
     pub fn served_within(&self, time: Duration) -> usize {
         (self.throughput * time.as_secs_f64() * DEADLINE_SHARE).ceil() as usize
+    }
+
+    /// Whether so many `calls` take longer than `time` even at the best recent throughput.
+    pub fn exceeds_capacity(&self, calls: usize, time: Duration) -> bool {
+        self.is_loaded && calls as f64 > self.throughput_max * time.as_secs_f64()
     }
 
     /// The last moment at which a call that arrives `now` is worth beginning.

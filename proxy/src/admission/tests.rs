@@ -215,7 +215,7 @@ async fn requests_that_are_stuck_do_not_keep_others_out() {
 #[tokio::test(start_paused = true)]
 async fn a_request_that_leaves_at_its_turn_gives_its_slot_back() {
     let (lane, deadline) = (Lane::new(Class::Write), Instant::now() + SECOND);
-    let (enter, queued) = (|| lane.try_enter(deadline), || lane.state.lock().queue.len());
+    let (enter, queued) = (|| lane.try_enter(usize::MAX, deadline), || lane.state.lock().queue.len());
     let mut slots: Vec<_> = std::iter::from_fn(enter).collect();
     let queue = |connection, is_crowded| {
         let mut call = Box::pin(lane.enter(Flow::new("host", connection), deadline, is_crowded));
@@ -237,4 +237,12 @@ async fn a_cold_lane_on_a_slow_disk_rejects_nothing() {
     let burst = (0..3_000).map(|_| tokio::spawn(Arc::clone(&server).call(1, 5 * SECOND)));
     let ends: Vec<_> = join_all(burst).await.into_iter().flatten().collect();
     assert_eq!(served(&ends).len(), 3_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn light_connections_pass_a_full_lane_within_bounds() {
+    let (lane, deadline) = (Lane::new(Class::Write), Instant::now() + SECOND);
+    let [heavy, light] =
+        [usize::MAX, 1].map(|calls| std::iter::from_fn(|| lane.try_enter(calls, deadline)).collect::<Vec<_>>());
+    assert_eq!((heavy.len(), light.len()), (BURST, BURST / 8));
 }

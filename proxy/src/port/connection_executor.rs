@@ -9,8 +9,8 @@
 
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
@@ -38,7 +38,10 @@ type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// Runs the futures that a connection spawns. It is passed to the connection as its executor. Futures are spawned while the connection is
 /// polled, and run as part of [`Self::run`].
 #[derive(Clone, Default)]
-pub struct ConnectionExecutor(Arc<Mutex<Vec<Work>>>);
+pub struct ConnectionExecutor {
+    spawned: Arc<Mutex<Vec<Work>>>,
+    has_caught_up: Arc<AtomicBool>,
+}
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor {
     fn execute(&self, work: F) {
@@ -46,16 +49,22 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor
         let alone = AssertUnwindSafe(work).catch_unwind().map(drop);
         // The runtime's cooperative budget is for the whole task, and a request that uses it up would only make the others retry. Every
         // request is polled once before the connection is polled again.
-        self.0.lock().push(Box::pin(unconstrained(alone)));
+        self.spawned.lock().push(Box::pin(unconstrained(alone)));
     }
 }
 
 impl ConnectionExecutor {
+    /// Whether all requests that were ready have been polled, at some time since the last call. Until then the connection must not read more.
+    pub fn take_caught_up(&self) -> bool {
+        self.has_caught_up.swap(false, Ordering::Relaxed)
+    }
+
     /// Runs `connection` together with its requests, which end when it does. `turns` has a permit for each thread, and is shared by all
     /// connections.
     pub async fn run<T>(self, turns: &Semaphore, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
-        let mut works = FuturesUnordered::new();
+        let mut works = FuturesUnordered::<Work>::new();
+        let mut marker = Weak::new();
         let wake_flags = Arc::new(WakeFlags::default());
         let [works_waker, connection_waker] = [WORKS, CONNECTION]
             .map(|whose| Waker::from(Arc::new(FlagWaker { wake_flags: Arc::clone(&wake_flags), whose })));
@@ -63,6 +72,7 @@ impl ConnectionExecutor {
             wake_flags.begin(outer.waker());
             let (begun, mut fresh) = (Instant::now(), false);
             for _ in 0..ROUNDS_MAX {
+                let mut is_cut_short = false;
                 if wake_flags.was_raised(WORKS) || fresh {
                     let context = &mut Context::from_waker(&works_waker);
                     batch::run(|| {
@@ -70,17 +80,26 @@ impl ConnectionExecutor {
                         while let Poll::Ready(Some(())) = works.poll_next_unpin(context) {
                             ended += 1;
                             if ended % REQUESTS_PER_CHECK == 0 && begun.elapsed() >= REQUESTS_TIME_MAX {
+                                is_cut_short = true;
                                 return wake_flags.raise(WORKS);
                             }
                         }
                     });
+                }
+                if !is_cut_short {
+                    self.has_caught_up.store(true, Ordering::Relaxed);
+                } else if marker.strong_count() == 0 {
+                    // Requests are polled in the order of their wake-ups, so this runs after all that are ready now.
+                    let has_caught_up = Arc::new(Arc::clone(&self.has_caught_up));
+                    marker = Arc::downgrade(&has_caught_up);
+                    works.push(Box::pin(async move { has_caught_up.store(true, Ordering::Relaxed) }));
                 }
                 if wake_flags.was_raised(CONNECTION)
                     && let Poll::Ready(ended) = connection.as_mut().poll(&mut Context::from_waker(&connection_waker))
                 {
                     return Poll::Ready(Some(ended));
                 }
-                let mut spawned = self.0.lock();
+                let mut spawned = self.spawned.lock();
                 fresh = !spawned.is_empty();
                 works.extend(spawned.drain(..));
                 drop(spawned);
@@ -103,7 +122,7 @@ impl ConnectionExecutor {
             tokio::task::yield_now().await;
         };
         // Drops futures that were spawned in the last poll. They may hold references to this queue, and would keep it alive.
-        let left = std::mem::take(&mut *self.0.lock());
+        let left = std::mem::take(&mut *self.spawned.lock());
         drop(left);
         ended
     }

@@ -33,7 +33,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::BoxError;
 
-use crate::admission::{Class, TARGET};
+use crate::admission::{BACKLOG_SHARE, BURST, Class, TARGET};
 use crate::config::origin_policy::allow;
 use crate::console;
 use crate::gateway;
@@ -48,7 +48,7 @@ use crate::port::poll_budget::PollBudget;
 use crate::port::{paid, shed};
 use crate::requests::{ClientMeter, Recording};
 use crate::shared::Shared;
-use crate::shared::admit::{BACKLOG_SHARE, Origin};
+use crate::shared::admit::Origin;
 
 /// Metadata of requests that must fail if there is no leader.
 static WANTS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -325,7 +325,8 @@ impl shed::Judge for Front {
     }
 
     fn may_rest(&self) -> bool {
-        self.budget.behind_since().is_none() && self.is_pressed()
+        let is_queueing = || self.client.requests() > BURST && self.services.shared.admission.waiting() > BURST;
+        self.budget.behind_since().is_none() && (self.is_pressed() || is_queueing())
     }
 
     fn note_dropped(&self, bytes: usize) {

@@ -80,12 +80,14 @@ impl PollBudget {
         }
     }
 
-    /// Runs `connection`. Each poll may read about `POLL_BYTES`.
-    pub async fn run<T>(self, connection: impl Future<Output = T>) -> T {
+    /// Runs `connection`. Each poll may read about `POLL_BYTES`, if what was read before `is_processed`.
+    pub async fn run<T>(self, connection: impl Future<Output = T>, is_processed: impl Fn() -> bool) -> T {
         let mut connection = pin!(connection);
         poll_fn(|context| {
-            self.0.bytes.store(0, Ordering::Relaxed);
-            self.0.calls.lock().clear();
+            if is_processed() {
+                self.0.bytes.store(0, Ordering::Relaxed);
+                self.0.calls.lock().clear();
+            }
             connection.as_mut().poll(context)
         })
         .await
@@ -175,7 +177,7 @@ mod tests {
                 }
             }
         });
-        budget.run(connection).await;
+        budget.run(connection, || true).await;
         assert_eq!(got, all);
         assert_eq!(pauses.len(), 2, "{pauses:?}");
     }

@@ -151,10 +151,11 @@ pub async fn converse(
     let stream = ReadLimited::new(MendAuthority::new(ByteCounter::new(stream)), budget.clone());
     let stream = WriteBuffer::new(Shedding::new(stream, front.clone().on(&budget, Next::default())));
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), front);
-    if let Err(error) = executor.run(&turns, budget.clone().run(watcher.watch(connection))).await {
+    let connection = budget.clone().run(watcher.watch(connection), || executor.take_caught_up());
+    if let Err(error) = executor.clone().run(&turns, connection).await {
         tracing::debug!(%error, "a connection failed");
     }
-    budget.run(next.run()).await;
+    budget.run(next.run(), || true).await;
 }
 
 #[cfg(test)]

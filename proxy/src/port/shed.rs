@@ -32,7 +32,7 @@ pub use filter::{Judge, STAND_IN};
 const CHUNK: usize = 16 << 10;
 /// Nothing more is read from a client that leaves this many bytes of refusals unread.
 const ANSWERS_MAX: usize = 256 << 10;
-/// A flooding connection that has been read to its end rests this long. Each read costs system calls, a
+/// A connection with many queued calls that has been read to its end rests this long. Each read costs system calls, a
 /// packet and a stand-in, so it should be shared by many calls.
 const REST: Duration = Duration::from_millis(40);
 

@@ -25,12 +25,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use super::Shared;
-use crate::admission::{Class, Flow, Lane, Rejected, Slot};
+use crate::admission::{BACKLOG_SHARE, Class, Flow, Lane, Rejected, Slot};
 use crate::in_flight::Client;
 use crate::in_flight::unsent::UnsentResponse;
-
-/// A connection catches up when its backlog is older than this part of a call's time.
-pub const BACKLOG_SHARE: u32 = 4;
 
 thread_local! {
     static CURRENT: RefCell<Option<Origin>> = const { RefCell::new(None) };
@@ -134,11 +131,12 @@ impl Shared {
         let _received = self.receive(demand.bytes)?;
         let leader = demand.key.as_ref().and_then(|key| self.regions.router.known(key)?.leader());
         let lane = self.admission.lane(leader.unwrap_or(StoreId::INVALID), demand.class);
-        let is_clear = |origin: &mut Origin| {
-            origin.client.unsent.allows_call()
-                && !origin.backlog.as_ref().is_some_and(|backlog| backlog.is_long(deadline))
+        let try_enter = |Origin { client, backlog, .. }: &mut Origin| {
+            let is_clear =
+                client.unsent.allows_call() && !backlog.as_ref().is_some_and(|backlog| backlog.is_long(deadline));
+            is_clear.then(|| lane.try_enter(client.requests(), timeouts.deadline))?
         };
-        let mut slot = Origin::with(is_clear).unwrap_or(true).then(|| lane.try_enter(timeouts.deadline)).flatten();
+        let mut slot = Origin::with(try_enter).flatten();
         if slot.is_none()
             && let Some((client, backlog)) = Origin::with(|origin| (Arc::clone(&origin.client), origin.backlog.take()))
         {
