@@ -39,6 +39,8 @@ pub const BACKLOG_SHARE: u32 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
     Write,
+    /// Writes that may have to wait for memory.
+    LargeWrite,
     /// Reads of single keys.
     Get,
     /// Reads of ranges.

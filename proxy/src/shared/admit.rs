@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::budget::{Charge, WRITE_COPIES, wait_in};
+use braid_common::budget::{Charge, SMALL_BYTES, UNCOUNTED_BYTES, WRITE_COPIES, wait_in};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
 use braid_proto::id::StoreId;
@@ -86,7 +86,8 @@ impl Demand {
     }
 
     pub fn write(key: &[u8], bytes: usize) -> Self {
-        Self { key: Some(user_key(key)), bytes, ..Self::of(Class::Write) }
+        let class = if bytes * WRITE_COPIES > SMALL_BYTES { Class::LargeWrite } else { Class::Write };
+        Self { key: Some(user_key(key)), bytes, ..Self::of(class) }
     }
 
     pub fn range(range: &RangeRequest) -> Self {
@@ -126,7 +127,8 @@ impl Admitted {
 impl Shared {
     /// Waits until a call may begin. For a read, the timeout in its metadata is reduced by the wait.
     pub(crate) async fn admit<T>(&self, request: &mut Request<T>, demand: Demand) -> Result<Admitted, Status> {
-        let (mut timeouts, is_write) = (self.timeouts(request.metadata()), demand.class == Class::Write);
+        let (mut timeouts, is_write) =
+            (self.timeouts(request.metadata()), matches!(demand.class, Class::Write | Class::LargeWrite));
         let deadline = if is_write { timeouts.deadline } else { timeouts.client_deadline() };
         let _received = self.receive(demand.bytes)?;
         let leader = demand.key.as_ref().and_then(|key| self.regions.router.known(key)?.leader());
@@ -144,7 +146,7 @@ impl Shared {
                 (Instant::now(), self.flow(&client, request.metadata().as_ref(), request.extensions().get()));
             let flow = if demand.class == Class::Scan { flow.of_range(&demand.range_end) } else { flow };
             // Boxed, because few calls get here.
-            slot = Box::pin(self.queue(&lane, &client, flow, backlog, deadline)).await?;
+            slot = Box::pin(self.queue(&lane, &client, flow, backlog, demand.bytes, deadline)).await?;
             if !is_write {
                 deduct(request.metadata_mut(), queued.elapsed());
                 timeouts = self.timeouts(request.metadata());
@@ -188,10 +190,12 @@ impl Shared {
         client: &Client,
         flow: Flow,
         backlog: Option<Backlog>,
+        bytes: usize,
         mut deadline: Instant,
     ) -> Result<Option<Slot>, Status> {
         let (_wait, unsent) = (trace::wait(Phase::Throttle), &client.unsent);
-        let is_crowded = self.in_flight.is_nearly_full() || self.inbox.held() > self.inbox.limit() / 4 * 3;
+        let is_crowded = self.in_flight.is_nearly_full()
+            || (bytes >= UNCOUNTED_BYTES && self.inbox.held() > self.inbox.limit() / 4 * 3);
         if !unsent.allows_call()
             && (!self.may_park() || wait_in(&unsent.calls, deadline, || unsent.allows_call()).await.is_none())
         {

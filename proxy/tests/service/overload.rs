@@ -117,3 +117,23 @@ async fn an_upload_that_stalls_ends_and_gives_its_memory_back() {
     let status = tonic::Status::from_header_map(response.headers()).expect("an error");
     assert!(status.message().contains("the rest of a request has not arrived"), "{status}");
 }
+
+#[tokio::test]
+async fn small_puts_do_not_queue_behind_large_ones_that_wait_for_memory() {
+    let cluster = Cluster::local(&[]).await;
+    let mut client = cluster.client().await;
+    client.put("first", "0").await.expect("served");
+    let _others = cluster.leave_memory(0);
+    let put = |mut client: Client| async move { client.put("large", &"v".repeat(70_000)).await };
+    client.timeout = Duration::from_secs(1);
+    // Their timeouts lower their own limit to almost nothing.
+    for _ in 0..2 {
+        assert!(join_all((0..8).map(|_| put(client.clone()))).await.iter().all(Result::is_err));
+    }
+    let _waiting = tokio::spawn(join_all((0..8).map(|_| put(client.clone()))));
+    while cluster.proxy.queued() == 0 {
+        tokio::task::yield_now().await;
+    }
+    client.timeout = Duration::from_millis(500);
+    client.put("small", "1").await.expect("served");
+}
