@@ -26,7 +26,7 @@ async fn slow(takes: Duration) -> (Cluster, Client) {
     let cluster = Cluster::local(&[]).await;
     let mut client = cluster.client().await;
     client.put("first", "0").await.expect("served");
-    (0..FLOOD).for_each(|_| cluster.world.script(1, Script::Slow(takes)));
+    (0..3 * FLOOD).for_each(|_| cluster.world.script(1, Script::Slow(takes)));
     (cluster, client)
 }
 
