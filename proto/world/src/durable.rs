@@ -1,12 +1,48 @@
 //! Files and folders that survive a power failure. A file's content does once the file is synced, and its name once its folder is synced.
 //! The same holds for the name of a folder.
 
+use std::borrow::Borrow;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use crate::world;
+
+/// A [`BulkWriter`] syncs after this many bytes.
+pub const BYTES_PER_SYNC: usize = 1 << 20;
+
+/// Writes a large file without piling up dirty pages. The kernel would flush those all at once, and a raft log on the same disk would wait
+/// for that. `sync_file_range` is not enough, because it only moves the pile to the disk's cache.
+pub struct BulkWriter<F = File> {
+    /// Its last bytes may not be synced yet.
+    pub file: F,
+    unsynced: usize,
+}
+
+impl<F> BulkWriter<F> {
+    /// Writes at the current position of `file`.
+    pub fn new(file: F) -> Self {
+        Self { file, unsynced: 0 }
+    }
+}
+
+impl<F: Borrow<File>> Write for BulkWriter<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut file: &File = self.file.borrow();
+        if self.unsynced == BYTES_PER_SYNC {
+            world::sync(file)?;
+            self.unsynced = 0;
+        }
+        let written = file.write(&bytes[..bytes.len().min(BYTES_PER_SYNC - self.unsynced)])?;
+        self.unsynced += written;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// Syncs the names in `dir`, but not the content of its files.
 ///
@@ -66,4 +102,21 @@ pub fn replace(dir: &Path, name: &str, temporary: &str, content: &[u8]) -> io::R
     world::sync(&file)?;
     fs::rename(&temporary, dir.join(name))?;
     sync_dir(dir)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bulk_writer_syncs_before_it_exceeds_its_limit() {
+        // This device accepts every write, and rejects every sync.
+        let mut out = BulkWriter::new(File::options().write(true).open("/dev/null").expect("it exists"));
+        assert_eq!(out.write(&vec![0; 2 * BYTES_PER_SYNC]).ok(), Some(BYTES_PER_SYNC));
+        assert!(out.write(&[0]).is_err());
+
+        let mut out = BulkWriter::new(tempfile::tempfile().expect("a file"));
+        out.write_all(&vec![0; 2 * BYTES_PER_SYNC + 1]).expect("written");
+        assert_eq!(out.file.metadata().expect("it exists").len(), 2 * BYTES_PER_SYNC as u64 + 1);
+    }
 }

@@ -10,6 +10,7 @@ pub mod clocks;
 pub mod crashes;
 pub mod durable;
 pub mod invariant;
+pub mod low_priority;
 pub mod machine;
 pub mod pace;
 pub mod rules;
