@@ -192,6 +192,21 @@ async fn replicas_are_compared_at_one_moment_while_clients_write() {
     writer.stop().await.expect("the cluster can be read");
 }
 
+#[test]
+fn a_region_of_several_pieces_has_the_hash_of_the_whole() {
+    let cluster = Cluster::servers(&["--initial-regions", "1"]);
+    wait_whole(&cluster, 1);
+    let (etcdctl, value) = (Etcdctl::of(&cluster), "v".repeat(1 << 20));
+    for key in KEYS {
+        etcdctl.lines_with(&["put", key], &value);
+    }
+    let hash = format!("{:08x}", hash_of_all(&etcdctl, 3, 0).0);
+    let check = cluster.admin_output(&["region", "check"]);
+    assert!(check.status.success(), "{check:?}");
+    assert_eq!(String::from_utf8_lossy(&check.stdout).matches(&hash).count(), 3, "{check:?}");
+    assert!(String::from_utf8_lossy(&check.stderr).contains("1 of 1 region compared"), "{check:?}");
+}
+
 /// Opens the database of a store that does not run.
 fn database_of(store: &str) -> DB {
     let path = format!("{store}/store/kv");

@@ -54,9 +54,9 @@ pub struct WayArgs {
     #[command(flatten)]
     pub security: SecurityArgs,
 
-    /// Seconds to wait for a response
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, global = true, value_parser = seconds::<3600>)]
-    pub command_timeout: u64,
+    /// Seconds to wait for a response [default: 10; for `region check`, as long as it makes progress]
+    #[arg(long, value_name = "SECONDS", global = true, value_parser = seconds::<3600>)]
+    pub command_timeout: Option<u64>,
 
     /// User with the role braid-admin or root, if authentication is enabled; may be NAME:PASSWORD
     #[arg(long, value_name = "NAME", global = true)]
@@ -75,7 +75,7 @@ impl WayArgs {
 
     /// How long to wait for a response.
     pub fn timeout(&self) -> Duration {
-        Duration::from_secs(self.command_timeout)
+        Duration::from_secs(self.command_timeout.unwrap_or(10))
     }
 }
 
@@ -102,9 +102,9 @@ pub enum AdminCommand {
         /// Only report the current state; exits with 1 if the cluster is not balanced
         #[arg(long)]
         status: bool,
-        /// Seconds after which to give up
-        #[arg(long, value_name = "SECONDS", default_value_t = 3600, conflicts_with = "status", value_parser = seconds::<{ u64::MAX }>)]
-        timeout: u64,
+        /// Seconds after which to give up [default: no limit while it makes progress]
+        #[arg(long, value_name = "SECONDS", conflicts_with = "status", value_parser = seconds::<{ u64::MAX }>)]
+        timeout: Option<u64>,
     },
     /// Gives up stores that are lost for good, and continues regions that have no majority without them from what is left
     Recover(RecoverArgs),
@@ -138,16 +138,9 @@ pub struct Wait {
     /// Follow the change until it has ended; exits with 1 if it fails
     #[arg(long)]
     pub wait: bool,
-    /// Seconds after which --wait gives up; the change continues
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600, requires = "wait", value_parser = seconds::<{ u64::MAX }>)]
-    pub timeout: u64,
-}
-
-impl Wait {
-    /// How long to follow.
-    pub fn time_limit(&self) -> Duration {
-        Duration::from_secs(self.timeout)
-    }
+    /// Seconds after which --wait gives up; the change continues [default: after an hour without progress]
+    #[arg(long, value_name = "SECONDS", requires = "wait", value_parser = seconds::<{ u64::MAX }>)]
+    pub timeout: Option<u64>,
 }
 
 /// Whether to ask for confirmation.

@@ -29,6 +29,10 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Placement itself waits for splits at a key and for transfers of leadership, for up to 15 s, and cancels them after that. A command that
 /// gave up earlier would not know how they end.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The most that servers allow for one call that compares replicas. They end it sooner if it stalls.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Interval of the pings that notice a dead endpoint during a long call.
+const KEEPALIVE: Duration = Duration::from_secs(45);
 /// The pauses before an order that came too early is repeated.
 const EARLY: Backoff = Backoff::from_millis(50, 1_000);
 
@@ -69,6 +73,7 @@ impl Connection {
     /// Dials nothing yet.
     pub fn open(way: &WayArgs) -> Result<Self> {
         let client = Client::open(&way.endpoints, &way.security, way.user(), |endpoint| {
+            let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(way.timeout());
             endpoint.connect_timeout(CONNECT_TIMEOUT.min(way.timeout()))
         })?;
         Ok(Self { way: way.clone(), client, answered: false, timeout: way.timeout(), done: None })
@@ -141,33 +146,35 @@ impl Connection {
         })
     }
 
-    /// Compares the data of stores. The check reads all data, so only one proxy is asked.
-    pub async fn region_check(&mut self, message: RegionCheckRequest) -> Result<RegionCheckResponse> {
-        self.call_once(|session| async move {
+    /// Whether the user has given `--command-timeout`.
+    pub fn has_timeout(&self) -> bool {
+        self.way.command_timeout.is_some()
+    }
+
+    /// Compares the replicas of a region, or with 0 of all. That is expensive, so only the current endpoint is asked.
+    pub async fn region_check(&self, region_id: u64) -> Result<RegionCheckResponse> {
+        let timeout = if self.has_timeout() { self.timeout } else { CHECK_TIMEOUT };
+        let call = self.client.ask_once(timeout, |session| async move {
             let mut client = InspectClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-            client.region_check(session.request(message)).await.map(Response::into_inner)
+            client.region_check(session.request(RegionCheckRequest { region_id })).await.map(Response::into_inner)
+        });
+        call.await.map_err(|status| match self.has_timeout() {
+            true => self.explain(self.client.url(), &status),
+            false => self.client.explain(self.client.url(), &status),
         })
-        .await
     }
 
     /// Cancels the removal of a member.
     pub async fn cancel_removal(&mut self, message: CancelRemovalRequest) -> Result<()> {
-        self.call_once(|session| async move {
-            InspectClient::new(session.channel.clone()).cancel_removal(session.request(message)).await.map(drop)
-        })
-        .await
-    }
-
-    async fn call_once<T, F: Future<Output = Result<T, Status>>>(
-        &mut self,
-        call: impl FnOnce(Session) -> F,
-    ) -> Result<T> {
         self.find_endpoint().await?;
-        self.client.ask_once(self.timeout, call).await.map_err(|status| self.explain(self.client.url(), &status))
+        let call = self.client.ask_once(self.timeout, |session| async move {
+            InspectClient::new(session.channel.clone()).cancel_removal(session.request(message)).await.map(drop)
+        });
+        call.await.map_err(|status| self.explain(self.client.url(), &status))
     }
 
     /// Makes sure that the client's current endpoint has answered.
-    async fn find_endpoint(&mut self) -> Result<()> {
+    pub async fn find_endpoint(&mut self) -> Result<()> {
         if !self.answered {
             self.ask(StatusRequest {}).await?;
         }
@@ -264,8 +271,13 @@ mod tests {
         /// Without TLS and without a user.
         pub fn to(urls: &[Url], timeout: Duration) -> Self {
             let endpoints = urls.iter().cloned().map(Target::Url).collect();
-            let way =
-                WayArgs { endpoints, security: Default::default(), command_timeout: 20, user: None, password: None };
+            let way = WayArgs {
+                endpoints,
+                security: Default::default(),
+                command_timeout: Some(20),
+                user: None,
+                password: None,
+            };
             Self { timeout, ..Self::open(&way).unwrap() }
         }
 

@@ -1,4 +1,4 @@
-//! Follows a long-running task until it ends or times out.
+//! Follows a long-running task until it ends, stalls or times out.
 //!
 //! Placement has to be polled. A query that gets no answer, because a leader is being elected or a proxy restarts, is repeated, at another
 //! endpoint if necessary.
@@ -14,7 +14,10 @@ use tokio::time::MissedTickBehavior;
 use super::connection::Connection;
 use super::table::{columns, wrap};
 use crate::args::types::Output;
+use crate::operator;
 
+/// How long a task without a timeout may make no progress. It may have to wait until a silent store counts as down.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Pause between two queries.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two lines of output without a terminal.
@@ -39,32 +42,34 @@ pub enum TaskState<T> {
     Ended(T),
 }
 
-/// Follows `what` by calling `poll`, which fails only if it cannot query the cluster.
+/// Follows `what` by calling `poll`, which fails only if it cannot query the cluster. Gives up after `timeout` seconds, or
+/// without that when the task has stalled.
 pub async fn follow<T>(
     connection: &mut Connection,
     output: Output,
-    time_limit: Duration,
+    timeout: Option<u64>,
     what: &str,
     mut poll: impl AsyncFnMut(&mut Connection) -> Result<TaskState<T>>,
 ) -> Result<T> {
-    let (begun, mut progress) = (Instant::now(), Progress::new(output));
+    let (begun, mut progress) = (tokio::time::Instant::now(), Progress::new(output));
+    let (mut advanced, mut last_share) = (begun, 0.0);
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let last = match poll(connection).await {
-            Ok(TaskState::Ended(end)) => {
-                progress.clear();
-                return Ok(end);
-            }
+            Ok(TaskState::Ended(end)) => return Ok(end),
             Ok(TaskState::Running { share, said }) => {
+                if share > last_share
+                    || (timeout.is_none() && advanced.elapsed() > STALL_TIMEOUT / 2 && has_long_copy(connection).await)
+                {
+                    advanced = tokio::time::Instant::now();
+                }
+                last_share = share;
                 progress.show(Some(share), &said);
                 said
             }
-            Err(error) if error.is::<Denied>() => {
-                progress.clear();
-                return Err(error);
-            }
+            Err(error) if error.is::<Denied>() => return Err(error),
             Err(error) => {
                 let said = format!("{error:#}");
                 progress.show(None, &said);
@@ -73,15 +78,24 @@ pub async fn follow<T>(
                 said
             }
         };
-        if begun.elapsed() >= time_limit {
-            progress.clear();
-            bail!("{what} has not finished after {} s: {last}", time_limit.as_secs());
+        match timeout {
+            Some(seconds) if begun.elapsed().as_secs() >= seconds => {
+                bail!("{what} has not finished after {seconds} s: {last}")
+            }
+            None if advanced.elapsed() >= STALL_TIMEOUT => bail!("{what} has made no progress for an hour: {last}"),
+            _ => {}
         }
     }
 }
 
+/// Whether an operator has been running for long. That counts as progress, because operators fail when they stall.
+async fn has_long_copy(connection: &mut Connection) -> bool {
+    let list = operator::list::run(connection, false, None).await;
+    list.is_ok_and(|list| list.operators.iter().any(|operator| operator.seconds > STALL_TIMEOUT.as_secs() / 4))
+}
+
 /// Shows progress, on stderr only: stdout is for the result.
-enum Progress {
+pub enum Progress {
     Bar {
         bar: ProgressBar,
         begun: Instant,
@@ -92,7 +106,7 @@ enum Progress {
 }
 
 impl Progress {
-    fn new(output: Output) -> Self {
+    pub fn new(output: Output) -> Self {
         match output {
             Output::Json => Self::Silent,
             Output::Table if io::stderr().is_terminal() => {
@@ -105,7 +119,7 @@ impl Progress {
         }
     }
 
-    fn show(&mut self, share: Option<f64>, said: &str) {
+    pub fn show(&mut self, share: Option<f64>, said: &str) {
         match self {
             Self::Bar { begun, .. } if begun.elapsed() < BAR_DELAY => {}
             Self::Bar { bar, .. } => {
@@ -123,8 +137,10 @@ impl Progress {
             Self::Silent => {}
         }
     }
+}
 
-    fn clear(&mut self) {
+impl Drop for Progress {
+    fn drop(&mut self) {
         if let Self::Bar { bar, .. } = self {
             bar.finish_and_clear();
         }
@@ -143,7 +159,7 @@ fn below(said: &str, room: usize) -> String {
 
 /// Prints a line for each new state, at most once per [`LINE_INTERVAL`].
 #[derive(Default)]
-struct Lines {
+pub struct Lines {
     last: Option<(Instant, String)>,
     share: f64,
 }
@@ -163,6 +179,28 @@ impl Lines {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::types::Url;
+
+    /// Follows a task that needs three hours of progress, and gets `hours`. No server answers.
+    async fn outcome(hours: f64, timeout: Option<u64>) -> Result<(), String> {
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Url::of_address(silent.local_addr().unwrap().to_string());
+        let (mut connection, begun) = (Connection::to(&[url], Duration::from_secs(60)), tokio::time::Instant::now());
+        let ended = follow(&mut connection, Output::Json, timeout, "it", async |_: &mut Connection| {
+            tokio::time::sleep(Duration::from_secs(60)).await;
+            let share = hours.min(begun.elapsed().as_secs_f64() / 3_600.0) / 3.0;
+            Ok(if share < 1.0 { TaskState::Running { share, said: "busy".to_owned() } } else { TaskState::Ended(()) })
+        });
+        ended.await.map_err(|error| error.to_string())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_stall_or_the_users_timeout_ends_the_wait() {
+        assert_eq!(outcome(3.0, None).await, Ok(()));
+        assert_eq!(outcome(2.0, None).await.unwrap_err(), "it has made no progress for an hour: busy");
+        assert_eq!(outcome(3.0, Some(90)).await.unwrap_err(), "it has not finished after 90 s: busy");
+        assert_eq!(outcome(0.0, Some(9_000)).await.unwrap_err(), "it has not finished after 9000 s: busy");
+    }
 
     #[test]
     fn what_is_waited_for_stands_below_the_bar() {

@@ -105,7 +105,7 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
     }
     confirm(args.yes.yes, &format!("give up {} for good", recovery.stores()), &recovery.risk())?;
     connection.order(order.clone(), WHAT).await?;
-    let ended = follow(connection, output, args.time_limit(), "the recovery", async |connection: &mut Connection| {
+    let ended = follow(connection, output, args.timeout, "the recovery", async |connection: &mut Connection| {
         Ok(task_state(connection.order(order.clone(), WHAT).await?))
     });
     recovery.without_copy = ended.await?.without_copy;

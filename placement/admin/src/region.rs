@@ -34,7 +34,7 @@ pub async fn run(connection: &mut Connection, output: Output, command: RegionCom
         RegionCommand::Show { id } => print(output, &show::by_id(connection, id.0).await?),
         RegionCommand::AtKey { key } => print(output, &show::at_key(connection, &key).await?),
         RegionCommand::Check { region } => {
-            let check = check::run(connection, region.map(|region| region.0)).await?;
+            let check = check::run(connection, output, region.map(|region| region.0)).await?;
             print(output, &check)?;
             check.verdict()
         }

@@ -9,8 +9,8 @@
 //!
 //! The pieces of a region share one revision. So followers ask their leader once how far it is, and nothing is added to its log.
 //!
-//! In the background, pieces are small and paced, and wait for the end of a restore. On request, a piece is a whole region, and the result
-//! comes by a deadline.
+//! In the background, pieces are small and paced, and wait for the end of a restore. On request, a whole region is compared at
+//! once: each replica hashes its pieces without pauses, and they are added up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +22,8 @@ use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
-    Audit, EventsBalance, HashRequest, HashedPiece, Peer, Refusal, Region, RegionRequest, ReplicaDifference,
-    region_request, region_response,
+    Audit, EventsBalance, HashRequest, HashResponse, HashedPiece, Peer, Refusal, Region, RegionRequest,
+    ReplicaDifference, VersionsRequest, region_request, region_response,
 };
 use braid_world::backoff::Backoff;
 use bytes::Bytes;
@@ -37,11 +37,13 @@ use crate::leader::Shared;
 
 /// What a replica hashes for one request.
 const PIECE_BYTES: u64 = 1 << 20;
+/// The same on request, where round trips limit the rate.
+const PIECE_BYTES_ON_REQUEST: u64 = 4 << 20;
 /// How often a piece is repeated before its replicas are left out.
 const RETRIES_MAX: u32 = 4;
 /// The pause before a repetition.
 const PAUSE: Backoff = Backoff::from_millis(500, 500 << RETRIES_MAX);
-/// How long a request for a piece may take in the background. This grows too: the history of one key is never divided.
+/// How long a request for a piece may take. This grows too: the history of one key is never divided.
 const TIMEOUT: Backoff = Backoff::from_millis(15_000, 15_000 << RETRIES_MAX);
 /// How long a replica may take to catch up to the revision.
 const CATCH_UP: Duration = Duration::from_secs(2);
@@ -289,8 +291,9 @@ impl<'a> Comparer<'a> {
                 return attempt;
             }
         }
-        let request = |store| self.request(&attempt, events.get(store).cloned().unwrap_or_default(), retries);
-        let asks: Vec<_> = stores.iter().map(|store| self.ask_while_up(StoreId(*store), request(store))).collect();
+        let events = |store| events.get(store).cloned().unwrap_or_default();
+        let asks: Vec<_> =
+            stores.iter().map(|store| self.hash_while_up(StoreId(*store), &attempt, events(store), retries)).collect();
         let answers = join_all(asks).await;
         for (peer, answer) in peers.iter().zip(answers) {
             match answer {
@@ -327,8 +330,14 @@ impl<'a> Comparer<'a> {
         }
     }
 
-    /// Like [`Self::ask`], but does not wait for a silent store.
-    async fn ask_while_up(&self, id: StoreId, request: RegionRequest) -> Result<HashedPiece, NoPiece> {
+    /// Like [`Self::hash`], but does not wait for a silent store.
+    async fn hash_while_up(
+        &self,
+        id: StoreId,
+        attempt: &Attempt,
+        events: EventsBalance,
+        retries: u32,
+    ) -> Result<HashedPiece, NoPiece> {
         let is_up = || self.shared.memory(self.term).presence.is_up(id, Instant::now());
         let silent = async {
             while is_up() {
@@ -338,8 +347,52 @@ impl<'a> Comparer<'a> {
         tokio::select! {
             biased;
             () = silent => Err(NoPiece::Lasting("the store is silent")),
-            answer = self.ask(id, request) => answer,
+            answer = self.hash(id, attempt, events, retries) => answer,
         }
+    }
+
+    /// One replica's hash of the first piece, or on request of the whole region.
+    async fn hash(
+        &self,
+        id: StoreId,
+        attempt: &Attempt,
+        events: EventsBalance,
+        retries: u32,
+    ) -> Result<HashedPiece, NoPiece> {
+        let Attempt { region, keys, window, .. } = attempt;
+        let (keys, piece_bytes) = match self.deadline {
+            Some(_) => (region.range(), PIECE_BYTES_ON_REQUEST),
+            None => (keys.clone(), PIECE_BYTES),
+        };
+        let piece = |start, events| {
+            let hash = HashRequest {
+                revision: window.revision,
+                boundary: window.boundary,
+                start,
+                end: keys.end.clone(),
+                catch_up_ms: plus_round_trips(CATCH_UP).as_millis() as u32,
+                piece_bytes,
+                audit: Some(Box::new(events)),
+            };
+            self.ask(id, self.request(region, region_request::Op::Hash(hash), retries))
+        };
+        // Two empty keys would mean whatever the region has by now. No internal key is this low.
+        let mut sum = piece(keys.start.clone().max(Bytes::from_static(&[0])), events).await?;
+        while self.deadline.is_some() && !sum.next_key.is_empty() {
+            self.hold_history(id, attempt).await;
+            let events = sum.audit.as_mut().and_then(|audit| audit.events.take()).unwrap_or_default();
+            let next = piece(sum.next_key.clone(), events).await?;
+            sum = concatenate(sum, next);
+        }
+        Ok(sum)
+    }
+
+    /// Keeps compactions from overtaking a long hash, which would then start again.
+    async fn hold_history(&self, id: StoreId, attempt: &Attempt) {
+        let Some(store) = self.shared.store(id) else { return };
+        let hold = VersionsRequest { revision: attempt.window.boundary, hold: true, ..VersionsRequest::default() };
+        let request = self.request(&attempt.region, region_request::Op::Versions(hold), 0);
+        _ = self.shared.orders.ask_replica(&store, self.shared.cluster_id, request).await;
     }
 
     /// The hash of one replica, without what differs between equal replicas.
@@ -375,32 +428,30 @@ impl<'a> Comparer<'a> {
         Err(NoPiece::Temporary(why))
     }
 
-    fn request(&self, attempt: &Attempt, events: EventsBalance, retries: u32) -> RegionRequest {
-        let Attempt { region, keys, window, .. } = attempt;
-        let whole = HashRequest {
-            audit: Some(Box::new(events)),
-            revision: window.revision,
-            boundary: window.boundary,
-            catch_up_ms: plus_round_trips(CATCH_UP).as_millis() as u32,
-            ..HashRequest::default()
-        };
-        let (hash, timeout) = match self.deadline {
-            Some(deadline) => (whole, deadline.saturating_duration_since(Instant::now())),
-            None => {
-                // Two empty keys would mean whatever the region has by now. No internal key is this low.
-                let start = keys.start.clone().max(Bytes::from_static(&[0]));
-                let piece = HashRequest { start, end: keys.end.clone(), piece_bytes: PIECE_BYTES, ..whole };
-                (piece, TIMEOUT.after(retries))
-            }
-        };
-        RegionRequest {
-            region_id: region.id,
-            epoch: region.epoch,
-            timeout_ms: timeout.as_millis() as u32,
-            op: Some(region_request::Op::Hash(hash)),
-            ..Default::default()
-        }
+    fn request(&self, region: &Region, op: region_request::Op, retries: u32) -> RegionRequest {
+        let left = self.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
+        let timeout_ms = TIMEOUT.after(retries).min(left).as_millis() as u32;
+        RegionRequest { region_id: region.id, epoch: region.epoch, timeout_ms, op: Some(op), ..Default::default() }
     }
+}
+
+/// Two consecutive pieces of one replica as one.
+fn concatenate(first: HashedPiece, next: HashedPiece) -> HashedPiece {
+    let (head, tail) = (first.hash.unwrap_or_default(), next.hash.unwrap_or_default());
+    let hash = HashResponse {
+        crc: crc32c::crc32c_combine(head.crc, tail.crc, tail.bytes as usize),
+        bytes: head.bytes + tail.bytes,
+        keys: head.keys + tail.keys,
+        versions: head.versions + tail.versions,
+    };
+    let audit = first.audit.zip(next.audit).map(|(first, next)| Audit {
+        leases_crc: first.leases_crc.wrapping_add(next.leases_crc),
+        leases_index: first.leases_index.max(next.leases_index),
+        applied_index: first.applied_index.min(next.applied_index),
+        flaw: if first.flaw.is_empty() { next.flaw } else { first.flaw },
+        events: next.events,
+    });
+    HashedPiece { hash: Some(hash), audit: audit.map(Box::new), ..next }
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
-//! `braid admin region check`: compares whole regions at full speed, and says what each replica has. [`super::compare`] decides what
+//! `braid admin region check`: compares whole regions without pauses, and says what each replica has. [`super::compare`] decides what
 //! counts as a difference. Nothing is remembered.
+
+use std::time::Duration;
 
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
@@ -14,6 +16,8 @@ use crate::leader::Shared;
 
 /// Regions that are compared at the same time. A store computes few hashes at once, so this only keeps several stores busy.
 const REGIONS_AT_ONCE: usize = 8;
+/// How long a new leader may take to learn the regions.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Compares the replicas of the region `only`, or of all regions if that is invalid. Replicas that have not answered by the `deadline`
 /// are listed without a hash. `None`: this member no longer leads in `term`.
@@ -39,7 +43,7 @@ async fn check_regions(
     only: RegionId,
     deadline: Instant,
 ) -> Result<Vec<CheckedRegion>, &'static str> {
-    if timeout_at(deadline, comparer.newest_window()).await.is_err() {
+    if timeout_at(deadline.min(Instant::now() + READY_TIMEOUT), comparer.newest_window()).await.is_err() {
         return Err("placement's leader is not ready: `braid admin health` says what it waits for");
     }
     let mut rest = Some(KeyRange::default());

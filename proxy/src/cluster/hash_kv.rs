@@ -33,7 +33,9 @@ use crate::store_response::unexpected;
 
 use std::time::Duration;
 
-/// Maximum duration if the client sets no timeout, because all data is read.
+/// Stands for no limit if the client sets no timeout, because all data is read.
+const UNLIMITED: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// Time limit for one region.
 pub(crate) const HASHING_MAX: Duration = Duration::from_secs(3_600);
 /// Regions that are asked in parallel. Stores compute few hashes at once, so this only keeps several stores busy.
 const FANOUT: usize = 8;
@@ -51,7 +53,9 @@ pub async fn hash_kv(
     request: HashKvRequest,
     metadata: &MetadataMap,
 ) -> Result<HashKvResponse, Status> {
-    let timeouts = Timeouts::of(metadata, HASHING_MAX).naming_lost();
+    let overall = Timeouts::of(metadata, UNLIMITED).naming_lost();
+    // Starting again is no progress.
+    let timeouts = for_one_step(overall);
     let mut attempt = 0;
     loop {
         let bound = bound::take(&shared.numbers, shared.timeouts(metadata)).await?;
@@ -64,7 +68,7 @@ pub async fn hash_kv(
         };
         let hashed = tokio::select! {
             biased;
-            hashed = hash(shared, KeyRange::user(b"", &[0]), revision, timeouts) => hashed,
+            hashed = hash(shared, KeyRange::user(b"", &[0]), revision, overall) => hashed,
             never = tokio::time::sleep(HOLD_AFTER).then(|()| hold(shared, revision)) => match never {},
         };
         match hashed {
@@ -80,6 +84,10 @@ pub async fn hash_kv(
             Err(status) => return Err(status),
         }
     }
+}
+
+fn for_one_step(overall: Timeouts) -> Timeouts {
+    Timeouts { deadline: overall.deadline.min(Timeouts::within(HASHING_MAX).deadline), ..overall }
 }
 
 /// The revision that was compacted before `compacted`, the newest compacted one. Builds before 0.1.0 did not record it; then it is `compacted`
@@ -105,7 +113,7 @@ fn hash(
     timeouts: Timeouts,
 ) -> BoxFuture<'_, Result<RangeHash, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.pieces(&span, timeouts).await?;
+        let pieces = shared.regions.pieces(&span, for_one_step(timeouts)).await?;
         let asked: Vec<_> =
             pieces.into_iter().map(|(_, piece)| hash_piece(shared, piece, revision, timeouts)).collect();
         let hashes = futures::stream::iter(asked).buffered(FANOUT);
@@ -126,7 +134,7 @@ async fn hash_piece(shared: &Shared, piece: KeyRange, revision: i64, timeouts: T
     });
     let within = |range: &KeyRange| range.contains_range(&piece);
     let ask = Ask { anchor: &piece.start, within, op: &op };
-    match shared.regions.ask(ask, timeouts).await {
+    match shared.regions.ask(ask, for_one_step(timeouts)).await {
         Ok(region_response::Result::Hash(hash)) => Ok(hash.into()),
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),

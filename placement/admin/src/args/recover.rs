@@ -1,7 +1,6 @@
 //! The flags of `braid admin recover`.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::Args;
 
@@ -24,14 +23,7 @@ pub struct RecoverArgs {
     /// Whether to ask for confirmation.
     #[command(flatten)]
     pub yes: Yes,
-    /// Seconds after which to stop waiting; the recovery continues
-    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = seconds::<{ u64::MAX }>)]
-    pub timeout: u64,
-}
-
-impl RecoverArgs {
-    /// How long to follow.
-    pub fn time_limit(&self) -> Duration {
-        Duration::from_secs(self.timeout)
-    }
+    /// Seconds after which to stop waiting; the recovery continues [default: after an hour without progress]
+    #[arg(long, value_name = "SECONDS", value_parser = seconds::<{ u64::MAX }>)]
+    pub timeout: Option<u64>,
 }

@@ -5,7 +5,7 @@
 //! - successfully, once several checks in a row found the cluster balanced, because it also looks balanced for a moment between two
 //!   operators;
 //! - with an error, if nothing has been in progress or changed for [`STUCK_AFTER`] and placement reports what it is waiting for;
-//! - with an error, after the timeout.
+//! - with an error, when [`follow`] gives up.
 
 use std::time::{Duration, Instant};
 
@@ -76,10 +76,9 @@ pub async fn status(connection: &mut Connection, output: Output) -> Result<()> {
 }
 
 /// Follows the cluster for at most `timeout` seconds.
-pub async fn run(connection: &mut Connection, output: Output, timeout: u64) -> Result<()> {
+pub async fn run(connection: &mut Connection, output: Output, timeout: Option<u64>) -> Result<()> {
     let (mut tracker, mut last) = (Tracker::default(), None);
-    let time_limit = Duration::from_secs(timeout);
-    let end = follow(connection, output, time_limit, "balancing", async |connection: &mut Connection| {
+    let end = follow(connection, output, timeout, "balancing", async |connection: &mut Connection| {
         let seen = last.insert(ask(connection).await?);
         Ok(tracker.observe(seen, Instant::now()))
     });

@@ -1,7 +1,5 @@
 //! Follows an operator until it has ended.
 
-use std::time::Duration;
-
 use anyhow::{Result, anyhow};
 use braid_proto::id::RegionId;
 
@@ -16,11 +14,11 @@ pub async fn run(
     connection: &mut Connection,
     output: Output,
     operator: OperatorView,
-    time_limit: Duration,
+    timeout: Option<u64>,
 ) -> Result<OperatorView> {
     let region = operator.region;
     let what = format!("{} on {}", operator.name(), RegionId(region));
-    let ended = follow(connection, output, time_limit, &what, async |connection: &mut Connection| {
+    let ended = follow(connection, output, timeout, &what, async |connection: &mut Connection| {
         let list = list::run(connection, true, Some(region)).await?;
         Ok(task_state(list.operators.into_iter().find(|seen| seen.is_same_as(&operator))))
     });

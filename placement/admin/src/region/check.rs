@@ -1,14 +1,31 @@
 //! `braid admin region check [--region ID]`: checks that all replicas of a region have the same data.
+//!
+//! Without a timeout, each region gets a call of its own. So the check shows progress, takes as long as it needs, and continues after a
+//! failover. It goes in rounds until all keys are covered, because regions split and merge meanwhile.
 
-use anyhow::{Result, bail};
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail, ensure};
+use braid_command::client::Denied;
 use braid_proto::id::{RegionId, Revision, StoreId};
+use braid_proto::key::KeyRange;
 use braid_proto::pb::checked_region::Verdict;
-use braid_proto::pb::{CheckedRegion, CheckedReplica, RegionCheckRequest, RegionCheckResponse};
+use braid_proto::pb::{CheckedRegion, CheckedReplica, Region, RegionCheckResponse, RegionListRequest};
+use braid_world::backoff::Backoff;
+use futures::{StreamExt as _, stream};
 use serde::Serialize;
 
 use crate::answer::Answer;
+use crate::args::types::Output;
 use crate::connection::Connection;
-use crate::table::Table;
+use crate::follow::Progress;
+use crate::table::{Table, count};
+
+/// Rounds in a row that may end without a new result, and the pause after each.
+const RETRIES_MAX: u32 = 5;
+const PAUSE: Backoff = Backoff::from_millis(250, 4_000);
+/// One region for each store is compared at a time, but at most this many.
+const REGIONS_AT_ONCE_MAX: usize = 64;
 
 /// The comparison of replicas, region by region.
 #[derive(Serialize)]
@@ -49,9 +66,74 @@ struct ReplicaHash {
 }
 
 /// Compares the replicas of `region`, or of all regions.
-pub async fn run(connection: &mut Connection, region: Option<u64>) -> Result<RegionCheck> {
-    let region_id = region.unwrap_or(0);
-    RegionCheck::of(RegionId(region_id), connection.region_check(RegionCheckRequest { region_id }).await?)
+pub async fn run(connection: &mut Connection, output: Output, region: Option<u64>) -> Result<RegionCheck> {
+    connection.find_endpoint().await?;
+    let id = RegionId(region.unwrap_or(0));
+    if id.is_valid() || connection.has_timeout() {
+        return RegionCheck::of(id, connection.region_check(id.0).await?);
+    }
+    let (mut regions, mut progress, mut retries) = (Vec::new(), Progress::new(output), 0);
+    loop {
+        let before = regions.len();
+        let Err(error) = check_rest(connection, &mut regions, &mut progress).await else {
+            regions.sort_by_key(|checked| keys_of(checked).start);
+            return RegionCheck::of(id, RegionCheckResponse { regions, failed: String::new() });
+        };
+        retries = if regions.len() > before { 0 } else { retries + 1 };
+        if retries > RETRIES_MAX || error.is::<Denied>() {
+            let done = count(regions.len() as u64, "region");
+            let so_far = RegionCheck { same: false, regions: regions.into_iter().map(RegionVerdict::from).collect() };
+            let found = so_far.verdict().err().map(|found| format!(" ({found})")).unwrap_or_default();
+            return Err(error.context(format!("the check has stopped after {done}{found}")));
+        }
+        tokio::time::sleep(PAUSE.after(retries)).await;
+    }
+}
+
+/// One round: compares the regions that `checked` does not cover, and adds them. Fails unless all keys are covered then.
+async fn check_rest(
+    connection: &mut Connection,
+    checked: &mut Vec<CheckedRegion>,
+    progress: &mut Progress,
+) -> Result<()> {
+    let (listed, done) = (connection.ask(RegionListRequest::default()).await?.regions, covered(checked));
+    let mut rest: Vec<Region> = listed.into_iter().filter_map(|state| state.report?.region).collect();
+    rest.retain(|region| !done.iter().any(|keys| keys.contains_range(&region.range())));
+    let stores: BTreeSet<u64> = rest.iter().flat_map(|region| &region.peers).map(|peer| peer.store_id).collect();
+    let all = checked.len() + rest.len();
+    let calls = stream::iter(&rest).map(|region| connection.region_check(region.id));
+    let mut answers = calls.buffer_unordered(stores.len().clamp(1, REGIONS_AT_ONCE_MAX));
+    while let Some(answer) = answers.next().await {
+        let RegionCheckResponse { regions, failed } = answer?;
+        // If it was merged, the next round finds its keys.
+        ensure!(failed.is_empty() || failed == "there is no such region", failed);
+        checked.extend(regions);
+        let said = format!("{} of {} compared", checked.len(), count(all as u64, "region"));
+        progress.show(Some(checked.len() as f64 / all as f64), &said);
+    }
+    ensure!(
+        covered(checked) == [KeyRange::default()],
+        "no store has reported some of the keys: `braid admin health` names them"
+    );
+    Ok(())
+}
+
+/// The keys of `checked`, in as few ranges as possible.
+fn covered(checked: &[CheckedRegion]) -> Vec<KeyRange> {
+    let mut ranges: Vec<KeyRange> = checked.iter().map(keys_of).collect();
+    ranges.sort_by(|one, other| one.start.cmp(&other.start));
+    ranges.dedup_by(|next, before| {
+        let touches = before.end.is_empty() || next.start <= before.end;
+        if touches && !before.contains_range(next) {
+            before.end = next.end.clone();
+        }
+        touches
+    });
+    ranges
+}
+
+fn keys_of(checked: &CheckedRegion) -> KeyRange {
+    checked.region.as_ref().map(Region::range).unwrap_or_default()
 }
 
 impl RegionCheck {
@@ -159,7 +241,7 @@ impl Answer for RegionCheck {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{HashResponse, Region};
+    use braid_proto::pb::HashResponse;
 
     use super::*;
 
@@ -212,5 +294,20 @@ mod tests {
         assert_eq!(verdict(vec![same()]), Ok(()));
         assert_eq!(verdict(all.regions), Err("replicas differ: r2, on s1 s2".to_owned()));
         assert_eq!(verdict(vec![same(), incomplete()]), Err("not every replica could be compared: r3".to_owned()));
+    }
+
+    #[test]
+    fn keys_that_a_split_or_merge_has_left_out_are_not_covered() {
+        let is_complete = |ranges: &[(&'static str, &'static str)]| {
+            let regions =
+                ranges.iter().map(|&(start, end)| Region { start: start.into(), end: end.into(), ..Region::default() });
+            let checked = regions.map(|region| CheckedRegion { region: Some(region), ..CheckedRegion::default() });
+            covered(&checked.collect::<Vec<_>>()) == [KeyRange::default()]
+        };
+        assert!(is_complete(&[("m", ""), ("", "m")]));
+        assert!(is_complete(&[("", "m"), ("c", "d"), ("k", ""), ("x", "y")]));
+        for ranges in [&[][..], &[("", "m")], &[("m", "")], &[("", "k"), ("m", "")]] {
+            assert!(!is_complete(ranges), "{ranges:?}");
+        }
     }
 }

@@ -55,7 +55,7 @@ pub async fn begin(
         return ids.into_iter().map(|id| stores.by_id(id).cloned()).collect();
     }
     let what = format!("the drain of {}", titles.join(" and "));
-    let ended = follow(connection, output, wait.time_limit(), &what, async |connection: &mut Connection| {
+    let ended = follow(connection, output, wait.timeout, &what, async |connection: &mut Connection| {
         let stores = list::run(connection).await?;
         Ok(combined_state(ids.iter().map(|id| stores.by_id(*id).cloned())))
     });

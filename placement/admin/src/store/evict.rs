@@ -22,7 +22,7 @@ pub async fn begin(connection: &mut Connection, output: Output, store: &StoreVie
         return Ok(());
     }
     let what = format!("the eviction of the leaders of {}", store.title());
-    let ended = follow(connection, output, wait.time_limit(), &what, async |connection: &mut Connection| {
+    let ended = follow(connection, output, wait.timeout, &what, async |connection: &mut Connection| {
         let now = list::run(connection).await?.by_id(store.id)?.clone();
         let left = now.leading.max(if now.is_up() { now.leaders } else { 0 });
         if left == 0 && now.unknown.is_empty() {

@@ -6,7 +6,9 @@ use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::checked_region::Verdict;
 use braid_proto::pb::comparison_server::Comparison as _;
 use braid_proto::pb::refusal::Reason;
-use braid_proto::pb::{CompareReplicasRequest, HashResponse, Refusal, RegionCheckResponse, TimedOut, region_response};
+use braid_proto::pb::{
+    Audit, CompareReplicasRequest, HashResponse, HashedPiece, Refusal, RegionCheckResponse, TimedOut, region_response,
+};
 
 use super::scheduling::{World, paused};
 use super::*;
@@ -93,5 +95,27 @@ async fn both_halves_of_a_region_that_is_split_meanwhile_are_compared() {
     let all = world.compare(0, LIMIT).await.regions;
     assert_eq!(all.len(), 13);
     assert!(all.iter().all(|region| region.verdict() == Verdict::Same), "{all:?}");
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_pieces_of_a_region_are_added_up_with_their_flaws() {
+    let (mut world, region) = start().await;
+    let piece = |next_key: &'static str, flaw: &str| {
+        region_response::Result::HashedPiece(HashedPiece {
+            hash: Some(HashResponse { crc: 7, bytes: 9, keys: 1, versions: 2 }),
+            next_key: next_key.into(),
+            audit: Some(Box::new(Audit { flaw: flaw.to_owned(), ..Audit::default() })),
+            read_bytes: 0,
+        })
+    };
+    for (store, flaw) in world.ids.iter().zip(["", "", "wrong counts"]) {
+        let held = region_response::Result::Versions(Default::default());
+        let answers = [piece("m", flaw), held, piece("", "")];
+        world.group.stores.answer_next_hashes(*store, [answers.clone(), answers].concat());
+    }
+    let checked = world.compare(region, LIMIT).await.regions.remove(0);
+    assert_eq!(checked.differing_stores, [world.ids[2]]);
+    assert!(checked.replicas.iter().all(|replica| replica.hash.is_some_and(|hash| hash.versions == 4)), "{checked:?}");
     world.group.stop_all().await;
 }
