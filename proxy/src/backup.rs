@@ -30,7 +30,7 @@ use braid_snapshot::spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
-use braid_world::world;
+use braid_world::low_priority::at_low_priority;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use tokio::sync::mpsc;
@@ -127,8 +127,8 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     }
     let contents = Contents { revision: bound.revision, compacted, leases, users, member };
     let header = shared.header(bound.revision);
-    let written = world::off_thread(move || file::send(contents, spooled, header, &answers)).await;
-    written.unwrap_or_else(|error| Err(std::io::Error::other(error))).map_err(|error| not_spooled(&error))
+    let written = at_low_priority(move || file::send(contents, spooled, header, &answers)).await;
+    written.flatten().map_err(|error| not_spooled(&error))
 }
 
 /// How much of a backup is sorted in memory at a time.
@@ -141,17 +141,20 @@ async fn collect(shared: &Shared, bound: Bound) -> Result<Spooled, Status> {
     let (pages, mut read) = mpsc::channel::<Vec<_>>(PAGES_READY);
     let mut spool =
         Spool::new(shared.config.spool.clone().unwrap_or_else(std::env::temp_dir)).with_runs_of(run_bytes(shared));
-    let spooling = world::off_thread(move || {
+    let spooling = at_low_priority(move || {
         while let Some(page) = read.blocking_recv() {
             spool.add(page)?;
         }
         spool.finish()
     });
-    let floor = versions(shared, KeyRange::user(b"", &[0]), bound.revision, &pages).await;
-    drop(pages);
-    let spooled = spooling.await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
+    let reading = async {
+        let floor = versions(shared, KeyRange::user(b"", &[0]), bound.revision, &pages).await;
+        drop(pages);
+        floor
+    };
+    let (spooled, floor) = tokio::join!(spooling, reading);
     // If the spool has failed, the readers only know that their receiver is gone.
-    let spooled = spooled.map_err(|error| not_spooled(&error))?;
+    let spooled = spooled.flatten().map_err(|error| not_spooled(&error))?;
     Ok(spooled.above(floor?))
 }
 

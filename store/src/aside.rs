@@ -55,7 +55,7 @@ pub fn keep(db: &DB, region: &Region, own: Peer) -> Result<(), String> {
 
 /// Writes the keys of `region` to a file, and returns their newest revision.
 fn write(db: &DB, region: &Region, path: &Path) -> io::Result<i64> {
-    let mut out = BufWriter::new(File::create(path)?);
+    let mut out = BufWriter::new(durable::BulkWriter::new(File::create(path)?));
     let (mut newest, mut bytes, mut written) = (0, 0, Ok(()));
     let read = engine::each_live(db, region, &mut |key, record| {
         newest = record.mod_revision.max(newest);
@@ -77,7 +77,7 @@ fn write(db: &DB, region: &Region, path: &Path) -> io::Result<i64> {
         tracing::error!(region = region.id, why = damage.0, "only a part of a damaged copy is set aside");
     }
     out.flush()?;
-    world::sync(out.get_ref())?;
+    world::sync(&out.get_ref().file)?;
     Ok(newest)
 }
 

@@ -42,7 +42,7 @@ pub async fn serve(
     }
     let timeouts = Timeouts::within(timeout);
     let keys = KeyRange { start, end };
-    let params = ReadParams { keys, epoch, revision, timeouts, catch_up: timeouts, places: &PAGES, gives_way: true };
+    let params = ReadParams { keys, epoch, revision, timeouts, catch_up: timeouts, places: &PAGES };
     let before = before.map(|place| (place.revision, place.sub));
     let page = replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, _| {
         snapshot.versions(range, before, revision, PAGE_ROWS)

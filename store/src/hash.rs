@@ -22,7 +22,7 @@ use crate::replica::{self, ReadParams};
 const SCANS_MAX: usize = 2;
 
 static SCANS: Semaphore = Semaphore::const_new(SCANS_MAX);
-/// Scans of pieces have low priority and may take long. They have their own place, so that other scans do not wait for them.
+/// Pieces have short timeouts, so they must not queue behind scans of whole regions.
 static PIECE_SCANS: Semaphore = Semaphore::const_new(1);
 
 /// Serves one request. `timeout` is how long the caller waits.
@@ -41,8 +41,7 @@ pub async fn serve(
     let HashRequest { revision, boundary, start, end, piece_bytes, .. } = request.clone();
     let is_piece = piece_bytes > 0;
     let places = if is_piece { &PIECE_SCANS } else { &SCANS };
-    let params =
-        ReadParams { keys: KeyRange { start, end }, epoch, revision, timeouts, catch_up, places, gives_way: is_piece };
+    let params = ReadParams { keys: KeyRange { start, end }, epoch, revision, timeouts, catch_up, places };
     let (all, applied_index) = (Arc::clone(&regions), region.handle().applied_index());
     let hash = replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, go_on| {
         if request.audit.is_some() {

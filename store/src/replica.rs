@@ -2,11 +2,10 @@
 //!
 //! 1. Wait until everything up to the revision is applied here ([`crate::frontier::wait_for`]).
 //! 2. Wait for a place: only a few scans run at a time, because other work needs the disk too.
-//! 3. Take an engine snapshot, and read it on a thread for blocking work. This stops if the caller gives up or its time is up.
+//! 3. Take an engine snapshot, and read it on a thread with low priority. This stops if the caller gives up or its time is up.
 //!
 //! A replica that lags, or whose region has changed, returns a refusal instead, because its result would not be comparable.
 
-use std::io;
 use std::slice;
 use std::sync::Arc;
 
@@ -17,7 +16,6 @@ use braid_proto::pb::{RegionEpoch, RegionResponse};
 use braid_store_client::deadline::Timeouts;
 use braid_store_core::pipeline::timed_out;
 use braid_store_core::view::Damaged;
-use braid_world::world;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
@@ -42,8 +40,6 @@ pub struct ReadParams {
     pub catch_up: Timeouts,
     /// Limits how many reads run at the same time.
     pub places: &'static Semaphore,
-    /// Whether the read gives way to every other thread of the machine.
-    pub gives_way: bool,
 }
 
 /// Calls `read` with a snapshot, the keys, and a function that says whether to continue.
@@ -67,17 +63,13 @@ where
         return Err(Box::new(refusal(timed_out("too many ranges are being read"))));
     };
     let asker = Asker::default();
-    let (still_asked, gives_way) = (asker.waits_on(), params.gives_way);
+    let still_asked = asker.waits_on();
     let scan = move || {
         let _place = place;
         let go_on = || still_asked() && Instant::now() < params.timeouts.deadline;
         now(&region, &params, |snapshot, range| read(snapshot, range, &go_on))
     };
-    let found = match gives_way {
-        true => at_low_priority(scan).await,
-        false => world::off_thread(scan).await.map_err(io::Error::other),
-    };
-    match found {
+    match at_low_priority(scan).await {
         Ok(found) => found,
         Err(error) => Err(Box::new(refusal(timed_out(&format!("the scan failed: {error}"))))),
     }

@@ -65,11 +65,15 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
         let source = Arc::clone(&source);
         tokio::task::spawn_blocking(move || {
             let (sampler, leases) = (Mutex::new(KeySampler::default()), Mutex::new(Vec::new()));
+            let bar =
+                ProgressBar::no_length().with_style(ProgressStyle::with_template("{human_pos} changes verified")?);
             let summary = source.read(&|part| {
+                bar.inc(part.txns.iter().map(|txn| txn.changes.len() as u64).sum());
                 sampler.lock().add(&part);
                 leases.lock().extend(part.leases.iter().map(|lease| lease.id));
                 true
             })?;
+            bar.finish_and_clear();
             for doubt in source.doubts(&leases.into_inner()) {
                 _ = writeln!(io::stderr(), "warning: {doubt}");
             }

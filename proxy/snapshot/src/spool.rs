@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use braid_common::free_space;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::KeyVersion;
+use braid_world::durable::{BYTES_PER_SYNC, BulkWriter};
 use braid_world::world;
 use prost::Message;
 
@@ -29,6 +30,8 @@ const RUNS_MERGED: usize = 32;
 const BUFFER: usize = 128 << 10;
 /// The memory for merging runs.
 pub const MERGE_BYTES: usize = RUNS_MERGED * 2 * BUFFER;
+/// Bytes of a file that are freed at a time.
+const FREED_BYTES: u64 = 4 << 20;
 /// Size of a head in a file.
 const HEAD: usize = 29;
 
@@ -98,6 +101,14 @@ pub struct Spooled {
 struct Run {
     heads: File,
     bodies: File,
+}
+
+impl Drop for Run {
+    /// Frees the space in steps: with the mount option `discard`, other writes wait while the disk discards a large extent.
+    fn drop(&mut self) {
+        let steps = self.bodies.metadata().map_or(0, |file| file.len() / FREED_BYTES);
+        _ = (1..=steps).rev().try_for_each(|step| self.bodies.set_len(step * FREED_BYTES));
+    }
 }
 
 impl Spool {
@@ -217,8 +228,8 @@ impl Spooled {
 }
 
 struct NewRun {
-    heads: BufWriter<File>,
-    bodies: BufWriter<File>,
+    heads: BufWriter<BulkWriter>,
+    bodies: BufWriter<BulkWriter>,
 }
 
 impl NewRun {
@@ -234,7 +245,7 @@ impl NewRun {
             );
             return Err(io::Error::new(io::ErrorKind::StorageFull, what));
         }
-        let file = || tempfile::tempfile_in(path).map(|file| BufWriter::with_capacity(BUFFER, file));
+        let file = || tempfile::tempfile_in(path).map(|file| BufWriter::with_capacity(BUFFER, BulkWriter::new(file)));
         Ok(Self { heads: file()?, bodies: file()? })
     }
 
@@ -244,8 +255,14 @@ impl NewRun {
     }
 
     fn finish(self) -> io::Result<Run> {
-        let file = |file: BufWriter<File>| file.into_inner().map_err(io::IntoInnerError::into_error);
-        Ok(Run { heads: file(self.heads)?, bodies: file(self.bodies)? })
+        let file = |file: BufWriter<BulkWriter>| file.into_inner().map_err(io::IntoInnerError::into_error);
+        let run = Run { heads: file(self.heads)?.file, bodies: file(self.bodies)?.file };
+        // The unsynced ends of many runs would add up. Only the last run is small.
+        if run.bodies.metadata()?.len() > BYTES_PER_SYNC as u64 {
+            world::sync(&run.heads)?;
+            world::sync(&run.bodies)?;
+        }
+        Ok(run)
     }
 }
 

@@ -9,7 +9,7 @@
 //! they were, the cluster's hash of its keys must be. That is the second choice, because it reads all data.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, 
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::RestoredChange;
 use braid_store_core::hash::never_zero;
+use braid_world::durable::BulkWriter;
 use prost::Message as _;
 use thiserror::Error;
 use tokio::sync::mpsc;
@@ -43,25 +44,12 @@ const CHANGES: &str = "changes";
 /// Time between two progress requests to the watch.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// A file that others read while it is being written.
-struct Shared(Arc<File>);
-
-impl Write for Shared {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        (&*self.0).write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// Changes on this machine's disk.
 struct Log {
     /// The changes are those after this revision.
     after: i64,
     file: Arc<File>,
-    writer: Writer<BufWriter<Shared>>,
+    writer: Writer<BufWriter<BulkWriter<Arc<File>>>>,
     count: u64,
     timeline: Timeline,
 }
@@ -126,7 +114,7 @@ impl Log {
 
     fn within(file: File, revision: i64) -> io::Result<Self> {
         let file = Arc::new(file);
-        let writer = Writer::begin(BufWriter::new(Shared(Arc::clone(&file))))?;
+        let writer = Writer::begin(BufWriter::new(BulkWriter::new(Arc::clone(&file))))?;
         Ok(Self { after: revision, file, writer, count: 0, timeline: Timeline::default() })
     }
 

@@ -55,7 +55,7 @@ const BEGUN: &str = "begun";
 /// Suffix of the names of records about written parts.
 const DONE: &str = ".done";
 /// The progress bar.
-const READ: &str = "{bar:40} {pos} of {len} parts, {elapsed}";
+const READ: &str = "{msg}, {bytes} read, {elapsed}";
 
 /// What a run needs to continue a backup.
 #[derive(Serialize, Deserialize)]
@@ -181,7 +181,8 @@ async fn go_on(work: &Work, name: Name, files: &Files) -> Result<Option<Plan>> {
 /// Writes the missing parts, and then the manifest.
 async fn write(work: &Arc<Work>, plan: Plan, run: &str, with_hash: bool) -> Result<Manifest> {
     let Plan { history, name, cuts, others, done: mut all } = plan;
-    let bar = ProgressBar::new(cuts.len() as u64 + 1).with_style(ProgressStyle::with_template(READ)?);
+    let bar = ProgressBar::no_length().with_style(ProgressStyle::with_template(READ)?);
+    let show = |done: usize| bar.set_message(format!("{done} of {} parts", cuts.len() + 1));
     let mut parts = Vec::new();
     let ranges = [""].into_iter().chain(cuts.iter().map(String::as_str));
     let ends = cuts.iter().map(String::as_str).chain([""]);
@@ -189,17 +190,17 @@ async fn write(work: &Arc<Work>, plan: Plan, run: &str, with_hash: bool) -> Resu
     all.retain(|done| ranges.clone().zip(ends.clone()).any(|range| range == (&done.part.from[..], &done.part.to[..])));
     for (at, (from, to)) in ranges.zip(ends).enumerate() {
         if all.iter().any(|done| done.part.from == from) {
-            bar.inc(1);
             continue;
         }
         let file = format!("{KEYS}{at:02}-{run}");
         let part = Part { name: file, bytes: 0, check: 0, from: from.to_owned(), to: to.to_owned() };
-        parts.push(read_part(work, name, part, at + 1, history.said.compacted));
+        parts.push(read_part(work, name, part, at + 1, history.said.compacted, &bar));
     }
+    show(all.len());
     let mut reading = stream::iter(parts).buffer_unordered(AT_ONCE);
     while let Some(done) = reading.next().await {
         all.push(done?);
-        bar.inc(1);
+        show(all.len());
     }
     bar.finish_and_clear();
     all.sort_by(|one, other| one.part.from.cmp(&other.part.from));
@@ -207,7 +208,14 @@ async fn write(work: &Arc<Work>, plan: Plan, run: &str, with_hash: bool) -> Resu
 }
 
 /// Reads one part and writes it. Each `turn` uses another endpoint.
-async fn read_part(work: &Work, backup: Name, mut part: Part, turn: usize, compacted: i64) -> Result<FinishedPart> {
+async fn read_part(
+    work: &Work,
+    backup: Name,
+    mut part: Part,
+    turn: usize,
+    compacted: i64,
+    bar: &ProgressBar,
+) -> Result<FinishedPart> {
     let request = ReadVersionsRequest { revision: backup.revision, start: unhex(&part.from), end: unhex(&part.to) };
     // Each server reads from its own replicas.
     let sorted = work.client.ask_in_turn(turn, async |session| {
@@ -218,7 +226,9 @@ async fn read_part(work: &Work, backup: Name, mut part: Part, turn: usize, compa
         let sorting = tokio::task::spawn_blocking(move || sort(read));
         let mut floor = None;
         while let Some(answer) = answers.message().await? {
-            work.pace.took(answer.encoded_len()).await;
+            let bytes = answer.encoded_len();
+            bar.inc(bytes as u64);
+            work.pace.took(bytes).await;
             floor = floor.max(answer.floor);
             if pages.send(answer.versions).await.is_err() {
                 break;
@@ -319,6 +329,8 @@ async fn end(
 
 /// The cluster's hash of its keys at `revision`; `None` if that has been compacted in the meantime.
 pub async fn hash(client: &Client, revision: i64) -> Result<Option<u32>> {
+    let spinner = ProgressBar::new_spinner().with_message("the cluster is hashing its keys");
+    spinner.tick();
     let hash =
         calls::hash(client, revision).await.context("the cluster cannot hash its keys; use --no-hash to skip this")?;
     // Version 0.2.0 verifies a backup without keys against 0.

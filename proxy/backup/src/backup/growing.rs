@@ -6,14 +6,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path as FilePath, PathBuf};
 
 use anyhow::{Context as _, Result};
+use braid_world::durable::BulkWriter;
 use bytes::Bytes;
 use tempfile::TempPath;
 
 use super::upload::Upload;
-
-/// Sync after this many bytes. Syncing a large file only at its end makes the slowest writes of a server's log on the same disk take three
-/// times as long.
-const SYNCED: usize = 1 << 20;
 
 /// See the module documentation.
 pub struct GrowingFile {
@@ -65,8 +62,7 @@ struct PendingFile {
     /// before the lock is released.
     staged: TempPath,
     /// Locked, so that other processes know that it is in use. `None` while a thread writes to it.
-    file: Option<File>,
-    unsynced: usize,
+    file: Option<BulkWriter>,
 }
 
 impl PendingFile {
@@ -80,7 +76,7 @@ impl PendingFile {
             staged.push(format!("#{number}"));
             if let Some(file) = own(staged.as_ref())? {
                 let staged = TempPath::try_from_path(staged)?;
-                return Ok(Self { path: path.to_owned(), staged, file: Some(file), unsynced: 0 });
+                return Ok(Self { path: path.to_owned(), staged, file: Some(BulkWriter::new(file)) });
             }
             number += 1;
         }
@@ -88,25 +84,17 @@ impl PendingFile {
 
     async fn add(&mut self, bytes: Bytes) -> io::Result<()> {
         let mut file = self.file.take().ok_or_else(|| io::Error::other("an earlier piece is missing"))?;
-        self.unsynced += bytes.len();
-        let sync = self.unsynced >= SYNCED;
-        let written = tokio::task::spawn_blocking(move || {
-            file.write_all(&bytes)?;
-            if sync {
-                file.sync_data()?;
-            }
-            Ok::<_, io::Error>(file)
-        });
+        let written = tokio::task::spawn_blocking(move || file.write_all(&bytes).map(|()| file));
         self.file = Some(written.await??);
-        if sync {
-            self.unsynced = 0;
-        }
         Ok(())
     }
 
     fn end(mut self) -> io::Result<()> {
-        let file = self.file.take().ok_or_else(|| io::Error::other("an earlier piece is missing"))?;
+        let file = self.file.take().ok_or_else(|| io::Error::other("an earlier piece is missing"))?.file;
         file.sync_all()?;
+        // Leaves the page cache to servers on this machine.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
         self.staged.persist(&self.path)?;
         drop(file);
         settle_name(&self.path)
@@ -187,7 +175,7 @@ mod tests {
         let folder = dir.path().join("cluster/backup");
         let path = folder.join("keys");
         let mut file = GrowingFile::in_folder(&path, "it".to_owned()).expect("room");
-        let piece = Bytes::from(vec![7; SYNCED / 2 + 1]);
+        let piece = Bytes::from(vec![7; braid_world::durable::BYTES_PER_SYNC / 2 + 1]);
         for _ in 0..3 {
             file.add(piece.clone()).await.expect("room");
         }

@@ -1,7 +1,7 @@
 //! The old side's snapshot, from which the new side starts.
 
 use std::fs::{self, File};
-use std::io::{BufWriter, Write as _};
+use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
@@ -10,6 +10,7 @@ use braid_proto::etcd::etcdserverpb::SnapshotRequest;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::pb::RestoredTxn;
 use braid_snapshot::saved::{Saved, Summary};
+use braid_world::durable::BulkWriter;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -30,17 +31,17 @@ pub async fn take(client: &Client, place: &Path) -> Result<Saved> {
         taken.set_position(0);
         let mut maintenance = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pieces = maintenance.snapshot(session.request(SnapshotRequest {})).await?.into_inner();
-        let mut file = match File::create(&part) {
-            Ok(file) => BufWriter::new(file),
+        let mut out = match File::create(&part) {
+            Ok(file) => BulkWriter::new(file),
             Err(error) => return Ok(Err(error)),
         };
         while let Some(piece) = pieces.message().await? {
             taken.inc(piece.blob.len() as u64);
-            if let Err(error) = file.write_all(&piece.blob) {
+            if let Err(error) = out.write_all(&piece.blob) {
                 return Ok(Err(error));
             }
         }
-        Ok(file.into_inner().map_err(std::io::IntoInnerError::into_error).and_then(|file| file.sync_all()))
+        Ok(out.file.sync_all())
     });
     let saved = saved.await.context(OLD)?;
     taken.finish_and_clear();

@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result};
 use braid_command::client::{Client, Session};
 use braid_proto::pb::RestoredTxn;
 use braid_world::backoff::Backoff;
+use braid_world::durable::BulkWriter;
 use prost::Message as _;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -85,7 +86,7 @@ impl ChangeLog {
         });
         let events = events.await.context(OLD)??;
         let (wish, wanted) = watch::channel(false);
-        let task = tokio::spawn(write(old, events, file, revision, wanted));
+        let task = tokio::spawn(write(old, events, BulkWriter::new(file), revision, wanted));
         Ok(Self { place, writer: Some(Writer { task, wish }) })
     }
 }
@@ -108,7 +109,7 @@ async fn open(session: &Session, revision: i64) -> Result<Events, Interruption> 
 async fn write(
     old: Client,
     mut events: Events,
-    mut file: File,
+    mut file: BulkWriter,
     mut revision: i64,
     mut wanted: watch::Receiver<bool>,
 ) -> Result<Events, Interruption> {
