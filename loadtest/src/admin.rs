@@ -7,7 +7,8 @@ use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::region_plan_request::Plan;
 use braid_proto::pb::{
     AdminSplitRequest, AdminTransferLeaderRequest, BalanceRequest, BalanceResponse, OperatorListRequest, OperatorState,
-    Region, RegionListRequest, RegionPlanRequest, RegionState, SchedulerSetRequest, StoreListRequest, StoreState,
+    Region, RegionListRequest, RegionPlanRequest, RegionState, SchedulerListRequest, SchedulerSetRequest,
+    StoreListRequest, StoreState,
 };
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
@@ -39,6 +40,11 @@ impl Admin {
     /// Connects.
     pub async fn connect(endpoint: &Address) -> anyhow::Result<Self> {
         Ok(Self(AdminClient::new(endpoint.channel().await?).max_decoding_message_size(usize::MAX)))
+    }
+
+    /// Connects at the first call.
+    pub fn connect_lazy(endpoint: &Address) -> Self {
+        Self(AdminClient::new(endpoint.channel_lazy()).max_decoding_message_size(usize::MAX))
     }
 
     pub async fn stores(&mut self) -> anyhow::Result<Vec<StoreState>> {
@@ -122,6 +128,14 @@ impl Admin {
     pub async fn set(&mut self, settings: &[(&str, &str)]) -> anyhow::Result<()> {
         let settings = settings.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
         let request = SchedulerSetRequest { settings, ..SchedulerSetRequest::default() };
+        refused(&answer(self.0.scheduler_set(request)).await?.failed)
+    }
+
+    /// Resumes the schedulers that run in a new cluster.
+    pub async fn resume_default_schedulers(&mut self) -> anyhow::Result<()> {
+        let schedulers = answer(self.0.scheduler_list(SchedulerListRequest {})).await?.schedulers;
+        let resume = schedulers.into_iter().map(|scheduler| scheduler.name).filter(|name| name != "merge").collect();
+        let request = SchedulerSetRequest { resume, ..SchedulerSetRequest::default() };
         refused(&answer(self.0.scheduler_set(request)).await?.failed)
     }
 

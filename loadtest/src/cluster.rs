@@ -54,6 +54,8 @@ pub struct Setup {
     pub stores: usize,
     /// Further flags of these extra stores.
     pub store_flags: Vec<String>,
+    /// Their additional environment variables.
+    pub store_env: Vec<(String, String)>,
     /// Processes connect to the members through relays, so that traffic between members can be blocked. The cluster must then be started
     /// inside a runtime.
     pub relays: bool,
@@ -86,6 +88,7 @@ impl Default for Setup {
             env: Vec::new(),
             stores: 0,
             store_flags: Vec::new(),
+            store_env: Vec::new(),
             relays: false,
             secure: false,
             users: 0,
@@ -338,7 +341,7 @@ impl Member {
             let attempt = async {
                 match self.role.includes(Role::Proxy) {
                     true => kv.range(request).await.map(drop).map_err(|status| status.message().to_owned()),
-                    false => metrics::check_health(&self.client).await.map_err(|error| format!("{error:#}")),
+                    false => metrics::check(&self.client, "/health").await.map_err(|error| format!("{error:#}")),
                 }
             };
             let why = match timeout(ATTEMPT, attempt).await {
@@ -380,7 +383,7 @@ fn start_store(
         name: format!("braid {name}"),
         program: binary.path.clone(),
         args: [line.args(binary.system), setup.store_flags.clone()].concat(),
-        env: Vec::new(),
+        env: setup.store_env.clone(),
         env_hidden_prefixes: vec!["BRAID_".into()],
         log: setup.log(folder, &name),
     })?;

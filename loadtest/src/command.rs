@@ -13,6 +13,7 @@ mod check;
 mod compare;
 mod faults;
 mod former;
+mod lifecycle;
 mod load;
 mod run;
 
@@ -32,6 +33,8 @@ enum Command {
     Compare(compare::Compare),
     /// Break a cluster in many ways while clients record what they see, and print the verdict
     Faults(faults::Faults),
+    /// Grow, repair and shrink a cluster of a given size under load, and measure each phase
+    Lifecycle(lifecycle::Lifecycle),
     /// Fill a cluster with objects shaped like a Kubernetes registry
     #[command(alias = "k8s-load")]
     Load(load::Load),
@@ -48,6 +51,7 @@ impl Cli {
             Command::Run(command) => command.run(),
             Command::Compare(command) => command.run(),
             Command::Faults(command) => return block_on(async { Ok(command.run().await) }),
+            Command::Lifecycle(command) => block_on(command.run()),
             Command::Load(command) => block_on(command.run()),
             Command::Check(command) => block_on(command.run()),
             Command::Former(command) => block_on(command.run()),

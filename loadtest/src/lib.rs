@@ -10,7 +10,7 @@
 //! | run clusters | `process` (start, kill, pause), `cluster` (three members of one type) |
 //! | record what clients see, for a judge | `serializability`, `writer`, `differential`, `faults::churn` (watches) |
 //! | break a cluster meanwhile | `faults`, with `relay` (blocks traffic), `disk` (fills disks), `waits` (how long clients waited) |
-//! | run measurements that need their own cluster | `scale` (more stores, moves; `admin` requests them), `overload`, `overwrite`, `control_plane` (Kubernetes), `juicefs` |
+//! | run measurements that need their own cluster | `scale` (more stores, moves; `admin` requests them), `lifecycle`, `overload`, `overwrite`, `control_plane` (Kubernetes), `juicefs` |
 //!
 //! `command` has one file for each subcommand of the `loadtest` program. Tests can use everything else too.
 
@@ -33,11 +33,13 @@ pub mod histogram;
 pub mod juicefs;
 pub mod keys;
 pub mod lease;
+pub mod lifecycle;
 pub mod loader;
 pub mod measure;
 pub mod metrics;
 pub mod overload;
 pub mod overwrite;
+mod plot;
 pub mod process;
 pub mod progress;
 pub mod relay;

@@ -23,15 +23,20 @@ impl Page {
 
     /// The sum of a metric over all labels; 0 if it does not exist.
     pub fn sum(&self, name: &str) -> u64 {
-        let lines = self.0.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
+        self.sum_with(name, "")
+    }
+
+    /// The same over the series with a label, given as `name="value"`.
+    pub fn sum_with(&self, name: &str, label: &str) -> u64 {
+        let lines = self.0.lines().filter(|line| line.split(['{', ' ']).next() == Some(name) && line.contains(label));
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() as u64
     }
 }
 
-/// Fails unless a process says on `/health` that it is well.
-pub async fn check_health(endpoint: &Address) -> anyhow::Result<()> {
-    let answer = get(endpoint, "/health").await?;
-    anyhow::ensure!(answer.split(' ').nth(1) == Some("200"), "/health: {}", answer.lines().last().unwrap_or_default());
+/// Fails unless a process passes the probe at `path`, such as `/health`.
+pub async fn check(endpoint: &Address, path: &str) -> anyhow::Result<()> {
+    let answer = get(endpoint, path).await?;
+    anyhow::ensure!(answer.split(' ').nth(1) == Some("200"), "{path}: {}", answer.lines().last().unwrap_or_default());
     Ok(())
 }
 
@@ -53,5 +58,6 @@ mod tests {
     fn metrics_are_added_up_over_their_labels_and_not_taken_for_others() {
         let page = Page("# TYPE a counter\na{family=\"x\"} 3\na{family=\"y\"} 4\na_total 100\nb 5\n".into());
         assert_eq!((page.sum("a"), page.sum("b"), page.sum("c")), (7, 5, 0));
+        assert_eq!(page.sum_with("a", r#"family="y""#), 4);
     }
 }

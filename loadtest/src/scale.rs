@@ -2,7 +2,8 @@
 //!
 //! | To | Module |
 //! |---|---|
-//! | start placement, proxies and stores, and add stores | `cluster` (with CPU shares by `cgroup`) |
+//! | start placement, proxies and stores, and add stores | `cluster` |
+//! | limit a process's memory, or the speed of its raft log | `cgroup`, `slow_log` |
 //! | load a data set, distributed over all regions | `fill` |
 //! | run a steady load and measure any part of it | `foreground` |
 //! | measure how long puts in one region are interrupted | `probe` |
@@ -21,6 +22,7 @@ pub mod growth;
 pub mod moves;
 pub mod probe;
 mod simulated;
+mod slow_log;
 mod sockets;
 pub mod usage;
 

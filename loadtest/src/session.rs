@@ -85,7 +85,8 @@ impl Session {
                 Err(_) => Status::deadline_exceeded(format!("no answer within {:?}", self.pool.policy.attempt)),
             };
             let what = || format!("{} failed: {} ({:?})", request.describe(), status.message(), status.code());
-            anyhow::ensure!(is_transient(&status), "{}", what());
+            let is_shed = status.message().contains("too many requests");
+            anyhow::ensure!(is_shed || is_transient(&status), "{}", what());
             let pause = backoff.advance();
             anyhow::ensure!(Instant::now() + pause < deadline, "{}, for {:?}", what(), self.pool.policy.total);
             sleep(pause).await;

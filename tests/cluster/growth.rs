@@ -13,8 +13,7 @@ fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
         stores: Some(vec![stores]),
         workloads: None,
         shares: Some(vec![70.0]),
-        store_cpu_percent: Some(0.0),
-        capped_rate: 1.0,
+        capped_rate: 100.0,
         bears: Some(50.0),
         placements: 1,
         proxies: 1,
@@ -41,9 +40,10 @@ fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
 
 #[test]
 fn puts_show_in_every_count() {
-    for row in measure(&[Part::Spreading, Part::Settled, Part::Cost, Part::Watch], 3) {
+    for row in measure(&[Part::Scaling, Part::Cost, Part::Watch], 3) {
         let usage = &row.measured[0].usage;
         assert!(usage.counts.values().all(|count| *count > 0) && usage.busiest_threads.len() == 3, "{row:?}");
+        assert_eq!(usage.applied_entries.len(), 3, "{row:?}");
     }
 }
 

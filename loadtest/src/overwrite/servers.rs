@@ -15,8 +15,7 @@ use crate::client::{prefix_end, range};
 use crate::cluster::{Binary, Cluster, Setup, System};
 use crate::metrics::Page;
 use crate::resources::{self, Usage};
-use crate::scale::cgroup::ROOT;
-use crate::scale::cgroup::memory::Limit;
+use crate::scale::cgroup::{Limit, ROOT};
 
 /// How long the metrics pages may take.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,14 +1,12 @@
-//! What measurements of scale need of a [local cluster](crate::cluster): stores that join with a share of a CPU each, and a view of every
-//! process.
+//! What measurements of scale need of a [local cluster](crate::cluster): stores that join, and a view of every process.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use tokio::time::{Instant, sleep};
 
-use super::cgroup::{Group, Limiter};
+use super::slow_log;
 use crate::admin::Admin;
 use crate::client::Address;
 use crate::cluster::{self as local, Binary, Member, Role};
@@ -33,8 +31,8 @@ pub struct Setup {
     pub placement_flags: Vec<String>,
     /// Additional flags of every store.
     pub store_flags: Vec<String>,
-    /// Each store's share of a CPU.
-    pub limiter: Option<Limiter>,
+    /// The speed of each store's raft log; none: that of the disk.
+    pub log_bytes_per_second: Option<u64>,
     /// The folder for the processes' logs; none: the cluster's.
     pub logs: Option<PathBuf>,
 }
@@ -44,11 +42,8 @@ pub struct Setup {
 pub struct Cluster {
     binary: Binary,
     folder: PathBuf,
-    limiter: Option<Limiter>,
-    /// All its stores are extra stores, so that each gets its share as soon as it has started.
+    /// All its stores are extra stores.
     local: local::Cluster,
-    /// By the name of their store. After `local`, because a group can only be removed after its process has exited.
-    groups: BTreeMap<String, Group>,
 }
 
 /// What is needed to observe a process.
@@ -60,8 +55,6 @@ pub struct Observable<'a> {
     pub pid: u32,
     /// Serves its metrics.
     pub metrics: &'a Address,
-    /// Limits its CPU.
-    pub group: Option<&'a Group>,
 }
 
 impl Cluster {
@@ -74,21 +67,21 @@ impl Cluster {
             setup.stores,
             setup.replicas
         );
+        let preload = setup.log_bytes_per_second.map(|speed| slow_log::build(folder, speed)).transpose()?;
         let roles = local::Setup {
             separate_roles: true,
             role_counts: Some([setup.proxies, setup.placements, 0]),
             replicas: Some(setup.replicas),
             placement_flags: setup.placement_flags.clone(),
             store_flags: setup.store_flags.clone(),
+            store_env: preload.into_iter().collect(),
             logs: setup.logs.clone(),
             ..local::Setup::default()
         };
         let mut cluster = Self {
             binary: binary.clone(),
             folder: folder.to_owned(),
-            limiter: setup.limiter.clone(),
             local: local::Cluster::start(binary, &roles, folder)?,
-            groups: BTreeMap::new(),
         };
         cluster.spawn_stores(setup.stores)?;
         let ready = cluster.local.ready(READY).await;
@@ -103,13 +96,6 @@ impl Cluster {
     pub async fn grow_to(&mut self, stores: usize) -> anyhow::Result<()> {
         self.spawn_stores(stores.saturating_sub(self.stores()))?;
         self.stores_up().await
-    }
-
-    /// Changes the share of all stores, present and future. The cluster must have been started with one.
-    pub fn limit(&mut self, limiter: Limiter) -> anyhow::Result<()> {
-        self.groups.values().try_for_each(|group| limiter.apply(group))?;
-        self.limiter = Some(limiter);
-        Ok(())
     }
 
     pub fn stores(&self) -> usize {
@@ -141,7 +127,6 @@ impl Cluster {
             name: &member.name,
             pid: member.process.pid(),
             metrics: &member.client,
-            group: self.groups.get(&member.name),
         });
         all.collect()
     }
@@ -189,14 +174,7 @@ impl Cluster {
     }
 
     fn spawn_stores(&mut self, count: usize) -> anyhow::Result<()> {
-        for _ in 0..count {
-            let name = self.local.add_store(&self.binary, &self.folder)?;
-            if let Some((limiter, store)) = self.limiter.as_ref().zip(self.local.stores.last()) {
-                let group = limiter.limit(&name, store.process.pid())?;
-                self.groups.insert(name, group);
-            }
-        }
-        Ok(())
+        (0..count).try_for_each(|_| self.local.add_store(&self.binary, &self.folder).map(drop))
     }
 }
 
@@ -213,7 +191,7 @@ mod tests {
             replicas: 3,
             placement_flags: Vec::new(),
             store_flags: Vec::new(),
-            limiter: None,
+            log_bytes_per_second: None,
             logs: None,
         }
     }

@@ -12,7 +12,6 @@ use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::balance::{self, Rebalanced, Replicas};
-use super::cgroup::{Limiter, ROOT};
 use super::cluster::{Cluster, Setup};
 use super::usage::{Meter, Usage};
 use crate::cluster::Binary;
@@ -23,23 +22,23 @@ use crate::report::Report;
 use crate::runner;
 use crate::workload::Workload;
 
-mod cap;
 pub mod chart;
 mod cost;
 mod idle;
 mod joining;
 mod placement;
-mod spreading;
+mod scaling;
 pub mod table;
 mod trial;
 mod watch;
 
-pub use cap::Cap;
-
 /// A cluster that grows begins with this many stores.
 const FIRST_STORES: usize = 3;
-const CLIENTS_PER_CAPPED_STORE: usize = 128;
-/// Transactions in flight while the keys are written: few, so that limited stores answer each in time.
+/// Enough clients to keep a slow log busy.
+const SATURATING_CLIENTS_PER_STORE: usize = 12;
+/// With slow logs, values are so large that they are most of what is logged.
+const SLOW_LOG_VALUE_BYTES_MIN: usize = 2_000;
+/// Transactions in flight while the keys are written.
 const FILLERS: usize = 8;
 /// Regions for each store that are enough for an even balance.
 const REGIONS_MOVED: u64 = 8;
@@ -55,13 +54,17 @@ const QUICK_MOVES: [(&str, &str); 4] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Part {
-    /// What clients notice while 3 capped stores become 6: at 50,70,120 % of what they bear
+    /// Capacity with slow raft logs, and the busiest store's share of the work: 3,6,12,24 stores with 4 regions each
+    Scaling,
+    /// What clients notice while 3 stores with slow raft logs become 6: at 50,70,120 % of their capacity
     Joining,
-    /// The same without a cap: at 70 %
+    /// The same with logs at full speed, from one region: at 70 %
     Uncapped,
-    /// Capacity once the load has spread from one region: 3,6,12 capped stores
+    /// A former name of `Scaling`. Not an alias, because the JSON repeats the name.
+    #[value(hide = true)]
     Spreading,
-    /// Capacity of a cluster that was balanced without load: 3,12 capped stores with one region each
+    /// Likewise.
+    #[value(hide = true)]
     Settled,
     /// CPU of all roles for an operation: 3,6,12,24 stores with 64 regions each
     Cost,
@@ -82,11 +85,9 @@ pub struct Plan {
     pub workloads: Option<Vec<Workload>>,
     /// Loads while stores join, in percent of what the first stores bear.
     pub shares: Option<Vec<f64>>,
-    /// A capped store's percentage of a CPU; 0: no limit; none: the one that gives `capped_rate`.
-    pub store_cpu_percent: Option<f64>,
-    /// Puts per second that three capped stores should bear.
+    /// Puts per second whose values a slow raft log can take.
     pub capped_rate: f64,
-    /// Puts per second that they bear with `store_cpu_percent`; none: it is measured in each round.
+    /// The capacity of three stores before others join; none: it is measured in each round.
     pub bears: Option<f64>,
     /// Members of placement's group.
     pub placements: usize,
@@ -138,6 +139,15 @@ pub struct Row {
     pub timeline: Vec<(f64, f64)>,
 }
 
+/// The capacity of the first stores.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct Cap {
+    /// Always 0: CPU is not limited. Kept for readers of the JSON.
+    pub percent: f64,
+    /// Puts per second.
+    pub bears: f64,
+}
+
 /// The results of one load.
 #[derive(Debug, Clone, Serialize)]
 pub struct Measured {
@@ -173,9 +183,13 @@ pub struct Bench<'a> {
 }
 
 impl Part {
-    /// Whether stores join under load.
-    pub fn grows(self) -> bool {
-        matches!(self, Self::Joining | Self::Uncapped | Self::Spreading)
+    /// Whether [`chart`] can draw it.
+    pub fn has_chart(self) -> bool {
+        self.has_slow_logs() || self == Self::Uncapped
+    }
+
+    fn has_slow_logs(self) -> bool {
+        matches!(self, Self::Scaling | Self::Spreading | Self::Settled | Self::Joining)
     }
 
     fn name(self) -> String {
@@ -197,9 +211,6 @@ impl Plan {
             ensure!(stores.is_sorted_by(|a, b| a < b), "--stores: the numbers must grow, as in 3,6,9");
             ensure!(stores[0] >= 3, "--stores: there are 3 replicas, so begin with at least 3 stores");
             ensure!(!self.cells(part).is_empty(), "--stores: {} needs a number above 3, as in 3,6", part.name());
-            if matches!(part, Part::Joining | Part::Spreading | Part::Settled) {
-                limiter(self.store_cpu_percent.unwrap_or(100.0))?;
-            }
             let regions = self.regions(part, most);
             ensure!(
                 regions > 0 && (regions <= self.keys.count || part == Part::Placement),
@@ -213,8 +224,8 @@ impl Plan {
     fn stores(&self, part: Part) -> Vec<usize> {
         self.stores.clone().unwrap_or_else(|| match part {
             Part::Joining | Part::Uncapped => vec![6],
+            Part::Scaling | Part::Cost => vec![3, 6, 12, 24],
             Part::Spreading => vec![3, 6, 12],
-            Part::Cost => vec![3, 6, 12, 24],
             Part::Settled | Part::Watch => vec![3, 12],
             Part::Idle => vec![24, 100],
             Part::Placement => vec![1_000],
@@ -236,16 +247,16 @@ impl Plan {
     fn regions(&self, part: Part, stores: usize) -> u64 {
         let stores = stores as u64;
         self.regions.unwrap_or(match part {
-            Part::Joining | Part::Uncapped | Part::Spreading => 1,
-            Part::Settled => stores,
+            Part::Uncapped => 1,
             Part::Cost => 64 * stores,
-            Part::Watch => 4 * stores,
+            Part::Scaling | Part::Spreading | Part::Settled | Part::Joining | Part::Watch => 4 * stores,
             Part::Idle => 8 * stores,
             Part::Placement => 100 * stores,
         })
     }
 
-    fn setup(&self, stores: usize, regions: u64) -> Setup {
+    fn setup(&self, part: Part, stores: usize, regions: u64) -> Setup {
+        let log_speed = (self.capped_rate * self.keys.value_bytes as f64).ceil() as u64;
         Setup {
             placements: self.placements,
             proxies: self.proxies,
@@ -253,7 +264,7 @@ impl Plan {
             replicas: 3,
             placement_flags: self.keys.split_flags(regions),
             store_flags: self.store_flags.clone(),
-            limiter: None,
+            log_bytes_per_second: part.has_slow_logs().then_some(log_speed),
             logs: None,
         }
     }
@@ -358,14 +369,17 @@ impl Bench<'_> {
     /// fail in the end, as does a failed operation in a closed loop.
     pub async fn run(self, parts: &[Part], tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
         let (mut failed, mut lost) = (Vec::new(), 0_u64);
-        // Chosen once, so that all parts and rounds have the same.
-        let mut percent = self.plan.store_cpu_percent;
         let mut tell = |row: Row| {
             lost += row.measured.iter().map(Measured::lost).sum::<u64>();
             tell(row);
         };
         for &part in parts {
-            if let Err(error) = self.run_part(part, &mut percent, &mut tell).await {
+            let mut plan = self.plan.clone();
+            if part.has_slow_logs() {
+                plan.keys.value_bytes = plan.keys.value_bytes.max(SLOW_LOG_VALUE_BYTES_MIN);
+            }
+            let bench = Bench { plan: &plan, binary: self.binary, folder: self.folder };
+            if let Err(error) = bench.run_part(part, &mut tell).await {
                 eprintln!("{} has failed: {error:#}", part.name());
                 failed.push(part.name());
             }
@@ -375,27 +389,20 @@ impl Bench<'_> {
         Ok(())
     }
 
-    async fn run_part(self, part: Part, percent: &mut Option<f64>, tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
-        let cap = match part {
-            Part::Joining | Part::Spreading | Part::Settled => {
-                let cap = match percent.zip(self.plan.bears) {
-                    Some((percent, bears)) => Cap { percent, bears },
-                    None => Cap::measure(self, part, *percent).await?,
-                };
-                *percent = Some(cap.percent);
-                cap
-            }
-            Part::Uncapped => Cap::measure(self, part, Some(0.0)).await?,
-            _ => Cap::default(),
+    async fn run_part(self, part: Part, tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
+        let bears = match (part, self.plan.bears) {
+            (Part::Joining, Some(bears)) => bears,
+            (Part::Joining | Part::Uncapped, _) => joining::capacity(self, part).await?,
+            _ => 0.0,
         };
+        let cap = Cap { percent: 0.0, bears };
         for (stores, share_percent) in self.plan.cells(part) {
             let row = Row { share_percent, cap, ..Row::new(part, stores, Rebalanced::default()) };
             let label = row.label();
             eprintln!("{}: starting {label}", part.name());
             let row = match part {
                 Part::Joining | Part::Uncapped => joining::run(self, row).await,
-                Part::Spreading => spreading::run(self, row).await,
-                Part::Settled => spreading::run_settled(self, row).await,
+                Part::Scaling | Part::Spreading | Part::Settled => scaling::run(self, row).await,
                 Part::Cost => cost::run(self, stores).await,
                 Part::Watch => watch::run(self, stores).await,
                 Part::Idle => idle::run(self, stores).await,
@@ -419,34 +426,14 @@ impl Bench<'_> {
         Ok((folder, cluster))
     }
 
-    /// The first stores with the keys, each with this percentage of a CPU. They start and are filled with a whole CPU, which is quicker,
-    /// and gives them as many threads as a smaller share does.
-    async fn start_capped(self, part: Part, percent: f64) -> anyhow::Result<(TempDir, Cluster)> {
-        let regions = if part == Part::Settled { 1 } else { self.plan.regions(part, FIRST_STORES) };
-        let setup = self.plan.setup(FIRST_STORES, regions);
-        let (folder, mut cluster) = self.start(Setup { limiter: whole_limiter(percent)?, ..setup }).await?;
-        self.fill_and_cap(&mut cluster, percent).await?;
-        Ok((folder, cluster))
-    }
-
-    async fn fill_and_cap(self, cluster: &mut Cluster, percent: f64) -> anyhow::Result<()> {
-        self.plan.fill(cluster).await?;
-        limiter(percent)?.map_or(Ok(()), |limiter| cluster.limit(limiter))
-    }
-
-    /// A balanced cluster whose regions stay as they are, and the beginning of its row. Its stores can be capped if there is a `limiter`.
-    async fn start_balanced(
-        self,
-        part: Part,
-        stores: usize,
-        limiter: Option<Limiter>,
-    ) -> anyhow::Result<(TempDir, Cluster, Row)> {
+    /// A balanced cluster whose regions stay as they are, and the beginning of its row.
+    async fn start_balanced(self, part: Part, stores: usize) -> anyhow::Result<(TempDir, Cluster, Row)> {
         let plan = self.plan;
         let regions = plan.regions(part, stores);
         // The first regions are all on three stores. Moving thousands takes minutes, so fewer are moved, and split where they are then.
         let moved = REGIONS_MOVED * stores as u64;
         let pieces = if regions.is_multiple_of(moved) { regions / moved } else { 1 };
-        let (folder, mut cluster) = self.start(Setup { limiter, ..plan.setup(stores, regions / pieces) }).await?;
+        let (folder, mut cluster) = self.start(plan.setup(part, stores, regions / pieces)).await?;
         let mut admin = cluster.admin().await?;
         admin.set(&QUICK_MOVES).await?;
         let (before, counted) = (Replicas::read(&mut admin).await?, admin.balance().await?);
@@ -474,16 +461,6 @@ impl Bench<'_> {
         row.notes.extend((pieces > 1).then(|| format!("then split into {regions} regions")));
         Ok((folder, cluster, row))
     }
-}
-
-/// None for a percentage of 0.
-fn limiter(percent: f64) -> anyhow::Result<Option<Limiter>> {
-    (percent != 0.0).then(|| Limiter::new(Path::new(ROOT), percent)).transpose()
-}
-
-/// The limit until stores are capped to this percentage: a whole CPU.
-fn whole_limiter(percent: f64) -> anyhow::Result<Option<Limiter>> {
-    limiter(if percent > 0.0 { percent.max(100.0) } else { 0.0 })
 }
 
 /// The runner has its own runtime for each thread, and blocks.

@@ -161,7 +161,7 @@ pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, mut tell: impl FnM
         replicas: 3,
         placement_flags: plan.data.space.split_flags(plan.regions()),
         store_flags: plan.store_flags.clone(),
-        limiter: None,
+        log_bytes_per_second: None,
         logs: None,
     };
     let mut cluster = Cluster::start(binary, &setup, folder).await?;

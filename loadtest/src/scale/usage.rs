@@ -7,19 +7,20 @@ use anyhow::Context;
 use futures::future::try_join_all;
 use serde::Serialize;
 
-use super::cgroup::{Group, Throttled};
 use super::cluster::{Cluster, Observable};
 use super::sockets::Sockets;
 use crate::metrics::Page;
 use crate::resources;
 
 /// What is counted: its name here, the role that counts it, and the metric.
-pub const COUNTERS: [(&str, &str, &str); 4] = [
+pub const COUNTERS: [(&str, &str, &str); 5] = [
     ("entries", "store", "braid_raft_proposals_total"),
+    (APPLIED, "store", "braid_raft_applied_entries_total"),
     ("syncs", "store", "etcd_disk_wal_fsync_duration_seconds_count"),
     ("messages", "store", "braid_raft_messages_sent_total"),
     (SEQUENCER, "placement", "braid_sequencer_requests_total"),
 ];
+const APPLIED: &str = "applied";
 /// The count of requests to the sequencer.
 pub const SEQUENCER: &str = "sequencer";
 /// The count of TCP segments inside the cluster. It is missing without `ss`.
@@ -32,8 +33,10 @@ pub struct Usage {
     pub seconds: f64,
     /// CPU usage of each process, in percent of one CPU.
     pub cpu_percent: BTreeMap<String, f64>,
-    /// Percentage of the time in which each limited store had used up its share.
+    /// Always empty. Kept for readers of the JSON.
     pub throttled_percent: BTreeMap<String, f64>,
+    /// Raft entries that each store has applied.
+    pub applied_entries: BTreeMap<String, u64>,
     /// For each role, the name of its busiest thread and its percentage of one CPU.
     pub busiest_threads: BTreeMap<String, (String, f64)>,
     /// [`COUNTERS`] and [`SEGMENTS`].
@@ -50,9 +53,6 @@ impl Usage {
         let seconds = self.seconds;
         let percent = |now: Duration, before: Duration| 100.0 * now.saturating_sub(before).as_secs_f64() / seconds;
         self.cpu_percent.insert(process.to_owned(), percent(now.total, before.total));
-        if let Some((now, before)) = now.throttled.zip(before.throttled) {
-            self.throttled_percent.insert(process.to_owned(), now.since(before).percent());
-        }
         let role = process.split('-').next().unwrap_or(process);
         let busiest = self.busiest_threads.entry(role.to_owned()).or_default();
         for (id, (name, time)) in &now.threads {
@@ -100,6 +100,11 @@ impl Meter {
         for ((pid, name), now) in counters(&all).await? {
             let before = self.counters.get(&(pid, name)).copied().unwrap_or(0);
             *usage.counts.entry(name).or_default() += now.saturating_sub(before);
+            if name == APPLIED
+                && let Some(store) = all.iter().find(|process| process.pid == pid)
+            {
+                usage.applied_entries.insert(store.name.to_owned(), now.saturating_sub(before));
+            }
         }
         Ok(usage)
     }
@@ -113,15 +118,13 @@ type Counters = BTreeMap<(u32, &'static str), u64>;
 struct Cpu {
     total: Duration,
     threads: BTreeMap<u32, (String, Duration)>,
-    throttled: Option<Throttled>,
 }
 
 fn cpu(all: &[Observable<'_>]) -> anyhow::Result<BTreeMap<u32, Cpu>> {
     let mut read = BTreeMap::new();
-    for &Observable { pid, group, .. } in all {
+    for &Observable { pid, .. } in all {
         let threads = resources::thread_times(pid)?.into_iter().map(|(id, name, time)| (id, (name, time))).collect();
-        let throttled = group.map(Group::throttled).transpose()?;
-        read.insert(pid, Cpu { total: resources::cpu_time(pid)?, threads, throttled });
+        read.insert(pid, Cpu { total: resources::cpu_time(pid)?, threads });
     }
     Ok(read)
 }
@@ -152,7 +155,6 @@ mod tests {
                 (1, ("raft".to_owned(), Duration::from_secs(raft))),
                 (2, ("apply".to_owned(), Duration::from_secs(apply))),
             ]),
-            throttled: None,
         };
         let mut usage = Usage { seconds: 8.0, ..Usage::default() };
         usage.add_cpu("store-1", &read(90, 0), &read(92, 4));

@@ -14,13 +14,11 @@ use crate::scale::unless_interrupted;
 use crate::workload::Workload;
 
 /// Shown by `run growth --help`.
-const AFTER: &str = "A capped store runs in a control group of its own (version 1 or 2; this needs root).
-The stores are the bottleneck if they are throttled most of the time and the machine is not busy.
-TCP segments are counted with `ss`.
+const AFTER: &str = "Slow raft logs need a C compiler (`cc`). TCP segments are counted with `ss`.
 
 Examples:
-  loadtest run growth --parts joining,uncapped,spreading --seconds 30 --chart growth.svg
-  loadtest run growth --shares 70 --rounds 1 --store-cpu-percent 3.4 --bears 1100 --balance-seconds 60 --trace
+  loadtest run growth --chart scaling.svg
+  loadtest run growth --parts joining --shares 70 --trace
   loadtest run growth --parts cost,watch --stores 3,12 --rounds 3";
 
 /// Flags of `run growth`.
@@ -29,7 +27,7 @@ Examples:
 pub struct Growth {
     #[command(flatten)]
     started: Started,
-    /// Parts to measure [default: all; with --shares: joining; else with --stores or --regions: spreading]
+    /// Parts to measure [default: scaling; with --shares: joining]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     parts: Vec<Part>,
     /// Numbers of stores, measured one after the other [default: see --parts]
@@ -39,9 +37,9 @@ pub struct Growth {
     #[arg(long, value_name = "PERCENT,..", value_delimiter = ',')]
     shares: Option<Vec<f64>>,
     /// How often everything is measured; the summary has the medians and ranges
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
-    /// Draw the goodput while stores join into this SVG file, for the first part in which they do
+    /// Draw the first of the parts scaling, joining and uncapped into this SVG file
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
     /// Print a line every three seconds while stores join
@@ -50,14 +48,14 @@ pub struct Growth {
     /// Keep the servers' logs, in a new folder below this one for each cluster
     #[arg(long, value_name = "FOLDER")]
     logs: Option<PathBuf>,
-    /// The cap: share of one CPU for each store; 0: no limit [default: the one that gives --capped-rate]
-    #[arg(long, value_name = "PERCENT")]
+    /// Accepted for older scripts; has no effect
+    #[arg(long, value_name = "PERCENT", hide = true)]
     store_cpu_percent: Option<f64>,
-    /// Choose the cap so that three stores bear about this many puts per second
-    #[arg(long, value_name = "N", default_value_t = 1_100.0, conflicts_with = "store_cpu_percent")]
+    /// Scaling, joining: limit each store's raft log to the values of this many puts per second
+    #[arg(long, value_name = "N", default_value_t = 50.0)]
     capped_rate: f64,
-    /// Puts per second that three stores bear with --store-cpu-percent [default: measured in each round]
-    #[arg(long, value_name = "N", requires = "store_cpu_percent")]
+    /// Joining: capacity of three stores, in puts per second [default: measured in each round]
+    #[arg(long, value_name = "N")]
     bears: Option<f64>,
     /// Number of regions that each cluster starts with [default: see --parts]
     #[arg(long, value_name = "N")]
@@ -65,13 +63,13 @@ pub struct Growth {
     /// Keys
     #[arg(long, value_name = "N", default_value_t = 50_000)]
     keys: u64,
-    /// Bytes of a value
+    /// Bytes of a value; scaling and joining use at least 2000
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
-    /// Workloads to measure [default: put for spreading and settled; put,get for cost]
+    /// Cost: workloads to measure [default: put,get]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     workloads: Option<Vec<Measure>>,
-    /// Clients for each store, each with one operation in flight [default: 64 for cost, else 128]
+    /// Clients for each store, each with one operation in flight [default: 64 for cost, 128 for uncapped, else 12]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     clients_per_store: Option<u16>,
     /// Threads of the load generator [default: one for each CPU]
@@ -114,7 +112,10 @@ impl Growth {
         let (binary, folder, plan) = (self.started.binary()?, self.started.folder()?, self.plan()?);
         let (parts, output) = (self.parts(), self.started.output);
         plan.check(&parts)?;
-        ensure!(self.chart.is_none() || parts.iter().any(|part| part.grows()), "--chart: add joining to --parts");
+        ensure!(self.chart.is_none() || parts.iter().any(|part| part.has_chart()), "--chart: add scaling to --parts");
+        if self.store_cpu_percent.is_some() {
+            eprintln!("--store-cpu-percent has no effect: --capped-rate limits the stores' raft logs instead");
+        }
         let mut rows: Vec<Row> = Vec::new();
         let mut tell = |row: Row| {
             let text = table::row(&row, rows.last());
@@ -134,11 +135,10 @@ impl Growth {
     }
 
     fn parts(&self) -> Vec<Part> {
-        match (self.parts.is_empty(), self.stores.is_some() || self.regions.is_some()) {
-            (false, _) => self.parts.clone(),
-            (true, _) if self.shares.is_some() => vec![Part::Joining],
-            (true, true) => vec![Part::Spreading],
-            (true, false) => Part::value_variants().to_vec(),
+        match self.parts.is_empty() {
+            false => self.parts.clone(),
+            true if self.shares.is_some() => vec![Part::Joining],
+            true => vec![Part::Scaling],
         }
     }
 
@@ -146,7 +146,6 @@ impl Growth {
         Ok(Plan {
             stores: self.stores.clone(),
             shares: self.shares.clone(),
-            store_cpu_percent: self.store_cpu_percent,
             capped_rate: self.capped_rate,
             bears: self.bears,
             placements: self.started.placements(),
@@ -177,10 +176,10 @@ mod tests {
     use crate::command::{Cli, Command};
 
     #[test]
-    fn sizes_without_parts_are_those_of_spreading() {
-        assert_eq!(parse(&[]).parts().len(), 8);
+    fn scaling_is_the_default_part() {
+        assert_eq!(parse(&[]).parts(), [Part::Scaling]);
         assert_eq!(parse(&["--stores=3,6", "--shares=70"]).parts(), [Part::Joining]);
-        assert_eq!(parse(&["--stores=3,6"]).parts(), [Part::Spreading]);
+        assert_eq!(parse(&["--parts=spreading,settled"]).parts(), [Part::Spreading, Part::Settled]);
         assert_eq!(parse(&["--stores=3,6", "--parts=idle"]).parts(), [Part::Idle]);
     }
 
@@ -200,16 +199,13 @@ mod tests {
     #[test]
     fn flags_make_a_plan() {
         let plan = plan(&["--store-cpu-percent", "0", "--stores", "3,5", "--placements", "3"]).unwrap();
-        assert_eq!(
-            (plan.store_cpu_percent, plan.stores, plan.placements, plan.clients_per_store),
-            (Some(0.0), Some(vec![3, 5]), 3, None)
-        );
+        assert_eq!((plan.stores, plan.placements, plan.clients_per_store), (Some(vec![3, 5]), 3, None));
     }
 
     #[test]
     fn wrong_flags_are_told_what_would_be_right() {
         for (flags, want) in [
-            (&["--store-cpu-percent", "0.05"][..], "at least 0.1 %"),
+            (&["--capped-rate=0"][..], "--capped-rate"),
             (&["--store-cpu-percent", "0", "--seconds=-1"], "--seconds"),
             (&["--shares=70,0"], "--shares"),
             (&["--store-cpu-percent=3", "--bears=inf"], "--bears"),

@@ -10,7 +10,7 @@ const CLIENTS_PER_STORE: usize = 64;
 
 pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
     let plan = bench.plan;
-    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Cost, stores, None).await?;
+    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Cost, stores).await?;
     // Before the keys are written, so that no work that they leave behind counts as idle.
     sleep(plan.warmup).await;
     let meter = Meter::start(&cluster).await?;

@@ -10,7 +10,7 @@ use crate::report::Report;
 use crate::scale::usage::{Meter, SEGMENTS};
 
 pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
-    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Idle, stores, None).await?;
+    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Idle, stores).await?;
     // Stores stay in contact for a while after their last common region has moved.
     sleep(bench.plan.duration).await;
     let meter = Meter::start(&cluster).await?;

@@ -1,22 +1,49 @@
 //! What clients notice while stores join: one `trial` at a share of what the first stores bear. A put counts in the second in which it ends.
 
-use super::trial::{self, Trial};
-use super::{Bench, Part, Row};
-use crate::runner::flood::Counts;
+use anyhow::ensure;
+use tempfile::TempDir;
 
+use super::trial::{self, Trial};
+use super::{Bench, FIRST_STORES, Part, Row, SATURATING_CLIENTS_PER_STORE, generate};
+use crate::runner::{self, flood::Counts};
+use crate::scale::cluster::Cluster;
+use crate::workload::Workload;
+
+const CLIENTS_PER_UNCAPPED_STORE: usize = 128;
 /// Goodput is averaged over this many seconds.
 const WINDOW_SECONDS: usize = 10;
-/// Without a cap, the machine is full before any store is near its own limit, so nothing would move.
+/// Without a limit on the logs, the machine is full before any store is near its own limit, so nothing would move.
 const SPREAD_EARLY: [(&str, &str); 1] = [("spread-percent", "10")];
 
 pub(super) async fn run(bench: Bench<'_>, mut row: Row) -> anyhow::Result<Row> {
-    let (_folder, mut cluster) = bench.start_capped(row.part, row.cap.percent).await?;
+    let (_folder, mut cluster) = start(bench, row.part, row.stores).await?;
     if row.part == Part::Uncapped {
         cluster.admin().await?.set(&SPREAD_EARLY).await?;
     }
     let trial = trial::run(&mut cluster, bench.plan, &mut row).await?;
     add_figures(&mut row, &trial);
     Ok(row)
+}
+
+/// Puts per second of the first stores, in a closed loop on a new cluster.
+pub(super) async fn capacity(bench: Bench<'_>, part: Part) -> anyhow::Result<f64> {
+    let plan = bench.plan;
+    let (_folder, cluster) = start(bench, part, FIRST_STORES).await?;
+    let clients = if part.has_slow_logs() { SATURATING_CLIENTS_PER_STORE } else { CLIENTS_PER_UNCAPPED_STORE };
+    let load = plan.load(&cluster, Workload::Put, FIRST_STORES * plan.clients_per_store.unwrap_or(clients));
+    let capacity = generate(runner::Plan { warmup: plan.warmup, ..load }).await?.operations_per_second;
+    ensure!(capacity > 0.0, "the stores served no put: raise --capped-rate or --seconds");
+    Ok(capacity)
+}
+
+/// The first stores of a cluster that will have `stores`. With slow logs it starts empty, because filling it would take too long.
+async fn start(bench: Bench<'_>, part: Part, stores: usize) -> anyhow::Result<(TempDir, Cluster)> {
+    let plan = bench.plan;
+    let (folder, cluster) = bench.start(plan.setup(part, FIRST_STORES, plan.regions(part, stores))).await?;
+    if !part.has_slow_logs() {
+        plan.fill(&cluster).await?;
+    }
+    Ok((folder, cluster))
 }
 
 fn add_figures(row: &mut Row, trial: &Trial) {

@@ -32,7 +32,7 @@ enum Ending {
 pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
     let (plan, regions) = (bench.plan, bench.plan.regions(Part::Placement, stores));
     let placement_flags = vec![format!("--initial-split-keys={FIRST_KEY}")];
-    let setup = Setup { placements: plan.placements.max(3), placement_flags, ..plan.setup(3, 1) };
+    let setup = Setup { placements: plan.placements.max(3), placement_flags, ..plan.setup(Part::Placement, 3, 1) };
     let (_folder, mut cluster) = bench.start(setup).await?;
     cluster.admin().await?.pause_schedulers(true).await?;
     let mut simulated = Simulated::join(&cluster.placement_endpoints()?, stores, regions, plan.balance_timeout).await?;

@@ -59,7 +59,7 @@ pub fn summary(rows: &[Row]) -> String {
 }
 
 /// The labels of these rows, each once.
-pub(super) fn labels(rows: &[&Row]) -> Vec<String> {
+fn labels(rows: &[&Row]) -> Vec<String> {
     distinct(rows.iter().map(|row| row.label()))
 }
 
@@ -88,10 +88,7 @@ fn load(stores: &str, measured: &Measured) -> Vec<String> {
     let values = values.chain(ROLES.map(|role| Some(measured.micros(usage.cores(role)))));
     let values = values.chain(counts().map(|count| measured.each(count)));
     let threads = usage.busiest_threads.iter().map(|(role, (name, percent))| format!("{role} {percent:.1} % ({name})"));
-    let mut causes = format!("{:10}{:.2} cores; busiest threads: {}", "", usage.cores(""), list(threads));
-    if !usage.throttled_percent.is_empty() {
-        causes = format!("{causes}; throttled {} %", span(usage.throttled_percent.values().copied()));
-    }
+    let causes = format!("{:10}{:.2} cores; busiest threads: {}", "", usage.cores(""), list(threads));
     let cells = values.map(|value| value.map_or_else(|| "-".to_owned(), number));
     let mut lines = vec![line(stores, &report.workload, cells), causes];
     if measured.lost() > 0 {
@@ -105,7 +102,7 @@ fn counts() -> impl Iterator<Item = &'static str> {
 }
 
 fn line(stores: &str, load: &str, cells: impl Iterator<Item = String>) -> String {
-    cells.fold(format!("{stores:>6}  {load:<14}"), |line, cell| format!("{line}{cell:>10}"))
+    cells.fold(format!("{stores:>6}  {load:<15}"), |line, cell| format!("{line}{cell:>10}"))
 }
 
 fn list(items: impl Iterator<Item = String>) -> String {
@@ -136,14 +133,14 @@ mod tests {
     #[test]
     fn the_summary_has_the_medians_and_ranges_of_the_rounds_that_were_finished() {
         let rows = [(3, 100.0), (6, 170.0), (3, 900.0), (6, 190.0), (3, 90.0)].map(|(stores, puts)| {
-            let mut row = Row::new(Part::Spreading, stores, Rebalanced::default());
+            let mut row = Row::new(Part::Scaling, stores, Rebalanced::default());
             row.add_relative("puts", puts);
             row.add_absolute("seconds", if puts > 500.0 { f64::INFINITY } else { 12.34 });
             row
         });
         assert_eq!(
             summary(&rows),
-            "\n| spreading | 3 stores | 6 stores |\n|---|--:|--:|\n\
+            "\n| scaling | 3 stores | 6 stores |\n|---|--:|--:|\n\
              | puts | 100 (90..900) | 180 (170..190), 1.80 times |\n\
              | seconds | 12.3 (12.3..never) | 12.3 |"
         );

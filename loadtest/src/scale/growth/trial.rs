@@ -1,4 +1,4 @@
-//! Stores join a cluster under an open loop of puts, with no setting and no split by hand.
+//! Stores join a cluster under an open loop of puts.
 //!
 //! 1. The first stores get the load alone, for the warm-up and one measurement.
 //! 2. The new stores are started. All times count from here.
@@ -11,7 +11,7 @@ use braid_proto::pb::{BalanceResponse, RegionState};
 use indicatif::ProgressBar;
 use tokio::time::Instant;
 
-use super::{FIRST_STORES, Plan, Row};
+use super::{Plan, Row};
 use crate::admin::Admin;
 use crate::histogram::Latencies;
 use crate::metrics::Page;
@@ -45,8 +45,8 @@ pub(super) struct Trial {
     pub leader_changes: u64,
 }
 
-/// Grows the cluster to the row's stores, under the row's share of what the first stores bear; without a share, under what all would bear
-/// if growth were linear. Gives the row its timeline, what has moved, and notes.
+/// Grows the cluster to the row's stores, under the row's share of what the first stores bear.
+/// Gives the row its timeline, what has moved, and notes.
 pub(super) async fn run(cluster: &mut Cluster, plan: &Plan, row: &mut Row) -> anyhow::Result<Trial> {
     let mut admin = cluster.admin().await?;
     let (old, first, leaders) = (admin.stores_up().await?, Sample::at(&mut admin).await?, leaders_seen(cluster).await?);
@@ -56,7 +56,7 @@ pub(super) async fn run(cluster: &mut Cluster, plan: &Plan, row: &mut Row) -> an
     };
     let [warm, alone] = [plan.warmup, plan.duration].map(|time| time.as_secs_f64().ceil() as usize);
     let mut trial = Trial { relieved_seconds: f64::INFINITY, before: warm..warm + alone, ..Trial::default() };
-    let load = row.share_percent.map_or(row.stores as f64 / FIRST_STORES as f64, |share| share / 100.0);
+    let load = row.share_percent.unwrap_or(100.0) / 100.0;
     let mut running = Running::start(flood(cluster, plan, load * row.cap.bears));
     let (mut passed, mut step, mut last, mut unanswered) = (0, Vec::new(), first.clone(), None);
     let (mut began, mut changed) = (None, Duration::ZERO);
@@ -189,7 +189,7 @@ fn line(seconds: &[Period], sample: &Sample, old: &[u64]) -> String {
     )
 }
 
-/// How many leaders all regions have had. Serving metrics takes a capped store's time, so no load may run meanwhile.
+/// How many leaders all regions have had.
 async fn leaders_seen(cluster: &Cluster) -> anyhow::Result<u64> {
     let mut seen = 0;
     for store in cluster.processes().iter().filter(|process| process.name.starts_with("store")) {

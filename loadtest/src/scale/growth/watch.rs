@@ -20,7 +20,7 @@ use crate::report::Report;
 use crate::scale::usage::{Meter, SEQUENCER};
 
 pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
-    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Watch, stores, None).await?;
+    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Watch, stores).await?;
     let endpoint = cluster.endpoints().remove(0);
     let mut client =
         timeout(REQUEST_TIMEOUT, Client::open(&endpoint, bench.plan)).await.context("the watch was not created")??;

@@ -1,0 +1,130 @@
+//! `loadtest lifecycle`: a cluster grows, heals and shrinks under a light load.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context;
+use braid_proto::byte_size;
+use clap::{Args, value_parser};
+
+use super::Output;
+use crate::cluster::{Binary, System, disk_folder};
+use crate::lifecycle::{self, Phase, Plan, Report, Row, Shape};
+use crate::scale::unless_interrupted;
+
+const AFTER: &str = "Examples:
+  loadtest lifecycle --size 4GB --chart lifecycle.svg
+  loadtest lifecycle --size 100GB --replicas 1 --data-dir large --phases load
+  loadtest lifecycle --data-dir large --phases steady,join,verify --output json";
+const NEW_CLUSTER: &str = "Data (ignored if --data-dir holds a cluster)";
+
+/// Flags of `lifecycle`.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER)]
+pub struct Lifecycle {
+    /// The braid binary [default: braid next to this program]
+    #[arg(long, value_name = "FILE")]
+    braid_bin: Option<PathBuf>,
+    /// Keep the cluster and its logs here, or reuse the one that is here [default: a temporary directory]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Phases, in order [default: all; with one replica, all but lost, restart and check]
+    #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
+    phases: Option<Vec<Phase>>,
+    /// Memory limit of each process, including its page cache; needs root. 0: no limit
+    #[arg(long, value_name = "MIB", default_value_t = 2048)]
+    memory_mib: u32,
+    /// Requests per second: gets, puts and two-key transactions in equal parts
+    #[arg(long, value_name = "N", default_value_t = 150, value_parser = value_parser!(u32).range(1..=100_000))]
+    rate: u32,
+    /// Length of the steady phase
+    #[arg(long, value_name = "S", default_value_t = 30, value_parser = value_parser!(u32).range(1..))]
+    steady_seconds: u32,
+    /// A wait fails after this long without progress
+    #[arg(long, value_name = "S", default_value_t = 300, value_parser = value_parser!(u32).range(1..))]
+    stall_seconds: u32,
+    /// Change a scheduler setting; may be repeated
+    #[arg(long = "set", value_name = "NAME=VALUE")]
+    settings: Vec<String>,
+    /// Additional flag of every store, as --store-flag=--memtable-bytes=8MiB; may be repeated
+    #[arg(long = "store-flag", value_name = "FLAG", allow_hyphen_values = true)]
+    store_flags: Vec<String>,
+    /// Draw p99 and each store's size over time into this SVG file
+    #[arg(long, value_name = "FILE")]
+    chart: Option<PathBuf>,
+    /// Format of the result
+    #[arg(long, value_enum, default_value_t = Output::Human)]
+    output: Output,
+    /// Total size of the values, before compression and replication
+    #[arg(long, value_name = "BYTES", default_value = "1GB", value_parser = size, help_heading = NEW_CLUSTER)]
+    size: u64,
+    /// Size of a value
+    #[arg(long, value_name = "BYTES", default_value = "1000", value_parser = size, help_heading = NEW_CLUSTER)]
+    value_bytes: u64,
+    /// Random values, instead of ones that compress like Kubernetes objects
+    #[arg(long, help_heading = NEW_CLUSTER)]
+    incompressible: bool,
+    /// Regions to split the keys into [default: about 256 MiB on disk each, and at least 15]
+    #[arg(long, value_name = "N", help_heading = NEW_CLUSTER)]
+    regions: Option<u64>,
+    /// Replicas of each region: 1 or 3
+    #[arg(long, value_name = "N", default_value_t = 3, help_heading = NEW_CLUSTER)]
+    replicas: u8,
+}
+
+impl Lifecycle {
+    pub async fn run(self) -> anyhow::Result<()> {
+        let binary = match &self.braid_bin {
+            Some(path) => Binary::new(System::Braid, path)?,
+            None => Binary::beside_this_program()?,
+        };
+        let temporary;
+        let directory = match &self.data_dir {
+            Some(directory) => directory.as_path(),
+            None => {
+                temporary = disk_folder(None).context("cannot use a temporary directory, so give --data-dir")?;
+                temporary.path()
+            }
+        };
+        let (plan, mut report) = (self.plan(), Report::default());
+        eprintln!("{}", Row::HEADER);
+        let on_row = |row: &Row| eprintln!("{row}");
+        let outcome = unless_interrupted(lifecycle::run(&binary, &plan, directory, &mut report, &on_row)).await;
+        if report.rows.is_empty() {
+            return outcome;
+        }
+        self.output.print(&report, |report| {
+            println!("\n{}", Row::HEADER);
+            report.rows.iter().for_each(|row| println!("{row}"));
+            println!("checked {} keys and {} events", report.keys_checked, report.events_checked);
+        })?;
+        if let Some(path) = &self.chart {
+            std::fs::write(path, report.svg()).with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        outcome
+    }
+
+    fn plan(&self) -> Plan {
+        let shape = Shape {
+            keys: self.size / self.value_bytes.max(1),
+            value_bytes: self.value_bytes as usize,
+            incompressible: self.incompressible,
+            regions: 0,
+            replicas: self.replicas,
+        };
+        Plan {
+            shape: Shape { regions: self.regions.unwrap_or_else(|| shape.default_regions()), ..shape },
+            phases: self.phases.clone(),
+            memory_bytes: (self.memory_mib > 0).then_some(u64::from(self.memory_mib) << 20),
+            rate: self.rate,
+            steady: Duration::from_secs(self.steady_seconds.into()),
+            stall_timeout: Duration::from_secs(self.stall_seconds.into()),
+            settings: self.settings.clone(),
+            store_flags: self.store_flags.clone(),
+        }
+    }
+}
+
+fn size(text: &str) -> Result<u64, &'static str> {
+    byte_size::parse(text).ok_or("give a whole number of bytes, such as 1000, 512MiB or 4GB")
+}

@@ -1,0 +1,176 @@
+//! A cluster grows, heals and shrinks under a light load: what clients notice, and what each phase costs.
+//!
+//! 1. `servers` starts the cluster in a directory, which may hold one from an earlier run.
+//! 2. `objects` loads whatever keys are missing.
+//! 3. `traffic` runs while `phase` performs each [`Phase`]. A failed phase does not stop the run.
+//! 4. `ledger` compares the watch's events with the writes, and `objects` reads every key back.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::ensure;
+use tokio::time::Instant;
+
+use crate::cluster::Binary;
+
+mod ledger;
+mod objects;
+mod phase;
+mod report;
+mod servers;
+mod traffic;
+
+use objects::Objects;
+pub use objects::Shape;
+pub use phase::Phase;
+pub use report::{Report, Row};
+use servers::{Reading, Servers};
+use traffic::Traffic;
+
+/// The parameters of a run.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    /// Of a new cluster. An existing one keeps its own.
+    pub shape: Shape,
+    /// None: all that the number of replicas allows.
+    pub phases: Option<Vec<Phase>>,
+    /// Memory limit of each process, including its page cache.
+    pub memory_bytes: Option<u64>,
+    /// Requests per second.
+    pub rate: u32,
+    /// Length of the steady phase.
+    pub steady: Duration,
+    /// A wait fails after this long without progress.
+    pub stall_timeout: Duration,
+    /// Scheduler settings, as `NAME=VALUE`.
+    pub settings: Vec<String>,
+    pub store_flags: Vec<String>,
+}
+
+/// Runs the plan in `directory`, and passes each row to `on_row` as it ends. `report` keeps the finished rows if this fails or is dropped.
+pub async fn run(
+    binary: &Binary,
+    plan: &Plan,
+    directory: &Path,
+    report: &mut Report,
+    on_row: &dyn Fn(&Row),
+) -> anyhow::Result<()> {
+    let servers = Servers::start(binary, plan, directory).await?;
+    (report.version, report.shape) = (binary.version()?, servers.manifest.shape);
+    let phases = Phase::select(plan.phases.as_deref(), report.shape.replicas)?;
+    let mut run = Run { plan, servers, objects: Objects::new(report.shape), report, on_row };
+    let must_load = (run.servers.manifest.loaded_regions.len() as u64) < run.report.shape.regions;
+    if must_load {
+        run.load().await?;
+    }
+    if !phases.is_empty() {
+        if must_load {
+            // Without a restart, the schedulers would move regions because of the load's rates.
+            run.servers.shut_down().await?;
+            drop(run.servers);
+            run.servers = Servers::start(binary, plan, directory).await?;
+        }
+        run.phases(&phases).await?;
+    }
+    run.servers.shut_down().await?;
+    run.report.check()
+}
+
+struct Run<'a> {
+    plan: &'a Plan,
+    servers: Servers<'a>,
+    objects: Objects,
+    report: &'a mut Report,
+    on_row: &'a dyn Fn(&Row),
+}
+
+impl Run<'_> {
+    async fn load(&mut self) -> anyhow::Result<()> {
+        // Regions are spread while they are empty, and stay in place during the load.
+        self.servers.resume_schedulers().await?;
+        self.servers.balanced(|_| true).await?;
+        self.servers.admin.pause_schedulers(true).await?;
+        let before = self.begin(Phase::Load).await;
+        let outcome = self.objects.load(&mut self.servers).await;
+        let row = self.end(Phase::Load, &before, outcome.map(|()| Instant::now())).await;
+        let is_loaded = row.error.is_none();
+        self.add(row);
+        ensure!(is_loaded, "the load failed: repeat the command with the same --data-dir to continue it");
+        Ok(())
+    }
+
+    async fn phases(&mut self, phases: &[Phase]) -> anyhow::Result<()> {
+        self.servers.activity = "warm-up".to_owned();
+        self.servers.resume_schedulers().await?;
+        if let Err(error) = self.servers.balanced(|_| true).await {
+            eprintln!("starting although the cluster is not balanced: {error:#}");
+        }
+        let mut traffic = Traffic::start(self.servers.endpoint(), &self.objects, self.plan).await?;
+        self.servers.idle(self.plan.steady / 6).await?;
+        self.servers.settle(self.plan.stall_timeout).await?;
+        for &phase in phases.iter().filter(|phase| **phase != Phase::Verify) {
+            let row = self.measure(phase, &mut traffic).await;
+            self.add(row);
+        }
+        self.servers.restart_exited().await?;
+        let mut ledger = traffic.finish().await?;
+        self.report.events_checked = ledger.check_events();
+        if phases.contains(&Phase::Verify) {
+            let before = self.begin(Phase::Verify).await;
+            let pool = self.servers.pool();
+            let outcome = self.servers.supervise(self.objects.verify(&pool, &mut ledger)).await;
+            self.report.keys_checked = *outcome.as_ref().unwrap_or(&0);
+            let row = self.end(Phase::Verify, &before, outcome.map(|_| Instant::now())).await;
+            self.add(row);
+        }
+        self.report.violations = ledger.violations;
+        Ok(())
+    }
+
+    async fn measure(&mut self, phase: Phase, traffic: &mut Traffic) -> Row {
+        let prepared = phase.prepare(&mut self.servers).await;
+        let before = self.begin(phase).await;
+        let (steady_cores, outcome) = match prepared {
+            Ok(steady_cores) => (steady_cores, phase.perform(&mut self.servers).await),
+            Err(error) => (None, Err(error)),
+        };
+        let mut row = self.end(phase, &before, outcome).await;
+        let window = traffic.window(before.at..before.at + Duration::from_secs_f64(row.seconds)).await;
+        (row.requests, row.p50_ms, row.p99_ms) = (window.latencies.count(), window.millis(0.5), window.millis(0.99));
+        (row.max_ms, row.failed_requests) = (window.millis(1.0), window.errors.values().sum());
+        row.request_errors = window.errors;
+        let steady = self.report.rows.iter().chain([&row]).find(|row| row.phase == Phase::Steady.name());
+        row.p99_ratio = steady.and_then(|steady| Some(row.p99_ms? / steady.p99_ms?));
+        row.cpu_seconds_per_gib = steady_cores.and_then(|cores| row.cost.cpu_seconds_per_gib(cores));
+        self.report.p99_ms = traffic.timeline(self.servers.started).await;
+        self.report.store_mib.clone_from(&self.servers.store_mib);
+        row
+    }
+
+    async fn begin(&mut self, phase: Phase) -> Reading {
+        self.servers.activity = phase.name();
+        self.servers.read().await
+    }
+
+    /// `outcome` has the time at which the phase ended. Its cost includes the compactions that it leaves behind.
+    async fn end(&mut self, phase: Phase, before: &Reading, outcome: anyhow::Result<Instant>) -> Row {
+        let length = outcome.as_ref().map_or_else(|_| before.at.elapsed(), |end| *end - before.at);
+        let mut error = outcome.err();
+        if !matches!(phase, Phase::Steady | Phase::Backup | Phase::Check | Phase::Verify) {
+            error = error.or(self.servers.settle(length.max(self.plan.steady)).await.err());
+        }
+        Row {
+            phase: phase.name(),
+            start_seconds: (before.at - self.servers.started).as_secs_f64(),
+            seconds: length.as_secs_f64(),
+            cost: self.servers.read().await.since(before),
+            error: error.map(|error| format!("{error:#}")),
+            ..Row::default()
+        }
+    }
+
+    fn add(&mut self, row: Row) {
+        (self.on_row)(&row);
+        self.report.rows.push(row);
+    }
+}

@@ -1,0 +1,141 @@
+//! The results of a run, as JSON, as a table and as a chart.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use anyhow::ensure;
+use serde::Serialize;
+
+use super::{Phase, Shape};
+use crate::plot::{Panel, Plot};
+
+pub(super) const MIB: f64 = (1 << 20) as f64;
+
+/// The results of a run. Times count from the start of the servers, which are restarted after the load.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    pub version: String,
+    #[serde(flatten)]
+    pub shape: Shape,
+    pub rows: Vec<Row>,
+    pub keys_checked: u64,
+    pub events_checked: u64,
+    /// The first few wrong keys, gets and events.
+    pub violations: Vec<String>,
+    /// Seconds, and the p99 around then.
+    pub p99_ms: Vec<(f64, f64)>,
+    /// For each store: seconds, and the size of its database.
+    pub store_mib: BTreeMap<String, Vec<(f64, f64)>>,
+}
+
+/// The results of a phase.
+#[derive(Debug, Default, Serialize)]
+pub struct Row {
+    pub phase: String,
+    pub start_seconds: f64,
+    pub seconds: f64,
+    pub requests: u64,
+    pub p50_ms: Option<f64>,
+    pub p99_ms: Option<f64>,
+    pub max_ms: Option<f64>,
+    /// Relative to the first steady phase.
+    pub p99_ratio: Option<f64>,
+    pub failed_requests: u64,
+    pub request_errors: BTreeMap<String, u64>,
+    #[serde(flatten)]
+    pub cost: Cost,
+    /// Of a single move: the CPU of all stores, less that of the steady load.
+    pub cpu_seconds_per_gib: Option<f64>,
+    /// Why the phase failed.
+    pub error: Option<String>,
+}
+
+/// What the servers did in a phase and in the compactions after it.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Cost {
+    /// The time that these figures cover.
+    pub cost_seconds: f64,
+    pub failed_operators: u64,
+    /// Raft snapshots that were received completely.
+    pub copies: u64,
+    /// Bytes of raft snapshots that were received, including abandoned ones.
+    pub bytes_moved: u64,
+    pub disk_read_bytes: u64,
+    pub disk_written_bytes: u64,
+    pub cpu_seconds: f64,
+    pub store_cpu_seconds: f64,
+    /// By thread name, without threads that have ended.
+    pub thread_cpu_seconds: BTreeMap<String, f64>,
+}
+
+impl Cost {
+    pub(super) fn cpu_seconds_per_gib(&self, steady_cores: f64) -> Option<f64> {
+        let gib = self.bytes_moved as f64 / MIB / 1024.0;
+        (gib > 0.0).then(|| (self.store_cpu_seconds - steady_cores * self.cost_seconds) / gib)
+    }
+}
+
+impl Report {
+    /// Fails after a violation or a failed phase. Failed requests and operators are only counted.
+    pub(super) fn check(&self) -> anyhow::Result<()> {
+        ensure!(self.violations.is_empty(), "keys or events are wrong:\n  {}", self.violations.join("\n  "));
+        let failed: Vec<_> = self.rows.iter().filter(|row| row.error.is_some()).map(|row| &row.phase[..]).collect();
+        ensure!(failed.is_empty(), "these phases failed: {}", failed.join(", "));
+        Ok(())
+    }
+
+    /// Draws the phases that ran under traffic.
+    pub fn svg(&self) -> String {
+        let without_traffic = [Phase::Load, Phase::Verify].map(Phase::name);
+        let rows = self.rows.iter().filter(|row| !without_traffic.contains(&row.phase));
+        let origin = rows.clone().next().map_or(0.0, |row| row.start_seconds);
+        let line = |name: &str, points: &[(f64, f64)]| {
+            let points = points.iter().filter(|point| point.0 >= origin).map(|&(time, value)| (time - origin, value));
+            (name.to_owned(), points.collect())
+        };
+        let Shape { keys, value_bytes, replicas, .. } = self.shape;
+        let gigabytes = (keys * value_bytes as u64 / 1_000_000) as f64 / 1e3;
+        let stores = self.store_mib.iter().map(|(name, points)| line(name, points)).collect();
+        Plot {
+            title: format!("Life cycle of a cluster with {gigabytes} GB"),
+            subtitle: format!("{}; {keys} values of {value_bytes} bytes; replicas: {replicas}", self.version),
+            x_unit: "s",
+            marks: rows.map(|row| (row.start_seconds - origin, row.phase.clone())).collect(),
+            panels: vec![
+                Panel { title: "Request latency, ms", lines: vec![line("p99", &self.p99_ms)] },
+                Panel { title: "Database size, MiB", lines: stores },
+            ],
+        }
+        .svg()
+    }
+}
+
+impl Row {
+    /// The column titles for rows as they are displayed.
+    pub const HEADER: &str = concat!(
+        "                          p50      p99    p99 /   failed    failed             moved     read  written      CPU\n",
+        "phase        seconds       ms       ms   steady requests operators   copies      MiB      MiB      MiB  seconds"
+    );
+}
+
+impl fmt::Display for Row {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cost = &self.cost;
+        write!(f, "{:<11}", self.phase)?;
+        for value in [Some(self.seconds), self.p50_ms, self.p99_ms, self.p99_ratio] {
+            write!(f, "{:>9}", value.map_or_else(|| "-".to_owned(), |value| format!("{value:.1}")))?;
+        }
+        write!(f, "{:>9}{:>10}{:>9}", self.failed_requests, cost.failed_operators, cost.copies)?;
+        for bytes in [cost.bytes_moved, cost.disk_read_bytes, cost.disk_written_bytes] {
+            write!(f, "{:>9.0}", bytes as f64 / MIB)?;
+        }
+        write!(f, "{:>9.1}", cost.cpu_seconds)?;
+        if let Some(seconds) = self.cpu_seconds_per_gib {
+            write!(f, "\n  {seconds:.1} CPU seconds per GiB on all stores, less the steady load")?;
+        }
+        for (error, count) in self.request_errors.iter().take(5) {
+            write!(f, "\n  {count} failed with: {error}")?;
+        }
+        self.error.iter().try_for_each(|error| write!(f, "\n  FAILED: {error}"))
+    }
+}

@@ -1,0 +1,446 @@
+//! A placement member, a proxy and stores in one directory: starting them, waiting for them, and counting what they use.
+//!
+//! Every wait goes through [`Servers::supervise`], which notices exited processes, samples the stores' sizes and prints progress.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use braid_proto::pb::StoreState;
+use braid_world::backoff::Backoff;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Plan;
+use super::objects::{BATCH_KEYS, Shape};
+use super::report::{Cost, MIB};
+use crate::admin::Admin;
+use crate::client::Address;
+use crate::cluster::{Binary, CommandLine, Role, System};
+use crate::metrics::{self, Page};
+use crate::process::{Process, Spec, free_port};
+use crate::resources::{self, Usage};
+use crate::scale::cgroup::{Limit, ROOT};
+use crate::session::{Policy, Pool};
+
+pub(super) const INITIAL_STORES: usize = 3;
+const MANIFEST: &str = "lifecycle.json";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// Placement must report balance for this long, because schedulers run only periodically.
+const BALANCED_MIN: Duration = Duration::from_secs(3);
+/// RocksDB is idle if its threads use less CPU than this in a second.
+const IDLE_CPU_MAX: Duration = Duration::from_millis(50);
+
+/// What a later run needs to know about the directory.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub shape: Shape,
+    /// Positions in key order, not ids.
+    pub loaded_regions: BTreeSet<u64>,
+    /// By name, without lost stores.
+    pub store_ports: BTreeMap<String, u16>,
+    placement_port: u16,
+    stores_created: usize,
+}
+
+/// The running cluster. Its processes are killed when this is dropped.
+pub(super) struct Servers<'a> {
+    pub plan: &'a Plan,
+    pub directory: &'a Path,
+    pub manifest: Manifest,
+    pub admin: Admin,
+    pub started: Instant,
+    /// Shown in progress lines.
+    pub activity: String,
+    /// For each store: seconds since `started`, and the size of its database.
+    pub store_mib: BTreeMap<String, Vec<(f64, f64)>>,
+    binary: &'a Binary,
+    endpoint: Address,
+    running: BTreeMap<String, Server>,
+    /// The last counters of every process, by process id. Those of exited processes stay.
+    counters: BTreeMap<u32, Cost>,
+    sampled: Instant,
+    printed: Instant,
+}
+
+/// The servers' counters at one moment.
+pub(super) struct Reading {
+    pub at: Instant,
+    counters: Vec<Cost>,
+    threads: Usage,
+}
+
+struct Server {
+    role: Role,
+    address: Address,
+    process: Process,
+    /// Dropped after `process`, because only an empty control group can be removed.
+    _limit: Option<Limit>,
+}
+
+impl<'a> Servers<'a> {
+    pub async fn start(binary: &'a Binary, plan: &'a Plan, directory: &'a Path) -> anyhow::Result<Self> {
+        let (manifest, proxy_port) = (Manifest::open(directory, plan.shape)?, free_port()?);
+        // Pages that are cached already would not count against the memory limits.
+        resources::evict(directory)?;
+        let (endpoint, now) = (address(proxy_port), Instant::now());
+        let mut servers = Self {
+            plan,
+            directory,
+            manifest,
+            admin: Admin::connect_lazy(&endpoint),
+            started: now,
+            activity: "start".to_owned(),
+            store_mib: BTreeMap::new(),
+            binary,
+            endpoint,
+            running: BTreeMap::new(),
+            counters: BTreeMap::new(),
+            sampled: now,
+            printed: now,
+        };
+        servers.start_server(Role::Placement, "placement", servers.manifest.placement_port)?;
+        servers.start_server(Role::Proxy, "proxy", proxy_port)?;
+        for (name, port) in servers.manifest.store_ports.clone() {
+            servers.start_server(Role::Store, &name, port)?;
+        }
+        servers.add_stores(INITIAL_STORES.saturating_sub(servers.manifest.stores_created)).await?;
+        servers.ready("proxy").await?;
+        for setting in &plan.settings {
+            servers.command(&["admin", "scheduler", "set", setting]).await?;
+        }
+        Ok(servers)
+    }
+
+    pub fn endpoint(&self) -> &Address {
+        &self.endpoint
+    }
+
+    pub fn policy(&self) -> Policy {
+        Policy { attempt: self.plan.stall_timeout, total: self.plan.stall_timeout }
+    }
+
+    pub fn pool(&self) -> Pool {
+        Pool::new(std::slice::from_ref(&self.endpoint), 1, self.policy())
+    }
+
+    pub fn save(&self) -> anyhow::Result<()> {
+        let json = serde_json::to_vec(&self.manifest)?;
+        braid_world::durable::replace(self.directory, MANIFEST, "lifecycle.tmp", &json)
+            .with_context(|| format!("cannot write {MANIFEST} in {}", self.directory.display()))
+    }
+
+    /// Starts new stores, and waits until all stores are up. Returns the new names.
+    pub async fn add_stores(&mut self, count: usize) -> anyhow::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for _ in 0..count {
+            self.manifest.stores_created += 1;
+            let (name, port) = (format!("store-{}", self.manifest.stores_created), free_port()?);
+            self.manifest.store_ports.insert(name.clone(), port);
+            self.save()?;
+            self.start_server(Role::Store, &name, port)?;
+            names.push(name);
+        }
+        self.retry(async |servers| {
+            let (up, all) = (servers.admin.stores_up().await?.len(), servers.manifest.store_ports.len());
+            ensure!(up >= all, "only {up} of {all} stores are up");
+            Ok(())
+        })
+        .await?;
+        Ok(names)
+    }
+
+    /// Kills a store permanently.
+    pub async fn kill(&mut self, name: &str) -> anyhow::Result<()> {
+        self.read().await;
+        self.running.remove(name);
+        self.manifest.store_ports.remove(name);
+        self.save()
+    }
+
+    /// Shuts a server down cleanly. [`Self::restart_exited`] starts it again.
+    pub async fn stop(&mut self, name: &str) -> anyhow::Result<()> {
+        let server = self.running.get_mut(name).with_context(|| format!("{name} is not running"))?;
+        server.read(self.counters.entry(server.process.pid()).or_default()).await?;
+        server.process.terminate()?;
+        server.exited(self.plan.stall_timeout).await
+    }
+
+    /// Shuts the stores down cleanly, so that the next run has no log to replay.
+    pub async fn shut_down(&mut self) -> anyhow::Result<()> {
+        for server in self.running.values_mut().filter(|server| server.role == Role::Store) {
+            server.process.terminate()?;
+        }
+        for server in self.running.values_mut().filter(|server| server.role == Role::Store) {
+            server.exited(self.plan.stall_timeout).await?;
+        }
+        Ok(())
+    }
+
+    /// Restarts the servers that were stopped or have crashed, and waits until they are ready.
+    pub async fn restart_exited(&mut self) -> anyhow::Result<()> {
+        let mut restarted = Vec::new();
+        for (name, server) in &mut self.running {
+            if server.process.ended()?.is_some() {
+                server.process.restart()?;
+                restarted.push(name.clone());
+            }
+        }
+        for name in restarted {
+            self.ready(&name).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn resume_schedulers(&mut self) -> anyhow::Result<()> {
+        self.retry(async |servers| servers.admin.resume_default_schedulers().await).await
+    }
+
+    /// Runs a command of braid for as long as it takes.
+    pub async fn command(&mut self, args: &[&str]) -> anyhow::Result<()> {
+        let line = args.iter().copied().chain(["--endpoints", self.endpoint.url()]).map(str::to_owned);
+        let (_limit, mut process) = self.spawn(&format!("command-{}", self.activity), line.collect())?;
+        loop {
+            if let Some(status) = process.ended()? {
+                ensure!(status.success(), "`braid {}` failed ({status}); {}", args.join(" "), process.log_tail(3));
+                return Ok(());
+            }
+            self.idle(POLL_INTERVAL / 5).await?;
+        }
+    }
+
+    /// Waits until the cluster is balanced and its stores satisfy `is_done`. Returns the time since which that holds.
+    pub async fn balanced(&mut self, is_done: impl Fn(&[StoreState]) -> bool) -> anyhow::Result<Instant> {
+        let (mut since, mut progress, mut checked) = (None, None, Instant::now());
+        loop {
+            let balance = self.retry(async |servers| servers.admin.balance().await).await?;
+            let holds = balance.balanced && self.admin.stores().await.is_ok_and(|stores| is_done(&stores));
+            since = holds.then(|| since.unwrap_or_else(Instant::now));
+            if let Some(since) = since.filter(|since| since.elapsed() >= BALANCED_MIN) {
+                return Ok(since);
+            }
+            if !holds && (progress.is_none() || checked.elapsed() >= self.plan.stall_timeout) {
+                let moved: u64 = self.read().await.counters.iter().map(|cost| cost.bytes_moved).sum();
+                let now = Some((balance.operators_done, moved));
+                ensure!(now != progress, "no progress in {:.0?}: {}", checked.elapsed(), balance.waits_for.join("; "));
+                (progress, checked) = (now, Instant::now());
+            }
+            self.idle(POLL_INTERVAL).await?;
+        }
+    }
+
+    /// Waits until flushes and compactions pause, but at most for `limit`: under a heavy load they never do.
+    pub async fn settle(&mut self, limit: Duration) -> anyhow::Result<()> {
+        let began = Instant::now();
+        while began.elapsed() < limit {
+            let before = self.threads();
+            self.idle(Duration::from_secs(1)).await?;
+            let groups = self.threads().since(&before).groups.into_iter();
+            let rocksdb: Duration = groups.filter(|(name, _)| name.starts_with("rocksdb")).map(|(_, time)| time).sum();
+            if rocksdb < IDLE_CPU_MAX {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats `attempt` until it succeeds, or the stall timeout has passed.
+    pub async fn retry<T>(&mut self, attempt: impl AsyncFn(&mut Self) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let (began, mut backoff) = (Instant::now(), Backoff::from_millis(50, 500));
+        loop {
+            match attempt(self).await {
+                Err(_) if began.elapsed() < self.plan.stall_timeout => self.idle(backoff.advance()).await?,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    pub async fn idle(&mut self, length: Duration) -> anyhow::Result<()> {
+        self.supervise(async {
+            sleep(length).await;
+            Ok(())
+        })
+        .await
+    }
+
+    /// Awaits `work`. Fails if a server exits meanwhile.
+    pub async fn supervise<T>(&mut self, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+        let mut work = pin!(work);
+        loop {
+            for (name, Server { process, .. }) in &mut self.running {
+                if let Some(status) = process.ended()? {
+                    bail!("{name} exited ({status}); {}", process.log_tail(10));
+                }
+            }
+            if self.sampled.elapsed() >= SAMPLE_INTERVAL {
+                self.sample()?;
+            }
+            if let Ok(outcome) = timeout(POLL_INTERVAL, &mut work).await {
+                return outcome;
+            }
+        }
+    }
+
+    pub async fn read(&mut self) -> Reading {
+        for (name, server) in &self.running {
+            if let Err(error) = server.read(self.counters.entry(server.process.pid()).or_default()).await {
+                eprintln!("the counters of {name} are out of date: {error:#}");
+            }
+        }
+        Reading { counters: self.counters.values().cloned().collect(), threads: self.threads(), at: Instant::now() }
+    }
+
+    /// Empty if a server has exited.
+    fn threads(&self) -> Usage {
+        Usage::read(&self.running.values().map(|server| server.process.pid()).collect::<Vec<_>>()).unwrap_or_default()
+    }
+
+    fn sample(&mut self) -> anyhow::Result<()> {
+        self.sampled = Instant::now();
+        let (seconds, mut sizes) = (self.started.elapsed().as_secs_f64(), Vec::new());
+        for name in self.manifest.store_ports.keys() {
+            let mib = resources::disk_bytes(&self.directory.join(name).join("store/kv"))? as f64 / MIB;
+            self.store_mib.entry(name.clone()).or_default().push((seconds, mib));
+            sizes.push(format!("{mib:.0}"));
+        }
+        if self.printed.elapsed() >= PROGRESS_INTERVAL {
+            self.printed = self.sampled;
+            eprintln!("  {seconds:.0} s, {}: stores hold {} MiB", self.activity, sizes.join(", "));
+        }
+        Ok(())
+    }
+
+    async fn ready(&mut self, name: &str) -> anyhow::Result<()> {
+        let ready = self.retry(async |servers| metrics::check(&servers.running[name].address, "/readyz").await).await;
+        ready.with_context(|| format!("{name} is not ready"))
+    }
+
+    fn start_server(&mut self, role: Role, name: &str, port: u16) -> anyhow::Result<()> {
+        let (placement, address, shape) = (address(self.manifest.placement_port), address(port), self.manifest.shape);
+        let line = CommandLine {
+            role,
+            name,
+            data_dir: &self.directory.join(name),
+            client: address.url(),
+            listen: address.url(),
+            advertised: None,
+            placement: &[placement.to_string()],
+            quota_bytes: None,
+        };
+        let mut args = line.args(System::Braid);
+        match role {
+            Role::Placement => {
+                args.extend([format!("--initial-cluster={name}={address}"), format!("--replicas={}", shape.replicas)]);
+                args.extend(shape.space().split_flags(shape.regions));
+            }
+            Role::Proxy => args.push(format!("--max-txn-ops={BATCH_KEYS}")),
+            Role::Store | Role::Server => args.extend_from_slice(&self.plan.store_flags),
+        }
+        let (_limit, process) = self.spawn(name, args)?;
+        self.running.insert(name.to_owned(), Server { role, address, process, _limit });
+        Ok(())
+    }
+
+    fn spawn(&self, name: &str, args: Vec<String>) -> anyhow::Result<(Option<Limit>, Process)> {
+        let limit = self.plan.memory_bytes.map(|bytes| Limit::new(Path::new(ROOT), name, bytes)).transpose();
+        let limit = limit.context("cannot limit memory (--memory-mib 0 runs without a limit)")?;
+        let spec = Spec {
+            name: name.to_owned(),
+            program: self.binary.path.clone(),
+            args,
+            env: Vec::new(),
+            env_hidden_prefixes: vec!["ETCD_".into(), "BRAID_".into()],
+            log: self.directory.join(format!("{name}.log")),
+        };
+        let process = Process::start(match &limit {
+            Some(limit) => spec.in_group(limit.folder()),
+            None => spec,
+        })?;
+        Ok((limit, process))
+    }
+}
+
+impl Reading {
+    pub fn since(&self, before: &Self) -> Cost {
+        let count = |of: fn(&Cost) -> u64| {
+            self.counters.iter().map(of).sum::<u64>().saturating_sub(before.counters.iter().map(of).sum())
+        };
+        let seconds = |of: fn(&Cost) -> f64| {
+            self.counters.iter().map(of).sum::<f64>() - before.counters.iter().map(of).sum::<f64>()
+        };
+        let threads = self.threads.since(&before.threads).groups.into_iter();
+        Cost {
+            cost_seconds: (self.at - before.at).as_secs_f64(),
+            failed_operators: count(|cost| cost.failed_operators),
+            copies: count(|cost| cost.copies),
+            bytes_moved: count(|cost| cost.bytes_moved),
+            disk_read_bytes: count(|cost| cost.disk_read_bytes),
+            disk_written_bytes: count(|cost| cost.disk_written_bytes),
+            cpu_seconds: seconds(|cost| cost.cpu_seconds),
+            store_cpu_seconds: seconds(|cost| cost.store_cpu_seconds),
+            thread_cpu_seconds: threads.map(|(name, time)| (name, time.as_secs_f64())).collect(),
+        }
+    }
+}
+
+impl Manifest {
+    /// The directory's manifest, or that of a new cluster with `shape`.
+    fn open(directory: &Path, shape: Shape) -> anyhow::Result<Self> {
+        let path = directory.join(MANIFEST);
+        let json = match fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                shape.check()?;
+                fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+                let is_empty = fs::read_dir(directory)?.next().is_none();
+                ensure!(is_empty, "{} has other files: give an empty directory", directory.display());
+                return Ok(Self { shape, placement_port: free_port()?, ..Self::default() });
+            }
+            json => json.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        let manifest: Self =
+            serde_json::from_slice(&json).with_context(|| format!("cannot parse {}", path.display()))?;
+        for &port in manifest.store_ports.values().chain([&manifest.placement_port]) {
+            TcpListener::bind(("127.0.0.1", port))
+                .with_context(|| format!("the cluster needs port {port}: stop any run on a copy of its directory"))?;
+        }
+        let Shape { keys, value_bytes, .. } = manifest.shape;
+        eprintln!("reusing the cluster in {}, with {keys} values of {value_bytes} bytes", directory.display());
+        Ok(manifest)
+    }
+}
+
+impl Server {
+    /// Updates `total` to what the process has used since its start.
+    async fn read(&self, total: &mut Cost) -> anyhow::Result<()> {
+        let pid = self.process.pid();
+        total.cpu_seconds = resources::cpu_time(pid)?.as_secs_f64();
+        total.store_cpu_seconds = if self.role == Role::Store { total.cpu_seconds } else { 0.0 };
+        total.disk_read_bytes = resources::bytes_from_disk(pid)?;
+        total.disk_written_bytes = resources::bytes_to_disk(pid)?;
+        let page = Page::read(&self.address).await?;
+        total.failed_operators = page.sum_with("braid_placement_operators_ended_total", r#"end="failed""#);
+        total.copies = page.sum("braid_raft_snapshots_received_total");
+        total.bytes_moved = page.sum("braid_snapshot_received_bytes_total");
+        Ok(())
+    }
+
+    async fn exited(&mut self, limit: Duration) -> anyhow::Result<()> {
+        let began = Instant::now();
+        while self.process.ended()?.is_none() {
+            ensure!(began.elapsed() < limit, "{} has not shut down in {limit:?}", self.process.spec().name);
+            sleep(POLL_INTERVAL / 5).await;
+        }
+        Ok(())
+    }
+}
+
+fn address(port: u16) -> Address {
+    format!("127.0.0.1:{port}").parse().expect("a valid endpoint")
+}

@@ -1,0 +1,76 @@
+//! `loadtest lifecycle` at a tiny size, and the move of a full-size region.
+
+use std::path::Path;
+use std::time::Duration;
+
+use braid_loadtest::cluster::{Binary, System};
+use braid_loadtest::lifecycle::{self, Phase, Plan, Report, Row, Shape};
+
+use crate::harness::turn;
+
+const TINY: Shape = Shape { keys: 300, value_bytes: 1_000, incompressible: false, regions: 4, replicas: 3 };
+
+fn plan(shape: Shape, phases: Option<&[Phase]>) -> Plan {
+    Plan {
+        shape,
+        phases: phases.map(<[Phase]>::to_vec),
+        memory_bytes: None,
+        rate: 15,
+        steady: Duration::from_secs(1),
+        stall_timeout: Duration::from_secs(180),
+        settings: Vec::new(),
+        store_flags: Vec::new(),
+    }
+}
+
+fn run(plan: &Plan, directory: &Path) -> anyhow::Result<Report> {
+    let (_turn, braid, mut report) =
+        (turn(), Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid"))?, Report::default());
+    let on_row = |row: &Row| println!("{row}");
+    tokio::runtime::Runtime::new()?.block_on(lifecycle::run(&braid, plan, directory, &mut report, &on_row))?;
+    Ok(report)
+}
+
+fn phases(report: &Report) -> Vec<&str> {
+    report.rows.iter().map(|row| row.phase.as_str()).collect()
+}
+
+#[test]
+fn a_loaded_directory_is_reused_and_missing_keys_are_detected() {
+    let (directory, shape) = (tempfile::tempdir().unwrap(), Shape { replicas: 1, regions: 1, ..TINY });
+    let report = run(&plan(shape, Some(&[Phase::Move, Phase::Verify])), directory.path()).unwrap();
+    assert_eq!(phases(&report), ["load", "move", "verify"]);
+    assert!(report.keys_checked == 300 && report.events_checked > 0 && report.rows[1].cost.copies == 1, "{report:?}");
+
+    // The manifest claims keys that were never loaded.
+    let manifest = directory.path().join("lifecycle.json");
+    let claim = std::fs::read_to_string(&manifest).unwrap().replace(r#""keys":300"#, r#""keys":1000"#);
+    std::fs::write(&manifest, claim).unwrap();
+    let error = run(&Plan { rate: 1, ..plan(shape, Some(&[Phase::Verify])) }, directory.path()).unwrap_err();
+    assert!(error.to_string().contains("the range of keys 0..1000 has"), "{error:#}");
+}
+
+#[test]
+fn every_phase_succeeds_and_keeps_all_keys_and_events() {
+    let report = run(&plan(TINY, None), tempfile::tempdir().unwrap().path()).unwrap();
+    let all = ["load", "steady", "join", "lost", "restart", "backup", "drain", "check", "move", "verify"];
+    assert_eq!((phases(&report), report.keys_checked), (all.to_vec(), TINY.keys));
+    for row in report.rows.iter().filter(|row| ["join", "lost", "drain", "move"].contains(&row.phase.as_str())) {
+        assert!(row.cost.copies > 0 && row.cost.bytes_moved > 0, "{row:?}");
+    }
+    assert_eq!(report.svg().matches("<polyline").count(), 1 + 6);
+}
+
+#[test]
+fn a_region_of_512_mib_moves_under_writes_with_one_copy() {
+    let shape = Shape { keys: 32 << 10, value_bytes: 16 << 10, incompressible: true, regions: 1, replicas: 3 };
+    // The region must not be split, by size or by load.
+    let settings = ["split-bytes=4GiB", "spread-percent=0"].map(str::to_owned).into();
+    let plan = Plan { rate: 60, settings, ..plan(shape, Some(&[Phase::Move, Phase::Verify])) };
+    let report = run(&plan, tempfile::tempdir().unwrap().path()).unwrap();
+    let moved = &report.rows[1];
+    assert_eq!((moved.cost.copies, moved.cost.failed_operators, report.keys_checked), (1, 0, shape.keys), "{moved:?}");
+    assert!((512 << 20..1 << 30).contains(&moved.cost.bytes_moved), "{moved:?}");
+    // A third of the requests are gets.
+    assert!(moved.failed_requests < moved.requests / 2, "too few writes succeeded: {moved:?}");
+}
