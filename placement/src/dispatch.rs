@@ -9,7 +9,7 @@
 //!                                   └───────────────────── its answer ◄───────────┘
 //! ```
 //!
-//! 1. A leader starts without operators. It starts none before every store that is up has reported all the regions it leads. If a store has
+//! 1. A new leader starts or resumes no operator before every store that is up has reported all the regions it leads. If a store has
 //!    never reported to this leader, its silence counts from the start of the term. To decide whether a silent store is given up, the
 //!    reports to earlier leaders count as well (`presence::earlier_leaders`).
 //! 2. Orders of operators are sent in a limited number of concurrent calls, one for each operator. The planner interprets the answers.
@@ -182,6 +182,11 @@ impl Dispatch {
         }
         let since = self.began.elapsed().as_secs();
         Err(format!("this member has led placement for {since} s and is still waiting for reports; {TOO_EARLY}"))
+    }
+
+    /// The limit that stores apply to copies; `None` while the stored settings may not have been read.
+    pub fn move_rate(&self) -> Option<u64> {
+        self.ready.then_some(self.settings.config.move_bytes_per_second)
     }
 
     /// Starts what an administrator requested.

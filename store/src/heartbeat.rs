@@ -257,6 +257,8 @@ impl Heartbeat {
             disk_free_bytes: self.disk_free(),
             damaged_replicas: (damaged + self.host.missed().len()) as u32,
             refuses_leaders: !self.shared.space.admission().leaders,
+            thin_ops_per_second: self.reports.thin_load().ops(),
+            thin_written_per_second: self.reports.thin_load().bytes(),
         }
     }
 

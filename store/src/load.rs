@@ -87,6 +87,11 @@ impl Load {
         self.written.load(Ordering::Relaxed)
     }
 
+    /// The operations and bytes that were counted since the last fold.
+    pub fn pending(&self) -> (u64, u64) {
+        (self.ops.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
+    }
+
     /// Folds what was counted since the last time into the rates, and returns them.
     pub fn fold(&self, now: u64) -> Rates {
         let mut state = self.state.lock();

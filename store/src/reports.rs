@@ -23,7 +23,7 @@ pub use parts::parts;
 /// Of the regions without news, each heartbeat looks at one in this many, and at least at this many.
 const TURNS: usize = 8;
 const TURN_MIN: usize = 64;
-/// Rates below these count as none.
+/// A region reports rates below these as 0. They count in [`Reports::thin_load`].
 const OPS_LEAST: u64 = 4;
 const BYTES_LEAST: u64 = 1_024;
 /// Sizes may be off by this much, however small they are.
@@ -51,6 +51,16 @@ pub struct Reports {
     checked: usize,
     /// Whether any replica here has ever been written to.
     used: bool,
+    thin: ThinLoad,
+}
+
+#[derive(Default)]
+struct ThinLoad {
+    rates: Rates,
+    /// When the rates were last updated, and what has been counted since.
+    folded: Option<u64>,
+    ops: u64,
+    bytes: u64,
 }
 
 struct LastReport {
@@ -79,8 +89,21 @@ impl Reports {
         self.used
     }
 
+    /// The total load of the regions that report theirs as 0.
+    pub fn thin_load(&self) -> Rates {
+        self.thin.rates
+    }
+
     /// The reports that have changed since the last time; all of them if `full`.
     pub fn gather(&mut self, regions: &Regions, shared: &Shared, full: bool) -> Vec<RegionReport> {
+        let (reports, now) = (self.check_due(regions, shared, full), shared.now());
+        let ThinLoad { mut rates, folded, ops, bytes } = self.thin;
+        rates.fold(ops, bytes, now.saturating_sub(folded.unwrap_or(now)));
+        self.thin = ThinLoad { rates, folded: Some(now), ops: 0, bytes: 0 };
+        reports
+    }
+
+    fn check_due(&mut self, regions: &Regions, shared: &Shared, full: bool) -> Vec<RegionReport> {
         if full {
             shared.busy.news();
             let all = regions.all();
@@ -136,6 +159,7 @@ impl Reports {
         if self.reported.get(&id).is_some_and(|known| known.has_other_range(&report)) {
             region.load().recut(now);
         }
+        let (new_ops, new_bytes) = region.load().pending();
         let rates = region.load().fold(now);
         let written = region.load().written();
         let known = self.reported.remove(&id);
@@ -163,6 +187,8 @@ impl Reports {
         report.is_uncounted = !rates.is_counted();
         report.ops_per_second = steady(last.ops_per_second, rates.ops(), OPS_LEAST);
         report.written_per_second = steady(last.written_per_second, rates.bytes(), BYTES_LEAST);
+        self.thin.ops += if report.ops_per_second == 0 { new_ops } else { 0 };
+        self.thin.bytes += if report.written_per_second == 0 { new_bytes } else { 0 };
         if is_watched(&report, rates) {
             self.watched.insert(id);
         } else {

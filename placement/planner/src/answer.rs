@@ -11,7 +11,10 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{Refusal, Region};
 
-use super::{OperatorOutcome, Order, Planner};
+use super::{OperatorOutcome, Order, Planner, Priority};
+
+/// After this many refused transfers of a region in a row, the next one counts as a failure.
+const REFUSALS_MAX: u32 = 2;
 
 /// The answer to an order.
 #[derive(Clone, Debug, PartialEq)]
@@ -62,13 +65,27 @@ impl Planner {
             (Answer::NotTaken(why), Some(operator)) if order.relieves => {
                 operator.skip_relief(&why, &self.config, now_ms)
             }
-            (Answer::NotTaken(why), Some(operator)) if operator.insists(now_ms) => {
-                operator.not_yet(&why, &self.config, now_ms)
+            (Answer::NotTaken(why), Some(operator)) => {
+                if !operator.on_refused_transfer(&why, &self.config, now_ms) {
+                    let priority = operator.plan.priority;
+                    self.end_refused_transfer(id, priority, why, now_ms);
+                }
             }
             (Answer::Later(why), Some(operator)) => operator.not_yet(&why, &self.config, now_ms),
-            (Answer::NotTaken(why) | Answer::Never(why), _) => {
+            (Answer::Never(why), _) => {
                 self.operators.end(id, OperatorOutcome::Failed(why), &mut self.map, &self.config, now_ms);
             }
+        }
+    }
+
+    /// Leaders refuse a target that is stopping or has just started, before any report shows that. The scheduler plans again later.
+    fn end_refused_transfer(&mut self, id: RegionId, priority: Priority, why: String, now_ms: u64) {
+        let persists = self.map.region(id).is_some_and(|region| region.rest.failures() >= REFUSALS_MAX);
+        if persists || priority == Priority::Admin {
+            self.operators.end(id, OperatorOutcome::Failed(why), &mut self.map, &self.config, now_ms);
+        } else {
+            self.cancel(id, &why, now_ms);
+            self.map.failed(id, priority, self.config.failed_rest_ms, now_ms);
         }
     }
 

@@ -65,6 +65,8 @@ pub struct Balance {
     pub loaded_until_ms: u64,
     /// Set while load is spread: until when, if the stores stay calm.
     pub spreads_until_ms: Option<u64>,
+    /// Whether load is spread and a store is still busy. Only then is load a reason to copy a replica.
+    pub copies: bool,
     /// When an operator was last in progress while load was spread.
     pub moved_ms: u64,
     /// The mean level of the stores at the last tick.
@@ -85,15 +87,4 @@ pub enum Aversion {
     Zone,
     /// Its leaders are evicted.
     Evicted,
-}
-
-/// What a store does in the move of a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
-    /// It leads the region, and makes the copy.
-    Sends,
-    /// It gets the copy.
-    Receives,
-    /// It loses a replica that does not lead.
-    Gives,
 }

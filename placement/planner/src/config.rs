@@ -31,11 +31,11 @@ pub struct Config {
     pub snapshots_receiving_max: usize,
     /// Peers that one store may send at a time, as the leader of their regions.
     pub snapshots_sending_max: usize,
-    /// Bytes of moved replicas that a store receives per second, on average; 0: no limit.
+    /// Bytes of replicas that each store may send per second, and receive, also for repairs; 0: no limit.
     pub move_bytes_per_second: u64,
-    /// Time limit for a step that copies nothing.
+    /// How long a step may make no progress, unless a move waits for a peer.
     pub step_ms_max: u64,
-    /// How long a new peer may take to catch up, in addition to the time for copying its bytes.
+    /// How long a move may wait for a peer that makes no progress, plus a second for each MiB of the region.
     pub snapshot_ms_max: u64,
     /// How long an order may have no effect before it is repeated.
     pub order_retry_ms: u64,

@@ -1,9 +1,11 @@
 //! How long moves will take, at the speed of the recent copies.
 
-use super::map::REGION_BYTES_MIN;
-use super::{OperatorOutcome, Planner};
+use std::collections::BTreeSet;
 
-/// Copies that ended longer ago say little about the present.
+use super::map::REGION_BYTES_MIN;
+use super::{Ended, OperatorOutcome, Planner};
+
+/// Copies that ended longer ago say little about the present, unless they took so long that few can have ended since.
 const RECENT_MS: u64 = 5 * 60_000;
 /// Fewer copies say little about the speed of many that run side by side.
 const COPIES_MIN: usize = 3;
@@ -13,17 +15,23 @@ const STEPS_MS: u64 = 1_000;
 impl Planner {
     /// Seconds for copying `bytes` of replicas; `None` if too few have been copied lately to know.
     pub fn seconds_for(&self, bytes: u64, now_ms: u64) -> Option<u64> {
-        let recent = self.operators.history().take_while(|ended| now_ms.saturating_sub(ended.at_ms) <= RECENT_MS);
-        let copies = recent.filter(|ended| ended.outcome == OperatorOutcome::Done).map(|ended| {
+        let is_recent = |ended: &&Ended| {
+            let took_ms = ended.at_ms.saturating_sub(ended.operator.started_ms);
+            now_ms.saturating_sub(ended.at_ms) <= RECENT_MS.max(took_ms * COPIES_MIN as u64)
+        };
+        let recent =
+            || self.operators.history().filter(is_recent).filter(|ended| ended.outcome == OperatorOutcome::Done);
+        let copies = recent().map(|ended| {
             let bytes = ended.operator.bytes.max(REGION_BYTES_MIN) * ended.operator.plan.receivers().count() as u64;
             (ended.operator.started_ms.saturating_sub(STEPS_MS), ended.at_ms, bytes)
         });
         let copies: Vec<_> = copies.filter(|(_, _, bytes)| *bytes > 0).collect();
         let rate = rate(&copies).filter(|_| copies.len() >= COPIES_MIN)?;
-        let receivers = self.map.stores().filter(|store| store.receiving > 0 || store.paced_until_ms > now_ms).count();
+        // The limit may just have been lowered.
+        let receivers: BTreeSet<_> = recent().flat_map(|ended| ended.operator.plan.receivers()).collect();
         let rate = match self.config.move_bytes_per_second {
             0 => rate,
-            limit => rate.min(limit.saturating_mul(receivers.max(1) as u64)),
+            limit => rate.min(limit.saturating_mul(receivers.len() as u64)),
         };
         Some(bytes.div_ceil(rate.max(1)))
     }

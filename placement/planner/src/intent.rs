@@ -18,7 +18,7 @@ pub struct Wishes {
     pub(crate) spread: Spread,
 }
 
-/// What the goals of a group assign to each store so far.
+/// What each store has of a group: planned regions count at their goals, the others where they are.
 #[derive(Debug, Default)]
 pub(crate) struct Spread {
     pub(crate) replicas: usize,

@@ -14,11 +14,11 @@
 //!    with a store's answer to an order.
 //! 2. `Planner::tick` advances all operators, even if nothing was reported, and then asks the schedulers, those that protect data first. A
 //!    plan changes at once where its region counts, so the next plan takes it into account.
-//! 3. A step of an operator is done when reports show it. A new placement leader starts without operators, and repairs what the
-//!    previous one left half done. Only a few `notes` are stored for it.
+//! 3. A step of an operator is done when reports show it. A new placement leader resumes the moves in its predecessor's `notes`, and
+//!    repairs whatever else was left half done.
 //!
 //! Balancing always comes to an end: bytes, leaders and load move only if that reduces a sum of squares over all stores, replicas never
-//! move closer together, and only `load` moves hot regions. There are deliberately no I/O, clocks or randomness.
+//! move closer together, and only `load` moves hot regions. There are deliberately no clocks, randomness or I/O but logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -245,6 +245,7 @@ impl Planner {
         let has_teams = !self.is_paused(Kind::Teams);
         self.map.form_teams(self.config.replicas, |store| has_teams && !self.config.gives_up(store, now_ms));
         room::judge(&mut self.map, &self.config, now_ms);
+        self.resume_moves(now_ms);
         let mut orders = self.operators.drive_all(&mut self.map, &self.config, now_ms);
         for kind in Kind::ALL {
             if self.is_paused(kind) {
@@ -295,9 +296,8 @@ impl Planner {
     }
 
     /// Why none of these plans can start now; `None` if one can, or if there are none.
-    pub fn refuses(&self, plans: &[Plan], now_ms: u64) -> Option<String> {
-        let mut refusals =
-            plans.iter().map(|plan| self.operators.may_start(plan, &self.map, &self.config, now_ms).err());
+    pub fn refuses(&self, plans: &[Plan]) -> Option<String> {
+        let mut refusals = plans.iter().map(|plan| self.operators.may_start(plan, &self.map, &self.config).err());
         refusals.next()?.filter(|_| refusals.all(|why| why.is_some()))
     }
 

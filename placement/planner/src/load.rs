@@ -7,6 +7,8 @@
 //! 3. If no move helps, a region of the store with most work is split. So there are no more regions than a balance needs: each one makes
 //!    batches smaller.
 //!
+//! Replicas are copied only from when a store is strained until all stores are calm. Otherwise only leaders move.
+//!
 //! There are no phases. Each pass goes by what stores report, and by what `strain` has concluded from that.
 
 use std::collections::BTreeSet;
@@ -42,8 +44,8 @@ pub struct Left {
     pub bytes: u64,
 }
 
-/// Whether a region is placed by its work, so that no other balance may move it. That is so if its load reaches the configured minimum and
-/// a multiple of the average. While load is spread, a noticeable part of a store's work is enough.
+/// Whether a region is placed by its work, so that `balance-leaders` leaves it alone. That is so if its load reaches the configured minimum
+/// and a multiple of the average. While load is spread, a noticeable part of a store's work is enough.
 pub(super) fn owns(map: &RegionMap, config: &Config, region: &RegionView) -> bool {
     let is_above = |amount: u64, least: u64, all: u64| {
         amount >= least && amount as f64 * map.regions().len() as f64 >= config.hot_factor * all as f64
@@ -52,8 +54,8 @@ pub(super) fn owns(map: &RegionMap, config: &Config, region: &RegionView) -> boo
     let noticeable = SHARE_MIN * map.balance.mean_work.max(strain::work_min(config) as f64);
     // A new right half seems idle until its load is counted.
     let is_busy = region.news.uncounted || (steady.leader_work() + steady.replica_work()) as f64 > noticeable;
-    is_above(ops, config.hot_ops_min, map.index().ops)
-        || is_above(written, config.hot_bytes_min, map.index().written)
+    is_above(ops, config.hot_ops_min, map.load().ops)
+        || is_above(written, config.hot_bytes_min, map.load().written)
         || (is_busy && map.balance.spreads() && config.spread_percent > 0)
 }
 
@@ -116,10 +118,7 @@ pub(super) fn left(pass: &Pass) -> Left {
             moves += leaving * store.planned.leaders as f64;
         }
     }
-    Left {
-        moves: (moves.ceil() as u64).max(1),
-        bytes: if map.is_wide(pass.config.replicas) { bytes as u64 } else { 0 },
-    }
+    Left { moves: (moves.ceil() as u64).max(1), bytes: if map.balance.copies { bytes as u64 } else { 0 } }
 }
 
 /// The cluster's busiest regions, by operations and by bytes written.
@@ -186,10 +185,11 @@ impl<'a> Search<'a> {
         let is_open = |to: &&StoreView| stores.contains(&from.id) && to.id != from.id && (!leads || to.may_lead());
         for to in targets.filter_map(|id| map.store(id)).filter(is_open) {
             let one = Move { region, from, to, leader, giver: None };
-            if !stores.contains(&to.id) {
+            let needs_copy = !stores.contains(&to.id);
+            if needs_copy && map.balance.copies {
                 let givers = stores.iter().filter(|id| leads || **id == from.id).filter_map(|id| map.store(*id));
                 givers.for_each(|giver| self.consider(&Move { giver: Some(giver), ..one }));
-            } else if leads {
+            } else if !needs_copy && leads {
                 self.consider(&one);
             }
         }
@@ -252,9 +252,7 @@ fn sender_is_busy(pass: &Pass, one: &Move) -> Option<String> {
 /// Why no leader goes to `to` yet: while replicas move, new stores have yet to get those that they will lead. An old store would only have
 /// to pass leaders on.
 pub(super) fn new_stores_first(pass: &Pass, to: &StoreView) -> Option<String> {
-    pass.map
-        .stores()
-        .find(|store| store.planned.replicas < store.held.replicas || store.paced_until_ms > pass.now_ms)?;
+    pass.map.stores().find(|store| store.planned.replicas < store.held.replicas)?;
     let is_new = |store: &&StoreView| store.leaders.is_empty() && 2 * store.replicas.len() < to.replicas.len();
     pass.map.leading().find(is_new).map(|new| format!("replicas are moving, and {} gets leaders first", new.id))
 }

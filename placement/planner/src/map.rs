@@ -99,6 +99,10 @@ pub struct RegionMap {
     pub wishes: super::intent::Wishes,
     /// The stores that administrators have made leaders of regions, as long as they lead them.
     pub(super) chosen_leaders: BTreeMap<RegionId, StoreId>,
+    /// Moves of an earlier leader of placement that are not resumed yet, each with the name of its origin.
+    pub(super) interrupted: BTreeMap<RegionId, (String, Goal)>,
+    /// The load of all regions that have too little to report it.
+    thin: Load,
     /// Whether leaders gather, or load is spread.
     pub(super) balance: super::condition::Balance,
     shares: shares::Shares,

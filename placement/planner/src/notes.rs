@@ -5,24 +5,31 @@
 //! | `note spreading` | Load is spread. The stores' usage does not show that: it is low because of the spreading |
 //! | `note strength 2 0.64` | Store 2 bears that much of what the others do |
 //! | `note leader 7 3` | An administrator has made store 3 the leader of region 7 |
+//! | `note move 7 drain 1,2,4 0` | `drain` is moving region 7 to these stores. The last figure is the store that should lead; 0: any |
 
 use std::collections::BTreeSet;
 
 use braid_proto::id::{RegionId, StoreId};
 
 use super::load::strain::{MEMORY_MS, STRENGTH_MIN};
-use super::map::RegionMap;
+use super::map::{Goal, RegionMap, RegionView};
+use super::{By, Kind, Plan, Planner, Priority, Step};
 
 /// How every note begins, and no name of a scheduler does.
 pub const PREFIX: &str = "note ";
 
 /// The notes that hold now.
-pub fn write(map: &RegionMap) -> BTreeSet<String> {
+pub fn write(planner: &Planner) -> BTreeSet<String> {
+    let map = planner.map();
+    let plans = planner.operators().active().map(|operator| &operator.plan);
+    let running = plans.filter(|plan| plan.steps.iter().any(Step::changes_voters));
+    let running = running.map(|plan| move_note(plan.region, &plan.by.to_string(), &plan.goal));
+    let moves = running.chain(map.interrupted.iter().map(|(region, (by, goal))| move_note(*region, by, goal)));
     let spreading = map.balance.spreads().then(|| format!("{PREFIX}spreading"));
     let weak = map.stores().filter(|store| store.strain.strength < 1.0);
     let weak = weak.map(|store| format!("{PREFIX}strength {} {:.2}", store.id.0, store.strain.strength));
     let chosen = map.chosen_leaders.iter().map(|(region, store)| format!("{PREFIX}leader {} {}", region.0, store.0));
-    weak.chain(chosen).chain(spreading).collect()
+    weak.chain(chosen).chain(spreading).chain(moves).collect()
 }
 
 /// Takes over one note of an earlier leader. Returns `None` if this version does not know it.
@@ -35,7 +42,48 @@ pub fn read(map: &mut RegionMap, note: &str, now_ms: u64) -> Option<()> {
             map.stores_mut().filter(|store| store.id == id).for_each(|store| store.strain.strength = strength);
         }
         ["leader", region, store] => map.choose_leader(RegionId(region.parse().ok()?), StoreId(store.parse().ok()?)),
+        ["move", region, by, stores, leader] => {
+            let stores = stores.split(',').map(|id| id.parse().ok().map(StoreId)).collect::<Option<_>>()?;
+            let leader = Some(StoreId(leader.parse().ok()?)).filter(|id| id.is_valid());
+            map.interrupted.insert(RegionId(region.parse().ok()?), (by.to_owned(), Goal { stores, leader }));
+        }
         _ => return None,
     }
     Some(())
+}
+
+fn move_note(region: RegionId, by: &str, goal: &Goal) -> String {
+    let stores: Vec<String> = goal.stores.iter().map(|id| id.0.to_string()).collect();
+    format!("{PREFIX}move {} {by} {} {}", region.0, stores.join(","), goal.leader.map_or(0, |id| id.0))
+}
+
+impl Planner {
+    /// Resumes the moves of an earlier leader, before repair would remove their new peers.
+    pub(super) fn resume_moves(&mut self, now_ms: u64) {
+        for (id, (by, goal)) in self.map.interrupted.clone() {
+            let plan = match self.map.region(id) {
+                None if self.map.whole().is_err() => continue,
+                Some(region) if region.news.joint || !region.news.leader.is_valid() => continue,
+                region => region.and_then(|region| self.rest_of_move(region, Kind::named(&by), &goal)),
+            };
+            if let Some(Err(why)) = plan.map(|plan| self.operators.start(plan, &mut self.map, &self.config, now_ms)) {
+                tracing::info!(region = %id, why, "cannot resume a move of the previous placement leader");
+            }
+            self.map.interrupted.remove(&id);
+        }
+    }
+
+    /// The remaining steps of a move; `None` if it has not begun, has ended, or is no longer needed. Without a `kind`, it is an
+    /// administrator's.
+    fn rest_of_move(&self, region: &RegionView, kind: Option<Kind>, goal: &Goal) -> Option<Plan> {
+        let peers: Vec<_> = goal.stores.iter().filter_map(|id| region.news.region.peer_on(*id)).collect();
+        let has_surplus = peers.len() == goal.stores.len() && peers.len() < region.peers().len();
+        let is_needless = kind == Some(Kind::Repair) && region.voters_well(&self.map) >= self.config.replicas;
+        if is_needless || !(has_surplus || peers.iter().any(|peer| peer.learner)) {
+            return None;
+        }
+        let (by, priority) = kind.map_or((By::Admin, Priority::Admin), |kind| (By::Scheduler(kind), kind.priority()));
+        let why = "resumed after a change of placement's leader".to_owned();
+        Some(Plan::towards(region, &goal.stores, goal.leader)?.because(by, priority, why))
+    }
 }

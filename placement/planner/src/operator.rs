@@ -5,9 +5,9 @@
 //! 2. Until a step is done, its order is sent, and repeated after a while. An order contains the region as it was reported, so if it
 //!    arrives late or twice, it is refused because of the epoch.
 //! 3. If the peers are neither those before nor those after the step, something else has changed them, and the operator fails. It also
-//!    fails if the range has changed, unless the region is to be split at a key that it still contains, and if a step takes too long. The
-//!    time in which the leader works on a copy does not count: that can be very slow under load, and the leader gives up one that stalls.
-//!    What an operator leaves behind, such as a learner or an extra voter, is repaired by the next plan.
+//!    fails if the range has changed, unless the region is to be split at a key that it still contains, and if a step makes no progress
+//!    for too long (`stall`). What an operator leaves behind, such as a learner or an extra voter, is repaired by the next plan.
+//! 4. A move waits for stores that restart. An operator that has no finished copy to lose is cancelled if its target is unavailable.
 //!
 //! An order is held back while it would leave the region without a quorum of healthy voters.
 //!
@@ -21,12 +21,15 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Region, RegionEpoch};
 
 use super::map::{RegionMap, RegionView, StoreView};
-use super::plan::{By, Plan};
+use super::plan::{By, Plan, Priority};
 use super::step::{Shape, SplitAt, Step};
 use super::{Config, choose};
 
+mod stall;
 #[cfg(test)]
 mod tests;
+
+use stall::Stall;
 
 /// The id of an operator. Ids count up within one term of placement's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,11 +68,15 @@ pub enum Progress {
     Done,
     /// It cannot continue. The text says why.
     Failed(String),
+    /// Its target is unavailable, so its scheduler should plan again. The text says why.
+    Cancelled(String),
 }
 
 /// When to repeat an order that could not be carried out yet. What it waits for, such as the last entries for a learner, takes about this
 /// long.
 const NOT_YET_MS: u64 = 1_000;
+/// Later retries back off to the age of the step divided by this, up to `order_retry_ms`.
+const BACKOFF_DIVISOR: u64 = 8;
 /// How often the order of one step is repeated at once because a store has named another leader or another range. Stores that keep naming
 /// each other must not keep an operator spinning.
 const AT_ONCE_MAX: u32 = 4;
@@ -91,12 +98,7 @@ pub struct Operator {
     pub step_since_ms: u64,
     /// What it is waiting for, or what it has ordered. For administrators.
     pub message: String,
-    /// The store that makes its copies, or has made them.
-    pub(super) sender: StoreId,
-    /// How long the leader has worked on a copy during the current step.
-    copying_ms: u64,
-    /// When it last checked the region.
-    checked_ms: u64,
+    stall: Stall,
     /// When its order may be repeated; `None` if it has not been sent yet.
     again_ms: Option<u64>,
     /// Why the last order had no effect.
@@ -113,7 +115,7 @@ pub struct Operator {
     epoch: RegionEpoch,
     /// The version of the range that the step applies to.
     version: u64,
-    /// The size of the region when the operator started, which determines how long copying it may take.
+    /// The size of the region when the operator started.
     pub bytes: u64,
     /// Whether the region was frozen when the operator started, by a merge that was ordered earlier.
     was_frozen: bool,
@@ -128,9 +130,7 @@ impl Operator {
             started_ms: now_ms,
             step_since_ms: now_ms,
             message: String::new(),
-            sender: region.leader_store(),
-            copying_ms: 0,
-            checked_ms: now_ms,
+            stall: Stall::new(region, now_ms),
             again_ms: None,
             refusal: None,
             at_once: AT_ONCE_MAX,
@@ -148,6 +148,12 @@ impl Operator {
     /// Steps that are not done yet.
     pub fn left(&self) -> &[Step] {
         &self.plan.steps[self.at..]
+    }
+
+    /// The stores whose copies have not begun or not caught up.
+    pub(super) fn receivers(&self, region: &RegionView, map: &RegionMap) -> impl Iterator<Item = StoreId> {
+        let stores = self.plan.goal.stores.iter().copied();
+        stores.filter(move |id| self.left().iter().any(|step| step.brings(*id)) && !has_caught_up(region, map, *id))
     }
 
     /// Whether the next step splits the region.
@@ -172,12 +178,12 @@ impl Operator {
 
     /// Compares the region's last report with the plan, and returns what is needed next.
     pub fn step(&mut self, region: &RegionView, map: &RegionMap, config: &Config, now_ms: u64) -> Progress {
-        self.follow_copy(region, map, now_ms);
+        self.stall.observe(region, map, now_ms);
         let progress = self.check_progress(region, map, config, now_ms);
         match &progress {
             Progress::Wait(why) => self.message.clone_from(why),
             Progress::Order(order) => self.message = format!("ordered {}: {}", order.leader, order.step),
-            Progress::Done | Progress::Failed(_) => {}
+            Progress::Done | Progress::Failed(_) | Progress::Cancelled(_) => {}
         }
         progress
     }
@@ -185,7 +191,8 @@ impl Operator {
     /// The order cannot be carried out yet, according to its recipient. It is repeated soon.
     pub fn not_yet(&mut self, why: &str, config: &Config, now_ms: u64) {
         if self.again_ms.is_some() {
-            self.again_ms = Some(now_ms + config.order_retry_ms.min(NOT_YET_MS));
+            let pause_ms = NOT_YET_MS.max(now_ms.saturating_sub(self.step_since_ms) / BACKOFF_DIVISOR);
+            self.again_ms = Some(now_ms + config.order_retry_ms.min(pause_ms));
             self.refusal = Some(why.to_owned());
         }
     }
@@ -204,20 +211,43 @@ impl Operator {
         self.not_yet(why, config, now_ms);
     }
 
-    /// Whether to ask a store again that has not taken over leadership, because an administrator has chosen it, or because earlier steps
-    /// have prepared it.
-    pub fn insists(&self, now_ms: u64) -> bool {
-        (self.plan.by == By::Admin || self.at > 0) && now_ms.saturating_sub(self.step_since_ms) < SETTLE_MS
+    /// A store has not taken over leadership. Returns whether the operator continues, by asking again or without the transfer.
+    pub(super) fn on_refused_transfer(&mut self, why: &str, config: &Config, now_ms: u64) -> bool {
+        self.not_yet(why, config, now_ms);
+        let is_early = now_ms.saturating_sub(self.step_since_ms) < SETTLE_MS;
+        (is_early && (self.plan.by == By::Admin || self.at > 0))
+            || self.maybe_skip_transfer()
+            || self.plan.steps.iter().any(Step::changes_voters)
     }
 
-    /// Notes which store makes the copy that the current step needs, and for how long it has worked on it.
-    fn follow_copy(&mut self, region: &RegionView, map: &RegionMap, now_ms: u64) {
-        let passed_ms = now_ms.saturating_sub(std::mem::replace(&mut self.checked_ms, now_ms));
-        let Some(leader) = map.store(region.leader_store()).filter(|leader| leader.is_up()) else { return };
-        if self.left().first().is_some_and(Step::copies) {
-            self.sender = leader.id;
-            self.copying_ms += if region.news.copying { passed_ms } else { 0 };
+    /// Drops the current step if it is a transfer that the rest of a move does not need. Returns whether it did.
+    fn maybe_skip_transfer(&mut self) -> bool {
+        let is_optional = matches!(self.left(), [Step::TransferLeader { .. }, Step::RemovePeer { .. }, ..])
+            && self.plan.with.is_none();
+        if is_optional {
+            self.plan.steps.remove(self.at);
+            (self.plan.goal.leader, self.again_ms) = (None, None);
         }
+        is_optional
+    }
+
+    /// Why the target of a step is not worth waiting for.
+    fn unavailable_target(&self, step: &Step, region: &RegionView, map: &RegionMap) -> Option<String> {
+        let is_down = |id: &&StoreId| !map.store(**id).is_some_and(StoreView::may_come_back);
+        let down = match step {
+            Step::AddLearner { store, .. } => Some(store).filter(is_down),
+            // Another copy restores redundancy sooner.
+            Step::ChangePeers { promote, .. } if self.plan.priority == Priority::Repair => promote.iter().find(is_down),
+            Step::TransferLeader { store } if !self.left().iter().any(Step::changes_voters) => {
+                if !map.store(*store).is_some_and(StoreView::is_up) {
+                    return Some(format!("{store} is not up and cannot take over leadership"));
+                }
+                let lags = self.plan.by != By::Admin && self.at == 0 && !region.can_lead(map, *store);
+                return lags.then(|| format!("the peer on {store} has fallen behind and cannot take over leadership"));
+            }
+            _ => None,
+        };
+        down.map(|store| format!("{store} is down and cannot get a replica"))
     }
 
     fn check_progress(&mut self, region: &RegionView, map: &RegionMap, config: &Config, now_ms: u64) -> Progress {
@@ -256,18 +286,17 @@ impl Operator {
         if !self.is_expected(step, region) {
             return Progress::Failed(format!("something else has changed the peers of {}", self.plan.region));
         }
-        if let Some(why) = lacks_store(step, map) {
-            return Progress::Failed(why);
-        }
-        let timeout_ms = if step.copies() {
-            // A second for each MiB is for installing the copy, and for stores before 0.3.0, which do not say that they copy.
-            config.snapshot_ms_max + self.copying_ms + self.bytes / 1_049
-        } else {
-            config.step_ms_max
-        };
-        if now_ms.saturating_sub(self.step_since_ms) > timeout_ms {
+        if let Some(timeout_ms) = self.stall.exceeded(&self.plan, step, self.bytes, config) {
             let waited = if self.message.is_empty() { String::new() } else { format!(" ({})", self.message) };
-            return Progress::Failed(format!("not done in {} s: {step}{waited}", timeout_ms / 1_000));
+            return Progress::Failed(format!("no progress for {} s: {step}{waited}", timeout_ms / 1_000));
+        }
+        let is_lost = |id: &StoreId| map.store(*id).is_none_or(|store| config.gives_up(store, now_ms));
+        let lost = self.plan.promoted().find(is_lost).filter(|_| self.left().iter().any(Step::changes_voters));
+        let unavailable = self.unavailable_target(step, region, map);
+        if let Some(why) = unavailable.or_else(|| Some(format!("{} is lost, with the new replica", lost?)))
+            && !self.maybe_skip_transfer()
+        {
+            return if self.plan.by == By::Admin { Progress::Failed(why) } else { Progress::Cancelled(why) };
         }
         self.order_if_due(region, map, config, now_ms)
     }
@@ -306,7 +335,7 @@ impl Operator {
                 return;
             }
             self.shape = self.shape.after(step);
-            (self.at, self.step_since_ms, self.copying_ms) = (self.at + 1, now_ms, 0);
+            (self.at, self.step_since_ms, self.stall) = (self.at + 1, now_ms, Stall::new(region, now_ms));
             (self.again_ms, self.refusal, self.at_once, self.relief_refused_ms) = (None, None, AT_ONCE_MAX, None);
         }
     }
@@ -327,8 +356,7 @@ impl Operator {
     fn is_done(&self, step: &Step, region: &RegionView, map: &RegionMap) -> bool {
         match step {
             Step::AddLearner { store, .. } => {
-                let caught_up = region.news.region.peer_on(*store).is_some_and(|peer| region.is_well(map, peer));
-                caught_up && Shape::of(region) == self.shape.after(step)
+                has_caught_up(region, map, *store) && Shape::of(region) == self.shape.after(step)
             }
             Step::ChangePeers { .. } | Step::RemovePeer { .. } => {
                 !region.news.joint && Shape::of(region) == self.shape.after(step)
@@ -357,7 +385,7 @@ impl Operator {
     /// cannot hold it up, however short the rest is.
     fn may_relieve(&self, region: &RegionView, config: &Config, now_ms: u64) -> bool {
         self.relief_refused_ms.is_none_or(|refused_ms| {
-            let has_learner = Shape::of(region) != self.shape;
+            let has_learner = region.peers().iter().any(|peer| peer.learner);
             has_learner && now_ms.saturating_sub(refused_ms) >= config.failed_rest_ms
         })
     }
@@ -376,7 +404,8 @@ impl Operator {
         }
         let mut step = step.clone();
         let mut target = None;
-        if let Some(store) = relief(&step, region, map).filter(|_| self.may_relieve(region, config, now_ms)) {
+        let copies = self.receivers(region, map).next().is_some();
+        if let Some(store) = relief(region, map).filter(|_| copies && self.may_relieve(region, config, now_ms)) {
             return Ok(Order { relieves: true, ..self.order_for(region, Step::TransferLeader { store }, None) });
         }
         match &step {
@@ -386,6 +415,10 @@ impl Operator {
                 }
             }
             Step::ChangePeers { promote, demote } => {
+                // Also one that an earlier step has promoted: the old replica stays until the new one works.
+                if let Some(store) = self.plan.promoted().find(|store| !has_caught_up(region, map, *store)) {
+                    return Err(format!("waits for the peer on {store} to catch up"));
+                }
                 check_change(region, (map, config), promote, demote)?;
                 if demote.contains(&leader) {
                     step = Step::TransferLeader { store: self.heir(region, map, demote)? };
@@ -397,7 +430,7 @@ impl Operator {
                 }
             }
             // If an administrator has chosen the store, it is always asked: the leader knows better than its last report who can lead.
-            Step::TransferLeader { .. } if self.plan.by == By::Admin => {}
+            Step::TransferLeader { .. } if self.plan.by == By::Admin && self.at == 0 => {}
             Step::TransferLeader { store } => {
                 if !region.can_lead(map, *store) {
                     return Err(format!("waits for the peer on {store} to be able to lead"));
@@ -429,17 +462,12 @@ impl Operator {
     }
 }
 
-/// Why a step cannot be done, because the store that it needs is down. Giving up costs nothing, and makes room for a better plan.
-fn lacks_store(step: &Step, map: &RegionMap) -> Option<String> {
-    match step {
-        Step::AddLearner { store, .. } if !map.store(*store).is_some_and(StoreView::may_come_back) => {
-            Some(format!("{store} is down and cannot get a replica"))
-        }
-        Step::TransferLeader { store } if map.store(*store).is_none_or(|store| !store.is_up()) => {
-            Some(format!("{store} is not up and cannot take over leadership"))
-        }
-        _ => None,
-    }
+/// Whether the new peer on `store` can work. A leader of 0.3.0 does not list an unresponsive peer for ten seconds. It refuses to promote
+/// that peer, but would hand over its leadership, and so abort the copy.
+fn has_caught_up(region: &RegionView, map: &RegionMap, store: StoreId) -> bool {
+    let may_be_unlisted = region.news.copying && region.news.catch_up_progress == 0;
+    let is_well = region.news.region.peer_on(store).is_some_and(|peer| region.is_well(map, peer));
+    is_well && !may_be_unlisted && map.store(store).is_some_and(StoreView::is_fresh)
 }
 
 /// Whether the keys after a region belong to no known region.
@@ -449,23 +477,19 @@ fn is_cut(region: &RegionView, map: &RegionMap) -> bool {
 }
 
 /// The store that takes over before or while a replica is copied, because the leader's store is full or slow.
-fn relief(step: &Step, region: &RegionView, map: &RegionMap) -> Option<StoreId> {
+fn relief(region: &RegionView, map: &RegionMap) -> Option<StoreId> {
     let leader = map.store(region.leader_store()).filter(|store| store.full || store.slow.is_some())?;
-    if step.copies() { choose::next_leader(map, region, leader.id) } else { None }
+    choose::next_leader(map, region, leader.id)
 }
 
-/// Whether the voters may change. A quorum of the old voters and a quorum of the new ones must be healthy, every learner that gets a vote
-/// must have caught up, and the region must not come to depend on more stores that may disappear again.
+/// Whether the voters may change. A quorum of the old voters and a quorum of the new ones must be healthy, and the region must not
+/// come to depend on more stores that may disappear again.
 fn check_change(
     region: &RegionView,
     (map, config): (&RegionMap, &Config),
     promote: &[StoreId],
     demote: &[StoreId],
 ) -> Result<(), String> {
-    let ill = |store: &&StoreId| !region.news.region.peer_on(**store).is_some_and(|peer| region.is_well(map, peer));
-    if let Some(store) = promote.iter().find(ill) {
-        return Err(format!("waits for the learner on {store} to catch up"));
-    }
     if region.voters_well(map) < region.quorum() {
         return Err(format!("waits for a quorum of {}'s voters", region.id()));
     }

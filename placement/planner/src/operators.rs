@@ -9,7 +9,7 @@ use braid_proto::id::RegionId;
 use super::Config;
 use super::map::{Goal, RegionMap};
 use super::operator::{Operator, OperatorId, Order, Progress};
-use super::plan::{By, Plan, Priority, receivers};
+use super::plan::{By, Plan, Priority};
 use super::scheduler::Kind;
 
 mod tally;
@@ -139,7 +139,7 @@ impl Operators {
     ///
     /// # Errors
     /// Why not, for administrators.
-    pub fn may_start(&self, plan: &Plan, map: &RegionMap, config: &Config, now_ms: u64) -> Result<(), String> {
+    pub fn may_start(&self, plan: &Plan, map: &RegionMap, config: &Config) -> Result<(), String> {
         let present = self.active.get(&plan.region).map(|present| (present.id, present.plan.priority));
         let merged_into = self.active.values().find(|other| other.plan.with == Some(plan.region));
         if let Some(other) = merged_into {
@@ -148,7 +148,7 @@ impl Operators {
         if let Some((id, priority)) = present.filter(|(_, priority)| *priority >= plan.priority) {
             return Err(format!("{id} is under way on {}, of priority {priority:?}", plan.region));
         }
-        plan.may_start(map, config, now_ms)?;
+        plan.may_start(map, config)?;
         if present.is_some() { Ok(()) } else { self.has_place(plan.priority, config.operators_max) }
     }
 
@@ -183,7 +183,7 @@ impl Operators {
         config: &Config,
         now_ms: u64,
     ) -> Result<OperatorId, String> {
-        self.may_start(&plan, map, config, now_ms)?;
+        self.may_start(&plan, map, config)?;
         let region = map.region(plan.region).ok_or_else(|| format!("there is no region {}", plan.region))?;
         plan.hand_over_directly(region, map);
         let peers = region.peers().len();
@@ -197,17 +197,10 @@ impl Operators {
         self.last_id += 1;
         let id = OperatorId(self.last_id);
         let (goal, with) = (plan.goal.clone(), plan.with);
-        let copy_ms = region.news.bytes.saturating_mul(1_000).checked_div(config.move_bytes_per_second);
         let operator = Operator::new(id, plan, region, now_ms);
         let region = operator.plan.region;
         let replaced = OperatorOutcome::Replaced(format!("{id} is more urgent and took its place"));
         self.end(region, replaced, map, config, now_ms);
-        if let Some(copy_ms) = copy_ms {
-            for receiver in operator.plan.receivers() {
-                let store = map.store_mut(receiver);
-                store.paced_until_ms = store.paced_until_ms.max(now_ms) + copy_ms;
-            }
-        }
         self.active.insert(region, operator);
         map.set_goal(region, Some(goal));
         if let Some(target) = with {
@@ -225,6 +218,10 @@ impl Operators {
             Some(Progress::Order(order)) => return Some(*order),
             Some(Progress::Done) => OperatorOutcome::Done,
             Some(Progress::Failed(why)) => OperatorOutcome::Failed(why),
+            Some(Progress::Cancelled(why)) => {
+                map.failed(region, operator.plan.priority, config.failed_rest_ms, now_ms);
+                OperatorOutcome::Cancelled(why)
+            }
             None => OperatorOutcome::Failed("the region is gone".to_owned()),
         };
         self.end(region, outcome, map, config, now_ms);
@@ -269,6 +266,17 @@ impl Operators {
             map.set_goal(target, None);
         }
         self.tally.count(&operator, &outcome);
+        tracing::info!(
+            operator = %operator.id,
+            %region,
+            by = %operator.plan.by,
+            cause = operator.plan.why,
+            steps = operator.plan.steps.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
+            bytes = operator.bytes * operator.plan.receivers().count().max(operator.plan.promoted().count()) as u64,
+            seconds = now_ms.saturating_sub(operator.started_ms) as f64 / 1_000.0,
+            outcome = outcome.to_string(),
+            "operator ended"
+        );
         if let (OperatorOutcome::Done, By::Admin | By::Scheduler(Kind::Scatter), Some(leader)) =
             (&outcome, operator.plan.by, operator.plan.goal.leader)
         {
@@ -291,20 +299,20 @@ impl Operators {
         true
     }
 
-    /// Tells the stores in the map which moves of data they take part in, and which copies they still have to make.
+    /// Tells the stores in the map which copies they still have to send and to receive.
     fn count_copies(&self, map: &mut RegionMap) {
         for store in map.stores_mut() {
             (store.receiving, store.sending, store.receiving_bytes) = (0, 0, 0);
-            store.moves.clear();
         }
         for operator in self.active.values() {
             let region = map.region(operator.plan.region).filter(|region| !region.has_no_data(map));
-            let Some(bytes) = region.map(|region| region.news.bytes) else { continue };
-            for (id, part) in operator.plan.parts(operator.sender) {
-                map.store_mut(id).moves.push((part, operator.plan.priority));
+            let Some(region) = region else { continue };
+            let (bytes, sender) = (region.news.bytes, region.leader_store());
+            let receivers: Vec<_> = operator.receivers(region, map).collect();
+            if sender.is_valid() && !receivers.is_empty() {
+                map.store_mut(sender).sending += 1;
             }
-            map.store_mut(operator.sender).sending += usize::from(receivers(operator.left()).next().is_some());
-            for id in receivers(operator.left()) {
+            for id in receivers {
                 let store = map.store_mut(id);
                 store.receiving += 1;
                 store.receiving_bytes += bytes;

@@ -10,8 +10,6 @@ pub use super::priority::Priority;
 use super::scheduler::Kind;
 use super::step::{SplitAt, Step};
 
-mod pace;
-
 /// The origin of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum By {
@@ -152,14 +150,23 @@ impl Plan {
 
     /// Stores that get a copy of the region.
     pub fn receivers(&self) -> impl Iterator<Item = StoreId> + '_ {
-        receivers(&self.steps)
+        self.steps.iter().filter_map(|step| match step {
+            Step::AddLearner { store, .. } => Some(*store),
+            _ => None,
+        })
+    }
+
+    /// Stores whose peers get a vote.
+    pub fn promoted(&self) -> impl Iterator<Item = StoreId> + '_ {
+        let is_promoted = |id: &StoreId| self.steps.iter().any(|step| step.changes_voters() && step.brings(*id));
+        self.goal.stores.iter().copied().filter(is_promoted)
     }
 
     /// Whether it could start now: the region has not changed since the plan was made, and the limits allow it.
     ///
     /// # Errors
     /// Why not, for administrators.
-    pub fn may_start(&self, map: &RegionMap, config: &super::Config, now_ms: u64) -> Result<(), String> {
+    pub fn may_start(&self, map: &RegionMap, config: &super::Config) -> Result<(), String> {
         let region = map.region(self.region).ok_or_else(|| format!("there is no region {}", self.region))?;
         let epoch = region.news.region.region_epoch();
         if epoch != self.epoch {
@@ -174,10 +181,12 @@ impl Plan {
                 return Err(format!("an operator is under way on {}", target.id()));
             }
         }
-        if self.steps.iter().any(|step| matches!(step, Step::ChangePeers { .. })) {
+        if self.steps.iter().any(Step::changes_voters) {
             config.namesakes.may_vote(region, &self.goal.stores)?;
         }
-        if !self.receivers().any(|_| true) || region.has_no_data(map) {
+        // A move that is resumed has passed the limits before.
+        let is_resumed = map.interrupted.contains_key(&self.region);
+        if !self.receivers().any(|_| true) || region.has_no_data(map) || is_resumed {
             return Ok(());
         }
         let urgent = self.priority >= Priority::Repair;
@@ -205,21 +214,7 @@ impl Plan {
                     counted(store.receiving, "replica", "replicas")
                 ));
             }
-            if !urgent && store.paced_until_ms > now_ms {
-                let seconds = (store.paced_until_ms - now_ms).div_ceil(1_000);
-                return Err(format!(
-                    "{id} has received as much as it may (move-bytes-per-second), and takes more in {seconds} s"
-                ));
-            }
         }
-        self.has_places(region.leader_store(), map, config)
+        Ok(())
     }
-}
-
-/// Stores that get a copy of the region from these steps.
-pub fn receivers(steps: &[Step]) -> impl Iterator<Item = StoreId> + '_ {
-    steps.iter().filter_map(|step| match step {
-        Step::AddLearner { store, .. } => Some(*store),
-        _ => None,
-    })
 }

@@ -7,6 +7,8 @@
 //! A new replica waits for a store that labels prefer only while that has just fallen silent. It does not wait for one that is down or
 //! full, because a copy in a worse place is safer than none.
 //!
+//! Copies are not wasted: a learner is the first choice for a missing replica, and the finished copy of a failed move is kept.
+//!
 //! The store of a server that is about to be promoted gets a learner of every region, so that no majority depends on it before.
 
 use std::collections::BTreeSet;
@@ -169,12 +171,13 @@ fn plan(pass: &Pass, region: &RegionView) -> Result<(Plan, String), String> {
     }
     let (lost, mut staying): (Vec<StoreId>, Vec<StoreId>) =
         region.voter_stores().into_iter().partition(|store| is_lost(pass, region, *store));
+    // After a second failure, the learner itself may be the cause.
+    if staying.len() == config.replicas && region.rest.failures() == 1 {
+        let is_new = |id: &StoreId| Some(*id) == newest(region) && !config.namesakes.stand_ins.contains_key(id);
+        staying.extend(usable_learners(pass, region).find(is_new));
+    }
     if staying.len() > config.replicas {
-        while staying.len() > config.replicas {
-            let surplus = surplus(pass, region, &staying);
-            staying.retain(|store| *store != surplus);
-        }
-        return towards(region, &staying, format!("more than {} replicas", config.replicas));
+        return shrink(pass, region, staying);
     }
     let mut none = None;
     while staying.len() < config.replicas {
@@ -219,11 +222,46 @@ fn plan(pass: &Pass, region: &RegionView) -> Result<(Plan, String), String> {
     towards(region, &with_lost(&staying), why)
 }
 
+/// Plans to keep only the best of the replicas on `stores`.
+fn shrink(pass: &Pass, region: &RegionView, mut stores: Vec<StoreId>) -> Result<(Plan, String), String> {
+    let replicas = pass.config.replicas;
+    let copied = newest(region).filter(|_| stores.len() == replicas + 1);
+    while stores.len() > replicas {
+        let surplus = surplus(pass, region, &stores, copied);
+        stores.retain(|store| *store != surplus);
+    }
+    let drops_healthy = region.stores().any(|id| !stores.contains(&id) && region.can_lead(pass.map, id));
+    // Within `LAGS_MS` it has caught up, or is the one to go.
+    match stores.iter().find(|id| drops_healthy && !is_well(pass, region, **id)) {
+        Some(id) => Err(format!("{} keeps its extra voter until the peer on {id} has caught up", region.id())),
+        None => towards(region, &stores, format!("more than {replicas} replicas")),
+    }
+}
+
+fn is_well(pass: &Pass, region: &RegionView, store: StoreId) -> bool {
+    region.news.region.peer_on(store).is_some_and(|peer| region.is_well(pass.map, peer))
+}
+
+/// The store of the peer that was added last.
+fn newest(region: &RegionView) -> Option<StoreId> {
+    region.peers().iter().max_by_key(|peer| peer.id).map(|peer| StoreId(peer.store_id))
+}
+
+/// The stores of learners that have caught up, or are catching up without a failure so far.
+fn usable_learners(pass: &Pass, region: &RegionView) -> impl Iterator<Item = StoreId> {
+    let learners = region.peers().iter().filter(|peer| peer.learner && region.responds(pass.map, peer));
+    let working = learners.filter(|peer| region.rest.failures() == 0 || region.is_well(pass.map, peer));
+    let stores = working.filter_map(|peer| pass.map.store(StoreId(peer.store_id)));
+    stores.filter(|store| choose::accepts(store, 0, pass.config).is_ok()).map(|store| store.id)
+}
+
 /// The store for one more replica. One that may disappear again is chosen only if enough voters are on other stores, or if no other store
 /// takes the replica.
 fn target(pass: &Pass, region: &RegionView, staying: &[StoreId]) -> Result<StoreId, String> {
     let (map, config) = (pass.map, pass.config);
-    let best = choose::target(map, config, region, staying)?;
+    let other = choose::target(map, config, region, staying);
+    let candidates = usable_learners(pass, region).filter(|id| !staying.contains(id)).chain(other.clone());
+    let best = candidates.min_by_key(|id| map.crowding_added(staying, *id)).map_or(other, Ok)?;
     let may_return =
         |store: &StoreView| !store.is_fresh() && store.may_come_back() && !config.gives_up(store, pass.now_ms);
     choose::check_place(map, config, region, staying, best, may_return)?;
@@ -250,8 +288,8 @@ fn towards(region: &RegionView, stores: &[StoreId], why: String) -> Result<(Plan
 }
 
 /// The voter that can best be spared. The criteria, in this order: it is unhealthy, its store may disappear again, its store is being
-/// drained, it is close to other voters, it has not caught up, it does not lead, its store is full.
-fn surplus(pass: &Pass, region: &RegionView, voters: &[StoreId]) -> StoreId {
+/// drained, it is close to other voters, it has not caught up, it was not just `copied`, it does not lead, its store is full.
+fn surplus(pass: &Pass, region: &RegionView, voters: &[StoreId], copied: Option<StoreId>) -> StoreId {
     let map = pass.map;
     let missed = |id: &&StoreId| {
         let rest: Vec<StoreId> = voters.iter().filter(|other| other != id).copied().collect();
@@ -261,10 +299,10 @@ fn surplus(pass: &Pass, region: &RegionView, voters: &[StoreId]) -> StoreId {
         let well = store.is_some_and(StoreView::is_up) && keeps_up;
         let lasts = !pass.config.namesakes.stand_ins.contains_key(id);
         let stays = store.is_some_and(|store| !store.draining);
-        let caught_up = region.can_lead(map, **id);
+        let (caught_up, is_new) = (is_well(pass, region, **id), copied == Some(**id));
         let emptier = store.map_or(u64::MAX, |store| u64::MAX - store.fill() as u64);
         let leads = region.leader_store() == **id;
-        (well, lasts, stays, u64::MAX - map.crowding_added(&rest, **id), caught_up, leads, emptier, **id)
+        (well, lasts, stays, u64::MAX - map.crowding_added(&rest, **id), caught_up, is_new, leads, emptier, **id)
     };
     *voters.iter().min_by_key(missed).expect("a region with too many voters has some")
 }

@@ -2,8 +2,10 @@
 //!
 //! A replica moves only if afterwards the source is still at least as full as the target. So every move reduces the sum of squares over all
 //! stores, and balancing comes to an end. A store that lacks leaders gets leaders with their replicas, and any other gets followers. Of
-//! these, regions that prefer it by the ring go first. Hot regions are left to the hot scheduler, so that the two do not move the same
-//! region back and forth. No replica moves to a slow store. A large cluster finds its moves in another way (`between_teams`).
+//! these, regions that prefer it by the ring go first. Hot regions go last, and not at all while the hot scheduler copies replicas, so
+//! that the two do not move the same region back and forth. No replica moves to a slow store.
+//!
+//! A large cluster finds its moves in another way (`between_teams`).
 
 use std::collections::BTreeMap;
 
@@ -69,7 +71,8 @@ fn plan<'a>(pass: &Pass<'a>, regions: &[&'a RegionView], source: &StoreView, tar
     let fitting = regions.iter().copied().filter(|region| bar(pass, region, source, target).is_none());
     let region = fitting.max_by_key(|region| {
         let rank = |store| map.preference().rank(region.id(), store) as i64;
-        (leads(region) == passes_leader, rank(source.id) - rank(target.id), region.news.bytes)
+        let is_cool = !load::owns(map, pass.config, region);
+        (is_cool, leads(region) == passes_leader, rank(source.id) - rank(target.id), region.news.bytes)
     })?;
     if leads(region) && !passes_leader && pass.config.replicas > 1 && !source.replicas.is_disjoint(&map.index().moving)
     {
@@ -166,7 +169,7 @@ fn movable<'a>(pass: &Pass<'a>, source: &'a StoreView) -> impl Iterator<Item = &
 pub(super) fn is_movable(pass: &Pass, region: &RegionView) -> bool {
     pass.is_free(region)
         && region.ailment(pass.map, pass.config.replicas).is_none()
-        && !load::owns(pass.map, pass.config, region)
+        && !(pass.map.balance.copies && load::owns(pass.map, pass.config, region))
 }
 
 /// Whether a move would bring the region's replicas closer together.

@@ -1,12 +1,14 @@
 //! Scatter: an administrator wants some regions, for example those with one prefix, spread over all stores at once.
 //!
-//! A request is planned region by region. Each region goes to the stores that have the fewest peers and leaders of this group so far, but
-//! labels and teams come first. The first regions are planned when the request is made, the others in later rounds. Each becomes one operator, and
+//! A request is planned region by region. Each region goes to the stores that have the fewest peers and leaders of the group's other
+//! regions, but labels and teams come first. So a group that is already even stays where it is.
+//!
+//! The first regions are planned when the request is made, the others in later rounds. Each becomes one operator, and
 //! its goal is removed when that has started. A round checks only a part of the goals, and the next round the next part. So its duration
 //! does not grow with the request, which matters because heartbeats wait meanwhile. If the number of replicas changes, all goals are planned
 //! again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::text::counted;
@@ -53,16 +55,16 @@ impl Wishes {
     }
 
     /// Gives up all goals if they are for another number of replicas.
-    fn plan_again(&mut self, config: &Config) {
+    fn plan_again(&mut self, map: &RegionMap, config: &Config) {
         if self.spread.replicas != config.replicas {
             self.open.extend(std::mem::take(&mut self.goals).into_keys());
-            self.spread = Spread { replicas: config.replicas, ..Spread::default() };
+            self.spread = Spread::of(map, config, &self.open);
         }
     }
 
     /// Plans the goals of the next regions. Returns those regions.
     fn work_out(&mut self, map: &RegionMap, config: &Config) -> Vec<RegionId> {
-        self.plan_again(config);
+        self.plan_again(map, config);
         // Wait for more stores: there are too few for a goal.
         if map.in_service().count() < self.spread.replicas {
             return Vec::new();
@@ -91,9 +93,24 @@ fn is_open(map: &RegionMap, id: RegionId, goal: &Goal) -> bool {
 }
 
 impl Spread {
+    /// Counts the regions of a group where they are.
+    fn of(map: &RegionMap, config: &Config, group: &VecDeque<RegionId>) -> Self {
+        let mut spread = Self { replicas: config.replicas, ..Self::default() };
+        group.iter().filter_map(|id| map.region(*id)).for_each(|region| spread.count(region, 1));
+        spread
+    }
+
+    fn count(&mut self, region: &RegionView, change: isize) {
+        // A region may have moved since it was counted.
+        let add = |count: &mut usize| *count = count.saturating_add_signed(change);
+        region.voter_stores().into_iter().for_each(|store| add(self.peers.entry(store).or_default()));
+        add(self.leaders.entry(region.leader_store()).or_default());
+    }
+
     /// Chooses where `region` goes, and counts it there from now on. There must be enough stores. Those without space for the region come
     /// last.
     fn goal(&mut self, map: &RegionMap, config: &Config, region: &RegionView) -> Goal {
+        self.count(region, -1);
         let ranks: BTreeMap<StoreId, usize> = map.preference().order(region.id()).zip(0..).collect();
         let mut chosen: Vec<StoreId> = Vec::new();
         while chosen.len() < self.replicas {
@@ -149,13 +166,13 @@ pub fn wish(map: &mut RegionMap, config: &Config, regions: &[RegionId]) -> Resul
         return Err(format!("there is no region {id}"));
     }
     let mut wishes = std::mem::take(&mut map.wishes);
-    wishes.plan_again(config);
+    wishes.plan_again(map, config);
     let named: BTreeSet<RegionId> = regions.iter().copied().collect();
     wishes.goals.retain(|id, _| !named.contains(id));
     wishes.open.retain(|id| !named.contains(id));
     // Regions of earlier requests that are not planned yet join this group, and come last.
-    wishes.spread = Spread { replicas: config.replicas, ..Spread::default() };
     regions.iter().rev().for_each(|id| wishes.open.push_front(*id));
+    wishes.spread = Spread::of(map, config, &wishes.open);
     let first = wishes.work_out(map, config);
     let (first, later) = (&first[..first.len().min(regions.len())], regions.len().saturating_sub(first.len()));
     let moving: Vec<RegionId> = first.iter().filter(|id| wishes.goals.contains_key(*id)).copied().collect();

@@ -191,7 +191,7 @@ impl<'a> Pass<'a> {
     /// Sets the origin and reason of a plan. Fails with a reason if the plan could not start now.
     pub fn ready(&self, plan: Plan, why: String) -> Result<Plan, String> {
         let plan = plan.because(By::Scheduler(self.kind), self.kind.priority(), why);
-        plan.may_start(self.map, self.config, self.now_ms)?;
+        plan.may_start(self.map, self.config)?;
         Ok(plan)
     }
 }

@@ -253,7 +253,7 @@ pub const TABLE: &[Setting] = &[
     ),
     setting!(
         "move-bytes-per-second",
-        "bytes of moved replicas that a store receives per second, on average; 0: no limit",
+        "bytes of replicas that each store may send per second, and receive, also for repairs; 0: no limit",
         move_bytes_per_second as bytes, 0 to BYTES_MAX
     ),
     setting!(
@@ -275,15 +275,19 @@ pub const TABLE: &[Setting] = &[
     setting!("replicas", "voters of each region", replicas as number, 1 to REPLICAS_MAX),
     setting!(
         "snapshot-seconds-max",
-        "how long a new peer may take to catch up, in addition to the time for copying its bytes",
+        "how long a move may wait for a peer that makes no progress, plus a second for each MiB of the region",
         snapshot_ms_max as seconds, 0 to TIME_MS_MAX
     ),
     setting!(
         "snapshots-receiving-max",
-        "peers that one store may receive at a time",
+        "copies to one store that may be running or queued; one of several is reserved for repairs",
         snapshots_receiving_max as number, 1 to OPERATORS_MAX
     ),
-    setting!("snapshots-sending-max", "peers that one store may send at a time", snapshots_sending_max as number, 1 to OPERATORS_MAX),
+    setting!(
+        "snapshots-sending-max",
+        "copies from one store that may be running or queued",
+        snapshots_sending_max as number, 1 to OPERATORS_MAX
+    ),
     setting!(
         "space-reserve",
         "share of a store's capacity that must stay free when replicas move to it; below half of it, replicas move away",
@@ -297,7 +301,11 @@ pub const TABLE: &[Setting] = &[
         "per cent of its CPU or disk from which a store's busy regions are split and spread over all stores; 0: never",
         spread_percent as number, 0 to 95
     ),
-    setting!("step-seconds-max", "time limit for a step of an operator that copies nothing", step_ms_max as seconds, 0 to TIME_MS_MAX),
+    setting!(
+        "step-seconds-max",
+        "how long a step of an operator may make no progress, unless a move waits for a peer",
+        step_ms_max as seconds, 0 to TIME_MS_MAX
+    ),
     setting!(
         "store-down-seconds-max",
         "how long a store may be silent before its replicas are rebuilt elsewhere",

@@ -95,6 +95,11 @@ impl Step {
         matches!(self, Self::AddLearner { .. })
     }
 
+    /// Whether it promotes or demotes peers.
+    pub fn changes_voters(&self) -> bool {
+        matches!(self, Self::ChangePeers { .. })
+    }
+
     /// Whether it adds a peer on `store`, or gives a vote to one there.
     pub fn brings(&self, store: StoreId) -> bool {
         match self {

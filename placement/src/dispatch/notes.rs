@@ -28,7 +28,7 @@ impl Dispatch {
 
     /// The change after which `kept` has the notes that hold now; `None` if it has them.
     fn unsaved_notes(&self, kept: &Scheduling) -> Option<SetScheduling> {
-        let wanted = self.ready.then(|| notes::write(self.planner.map()))?;
+        let wanted = self.ready.then(|| notes::write(&self.planner))?;
         let pause: Vec<String> = wanted.difference(&kept.paused).cloned().collect();
         let resume: Vec<String> = stored(kept).filter(|note| !wanted.contains(*note)).cloned().collect();
         (!pause.is_empty() || !resume.is_empty()).then(|| SetScheduling { pause, resume, ..SetScheduling::default() })

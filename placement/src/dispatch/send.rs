@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_planner::{Answer, OperatorOutcome, Order, SplitAt, Step};
+use braid_planner::{Answer, Order, SplitAt, Step};
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::split_region_request::By as SplitBy;
@@ -37,8 +37,6 @@ fn say(dispatch: &Dispatch, order: &Order) {
     let operators = dispatch.planner().operators();
     if let Some(under_way) = operators.on(region).filter(|other| other.id == operator) {
         tracing::debug!(%operator, %region, %step, said = under_way.waits_for(), "an order was answered");
-    } else if let Some(OperatorOutcome::Failed(why)) = operators.ended(operator).map(|ended| &ended.outcome) {
-        tracing::info!(%operator, %region, %step, why, "an order was refused");
     }
 }
 

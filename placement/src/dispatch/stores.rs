@@ -24,6 +24,7 @@ impl Dispatch {
             self.sync_store(record, presence, shall_hold_nothing, now);
         });
         self.planner.map_mut().weigh();
+        self.planner.map_mut().set_thin_load(|id| presence.stats(id));
     }
 
     fn sync_names(&mut self, state: &State, presence: &Presence, now: Instant) {

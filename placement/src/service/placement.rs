@@ -332,6 +332,7 @@ impl PlacementService {
         super::admin::recovery::hear(&self.shared, &mut memory, &mut beat, answer);
         answer.gone = memory.dispatch.hear(beat);
         answer.doubted = memory.dispatch.doubted();
+        answer.move_bytes_per_second = memory.dispatch.move_rate();
         if memory.dispatch.has_orders() {
             self.shared.work.notify_one();
         }

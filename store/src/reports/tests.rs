@@ -52,6 +52,11 @@ async fn busy_regions_are_reported_and_idle_ones_are_not_looked_at() {
     assert!(busy.ops_per_second >= OPS_LEAST && busy.written_per_second >= 1_024, "{busy:?}");
     assert!(reports.is_used() && reports.checked() <= turn + 1);
     assert_eq!(gather(&mut reports, &scene, true).len(), REGIONS as usize, "everything is reported if placement asks");
+    assert_eq!(reports.thin_load().ops(), 0, "nothing is counted twice");
+    futures::future::join_all((100..300).map(|region| scene.put(region, "thin", 10))).await;
+    let news = gather(&mut reports, &scene, false);
+    assert!(news.iter().all(|report| report.leader_peer == 1_007 || report.ops_per_second == 0));
+    assert!(reports.thin_load().ops() > 0 && reports.thin_load().bytes() > 0);
     scene.close().await;
 }
 

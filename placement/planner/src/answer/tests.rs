@@ -144,4 +144,11 @@ fn who_does_not_take_over_is_asked_again_only_for_an_administrator() {
     let order = planner.start(plan, 6_000).unwrap().1.expect("ordered");
     planner.answered(&order, lags(), 6_100);
     assert_eq!((planner.operators().active().len(), known(&planner).is_free(Priority::Balance, 6_100)), (0, false));
+    assert_eq!(last_end(&planner), "cancelled: the target lags", "its store may be restarting");
+    for outcome in ["cancelled: the target lags", "failed: the target lags"] {
+        let plan = transfer(&planner).because(By::Scheduler(Kind::Leaders), Priority::Balance, String::new());
+        let order = planner.start(plan, 7_000).unwrap().1.expect("ordered");
+        planner.answered(&order, lags(), 7_000);
+        assert_eq!(last_end(&planner), outcome);
+    }
 }

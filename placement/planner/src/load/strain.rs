@@ -19,6 +19,8 @@ const LASTS_MS: u64 = 5_000;
 const LINGERS_MS: u64 = 20_000;
 /// How long spreading and gathering go on after their load has ended, so that bursts do not move leaders back and forth.
 pub const MEMORY_MS: u64 = 10 * 60_000;
+/// How long replicas are still copied for their load after all stores have become calm.
+const COPIES_LINGER_MS: u64 = 60_000;
 /// Usages that are this many per cent apart differ clearly.
 const CLEARLY: f64 = 20.0;
 /// If every store has every region, more regions make all writes dearer. That is worth it only at this usage, for this long, and if another
@@ -65,13 +67,13 @@ pub fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
     let (limit, is_wide) = (f64::from(config.spread_percent), map.is_wide(config.replicas));
     let helpers = map.leading().filter(|store| store.pace.machine_percent < MACHINE_PERCENT_MAX);
     let coolest = helpers.map(|store| store.strain.usage.max(store.strain.lasting)).fold(f64::INFINITY, f64::min);
-    let all = Load { ops: map.index().ops, written: map.index().written };
+    let all = map.load();
     let is_calm = |store: &StoreView, usage: f64| match is_wide {
         true => usage < limit / 2.0,
         // It could lead everything.
-        false => usage * ((all.leader_work() + all.replica_work()) as f64) < GATHER_PERCENT * store.held.work as f64,
+        false => usage * ((all.leader_work() + all.replica_work()) as f64) < GATHER_PERCENT * store.work() as f64,
     };
-    let working = || map.in_service().filter(|store| store.held.work > 0);
+    let working = || map.in_service().filter(|store| store.work() > 0);
     let usual = working().map(|store| store.strain.lasting).sum::<f64>() / working().count().max(1) as f64;
     let (mut balance, is_moving) = (map.balance, !map.index().moving.is_empty());
     let since = |since_ms: Option<u64>, holds: bool| holds.then(|| since_ms.unwrap_or(now_ms));
@@ -81,7 +83,7 @@ pub fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
         strain.usage = strain.usage.midpoint(f64::from(usage(store, config)));
         strain.lasting += (strain.usage - strain.lasting) / LASTING_TICKS;
         let is_loaded =
-            store.is_up() && (store.held.work >= work_min(config) || store.held.written >= config.hot_bytes_min);
+            store.is_up() && (store.work() >= work_min(config) || store.load().written >= config.hot_bytes_min);
         // Both are followed at all times, so that a busy store is relieved as soon as another one joins.
         strain.high_since_ms = since(strain.high_since_ms, is_loaded && limit > 0.0 && strain.usage >= limit);
         let is_saturated = store.is_up() && !store.leaders.is_empty() && strain.usage >= SATURATED_PERCENT;
@@ -105,6 +107,8 @@ pub fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
     }
     balance.spreads_until_ms =
         balance.spreads_until_ms.filter(|until_ms| now_ms < *until_ms && (limit > 0.0 || !is_wide));
+    let was_busy_lately = |until_ms: u64| now_ms + MEMORY_MS < until_ms + COPIES_LINGER_MS;
+    balance.copies = is_wide && balance.spreads_until_ms.is_some_and(was_busy_lately);
     match balance.spreads() {
         true => map.sample_shares(now_ms),
         false => map.forget_shares(),
@@ -113,7 +117,7 @@ pub fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
         balance.moved_ms = now_ms;
     }
     balance.mean_work = mean_work(map.in_service());
-    if map.index().ops >= config.gather_ops {
+    if all.ops >= config.gather_ops {
         balance.loaded_until_ms = now_ms + MEMORY_MS;
     }
     let pays = config.gather_ops > 0 && (is_small(map) || now_ms < balance.loaded_until_ms);
@@ -136,7 +140,7 @@ pub(super) fn is_small(map: &RegionMap) -> bool {
 
 fn usage(store: &StoreView, config: &Config) -> u32 {
     let disk = store.pace.sync_ms.min(SATURATED_SYNC_MS) * 100 / SATURATED_SYNC_MS;
-    store.pace.busy_percent.max(if store.held.written >= config.hot_bytes_min { disk } else { 0 })
+    store.pace.busy_percent.max(if store.load().written >= config.hot_bytes_min { disk } else { 0 })
 }
 
 /// A busy store with less work than this is busy for another reason.

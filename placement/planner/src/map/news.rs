@@ -57,8 +57,10 @@ pub struct RegionNews {
     pub uncounted: bool,
     /// Peers that do not respond.
     pub down: Vec<PeerId>,
-    /// Peers that respond but have not caught up.
+    /// Peers that have not caught up.
     pub catching_up: Vec<PeerId>,
+    /// Changes whenever one of them makes progress. Always 0 from leaders of 0.3.0.
+    pub catch_up_progress: u64,
     /// Peers that need a raft snapshot, and why the last one failed.
     pub failed_snapshots: Vec<(PeerId, String)>,
     /// Its leader is making or sending a raft snapshot.
@@ -84,6 +86,7 @@ impl RegionNews {
             uncounted: report.is_uncounted,
             down: peers(report.down_peers),
             catching_up: peers(report.catching_up),
+            catch_up_progress: report.catch_up_progress,
             failed_snapshots: report.failed_snapshots.into_iter().map(|one| (PeerId(one.peer_id), one.why)).collect(),
             copying: report.is_copying,
             joint: region.is_joint(),
@@ -105,6 +108,7 @@ impl RegionNews {
             approximate_keys: self.keys,
             down_peers: ids(&self.down),
             catching_up: ids(&self.catching_up),
+            catch_up_progress: self.catch_up_progress,
             failed_snapshots: failed.map(|(peer, why)| FailedSnapshot { peer_id: peer.0, why: why.clone() }).collect(),
             ops_per_second: self.load.ops,
             written_per_second: self.load.written,

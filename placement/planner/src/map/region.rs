@@ -34,7 +34,7 @@ pub struct RegionView {
     pub source: Source,
     /// Peers that do not respond, and since when.
     pub down_since: Vec<(PeerId, u64)>,
-    /// Peers that respond but have not caught up, and since when.
+    /// Peers that have not caught up, and since when.
     pub lagging_since: Vec<(PeerId, u64)>,
     /// Since when it is frozen, to be merged; `None`: it is not.
     pub frozen_since_ms: Option<u64>,
@@ -250,7 +250,7 @@ impl RegionView {
         if let Some(left) = self.rest.left(priority, now_ms) {
             let (seconds, failures) = (left.div_ceil(1_000), self.rest.failures());
             return Some(format!(
-                "{id} rests for {seconds} s, because {failures} operators on it have failed: `braid admin operator list \
+                "{id} rests for {seconds} s, because {failures} operators on it did not succeed: `braid admin operator list \
                  --ended` says how"
             ));
         }
@@ -265,7 +265,7 @@ impl RegionView {
         let (id, voters) = (self.id(), self.voters().count());
         let ill = self.peers().iter().find(|peer| !self.is_well(map, peer)).map(|peer| {
             let (what, store) = (if peer.learner { "learner" } else { "replica" }, StoreId(peer.store_id));
-            let how = match self.news.catching_up.contains(&PeerId(peer.id)) {
+            let how = match self.responds(map, peer) {
                 true => "has not caught up",
                 false => "does not answer",
             };

@@ -7,9 +7,8 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{StorePace, StoreStats};
 
-use super::{RegionMap, Trend};
-use crate::condition::{Aversion, Part, Slowness, Strain};
-use crate::priority::Priority;
+use super::{Load, RegionMap, Trend};
+use crate::condition::{Aversion, Slowness, Strain};
 
 /// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
 const FRESH_MS: u64 = 2_500;
@@ -121,10 +120,8 @@ pub struct StoreView {
     pub receiving_bytes: u64,
     /// Operators that copy a peer from this store.
     pub sending: usize,
-    /// Its parts in moves that have not ended, even if their copies have.
-    pub(crate) moves: Vec<(Part, Priority)>,
-    /// When the bytes recently moved to this store would have arrived at the allowed rate.
-    pub paced_until_ms: u64,
+    /// Its load from regions that have too little to report it, which the sums lack.
+    pub(super) thin: Load,
     /// One value for each location label. Two stores have the same value if they agree in this label and all before it.
     pub(super) location: Vec<u64>,
 }
@@ -164,8 +161,7 @@ impl StoreView {
             receiving: 0,
             receiving_bytes: 0,
             sending: 0,
-            moves: Vec::new(),
-            paced_until_ms: 0,
+            thin: Load::default(),
             location: Vec::new(),
         }
     }
@@ -229,6 +225,16 @@ impl StoreView {
         self.weight == 1.0
     }
 
+    /// The operations of all regions that it leads, and the bytes written to all its replicas.
+    pub fn load(&self) -> Load {
+        Load { ops: self.held.ops + self.thin.ops, written: self.held.written + self.thin.written }
+    }
+
+    /// The work of all its leaders and replicas.
+    pub fn work(&self) -> u64 {
+        self.held.work + self.thin.leader_work() + self.thin.replica_work()
+    }
+
     /// Planned bytes per unit of data weight.
     pub fn fill(&self) -> f64 {
         self.planned.bytes as f64 / self.data_weight
@@ -290,6 +296,25 @@ impl RegionMap {
     /// The same for all stores, including those that only regions name.
     pub(crate) fn stores_mut(&mut self) -> impl Iterator<Item = &mut StoreView> {
         self.stores.values_mut()
+    }
+
+    /// The load of the whole cluster.
+    pub fn load(&self) -> Load {
+        Load { ops: self.index.ops + self.thin.ops, written: self.index.written + self.thin.written }
+    }
+
+    /// Takes the load that stores report only as a sum. Only leaders count it, so its writes are assumed to be even over all regions.
+    pub fn set_thin_load(&mut self, stats: impl Fn(StoreId) -> Option<StoreStats>) {
+        self.thin = Load::default();
+        for store in self.stores.values_mut() {
+            let stats = stats(store.id).filter(|_| store.is_up()).unwrap_or_default();
+            store.thin.ops = stats.thin_ops_per_second;
+            self.thin.ops += stats.thin_ops_per_second;
+            self.thin.written += stats.thin_written_per_second;
+        }
+        for store in self.stores.values_mut() {
+            store.thin.written = self.thin.written * store.held.replicas / self.regions.len().max(1) as u64;
+        }
     }
 
     /// Updates whether a store is full, whether its replicas are set aside, and what it can send, according to its own report.

@@ -58,6 +58,7 @@ fn ordered(progress: &Progress) -> String {
         Progress::Wait(_) => "wait".to_owned(),
         Progress::Done => "done".to_owned(),
         Progress::Failed(why) => format!("failed: {why}"),
+        Progress::Cancelled(why) => format!("cancelled: {why}"),
     }
 }
 
@@ -108,7 +109,7 @@ fn schedule_gives_up_when_somebody_else_changes_the_region_or_time_is_over() {
     let mut bench = Bench::new();
     bench.check(0);
     let late = bench.config.snapshot_ms_max + 10_000;
-    assert!(ordered(&bench.check(late)).starts_with("failed: not done in 60"), "{:?}", bench.check(late));
+    assert!(ordered(&bench.check(late)).starts_with("failed: no progress for 60"), "{:?}", bench.check(late));
     assert!(!bench.operator.only_merges_into(RegionId(9)));
 }
 
@@ -128,10 +129,59 @@ fn a_copy_takes_as_long_as_its_leader_works_on_it() {
     let late_ms = 5 * HOUR_MS + Config::default().snapshot_ms_max + 10_000;
     let mut stalled = copying();
     assert_eq!(ordered(&stalled.report(report(false), 5 * HOUR_MS + 60_000)), "wait");
-    assert!(ordered(&stalled.check(late_ms)).starts_with("failed: not done in"));
+    assert!(ordered(&stalled.check(late_ms)).starts_with("failed: no progress for"));
     let mut silent = copying();
     silent.map.store_mut(StoreId(1)).state = crate::StoreState::Down { since_ms: 5 * HOUR_MS };
-    assert!(ordered(&silent.check(late_ms)).starts_with("failed: not done in"), "its last report proves nothing");
+    assert!(ordered(&silent.check(late_ms)).starts_with("failed: no progress for"), "its last report proves nothing");
+}
+
+/// The region with its new peer, which is catching up.
+fn catching_up(is_learner: bool, catch_up_progress: u64) -> RegionNews {
+    let peers = [peer(1, false), peer(2, false), peer(3, false), peer(4, is_learner)];
+    RegionNews { catching_up: vec![PeerId(14)], catch_up_progress, ..news(if is_learner { 2 } else { 4 }, &peers, 1) }
+}
+
+#[test]
+fn every_step_of_a_move_waits_while_its_peer_makes_progress() {
+    let mut bench = Bench::with(|region, map| {
+        let mut plan = Plan::replace(region, StoreId(1), StoreId(4), Some(StoreId(4))).unwrap();
+        plan.hand_over_directly(region, map);
+        plan
+    });
+    let mut now_ms = 0;
+    for (at, is_learner) in [(0, true), (1, true), (2, false)] {
+        for _ in 0..10 {
+            now_ms += 300_000;
+            assert!(!matches!(bench.check(now_ms - 1), Progress::Failed(_)));
+            assert_eq!(ordered(&bench.report(catching_up(is_learner, now_ms), now_ms)), "wait");
+        }
+        assert_eq!(bench.operator.at, at);
+        bench.report(RegionNews { catching_up: Vec::new(), ..catching_up(is_learner, now_ms) }, now_ms);
+        bench.report(catching_up(is_learner, now_ms), now_ms);
+    }
+    assert!(ordered(&bench.check(now_ms + 700_000)).starts_with("failed: no progress for 604 s: transfer leader"));
+}
+
+#[test]
+fn a_copy_that_fails_again_and_again_is_no_progress() {
+    let mut bench = Bench::new();
+    let failed_snapshots = vec![(PeerId(14), "the disk is full".to_owned())];
+    let fails = (1..=20).any(|minute| {
+        let news = RegionNews { failed_snapshots: failed_snapshots.clone(), ..catching_up(true, minute) };
+        bench.check(minute * 60_000);
+        matches!(bench.report(news, minute * 60_000), Progress::Failed(_))
+    });
+    assert!(fails);
+}
+
+#[test]
+fn a_learner_that_an_older_leader_does_not_list_has_not_caught_up() {
+    let unlisted = |copying| RegionNews { catching_up: Vec::new(), copying, ..catching_up(true, 0) };
+    let mut bench = Bench::new();
+    assert_eq!(ordered(&bench.report(unlisted(true), 0)), "wait");
+    bench.map.store_mut(StoreId(4)).silent_ms = 3_000;
+    assert_eq!(ordered(&bench.report(unlisted(false), 0)), "wait");
+    assert_eq!(bench.operator.at, 0);
 }
 
 #[test]

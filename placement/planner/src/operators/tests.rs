@@ -85,7 +85,7 @@ fn schedule_gives_out_no_id_that_may_be_in_use() {
 #[test]
 fn schedule_limits_copies_to_and_from_a_store_and_keeps_one_place_for_repair() {
     let (mut map, mut config, mut operators) = (map(12), Config::default(), Operators::default());
-    (config.snapshots_receiving_max, config.snapshots_sending_max, config.move_bytes_per_second) = (2, 4, 0);
+    (config.snapshots_receiving_max, config.snapshots_sending_max) = (2, 4);
     operators.feed_ids(1_000, IDS_AT_HAND);
     let mut start = |region, to, priority| {
         let plan = moving(&map, region, to, priority);
@@ -144,26 +144,13 @@ fn a_region_that_may_have_been_filled_is_paced() {
         operators.start(moving(&map, 1, 4, Priority::Balance), &mut map, &config, 0).unwrap();
         meanwhile(&mut map);
         operators.drive_all(&mut map, &config, 1_000);
-        operators.may_start(&moving(&map, 2, 5, Priority::Balance), &map, &config, 1_000).err().unwrap_or_default()
+        operators.may_start(&moving(&map, 2, 5, Priority::Balance), &map, &config).err().unwrap_or_default()
     };
     let sends = "s1 sends 1 replica, as many as it may (snapshots-sending-max)";
     assert_eq!(waits(&|_| {}), "");
     assert_eq!(waits(&|map| (1..=2).for_each(|id| report(map, id, 1, 0))), sends);
     assert_eq!(waits(&|map| report(map, 1, 0, 2_000)), sends, "clients write to its store");
     assert_eq!(waits(&|map| map.store_mut(StoreId(1)).silent_ms = 3_000), sends, "its reports are old");
-}
-
-#[test]
-fn schedule_paces_the_bytes_that_a_store_receives() {
-    let (mut map, mut config, mut operators) = (map(3), Config::default(), Operators::default());
-    config.move_bytes_per_second = 32 << 20;
-    operators.feed_ids(1_000, IDS_AT_HAND);
-    let plan = moving(&map, 1, 4, Priority::Balance);
-    operators.start(plan, &mut map, &config, 0).unwrap();
-    let plan = moving(&map, 2, 4, Priority::Balance);
-    let refused = operators.start(plan.clone(), &mut map, &config, 1_900).unwrap_err();
-    assert_eq!(refused, "s4 has received as much as it may (move-bytes-per-second), and takes more in 1 s");
-    operators.start(plan, &mut map, &config, 2_000).unwrap();
 }
 
 #[test]

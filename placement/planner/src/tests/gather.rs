@@ -140,7 +140,7 @@ fn a_new_leader_of_placement_leaves_chosen_leaders_where_they_are_until_they_hav
     sim.kill(3);
     sim.revive(3);
     assert_eq!(led_at(&mut sim, 40), [12, 0, 0]);
-    assert!(notes::write(sim.planner.map()).is_empty());
+    assert!(notes::write(&sim.planner).is_empty());
 }
 
 #[test]

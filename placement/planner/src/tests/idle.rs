@@ -55,7 +55,7 @@ fn schedule_says_what_passes_that_keeps_regions_where_they_are() {
     for id in 1..=4 {
         sim.planner.map_mut().failed(RegionId(id), Priority::Balance, 7_000, now_ms);
     }
-    waits(&proposal(&sim, Kind::Replicas), "rests for 7 s, because 1 operators on it have failed");
+    waits(&proposal(&sim, Kind::Replicas), "rests for 7 s, because 1 operators on it did not succeed");
     sim.now_ms += 7_000;
     assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
     sim.planner.map_mut().store_mut(StoreId(2)).silent_ms = 3_100;
@@ -73,11 +73,11 @@ fn schedule_names_the_limit_at_which_plans_wait() {
     let mut sim = lopsided(3, 9, 10);
     sim.planner.configure(Config { operators_max: 2, ..sim.planner.config().clone() }).unwrap();
     let plans = proposal(&sim, Kind::Replicas).plans;
-    assert_eq!(sim.planner.refuses(&plans, sim.now_ms), None);
-    assert_eq!(sim.planner.refuses(&[], sim.now_ms), None);
+    assert_eq!(sim.planner.refuses(&plans), None);
+    assert_eq!(sim.planner.refuses(&[]), None);
     sim.planner.start(plans[0].clone(), sim.now_ms).unwrap();
     let plans = proposal(&sim, Kind::Replicas).plans;
-    let why = sim.planner.refuses(&plans, sim.now_ms).expect("one of the two places is reserved for repair");
+    let why = sim.planner.refuses(&plans).expect("one of the two places is reserved for repair");
     assert_eq!(
         why,
         "1 operators are under way, as many as allowed (operators-max is 2, of which a part is reserved for repair)"

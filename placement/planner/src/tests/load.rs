@@ -26,11 +26,56 @@ fn few(config: Config, stores: u64, regions: usize, load: impl Fn(usize) -> Load
     sim
 }
 
+fn set_usage(sim: &mut Sim, percent: u32) {
+    sim.planner.map_mut().stores_mut().for_each(|store| store.pace.busy_percent = percent);
+}
+
+#[test]
+fn idle_stores_copy_nothing_for_warm_regions_even_soon_after_strain() {
+    for usage_before in [2, 80] {
+        let mut sim = few(config(), 6, 30, |_| Load { ops: 100, written: 0 });
+        for usage in [usage_before, 2] {
+            set_usage(&mut sim, usage);
+            (0..120).for_each(|_| sim.tick());
+        }
+        assert_eq!(sim.planner.map().balance.spreads(), usage_before == 80);
+        let copies = sim.counts.copies;
+        for warm in 0..8 {
+            let load = |id: u64| if id / 2 == warm { Load { ops: 250, written: 32_000 } } else { Load::default() };
+            (1..=30).for_each(|id| sim.change(RegionId(id), |news| news.load = load(id)));
+            (0..30).for_each(|_| sim.tick());
+        }
+        assert_eq!(sim.counts.copies, copies);
+    }
+}
+
+#[test]
+fn thin_load_can_strain_a_store() {
+    for (thin_ops_per_second, spreads) in [(0, false), (3_000, true)] {
+        let mut sim = few(config(), 4, 8, |_| Load::default());
+        set_usage(&mut sim, 80);
+        sim.planner.map_mut().set_thin_load(|_| Some(StoreStats { thin_ops_per_second, ..StoreStats::default() }));
+        (0..20).for_each(|_| sim.tick());
+        assert_eq!(sim.planner.map().balance.spreads(), spreads);
+    }
+}
+
+#[test]
+fn scatter_leaves_a_balanced_cluster_as_it_is() {
+    for stores in [4, 5, 6] {
+        let mut sim = few(config(), stores, 24, |_| Load::default());
+        sim.run_to_rest(500);
+        let all: Vec<RegionId> = sim.regions.keys().copied().collect();
+        assert_eq!(sim.planner.scatter(&all).unwrap().moving, 0, "{stores} stores");
+    }
+}
+
 #[test]
 fn schedule_spreads_one_hot_prefix() {
     let hot = Load { ops: config().split_ops * 6 / 5, written: 24 << 20 };
     let hot = |at| if at == 5 { hot } else { Load { ops: 20, written: 9_000 } };
     let mut sim = few(config(), 6, 30, hot);
+    set_usage(&mut sim, 80);
     sim.run_to_rest(2_000);
     sim.check_whole();
     sim.check_replicas(3);
@@ -93,6 +138,7 @@ fn schedule_splits_no_region_because_a_store_may_not_lead() {
 fn schedule_moves_no_writes_to_a_slow_store() {
     let mut sim = few(config(), 5, 8, |at| Load { ops: 0, written: if at < 2 { 4 << 20 } else { 0 } });
     sim.now_ms += config().load_settle_ms;
+    sim.planner.map_mut().balance.copies = true;
     for (slow, other) in [(4, 5), (5, 4)] {
         sim.count_as_slow(slow);
         let proposal = sim.planner.propose(Kind::Hot, sim.now_ms);
@@ -119,6 +165,7 @@ fn schedule_moves_a_hot_leader_to_a_cool_store_in_another_zone() {
         (stores, 10 << 20, Load { ops, written: 0 })
     });
     sim.now_ms += config().load_settle_ms;
+    sim.planner.map_mut().balance.copies = true;
     let plans = sim.planner.propose(Kind::Hot, sim.now_ms).plans;
     assert_eq!(plans.iter().map(|plan| plan.region).collect::<Vec<_>>(), [RegionId(1)]);
     assert_eq!(plans[0].goal, Goal { stores: [1, 2, 4].map(StoreId).to_vec(), leader: Some(StoreId(4)) });

@@ -1,26 +1,11 @@
-//! How many moves run at once under load, and in which order their steps come.
+//! Moves copy once, keep their receivers busy, and take their steps in the right order.
 
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::StorePace;
 
 use super::sim::{Sim, labels};
 use crate::{Answer, By, Change, Config, Kind, Load, Plan, Priority, StoreState};
 
 const MIB: u64 = 1 << 20;
-const SATURATED: StorePace = pace(150, 100);
-
-const fn pace(wait_ms: u32, busy_percent: u32) -> StorePace {
-    StorePace {
-        sync_ms: 0,
-        late_ms: 0,
-        round_trip_ms: 0,
-        busy_percent,
-        machine_percent: 0,
-        wait_ms,
-        apply_lag_ms: 0,
-        wake_ms: 0,
-    }
-}
 
 /// s1 leads 24 regions, with followers on s2 and s3; s4 to s6 are empty. The limits are the default ones, and only `kinds` run.
 fn cluster(kinds: &[Kind], load: Load) -> Sim {
@@ -31,106 +16,107 @@ fn cluster(kinds: &[Kind], load: Load) -> Sim {
     sim
 }
 
-fn drain(sim: &mut Sim, store: u64) {
-    sim.planner.map_mut().store_mut(StoreId(store)).draining = true;
+fn step_of(sim: &Sim) -> Option<usize> {
+    sim.planner.operators().on(RegionId(1)).map(|operator| operator.at)
 }
 
-/// Ticks until `store` holds at most `left` replicas. Returns the most operators that were under way at once, and the seconds.
-fn run_until(sim: &mut Sim, store: u64, left: usize) -> (usize, usize) {
-    let mut most = 0;
-    for seconds in 0..1_000 {
-        if sim.planner.map().store(StoreId(store)).unwrap().replicas.len() <= left {
-            return (most, seconds);
-        }
+/// Checks that the move of [`moving_leader`] ends as planned, with one copy and no failure.
+fn check_moved_once(mut sim: Sim, case: &str) {
+    sim.run_to_rest(300);
+    let stores: Vec<u64> = sim.regions[&RegionId(1)].region.peers.iter().map(|peer| peer.store_id).collect();
+    assert_eq!((stores, sim.counts.copies), (vec![2, 3, 4], 1), "{case}");
+    let outcomes: Vec<_> = sim.planner.operators().history().map(|ended| ended.outcome.to_string()).collect();
+    assert!(outcomes.iter().all(|outcome| outcome == "done"), "{case}: {outcomes:?}");
+}
+
+#[test]
+fn the_next_placement_leaders_finish_a_move_from_any_step() {
+    for (zones, seconds) in ["aaaa", "abca"].into_iter().flat_map(|zones| (1..18).map(move |at| (zones, at))) {
+        let mut sim = moving_leader(zones);
+        sim.copy_ms_per_mib = 1_000;
+        (0..seconds).for_each(|_| sim.tick());
+        sim.change_leader();
         sim.tick();
-        most = most.max(sim.planner.operators().active().len());
+        let copies = sim.regions[&RegionId(1)].catching_up.len();
+        assert_eq!(sim.planner.map().store(StoreId(4)).unwrap().receiving, copies, "it counts towards the limits");
+        sim.change_leader();
+        check_moved_once(sim, &format!("{zones} after {seconds} s"));
     }
-    panic!("s{store} keeps its replicas: {:?}", sim.planner.statuses().collect::<Vec<_>>());
 }
 
 #[test]
-fn the_longer_requests_wait_the_fewer_moves_run_and_one_always_does() {
-    let at_once = |store, pace| {
-        let mut sim = cluster(&[Kind::Drain], Load { ops: 10, written: 1_000 });
-        sim.planner.map_mut().store_mut(StoreId(store)).pace = pace;
-        drain(&mut sim, 3);
-        run_until(&mut sim, 3, 0).0
-    };
-    assert!(at_once(1, pace(10, 49)) > 4, "with room, the next copy starts while a move ends");
-    assert_eq!(
-        [pace(0, 50), pace(13, 0), pace(20, 0), pace(20, 50), SATURATED].map(|p| at_once(1, p)),
-        [2, 3, 2, 1, 1]
-    );
-    assert_eq!(at_once(3, SATURATED), 1, "the store that gives up its replicas counts too");
-}
-
-#[test]
-fn a_saturated_receiver_gets_one_replica_at_a_time() {
-    let mut sim = cluster(&[Kind::Drain], Load::default());
-    [3, 5, 6].into_iter().for_each(|store| drain(&mut sim, store));
-    sim.planner.map_mut().store_mut(StoreId(4)).pace = SATURATED;
-    assert_eq!(run_until(&mut sim, 3, 12).0, 1);
-    sim.tick();
-    let said = sim.status(Kind::Drain);
-    assert!(said.contains("s4 takes part in as many moves as its clients leave room for"), "{said}");
-}
-
-#[test]
-fn stores_that_only_copy_are_not_slowed_down() {
-    let takes = |pace| {
-        let mut sim = cluster(&[Kind::Drain], Load::default());
-        (1..=6).for_each(|store| sim.planner.map_mut().store_mut(StoreId(store)).pace = pace);
-        drain(&mut sim, 3);
-        run_until(&mut sim, 3, 0)
-    };
-    assert_eq!(takes(pace(0, 100)), takes(pace(0, 0)));
-}
-
-#[test]
-fn balancing_and_making_room_are_paced_too() {
-    for kind in [Kind::Replicas, Kind::Room] {
-        let mut sim = cluster(&[kind], Load::default());
-        sim.planner.map_mut().store_mut(StoreId(1)).pace = SATURATED;
-        sim.planner.map_mut().set_space(StoreId(3), 1 << 40, 1 << 20);
-        for _ in 0..30 {
-            sim.tick();
-            let sent = sim.planner.operators().active().filter(|operator| operator.sender == StoreId(1));
-            assert!(sent.count() <= 1, "{kind}");
+fn a_move_outlasts_the_restart_of_any_store_at_any_step() {
+    for zones in ["aaaa", "abca"] {
+        for (store, at) in (1..=4).flat_map(|store| (0..4).map(move |at| (store, at))) {
+            let mut sim = moving_leader(zones);
+            while step_of(&sim) < Some(at) {
+                sim.tick();
+            }
+            sim.kill(store);
+            sim.planner.map_mut().store_mut(StoreId(store)).state = StoreState::Disconnected { since_ms: sim.now_ms };
+            (0..90).for_each(|_| sim.tick());
+            sim.revive(store);
+            check_moved_once(sim, &format!("{zones}, s{store} at step {at}"));
         }
-        assert!(sim.counts.copies >= 3, "{kind}: {:?}", sim.counts);
     }
 }
 
 #[test]
-fn repair_goes_first_at_a_saturated_store() {
-    let mut sim = cluster(&[Kind::Repair, Kind::Replicas], Load::default());
-    sim.copy_ms_per_mib = 5_000;
-    sim.planner.map_mut().store_mut(StoreId(1)).pace = SATURATED;
-    let by = |sim: &Sim| {
-        let of_old_stores = sim.planner.operators().active().filter(|operator| operator.sender <= StoreId(3));
-        of_old_stores.map(|operator| operator.plan.by).collect::<Vec<_>>()
-    };
-    sim.tick();
-    assert_eq!(by(&sim), [By::Scheduler(Kind::Replicas)]);
-    let balanced = sim.planner.operators().active().next().unwrap().plan.clone();
-    // The voter that this move replaces, so that repair lets it go on.
-    let lost = (1..=3).find(|store| !balanced.goal.stores.contains(&StoreId(*store))).unwrap();
-    sim.kill(lost);
-    sim.planner.map_mut().store_mut(StoreId(lost)).state = StoreState::Removed;
-    (1..=3).for_each(|store| sim.planner.map_mut().store_mut(StoreId(store)).pace = SATURATED);
-    sim.tick();
-    assert!(by(&sim).contains(&By::Scheduler(Kind::Repair)), "it does not wait for the other move");
-    (0..100).for_each(|_| sim.tick());
-    assert_eq!(by(&sim), [By::Scheduler(Kind::Repair)], "it is paced, and keeps the only place");
+fn repair_keeps_the_finished_copy_of_a_failed_move_but_not_of_a_cancelled_one() {
+    for is_cancelled in [false, true] {
+        let mut sim = moving_leader("abca");
+        while step_of(&sim) < Some(1) {
+            sim.tick();
+        }
+        if is_cancelled {
+            sim.planner.cancel(RegionId(1), "a test", sim.now_ms);
+        }
+        let order = sim.orders.iter().flatten().last().cloned().unwrap();
+        sim.planner.answered(&order, Answer::Never("a test".to_owned()), sim.now_ms);
+        sim.run_to_rest(100);
+        sim.check_replicas(3);
+        assert_eq!(sim.regions[&RegionId(1)].region.peer_on(StoreId(4)).is_none(), is_cancelled);
+    }
 }
 
 #[test]
-fn what_a_lost_store_has_last_reported_does_not_slow_down_its_repair() {
-    let mut sim = cluster(&[Kind::Repair], Load::default());
-    sim.planner.map_mut().store_mut(StoreId(3)).pace = SATURATED;
-    sim.kill(3);
-    sim.planner.map_mut().store_mut(StoreId(3)).state = StoreState::Removed;
-    assert!(run_until(&mut sim, 3, 0).0 >= 4);
+fn repair_adopts_a_learner_whose_copy_is_running() {
+    for stores in [4, 8] {
+        let mut sim = moving_leader(&"a".repeat(stores));
+        sim.copy_ms_per_mib = 5_000;
+        sim.tick();
+        sim.kill(2);
+        sim.planner.map_mut().store_mut(StoreId(2)).state = StoreState::Removed;
+        sim.run_to_rest(200);
+        sim.check_replicas(3);
+        assert_eq!(sim.counts.copies, 1);
+    }
+}
+
+#[test]
+fn joining_stores_receive_without_gaps_and_nothing_else_is_copied() {
+    let mut wrong = Vec::new();
+    for (stores, regions, leaders) in [(4, 16, 1), (4, 100, 3), (6, 16, 1), (6, 16, 3), (6, 100, 1), (6, 100, 3)] {
+        let mut sim = Sim::new(Config::default(), 1);
+        sim.copy_ms_per_mib = 100;
+        sim.add_stores(1..=stores);
+        let first = |at: usize| (0..3).map(|place| 1 + (at as u64 % leaders + place) % 3).collect();
+        sim.add_regions(regions, |_, at| (first(at), 300 * MIB, Load::default()));
+        let mut lines = vec![String::new(); stores as usize - 3];
+        for _ in 0..12 * regions {
+            sim.tick();
+            let new = sim.planner.map().stores().skip(3);
+            lines.iter_mut().zip(new).for_each(|(line, store)| *line += &store.receiving.to_string());
+        }
+        sim.run_to_rest(1_000);
+        let held: usize = sim.planner.map().stores().skip(3).map(|store| store.replicas.len()).sum();
+        // A region moves again only after the last steps of its previous move.
+        let has_gap = lines.iter().any(|line| line.trim_end_matches('0').contains(&"0".repeat(8)));
+        if has_gap || sim.counts.copies != held {
+            wrong.push(format!("{stores} stores, {regions} regions: {:?} for {held}: {lines:#?}", sim.counts));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 /// Starts to move the replica on s1, and its leader, to s4. `zones` has a letter for each store.
@@ -181,15 +167,14 @@ fn a_leader_takes_a_detour_if_two_of_four_voters_would_share_a_zone() {
 #[test]
 fn a_new_voter_that_is_not_ready_to_lead_is_asked_again() {
     let mut sim = moving_leader("aaaa");
-    let at = |sim: &Sim| sim.planner.operators().on(RegionId(1)).map(|operator| operator.at);
     sim.refuses_transfers = true;
-    while at(&sim) < Some(2) {
+    while step_of(&sim) < Some(2) {
         sim.tick();
     }
     assert_eq!(sim.planner.operators().with_extra_voters(sim.planner.map(), 3), 1);
     let transfer = sim.orders.iter().flatten().last().cloned().unwrap();
     sim.planner.answered(&transfer, Answer::NotTaken("the target lags".to_owned()), sim.now_ms);
-    assert_eq!(at(&sim), Some(2));
+    assert_eq!(step_of(&sim), Some(2));
     sim.refuses_transfers = false;
     sim.run_to_rest(100);
     assert_eq!(sim.planner.map().region(RegionId(1)).unwrap().leader_store(), StoreId(4));
@@ -200,8 +185,9 @@ fn a_new_voter_that_is_not_ready_to_lead_is_asked_again() {
 fn the_extra_voter_is_removed_if_the_leader_never_goes() {
     let mut sim = moving_leader("aaaa");
     sim.refuses_transfers = true;
-    sim.run_to_rest(100);
-    assert_eq!(sim.planner.map().region(RegionId(1)).unwrap().leader_store(), StoreId(1));
+    sim.run_to_rest(200);
+    let region = sim.planner.map().region(RegionId(1)).unwrap();
+    assert!(region.leader_store() == StoreId(1) && region.voter_stores().contains(&StoreId(4)), "the copy stays");
     sim.check_replicas(3);
 }
 
@@ -220,15 +206,12 @@ fn balancing_lets_a_leader_go_with_its_replica_until_that_store_has_its_share() 
 
 #[test]
 fn no_leader_goes_to_an_old_store_while_a_new_one_leads_nothing() {
-    // The old followers have their share of bytes or less, so they can be targets too. A low rate leaves pauses between the moves.
-    for (seed, stores, move_bytes_per_second) in
-        [(1, 6, 100 * MIB), (2, 8, 100 * MIB), (3, 7, MIB / 4), (4, 16, 100 * MIB)]
-    {
-        let mut sim = Sim::new(Config { move_bytes_per_second, ..Config::default() }, seed);
+    // The old followers have their share of bytes or less, so they can be targets too.
+    for (seed, stores, copy_ms_per_mib) in [(1, 6, 1), (2, 8, 1), (3, 7, 4_000), (4, 16, 1)] {
+        let mut sim = Sim::new(Config::default(), seed);
+        sim.copy_ms_per_mib = copy_ms_per_mib;
         sim.add_stores(1..=stores);
         sim.add_regions(48, |_, at| (vec![1, 2 + at as u64 % 4, 2 + (at as u64 + 1) % 4], 8 * MIB, Load::default()));
-        // The last store gets its first replica late.
-        sim.planner.map_mut().store_mut(StoreId(stores)).paced_until_ms = sim.now_ms + 40_000;
         let led = |sim: &Sim, id| sim.planner.map().store(StoreId(id)).unwrap().leaders.len();
         let began_ms = sim.now_ms;
         while (6..=stores).any(|id| led(&sim, id) == 0) {

@@ -114,6 +114,9 @@ fn a_surplus_voter_goes_from_the_crowded_zone_although_another_one_lags() {
     let mut sim = cluster(Kind::Repair, &[1, 2, 3, 4]);
     sim.change(RegionId(1), |news| news.catching_up.push(PeerId(news.region.peer_on(StoreId(2)).unwrap().id)));
     let plans = sim.planner.propose(Kind::Repair, sim.now_ms).plans;
+    assert!(plans.iter().all(|plan| plan.region != RegionId(1)), "it waits for that one: {plans:?}");
+    sim.change(RegionId(1), |news| news.catching_up.clear());
+    let plans = sim.planner.propose(Kind::Repair, sim.now_ms).plans;
     assert!(plans.len() == REGIONS && plans.iter().all(|plan| plan.goal.stores.contains(&StoreId(2))), "{plans:?}");
 }
 

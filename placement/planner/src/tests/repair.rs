@@ -231,10 +231,12 @@ fn schedule_removes_the_replica_whose_server_leaves_and_not_one_that_lags_for_a_
     let now_ms = sim.now_ms;
     sim.planner.map_mut().store_mut(StoreId(3)).draining = true;
     sim.planner.configure(Config { replicas: 2, ..config() }).unwrap();
-    for (after_ms, goes) in [(0, 3), (11_000, 2)] {
+    assert_eq!(sim.planner.propose(Kind::Repair, now_ms).plans, [], "no healthy voter goes in favour of it either");
+    for (after_ms, goes) in [(11_000, 2), (1_000, 3)] {
         let proposal = sim.planner.propose(Kind::Repair, now_ms + after_ms);
         let goes = |plan: &Plan| plan.steps.iter().any(|step| step.demotes(StoreId(goes)));
         assert!(proposal.plans.len() == 1 && goes(&proposal.plans[0]), "after {after_ms} ms: {proposal:?}");
+        sim.change(RegionId(1), |news| news.catching_up.clear());
     }
 }
 

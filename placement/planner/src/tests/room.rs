@@ -220,7 +220,8 @@ fn any_disks_come_to_rest_and_none_stays_full_while_another_could_help() {
 #[test]
 fn replicas_that_arrive_are_no_growth_but_other_files_are() {
     let mut cluster = Cluster::new(&[2_000; 4], 60, 20);
-    cluster.sim.planner.configure(Config { move_bytes_per_second: 2 * MIB, ..config() }).expect("it is sound");
+    cluster.sim.planner.configure(Config { snapshots_receiving_max: 1, ..config() }).expect("it is sound");
+    cluster.sim.copy_ms_per_mib = 400;
     for mib in 0..300 {
         cluster.disks[0].other_files_mib = mib;
         cluster.tick();

@@ -153,10 +153,11 @@ impl Sim {
         for store in last.map().stores() {
             map.put_store(store.id, store.labels.clone(), store.weight);
             map.set_space(store.id, store.capacity_bytes, store.available_bytes);
-            map.store_mut(store.id).pace = store.pace;
+            let known = map.store_mut(store.id);
+            (known.pace, known.state, known.draining) = (store.pace, store.state, store.draining);
         }
         self.regions.values().for_each(|news| _ = map.take(news.clone(), self.now_ms));
-        notes::write(last.map()).iter().for_each(|note| notes::read(map, note, self.now_ms).unwrap());
+        notes::write(&last).iter().for_each(|note| notes::read(map, note, self.now_ms).unwrap());
     }
 
     pub fn kill(&mut self, store: u64) {

@@ -349,8 +349,38 @@ async fn a_leader_that_an_administrator_has_placed_stays_when_placement_has_anot
     world.group.kill(first).await;
     world.until_ready().await;
     let shared = Arc::clone(&world.group.leader().await.shared);
-    let notes = braid_planner::notes::write(shared.memory(shared.leading().expect("it leads")).map());
+    let notes = braid_planner::notes::write(shared.memory(shared.leading().expect("it leads")).dispatch.planner());
     assert_eq!(Vec::from_iter(notes), [format!("note leader {region_id} {to_store}")]);
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn balance_waits_for_the_first_heartbeat_of_a_new_store() {
+    let mut world = World::start(1, 3, lively).await;
+    world.until_balanced().await;
+    let new = world.join("n4").await;
+    let balance = world.balance().await;
+    assert_eq!((world.store(new).await.state.as_str(), balance.balanced), ("up", false), "{balance:?}");
+    world.until_balanced().await;
+    assert!(world.group.stores.held(new) > 0);
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_bring_thin_load_and_return_the_move_rate() {
+    let mut world = World::start(1, 3, paused).await;
+    world.until_ready().await;
+    assert_eq!(world.schedule(&[], &[], &[("move-bytes-per-second", "3MiB")]).await, "");
+    let before = [world.store(world.ids[0]).await, world.store(world.ids[1]).await];
+    let mut beat = world.group.stores.full_beat(world.ids[0]);
+    let stats = beat.stats.as_mut().expect("it has stats");
+    (stats.thin_ops_per_second, stats.thin_written_per_second) = (20, 900);
+    assert_eq!(world.group.beat(beat).await.move_bytes_per_second, Some(3 << 20));
+    for (at, ops) in [(0, 20), (1, 0)] {
+        let store = world.store(world.ids[at]).await;
+        assert_eq!(store.ops_per_second, before[at].ops_per_second + ops);
+        assert_eq!(store.written_per_second, before[at].written_per_second + 900);
+    }
     world.group.stop_all().await;
 }
 

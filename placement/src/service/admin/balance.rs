@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use braid_planner::map::REGION_BYTES_MIN;
-use braid_planner::{By, Kind, Operator, Planner, StoreView, room};
+use braid_planner::{By, Kind, Operator, Planner, StoreState, StoreView, room};
 use braid_proto::pb::BalanceResponse;
 
 use super::texts;
 use crate::dispatch::Dispatch;
+use crate::presence::DISCONNECTED;
 
 /// How many operators in progress are listed; the others are counted.
 const NAMED_MAX: usize = 5;
@@ -24,7 +25,12 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
     let (map, config, operators) = (planner.map(), planner.config(), planner.operators());
     let (mut waits_for, mut stays) = (Vec::from_iter(dispatch.whole().err()), Vec::new());
     let mut wanted = BTreeSet::new();
-    let (mut moves, is_paced) = (operators.active().len() > 0, map.stores().any(|store| store.paced_until_ms > now_ms));
+    let mut moves = operators.active().len() > 0;
+    // Administrators see such a store as up from its registration on, but schedulers use it only after its first heartbeat.
+    let starting = map.stores().find(|store| {
+        matches!(store.state, StoreState::Disconnected { .. }) && u128::from(store.silent_ms) < DISCONNECTED.as_millis()
+    });
+    waits_for.extend(starting.map(|store| format!("{} has not sent its first heartbeat yet", store.title())));
     for kind in Kind::ALL {
         let proposal = planner.propose(kind, now_ms);
         if proposal.stays {
@@ -42,11 +48,11 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
             waits_for.push(paused);
         } else if proposal.plans.is_empty() {
             waits_for.push(format!("{kind}: {}", proposal.message));
-        } else if let Some(why) = planner.refuses(&proposal.plans, now_ms) {
+        } else if let Some(why) = planner.refuses(&proposal.plans) {
             waits_for.push(format!("{kind}: {}, waits: {why}", proposal.message));
         }
         wanted.insert(kind);
-        moves |= !planner.is_paused(kind) && (is_paced || !proposal.plans.is_empty());
+        moves |= !planner.is_paused(kind) && !proposal.plans.is_empty();
     }
     waits_for.extend(under_way(dispatch));
     let draining = map.stores().filter(|store| store.draining && !store.replicas.is_empty()).count();
@@ -75,7 +81,7 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
     let rests = wanted.is_empty() && draining == 0 && map.wishes.is_empty() && replicas_to_repair == 0;
     BalanceResponse {
         header: None,
-        balanced: dispatch.whole().is_ok() && count == 0 && rests,
+        balanced: dispatch.whole().is_ok() && count == 0 && rests && starting.is_none(),
         bytes_to_move,
         leaders_to_move: leaders_to_move as u32,
         replicas_to_repair: replicas_to_repair as u32,

@@ -40,8 +40,8 @@ fn state(memory: &Memory, record: StoreRecord, unknown: &str) -> StoreState {
     let held = seen.map(|seen| seen.held).unwrap_or_default();
     let left = seen.map_or(0, StoreView::counted_on) as u32;
     let planner = memory.dispatch.planner();
-    let is_paced = || memory.map().stores().any(|store| store.paced_until_ms > now_ms);
-    let moves = || is_paced() || !planner.propose(Kind::Drain, now_ms).plans.is_empty();
+    let load = seen.map(StoreView::load).unwrap_or_default();
+    let moves = || !planner.propose(Kind::Drain, now_ms).plans.is_empty();
     let goes_on = || seen.is_some_and(|seen| seen.planned != seen.held) || (!planner.is_paused(Kind::Drain) && moves());
     let drain = record.drain.filter(|_| record.removed.is_none()).map(|drain| DrainProgress {
         seconds: now_ms.saturating_sub(drain.since_ms) / 1_000,
@@ -61,8 +61,8 @@ fn state(memory: &Memory, record: StoreRecord, unknown: &str) -> StoreState {
         replicas: held.replicas as u32,
         leaders: held.leaders as u32,
         bytes: held.bytes,
-        ops_per_second: held.ops,
-        written_per_second: held.written,
+        ops_per_second: load.ops,
+        written_per_second: load.written,
         receiving: seen.map_or(0, |seen| seen.receiving as u32),
         sending: seen.map_or(0, |seen| seen.sending as u32),
         name: record.name,
