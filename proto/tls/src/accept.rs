@@ -163,6 +163,7 @@ impl Acceptor {
             }
             None => return Err(NotAccepted::Gone),
         }
+        self.credentials.refresh().await;
         let config = self.credentials.server().ok_or_else(|| NotAccepted::Refused("no certificate".to_owned()))?;
         let accepted = TlsAcceptor::from(config).accept(ReadAhead::new(stream)).await;
         let stream = accepted.map_err(|error| match error_text::of_caller(&error) {

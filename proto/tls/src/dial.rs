@@ -145,12 +145,13 @@ fn refused(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
 }
 
 async fn shake_hands(
-    credentials: &Credentials,
+    credentials: &Arc<Credentials>,
     host: &str,
     stream: Socket,
 ) -> io::Result<TlsStream<ReadAhead<Socket>>> {
     let bare = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let name = ServerName::try_from(bare).map_err(|_| io::Error::other(format!("{host:?} is not a host name")))?;
+    credentials.refresh().await;
     TlsConnector::from(credentials.client()).connect(name, ReadAhead::new(stream)).await
 }
 

@@ -1,6 +1,7 @@
 //! The certificates of a running process: read at the start, and again whenever their files have changed.
 //!
-//! 1. [`Credentials::reload_changed`] reads all files, and compares them with what it has read before.
+//! 1. [`Credentials::reload_changed`] reads all files, and compares them with what it has read before. It is called periodically,
+//!    and before a handshake if the metadata of a file has changed.
 //! 2. If they have changed, a trusted authority has expired, or the clock was set back, it builds a new configuration for the next
 //!    handshakes. Existing connections keep the old one.
 //! 3. If the new files cannot be used, the old configuration stays. The files may just be being copied, so an error is logged only if it is
@@ -8,11 +9,13 @@
 //!
 //! Where the settings have no list of names or of revoked certificates, [`Credentials::inherit`] supplies that of another process.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use arc_swap::ArcSwap;
+use braid_world::world;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
 use thiserror::Error;
@@ -27,6 +30,8 @@ use crate::settings::{File, Identity, Lists, Settings};
 const RENEWED_BEFORE_SECONDS: i64 = 86_400;
 /// How long a refused handshake is reported. gRPC clients wait up to two minutes before they try again.
 const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(180);
+/// How long a handshake waits for the check of the files. Their disk may hang.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum size of a file. Thousands of certificates fit.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
@@ -146,6 +151,19 @@ fn read(file: &File) -> Result<Vec<u8>, LoadError> {
     fs::read(&file.path).map_err(failed)
 }
 
+/// Inode, size and change time of each file that exists, after following links.
+type Stamps = Vec<(u64, u64, i64, i64)>;
+
+fn stamps(settings: &Settings) -> Stamps {
+    let mut files: Vec<&File> = settings.authorities.iter().chain(&settings.revoked).collect();
+    files.extend(settings.dials_as.iter().flat_map(|(certificate, key)| [certificate, key]));
+    if let Identity::Files { certificate, key } = &settings.identity {
+        files.extend([certificate, key]);
+    }
+    let found = files.into_iter().filter_map(|file| fs::metadata(&file.path).ok());
+    found.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec())).collect()
+}
+
 /// The machine's own list of authorities, if the process needs it. While it cannot be read, because it is being replaced, the previous one
 /// counts.
 fn listed(settings: &Settings, before: Option<&Contents>) -> Vec<CertificateDer<'static>> {
@@ -176,6 +194,8 @@ pub struct Credentials {
     settings: Settings,
     built: ArcSwap<Built>,
     seen: Mutex<(Contents, Option<Trouble>)>,
+    /// When the last [`Self::refresh`] began, and what it found.
+    refreshed: Arc<tokio::sync::Mutex<(Instant, Stamps)>>,
     /// When the last incoming handshake was refused, with the caller and the reason.
     refusal: Mutex<Option<(Instant, String)>>,
 }
@@ -186,14 +206,33 @@ impl Credentials {
     /// # Errors
     /// If one of them cannot be used, or they do not belong together.
     pub fn load(settings: Settings) -> Result<Self, LoadError> {
+        let refreshed = Arc::new((Instant::now(), stamps(&settings)).into());
         let contents = Contents::read(&settings, None)?;
         let built = ArcSwap::from_pointee(build(&settings, &contents, now())?);
-        Ok(Self { settings, built, seen: Mutex::new((contents, None)), refusal: Mutex::default() })
+        Ok(Self { settings, built, seen: Mutex::new((contents, None)), refreshed, refusal: Mutex::default() })
     }
 
     /// Reads the files again. Blocks while it reads from disk.
     pub fn reload_changed(&self) {
         self.check_at(now());
+    }
+
+    /// Reloads files that were replaced before this call. One check runs at a time, and serves all handshakes that waited for it.
+    pub(crate) async fn refresh(self: &Arc<Self>) {
+        let (called, this) = (Instant::now(), Arc::clone(self));
+        let refresh = async {
+            let mut last = Arc::clone(&self.refreshed).lock_owned().await;
+            if last.0 <= called {
+                let check = move || {
+                    let (_, before) = std::mem::replace(&mut *last, (Instant::now(), stamps(&this.settings)));
+                    if before != last.1 {
+                        this.reload_changed();
+                    }
+                };
+                _ = world::off_thread(check).await;
+            }
+        };
+        _ = tokio::time::timeout(REFRESH_TIMEOUT, refresh).await;
     }
 
     /// Applies `lists` to new connections, as far as the settings have none. They replace those of an earlier call.
@@ -448,5 +487,20 @@ mod tests {
             credentials.reload_changed();
             assert_eq!(Arc::ptr_eq(&first, &credentials.server().unwrap()), stays, "{days}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_handshake_uses_replaced_files_unless_their_check_hangs() {
+        let authority = Authority::new("authority").unwrap();
+        let (dir, settings) = folder(&authority);
+        write(&dir, &authority.certificate("me", &[], 10).unwrap());
+        let credentials = Arc::new(Credentials::load(settings).unwrap());
+        write(&dir, &authority.certificate("a much longer name", &[], 20).unwrap());
+        let hanging = credentials.refreshed.lock().await;
+        credentials.refresh().await;
+        assert_eq!(days_left(&credentials), 10);
+        drop(hanging);
+        credentials.refresh().await;
+        assert_eq!(days_left(&credentials), 20);
     }
 }
