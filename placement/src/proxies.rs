@@ -1,12 +1,12 @@
-//! The member list that clients see: every proxy that has ever started, until it is removed.
+//! The member list that clients see.
 //!
 //! Clients that sync their endpoints forget those that are not in the list. So it must not shrink when a server is down or another member
 //! leads placement. Therefore:
 //!
 //! 1. When a proxy starts for the first time, or with other addresses, placement's group records it before it appears in the list. Every
 //!    later leader starts with that record.
-//! 2. It leaves the list when it is removed, or after [`FORGOTTEN`] of silence. Proxies of servers never leave it by themselves, because
-//!    placement's group depends on these servers.
+//! 2. It leaves the list when it shuts down, is removed, or has been unresponsive for [`FORGOTTEN`]. Proxies of servers never leave it by
+//!    themselves, because placement's group depends on these servers.
 //! 3. Members that have been added but not started are in the list as well. They come from the roll (`crate::membership::roll`).
 //!
 //! If the group does not commit a change in time, the response also contains what this leader has in memory.
@@ -16,23 +16,25 @@ use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::id::{PeerId, StoreId, Term};
+use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
-    EtcdError, FoundCluster, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyListed, ProxyMember, Roll,
-    RollMember, Store, StoresSize,
+    ClusterEvent, EtcdError, FoundCluster, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyListed,
+    ProxyMember, Roll, RollMember, Store, StoresSize,
 };
 use tokio::time::Instant;
 use tonic::Code;
 
+use crate::chronicle::event;
 use crate::leader::{Memory, Shared};
 use crate::presence::{PROXY_DOWN, Presence, member};
 use crate::readiness::{self, Process};
 use crate::state::{PROXIES_KEPT_MAX, State};
 
 /// A proxy that has been silent for this long leaves the list, unless a member of placement's group is in the same process: it was stopped
-/// for good without being removed.
-pub const FORGOTTEN: Duration = Duration::from_secs(24 * 60 * 60);
+/// for good without being removed. If it does return, its first heartbeat lists it again.
+pub const FORGOTTEN: Duration = Duration::from_secs(10 * 60);
 /// How many full stores a heartbeat's response contains: one alarm for each server of a small cluster, and enough of a large one.
 const FULL_MAX: usize = 64;
 /// How long a heartbeat waits for placement's group to record something.
@@ -46,7 +48,10 @@ pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> P
     shared.chronicle.record_backup(term, &beat);
     let myself = member(&beat);
     let is_removed = shared.replica.read(|state| is_off_the_roll(state.roll(), &myself));
-    if !is_removed && is_news(shared, &myself) {
+    if beat.has_stopped {
+        let stopped = ClusterEvent { member_id: beat.member_id, ..event(term, Kind::ProxyStopped) };
+        shared.chronicle.record(stopped, || format!("proxy {} was stopped", beat.name));
+    } else if !is_removed && is_news(shared, &myself) {
         list(shared, term, myself, false).await;
     }
     let not_removed = match beat.remove_member {
@@ -57,7 +62,7 @@ pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> P
         0 => None,
         id => give_way(shared, term, id).await.err(),
     };
-    let silent = {
+    let gone = {
         let (members, mut memory, now) = (shared.members(), shared.memory(term), Instant::now());
         if !is_removed {
             memory.presence.proxy_beat(&beat, now);
@@ -68,9 +73,9 @@ pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> P
         })
     };
     // One at a time is enough: the next heartbeat handles the next one.
-    if let Some(silent) = silent {
-        tracing::info!(name = silent.name, "a proxy was removed from the member list after a day of silence");
-        list(shared, term, silent, true).await;
+    if let Some(gone) = gone {
+        tracing::info!(name = gone.name, "removing a stopped proxy from the member list");
+        list(shared, term, gone, true).await;
     }
     let process = Process { name: &beat.name, peer_urls: &beat.peer_urls };
     ProxyHeartbeatResponse { not_removed, not_led, ..respond(shared, term, &process) }
@@ -214,13 +219,15 @@ pub async fn give_way(shared: &Shared, term: Term, member: u64) -> Result<(), Et
     }
 }
 
-/// A proxy that has been silent for so long that it is removed from the list.
+/// A proxy that has shut down, or has been unresponsive for too long.
 fn forgotten<'a>(
     mut listed: impl Iterator<Item = &'a ProxyMember>,
     presence: &Presence,
     now: Instant,
 ) -> Option<&'a ProxyMember> {
-    listed.find(|proxy| presence.proxy_silence(proxy.member_id, now) >= FORGOTTEN)
+    listed.find(|proxy| {
+        presence.has_proxy_stopped(proxy.member_id) || presence.proxy_silence(proxy.member_id, now) >= FORGOTTEN
+    })
 }
 
 /// The member that clients see as the leader if `leader` serves no clients: the first proxy that is up. Clients look the leader up in the
@@ -270,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_days_silence_makes_a_proxy_forgotten() {
+    fn only_a_long_silence_makes_a_proxy_forgotten() {
         let begun = Instant::now();
         let mut presence = Presence::new(begun);
         let second = Duration::from_secs(1);

@@ -94,14 +94,13 @@ fn a_store_that_moves_is_found_and_one_that_nobody_can_dial_is_named() {
 }
 
 #[test]
-fn a_proxy_that_is_killed_is_a_warning_and_one_that_is_stopped_only_a_notice() {
+fn a_proxy_that_is_killed_is_a_warning_and_one_that_is_stopped_only_an_event() {
     let mut cluster = Cluster::split(1, 3, 3, &[], &[]);
     wait_whole(&cluster, 1);
     cluster.endpoints.truncate(1);
     wait_for("the last proxy to be known", || events(&cluster).contains("proxy proxy-3 is up").then_some(()));
 
     stop(cluster.process("proxy-2"));
-    wait_for("the notice", || (kinds(&cluster, "notices") == ["proxy_stopped"]).then_some(()));
     wait_for("its event", || events(&cluster).contains("proxy proxy-2 was stopped").then_some(()));
     cluster.process("proxy-3").kill().expect("it can be killed");
     wait_for("the warning", || (kinds(&cluster, "findings") == ["proxy_stopped"]).then_some(()));
@@ -111,7 +110,7 @@ fn a_proxy_that_is_killed_is_a_warning_and_one_that_is_stopped_only_a_notice() {
     cluster.process("proxy-3").restart().expect("it starts again");
     wait_for("its return", || kinds(&cluster, "findings").is_empty().then_some(()));
 
-    // The only member forgets its events, and proxy-2 is still in the member list.
+    // The only member forgets its events.
     stop(cluster.process("placement-1"));
     cluster.process("placement-1").restart().expect("it starts again");
     wait_for("all to be well again", || health(&cluster).starts_with("healthy").then_some(()));

@@ -137,28 +137,30 @@ impl<'a> Observer<'a> {
     fn observe_proxies(&mut self, state: &State, presence: &Presence, now: Instant) {
         self.proxies.retain(|id, _| state.proxy(*id).is_some());
         let known = self.chronicle.proxy_events();
-        for proxy in state.proxies().filter(|proxy| proxy.peer_urls.is_empty()) {
+        // A clean shutdown is recorded when it is reported.
+        for proxy in
+            state.proxies().filter(|proxy| proxy.peer_urls.is_empty() && !presence.has_proxy_stopped(proxy.member_id))
+        {
             let (member_id, name) = (proxy.member_id, &proxy.name);
             let Some(recorded) = self.proxies.get_mut(&member_id) else {
                 // A new proxy is listed a moment before its heartbeat counts.
                 self.proxies.insert(member_id, None);
                 continue;
             };
-            let (is_orderly, silence) = (presence.has_proxy_stopped(member_id), presence.proxy_silence(member_id, now));
-            let has_stopped = is_orderly || silence >= PROXY_DOWN;
+            let silence = presence.proxy_silence(member_id, now);
+            let has_stopped = silence >= PROXY_DOWN;
             let had_stopped = recorded.or_else(|| Some(known.get(&member_id)?.kind() == Kind::ProxyStopped));
             // A proxy that was never known to be up may have been stopped long ago, before this chronicle began.
-            let is_unknown = had_stopped.is_none() && silence >= PROXY_DOWN;
+            let is_unknown = had_stopped.is_none() && has_stopped;
             if had_stopped == Some(has_stopped) || is_unknown || presence.may_be_up_unheard(member_id, now) {
                 continue;
             }
             *recorded = Some(has_stopped);
-            let (kind, what) = match (has_stopped, is_orderly) {
-                (false, _) => (Kind::ProxyBack, "is up".to_owned()),
-                (true, true) => (Kind::ProxyStopped, "was stopped".to_owned()),
-                (true, false) => (Kind::ProxyStopped, format!("has been silent for {} s", silence.as_secs())),
+            let (kind, what) = match has_stopped {
+                false => (Kind::ProxyBack, "is up".to_owned()),
+                true => (Kind::ProxyStopped, format!("has been silent for {} s", silence.as_secs())),
             };
-            let event = ClusterEvent { member_id, is_warning: has_stopped && !is_orderly, ..event(self.term, kind) };
+            let event = ClusterEvent { member_id, is_warning: has_stopped, ..event(self.term, kind) };
             self.chronicle.record(event, || format!("proxy {name} {what}"));
         }
     }

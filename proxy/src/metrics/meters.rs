@@ -45,8 +45,8 @@ pub fn checked(kind: &'static str, name: &'static str, well: bool) {
 /// Tracks changes of placement's leader.
 #[derive(Debug, Default)]
 pub struct Leaders {
-    /// The last leader and its term.
-    last: Option<(u64, u64)>,
+    /// The term of the last leader.
+    last: Option<u64>,
 }
 
 impl Leaders {
@@ -55,8 +55,8 @@ impl Leaders {
         let flag = |is: bool| if is { 1.0 } else { 0.0 };
         gauge!(HAS_LEADER).set(flag(leader != 0));
         gauge!(IS_LEADER).set(flag(leader == myself));
-        // A leader that was unknown for a moment has not changed.
-        if leader != 0 && self.last.replace((leader, term)) != Some((leader, term)) {
+        // Only terms count: a separate proxy may stand in for the leader, and proxies come and go.
+        if leader != 0 && self.last.replace(term) != Some(term) {
             counter!(CHANGES).increment(1);
         }
     }
@@ -82,6 +82,7 @@ mod tests {
                 (1, 40, [1, 0, 1]),
                 (0, 40, [0, 0, 1]),
                 (1, 40, [1, 0, 1]),
+                (3, 40, [1, 0, 1]),
                 (2, 41, [1, 1, 2]),
                 (2, 43, [1, 1, 3]),
             ] {

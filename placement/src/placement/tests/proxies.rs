@@ -250,3 +250,16 @@ async fn health_misses_members_that_are_gone_though_nothing_is_written_and_nobod
     assert_eq!(answer.members.iter().filter(|member| !member.silent.is_empty()).count(), 2);
     group.stop_all().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_proxy_that_shuts_down_leaves_the_list_until_it_starts_again() {
+    let mut group = Group::start(3).await;
+    group.founded().await;
+    let is_listed = |answer: ProxyHeartbeatResponse| ids(&answer.members).contains(&60);
+    assert!(is_listed(group.proxy_beat(proxy(60)).await));
+    assert!(!is_listed(group.proxy_beat(ProxyHeartbeatRequest { has_stopped: true, ..proxy(60) }).await));
+    let first = group.leader().await.id();
+    group.kill(first).await;
+    assert!(!is_listed(group.proxy_beat(proxy(50)).await));
+    assert!(is_listed(group.proxy_beat(proxy(60)).await));
+}

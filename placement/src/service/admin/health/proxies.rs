@@ -1,7 +1,6 @@
 //! Separate proxies that have stopped, and proxies whose first report a new leader awaits.
 //!
-//! A proxy stays in the member list for a day, also if it was replaced or is no longer needed. So it is reported only for a while after
-//! its event, which outlives placement's leader.
+//! A proxy that was killed may have been replaced. So it is reported only for a while after its event, which outlives placement's leader.
 
 use std::time::Duration;
 
@@ -9,19 +8,16 @@ use braid_proto::pb::ProxyMember;
 use braid_proto::pb::cluster_event::Kind as Event;
 use braid_world::world;
 
-use super::{Findings, Kind, Rank, Scene};
+use super::{Findings, Kind, Scene};
 use crate::service::admin::texts::listed;
 
 /// How long a proxy that has fallen silent is a warning.
 const SILENT_SHOWN: Duration = Duration::from_secs(300);
-/// How long one that was told to stop is a notice.
-const STOPPED_SHOWN: Duration = Duration::from_secs(60);
 
-/// Must be the last check: its notice is left out if there is anything else, because notices are shown first.
 pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let proxies: Vec<ProxyMember> = scene.shared.replica.read(|state| state.proxies().cloned().collect());
     let (events, now_ms) = (scene.shared.chronicle.proxy_events(), world::unix_ms());
-    let (mut awaited, mut silent, mut stopped) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut awaited, mut silent) = (Vec::new(), Vec::new());
     for proxy in &proxies {
         let (id, name) = (proxy.member_id, proxy.name.as_str());
         let Some(event) = events.get(&id).filter(|event| event.kind() == Event::ProxyStopped) else {
@@ -33,10 +29,8 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             continue;
         };
         let age = Duration::from_millis(now_ms.abs_diff(event.at_ms));
-        match event.is_warning {
-            true if age < SILENT_SHOWN => silent.push(name),
-            false if age < STOPPED_SHOWN => stopped.push(name),
-            _ => {}
+        if event.is_warning && age < SILENT_SHOWN {
+            silent.push(name);
         }
     }
     if !awaited.is_empty() {
@@ -53,10 +47,6 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             named(&silent)
         );
         found.warning(Kind::ProxyStopped, text);
-    }
-    if !stopped.is_empty() && found.0.is_empty() {
-        let text = format!("{} stopped as told; nothing else is wrong", named(&stopped));
-        found.add(Kind::ProxyStopped, Rank::Notice, text);
     }
 }
 
