@@ -3,9 +3,11 @@
 //! The page combines three sources: braid's own metrics (crate `metrics`), those of the raft log (crate `prometheus`, its default
 //! registry), and a few about the process from `/proc`.
 
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::fs;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use prometheus::{Encoder as _, TextEncoder};
@@ -25,6 +27,8 @@ const BYTES: [f64; 10] =
 const COUNTS: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0, 16384.0];
 /// How often histograms are folded. Until then, their samples stay in memory.
 const FOLD_EVERY: Duration = Duration::from_secs(5);
+/// The series about another store are left out once none of them has changed for this long.
+const STORE_IDLE_MAX: Duration = Duration::from_secs(600);
 
 /// The manual, whose table says what braid's own metrics mean.
 const MANUAL: &str = include_str!("../docs/operations/metrics.md");
@@ -35,6 +39,27 @@ pub struct Metrics {
     recorder: PrometheusHandle,
     /// Approximate start time of the process, in seconds since 1970.
     started: f64,
+    stores: Arc<Mutex<StoreActivity>>,
+}
+
+/// For each store, the sum of its series and when that last changed. Processes are not told that a store was removed, and the recorder
+/// cannot delete series. A store that is only down stays, because its send failures grow.
+#[derive(Default)]
+struct StoreActivity(BTreeMap<u64, (u64, Instant)>);
+
+impl StoreActivity {
+    fn without_idle(&mut self, page: &str, now: Instant) -> String {
+        let sample = |line: &str| {
+            let (store, rest) = line.strip_prefix("etcd_network_peer_")?.split_once("=\"s")?.1.split_once('"')?;
+            Some((store.parse::<u64>().ok()?, rest.split_whitespace().next_back()?.parse::<u64>().unwrap_or(0)))
+        };
+        let mut sums = BTreeMap::new();
+        page.lines().filter_map(sample).for_each(|(store, value)| *sums.entry(store).or_insert(0) += value);
+        sums.retain(|store, sum| self.0.get(store).is_none_or(|(before, _)| before != sum));
+        self.0.extend(sums.into_iter().map(|(store, sum)| (store, (sum, now))));
+        let is_active = |line: &&str| sample(line).is_none_or(|(store, _)| now - self.0[&store].1 < STORE_IDLE_MAX);
+        page.split_inclusive('\n').filter(is_active).collect()
+    }
 }
 
 impl Metrics {
@@ -50,7 +75,7 @@ impl Metrics {
             metrics::describe_gauge!(name, text);
         }
         let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-        Ok(Self { recorder, started })
+        Ok(Self { recorder, started, stores: Arc::default() })
     }
 
     /// Folds histograms until the task is aborted.
@@ -67,7 +92,8 @@ impl Metrics {
 
     /// The whole page.
     pub fn render(&self) -> String {
-        let mut page = self.recorder.render();
+        let page = self.recorder.render();
+        let mut page = self.stores.lock().unwrap_or_else(PoisonError::into_inner).without_idle(&page, Instant::now());
         let mut encoded = Vec::new();
         match TextEncoder::new().encode(&prometheus::gather(), &mut encoded) {
             Ok(()) => page.push_str(&String::from_utf8_lossy(&encoded)),
@@ -172,5 +198,16 @@ mod tests {
             assert!(value.is_some_and(|value| value > 0.0), "{name}: {page}");
         }
         assert!(page.contains("\nprocess_start_time_seconds 1900000000.5\n"), "{page}");
+    }
+
+    #[test]
+    fn the_series_of_an_idle_store_are_left_out_until_one_changes() {
+        let page = |failures| {
+            format!("up 1\netcd_network_peer_a{{From=\"s4\"}} 0.5\netcd_network_peer_b{{To=\"s4\"}} {failures}\n")
+        };
+        let (mut stores, now) = (StoreActivity::default(), Instant::now());
+        assert_eq!(stores.without_idle(&page(1), now), page(1));
+        assert_eq!(stores.without_idle(&page(1), now + STORE_IDLE_MAX), "up 1\n");
+        assert_eq!(stores.without_idle(&page(2), now + STORE_IDLE_MAX), page(2));
     }
 }

@@ -135,7 +135,7 @@ fn many_splits_can_be_repeated_and_regions_are_sorted() {
     let file = cluster.path("keys");
     std::fs::write(&file, "d\0\n\0").unwrap();
     assert!(cluster.admin_refuses(&["region", "split", "--keys-from", &file]).contains("UTF-8"));
-    std::fs::write(&file, "\u{feff}d\r\n\r\nt\n").unwrap();
+    std::fs::write(&file, "\u{feff}d\r\n  \r\nt\rd\n").unwrap();
     assert_eq!(cluster.admin(&["region", "split", "--keys-from", &file])["skipped"], 1);
     assert_eq!(regions(&cluster).iter().map(start_key).collect::<Vec<_>>(), ["", "d", "m", "t"]);
     Etcdctl::of(&cluster).put("n", &"x".repeat(10_000));

@@ -69,7 +69,8 @@ fn read_keys(path: &Path) -> Result<Vec<Key>> {
         "{} has zero bytes: save it as UTF-8, and write such a byte as \\x00",
         path.display()
     );
-    let lines = text.trim_start_matches('\u{feff}').lines().enumerate().filter(|(_, line)| !line.is_empty());
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    let lines = text.trim_start_matches('\u{feff}').lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
     let keys =
         lines.map(|(at, line)| line.parse::<Key>().with_context(|| format!("line {} of {}", at + 1, path.display())));
     let keys = keys.collect::<Result<Vec<Key>>>()?;

@@ -10,6 +10,9 @@ use crate::key_text::escape;
 use crate::operator::view::OperatorView;
 use crate::table::{Table, size};
 
+/// Tables cut longer bounds. JSON has them in full.
+const BOUND_CHARS_MAX: usize = 200;
+
 /// A region's epoch, keys and peers.
 #[derive(Debug, Serialize)]
 pub struct RegionShape {
@@ -72,6 +75,10 @@ impl Bound {
             other => (None, format!("internal {}", hex(other))),
         };
         Self { key, internal_hex: hex(internal), shown }
+    }
+
+    fn cell(&self) -> String {
+        format!("{:.BOUND_CHARS_MAX$}{}", self.shown, if self.shown.len() > BOUND_CHARS_MAX { "..." } else { "" })
     }
 }
 
@@ -147,8 +154,8 @@ impl RegionShape {
         vec![
             RegionId(self.id).to_string(),
             format!("e{}.{}", self.conf_ver, self.version),
-            self.start.shown.clone(),
-            self.end.shown.clone(),
+            self.start.cell(),
+            self.end.cell(),
             self.peers.iter().map(PeerView::shown).collect::<Vec<_>>().join(" "),
         ]
     }
@@ -311,5 +318,11 @@ mod tests {
         assert_eq!(shown(b"\x20"), "\"\"");
         assert_eq!(shown(b"\x10\x00\x01"), "lease 0001");
         assert_eq!(shown(b"\x21"), "internal 21");
+    }
+
+    #[test]
+    fn long_bounds_are_cut_in_tables_only() {
+        let shape = RegionShape::from(&Region { start: vec![TAG_USER; 70_001].into(), ..Region::default() });
+        assert_eq!((shape.cells()[2].len(), shape.start.key.unwrap().len()), (BOUND_CHARS_MAX + 3, 70_000));
     }
 }
