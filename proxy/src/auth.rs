@@ -29,6 +29,7 @@ use std::time::Duration;
 use braid_auth::{Access, Book, Keys, Needs};
 use braid_proto::admin::USERS_UNKNOWN;
 use braid_proto::error::{self, EtcdStatus};
+use braid_proto::key::KeyRange;
 use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::trace::{self, Phase};
@@ -431,6 +432,13 @@ impl Caller {
         let state = known.auth.state.read();
         let may = keys.into_iter().all(|key| state.book.may(&known.name, access, key, b""));
         if may { Ok(()) } else { Err(error::PERMISSION_DENIED.into()) }
+    }
+
+    /// See [`Book::permitted`]. Empty while authentication is off.
+    pub fn permitted(&self, access: Access) -> Vec<KeyRange> {
+        self.0
+            .as_ref()
+            .map_or_else(Vec::new, |known| known.auth.state.read().book.permitted(&known.name, access).to_vec())
     }
 
     /// Whether the caller may read all keys of etcd's `(key, range_end)`.

@@ -136,7 +136,7 @@ impl Lease for LeaseService {
         }
         let LeaseStateResponse { granted_ttl, ttl, ranges, .. } = state;
         let keys = match keys {
-            true => keys::of_lease(&self.shared, id, ranges, reading).await?,
+            true => keys::of_lease(&self.shared, id, ranges, &[], reading).await?,
             false => Vec::new(),
         };
         caller.may_all(Access::Read, keys.iter().map(|key| &key[..]))?;

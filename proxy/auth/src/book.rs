@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::authpb::Permission;
 use braid_proto::etcd::authpb::permission::Type;
+use braid_proto::key::KeyRange;
 use braid_proto::pb::TokenKey;
 use bytes::Bytes;
 use rustc_hash::FxHasher;
@@ -120,6 +121,11 @@ impl Book {
     pub fn may(&self, name: &str, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         let Some(user) = self.user(name) else { return false };
         user.is_root() || user.rights.get_or_init(|| self.rights(user)).cover(access, key, range_end)
+    }
+
+    /// The sorted, disjoint ranges to which the permissions of `name` give this access.
+    pub fn permitted(&self, name: &str, access: Access) -> &[KeyRange] {
+        self.user(name).map_or(&[], |user| user.rights.get_or_init(|| self.rights(user)).ranges(access))
     }
 
     /// Fails unless `name` has all rights.

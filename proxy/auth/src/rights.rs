@@ -31,6 +31,11 @@ impl Rights {
         Self { read: ranges(Access::Read), write: ranges(Access::Write) }
     }
 
+    /// The ranges that may be read or written.
+    pub fn ranges(&self, access: Access) -> &[KeyRange] {
+        if access == Access::Read { &self.read.0 } else { &self.write.0 }
+    }
+
     /// Whether all keys of etcd's `(key, range_end)` may be read or written.
     pub fn cover(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         match access {

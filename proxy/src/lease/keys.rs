@@ -29,7 +29,7 @@ const CHUNK: i64 = 10_000;
 /// What a key takes besides its name, which is in memory twice when the response is encoded.
 const KEY_BYTES: usize = 128;
 
-/// The etcd keys attached to lease `id`, in order. All of them are in `ranges`.
+/// The etcd keys attached to lease `id`, in order. All of them are in `ranges`. Those in the sorted ranges `skipped` may be left out.
 ///
 /// # Errors
 /// A region does not respond in time, or there is no memory for the keys.
@@ -37,12 +37,13 @@ pub async fn of_lease(
     shared: &Shared,
     id: i64,
     ranges: Vec<LeaseRange>,
+    skipped: &[KeyRange],
     timeouts: Timeouts,
 ) -> Result<Vec<Bytes>, Status> {
     let paid = &Collected::default();
     let asked: Vec<_> = ranges
         .into_iter()
-        .map(|range| keys_in(shared, paid, id, KeyRange { start: range.start, end: range.end }, timeouts))
+        .map(|range| keys_in(shared, paid, id, KeyRange { start: range.start, end: range.end }, skipped, timeouts))
         .collect();
     let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     let mut keys: Vec<Bytes> = found.into_iter().flatten().collect();
@@ -56,12 +57,13 @@ fn keys_in<'a>(
     paid: &'a Collected,
     id: i64,
     span: KeyRange,
+    skipped: &'a [KeyRange],
     timeouts: Timeouts,
 ) -> BoxFuture<'a, Result<Vec<Bytes>, Status>> {
     Box::pin(async move {
         let pieces = shared.regions.pieces(&span, timeouts).await?;
         let asked: Vec<_> =
-            pieces.into_iter().map(|(_, piece)| keys_of_piece(shared, paid, id, piece, timeouts)).collect();
+            pieces.into_iter().map(|(_, piece)| keys_of_piece(shared, paid, id, piece, skipped, timeouts)).collect();
         let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
         Ok(found.into_iter().flatten().collect())
     })
@@ -73,9 +75,13 @@ async fn keys_of_piece(
     paid: &Collected,
     id: i64,
     piece: KeyRange,
+    skipped: &[KeyRange],
     timeouts: Timeouts,
 ) -> Result<Vec<Bytes>, Status> {
-    match list(shared, paid, id, &piece, timeouts).await {
+    if skipped.iter().any(|range| range.contains_range(&piece)) {
+        return Ok(Vec::new());
+    }
+    match list(shared, paid, id, &piece, skipped, timeouts).await {
         Ok(region_response::Result::AttachedKeys(answer)) if answer.keys.is_empty() && answer.count > 0 => {
             let mut attempt = 0;
             loop {
@@ -91,7 +97,7 @@ async fn keys_of_piece(
         }
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => keys_in(shared, paid, id, piece, timeouts).await,
+        Err(NoAnswer::Spread | NoAnswer::TooLarge) => keys_in(shared, paid, id, piece, skipped, timeouts).await,
     }
 }
 
@@ -101,9 +107,12 @@ async fn list(
     paid: &Collected,
     id: i64,
     piece: &KeyRange,
+    skipped: &[KeyRange],
     timeouts: Timeouts,
 ) -> Result<region_response::Result, NoAnswer> {
-    let (mut keys, mut after) = (Vec::new(), ListedKeys::default());
+    let skipped = skipped.iter().filter(|range| range.overlaps(piece)).cloned();
+    let skipped: Vec<_> = skipped.map(|KeyRange { start, end }| LeaseRange { start, end }).collect();
+    let (mut keys, mut after) = (Vec::new(), ListedKeys { skipped: skipped.clone(), ..ListedKeys::default() });
     loop {
         let op = region_request::Op::AttachedKeys(AttachedKeysRequest { lease: id, close: false, after: Some(after) });
         let within = |range: &KeyRange| range.contains_range(piece);
@@ -116,7 +125,7 @@ async fn list(
         if !page.more {
             return Ok(region_response::Result::AttachedKeys(AttachedKeysResponse { keys, ..page }));
         }
-        after = ListedKeys { count: page.count, first: page.first, last: page.last };
+        after = ListedKeys { count: page.count, first: page.first, last: page.last, skipped: skipped.clone() };
     }
 }
 

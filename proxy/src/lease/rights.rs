@@ -1,6 +1,6 @@
 //! Rights to leases. Revoking or renewing a lease affects all of its keys, so the caller must be allowed to write them.
 //!
-//! For root there is no check. For other users, the lease's regions are asked for its keys, which takes as long as a small read.
+//! For root there is no check. For other users, the lease's regions are asked only for its keys outside the user's ranges.
 
 use braid_auth::Access;
 use braid_store_client::deadline::Timeouts;
@@ -37,6 +37,6 @@ async fn may(shared: &Shared, caller: &Caller, access: Access, id: i64, timeouts
     if state.granted_ttl == 0 || state.ranges.is_empty() {
         return Ok(());
     }
-    let keys = keys::of_lease(shared, id, state.ranges, timeouts).await?;
+    let keys = keys::of_lease(shared, id, state.ranges, &caller.permitted(access), timeouts).await?;
     caller.may_all(access, keys.iter().map(|key| &key[..]))
 }

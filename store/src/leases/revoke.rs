@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::id::RegionId;
-use braid_proto::key::{KeyRange, user_key};
+use braid_proto::key::{KeyRange, prefix_end, user_key};
 use braid_proto::pb::{
     AttachedKeysRequest, AttachedKeysResponse, Change, DetachLeaseRequest, ListedKeys, LockRange, LockRead, Share,
     Wipe, region_request, region_response,
@@ -60,6 +60,8 @@ pub const LISTED_KEYS_MAX: usize = 4_096;
 const LISTED_KEYS_SUM_MAX: usize = 16_384;
 /// Bytes of such keys over all regions. They are sent with the locks and stored with them.
 const LISTED_BYTES_MAX: usize = 4 << 20;
+/// The bounds of a locked range are cut to this length. They are copied into every message and log entry about the lock.
+const BOUND_BYTES_MAX: usize = 4 << 10;
 /// Regions that are asked to close a lease at the same time.
 const CLOSED_AT_ONCE: usize = 64;
 /// A revocation of more keys than this is large.
@@ -315,7 +317,9 @@ impl Revocation<'_> {
         let mut keys = before.map(|closed| closed.keys.clone()).unwrap_or_default();
         loop {
             let AttachedKeysResponse { count, first, last, keys: earlier, .. } = keys;
-            keys = self.page(&piece, ListedKeys { count, first, last }, self.closing_timeouts()).await?;
+            keys = self
+                .page(&piece, ListedKeys { count, first, last, skipped: Vec::new() }, self.closing_timeouts())
+                .await?;
             if keys.is_page {
                 keys.keys.splice(..0, earlier);
             }
@@ -409,7 +413,7 @@ fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
             && size <= LISTED_BYTES_MAX;
         let count_only = wide || !all_named || !few;
         let ranges: Vec<KeyRange> = if count_only {
-            vec![KeyRange { start: keys.first.clone(), end: KeyRange::single(keys.last.clone()).end }]
+            vec![enclosing(keys, piece)]
         } else {
             (listed, bytes) = (count, size);
             keys.keys.iter().cloned().map(KeyRange::single).collect()
@@ -422,7 +426,8 @@ fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
             ..LockRead::default()
         };
         let end = |key: &Bytes| LockRead { count_only: false, ..read(&KeyRange::single(key.clone())) };
-        let ends = [&keys.first, &keys.last].into_iter().filter(|_| count_only).map(end);
+        let ends =
+            [&keys.first, &keys.last].into_iter().filter(|key| count_only && key.len() <= BOUND_BYTES_MAX).map(end);
         let reads = ranges.iter().map(read).chain(ends).collect();
         let lock = |range: KeyRange| LockRange { start: range.start, end: range.end, exclusive: true };
         let ranges = ranges.into_iter().map(lock).collect();
@@ -439,6 +444,16 @@ fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
         });
     }
     parts
+}
+
+/// A range with short bounds that contains all `keys`. It leaves `piece` only if they do.
+fn enclosing(keys: &AttachedKeysResponse, piece: &Piece) -> KeyRange {
+    let after = KeyRange::single(keys.last.clone()).end;
+    let start = keys.first.slice(..keys.first.len().min(BOUND_BYTES_MAX));
+    let end = keys.last.get(..BOUND_BYTES_MAX).map_or_else(|| after.clone(), prefix_end);
+    let own = KeyRange { start: piece.ranges[0].start.clone(), end: piece.ranges[piece.ranges.len() - 1].end.clone() };
+    let KeyRange { start, end } = KeyRange { start, end }.intersect(&own);
+    KeyRange { start: start.min(keys.first.clone()), end: end.max(after) }
 }
 
 /// What is deleted under each lock, numbered in key order. Many keys of one region are deleted a few at a time. Keys in a range that have

@@ -490,7 +490,7 @@ fn keys_are_listed_while_they_are_few() {
         let keys: Vec<Bytes> = (0..count).map(|n| user_key(format!("{region}{n:06}").as_bytes())).collect();
         let (first, last) = (keys[0].clone(), keys[count - 1].clone());
         let keys = AttachedKeysResponse { count: count as i64, first, last, keys, ..Default::default() };
-        Closed { piece: Piece { region: RegionId(region), ranges: Vec::new() }, keys }
+        Closed { piece: Piece { region: RegionId(region), ranges: vec![KeyRange::default()] }, keys }
     };
     let wide =
         |closed: &[Closed]| -> Vec<bool> { parts(closed, false).iter().map(|part| part.reads[0].count_only).collect() };
@@ -512,4 +512,13 @@ impl State {
         let region = self.region_of(key);
         self.lock_for(region, txn, vec![KeyRange::single(user_key(key.as_bytes()))]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn very_long_keys_are_locked_by_short_bounds() {
+    let [a, c, n, p] = ["a", "c", "n", "p"].map(|letter| letter.repeat(LISTED_BYTES_MAX / 2));
+    let world = World::new(&["m"], &[(&a, LEASE), ("b", 0), (&c, LEASE), (&n, LEASE), (&p, LEASE)]);
+    assert_eq!(world.revoke(&[("", "")]).await, 101);
+    assert!(world.keys() == ["b"]);
+    assert!(world.log().iter().all(|request| request.len() < 8 * BOUND_BYTES_MAX));
 }

@@ -14,6 +14,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{AttachedKeysResponse, Change, DetachLeaseResponse, ListedKeys, region_response};
 use bytes::Bytes;
 
+use super::ranges::key_ranges;
 use crate::eval::{RECORDS_READ_MAX, records_at_once};
 use crate::pipeline::answers::too_large;
 use crate::pipeline::evaluate::Evaluator;
@@ -39,12 +40,24 @@ pub struct Listing {
     found: AttachedKeysResponse,
     /// The size of all keys found so far, in bytes.
     bytes: usize,
+    /// Sorted ranges whose keys are left out.
+    skipped: Vec<KeyRange>,
 }
 
 impl Listing {
     /// An empty page that follows these keys.
-    fn after(ListedKeys { count, first, last }: ListedKeys) -> Self {
-        Self { found: AttachedKeysResponse { count, first, last, is_page: true, ..Default::default() }, bytes: 0 }
+    fn after(ListedKeys { count, first, last, skipped }: ListedKeys) -> Self {
+        Self {
+            found: AttachedKeysResponse { count, first, last, is_page: true, ..Default::default() },
+            bytes: 0,
+            skipped: key_ranges(&skipped).collect(),
+        }
+    }
+
+    /// The end of the skipped range that contains `key`.
+    fn skip(&self, key: &Bytes) -> Option<Bytes> {
+        let range = self.skipped.get(self.skipped.partition_point(|range| range.end <= key))?;
+        (range.start <= key && range.end > key).then(|| range.end.clone())
     }
 
     fn is_full_page(&self) -> bool {
@@ -195,19 +208,23 @@ impl<R, W> Evaluator<'_, R, W> {
         if listing.found.count > 0 {
             range.start = range.start.max(KeyRange::single(listing.found.last.clone()).end);
         }
-        if range.is_empty() {
-            return Ok(true);
-        }
         let (mut left, mut is_whole) = (most, true);
-        self.view().attached(id, &range, &mut |key, _| {
-            is_whole = left > 0 && !listing.is_full_page();
-            if !is_whole {
-                return ControlFlow::Break(());
-            }
-            left -= 1;
-            listing.add(key);
-            ControlFlow::Continue(())
-        })?;
+        while !range.is_empty() {
+            let mut next = None;
+            self.view().attached(id, &range, &mut |key, _| {
+                next = listing.skip(key);
+                is_whole = next.is_some() || left > 0 && !listing.is_full_page();
+                if next.is_some() || !is_whole {
+                    return ControlFlow::Break(());
+                }
+                left -= 1;
+                listing.add(key);
+                ControlFlow::Continue(())
+            })?;
+            let Some(next) = next else { break };
+            self.reign.turns.count(1);
+            range.start = next;
+        }
         self.reign.turns.count(most - left);
         Ok(is_whole)
     }

@@ -1,8 +1,13 @@
 //! The ranges in a lease's record, which may have keys with the lease. They are in order, and neither overlap nor touch.
 
+use std::cmp::Reverse;
+
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LeaseRange, StoredLease};
 use bytes::Bytes;
+
+/// Each new range rewrites the whole record, so their number is bounded. A range need not contain any key of the lease (rule L1).
+const RANGES_MAX: usize = 16;
 
 /// The key ranges of a record.
 pub fn key_ranges(ranges: &[LeaseRange]) -> impl Iterator<Item = KeyRange> {
@@ -14,7 +19,8 @@ pub fn covers(row: &StoredLease, range: &KeyRange) -> bool {
     key_ranges(&row.ranges).any(|held| held.contains_range(range))
 }
 
-/// Adds `range` to `ranges`, which stay in order, and still neither overlap nor touch.
+/// Adds `range` to `ranges`, which stay in order, and still neither overlap nor touch. Beyond [`RANGES_MAX`], the narrowest gaps are
+/// closed: a revocation has to ask every region in them.
 pub fn add_range(ranges: &mut Vec<LeaseRange>, range: &KeyRange) {
     let (mut start, mut end) = (range.start.clone(), range.end.clone());
     ranges.retain(|held| {
@@ -27,6 +33,17 @@ pub fn add_range(ranges: &mut Vec<LeaseRange>, range: &KeyRange) {
     });
     let at = ranges.partition_point(|held| held.start < start);
     ranges.insert(at, LeaseRange { start, end });
+    while ranges.len() > RANGES_MAX {
+        let at = (1..ranges.len()).min_by_key(|at| distance(&ranges[at - 1].end, &ranges[*at].start)).unwrap_or(1);
+        ranges[at - 1].end = ranges.remove(at).end;
+    }
+}
+
+/// Roughly how far apart two keys are: by the position of their first difference, and then by its size.
+fn distance(low: &[u8], high: &[u8]) -> (Reverse<usize>, u8) {
+    let shared = low.iter().zip(high).take_while(|(low, high)| low == high).count();
+    let byte = |key: &[u8]| key.get(shared).copied().unwrap_or(0);
+    (Reverse(shared), byte(high).abs_diff(byte(low)))
 }
 
 /// The parts of `ranges` that lie outside `own`.
@@ -69,5 +86,16 @@ mod tests {
         assert_eq!(seen(&outside(&ranges, &range("q", "y"))), [range("a", "p"), range("y", "")]);
         add_range(&mut ranges, &range("", ""));
         assert_eq!(seen(&ranges), [range("", "")]);
+    }
+
+    #[test]
+    fn a_record_stays_small_and_keeps_its_widest_gap() {
+        let region =
+            |prefix, at| KeyRange { start: format!("{prefix}{at:03}").into(), end: format!("{prefix}{at:03}z").into() };
+        let regions: Vec<_> = (0..200).flat_map(|at| ["a", "z"].map(|prefix| region(prefix, at * 37 % 200))).collect();
+        let mut row = StoredLease::default();
+        regions.iter().for_each(|range| add_range(&mut row.ranges, range));
+        assert_eq!(row.ranges.len(), RANGES_MAX);
+        assert!(regions.iter().all(|range| covers(&row, range)) && !covers(&row, &region("m", 0)));
     }
 }

@@ -391,10 +391,9 @@ fn text(key: &[u8]) -> String {
     String::from_utf8_lossy(&key[1..]).into_owned()
 }
 
-/// First and last key of a range that ends just after its last key.
+/// `first..last` if the range ends just after a key, otherwise `start..<end`.
 fn ends(start: &[u8], end: &[u8]) -> String {
-    assert_eq!(end.last(), Some(&0), "it ends after a key");
-    format!("{}..{}", text(start), text(&end[..end.len() - 1]))
+    format!("{}..{}", text(start), end.strip_suffix(&[0]).map_or_else(|| format!("<{}", text(end)), text))
 }
 
 /// A request's name, and its line in the log. Requests with an empty line are not logged.
