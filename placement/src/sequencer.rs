@@ -442,6 +442,7 @@ impl Sequencer {
             count: block.count,
             compacted: prepared.marks.boundary(),
             auth_revision: prepared.marks.auth_revision,
+            term: prepared.term.0,
             withheld: has_numbers && refusal.is_some(),
             refusal,
         }

@@ -183,13 +183,15 @@ impl Shared {
             cluster_id: self.config.cluster_id.0,
             member_id: self.config.member_id,
             revision,
-            raft_term: self.presence.raft_term(),
+            raft_term: self.presence.raft_term().max(self.numbers.term()),
         })
     }
 
     /// Adds what a store's header lacks.
     pub fn complete(&self, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
-        self.header(header.unwrap_or_default().revision)
+        let header = header.unwrap_or_default();
+        self.numbers.hear_term(header.raft_term);
+        self.header(header.revision)
     }
 
     /// The current revision or, if the sequencer does not respond, the newest one that this process has returned or heard of. 0 means

@@ -107,7 +107,11 @@ async fn linearizable(
     else {
         return Err(region.refuse_not_leader().into());
     };
-    let answer = collect(region, range, asked, (revision, bound.revision), wiped, timeout).await?;
+    let mut answer = collect(region, range, asked, (revision, bound.revision), wiped, timeout).await?;
+    if read_at == 0 {
+        // The proxy may not have heard of the sequencer that gave the bound.
+        answer.header.get_or_insert_default().raft_term = region.shared().numbers.term();
+    }
     waited(timeout, region.judged(term, asked.epoch, region_response::Result::Range(answer))).await
 }
 

@@ -70,6 +70,8 @@ pub struct Numbers {
     local: Option<Arc<dyn NumberService>>,
     /// Whether the local sequencer led when it was last asked.
     local_leads: AtomicBool,
+    /// See [`Self::term`].
+    term: AtomicU64,
     /// Raised only by [`Self::raise_heard`], the epoch first.
     heard_epoch: AtomicU64,
     heard_revision: AtomicI64,
@@ -123,6 +125,7 @@ impl Numbers {
             state: Mutex::new(State { core, driver: Driver::Nobody, stopped: false, answers: 0, hint: String::new() }),
             local_leads: AtomicBool::new(local.is_some()),
             local,
+            term: AtomicU64::new(0),
             heard_epoch: AtomicU64::new(0),
             heard_revision: AtomicI64::new(0),
             compacted: AtomicI64::new(0),
@@ -193,6 +196,18 @@ impl Numbers {
     pub fn hear(&self, epoch: u64, revision: i64) {
         if epoch > 0 {
             self.raise_heard(epoch, revision);
+        }
+    }
+
+    /// Placement's raft term by the sequencer's last answer, or a newer one that was heard of since; 0 if unknown. A recovery may lower it.
+    pub fn term(&self) -> u64 {
+        self.term.load(Ordering::Acquire)
+    }
+
+    /// Records the term that another process has heard.
+    pub fn hear_term(&self, term: u64) {
+        if term > self.term() {
+            self.term.fetch_max(term, Ordering::AcqRel);
         }
     }
 
@@ -276,6 +291,7 @@ impl Numbers {
             let answered = state.core.answer(answer);
             if matches!(answered, Answered::Dealt(_)) {
                 state.answers += 1;
+                self.term.store(answer.term, Ordering::Release);
                 let (epoch, revision) = state.core.heard();
                 self.raise_heard(epoch, revision);
                 if self.compacted.fetch_max(answer.compacted, Ordering::AcqRel) < answer.compacted {

@@ -112,15 +112,17 @@ impl Maintenance for MaintenanceService {
             None => (status.stores.used_bytes, status.stores.capacity_bytes),
         };
         let number = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        // Tools expect every write to raise it, but writes are not in placement's log.
+        let raft_index = status.raft_index + revision.unsigned_abs();
         let db_size = number(bytes.max(EMPTY_BYTES));
         Ok(Response::new(StatusResponse {
             header: self.shared.header(revision),
             version: ETCD_VERSION.to_owned(),
             db_size,
             leader,
-            raft_index: status.raft_index,
+            raft_index,
             raft_term: status.raft_term,
-            raft_applied_index: status.raft_index,
+            raft_applied_index: raft_index,
             errors,
             // Free space inside files is reclaimed in the background, so there is nothing to defragment.
             db_size_in_use: db_size,

@@ -132,7 +132,7 @@ async fn status_speaks_of_this_endpoint_and_of_placements_leader() {
     let status = client.status(StatusRequest {}).await.expect("served").into_inner();
     assert_eq!(status.version, braid_proxy::ETCD_VERSION);
     assert_eq!(status.header.expect("a header").revision, 2);
-    assert_eq!((status.leader, status.raft_term, status.raft_index, status.raft_applied_index), (6, 9, 1234, 1234));
+    assert_eq!((status.leader, status.raft_term, status.raft_index, status.raft_applied_index), (6, 9, 1236, 1236));
     assert_eq!((status.db_size, status.db_size_in_use, status.db_size_quota), (40_960, 40_960, 2 << 30));
     assert_eq!((status.errors, status.is_learner), (Vec::new(), false));
     // A leader that has stopped is not named once there is another one.
