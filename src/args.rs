@@ -162,13 +162,20 @@ fn parse_with(argv: impl IntoIterator<Item = OsString>, variables: &Variables) -
     let (matches, mut remarks) = read_role(command, &role, &argv, variables)?;
     remarks.extend(strays);
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| Exit::of(&error, None))?;
-    remarks.extend(match &cli.command {
-        Command::Server(args) => args.labels.remark(),
-        Command::Store(args) => args.labels.remark(),
-        _ => None,
-    });
+    match &mut cli.command {
+        Command::Dev(args) => remarks.extend(args.client.clamp().into_iter().chain(args.compaction.remark())),
+        Command::Server(args) => {
+            remarks.extend(args.client.clamp().into_iter().chain(args.compaction.remark()).chain(args.labels.remark()));
+        }
+        Command::Placement(args) => remarks.extend(args.compaction.remark()),
+        Command::Store(args) => remarks.extend(args.labels.remark()),
+        Command::Proxy(args) => remarks.extend(args.client.clamp()),
+        _ => {}
+    }
     if let Some(process) = cli.command.process_mut() {
         remarks.extend(process.protocol.leave_out_old_suites());
+        let years = &mut process.protocol.self_signed_cert_validity;
+        remarks.extend(Remark::replacing("self-signed-cert-validity", years, (*years).clamp(1, 100)));
         remarks.extend(process.elections.read().1);
         process.remarks = remarks;
         process.effective = Effective::of(&flags, matches.subcommand_matches(&role).expect("it is the command"), &argv);

@@ -29,6 +29,9 @@ use crate::etcd::etcdserverpb::{
 /// branch, each with 64 compares and 64 operations in either branch.
 const LEVELS_MAX: usize = 200;
 
+/// The highest `--max-request-bytes`. A write is one raft entry, and a raft message has at most 64 MiB.
+pub const REQUEST_BYTES_MAX: usize = 50 << 20;
+
 /// Checks a Range.
 ///
 /// # Errors

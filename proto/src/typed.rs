@@ -24,6 +24,13 @@ pub fn entry(text: &str) -> Result<String, Infallible> {
     Ok(bare(text).to_owned())
 }
 
+/// Parses a whole number, also as Go accepts it (`0x10`, `1_000`) or as templates print it (`4.294967296e+09`).
+pub fn whole_number(text: &str) -> Option<i128> {
+    let text = text.trim().replace('_', "");
+    let float = || text.parse::<f64>().ok().filter(|number| number.fract() == 0.0).map(|number| number as i128);
+    text.parse().ok().or_else(|| i128::from_str_radix(text.strip_prefix("0x")?, 16).ok()).or_else(float)
+}
+
 /// Why a name or path looks like a mistake, as the end of a sentence that starts with it.
 pub fn oddity(text: &str) -> Option<&'static str> {
     let ends = [text.chars().next()?, text.chars().next_back()?];

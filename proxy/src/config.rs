@@ -23,8 +23,7 @@ pub use terms::Terms;
 pub const MAX_REQUEST_BYTES: usize = 1_572_864;
 /// etcd's default for `--max-txn-ops`.
 pub const MAX_TXN_OPS: usize = 128;
-/// Maximum number of requests in progress. Each takes some kilobytes, so a stalled proxy needs at most a few gigabytes. Beyond this limit,
-/// clients get etcd's "too many requests".
+/// Maximum number of requests in progress, unless it is [derived from the memory](ProxyConfig::within).
 pub const MAX_IN_FLIGHT: usize = 100_000;
 /// The same for one connection, so that a single client that does not wait for responses cannot lock out the others.
 pub const MAX_IN_FLIGHT_OF_CLIENT: usize = 25_000;
@@ -165,10 +164,12 @@ impl ProxyConfig {
         }
     }
 
-    /// Lowers the numbers of requests and idle streams, so that neither take more than the size of `budget`.
+    /// Derives the limits for requests and idle streams from `budget`: neither may take more than its size.
     pub fn within(self, budget: &Budget) -> Self {
-        let max_in_flight = self.max_in_flight.min(budget.limit() / REQUEST_BYTES);
-        Self { max_in_flight, max_resting: self.max_resting.min(budget.limit() / RESTING_BYTES), ..self }
+        let (max_in_flight, max_resting) = (budget.limit() / REQUEST_BYTES, budget.limit() / RESTING_BYTES);
+        let max_in_flight_of_client = self.max_in_flight_of_client.max(max_in_flight / 4);
+        let max_resting_of_client = self.max_resting_of_client.max(max_resting / 20);
+        Self { max_in_flight, max_in_flight_of_client, max_resting, max_resting_of_client, ..self }
     }
 
     /// Maximum size of a received gRPC message.

@@ -195,7 +195,6 @@ impl KvService {
     }
 }
 
-/// It is the whole request that must be `in_pages`: the parts of a huge range, one for each region, would all be small enough.
 fn range_timeouts<T>(request: &Request<T>, timeouts: Timeouts, in_pages: bool) -> Timeouts {
     if in_pages { timeouts.reading(request.metadata()) } else { timeouts }
 }

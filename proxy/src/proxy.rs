@@ -217,12 +217,15 @@ fn front(
 /// All services except KV and Lease.
 fn rest(shared: &Arc<Shared>, placement: Arc<PlacementClient>, watch: WatchService, recipes: Arc<Recipes>) -> Router {
     let cluster = ClusterServer::new(ClusterService::new(Arc::clone(shared))).accept_compressed(GZIP);
+    let bytes_max = shared.config.receive_bytes_max();
+    let lock = LockServer::new(LockService::new(Arc::clone(&recipes))).max_decoding_message_size(bytes_max);
+    let election = ElectionServer::new(ElectionService::new(recipes)).max_decoding_message_size(bytes_max);
     let routes = Routes::new(cluster)
         .add_service(MaintenanceServer::new(MaintenanceService::new(Arc::clone(shared))).accept_compressed(GZIP))
         .add_service(AuthServer::new(AuthService::new(Arc::clone(shared))).accept_compressed(GZIP))
         .add_service(watch)
-        .add_service(LockServer::new(LockService::new(Arc::clone(&recipes))).accept_compressed(GZIP))
-        .add_service(ElectionServer::new(ElectionService::new(recipes)).accept_compressed(GZIP))
+        .add_service(lock.accept_compressed(GZIP))
+        .add_service(election.accept_compressed(GZIP))
         .add_service(AdminServer::new(AdminService::new(Arc::clone(shared), placement)).accept_compressed(GZIP))
         .add_service(InspectServer::new(InspectService::new(Arc::clone(shared))).accept_compressed(GZIP))
         .add_service(BundleServer::new(BundleService::new(Arc::clone(shared))).accept_compressed(GZIP))

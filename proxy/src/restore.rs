@@ -74,7 +74,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Placement does not enable authentication until a server that has stopped was silent for ten seconds. The restore waits for longer.
 const SILENT: Duration = Duration::from_secs(15);
 /// Maximum size of a part. That is several times the usual size, because a single value may be large.
-pub const PART_BYTES_MAX: usize = 40 << 20;
+pub const PART_BYTES_MAX: usize = braid_proto::check::REQUEST_BYTES_MAX + (1 << 20);
 /// Leases that are granted in parallel.
 const LEASES_AT_ONCE: usize = 64;
 

@@ -12,7 +12,11 @@ use braid_proxy::auth::jwt::{Jwt, TTL};
 
 /// `simple`, or `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m`.
 #[derive(Clone, Debug)]
-pub struct Tokens(pub TokenKind);
+pub struct Tokens {
+    pub kind: TokenKind,
+    /// Names of options that this kind does not have. etcd starts with them too.
+    pub ignored: Vec<String>,
+}
 
 /// Why `--auth-token` is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -26,26 +30,28 @@ impl FromStr for Tokens {
         let wrong = |why: String| Err(TokensError(why));
         let list = without_gaps(text);
         let mut parts = list.split(',').map(bare);
-        match (parts.next().unwrap_or_default(), list.contains(',')) {
-            ("simple", false) => return Ok(Self(TokenKind::Simple)),
-            ("jwt", _) => {}
-            _ => return wrong(format!("{text:?} must be simple, or jwt,sign-method=METHOD,priv-key=FILE")),
+        let (kind, mut ignored) = (parts.next().unwrap_or_default(), Vec::new());
+        if !["simple", "jwt"].contains(&kind) {
+            return wrong(format!("{text:?} must be simple, or jwt,sign-method=METHOD,priv-key=FILE"));
         }
         let (mut method, mut public, mut private, mut ttl) = ("", None, None, TTL);
         for part in parts {
             let Some((name, value)) = part.split_once('=') else {
                 return wrong(format!("{part:?} must be NAME=VALUE"));
             };
-            match name {
-                "sign-method" => method = value,
-                "pub-key" => public = Some(file(value)?),
-                "priv-key" => private = Some(file(value)?),
-                "ttl" => ttl = seconds(value)?,
-                name => return wrong(format!("{name:?} must be one of sign-method, priv-key, pub-key, ttl")),
+            match (kind, name) {
+                ("jwt", "sign-method") => method = value,
+                ("jwt", "pub-key") => public = Some(file(value)?),
+                ("jwt", "priv-key") => private = Some(file(value)?),
+                ("jwt", "ttl") => ttl = seconds(value)?,
+                _ => ignored.push(name.to_owned()),
             }
         }
+        if kind == "simple" {
+            return Ok(Self { kind: TokenKind::Simple, ignored });
+        }
         let jwt = Jwt::new(method, public.as_deref(), private.as_deref(), ttl).map_err(TokensError)?;
-        Ok(Self(TokenKind::Jwt(Arc::new(jwt))))
+        Ok(Self { kind: TokenKind::Jwt(Arc::new(jwt)), ignored })
     }
 }
 
@@ -68,15 +74,14 @@ mod tests {
         let key = dir.path().join("secret");
         std::fs::write(&key, "a secret").unwrap();
         let read = |text: &str| text.parse::<Tokens>().map_err(|why| why.to_string());
-        assert!(matches!(read("simple"), Ok(Tokens(TokenKind::Simple))));
+        assert!(matches!(read("simple"), Ok(Tokens { kind: TokenKind::Simple, .. })));
         let jwt = format!("jwt,sign-method=HS256,priv-key={},ttl=10m", key.display());
         for text in [jwt.clone(), format!("{jwt},")] {
-            assert!(matches!(read(&text), Ok(Tokens(TokenKind::Jwt(_)))), "{text}");
+            assert!(matches!(read(&text), Ok(Tokens { kind: TokenKind::Jwt(_), .. })), "{text}");
         }
         let refused = |text: &str| read(text).expect_err("refused");
         assert!(refused("other").contains("must be simple, or jwt"));
-        assert!(refused("simple,ttl=1m").contains("must be simple, or jwt"));
-        assert!(refused(&format!("{jwt},color=red")).contains("\"color\" must be one of"));
+        assert_eq!(read(&format!("{jwt},color=red")).unwrap().ignored, ["color"]);
         assert!(refused(&format!("{jwt},ttl=0s")).contains("at least a second"));
         assert!(refused("jwt,sign-method=HS256,priv-key=/nowhere").starts_with("cannot read /nowhere"));
         assert!(refused("jwt").starts_with("sign-method is missing"));

@@ -11,8 +11,11 @@ use std::time::Duration;
 
 use braid_command::duration::duration;
 use braid_placement::AutoCompaction;
+use braid_proto::typed::whole_number;
 use clap::Args;
 use thiserror::Error;
+
+use super::etcd::Remark;
 
 /// Automatic compaction.
 #[derive(Args, Clone, Debug)]
@@ -26,26 +29,26 @@ pub struct CompactionArgs {
     pub auto_compaction_retention: Retention,
 }
 
-/// The error for flags that contradict each other.
-#[derive(Debug, PartialEq, Eq, Error)]
-#[error(
-    "--auto-compaction-retention is a duration, but --auto-compaction-mode revision counts revisions; give a number"
-)]
-pub struct Contradiction;
-
 impl CompactionArgs {
     /// The meaning of both flags together.
-    ///
-    /// # Errors
-    /// They contradict each other.
-    pub fn mode(&self) -> Result<AutoCompaction, Contradiction> {
+    pub fn mode(&self) -> AutoCompaction {
         match (self.auto_compaction_mode, self.auto_compaction_retention) {
-            (_, Retention::Number(0) | Retention::Time(Duration::ZERO)) => Ok(AutoCompaction::Off),
-            (Mode::Periodic, Retention::Number(hours)) => Ok(AutoCompaction::Periodic(HOUR.saturating_mul(hours))),
-            (Mode::Periodic, Retention::Time(window)) => Ok(AutoCompaction::Periodic(window)),
-            (Mode::Revision, Retention::Number(kept)) => Ok(AutoCompaction::Revisions(i64::from(kept))),
-            (Mode::Revision, Retention::Time(_)) => Err(Contradiction),
+            (_, Retention::Number(0) | Retention::Time(Duration::ZERO)) | (Mode::Revision, Retention::Time(_)) => {
+                AutoCompaction::Off
+            }
+            (Mode::Periodic, Retention::Number(hours)) => {
+                AutoCompaction::Periodic(HOUR * u32::try_from(hours).unwrap_or(u32::MAX))
+            }
+            (Mode::Periodic, Retention::Time(window)) => AutoCompaction::Periodic(window),
+            (Mode::Revision, Retention::Number(kept)) => AutoCompaction::Revisions(kept),
         }
+    }
+
+    /// Warns of a duration in the mode `revision`. etcd keeps a revision for each of its nanoseconds, so in effect it never compacts.
+    pub fn remark(&self) -> Option<Remark> {
+        let is_time = matches!(self.auto_compaction_retention, Retention::Time(time) if !time.is_zero());
+        let text = "automatic compaction is off: --auto-compaction-mode revision needs a number as its retention, not a duration";
+        (self.auto_compaction_mode == Mode::Revision && is_time).then(|| Remark::warning(text))
     }
 }
 
@@ -88,7 +91,7 @@ impl FromStr for Mode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     /// Hours or revisions, depending on the mode.
-    Number(u32),
+    Number(i64),
     Time(Duration),
 }
 
@@ -103,7 +106,7 @@ impl FromStr for Retention {
     type Err = RetentionError;
 
     fn from_str(text: &str) -> Result<Self, RetentionError> {
-        if let Ok(number) = text.parse() {
+        if let Some(Ok(number @ 0..)) = whole_number(text).map(i64::try_from) {
             return Ok(Self::Number(number));
         }
         duration(text).map(Self::Time).ok_or_else(|| RetentionError(text.to_owned()))
@@ -118,7 +121,7 @@ mod tests {
         let auto_compaction_mode = mode.parse().map_err(|error: ModeError| error.to_string())?;
         let auto_compaction_retention = retention.parse().map_err(|error: RetentionError| error.to_string())?;
         let args = CompactionArgs { auto_compaction_mode, auto_compaction_retention };
-        args.mode().map_err(|error| error.to_string())
+        Ok(args.mode())
     }
 
     #[test]
@@ -141,6 +144,7 @@ mod tests {
             assert_eq!(mode("periodic", retention), expected, "{retention}");
         }
         assert_eq!(mode("revision", "1000"), Ok(AutoCompaction::Revisions(1_000)));
+        assert_eq!(mode("revision", "1h"), Ok(AutoCompaction::Off));
         assert_eq!(mode("revision", "0"), Ok(AutoCompaction::Off));
     }
 
@@ -152,6 +156,5 @@ mod tests {
         }
         assert!(mode("", "1").expect_err("no mode").starts_with("undefined auto-compaction-mode"));
         assert!(mode("hourly", "1").expect_err("no mode").starts_with("unknown auto-compaction-mode \"hourly\""));
-        assert_eq!(mode("revision", "1h"), Err(Contradiction.to_string()));
     }
 }

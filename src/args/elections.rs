@@ -30,7 +30,7 @@ pub struct ElectionArgs {
 /// Parses a number of milliseconds. Version 0.1.0 (508803b) did not use these flags, and started with every whole number, also one below
 /// 0 or of any size. It did not read the variables at all, so these can have durations.
 fn milliseconds(text: &str) -> Result<u64, String> {
-    let number = text.trim().parse::<i128>().ok();
+    let number = braid_proto::typed::whole_number(text);
     let number = number.or_else(|| i128::try_from(duration(text.trim())?.as_millis()).ok());
     let number = number.ok_or_else(|| format!("{text:?} must be a whole number of milliseconds"))?;
     Ok(u64::try_from(number.max(0)).unwrap_or(u64::MAX))

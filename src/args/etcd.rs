@@ -10,6 +10,7 @@
 use std::fmt;
 
 use braid_command::duration::duration;
+use braid_proto::typed::whole_number;
 use clap::{Arg, ArgMatches, Command};
 use tracing::{info, warn};
 
@@ -75,6 +76,12 @@ impl Remark {
 
     pub fn warning(text: impl Into<String>) -> Self {
         Self { warns: true, text: text.into() }
+    }
+
+    /// Replaces the `value` of `flag` by the one that is `used`, with a warning if they differ.
+    pub fn replacing<T: PartialEq + fmt::Display>(flag: &str, value: &mut T, used: T) -> Option<Self> {
+        let given = std::mem::replace(value, used);
+        (given != *value).then(|| Self::warning(format!("--{flag} is outside the supported range; using {value}")))
     }
 
     /// Logs it.
@@ -147,7 +154,7 @@ impl Kind {
         let text = text.trim();
         let is_good = match self {
             Self::Text => true,
-            Self::Number => text.parse::<i128>().is_ok(),
+            Self::Number => whole_number(text).is_some(),
             Self::Time => text == "0" || duration(text.trim_start_matches('-')).is_some(),
             Self::Switch => {
                 let word = text.to_ascii_lowercase();

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use braid_host::config::{SNAPSHOT_BYTES_PER_SECOND, THREADS_MAX};
 use braid_host::transport::TransportConfig;
 use braid_member::Settings;
+use braid_proto::check::REQUEST_BYTES_MAX;
+use braid_proxy::auth::config::{BCRYPT_COST, TOKEN_TTL};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
@@ -15,10 +17,10 @@ use super::elections::ElectionArgs;
 use super::etcd::Remark;
 use super::http::HttpArgs;
 use super::security::{ClientTlsArgs, PeerTlsArgs, ProtocolArgs};
-use super::types::{ClusterState, Key, Label, LogFormat, LogOutput, NoticeInterval, Time, Url, size};
+use super::types::{ClusterState, Key, Label, LogFormat, LogOutput, NoticeInterval, Time, Url, count, size};
 
-/// The highest `--max-request-bytes`.
-pub const REQUEST_BYTES_MAX: i64 = 64 << 20;
+/// A week: after that, placement may have dropped the key that signed a token.
+const TOKEN_TTL_SECONDS_MAX: u32 = 604_800;
 
 /// The settings of every server process.
 #[derive(Args, Clone, Debug)]
@@ -101,12 +103,12 @@ pub struct ClientArgs {
     #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
     pub advertise_client_urls: Vec<Url>,
 
-    /// Largest write of a client, encoded, with all its keys and values
-    #[arg(long, value_name = "BYTES", default_value_t = 1_572_864, value_parser = size::<u32>(0..=REQUEST_BYTES_MAX))]
-    pub max_request_bytes: u32,
+    /// Largest write of a client, encoded, with all its keys and values; values above 50MiB count as 50MiB
+    #[arg(long, value_name = "BYTES", default_value_t = 1_572_864, value_parser = size::<usize>(0..=i64::MAX))]
+    pub max_request_bytes: usize,
 
     /// Most operations in one transaction
-    #[arg(long, value_name = "COUNT", default_value_t = 128, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    #[arg(long, value_name = "COUNT", default_value_t = 128, value_parser = count)]
     pub max_txn_ops: u32,
 
     /// How often an idle watch gets a progress notification, if it wants them; up to a tenth is added at random
@@ -128,11 +130,11 @@ pub struct ClientArgs {
     pub strict_reconfig_check: bool,
 
     /// Most members without a vote at a time
-    #[arg(long, value_name = "COUNT", default_value_t = 1)]
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = count)]
     pub max_learners: u32,
 
     /// Most concurrent requests on one client connection; 0: no limit
-    #[arg(long, value_name = "COUNT", default_value_t = u32::MAX)]
+    #[arg(long, value_name = "COUNT", default_value_t = u32::MAX, value_parser = count)]
     pub max_concurrent_streams: u32,
 
     /// How often an idle client is pinged; 0: never
@@ -168,15 +170,29 @@ pub struct ClientArgs {
     pub auth_token: Tokens,
 
     /// Seconds after which an unused simple token expires
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..=604_800))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = count)]
     pub auth_token_ttl: u32,
 
     /// Cost of hashing a new password; each step doubles it
-    #[arg(long, value_name = "COST", default_value_t = 10, value_parser = clap::value_parser!(u32).range(4..=31))]
+    #[arg(long, value_name = "COST", default_value_t = 10, value_parser = count)]
     pub bcrypt_cost: u32,
 }
 
 impl ClientArgs {
+    /// Replaces values that etcd starts with and braid does not support. As in etcd, an invalid cost and a TTL of 0 mean the defaults.
+    pub fn clamp(&mut self) -> Vec<Remark> {
+        let bytes = self.max_request_bytes.min(REQUEST_BYTES_MAX);
+        let ttl = if self.auth_token_ttl == 0 { TOKEN_TTL.as_secs() as u32 } else { self.auth_token_ttl };
+        let cost = if (4..=31).contains(&self.bcrypt_cost) { self.bcrypt_cost } else { BCRYPT_COST };
+        let remarks = [
+            Remark::replacing("max-request-bytes", &mut self.max_request_bytes, bytes),
+            Remark::replacing("auth-token-ttl", &mut self.auth_token_ttl, ttl.min(TOKEN_TTL_SECONDS_MAX)),
+            Remark::replacing("bcrypt-cost", &mut self.bcrypt_cost, cost),
+        ];
+        let ignored = |option| Remark::warning(format!("--auth-token: ignoring the unknown option {option:?}"));
+        remarks.into_iter().flatten().chain(self.auth_token.ignored.iter().map(ignored)).collect()
+    }
+
     /// All addresses for clients.
     pub fn served(&self) -> Vec<Url> {
         self.listen_client_urls.iter().chain(&self.listen_client_http_urls).cloned().collect()

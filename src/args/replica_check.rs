@@ -73,8 +73,7 @@ fn known_gate(gate: &str) -> Option<(&str, bool)> {
 
 /// Reads a duration. A negative one counts as 0.
 fn pause(text: &str) -> Result<Duration, String> {
-    let Time(time) = text.trim().trim_start_matches('-').parse::<Time>()?;
-    Ok(if text.trim().starts_with('-') { Duration::ZERO } else { time })
+    text.trim().parse().map(|Time(time)| time)
 }
 
 #[cfg(test)]

@@ -25,8 +25,8 @@ pub struct ProtocolArgs {
     pub cipher_suites: Vec<String>,
 
     /// Years for which certificates of --auto-tls and --peer-auto-tls are valid
-    #[arg(long, value_name = "YEARS", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=100))]
-    pub self_signed_cert_validity: u16,
+    #[arg(long, value_name = "YEARS", default_value_t = 1, value_parser = super::types::count)]
+    pub self_signed_cert_validity: u32,
 }
 
 /// Cipher suites that etcd accepts and braid does not have, because they should no longer be used.

@@ -409,3 +409,24 @@ fn help_is_no_fault() {
 mod lines;
 mod manual;
 mod released;
+
+#[test]
+fn values_that_etcd_starts_with_are_used_or_replaced_with_one_warning() {
+    for (flags, warning) in [
+        ("--max-txn-ops 18446744073709551615 --max-request-bytes 52428800", ""),
+        ("--quota-backend-bytes 4.294967296e+09 --grpc-keepalive-interval -1s", ""),
+        ("--auto-compaction-mode revision --auto-compaction-retention 10000000000", ""),
+        ("--auto-compaction-mode revision --auto-compaction-retention 5m", "compaction is off"),
+        ("--max-request-bytes 18446744073709551615", "using 52428800"),
+        ("--auth-token-ttl 315360000", "using 604800"),
+        ("--auth-token-ttl 0", "using 300"),
+        ("--auth-token simple,ttl=1m", "option \"ttl\""),
+        ("--bcrypt-cost 99", "using 10"),
+        ("--self-signed-cert-validity 1000", "using 100"),
+    ] {
+        let logged = texts(&with_variables(&format!("server {flags}"), &[]).expect(flags));
+        assert!(logged.contains(warning) && logged.lines().count() == warning.lines().count(), "{flags}: {logged}");
+    }
+    let client = server("server --max-txn-ops 999999 --max-request-bytes 104857600").client;
+    assert_eq!((client.max_txn_ops, client.max_request_bytes), (999_999, 50 << 20));
+}

@@ -8,12 +8,19 @@ use std::time::Duration;
 pub use braid_admin::args::size::size;
 pub use braid_admin::args::types::{Key, Target, Url, host};
 use braid_command::duration::duration;
-use braid_proto::typed::bare;
+use braid_proto::typed::{bare, whole_number};
 use braid_proxy::config::WATCH_PROGRESS_INTERVAL;
 use clap::ValueEnum;
 
 /// etcd's shortest interval between two progress notifications.
 const NOTICE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// Parses a count. It saturates, because people give huge numbers to mean "no limit".
+pub fn count(text: &str) -> Result<u32, String> {
+    let number = whole_number(text).filter(|number| *number >= 0);
+    let number = number.ok_or_else(|| format!("{text:?}: give a whole number of at least 0"))?;
+    Ok(u32::try_from(number).unwrap_or(u32::MAX))
+}
 
 /// `name=value` of `--labels`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,18 +60,12 @@ impl FromStr for NoticeInterval {
     type Err = NoticeIntervalError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (is_negative, length) = text.strip_prefix('-').map_or((false, text), |length| (true, length));
-        let zero = (length == "0").then_some(Duration::ZERO);
-        match zero.or_else(|| duration(length)) {
-            None => Err(NoticeIntervalError(text.to_owned())),
-            Some(length) if is_negative || length.is_zero() => Ok(Self(WATCH_PROGRESS_INTERVAL)),
-            // More frequent ones would cause considerable load.
-            Some(length) => Ok(Self(length.max(NOTICE_INTERVAL_MIN))),
-        }
+        let time = text.parse::<Time>().map_err(|_| NoticeIntervalError(text.to_owned()))?;
+        Ok(Self(time.unless_zero().map_or(WATCH_PROGRESS_INTERVAL, |time| time.max(NOTICE_INTERVAL_MIN))))
     }
 }
 
-/// A duration in Go's syntax.
+/// A duration in Go's syntax. A negative one counts as 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Time(pub Duration);
 
@@ -79,7 +80,9 @@ impl FromStr for Time {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let time = if text == "0" { Some(Duration::ZERO) } else { duration(text) };
+        let length = text.trim_start_matches(['-', '+']);
+        let time = if length == "0" { Some(Duration::ZERO) } else { duration(length) };
+        let time = time.map(|time| if text.starts_with('-') { Duration::ZERO } else { time });
         time.map(Self).ok_or_else(|| format!("{text:?} is not a duration such as 300ms or 1m30s"))
     }
 }

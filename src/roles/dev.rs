@@ -49,7 +49,7 @@ struct OpenStore {
 
 /// Runs until a signal or a failure.
 pub async fn run(args: DevArgs) -> Result<()> {
-    let auto_compaction = args.compaction.mode()?;
+    let auto_compaction = args.compaction.mode();
     let checks = args.replica_check.schedule();
     let client_urls = proxy_part::advertised(&args.client)?;
     let cuts = bootstrap::split_keys(args.regions, &args.split_keys, "regions", "split-keys")?;

@@ -15,7 +15,6 @@ use tonic::service::Routes;
 use super::description::OwnDescription;
 use super::process::Process;
 use super::process_health::StorePage;
-use crate::args::groups::REQUEST_BYTES_MAX;
 use crate::deferred_service::DeferredService;
 use crate::listen::{ListenError, Ports};
 use crate::stop::Stop;
@@ -48,7 +47,7 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a frame of requests to a store.
 const REQUESTS_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 // A client's largest request can follow others of up to a MiB.
-const _: () = assert!(REQUEST_BYTES_MAX as usize + (4 << 20) <= REQUESTS_BYTES_MAX);
+const _: () = assert!(braid_proto::check::REQUEST_BYTES_MAX + (4 << 20) <= REQUESTS_BYTES_MAX);
 /// How long peers may take to finish. When the cluster port stops, all parts behind it have stopped, so this is only for responses that are
 /// being sent.
 const GRACE: Duration = Duration::from_millis(200);

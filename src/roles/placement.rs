@@ -27,7 +27,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let settings = member::recall(&mut args.member);
     let listed = MemberList::of(&settings)?;
     let layout = member::layout(&args.member.bootstrap, None)?;
-    let auto_compaction = args.compaction.mode()?;
+    let auto_compaction = args.compaction.mode();
     let checks = args.replica_check.schedule();
     let path = member::data_dir(&args.member, &listed)?;
     let security =

@@ -100,7 +100,7 @@ impl ProxyPart {
         let config = ProxyConfig {
             client_urls: texts(&identity.client_urls),
             peer_urls: texts(&identity.peer_urls),
-            max_request_bytes: client.max_request_bytes as usize,
+            max_request_bytes: client.max_request_bytes,
             max_txn_ops: client.max_txn_ops as usize,
             watch_progress_interval: client.watch_progress_notify_interval.0,
             watch_shards: watch_shards(client, crate::threads::cores()),
@@ -115,7 +115,7 @@ impl ProxyPart {
             slow_request: client.slow_request_threshold.0,
             slow_call: client.warning_unary_request_duration.unless_zero(),
             auth: AuthConfig {
-                tokens: client.auth_token.0.clone(),
+                tokens: client.auth_token.kind.clone(),
                 token_ttl: Duration::from_secs(client.auth_token_ttl.into()),
                 bcrypt_cost: client.bcrypt_cost,
                 by_certificate: client.tls.client_cert_auth,

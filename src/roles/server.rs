@@ -49,7 +49,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let listed = MemberList::of(&settings)?;
     // It is read again once all members are known: until then wrong flags change nothing.
     member::layout(&args.member.bootstrap, listed.first_members())?;
-    let auto_compaction = args.compaction.mode()?;
+    let auto_compaction = args.compaction.mode();
     let checks = args.replica_check.schedule();
     let client_urls = proxy_part::advertised(&args.client)?;
     let path = member::data_dir(&args.member, &listed)?;

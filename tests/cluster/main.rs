@@ -84,6 +84,7 @@ mod harness;
 mod health;
 mod joining;
 mod kill;
+mod large_users;
 mod last_hour;
 mod leases;
 mod limits;

@@ -223,11 +223,10 @@ async fn silence_ends_at_the_deadline() {
 }
 
 #[tokio::test]
-async fn only_a_page_may_be_read_for_longer_than_the_proxys_timeout() {
+async fn only_a_range_may_be_read_for_longer_than_the_proxys_timeout() {
     let cluster = Cluster::impatient(Duration::from_secs(2)).await;
     let (world, mut client) = (&cluster.world, cluster.client().await);
     client.put("k", "0").await.expect("served");
-    let page = RangeRequest { limit: 10, min_mod_revision: 1, sort_order: 2, ..range("a", "z") };
     let (finish, finished) = tokio::sync::oneshot::channel();
     world.script(1, Script::Hold(finished));
     let before = world.reached_so_far();
@@ -235,16 +234,13 @@ async fn only_a_page_may_be_read_for_longer_than_the_proxys_timeout() {
         let mut client = client.clone();
         tokio::spawn(async move { client.range(request).await })
     };
-    let slow = read(page.clone());
+    let slow = read(range("a", "z"));
     world.reached(before, 1).await;
 
     let begin = Instant::now();
-    let others = [range("a", "z"), RangeRequest { limit: 1 << 40, ..page }];
-    others.iter().for_each(|_| world.script(1, Script::Hang));
-    for other in others.map(read) {
-        fails_as(other.await.expect("no panic"), error::TIMEOUT);
-    }
-    assert!(begin.elapsed() < client.timeout / 2, "the client's own timeout has ended them");
+    world.script(1, Script::Hang);
+    fails_as(read(range("k", "")).await.expect("no panic"), error::TIMEOUT);
+    assert!(begin.elapsed() < client.timeout / 2, "the client's own timeout has ended it");
     finish.send(()).expect("the page is still being read");
     assert_eq!(slow.await.expect("no panic").expect("served").count, 1);
 }

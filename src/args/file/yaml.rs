@@ -144,8 +144,8 @@ fn add(path: String, flag: String, value: Value, settings: &mut Vec<Setting>) {
 fn setting(key: String, flag: String, value: Value) -> Setting {
     let text = |value: Value| match value {
         Value::Nothing => Some(String::new()),
-        Value::Text(text) if is_time(&flag) && text.len() > 1 && text.bytes().all(|byte| byte.is_ascii_digit()) => {
-            Some(format!("{text}ns"))
+        Value::Text(text) if is_time(&flag) && text != "0" => {
+            Some(braid_proto::typed::whole_number(&text).map_or(text, |nanos| format!("{nanos}ns")))
         }
         Value::Text(text) => Some(text),
         Value::List(_) | Value::Section(_) => None,

@@ -89,7 +89,7 @@ fn compose_files_of_milvus_and_apisix() {
     );
     assert_eq!(urls(&milvus.client.advertise_client_urls), ["http://etcd:2379"]);
     assert_eq!(milvus.storage.quota(), Some(4 << 30));
-    assert!(milvus.compaction.mode().is_ok());
+    assert!(milvus.compaction.remark().is_none());
 
     let apisix = started(
         "etcd",

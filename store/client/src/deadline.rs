@@ -23,8 +23,6 @@ const MARGIN_MAX: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// The longest time for a page, if its client has no deadline.
 const READING_MAX: Duration = Duration::from_secs(300);
-/// The highest limit of a page. That is ten times what API servers ask for.
-const PAGE_KEYS_MAX: i64 = 100_000;
 /// See [`lost_after`].
 const LOST_AFTER: Duration = Duration::from_secs(5);
 /// See [`Timeouts::cut_off`].
@@ -38,11 +36,10 @@ pub fn request_timeout() -> Duration {
     elections::plus_elections(REQUEST_TIMEOUT)
 }
 
-/// Whether `range` is a count, or has a limit. Other ranges get no more time than any request, because they could outgrow the
-/// memory. Neither do serializable ones, which divide their time among the replicas that they try, unless they sort or filter.
+/// Whether `range` may be read for as long as its client waits. The memory budget limits its size. Serializable ranges divide their time
+/// among the replicas that they try, so they may only if they sort or filter under a limit.
 pub fn is_page(range: &RangeRequest) -> bool {
-    let is_limited = range.count_only || (1..=PAGE_KEYS_MAX).contains(&range.limit);
-    !range.range_end.is_empty() && is_limited && (!range.serializable || fetch(range) == Fetch::All)
+    !range.range_end.is_empty() && (!range.serializable || range.limit > 0 && fetch(range) == Fetch::All)
 }
 
 /// Whether `txn` reads a page or compares a range, and otherwise only reads pages and single keys.

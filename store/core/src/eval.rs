@@ -53,8 +53,8 @@ use run::{Run, Stop};
 /// The number of keys that one request may change in one entry of one region. Larger requests use the protocol for transactions over
 /// several regions (rule M8), because evaluating and applying them at once would stall the region.
 pub const EFFECT_CHANGES_MAX: usize = 16_384;
-/// The maximum size of the changes of one request in one entry, in bytes.
-pub const EFFECT_BYTES_MAX: usize = 32 << 20;
+/// The maximum size of the changes of one request in one entry, in bytes: the largest request, and the overhead of its changes.
+pub const EFFECT_BYTES_MAX: usize = braid_proto::check::REQUEST_BYTES_MAX + (4 << 20);
 /// The number of records that one request may read while all others of its region wait. That takes a few milliseconds. Requests that have
 /// to read more also use the protocol for several regions, which reads ranges and large compares outside the region's pipeline.
 pub const RECORDS_READ_MAX: usize = 4_096;

@@ -28,7 +28,7 @@ use crate::{Done, Outcome};
 const POSTED_BYTES_MAX: usize = 128 << 20;
 /// Largest proposal in bytes. Raft messages are only split between entries, so an entry must fit into one message of the transport (64
 /// MiB).
-pub const PROPOSAL_BYTES_MAX: usize = 48 << 20;
+pub const PROPOSAL_BYTES_MAX: usize = 60 << 20;
 
 /// A peer's role, as of its last change.
 #[derive(Clone, Debug, Default)]

@@ -34,6 +34,9 @@ where
 
 /// etcd also accepts negative quotas.
 fn bytes(text: &str) -> Option<i64> {
+    if let Some(number) = braid_proto::typed::whole_number(text) {
+        return Some(number.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
+    }
     let (sign, text) = text.strip_prefix('-').map_or((1, text), |text| (-1, text));
     i64::try_from(sign * i128::from(braid_proto::byte_size::parse(text)?)).ok()
 }
@@ -56,12 +59,15 @@ mod tests {
             ("96MiB", 96 << 20),
             ("2 GB", 2_000_000_000),
             ("1tib", 1 << 40),
+            ("4.294967296e+09", 4 << 30),
+            ("4294967296.0", 4 << 30),
+            ("0x1_00", 256),
             ("0", 0),
             ("-1", -1),
         ] {
             assert_eq!(read(text), Ok(bytes), "{text}");
         }
-        for text in ["", "GiB", "--1", "2G", "1.5GiB", "9999999999TiB", "much"] {
+        for text in ["", "GiB", "--1", "2G", "1.5", "inf", "1.5GiB", "9999999999TiB", "much"] {
             assert_eq!(read(text), Err(SizeError::NoSize(text.to_owned())));
         }
         let message = |text: &str| size::<u32>(8 << 20..=1 << 30)(text).expect_err("out of range").to_string();

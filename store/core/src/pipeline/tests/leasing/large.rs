@@ -35,7 +35,7 @@ fn pages_add_up_to_all_keys() {
             let (page, _) = script.page(2);
             assert_eq!((page.is_page, page.more), (true, number < pages));
             found.extend(page.keys);
-            after = ListedKeys { count: page.count, first: page.first, last: page.last };
+            after = ListedKeys { count: page.count, first: page.first, last: page.last, skipped: Vec::new() };
         }
         assert_eq!(found, keys);
         assert_eq!(
@@ -90,4 +90,15 @@ fn reads_of_few_keys_pass_while_a_lease_is_wiped() {
     assert_eq!(read("03000", "03001", 10), Ok(Vec::new()));
     assert!(matches!(read("00000", "00001", 11), Err(Blocker::InFlight(_))));
     assert_eq!(read("0", "1", 11), Err(Blocker::Share(token)));
+}
+
+#[test]
+fn skipped_ranges_are_not_listed() {
+    let (mut script, keys) = with_many_keys();
+    let range = |start: usize, end: usize| LeaseRange { start: keys[start].clone(), end: keys[end].clone() };
+    let last = keys.len() - 1;
+    let after = Some(ListedKeys { skipped: vec![range(1, 9), range(10, last)], ..ListedKeys::default() });
+    script.work(2, LeaseWork::Keys { id: 7, close: false, after }.into());
+    let (page, _) = script.page(2);
+    assert_eq!((page.keys, page.more), ([0, 9, last].map(|at| keys[at].clone()).to_vec(), false));
 }
