@@ -8,11 +8,11 @@ use std::task::{Context, Poll, Waker};
 use braid_proto::etcd::mvccpb::Event;
 use parking_lot::Mutex;
 
-use crate::watch::batch::Batch;
+use crate::watch::batch::{Batch, Encoded, View};
 use crate::watch::{Receiver, Source, SubscriptionId, Wanted};
 
-/// Maximum number of events waiting for the caller. Beyond it, no further revision is accepted.
-const EVENTS_MAX: usize = 64;
+/// Maximum number of revisions waiting for the caller.
+const REVISIONS_MAX: usize = 64;
 
 /// A subscription. It ends when this is dropped.
 pub struct Follow {
@@ -28,7 +28,7 @@ struct Ears(Mutex<State>);
 #[derive(Default)]
 struct State {
     /// Events with their revisions.
-    events: VecDeque<(i64, Event)>,
+    events: VecDeque<(i64, Encoded)>,
     /// The source has more events.
     full: bool,
     /// The next events are compacted.
@@ -52,7 +52,10 @@ impl Follow {
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<(i64, Event)>> {
         let mut state = self.ears.0.lock();
-        if let Some(event) = state.events.pop_front() {
+        if let Some(event) = state.events.front_mut().and_then(|(revision, rest)| Some((*revision, rest.pop()?))) {
+            if state.events[0].1.events == 0 {
+                state.events.pop_front();
+            }
             let resume = state.full && state.events.is_empty();
             if resume {
                 state.full = false;
@@ -93,12 +96,12 @@ impl Ears {
 impl Receiver for Ears {
     fn take(&self, _: SubscriptionId, batch: &Batch, from: usize) -> usize {
         self.change(|state| {
-            for (index, moment) in batch.moments().iter().enumerate().skip(from) {
-                if state.events.len() >= EVENTS_MAX {
+            for index in from..batch.len() {
+                if state.events.len() >= REVISIONS_MAX {
                     state.full = true;
                     return index;
                 }
-                state.events.extend(moment.events.iter().map(|event| (moment.revision, event.clone())));
+                state.events.push_back((batch.revision(index), batch.encoded(View::default(), index..index + 1)));
             }
             batch.len()
         })
@@ -172,7 +175,7 @@ mod tests {
                 continue;
             }
             let taken = receiver.take(SubscriptionId(1), &all, offered);
-            assert!(taken > offered && taken - offered <= EVENTS_MAX);
+            assert!(taken > offered && taken - offered <= REVISIONS_MAX);
             offered = taken;
             assert_eq!(follow.next().await.expect("an event").0, revision);
         }

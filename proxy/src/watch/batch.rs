@@ -1,8 +1,8 @@
 //! Events of several revisions that are sent together, encoded once for all receivers.
 //!
-//! A thousand clients that watch the same range receive the same bytes: they share a [`Batch`], which encodes its events as fields of a
-//! `WatchResponse` when the first client with a certain view needs them. A part of it, one revision or several, is a reference to the same
-//! bytes.
+//! A thousand clients that watch the same range receive the same bytes: they share a [`Batch`], whose events are encoded as fields of a
+//! `WatchResponse`. A view that leaves something out is derived when its first client needs it. A part of a batch, one revision or several,
+//! is a reference to the same bytes.
 
 use std::ops::Range;
 use std::sync::OnceLock;
@@ -10,13 +10,11 @@ use std::sync::OnceLock;
 use braid_common::budget::Budget;
 use braid_proto::etcd::mvccpb::Event;
 use braid_proto::etcd::mvccpb::event::EventType;
-use bytes::{Bytes, BytesMut};
-use prost::encoding;
+use bytes::{Buf, Bytes};
+use prost::{Message as _, encoding};
 
 /// Field number of `WatchResponse.events`.
 const EVENTS: u32 = 11;
-/// The usual encoded size of a key besides its name and value.
-const FIELDS_BYTES: usize = 32;
 
 /// Which events a watch receives, and whether they include previous values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +39,7 @@ impl View {
 }
 
 /// All events in a range at one revision.
+#[cfg(test)]
 #[derive(Clone, Debug, PartialEq)]
 pub struct Moment {
     pub revision: i64,
@@ -51,12 +50,16 @@ pub struct Moment {
 /// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Batch {
-    moments: Vec<Moment>,
+    /// In order. The events of one revision are a *moment*.
+    revisions: Vec<i64>,
+    all: Shown,
+    /// Whether `all` includes previous values.
+    prev_kv: bool,
     views: [OnceLock<Shown>; 8],
 }
 
 /// A batch, encoded for one view.
-#[derive(Debug)]
+#[derive(Clone, Debug, Default)]
 struct Shown {
     bytes: Bytes,
     /// The end of each moment, as a position in the bytes and as a number of events.
@@ -64,38 +67,43 @@ struct Shown {
 }
 
 impl Batch {
-    /// A batch of these moments, which are in revision order.
-    pub fn new(moments: Vec<Moment>) -> Self {
-        Self { moments, views: Default::default() }
+    /// A batch of `encoded` events. `ends` has the end of each of the `revisions`, in bytes and in events.
+    pub fn from_encoded(revisions: Vec<i64>, encoded: Vec<u8>, ends: Vec<(usize, usize)>, prev_kv: bool) -> Self {
+        Self {
+            revisions,
+            all: Shown { bytes: encoded.into_boxed_slice().into(), ends },
+            prev_kv,
+            views: Default::default(),
+        }
     }
 
-    /// Its moments.
-    pub fn moments(&self) -> &[Moment] {
-        &self.moments
+    /// Drops the prepared views, and with them their charges.
+    pub fn without_views(self) -> Self {
+        Self { views: Default::default(), ..self }
     }
 
     /// The number of revisions.
     pub fn len(&self) -> usize {
-        self.moments.len()
+        self.revisions.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.moments.is_empty()
+        self.revisions.is_empty()
     }
 
     /// The revision of a moment.
     pub fn revision(&self, index: usize) -> i64 {
-        self.moments[index].revision
+        self.revisions[index]
     }
 
     /// The last revision; 0 if there is none.
     pub fn last(&self) -> i64 {
-        self.moments.last().map_or(0, |moment| moment.revision)
+        self.revisions.last().copied().unwrap_or(0)
     }
 
     /// The index of the first moment at or above `revision`.
     pub fn position(&self, revision: i64) -> usize {
-        self.moments.partition_point(|moment| moment.revision < revision)
+        self.revisions.partition_point(|other| *other < revision)
     }
 
     /// The encoded events of some moments in `view`.
@@ -125,19 +133,19 @@ impl Batch {
     }
 
     fn show(&self, view: View) -> Shown {
-        let events = self.moments.iter().flat_map(|moment| &moment.events).filter(|event| view.shows(event));
-        let kvs = events.flat_map(|event| event.kv.iter().chain(event.prev_kv.iter().filter(|_| view.prev_kv)));
-        let mut bytes = BytesMut::with_capacity(kvs.map(|kv| kv.key.len() + kv.value.len() + FIELDS_BYTES).sum());
-        let mut count = 0;
-        let mut ends = Vec::with_capacity(self.moments.len());
-        for moment in &self.moments {
-            for event in moment.events.iter().filter(|event| view.shows(event)) {
-                encode(event, view, &mut bytes);
+        if !view.no_put && !view.no_delete && (view.prev_kv || !self.prev_kv) {
+            return self.all.clone();
+        }
+        let (mut rest, mut bytes, mut count) = (self.all.bytes.clone(), Vec::new(), 0);
+        let mut ends = Vec::with_capacity(self.len());
+        for (index, (_, end)) in self.all.ends.iter().enumerate() {
+            for event in (self.all.start(index).1..*end).map(|_| decode(&mut rest)).filter(|event| view.shows(event)) {
+                encode(&event, view.prev_kv, &mut bytes);
                 count += 1;
             }
             ends.push((bytes.len(), count));
         }
-        Shown { bytes: bytes.freeze(), ends }
+        Shown { bytes: bytes.into_boxed_slice().into(), ends }
     }
 }
 
@@ -147,12 +155,19 @@ impl Shown {
     }
 }
 
-fn encode(event: &Event, view: View, bytes: &mut BytesMut) {
-    if view.prev_kv || event.prev_kv.is_none() {
-        return encoding::message::encode(EVENTS, event, bytes);
+/// Appends `event` as a field, with its previous value if `prev_kv`.
+pub(super) fn encode(event: &Event, prev_kv: bool, fields: &mut Vec<u8>) {
+    if !prev_kv && event.prev_kv.is_some() {
+        return encode(&Event { r#type: event.r#type, kv: event.kv.clone(), prev_kv: None }, false, fields);
     }
-    let bare = Event { r#type: event.r#type, kv: event.kv.clone(), prev_kv: None };
-    encoding::message::encode(EVENTS, &bare, bytes);
+    fields.reserve(encoding::message::encoded_len(EVENTS, event));
+    encoding::message::encode(EVENTS, event, fields);
+}
+
+/// Removes the first event from `fields`.
+pub(super) fn decode(fields: &mut impl Buf) -> Event {
+    fields.advance(encoding::key_len(EVENTS));
+    Event::decode_length_delimited(fields).expect("fields that this module has written")
 }
 
 /// Encoded events, each as a field of a `WatchResponse`.
@@ -164,6 +179,12 @@ pub struct Encoded {
 }
 
 impl Encoded {
+    /// Removes the first event.
+    pub fn pop(&mut self) -> Option<Event> {
+        self.events = self.events.checked_sub(1)?;
+        Some(decode(&mut self.bytes))
+    }
+
     /// Removes the first events: as many as fit into `bytes_max`, and at least one.
     pub fn split_first(&mut self, bytes_max: usize) -> Encoded {
         let (mut end, mut events) = (0, 0);
@@ -190,7 +211,7 @@ pub(super) fn count_events(mut fields: &[u8]) -> usize {
 }
 
 /// The length of the first field in `fields`.
-fn field_len(fields: &[u8]) -> usize {
+pub(super) fn field_len(fields: &[u8]) -> usize {
     let mut rest = fields;
     let read = encoding::decode_varint(&mut rest).and_then(|_| encoding::decode_varint(&mut rest));
     let body = read.expect("fields that this module has written");
@@ -202,7 +223,26 @@ mod tests {
     use super::*;
     use braid_proto::etcd::etcdserverpb::WatchResponse;
     use braid_proto::etcd::mvccpb::KeyValue;
-    use prost::Message;
+
+    impl Batch {
+        /// A batch of these moments, which are in revision order.
+        pub fn new(moments: Vec<Moment>) -> Self {
+            let (mut revisions, mut encoded, mut ends, mut count) = (Vec::new(), Vec::new(), Vec::new(), 0);
+            for Moment { revision, events } in moments {
+                events.iter().for_each(|event| encode(event, true, &mut encoded));
+                count += events.len();
+                revisions.push(revision);
+                ends.push((encoded.len(), count));
+            }
+            Self::from_encoded(revisions, encoded, ends, true)
+        }
+
+        /// Its moments, decoded.
+        pub fn moments(&self) -> Vec<Moment> {
+            let events = |at| decoded(&self.encoded(View { prev_kv: true, ..View::default() }, at..at + 1));
+            (0..self.len()).map(|at| Moment { revision: self.revision(at), events: events(at) }).collect()
+        }
+    }
 
     fn events() -> Vec<Event> {
         let kv = |key: &'static str| Some(KeyValue { key: key.into(), mod_revision: 7, ..Default::default() });

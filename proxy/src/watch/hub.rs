@@ -434,7 +434,6 @@ impl Listener for Hub {
                 None => tracing::warn!(%store, "a store sent a message of an unknown type"),
             }
         }
-        state.merge.keep();
         self.follow_up(&mut state);
     }
 }

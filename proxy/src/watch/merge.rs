@@ -22,11 +22,10 @@
 //!    (`late_events`).
 //! 7. Events that were delayed for a while are delivered gradually (`pace`).
 //! 8. Once a second, there is a check for regions that delay watches (`lags`), and for keys without a leader (`leaderless`).
-//! 9. The amount of waiting events is limited by [`Limits`] (`bounds`), and they keep no messages in memory (`keep`).
+//! 9. The amount of waiting events is limited by [`Limits`] (`bounds`), and they are stored encoded (`waiting`).
 
 mod bounds;
 pub mod group;
-mod keep;
 mod lags;
 mod late_events;
 mod leaderless;
@@ -36,7 +35,6 @@ mod tiling;
 mod waiting;
 
 use std::collections::HashMap;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,7 +60,7 @@ pub struct Limits {
     pub group_bytes: usize,
     /// Waiting bytes in all groups.
     pub total_bytes: usize,
-    /// The memory of waiting events in all groups, even if each has a single revision. So it is also the size of the largest one.
+    /// Waiting bytes in all groups, even if each has a single revision. So it is also the size of the largest one.
     pub memory_bytes: usize,
     /// Events that a group stores for members that are behind.
     pub backlog_events: usize,
@@ -90,7 +88,7 @@ impl Limits {
             group_events: 200_000,
             group_bytes: (budget / 4).min(64 << 20),
             total_bytes: budget / 4,
-            // A revision has to fit twice while it is encoded, and into one message.
+            // A revision has to fit twice while it is delivered, and into one message.
             memory_bytes: (budget / 8 * 3).min(3 << 30),
             backlog_events: 4_096,
             backlog_bytes: (budget / 8).min(4 << 20),
@@ -196,8 +194,6 @@ pub struct Merge {
     lags: lags::Lags,
     /// Groups that are delivering delayed events gradually.
     handovers: FxHashSet<u64>,
-    /// Groups that received events with the message being processed, with their revisions and sub-revisions.
-    held: Vec<(u64, i64, RangeInclusive<u32>)>,
     /// The current time.
     now: Duration,
     effects: Vec<Effect>,
@@ -235,7 +231,6 @@ impl Merge {
             silent: FxHashSet::default(),
             lags: lags::Lags::default(),
             handovers: FxHashSet::default(),
-            held: Vec::new(),
             now: Duration::ZERO,
             effects: Vec::new(),
             next_id: 1,
@@ -562,8 +557,6 @@ impl Merge {
                 continue;
             }
             self.nudge(name, txn.revision, Some(store), Stream::want);
-            let subs = || txn.events.iter().map(|event| event.sub);
-            self.held.push((name, txn.revision, subs().min().unwrap_or(0)..=subs().max().unwrap_or(0)));
             self.shed(name);
             self.shed_groups();
         }

@@ -10,8 +10,6 @@
 //!
 //! What all groups store for members that are behind is limited as well.
 
-use braid_common::budget::KEY_BYTES;
-
 use super::group::{Group, Member};
 use super::tiling::{Piece, Place};
 use super::{Effect, Limits, Merge, Trouble, leave};
@@ -28,14 +26,10 @@ pub(super) struct Totals {
 }
 
 impl Totals {
+    /// The memory of waiting events, with their sub-revisions.
     pub fn waiting_memory(&self) -> usize {
-        memory(self.waiting_bytes, self.waiting_events)
+        self.waiting_bytes + self.waiting_events * size_of::<u32>()
     }
-}
-
-/// The memory of waiting events, with what sorts them.
-fn memory(bytes: usize, events: usize) -> usize {
-    bytes + events * KEY_BYTES
 }
 
 impl Merge {
@@ -106,15 +100,15 @@ impl Merge {
     /// Gives up groups if what they cannot drop takes too much memory.
     pub(super) fn shed_groups(&mut self) {
         let most = self.limits.memory_bytes;
-        if self.totals.waiting_memory() <= most {
+        if self.totals.waiting_bytes <= most {
             return;
         }
-        let size = |group: &Group| memory(group.waiting_bytes, group.waiting_events);
+        let size = |group: &Group| group.waiting_bytes;
         let mut goes_on = None;
         for name in self.largest(size) {
             self.hand_over_at_once(name);
             self.drop_half(name);
-            if self.totals.waiting_memory() <= most / 4 * 3 {
+            if self.totals.waiting_bytes <= most / 4 * 3 {
                 break;
             }
             let too_large = self.groups.get(&name).filter(|group| size(group) > most).and_then(Group::first_waiting);

@@ -6,29 +6,24 @@
 //! - Events that members have not accepted yet are in the backlog, as long as that is small.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use braid_proto::id::StoreId;
 use braid_proto::key::{KeyRange, TAG_USER};
 use braid_proto::pb::RegionEvent;
 use rustc_hash::FxHashMap;
 
-use super::keep::Copies;
 use super::pace::Handover;
 use super::stream::Stream;
 use super::tiling::{Place, Tiling};
-use super::waiting::{self, Waiting};
+use super::waiting::{self, REVISION_BYTES, Waiting};
 use super::{Limits, Receiver, SubscriptionId};
-use crate::watch::batch::{Batch, Moment};
+use crate::watch::batch::Batch;
 
-/// Memory for an event in addition to its keys and values.
-const EVENT_BYTES: usize = 128;
 /// Maximum number of revisions, and approximate size, of a batch. A response that is not read keeps its whole batch in memory.
 const BATCH_REVISIONS: usize = 1_024;
-const BATCH_BYTES: usize = BATCH_REVISIONS * (EVENT_BYTES + 16);
+const BATCH_BYTES: usize = BATCH_REVISIONS * (REVISION_BYTES + 32);
 /// The backlog is trimmed again when one in so many of the members that are behind have caught up or left.
 const TRIM_SHARE: usize = 16;
 
@@ -73,7 +68,7 @@ struct Backlog {
 
 /// A batch and its size.
 struct Delivery {
-    batch: Arc<Batch>,
+    batch: Batch,
     events: usize,
     bytes: usize,
 }
@@ -147,18 +142,14 @@ impl Group {
         let mut news = false;
         for region_event in events {
             let Some(event) = &region_event.event else { continue };
-            let key = waiting::key(event);
-            if !contains_user(range, key) {
-                continue;
+            if contains_user(range, waiting::key(event))
+                && let Some(bytes) =
+                    self.waiting.entry(revision).or_default().add(region_event.sub, event, self.prev_kv)
+            {
+                self.waiting_events += 1;
+                self.waiting_bytes += bytes;
+                news = true;
             }
-            let prev_kv = event.prev_kv.as_ref().filter(|_| self.prev_kv);
-            let shown = || Event { r#type: event.r#type, kv: event.kv.clone(), prev_kv: prev_kv.cloned() };
-            if !self.waiting.entry(revision).or_default().add(region_event.sub, key, shown) {
-                continue;
-            }
-            self.waiting_events += 1;
-            self.waiting_bytes += event.kv.iter().chain(prev_kv).map(kv_size).sum::<usize>() + EVENT_BYTES;
-            news = true;
         }
         news
     }
@@ -201,7 +192,7 @@ impl Group {
         let (mut cut, mut events, mut bytes) = (None, 0, 0);
         for (revision, held) in &self.waiting {
             events += held.len();
-            bytes += held.events().map(size).sum::<usize>();
+            bytes += held.bytes();
             if cut.is_some() && (events > events_max || bytes > bytes_max) {
                 break;
             }
@@ -214,12 +205,12 @@ impl Group {
         }
         let mut dropped = vec![false; self.tiling.pieces().len()];
         for event in later.values().flat_map(Waiting::events) {
-            let key = waiting::key(event);
+            let key = waiting::key(&event);
             let behind = self.tiling.pieces().partition_point(|piece| starts_at_or_before(&piece.range.start, key));
             dropped[behind.saturating_sub(1)] = true;
             self.waiting_events -= 1;
-            self.waiting_bytes -= size(event);
         }
+        self.waiting_bytes -= later.values().map(Waiting::bytes).sum::<usize>();
         let mut ahead = Vec::new();
         for index in (0..dropped.len()).filter(|index| dropped[*index]) {
             let piece = &self.tiling.pieces()[index];
@@ -233,27 +224,14 @@ impl Group {
         Some((cut, ahead))
     }
 
-    /// Copies the waiting events with this revision and these sub-revisions out of the message in which they arrived.
-    pub fn keep(&mut self, revision: i64, subs: &RangeInclusive<u32>, copies: &mut Copies) {
-        let waiting = self.waiting.get_mut(&revision);
-        waiting.into_iter().flat_map(|waiting| waiting.at(subs)).for_each(|event| copies.own(event));
-    }
-
-    /// The addresses of the keys of waiting events.
-    #[cfg(test)]
-    pub fn addresses(&self) -> Vec<*const u8> {
-        self.waiting.values().flat_map(Waiting::events).map(|event| waiting::key(event).as_ptr()).collect()
-    }
-
     /// Drops all waiting events up to `revision`, and continues above it: the members that wanted them are gone.
     pub fn skip_to(&mut self, revision: i64) {
         while let Some(first) = self.waiting.first_entry()
             && *first.key() <= revision
         {
-            for event in first.remove().into_events() {
-                self.waiting_events -= 1;
-                self.waiting_bytes -= size(&event);
-            }
+            let held = first.remove();
+            self.waiting_events -= held.len();
+            self.waiting_bytes -= held.bytes();
         }
         self.frontier = self.frontier.max(revision);
         self.skipped = self.skipped.max(revision);
@@ -273,23 +251,29 @@ impl Group {
 
     /// Removes the first revisions of the waiting events up to `revision`.
     fn next_delivery(&mut self, revision: i64) -> Option<Delivery> {
-        let (mut moments, mut events, mut bytes) = (Vec::new(), 0, 0);
+        let (mut revisions, mut encoded, mut ends) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut events, mut bytes) = (0, 0);
         while let Some(first) = self.waiting.first_entry()
             && *first.key() <= revision
-            && moments.len() < BATCH_REVISIONS
+            && revisions.len() < BATCH_REVISIONS
             && bytes < BATCH_BYTES
         {
             let (revision, held) = first.remove_entry();
-            let of_revision: Vec<Event> = held.into_events().collect();
-            events += of_revision.len();
-            bytes += of_revision.iter().map(size).sum::<usize>();
-            moments.push(Moment { revision, events: of_revision });
+            events += held.len();
+            bytes += held.bytes();
+            held.append_to(&mut encoded);
+            revisions.push(revision);
+            ends.push((encoded.len(), events));
         }
-        (!moments.is_empty()).then(|| Delivery { batch: Arc::new(Batch::new(moments)), events, bytes })
+        (events > 0).then(|| Delivery {
+            batch: Batch::from_encoded(revisions, encoded, ends, self.prev_kv),
+            events,
+            bytes,
+        })
     }
 
     fn tell(&mut self, delivery: Delivery) -> bool {
-        let batch = &*delivery.batch;
+        let batch = &delivery.batch;
         let (mut refused, mut owed) = (false, false);
         for member in &mut self.members {
             if !member.behind && member.next <= batch.last() && !member.offer(batch) {
@@ -301,8 +285,7 @@ impl Group {
             let backlog = self.backlog.get_or_insert_default();
             backlog.events += delivery.events;
             backlog.bytes += delivery.bytes;
-            let batch = Arc::new(Copies::default().batch(batch));
-            backlog.deliveries.push_back(Delivery { batch, ..delivery });
+            backlog.deliveries.push_back(Delivery { batch: delivery.batch.without_views(), ..delivery });
         }
         refused
     }
@@ -393,19 +376,12 @@ fn starts_at_or_before(bound: &[u8], key: &[u8]) -> bool {
     }
 }
 
-fn size(event: &Event) -> usize {
-    EVENT_BYTES + event.kv.iter().chain(&event.prev_kv).map(kv_size).sum::<usize>()
-}
-
-fn kv_size(kv: &KeyValue) -> usize {
-    kv.key.len() + kv.value.len()
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
+    use crate::watch::batch::Moment;
 
     #[derive(Default)]
     struct Room(AtomicBool);
@@ -428,8 +404,8 @@ mod tests {
             let receiver = Arc::clone(&room) as Arc<dyn Receiver>;
             group.members.push(Member { id, start: 1, next: 1, counted_on: 0, behind: false, receiver });
         }
-        let batch = Arc::new(Batch::new(vec![Moment { revision: 1, events: vec![Event::default()] }]));
-        assert!(group.tell(Delivery { batch, events: 1, bytes: EVENT_BYTES }), "nobody has room");
+        let batch = Batch::new(vec![Moment { revision: 1, events: vec![Default::default()] }]);
+        assert!(group.tell(Delivery { batch, events: 1, bytes: REVISION_BYTES }), "nobody has room");
         room.0.store(true, Ordering::Relaxed);
         let mut trims = 0;
         for index in 0..MEMBERS {

@@ -14,7 +14,6 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{Follow, FollowFrontier, RegionEpoch, RegionEvent, RegionEvents, RegionFrontier, StoreFrontier};
 use parking_lot::Mutex;
 
-use super::group::Group;
 use super::{Effect, Limits, Merge, Tile, Trouble};
 use crate::watch::batch::Batch;
 use crate::watch::{Receiver, SubscriptionId, Wanted};
@@ -543,30 +542,10 @@ fn what_waits_does_not_keep_its_message_alive() {
     drop(buffer);
     script.merge.events(S1, &events);
     drop(events);
-    assert_eq!(Arc::strong_count(&message), 2, "it waits for S2");
-    script.merge.keep();
     assert_eq!(Arc::strong_count(&message), 1);
     script.merge.store_frontier(S1, &frontier(101, &[]));
     script.merge.store_frontier(S2, &frontier(101, &[]));
     assert_eq!(client.lines(), ["101 b"]);
-}
-
-/// A large delete arrives in hundreds of messages, all with the same revision. Copying all of it for each message would delay every watch.
-#[test]
-fn what_waits_is_copied_once() {
-    let (mut script, _client, one, _) = two_regions(Limits::default());
-    let addresses = |script: &Script| script.merge.groups.values().flat_map(Group::addresses).collect::<Vec<_>>();
-    let mut kept = Vec::new();
-    for sub in [0, 2, 4] {
-        script.merge.events(S1, &region_events(&[one], 101, &[(sub, "b"), (sub + 1, "c")]));
-        let came = addresses(&script);
-        script.merge.keep();
-        let now = addresses(&script);
-        assert_eq!(now[..kept.len()], kept[..]);
-        assert!(now[kept.len()..].iter().all(|address| !came.contains(address)), "they are copied");
-        kept = now;
-    }
-    assert_eq!(kept.len(), 6);
 }
 
 #[test]

@@ -329,7 +329,6 @@ impl World {
             Word::Events(events) => self.merge.events(id, &events),
             Word::Frontier(frontier) => self.merge.store_frontier(id, &frontier),
         }
-        self.merge.keep();
     }
 
     fn follow_up(&mut self) {
