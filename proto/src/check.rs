@@ -24,11 +24,6 @@ use crate::etcd::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op,
 };
 
-/// All levels and branches of a transaction together may have this many times the limit of one level. Otherwise the work for one request
-/// would multiply with each level. With 128 operations per level, everything that fits into two levels is allowed: 64 transactions in each
-/// branch, each with 64 compares and 64 operations in either branch.
-const LEVELS_MAX: usize = 200;
-
 /// The highest `--max-request-bytes`. A write is one raft entry, and a raft message has at most 64 MiB.
 pub const REQUEST_BYTES_MAX: usize = 50 << 20;
 
@@ -68,12 +63,12 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), EtcdStatus> {
 }
 
 /// Checks a Txn. It may have `ops_max` compares, and as many operations in each branch. A nested transaction may have what the levels above
-/// it have left over. All levels together may have `LEVELS_MAX` times `ops_max`.
+/// it have left over.
 ///
 /// # Errors
 /// Returns the first fault in etcd's order.
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), EtcdStatus> {
-    operations(request, ops_max, &mut ops_max.saturating_mul(LEVELS_MAX))?;
+    operations(request, ops_max)?;
     changed_once(&request.success)?;
     changed_once(&request.failure)
 }
@@ -90,21 +85,20 @@ fn key(key: &[u8]) -> Result<(), EtcdStatus> {
     if key.is_empty() { Err(error::EMPTY_KEY) } else { Ok(()) }
 }
 
-/// `budget` is what this level may have, `all` what is left for the whole transaction.
-fn operations(txn: &TxnRequest, budget: usize, all: &mut usize) -> Result<(), EtcdStatus> {
+/// `budget` is what this level may have.
+fn operations(txn: &TxnRequest, budget: usize) -> Result<(), EtcdStatus> {
     let (compares, success, failure) = (txn.compare.len(), txn.success.len(), txn.failure.len());
     let left = budget.checked_sub(compares.max(success).max(failure)).ok_or(error::TOO_MANY_OPS)?;
-    *all = all.checked_sub(compares + success + failure).ok_or(error::TOO_MANY_OPS)?;
     txn.compare.iter().try_for_each(|compare| key(&compare.key))?;
-    txn.success.iter().chain(&txn.failure).try_for_each(|op| operation(op, left, all))
+    txn.success.iter().chain(&txn.failure).try_for_each(|op| operation(op, left))
 }
 
-fn operation(op: &RequestOp, budget: usize, all: &mut usize) -> Result<(), EtcdStatus> {
+fn operation(op: &RequestOp, budget: usize) -> Result<(), EtcdStatus> {
     match &op.request {
         Some(Op::RequestRange(request)) => range(request),
         Some(Op::RequestPut(request)) => put(request),
         Some(Op::RequestDeleteRange(request)) => delete_range(request),
-        Some(Op::RequestTxn(request)) => operations(request, budget, all),
+        Some(Op::RequestTxn(request)) => operations(request, budget),
         None => Err(error::KEY_NOT_FOUND),
     }
 }

@@ -36,7 +36,7 @@ use braid_proto::span::txn_writes;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
 use braid_store_client::trace::{self, Phase};
-use braid_store_core::eval::Request;
+use braid_store_core::eval::{EFFECT_BYTES_MAX, Request};
 use prost::Message as _;
 use tonic::Status;
 
@@ -45,19 +45,12 @@ use crate::in_flight::too_many;
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 
-/// Maximum bytes that a transaction over several regions may read, and that it may change.
-const BYTES_MAX: usize = 32 << 20;
-/// Maximum number of keys that it may change individually. A DeleteRange has no such limit.
-const CHANGES_MAX: usize = 65_536;
-
 /// Why an attempt failed.
 enum Failed {
     /// The client receives this error.
     With(Status),
     /// Something has changed in the meantime: try again.
     Again(&'static str),
-    /// It reads or changes more than a transaction may. It has changed nothing.
-    TooLarge,
 }
 
 impl From<Status> for Failed {
@@ -160,14 +153,9 @@ async fn attempts(
     let _entered = shared.crowd.enter();
     let mut attempt = 0;
     loop {
-        let result = match request {
-            Request::DeleteRange(delete) => Box::pin(wipe::delete(shared, delete, attempt > 0, timeouts)).await,
-            other => alone_or_locked(shared, other, attempt > 0, timeouts).await,
-        };
-        match result {
+        match alone_or_locked(shared, request, attempt > 0, timeouts).await {
             Ok(answer) => return Ok(answer),
             Err(Failed::With(status)) => return Err(status),
-            Err(Failed::TooLarge) => return Err(too_large()),
             Err(Failed::Again(_)) if timeouts.is_over() => return Err(error::TIMEOUT.into()),
             Err(Failed::Again(reason)) => {
                 let _wait = trace::wait(Phase::Retry);
@@ -183,7 +171,7 @@ async fn attempts(
     }
 }
 
-/// One attempt at a request other than a DeleteRange.
+/// One attempt at a request.
 async fn alone_or_locked(
     shared: &Arc<Shared>,
     request: &Request,
@@ -199,11 +187,11 @@ async fn alone_or_locked(
     Box::pin(attempt::run(shared, request, &plan, again, timeouts)).await
 }
 
-/// The error for a transaction that reads or changes too much. ResourceExhausted, as gRPC uses for messages that are too large: a retry
+/// The error for a transaction that names too much. ResourceExhausted, as gRPC uses for messages that are too large: a retry
 /// does not help, a smaller request does.
 fn too_large() -> Status {
     Status::resource_exhausted(format!(
-        "braid: the transaction reads or changes more than {CHANGES_MAX} keys or {BYTES_MAX} bytes; make it smaller, \
-         or use a separate DeleteRange, which has no such limit"
+        "braid: the keys and values that the transaction names exceed the {EFFECT_BYTES_MAX} bytes of a raft entry, or \
+         thousands of its deletes overlap; split it into smaller transactions"
     ))
 }

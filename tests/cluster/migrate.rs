@@ -35,6 +35,10 @@ pub struct Etcd {
 impl Etcd {
     /// Starts it.
     pub fn start() -> Self {
+        Self::with_flags(&[])
+    }
+
+    pub fn with_flags(flags: &[&str]) -> Self {
         let program = clients::etcd().path;
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (url, peer) = (free_url(), free_url());
@@ -57,7 +61,7 @@ impl Etcd {
             "--advertise-client-urls",
             &url,
         ]);
-        let log = folder.path().join("log");
+        let (args, log) = ([args, texts(flags)].concat(), folder.path().join("log"));
         let spec =
             Spec { name: "etcd".to_owned(), program, args, env: Vec::new(), env_hidden_prefixes: Vec::new(), log };
         let process = Process::start(spec).expect("etcd starts");

@@ -220,10 +220,7 @@ fn levels(widths: &[usize], key: &mut u32) -> TxnRequest {
 }
 
 #[test]
-fn two_levels_may_be_full_and_more_do_not_multiply() {
+fn the_total_of_all_levels_has_no_limit() {
     assert_eq!(txn(&levels(&[64, 64], &mut 0), 128), Ok(()));
-    assert_eq!(txn(&levels(&[10, 10, 10], &mut 0), 128), Ok(()));
-    assert_eq!(txn(&levels(&[43, 43, 42], &mut 0), 128), Err(TOO_MANY_OPS));
-    assert_eq!(txn(&levels(&[1; 12], &mut 0), 128), Ok(()));
-    assert_eq!(txn(&levels(&[1; 16], &mut 0), 128), Err(TOO_MANY_OPS));
+    assert_eq!(txn(&levels(&[16, 16, 16], &mut 0), 128), Ok(()));
 }

@@ -14,8 +14,8 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::key_set::within;
-use braid_proto::pb::{Change, region_response};
-use braid_proto::range::{Fetch, fetch, finish, for_each_region};
+use braid_proto::pb::{Change, Share, Wipe, region_response};
+use braid_proto::range::{Fetch, fetch, finish, for_each_region, merge};
 use braid_store_client::bound::Bound;
 use braid_store_client::deadline::Timeouts;
 use braid_store_core::eval::{self, Request, is_apart};
@@ -33,28 +33,46 @@ const FANOUT: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub struct Own {
     changes: Vec<Change>,
+    subs: Vec<u32>,
+    /// In key order. They contain no key of `changes`.
+    wipes: Vec<Wipe>,
     /// Indexes of each key's changes.
     places: BTreeMap<Bytes, Vec<usize>>,
     revision: i64,
 }
 
 impl Own {
-    /// `changes` were made at `revision`.
-    pub fn new(mut changes: Vec<Change>, revision: i64) -> Self {
+    /// `writes` were made at `revision`.
+    pub fn new(writes: Share, revision: i64) -> Self {
+        let Share { mut changes, subs, mut wipes, .. } = writes;
+        wipes.sort_unstable_by(|a, b| a.start.cmp(&b.start));
         let nothing = |seq| unreachable!("nothing was in flight, and yet a change names {seq}");
         eval::fill_changes(&mut changes, &nothing, revision);
         let mut places: BTreeMap<Bytes, Vec<usize>> = BTreeMap::new();
         for (place, change) in changes.iter().enumerate() {
             places.entry(change.key.clone()).or_default().push(place);
         }
-        Self { changes, places, revision }
+        Self { changes, subs, wipes, places, revision }
+    }
+
+    /// The parts of `span` that the first `count` changes have not wiped, in key order.
+    fn unwiped(&self, span: &KeyRange, count: usize) -> Vec<KeyRange> {
+        let (mut parts, mut start) = (Vec::new(), span.start.clone());
+        let from = self.wipes.partition_point(|wipe| wipe.end <= span.start);
+        let inside = self.wipes[from..].iter().take_while(|wipe| wipe.start < span.end);
+        for wipe in inside.filter(|wipe| (wipe.first_sub as usize) < count) {
+            parts.push(KeyRange { start: std::mem::replace(&mut start, wipe.end.clone()), end: wipe.start.clone() });
+        }
+        parts.push(KeyRange { start, end: span.end.clone() });
+        parts.retain(|part| !part.is_empty());
+        parts
     }
 
     /// The state of the keys in `span` after the first `count` changes.
     fn of(&self, span: &KeyRange, count: usize) -> Touched {
         let mut touched = Touched::default();
         for (key, places) in within(&self.places, span) {
-            let made = &places[..places.partition_point(|place| *place < count)];
+            let made = &places[..places.partition_point(|place| (self.subs[*place] as usize) < count)];
             let (Some(first), Some(last)) = (made.first(), made.last()) else { continue };
             let (was_live, change) = (self.changes[*first].supersedes != 0, &self.changes[*last]);
             let key = strip_user(key).unwrap_or_default();
@@ -187,15 +205,15 @@ async fn read(
     bound: Bound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
-    let touched = match request.revision {
-        1.. => Touched::default(),
-        _ => own.of(&KeyRange::user(&request.key, &request.range_end), after),
-    };
-    if touched.0.is_empty() {
+    let span = KeyRange::user(&request.key, &request.range_end);
+    let (touched, parts) = (own.of(&span, after), own.unwiped(&span, after));
+    if touched.0.is_empty() && parts == [span] {
         return read_at(shared, request, bound, timeouts).await;
     }
-    let before = read_at(shared, &touched.widen(request), bound, timeouts).await?;
-    Ok(touched.laid_over(request, before))
+    let wide = touched.widen(request);
+    let reads: Vec<_> = parts.iter().map(|part| snapshot(shared, &wide, part, bound, timeouts)).collect();
+    let before: Vec<_> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await?;
+    Ok(touched.laid_over(request, merge(&wide, before)))
 }
 
 /// Reads `request` at the revision in it, or otherwise at the bound.

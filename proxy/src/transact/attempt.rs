@@ -8,22 +8,22 @@ use braid_common::budget::{self, Budget, Tab};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::etcdserverpb::{
-    Compare, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request as Op,
+    Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request as Op,
 };
-use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Change, Share, region_request, region_response};
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{GrantedLock, Locks, NotDecided};
 use braid_store_client::regions::{Ask, NoAnswer};
-use braid_store_core::eval::{self, Context, Evaluated, Leases, Request, WaitFor};
+use braid_store_core::eval::{self, Context, EFFECT_BYTES_MAX, Evaluated, Leases, Request, WaitFor};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::view::{Judged, View};
 use braid_world::invariant::{Invariant, broken};
 use braid_world::{sabotage, world};
 use futures::future::try_join_all;
 use futures::stream::{StreamExt, TryStreamExt};
+use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -33,8 +33,9 @@ use super::compared;
 use super::fetched::Fetched;
 use super::locks;
 use super::plan::{self, Part, Plan, PlannedRead, ReadKind, by_region, surely_writes};
-use super::{BYTES_MAX, CHANGES_MAX, Failed, too_large};
-use crate::kv::range::{is, next_keys, overtaken, snapshot};
+use super::wipe::Segments;
+use super::{Failed, too_large};
+use crate::kv::range::{is, overtaken, snapshot};
 use crate::kv::replicas;
 use crate::shared::Shared;
 use crate::store_response::unexpected;
@@ -42,28 +43,32 @@ use crate::user_range::user_range;
 
 /// How long a guess waits for replicas. Without a response, the transaction is treated as if it did not write.
 const GUESS_TIMEOUT: Duration = Duration::from_millis(50);
-/// Maximum number of keys that are read from one range before anything is locked.
+/// Maximum number of keys that a guess reads from one range.
 const UNLOCKED_KEYS_MAX: usize = 1_000;
-/// Maximum number of records that the ranges of an evaluation may read in total, because all of them are in memory.
-const RECORDS_READ_MAX: usize = 4 * CHANGES_MAX;
+/// Reads without locks that run in parallel. A transaction with more makes no guess.
+const UNLOCKED_READS_MAX: usize = 512;
+/// Ends an evaluation that would outlast its request. Only overlapping deletes get there, because each visits the segments of the others.
+const RECORDS_READ_MAX: usize = 1 << 27;
+/// Maximum number of keys that a Txn may change if one of its regions has a leader before version 0.4.0. Such a leader copies the puts
+/// with each chunk of a wipe, and blocks reads until the last one.
+const OLD_LEADER_KEYS_MAX: i64 = 65_536;
+/// The same in bytes. Its raft entries are smaller.
+const OLD_LEADER_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of keys that are evaluated on the thread that serves requests.
 const EVALUATED_HERE_MAX: usize = 1_024;
 /// Reads that regions have left to the coordinator and that run in parallel.
 const FANOUT: usize = 16;
-/// Keys in the first piece of such a read, and the size of the following ones.
-const FIRST_PIECE: i64 = 16;
-const PIECE_BYTES: usize = 1 << 20;
+/// The encoded size of a locked range besides its bounds.
+const LOCK_RANGE_BYTES: usize = 8;
 
 /// The result of an evaluation without placeholders.
 enum Evaluation {
     /// Nothing changes. The headers get the bound.
     Read(region_response::Result),
-    /// These keys change.
-    Write(Vec<Change>, region_response::Result),
+    /// These keys change. Some may stand for segments.
+    Write(Vec<Change>, Segments, region_response::Result),
     /// It puts a key with an unknown lease, so it either writes or fails.
     Unattached,
-    /// It deletes from a range that was too large to be read.
-    TooMuch,
 }
 
 /// A transaction that was evaluated under its locks, and still holds them.
@@ -98,13 +103,19 @@ pub async fn run(
         shared.write_streak.note(matches!(outcome, Ok(Evaluation::Write(..))));
     }
     match outcome {
-        Ok(Evaluation::Write(changes, mut answer)) => {
-            if let Err(status) = apart::past(shared, request, &mut answer, bound, timeouts.under_locks()).await {
-                locks::end(shared, locks, timeouts).await?;
-                return Err(status.into());
-            }
-            let own = if plan.apart.is_empty() { Vec::new() } else { changes.clone() };
-            let shares = shares(&taken, changes)?;
+        Ok(Evaluation::Write(changes, segments, mut answer)) => {
+            let prepared = async {
+                check_versions(request, &taken, &changes, &segments)?;
+                let writes = segments.expand(changes, &mut answer)?;
+                apart::past(shared, request, &mut answer, bound, timeouts.under_locks()).await?;
+                segments.read_previous(shared, &mut answer, timeouts.under_locks()).await.map_err(failed)?;
+                let own = if plan.apart.is_empty() { Share::default() } else { writes.clone() };
+                Ok::<_, Failed>((own, shares(&taken, writes)?))
+            };
+            let (own, shares) = match prepared.await {
+                Ok(prepared) => prepared,
+                Err(failed) => return locks::end(shared, locks, timeouts).await.and(Err(failed)),
+            };
             let locked = begun.elapsed();
             let revision = decide(shared, locks, shares, timeouts).await?;
             let decided = begun.elapsed();
@@ -122,10 +133,6 @@ pub async fn run(
             locks.give_up().await;
             Err(Status::internal("braid: a transaction puts a lease that it has not asked for").into())
         }
-        Ok(Evaluation::TooMuch) => {
-            locks::end(shared, locks, timeouts).await?;
-            Err(Failed::TooLarge)
-        }
         // A missing lease may have been granted before the locks were taken.
         Err(Failed::With(status)) if is(&status, error::LEASE_NOT_FOUND) => {
             let changed = known.has_changed(shared, timeouts.under_locks()).await;
@@ -137,6 +144,25 @@ pub async fn run(
             Err(failed)
         }
     }
+}
+
+/// Refuses a Txn that changes more than the leaders of its regions support.
+fn check_versions(
+    request: &Request,
+    taken: &[GrantedLock],
+    changes: &[Change],
+    segments: &Segments,
+) -> Result<(), Status> {
+    let (Request::Txn(_), Some(old)) = (request, taken.iter().find(|lock| !lock.changes_first)) else { return Ok(()) };
+    let bytes: usize = changes.iter().map(Change::encoded_len).sum();
+    if segments.keys(changes) <= OLD_LEADER_KEYS_MAX && bytes <= OLD_LEADER_BYTES_MAX {
+        return Ok(());
+    }
+    Err(Status::resource_exhausted(format!(
+        "braid: the transaction changes more than {OLD_LEADER_KEYS_MAX} keys or {OLD_LEADER_BYTES_MAX} bytes, and the leader of \
+         region {} is older than version 0.4.0; finish the upgrade, or use a separate DeleteRange, which has no such limit",
+        old.token.region_id
+    )))
 }
 
 /// Answers a transaction that changes nothing, unless it is expected to write. Otherwise returns the bound, if it has taken one.
@@ -158,7 +184,9 @@ async fn without_locks(
     }
     let bound = bound::take(&shared.numbers, timeouts).await?;
     let state = read_unlocked(shared, plan, bound, timeouts).await?;
-    if let Evaluation::Read(answer) = evaluate(shared.budget(), request, &state, bound, Leases::default())? {
+    if let Evaluation::Read(answer) =
+        evaluate_all(shared.budget(), request, plan, state, bound, &KnownLeases::default()).await?
+    {
         if plan.writes() {
             shared.write_streak.note(false);
         }
@@ -188,7 +216,7 @@ async fn with_locks(
     let (locked, bound) = tokio::join!(locks::take(shared, parts, request.puts(), timeouts), bound);
     let (locks, mut taken) = locked?;
     let timeouts = timeouts.under_locks();
-    let seen = async { Ok::<_, Failed>((bound?, under(shared, parts, &mut taken, false, timeouts).await?)) };
+    let seen = async { Ok::<_, Failed>((bound?, under(shared, parts, &mut taken, timeouts).await?)) };
     let (bound, state) = match seen.await {
         Ok(seen) => seen,
         Err(failed) => {
@@ -196,13 +224,7 @@ async fn with_locks(
             return Err(failed);
         }
     };
-    let mut outcome = evaluate_all(shared.budget(), request, plan, state, bound, known).await;
-    if let Ok(Evaluation::TooMuch) = outcome {
-        outcome = match under(shared, parts, &mut taken, true, timeouts).await {
-            Ok(all) => evaluate_all(shared.budget(), request, plan, all, bound, known).await,
-            Err(failed) => Err(failed),
-        };
-    }
+    let outcome = evaluate_all(shared.budget(), request, plan, state, bound, known).await;
     Ok(Locked { locks, taken, bound, outcome })
 }
 
@@ -211,7 +233,7 @@ async fn complete(
     shared: &Arc<Shared>,
     request: &Request,
     answer: region_response::Result,
-    own: Vec<Change>,
+    own: Share,
     revision: i64,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
@@ -233,6 +255,9 @@ fn is_judged_in_turn(shared: &Shared, parts: &[Part]) -> bool {
 /// Guesses whether the transaction will change anything, from the data of the nearest replicas, without a bound or a common revision. A
 /// wrong guess only costs time: if it predicts a write, the transaction is evaluated under its locks, otherwise at a bound.
 async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
+    if plan.reads.len() > UNLOCKED_READS_MAX {
+        return true;
+    }
     let timeouts = Timeouts::within(GUESS_TIMEOUT);
     let reads = plan.reads.iter().map(|planned| async move {
         let request = RangeRequest { limit: world::limit(UNLOCKED_KEYS_MAX) as i64, ..planned.request() };
@@ -246,41 +271,38 @@ async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
     let mut state = Fetched::default();
     let heard = shared.numbers.heard().1;
     for (planned, answer) in plan.reads.iter().zip(answers) {
-        state.add(planned, answer.kvs);
+        state.add(planned, answer.kvs, answer.count);
     }
     let bound = Bound { revision: heard, compacted: 0 };
     matches!(
-        evaluate(shared.budget(), request, &state, bound, Leases::default()),
+        evaluate_all(shared.budget(), request, plan, state, bound, &KnownLeases::default()).await,
         Ok(Evaluation::Write(..) | Evaluation::Unattached)
     )
 }
 
-/// Reads at the bound what decides the outcome of the transaction. Large ranges that it may delete are left out: if it deletes one, it
-/// surely changes something.
+/// Reads at the bound what decides the outcome of the transaction.
 async fn read_unlocked(shared: &Shared, plan: &Plan, bound: Bound, timeouts: Timeouts) -> Result<Fetched, Failed> {
     let reads = plan.reads.iter().map(|planned| async move {
         if let ReadKind::Compare(compare) = &planned.kind {
             return compared::deciding(shared, (planned, compare), bound.revision, timeouts).await.map_err(failed);
         }
-        let limit = if planned.is_for_delete() { world::limit(UNLOCKED_KEYS_MAX) as i64 } else { 0 };
-        let request = RangeRequest { limit, ..planned.request() };
-        read_at_bound(shared, request, &planned.span, bound, timeouts).await
+        read_at_bound(shared, planned, bound, timeouts).await
     });
+    let reads: Vec<_> = reads.collect();
+    let answers: Vec<_> = futures::stream::iter(reads).buffered(UNLOCKED_READS_MAX).try_collect().await?;
     let mut state = Fetched::default();
-    for (planned, answer) in plan.reads.iter().zip(try_join_all(reads).await?) {
-        if answer.more { state.lacks = true } else { state.add(planned, answer.kvs) }
+    for (planned, answer) in plan.reads.iter().zip(answers) {
+        state.add(planned, answer.kvs, answer.count);
     }
     Ok(state)
 }
 
 /// Everything under the locks in `taken`, in the order of the parts. Regions leave reads that would delay their other work to the
-/// coordinator. They are done now that the data cannot change, except for large ranges that the transaction may delete, unless `all` is
-/// set.
+/// coordinator, but never counts. They are done now that the data cannot change.
 async fn under(
     shared: &Shared,
     parts: &[Part],
     taken: &mut [GrantedLock],
-    all: bool,
     timeouts: Timeouts,
 ) -> Result<Fetched, Failed> {
     let (mut state, mut left) = (Fetched::default(), Vec::new());
@@ -288,9 +310,8 @@ async fn under(
         let mut found = std::mem::take(&mut lock.data).into_iter();
         for planned in &part.reads {
             match found.next().filter(|data| !data.left) {
-                Some(data) => state.add(planned, data.kvs),
-                None if all || !planned.is_for_delete() => left.push(planned),
-                None => state.lacks = true,
+                Some(data) => state.add(planned, data.kvs, data.count),
+                None => left.push(planned),
             }
         }
     }
@@ -303,8 +324,7 @@ async fn under(
     while let Some((planned, found)) = late.try_next().await? {
         match found {
             Late::Judged(compare, judged) => state.judge(compare, &planned.span, judged),
-            Late::Read(kvs) => state.add(planned, kvs),
-            Late::TooMuch => state.lacks = true,
+            Late::Read(answer) => state.add(planned, answer.kvs, answer.count),
         }
     }
     Ok(state)
@@ -312,9 +332,8 @@ async fn under(
 
 /// The result of a read that a region has left to the coordinator.
 enum Late<'a> {
-    Read(Vec<KeyValue>),
+    Read(RangeResponse),
     Judged(&'a Compare, Judged),
-    TooMuch,
 }
 
 /// Carries out `planned`, whose keys are locked, at a bound taken after the lock.
@@ -327,18 +346,7 @@ async fn read_late<'a>(
     if let ReadKind::Compare(compare) = &planned.kind {
         return Ok((planned, Late::Judged(compare, judge(shared, compare, &planned.span, timeouts).await?)));
     }
-    let mut request = RangeRequest { revision: bound.revision, limit: FIRST_PIECE, ..planned.request() };
-    let (mut rest, mut kvs) = (planned.span.clone(), Vec::new());
-    while !rest.is_empty() {
-        let piece = next_keys(shared, request.clone(), &mut rest, timeouts).await.map_err(failed)?;
-        let bytes = piece.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
-        request.limit = if bytes > PIECE_BYTES { (request.limit / 2).max(1) } else { request.limit * 2 };
-        kvs.extend(piece);
-        if kvs.len() > RECORDS_READ_MAX {
-            return Ok((planned, Late::TooMuch));
-        }
-    }
-    Ok((planned, Late::Read(kvs)))
+    Ok((planned, Late::Read(read_at_bound(shared, planned, bound, timeouts).await?)))
 }
 
 /// Has the region of `span`, which is locked, evaluate a compare there, outside its pipeline.
@@ -402,7 +410,7 @@ pub fn untold(revision: i64, why: &Status) -> Status {
 }
 
 /// What to lock in each region, in key order.
-pub async fn parts(shared: &Shared, plan: &Plan, timeouts: Timeouts) -> Result<Vec<Part>, Failed> {
+async fn parts(shared: &Shared, plan: &Plan, timeouts: Timeouts) -> Result<Vec<Part>, Failed> {
     let mut pieces = Vec::new();
     for (span, exclusive) in &plan.locks {
         let found = shared.regions.pieces(span, timeouts).await?;
@@ -412,7 +420,7 @@ pub async fn parts(shared: &Shared, plan: &Plan, timeouts: Timeouts) -> Result<V
 }
 
 /// Sends the decision to the primary. From then on the transaction belongs to the primary, whatever the response is.
-pub async fn decide(shared: &Shared, locks: Locks, shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, Failed> {
+async fn decide(shared: &Shared, locks: Locks, shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, Failed> {
     let txn = locks.txn();
     let revision = locks.decide(shares, timeouts).await.map_err(|why| match why {
         NotDecided::Over => Failed::Again("over"),
@@ -424,26 +432,36 @@ pub async fn decide(shared: &Shared, locks: Locks, shares: Vec<Share>, timeouts:
     Ok(revision)
 }
 
-/// Divides the changes, whose indexes are their sub-revisions, into the shares of the locks.
-fn shares(taken: &[GrantedLock], changes: Vec<Change>) -> Result<Vec<Share>, Failed> {
+/// Divides `writes` into the shares of the locks. Wipes stay in the order of their sub-revisions, which have to rise within an entry.
+fn shares(taken: &[GrantedLock], writes: Share) -> Result<Vec<Share>, Status> {
     let empty = |lock: &GrantedLock| Share { key: lock.key.clone(), token: Some(lock.token), ..Share::default() };
     let mut shares: Vec<Share> = taken.iter().map(empty).collect();
     // In key order, like the locks.
     let ranges: Vec<(&KeyRange, usize)> =
         taken.iter().enumerate().flat_map(|(at, lock)| lock.ranges.iter().map(move |range| (range, at))).collect();
-    for (sub, change) in (0_u32..).zip(changes) {
-        let behind = ranges.partition_point(|(range, _)| range.start <= change.key);
-        let holding = behind.checked_sub(1).map(|last| ranges[last]);
-        let Some((_, at)) = holding.filter(|(range, _)| range.contains(&change.key)) else {
-            return Err(Status::internal("braid: a transaction changes a key that it has not locked").into());
-        };
-        shares[at].changes.push(change);
-        shares[at].subs.push(sub);
+    let lock_of = |key: &[u8]| {
+        let behind = ranges.partition_point(|(range, _)| range.start <= key);
+        let holding = ranges[..behind].last().filter(|(range, _)| range.contains(key));
+        holding
+            .map(|(_, at)| *at)
+            .ok_or_else(|| Status::internal("braid: a transaction changes a key that it has not locked"))
+    };
+    for (sub, change) in writes.subs.into_iter().zip(writes.changes) {
+        let share = &mut shares[lock_of(&change.key)?];
+        share.changes.push(change);
+        share.subs.push(sub);
     }
-    Ok(shares)
+    for wipe in writes.wipes {
+        shares[lock_of(&wipe.start)?].wipes.push(wipe);
+    }
+    // A lock that stays for its wipes is written in the same entry as its share.
+    let staying = ranges.iter().filter(|(_, at)| !shares[*at].wipes.is_empty());
+    let bytes: usize = staying.map(|(range, _)| range.start.len() + range.end.len() + LOCK_RANGE_BYTES).sum();
+    let fits = bytes == 0 || bytes + shares.iter().map(Share::encoded_len).sum::<usize>() <= EFFECT_BYTES_MAX;
+    if fits { Ok(shares) } else { Err(too_large()) }
 }
 
-/// Evaluates `request` on the data under its locks. If that may take long, it runs on another thread, because this one serves other
+/// Evaluates `request` on `state`. If that may take long, it runs on another thread, because this one serves other
 /// requests.
 async fn evaluate_all(
     budget: &Budget,
@@ -453,11 +471,11 @@ async fn evaluate_all(
     bound: Bound,
     known: &KnownLeases,
 ) -> Result<Evaluation, Failed> {
-    if plan.reads.len() + state.keys() <= EVALUATED_HERE_MAX {
-        return evaluate(budget, request, &state, bound, known.leases());
+    if plan.reads.len() + state.keys() * plan.range_deletes.max(1) <= EVALUATED_HERE_MAX {
+        return evaluate(budget, request, state, bound, known.leases());
     }
     let (budget, request, known) = (budget.clone(), request.clone(), known.clone());
-    let evaluated = world::off_thread(move || evaluate(&budget, &request, &state, bound, known.leases())).await;
+    let evaluated = world::off_thread(move || evaluate(&budget, &request, state, bound, known.leases())).await;
     evaluated
         .unwrap_or_else(|why| Err(Status::internal(format!("braid: a transaction was not evaluated: {why}")).into()))
 }
@@ -465,7 +483,7 @@ async fn evaluate_all(
 fn evaluate(
     budget: &Budget,
     request: &Request,
-    state: &Fetched,
+    state: Fetched,
     bound: Bound,
     leases: Leases<'_>,
 ) -> Result<Evaluation, Failed> {
@@ -474,29 +492,28 @@ fn evaluate(
         heard: bound.revision,
         heard_is_fresh: true,
         compacted: bound.compacted,
-        effect_bytes_max: BYTES_MAX,
-        effect_changes_max: CHANGES_MAX,
+        effect_bytes_max: EFFECT_BYTES_MAX,
+        effect_changes_max: usize::MAX,
         records_read_max: RECORDS_READ_MAX,
         leases,
         leaves_ranges: true,
         tab: Some(&tab),
     };
     let overlay = Overlay::default();
-    let mut evaluated = eval::evaluate(request, &View { overlay: &overlay, base: state }, &context);
+    let mut evaluated = eval::evaluate(request, &View { overlay: &overlay, base: &state }, &context);
     if let Ok(Evaluated::Read { response, .. } | Evaluated::Write { response, .. }) = &mut evaluated {
         tab.settle().attach_to_result(response);
     }
     match evaluated {
         Ok(Evaluated::TooLarge) if tab.lacked().is_some() => Err(budget.refusal().into()),
         Ok(Evaluated::Read { response, .. }) => Ok(Evaluation::Read(response)),
-        Ok(Evaluated::Write { changes, response, .. }) => Ok(Evaluation::Write(changes, response)),
+        Ok(Evaluated::Write { changes, response, .. }) => Ok(Evaluation::Write(changes, state.segments, response)),
         Ok(Evaluated::Fail { error, .. }) => Err(error.into()),
-        Ok(Evaluated::TooLarge) => Err(Failed::TooLarge),
+        Ok(Evaluated::TooLarge) => Err(too_large().into()),
         Ok(Evaluated::Wait(WaitFor::Lease(_))) => Ok(Evaluation::Unattached),
         Ok(Evaluated::Wait(wait)) => {
             Err(Status::internal(format!("braid: nothing is in flight, and yet {wait:?}")).into())
         }
-        Err(_) if state.lacks => Ok(Evaluation::TooMuch),
         Err(damaged) => {
             broken(Invariant::PlanRead, format_args!("{damaged}"));
             Err(Status::internal(format!("braid: {damaged}")).into())
@@ -511,39 +528,16 @@ fn filled(mut answer: region_response::Result, own: Option<i64>, before: i64) ->
     answer
 }
 
-/// Reads `request`, whose keys are `span`, at the bound.
-pub async fn at_bound(
-    shared: &Shared,
-    request: RangeRequest,
-    span: &KeyRange,
-    bound: Bound,
-    timeouts: Timeouts,
-) -> Result<Vec<KeyValue>, Failed> {
-    Ok(read_at_bound(shared, request, span, bound, timeouts).await?.kvs)
-}
-
 async fn read_at_bound(
     shared: &Shared,
-    request: RangeRequest,
-    span: &KeyRange,
+    planned: &PlannedRead,
     bound: Bound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Failed> {
-    snapshot(shared, &request, span, bound, timeouts).await.map_err(failed)
+    snapshot(shared, &planned.request(), &planned.span, bound, timeouts).await.map_err(failed)
 }
 
 /// Converts the error of a read at a bound.
 fn failed(status: Status) -> Failed {
     if overtaken(&status, 0) { Failed::Again("compacted") } else { status.into() }
-}
-
-/// A DeleteRange of few keys, run like any other transaction.
-pub async fn delete(
-    shared: &Arc<Shared>,
-    delete: &DeleteRangeRequest,
-    again: bool,
-    timeouts: Timeouts,
-) -> Result<region_response::Result, Failed> {
-    let request = Request::DeleteRange(delete.clone());
-    Box::pin(run(shared, &request, &Plan::of(&request), again, timeouts)).await
 }

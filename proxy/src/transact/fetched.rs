@@ -1,8 +1,7 @@
 //! The data read from the regions, as the state on which a transaction is evaluated.
 //!
-//! It has only what the plan has asked for, and knows what that is: keys with whole records, keys without values, and results of compares
-//! on ranges. Reading anything else is an error, never an empty result. Ranges that were too large to be read are left out; that matters
-//! only if the transaction uses them.
+//! It has only what the plan has asked for, and knows what that is: single keys, the [segments](super::wipe) of deleted ranges, and results
+//! of compares on ranges. Reading anything else is an error, never an empty result.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,61 +16,38 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::plan::{PlannedRead, ReadKind};
-
-/// The content of some ranges.
-#[derive(Default)]
-struct Read {
-    ranges: KeySet,
-    /// All their live keys.
-    live: BTreeMap<Bytes, Record>,
-    /// The keys as they were read, which carry the charges for the records.
-    paid: Vec<Bytes>,
-}
-
-impl Read {
-    fn add(&mut self, span: &KeyRange, kvs: Vec<KeyValue>) {
-        self.ranges.insert(span.clone());
-        self.paid.extend(kvs.iter().map(|kv| kv.key.clone()));
-        self.live.extend(kvs.into_iter().map(|kv| (user_key(&kv.key), record(kv))));
-    }
-
-    fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
-        if !self.ranges.contains_range(range) {
-            return Err(not_read(range));
-        }
-        _ = within(&self.live, range).try_for_each(|(key, record)| visit(key, record));
-        Ok(())
-    }
-}
+use super::wipe::Segments;
 
 /// See the module documentation.
 #[derive(Default)]
 pub struct Fetched {
-    records: Read,
-    /// Keys without values.
-    keys: Read,
-    /// Single keys whose values the transaction does not use.
-    named_keys: Read,
+    /// The keys that were read or counted.
+    known: KeySet,
+    /// The live keys that were read, and a stand-in for each segment. Values that the transaction does not use are missing.
+    live: BTreeMap<Bytes, Record>,
+    /// The keys as they were read, which carry the charges for the records.
+    paid: Vec<Bytes>,
+    pub segments: Segments,
     /// Compares by their encoding: the ranges where each was evaluated, and the result.
     compares: HashMap<Vec<u8>, (KeySet, Judged)>,
-    /// Whether something was left out.
-    pub lacks: bool,
 }
 
 impl Fetched {
     /// Adds the result of `planned`, or of a part of it in one region.
-    pub fn add(&mut self, planned: &PlannedRead, kvs: Vec<KeyValue>) {
+    pub fn add(&mut self, planned: &PlannedRead, kvs: Vec<KeyValue>, count: i64) {
         match &planned.kind {
-            ReadKind::Records => self.records.add(&planned.span, kvs),
-            ReadKind::Keys => self.keys.add(&planned.span, kvs),
-            ReadKind::NamedKeys => self.named_keys.add(&planned.span, kvs),
-            ReadKind::Compare(compare) => self.judge(compare, &planned.span, judged(compare, kvs)),
-            ReadKind::Count => {}
+            ReadKind::Compare(compare) => return self.judge(compare, &planned.span, judged(compare, kvs)),
+            ReadKind::Count => self.live.extend(self.segments.add(&planned.span, count)),
+            ReadKind::Records | ReadKind::Keys => {
+                self.paid.extend(kvs.iter().map(|kv| kv.key.clone()));
+                self.live.extend(kvs.into_iter().map(|kv| (user_key(&kv.key), record(kv))));
+            }
         }
+        self.known.insert(planned.span.clone());
     }
 
     pub fn keys(&self) -> usize {
-        self.records.live.len() + self.keys.live.len() + self.named_keys.live.len()
+        self.live.len()
     }
 
     /// Adds the result of `compare` in `span`, which is its whole range or a part.
@@ -93,9 +69,9 @@ fn not_read(range: &KeyRange) -> Damaged {
 
 impl BaseView for Fetched {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
-        match [&self.records, &self.named_keys].into_iter().find(|read| read.ranges.contains(key)) {
-            Some(read) => Ok(read.live.get(key).cloned()),
-            None => Err(not_read(&KeyRange::single(Bytes::copy_from_slice(key)))),
+        match self.known.contains(key) && self.segments.find(key).is_none() {
+            true => Ok(self.live.get(key).cloned()),
+            false => Err(not_read(&KeyRange::single(Bytes::copy_from_slice(key)))),
         }
     }
 
@@ -109,11 +85,11 @@ impl BaseView for Fetched {
     }
 
     fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
-        self.records.scan(range, visit)
-    }
-
-    fn scan_keys(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
-        self.keys.scan(range, visit)
+        if !self.known.contains_range(range) {
+            return Err(not_read(range));
+        }
+        _ = within(&self.live, range).try_for_each(|(key, record)| visit(key, record));
+        Ok(())
     }
 
     // Ranges are read separately.

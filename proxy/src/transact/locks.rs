@@ -11,8 +11,8 @@ use braid_store_client::lost;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::Failed;
 use super::plan::Part;
+use super::{Failed, too_large};
 use crate::kv::range::is;
 use crate::shared::Shared;
 use crate::store_response::unexpected;
@@ -61,7 +61,7 @@ impl From<NotLocked> for Failed {
     fn from(why: NotLocked) -> Self {
         match why {
             NotLocked::Again(reason) => Self::Again(reason),
-            NotLocked::TooLarge => Self::TooLarge,
+            NotLocked::TooLarge => too_large().into(),
             NotLocked::Answer(answer) => unexpected(answer).into(),
             // The next attempt waits for the region without holding any locks.
             NotLocked::Failed(status) if lost::is(&status) => Self::Again("lost"),

@@ -25,6 +25,8 @@ pub struct Plan {
     pub apart: Vec<KeyRange>,
     /// Whether a range names a revision, to read at or as a filter. Only then does the evaluation depend on the current revision.
     pub names_revisions: bool,
+    /// The number of range deletes. Each may visit the results of all reads.
+    pub range_deletes: usize,
 }
 
 /// A read under the locks.
@@ -39,13 +41,11 @@ pub struct PlannedRead {
 pub enum ReadKind {
     /// The whole record.
     Records,
-    /// Everything except the value, for a delete of a range.
+    /// Everything except the value.
     Keys,
-    /// Everything except the value, of keys that the transaction names one by one.
-    NamedKeys,
     /// What this compare needs. Keys with the same result may be omitted.
     Compare(Compare),
-    /// Only their number.
+    /// Only their number, for a [segment](super::wipe) of the ranges that the transaction may delete.
     Count,
 }
 
@@ -56,18 +56,12 @@ impl ReadKind {
 }
 
 impl PlannedRead {
-    /// Whether the read only matters if the transaction deletes this range. If the range has many keys, the transaction surely changes
-    /// something then.
-    pub fn is_for_delete(&self) -> bool {
-        matches!(self.kind, ReadKind::Keys | ReadKind::Records) && !self.span.is_single()
-    }
-
     /// The request for reading it without a lock.
     pub fn request(&self) -> RangeRequest {
         let (key, range_end) = user_range(&self.span);
         let keys_only = match &self.kind {
             ReadKind::Records => false,
-            ReadKind::Keys | ReadKind::NamedKeys | ReadKind::Count => true,
+            ReadKind::Keys | ReadKind::Count => true,
             ReadKind::Compare(compare) => compare.target != CompareTarget::Value as i32,
         };
         RangeRequest { key, range_end, keys_only, count_only: self.kind == ReadKind::Count, ..RangeRequest::default() }
@@ -78,10 +72,9 @@ impl PlannedRead {
         let KeyRange { start, end } = self.span.clone();
         let compare = match &self.kind {
             ReadKind::Compare(compare) => Some(compare.clone()),
-            ReadKind::Records | ReadKind::Keys | ReadKind::NamedKeys | ReadKind::Count => None,
+            ReadKind::Records | ReadKind::Keys | ReadKind::Count => None,
         };
-        let (keys_only, count_only) =
-            (matches!(self.kind, ReadKind::Keys | ReadKind::NamedKeys), self.kind == ReadKind::Count);
+        let (keys_only, count_only) = (self.kind == ReadKind::Keys, self.kind == ReadKind::Count);
         LockRead { start, end, count_only, keys_only, compare, may_be_left: true }
     }
 }
@@ -90,12 +83,12 @@ impl PlannedRead {
 #[derive(Default)]
 struct Planner {
     accesses: Vec<(KeyRange, bool)>,
-    /// Single keys, which are read regardless of ranges around them: those whose values are needed, and the others.
-    singles: KeySet,
-    named_keys: Vec<KeyRange>,
-    /// Ranges of which whole records are needed, and those of which only keys are.
+    /// Keys that are named one by one: those whose values are needed, and the others.
     records: KeySet,
-    keys: KeySet,
+    keys: Vec<KeyRange>,
+    /// The ranges of deletes, and the union of those with `prev_kv`.
+    deleted: Vec<KeyRange>,
+    returned: KeySet,
     plan: Plan,
 }
 
@@ -107,12 +100,18 @@ impl Plan {
             Request::DeleteRange(delete) => planner.delete(&delete.key, &delete.range_end, delete.prev_kv),
             Request::Txn(txn) => planner.txn(txn),
         }
-        let Planner { accesses, singles, named_keys, records, keys, mut plan } = planner;
+        let Planner { accesses, mut records, keys, deleted, returned, mut plan } = planner;
         plan.locks = disjoint(accesses);
+        records.extend(keys.iter().filter(|key| returned.contains_range(key)).cloned());
+        let keys: KeySet = keys.into_iter().filter(|key| !records.contains_range(key)).collect();
+        plan.range_deletes = deleted.len();
+        if !deleted.is_empty() {
+            let named = keys.clone().into_iter().chain(records.clone()).collect();
+            plan.reads
+                .extend(segments(deleted, &named).into_iter().map(|span| PlannedRead { span, kind: ReadKind::Count }));
+        }
         plan.reads.extend(keys.into_iter().map(|span| PlannedRead { span, kind: ReadKind::Keys }));
-        let named_keys: KeySet = named_keys.into_iter().filter(|key| !singles.contains_range(key)).collect();
-        plan.reads.extend(named_keys.into_iter().map(|span| PlannedRead { span, kind: ReadKind::NamedKeys }));
-        plan.reads.extend(records.into_iter().chain(singles).map(|span| PlannedRead { span, kind: ReadKind::Records }));
+        plan.reads.extend(records.into_iter().map(|span| PlannedRead { span, kind: ReadKind::Records }));
         plan
     }
 
@@ -168,13 +167,25 @@ impl Planner {
         }
         self.accesses.push((span.clone(), writes));
         match kind {
-            ReadKind::Records if span.is_single() => self.singles.insert(span),
-            ReadKind::Records => self.records.insert(span),
-            ReadKind::Keys if span.is_single() => self.named_keys.push(span),
-            ReadKind::Keys => self.keys.insert(span),
+            ReadKind::Records if span.is_single() => self.records.insert(span),
+            ReadKind::Keys if span.is_single() => self.keys.push(span),
+            ReadKind::Records | ReadKind::Keys => {
+                self.returned.extend((kind == ReadKind::Records).then(|| span.clone()));
+                self.deleted.push(span);
+            }
             kind => self.plan.reads.push(PlannedRead { span, kind }),
         }
     }
+}
+
+/// Cuts the `deleted` ranges at each other's bounds, and leaves out the `named` keys. Ranges of user keys always have an end.
+fn segments(deleted: Vec<KeyRange>, named: &KeySet) -> Vec<KeyRange> {
+    let covered: KeySet = deleted.iter().cloned().collect();
+    let mut cuts: Vec<_> = deleted.into_iter().chain(named.clone()).flat_map(|span| [span.start, span.end]).collect();
+    cuts.sort_unstable();
+    cuts.dedup();
+    let inside = cuts.windows(2).filter(|two| covered.contains(&two[0]) && !named.contains(&two[0]));
+    inside.map(|two| KeyRange { start: two[0].clone(), end: two[1].clone() }).collect()
 }
 
 /// Converts ranges to disjoint, sorted ones. A key is written if it is written by any of the ranges.
@@ -396,9 +407,9 @@ mod tests {
         let reads: Vec<_> = plan.reads.iter().map(|planned| (shown(&planned.span), planned.kind.clone())).collect();
         let expected = [
             ("c", ReadKind::Compare(compare)),
-            ("m", ReadKind::Keys),
-            ("a", ReadKind::NamedKeys),
-            ("b", ReadKind::NamedKeys),
+            ("m", ReadKind::Count),
+            ("a", ReadKind::Keys),
+            ("b", ReadKind::Keys),
             ("r", ReadKind::Records),
         ];
         assert_eq!(reads, expected.map(|(key, at)| (key.to_owned(), at)));

@@ -1,121 +1,128 @@
-//! A DeleteRange over several regions, or of more keys than fit into one entry (rule M8).
+//! Deletes ranges under locks without listing their keys (rule M8).
 //!
-//! If there are few keys, it is a transaction like any other. Many keys are neither read nor listed: each region locks its part of the
-//! range and counts it; the decision says "all of it", and at which sub-revision each part starts; and the regions write their parts in
-//! chunks. A region's part becomes visible only when it is complete.
+//! 1. The plan cuts the ranges into *segments*: at the bounds of all deletes and regions, and around keys that are named one by one. So
+//!    every operation deletes all of a segment, or does not touch it. The regions count the keys of each.
+//! 2. The evaluation sees one *stand-in* key for each segment that has keys, and deletes it like any other.
+//! 3. The delete of a stand-in becomes a wipe, which takes a sub-revision for each key of the segment. The region applies it in chunks.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::ops::Bound::{Included, Unbounded};
 
-use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest, ResponseHeader};
-use braid_proto::key::KeyRange;
-use braid_proto::pb::{Share, Wipe, region_response};
-use braid_store_client::bound::{self, Bound};
+use braid_proto::etcd::etcdserverpb::{DeleteRangeResponse, RangeRequest, TxnResponse, response_op::Response as Done};
+use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::key::{KeyRange, user_key};
+use braid_proto::pb::{Change, Share, Wipe, region_response};
+use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::locks::GrantedLock;
-use braid_store_core::eval::changes_at_once;
-use braid_world::world;
+use braid_store_core::record::Record;
+use bytes::Bytes;
+use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
-use super::Failed;
-use super::attempt::{self, at_bound, decide, parts};
-use super::locks;
-use super::plan::{Plan, PlannedRead, ReadKind};
-use crate::kv::range::{overtaken, snapshot};
+use crate::kv::range::snapshot;
 use crate::shared::Shared;
-use crate::user_range::user_range;
 
-/// Up to this many keys, a delete lists the deleted ones, unless a region handles fewer at a time. Few, because their values may be
-/// large: a region copies all of them to its history at once, and can wait for disk space only between chunks.
-const LISTED_KEYS_MAX: usize = 16;
+/// Segments that are read in parallel.
+const FANOUT: usize = 16;
 
-/// Runs a DeleteRange.
-pub async fn delete(
-    shared: &Arc<Shared>,
-    request: &DeleteRangeRequest,
-    again: bool,
-    timeouts: Timeouts,
-) -> Result<region_response::Result, Failed> {
-    let span = KeyRange::user(&request.key, &request.range_end);
-    let bound = bound::take(&shared.numbers, timeouts).await?;
-    let listed = world::limit(LISTED_KEYS_MAX).min(changes_at_once()) as i64;
-    let keys = count(shared, &span, bound, timeouts).await?;
-    if keys == 0 {
-        return Ok(answer(0, bound.revision, Vec::new()));
+/// The segments that have keys, by their starts, with the numbers of their keys.
+#[derive(Default)]
+pub struct Segments(BTreeMap<Bytes, (KeyRange, i64)>);
+
+impl Segments {
+    /// Adds a segment and returns its stand-in, unless it is empty.
+    pub fn add(&mut self, span: &KeyRange, count: i64) -> Option<(Bytes, Record)> {
+        (count > 0).then(|| {
+            self.0.insert(span.start.clone(), (span.clone(), count));
+            (span.start.clone(), Record::default())
+        })
     }
-    if keys <= listed {
-        match Box::pin(attempt::delete(shared, request, again, timeouts)).await {
-            // The keys are few, but very long.
-            Err(Failed::TooLarge) => {}
-            done => return done,
+
+    /// The segment that contains `key`.
+    pub fn find(&self, key: &[u8]) -> Option<&KeyRange> {
+        let (_, (span, _)) = self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        span.contains(key).then_some(span)
+    }
+
+    /// The number of keys that `changes` stand for.
+    pub fn keys(&self, changes: &[Change]) -> i64 {
+        changes.iter().map(|change| self.0.get(&change.key).map_or(1, |(_, count)| *count)).sum()
+    }
+
+    /// Converts the result of an evaluation to the writes of all regions, and corrects the numbers of deleted keys in `answer`.
+    pub fn expand(&self, changes: Vec<Change>, answer: &mut region_response::Result) -> Result<Share, Status> {
+        if u32::try_from(self.keys(&changes)).is_err() {
+            return Err(Status::resource_exhausted(
+                "braid: one request can delete at most 2^32 keys; delete smaller ranges",
+            ));
+        }
+        for (first, delete) in deletes(answer) {
+            delete.deleted = self.keys(&changes[first..][..delete.deleted as usize]);
+        }
+        let (mut writes, mut sub) = (Share::default(), 0);
+        for change in changes {
+            if let Some((KeyRange { start, end }, count)) = self.0.get(&change.key).cloned() {
+                writes.wipes.push(Wipe { start, end, first_sub: sub, lease: 0 });
+                sub += count as u32;
+            } else {
+                writes.changes.push(change);
+                writes.subs.push(sub);
+                sub += 1;
+            }
+        }
+        Ok(writes)
+    }
+
+    /// Replaces the stand-ins among the previous keys in `answer`. Their segments must be locked.
+    pub async fn read_previous(
+        &self,
+        shared: &Shared,
+        answer: &mut region_response::Result,
+        timeouts: Timeouts,
+    ) -> Result<(), Status> {
+        let segment = |kv: &KeyValue| self.find(&user_key(&kv.key));
+        let deletes = deletes(answer);
+        let spans: Vec<_> = deletes.iter().flat_map(|(_, delete)| &delete.prev_kvs).filter_map(segment).collect();
+        if spans.is_empty() {
+            return Ok(());
+        }
+        let (bound, all) = (bound::take(&shared.numbers, timeouts).await?, RangeRequest::default());
+        let reads: Vec<_> = spans.into_iter().map(|span| snapshot(shared, &all, span, bound, timeouts)).collect();
+        let mut reads = futures::stream::iter(reads).buffered(FANOUT);
+        for (_, delete) in deletes {
+            for kv in std::mem::take(&mut delete.prev_kvs) {
+                match segment(&kv) {
+                    Some(_) => delete.prev_kvs.extend(reads.try_next().await?.expect("one read for each").kvs),
+                    None => delete.prev_kvs.push(kv),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The deletes in `answer`, each with the number of changes before it.
+pub fn deletes(answer: &mut region_response::Result) -> Vec<(usize, &mut DeleteRangeResponse)> {
+    let mut found = Vec::new();
+    match answer {
+        region_response::Result::DeleteRange(delete) => found.push((0, delete)),
+        region_response::Result::Txn(txn) => add_deletes(txn, &mut 0, &mut found),
+        _ => {}
+    }
+    found
+}
+
+fn add_deletes<'a>(txn: &'a mut TxnResponse, made: &mut usize, found: &mut Vec<(usize, &'a mut DeleteRangeResponse)>) {
+    for done in &mut txn.responses {
+        match &mut done.response {
+            Some(Done::ResponsePut(_)) => *made += 1,
+            Some(Done::ResponseDeleteRange(delete)) => {
+                let first = *made;
+                *made += delete.deleted as usize;
+                found.push((first, delete));
+            }
+            Some(Done::ResponseTxn(nested)) => add_deletes(nested, made, found),
+            Some(Done::ResponseRange(_)) | None => {}
         }
     }
-    wipe(shared, request, &span, timeouts).await
-}
-
-async fn wipe(
-    shared: &Arc<Shared>,
-    request: &DeleteRangeRequest,
-    span: &KeyRange,
-    timeouts: Timeouts,
-) -> Result<region_response::Result, Failed> {
-    let reads = vec![PlannedRead { span: span.clone(), kind: ReadKind::Count }];
-    let plan = Plan { locks: vec![(span.clone(), true)], reads, ..Plan::default() };
-    let parts = parts(shared, &plan, timeouts).await?;
-    let (locks, taken) = locks::take(shared, &parts, false, timeouts).await?;
-    let counts: Vec<i64> = taken.iter().map(|lock| lock.data.iter().map(|data| data.count).sum()).collect();
-    let deleted: i64 = counts.iter().sum();
-    if deleted == 0 || request.prev_kv {
-        let bound = bound::take(&shared.numbers, timeouts).await?;
-        if deleted == 0 {
-            locks::end(shared, locks, timeouts).await?;
-            return Ok(answer(0, bound.revision, Vec::new()));
-        }
-        // The range is locked, so the keys at the bound are those that will be deleted.
-        let (key, range_end) = user_range(span);
-        let all = RangeRequest { key, range_end, ..RangeRequest::default() };
-        let prev_kvs = at_bound(shared, all, span, bound, timeouts.under_locks()).await?;
-        let revision = decide(shared, locks, shares(&taken, &counts)?, timeouts).await?;
-        return Ok(answer(deleted, revision, prev_kvs));
-    }
-    let revision = decide(shared, locks, shares(&taken, &counts)?, timeouts).await?;
-    Ok(answer(deleted, revision, Vec::new()))
-}
-
-/// The shares of the regions. Deletes are numbered in key order.
-fn shares(taken: &[GrantedLock], counts: &[i64]) -> Result<Vec<Share>, Failed> {
-    let mut first = 0_u32;
-    let mut shares = Vec::with_capacity(taken.len());
-    for (lock, count) in taken.iter().zip(counts) {
-        let mut share = Share { key: lock.key.clone(), token: Some(lock.token), ..Share::default() };
-        if *count > 0 {
-            let wipe = |range: &KeyRange| Wipe {
-                start: range.start.clone(),
-                end: range.end.clone(),
-                first_sub: first,
-                lease: 0,
-            };
-            share.wipes = lock.ranges.iter().map(wipe).collect();
-        }
-        shares.push(share);
-        first = u32::try_from(*count)
-            .ok()
-            .and_then(|count| first.checked_add(count))
-            .ok_or_else(|| Status::resource_exhausted("braid: one request can delete at most 2^32 keys"))?;
-    }
-    Ok(shares)
-}
-
-async fn count(shared: &Shared, span: &KeyRange, bound: Bound, timeouts: Timeouts) -> Result<i64, Failed> {
-    let (key, range_end) = user_range(span);
-    let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
-    match snapshot(shared, &count, span, bound, timeouts).await {
-        Ok(answer) => Ok(answer.count),
-        Err(status) if overtaken(&status, 0) => Err(Failed::Again("compacted")),
-        Err(status) => Err(status.into()),
-    }
-}
-
-fn answer(deleted: i64, revision: i64, prev_kvs: Vec<braid_proto::etcd::mvccpb::KeyValue>) -> region_response::Result {
-    let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-    region_response::Result::DeleteRange(DeleteRangeResponse { header, deleted, prev_kvs })
 }

@@ -16,7 +16,7 @@ use tonic::Code;
 
 use crate::client::{fails, fails_as, keys, mod_is, put_op, range, range_op, revision};
 use crate::cluster::Cluster;
-use crate::world::Script;
+use crate::world::{Script, World};
 
 fn conflict() -> Script {
     Script::Answer(region_response::Result::Lock(LockResponse { conflict: true, ..LockResponse::default() }))
@@ -345,7 +345,7 @@ async fn a_transaction_may_show_more_than_it_may_write() {
 }
 
 #[tokio::test]
-async fn a_large_delete_costs_only_a_transaction_that_comes_to_it() {
+async fn a_transaction_deletes_a_large_range_without_listing_it_unless_a_leader_is_old() {
     // The proxy gives its guess only 50 ms, and each read here walks all keys.
     let cluster = Cluster::local(&["k", "x"]).await;
     let mut client = cluster.client().await;
@@ -361,9 +361,6 @@ async fn a_large_delete_costs_only_a_transaction_that_comes_to_it() {
     assert!(!answer.succeeded);
     assert_eq!(client.get("k00007").await.expect("served").kvs[0].version, 2);
 
-    // The region of the compare says so once it is asked for a lock.
-    let fails = LockResponse { fails: true, ..LockResponse::default() };
-    cluster.world.script_after(1, 1, Script::Answer(region_response::Result::Lock(fails)));
     cluster.world.take_sent();
     let answer = client.txn(delete_if(77, range_op(range("k00007", "")))).await.expect("it only reads");
     let Some(response_op::Response::ResponseRange(seen)) = &answer.responses[0].response else { panic!() };
@@ -371,10 +368,30 @@ async fn a_large_delete_costs_only_a_transaction_that_comes_to_it() {
     let sent = cluster.world.take_sent();
     assert!(sent < 5_000, "{sent} keys were read");
 
+    cluster.world.set_old_leaders(true);
     let all = client.txn(delete_if(0, put_op("a", "2"))).await;
-    assert_eq!(all.expect_err("too much for one transaction").code(), Code::ResourceExhausted);
+    assert_eq!(all.expect_err("too much for version 0.3.0").code(), Code::ResourceExhausted);
     assert_eq!(client.range(range("k", "l")).await.expect("served").count, 70_000);
     client.put("k00008", "free").await.expect("nothing is locked");
+
+    cluster.world.set_old_leaders(false);
+    cluster.world.take_sent();
+    assert!(client.txn(delete_if(0, put_op("a", "2"))).await.expect("served").succeeded);
+    assert_eq!((cluster.world.take_sent(), client.range(range("k", "l")).await.expect("served").count), (0, 0));
+}
+
+#[tokio::test]
+async fn only_max_txn_ops_limits_the_number_of_puts() {
+    const PUTS: usize = 66_000;
+    let timeout = Duration::from_secs(300);
+    let cluster = Cluster::start(World::new(&["1"]), &[1, 2, 3], Default::default(), |config| {
+        (config.max_txn_ops, config.request_timeout) = (PUTS, timeout);
+    })
+    .await;
+    let mut client = cluster.client().await;
+    client.timeout = timeout;
+    let success = (0..PUTS).map(|n| put_op(&n.to_string(), "")).collect();
+    assert_eq!(client.txn(TxnRequest { success, ..Default::default() }).await.expect("served").responses.len(), PUTS);
 }
 
 #[tokio::test]

@@ -81,6 +81,8 @@ struct State {
     tokens: u64,
     /// Of the next locks, this many find no keys and are given up at once.
     fleeting: usize,
+    /// Whether locks are granted as by version 0.3.0.
+    has_old_leaders: bool,
     /// By id.
     leases: BTreeMap<i64, leases::Held>,
     kept_alone: HashSet<i64>,
@@ -141,6 +143,10 @@ impl World {
 
     pub fn kill(&self, store: u64) {
         self.state.lock().dead.push(StoreId(store));
+    }
+
+    pub fn set_old_leaders(&self, old: bool) {
+        self.state.lock().has_old_leaders = old;
     }
 
     /// The next `count` locks find no keys, and do not last until their coordinator goes on.

@@ -83,6 +83,8 @@ pub struct GrantedLock {
     pub token: LockToken,
     /// The data that was read.
     pub data: Vec<LockedData>,
+    /// Whether its leader applies the changes of a share before the wipes.
+    pub changes_first: bool,
 }
 
 /// Leases that must be attached to a region before it can be locked.
@@ -310,9 +312,15 @@ impl Locks {
         match self.regions.ask(ask, timeouts).await {
             Ok(region_response::Result::Lock(LockResponse { conflict: true, .. })) => Ok(LockAnswer::Conflict),
             Ok(region_response::Result::Lock(LockResponse { fails: true, .. })) => Ok(LockAnswer::Fails),
-            Ok(region_response::Result::Lock(LockResponse { token: Some(token), data, decided, .. })) => {
+            Ok(region_response::Result::Lock(LockResponse {
+                token: Some(token),
+                data,
+                decided,
+                changes_first,
+                ..
+            })) => {
                 let ranges = part.ranges.iter().map(key_range).collect();
-                let lock = GrantedLock { key: part.key().clone(), ranges, token, data };
+                let lock = GrantedLock { key: part.key().clone(), ranges, token, data, changes_first };
                 Ok(LockAnswer::Taken { lock, happened: decided })
             }
             Ok(region_response::Result::Lock(LockResponse { unattached, .. })) if !unattached.is_empty() => {

@@ -91,11 +91,6 @@ pub trait BaseView {
     /// The live records of `range`.
     fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged>;
 
-    /// Like [`Self::scan`], for callers that do not use the values. Values may be missing.
-    fn scan_keys(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
-        self.scan(range, visit)
-    }
-
     /// The number of live keys in `range`, except those in `except`, which is sorted and lies in `range`.
     fn count(&self, range: &KeyRange, except: &[&[u8]]) -> Result<u64, Damaged>;
 
@@ -168,16 +163,6 @@ impl View<'_> {
 
     /// The live records of `range`, in key order.
     pub fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
-        self.over(range, &mut |visit| self.base.scan(range, visit), visit)
-    }
-
-    /// Like [`Self::scan`], for callers that do not use the values. Values may be missing.
-    pub fn scan_keys(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
-        self.over(range, &mut |visit| self.base.scan_keys(range, visit), visit)
-    }
-
-    /// Merges `base`, a scan of `range` in the applied data, with the writes in flight.
-    fn over(&self, range: &KeyRange, base: Walk<'_>, visit: Visit<'_>) -> Result<(), Damaged> {
         if range.is_single() {
             // Starting a scan costs more than a lookup.
             if let Some(found) = self.find(&range.start)? {
@@ -186,10 +171,10 @@ impl View<'_> {
             return Ok(());
         }
         if self.overlay.touches(range).is_none() {
-            return base(visit);
+            return self.base.scan(range, visit);
         }
         let upper = self.overlay.range(range).map(|(key, version)| (key, version.record.as_ref()));
-        merge(upper, base, visit)
+        merge(upper, &mut |visit| self.base.scan(range, visit), visit)
     }
 
     /// The live records of `range` that have `lease` attached, in key order.

@@ -2,7 +2,6 @@
 
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::key::user_key;
-use braid_proto::range::merge;
 use braid_scripts::dice::Dice;
 
 use super::*;
@@ -74,6 +73,10 @@ fn changes(random: &mut Dice, live: &mut Live) -> Vec<Change> {
     changes
 }
 
+fn own(changes: Vec<Change>) -> Own {
+    Own::new(Share { subs: (0..changes.len() as u32).collect(), changes, ..Share::default() }, NOW)
+}
+
 fn request(random: &mut Dice) -> RangeRequest {
     let range_end = if random.below(3) == 0 { Bytes::from_static(&[0]) } else { some_key(random) };
     let mut request = RangeRequest { key: some_key(random), range_end, ..RangeRequest::default() };
@@ -106,7 +109,7 @@ fn a_range_sees_what_its_transaction_has_written_before_it() {
         let mut all = first.clone();
         all.extend(changes(random, &mut now));
 
-        let own = Own::new(all, NOW);
+        let own = own(all);
         let touched = own.of(&KeyRange::user(&request.key, &request.range_end), first.len());
         let wide = touched.widen(&request);
         let read = merge(&wide, [answered(&for_each_region(&wide), &before)]);
@@ -121,7 +124,7 @@ fn a_range_sees_what_its_transaction_has_written_before_it() {
 #[test]
 fn as_many_more_keys_are_asked_for_as_may_be_gone() {
     let delete = |key: &str| Change { key: user_key(key.as_bytes()), delete: true, supersedes: 5, ..Change::default() };
-    let own = Own::new(vec![delete("b"), delete("c"), delete("x")], NOW);
+    let own = own(vec![delete("b"), delete("c"), delete("x")]);
     let request = RangeRequest { key: "a".into(), range_end: "m".into(), limit: 10, ..RangeRequest::default() };
     let wide = own.of(&KeyRange::user(b"a", b"m"), 3).widen(&request);
     assert_eq!(wide, RangeRequest { limit: 12, ..request.clone() });

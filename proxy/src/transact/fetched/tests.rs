@@ -4,13 +4,14 @@ use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
 use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op,
 };
-use braid_proto::pb::region_response;
+use braid_proto::pb::{Change, region_response};
 use braid_scripts::dice::Dice;
 use braid_store_core::eval::{self, Context, Evaluated, ReadBudget, Request, deciding};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::view::View;
 
 use super::super::plan::{Plan, ReadKind};
+use super::super::wipe::deletes;
 use super::*;
 
 /// A key and, for a range, its end.
@@ -114,6 +115,7 @@ fn locked(plan: &Plan, kvs: &[KeyValue], cuts: &[&'static str], late: bool) -> F
                 continue;
             }
             let inside: Vec<_> = kvs.iter().filter(|kv| here.contains(&user_key(&kv.key))).cloned().collect();
+            let count = inside.len() as i64;
             let found = match &planned.kind {
                 ReadKind::Compare(compare) if late => {
                     read.judge(compare, &here, judged(compare, inside));
@@ -124,15 +126,39 @@ fn locked(plan: &Plan, kvs: &[KeyValue], cuts: &[&'static str], late: bool) -> F
                     let found = deciding(&view, compare, &here, &ReadBudget::new(100));
                     found.expect("all is known").expect("there are few keys")
                 }
-                ReadKind::Keys | ReadKind::NamedKeys => {
-                    inside.into_iter().map(|kv| KeyValue { value: Bytes::new(), ..kv }).collect()
-                }
-                ReadKind::Records | ReadKind::Count => inside,
+                ReadKind::Keys => inside.into_iter().map(|kv| KeyValue { value: Bytes::new(), ..kv }).collect(),
+                ReadKind::Records => inside,
+                ReadKind::Count => Vec::new(),
             };
-            read.add(&PlannedRead { span: here, kind: planned.kind.clone() }, found);
+            read.add(&PlannedRead { span: here, kind: planned.kind.clone() }, found, count);
         }
     }
     read
+}
+
+/// Replaces the stand-ins by the keys of their segments.
+fn listed(evaluated: Evaluated, segments: &Segments, kvs: &[KeyValue]) -> Evaluated {
+    let Evaluated::Write { changes, mut response, rests_on } = evaluated else { return evaluated };
+    let inside =
+        |span: &KeyRange| kvs.iter().filter(|kv| span.contains(&user_key(&kv.key))).cloned().collect::<Vec<_>>();
+    let writes = segments.expand(changes, &mut response).expect("few keys");
+    let mut changes: BTreeMap<u32, Change> = writes.subs.into_iter().zip(writes.changes).collect();
+    for wipe in writes.wipes {
+        let delete = |kv: KeyValue| Change {
+            key: user_key(&kv.key),
+            supersedes: kv.mod_revision,
+            delete: true,
+            ..Change::default()
+        };
+        changes.extend(
+            (wipe.first_sub..).zip(inside(&KeyRange { start: wipe.start, end: wipe.end }).into_iter().map(delete)),
+        );
+    }
+    for (_, delete) in deletes(&mut response) {
+        let keys = |kv: &KeyValue| segments.find(&user_key(&kv.key)).map_or_else(|| vec![kv.clone()], inside);
+        delete.prev_kvs = delete.prev_kvs.iter().flat_map(keys).collect();
+    }
+    Evaluated::Write { changes: changes.into_values().collect(), response, rests_on }
 }
 
 #[test]
@@ -152,7 +178,7 @@ fn what_locks_answer_decides_a_transaction_as_the_whole_state_does() {
         let expected = evaluated(&txn, &Whole::of(&kvs));
         for (cuts, late) in [(&[][..], false), (&["c", "f"], false), (&["c", "f"], true)] {
             let read = locked(&Plan::of(&txn), &kvs, cuts, late);
-            assert_eq!(evaluated(&txn, &read), expected, "{txn:?} on {kvs:?}");
+            assert_eq!(listed(evaluated(&txn, &read), &read.segments, &kvs), expected, "{txn:?} on {kvs:?}");
         }
         if let (true, Evaluated::Write { response: region_response::Result::Txn(answer), .. }) = (ranges, &expected) {
             taken[usize::from(answer.succeeded)] += 1;
@@ -174,24 +200,22 @@ fn what_was_not_read_is_no_empty_answer() {
     let reads = [
         (range("a", "c"), ReadKind::Records),
         // As two regions return it.
-        (range("m", "p"), ReadKind::Keys),
-        (range("p", "t"), ReadKind::Keys),
+        (range("m", "p"), ReadKind::Count),
+        (range("p", "t"), ReadKind::Count),
         (range("m", "p"), ReadKind::Compare(compare("m", "t"))),
     ];
     for (span, kind) in reads {
-        read.add(&PlannedRead { span, kind }, Vec::new());
+        read.add(&PlannedRead { span, kind }, Vec::new(), 1);
     }
     let on = &mut |_: &Bytes, _: &Record| std::ops::ControlFlow::Continue(());
     assert_eq!(read.get(&user_key(b"b")), Ok(None));
     assert_eq!(read.scan(&range("a", "c"), on), Ok(()));
-    assert_eq!(read.scan_keys(&range("n", "s"), on), Ok(()));
+    assert_eq!(read.scan(&range("m", "t"), on), Ok(()));
     for unread in [
         read.get(&user_key(b"c")).map(|_| ()),
         read.get(&user_key(b"n")).map(|_| ()),
         read.scan(&range("b", "d"), on),
-        read.scan(&range("m", "t"), on),
-        read.scan_keys(&range("a", "b"), on),
-        read.scan_keys(&range("n", "u"), on),
+        read.scan(&range("n", "u"), on),
         read.judged(&compare("m", "t")).map(|_| ()),
         read.judged(&compare("m", "p")).map(|_| ()),
     ] {

@@ -17,7 +17,7 @@ pub fn delete(
 ) -> Result<DeleteRangeResponse, Stop> {
     let found = match &request.range_end[..] {
         [] => one(run, &request.key, applied)?,
-        _ => many(run, &KeyRange::user(&request.key, &request.range_end), request.prev_kv)?,
+        _ => many(run, &KeyRange::user(&request.key, &request.range_end))?,
     };
     let mut response = DeleteRangeResponse { deleted: found.len() as i64, ..DeleteRangeResponse::default() };
     for (key, found) in found {
@@ -35,7 +35,7 @@ fn one(run: &Run<'_>, key: &[u8], applied: Option<Applied>) -> Result<Vec<(Bytes
     Ok(found.map(|found| (key, found)).into_iter().collect())
 }
 
-fn many(run: &Run<'_>, range: &KeyRange, with_values: bool) -> Result<Vec<(Bytes, Found)>, Stop> {
+fn many(run: &Run<'_>, range: &KeyRange) -> Result<Vec<(Bytes, Found)>, Stop> {
     let mut found = Vec::new();
     let mut bytes = 0;
     let mut full = false;
@@ -48,10 +48,6 @@ fn many(run: &Run<'_>, range: &KeyRange, with_values: bool) -> Result<Vec<(Bytes
         found.push((key.clone(), record.clone().into()));
         ON
     };
-    if with_values {
-        run.scan(range, visit)?
-    } else {
-        run.scan_keys(range, visit)?
-    }
+    run.scan(range, visit)?;
     if full { Err(Stop::TooLarge) } else { Ok(found) }
 }

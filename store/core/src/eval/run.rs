@@ -162,16 +162,7 @@ impl<'a> Run<'a> {
 
     /// Scans `range` in the current state.
     pub fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Stop> {
-        self.under_own(range, &mut |visit| self.view.scan(range, visit), visit)
-    }
-
-    /// Like [`Self::scan`], for callers that do not use the values. Values may be missing.
-    pub fn scan_keys(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Stop> {
-        self.under_own(range, &mut |visit| self.view.scan_keys(range, visit), visit)
-    }
-
-    /// Merges `before`, a scan of `range` in the state before, with the changes of this evaluation.
-    fn under_own(&self, range: &KeyRange, before: Walk<'_>, visit: Visit<'_>) -> Result<(), Stop> {
+        let before: Walk<'_> = &mut |visit| self.view.scan(range, visit);
         self.saw(self.view.overlay.touches(range));
         let own = within(&self.own, range).take_while(|_| self.budget.take_record(0));
         let mut own = own.map(|(key, own)| (key, own.as_ref().map(|found| &found.record))).peekable();

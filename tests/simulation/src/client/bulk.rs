@@ -1,12 +1,15 @@
-//! A client that puts hundreds of keys and removes them at once, by their prefix or by their lease. With small limits that takes seconds,
-//! during which the other clients must get right answers. It must end, or the run makes no progress.
+//! A client that puts hundreds of keys and removes them at once: by their prefix, in a transaction, or by their lease. With small limits
+//! that takes seconds, during which the other clients must get right answers. It must end, or the run makes no progress.
 
 use std::time::Duration;
 
 use braid_judges::{Random, Request};
+use braid_proto::etcd::etcdserverpb::compare::{CompareResult, TargetUnion};
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
-use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest};
+use braid_proto::etcd::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use braid_proto::key::KeyRange;
 use tokio::time::sleep;
 use tonic::Code;
@@ -30,7 +33,7 @@ const TTL_SECONDS: u64 = 3_600;
 const LONG: Duration = Duration::from_secs(2);
 
 impl Book {
-    /// Removes its keys once in each way.
+    /// Removes its keys once by ranges, and once by their lease.
     pub async fn delete_in_bulk(self, seed: u64) -> Outcome {
         let mut random = Random::new(seed, 20_000);
         let mut channel = self.connect(&mut random);
@@ -65,7 +68,8 @@ impl Book {
         let delete =
             Request::DeleteRange(DeleteRangeRequest { key: PREFIX.into(), range_end: END.into(), prev_kv: false });
         if lease == 0 {
-            self.one(channel, random, CLIENT, delete.clone()).await;
+            let request = if random.below(4) == 0 { delete.clone() } else { guarded_deletes(random) };
+            self.one(channel, random, CLIENT, request).await;
             for number in 0..3 {
                 let (key, value) =
                     (format!("{PREFIX}{:03}", random.below(KEYS.into())), format!("{CLIENT}.{number}.2"));
@@ -88,6 +92,40 @@ impl Book {
         self.bulk_work.replace(Some((range, computers::elapsed())));
         computers::elapsed() - begun
     }
+}
+
+/// If one of the keys exists, deletes two overlapping ranges in either order, with a put and reads between them.
+fn guarded_deletes(random: &mut Random) -> Request {
+    let key = |number: u64| format!("{PREFIX}{number:03}");
+    let cut = random.below(KEYS.into());
+    let mut deletes = [(key(0), key(cut + 20)), (key(cut), END.to_owned())].map(|(start, end)| {
+        Op::RequestDeleteRange(DeleteRangeRequest {
+            key: start.into(),
+            range_end: end.into(),
+            prev_kv: random.below(3) == 0,
+        })
+    });
+    deletes.rotate_left(random.below(2) as usize);
+    let [first, second] = deletes;
+    let page = Op::RequestRange(RangeRequest {
+        key: PREFIX.into(),
+        range_end: END.into(),
+        limit: 3,
+        ..RangeRequest::default()
+    });
+    let note = Op::RequestPut(PutRequest {
+        key: PREFIX.into(),
+        value: format!("{CLIENT}.0.3").into(),
+        ..PutRequest::default()
+    });
+    let exists = Compare {
+        key: key(random.below(KEYS.into())).into(),
+        result: CompareResult::Greater.into(),
+        target_union: Some(TargetUnion::Version(0)),
+        ..Compare::default()
+    };
+    let success = [first, page.clone(), note, second, page].map(|op| RequestOp { request: Some(op) }).to_vec();
+    Request::Txn(TxnRequest { compare: vec![exists], success, failure: Vec::new() })
 }
 
 fn puts(first: u32, lease: i64) -> Request {

@@ -49,20 +49,17 @@ impl<R, W> Evaluator<'_, R, W> {
             }
         };
         let seq = self.lasting.next_seq();
-        let mut row = StoredLock { shares: shares.collect(), ..lock.row.clone() };
-        let (at_once, freed, urgency) = (own.wipes.is_empty(), lock.keys(), lock.urgency);
-        let (changes, subs) = if at_once {
+        let Share { changes, subs, wipes, token, .. } = own;
+        let (at_once, freed, urgency) = (wipes.is_empty(), lock.keys(), lock.urgency);
+        let mut row = StoredLock { shares: shares.collect(), wipes, ..lock.row.clone() };
+        if at_once {
             row.ranges.clear();
             lock.ended = Some(seq);
-            (own.changes, own.subs)
-        } else {
-            (row.wipes, row.changes, row.subs) = (own.wipes, own.changes, own.subs);
-            (Vec::new(), Vec::new())
-        };
+        }
         let stays = !at_once || !row.shares.is_empty();
         lock.next = stays.then(|| (seq, row.clone()));
         lock.stepping = false;
-        let written = LockRow { key: lock.row_key(), token: own.token, lock: stays.then_some(row) };
+        let written = LockRow { key: lock.row_key(), token, lock: stays.then_some(row) };
         self.reign.overlay.push(seq, self.heard, &changes);
         let response = DecideResponse { over: false, revision: OWN };
         let item = Item::new(to, region_response::Result::Decide(response), seq);
@@ -90,20 +87,26 @@ impl<R, W> Evaluator<'_, R, W> {
         self.reign.newest_share = self.reign.newest_share.max(request.revision);
         let (key, freed) = (lock.row_key(), lock.keys());
         let Share { changes, subs, wipes, token, .. } = share;
+        self.reign.overlay.push_known(seq, revision, &changes);
         if wipes.is_empty() {
             lock.ended = Some(seq);
             let locks = vec![LockRow { key, token, lock: None }];
-            self.reign.overlay.push_known(seq, revision, &changes);
             // The client has its response already.
             let (numbering, urgency) = (Numbering::Known(revision), Urgency::Patient);
             self.reign.push(Item { numbering, urgency, changes, subs, locks, ..Item::new(to, done, seq) });
             return self.reign.queue.unpark_at(freed);
         }
-        let row = StoredLock { revision, wipes, changes, subs, ..lock.row.clone() };
+        let row = StoredLock { revision, wipes, ..lock.row.clone() };
         lock.next = Some((seq, row.clone()));
         let locks = vec![LockRow { key, token, lock: Some(row) }];
         self.refuse(to, busy("the share is being done"));
-        self.reign.push(Item { locks, ..Item::new(None, done, seq) });
+        self.reign.push(Item {
+            numbering: Numbering::Known(revision),
+            changes,
+            subs,
+            locks,
+            ..Item::new(None, done, seq)
+        });
     }
 
     /// Releases everything that a transaction has locked here, and withdraws its waiting requests.

@@ -178,7 +178,14 @@ impl<R, W> Evaluator<'_, R, W> {
         let (is_early, urgency) = (request.early && is_settled && lock.is_record(), lock.urgency);
         let locks = vec![LockRow { key: lock.row_key(), token: Some(token), lock: Some(row) }];
         self.reign.locks.insert(lock);
-        let response = LockResponse { token: Some(token), data, decided, returnable: true, ..LockResponse::default() };
+        let response = LockResponse {
+            token: Some(token),
+            data,
+            decided,
+            returnable: true,
+            changes_first: true,
+            ..LockResponse::default()
+        };
         let response = region_response::Result::Lock(response);
         let item = if is_early {
             // CRASH: answered, and not in the log. Safe: without this lock there is no decision, and the transaction is over (rule M3).

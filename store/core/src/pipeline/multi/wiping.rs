@@ -1,5 +1,5 @@
 //! Large shares, which wipe ranges, are done in chunks of [`WIPE_KEYS`]. The lock hides what is half done. Its row contains the progress,
-//! so any later leader can continue (rule M8).
+//! so any later leader can continue (rule M8). The share's other changes lie outside these ranges, and are applied first.
 //!
 //! A request within this region need not wait for the end. The next chunk begins at the key that it waits for, and it passes the lock once
 //! none of its keys is left to wipe. All others that wait hear now and then that the wipe advances, and ask again.
@@ -10,6 +10,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{Change, CommitResponse, LockRow, LockToken, Wipe, region_response};
 use braid_world::world;
 use bytes::Bytes;
+use prost::Message as _;
 
 use super::{Blocker, Lock};
 use crate::pipeline::answers::{refuse, wiping};
@@ -62,12 +63,15 @@ impl<R, W> Evaluator<'_, R, W> {
             self.reign.queue.unpark_at(Some(passing.into_iter().collect()));
         }
         let first = awaited.map_or(Ok(0), |key| cut_at(&mut row.wipes, key, &self.view()));
-        let wiped = first.and_then(|first| wipe(&mut row.wipes, first, &self.view()));
+        // Each step rewrites the row. That of a transaction with many operations is large, so it takes fewer steps.
+        let scale = 1 + row.encoded_len() / PIECES_BYTES_MAX;
+        let wiped = first.and_then(|first| wipe(&mut row.wipes, first, scale, &self.view()));
         let lock = self.reign.locks.get_mut(token).expect("found above");
         let (mut changes, mut subs) = wiped.inspect_err(|_| lock.put_off_step())?;
         lock.has_stepped = true;
         let last = row.wipes.is_empty();
         if last {
+            // A leader before version 0.4.0 leaves the other changes in the row.
             add_in_order(&mut changes, &mut subs, std::mem::take(&mut row.changes), std::mem::take(&mut row.subs));
             row.ranges.clear();
         }
@@ -119,7 +123,7 @@ impl Lock {
         self.plain_wipes().is_some_and(|wipes| !wipes.iter().any(is_left))
     }
 
-    /// What is left to wipe, if its transaction has happened and only deletes whole ranges.
+    /// What is left to wipe, if its transaction has happened and has only whole ranges left to delete.
     fn plain_wipes(&self) -> Option<&[Wipe]> {
         self.wiped_at(i64::MAX).filter(|wipes| !wipes.is_empty() && wipes.iter().all(|wipe| wipe.lease == 0))
     }
@@ -147,8 +151,8 @@ fn waiters<'p, R: 'p>(lock: &Lock, parked: impl Iterator<Item = &'p Parked<R>>) 
     (awaited, passing)
 }
 
-/// Cuts the range with `key` in two at that key, if it may. Returns the position of the range that has the key. Ranges and the positions
-/// of deletes stay in key order, so that a leader of any version can continue.
+/// Cuts the range with `key` in two at that key, if it may. Returns the position of the range that has the key. Ranges stay in the order
+/// of their sub-revisions, so that a leader of any version can continue.
 fn cut_at(wipes: &mut Vec<Wipe>, key: Bytes, view: &View<'_>) -> Result<usize, Damaged> {
     let Some(at) = wipes.iter().position(|wipe| range_of(wipe).contains(&key)) else { return Ok(0) };
     let bytes = wipes.iter().map(|wipe| wipe.start.len() + wipe.end.len()).sum::<usize>() + 2 * key.len();
@@ -196,15 +200,20 @@ pub fn left(lock: &Lock, spans: &[KeyRange], revision: i64, base: &dyn BaseView)
     Ok(left)
 }
 
-/// Takes the next keys to delete, from the range at `first` on. What remains is left in `wipes`.
-fn wipe(wipes: &mut Vec<Wipe>, first: usize, view: &View<'_>) -> Result<(Vec<Change>, Vec<u32>), Damaged> {
+/// Takes the next keys to delete, from the range at `first` on, and `scale` times as many as usual. What remains is left in `wipes`.
+fn wipe(
+    wipes: &mut Vec<Wipe>,
+    first: usize,
+    scale: usize,
+    view: &View<'_>,
+) -> Result<(Vec<Change>, Vec<u32>), Damaged> {
     let (mut changes, mut subs) = (Vec::new(), Vec::new());
     let (mut done, mut bytes) = (0, 0);
     for next in &mut wipes[first..] {
         let range = range_of(next);
         let mut more = false;
         view.wiped(next.lease, &range, &mut |key, record| {
-            more = is_wipe_full(changes.len(), bytes);
+            more = is_wipe_full(changes.len() / scale, bytes);
             if more {
                 next.start = key.clone();
                 return ControlFlow::Break(());

@@ -749,7 +749,7 @@ fn locks_of_very_long_keys_do_not_end_in_one_entry() {
 #[test]
 fn a_lock_whose_row_would_be_too_large_is_refused() {
     let mut script = Script::leading(10);
-    let long = "k".repeat(6 << 20);
+    let long = "k".repeat(crate::eval::EFFECT_BYTES_MAX / 6);
     let keys = ["1", "2", "3"].map(|n| format!("{long}{n}"));
     script.work(1, lock(M, &keys[0], &keys.each_ref().map(String::as_str), true));
     assert_eq!(script.answers(), ["1 TooLarge(TooLarge)"]);

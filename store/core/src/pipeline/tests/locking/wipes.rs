@@ -11,12 +11,18 @@ fn name(n: usize) -> String {
 
 /// All keys are deleted at revision 30, and the first chunk is proposed.
 fn wiping() -> Script {
+    wiping_beside(&[])
+}
+
+/// The same if the transaction also puts `others`.
+fn wiping_beside(others: &[&str]) -> Script {
     let mut script = (0..KEYS).fold(Script::leading(10), |script, n| script.with_key(&name(n), "old", 5));
-    let ranges = vec![LockRange { start: key("k"), end: key("l"), exclusive: true }];
+    let ranges = [vec![LockRange { start: key("k"), end: key("l"), exclusive: true }], exclusive(others)].concat();
     let request = LockRequest { txn: Some(M), primary: key("a"), ranges, wait: true, ..Default::default() };
     let (token, _) = script.locked(1, Work::Lock(request));
     let wipes = vec![Wipe { start: key("k"), end: key("l"), first_sub: 0, lease: 0 }];
-    script.work(2, commit(30, Share { key: key("k"), token: Some(token), wipes, ..Default::default() }));
+    let (changes, subs) = others.iter().map(|other| change(other, "new", 0)).zip(KEYS as u32..).unzip();
+    script.work(2, commit(30, Share { wipes, ..share(token, "k", changes, subs) }));
     let row = script.proposed();
     script.apply(row);
     script.answers();
@@ -72,4 +78,35 @@ fn locks_and_puts_with_leases_wait_and_hear_of_progress_only_if_there_is_some() 
         step(&mut script);
         assert!(wait(&mut script).contains("advances"));
     }
+}
+
+/// M8
+#[test]
+fn puts_beside_a_wipe_are_applied_first_and_can_be_read_at_once() {
+    let script = wiping_beside(&["note"]);
+    assert_eq!(script.value("note"), Some(("new".to_owned(), 30)));
+    assert_eq!(script.pipeline.locked(&KeyRange::user(b"a", b"z"), 30, true), None);
+    assert_eq!(script.applied.0.len(), KEYS + 1);
+}
+
+#[test]
+fn puts_that_an_older_leader_has_left_in_the_row_are_applied_last() {
+    let mut script = wiping();
+    script.pipeline.on_follower(Term(6), None, &mut script.effects);
+    script.effects.clear();
+    let mut row =
+        StoredLock { changes: vec![change("note", "new", 0)], subs: vec![KEYS as u32], ..script.rows()[0].clone() };
+    row.ranges.extend(exclusive(&["note"]));
+    script.pipeline.on_leader(Term(7), vec![row], Vec::new(), &mut script.effects);
+    script.pump();
+    assert!(script.pipeline.locked(&KeyRange::user(b"note", b""), 30, true).is_some());
+    script.settle();
+    assert_eq!((script.value("note"), script.applied.0.len()), (Some(("new".to_owned(), 30)), 1));
+}
+
+#[test]
+fn a_large_row_is_rewritten_less_often() {
+    let mut script = wiping_beside(&[&"n".repeat(100 << 10)]);
+    step(&mut script);
+    assert_eq!(script.applied.0.len(), KEYS + 1 - 4 * WIPE_KEYS);
 }
