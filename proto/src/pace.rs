@@ -1,11 +1,9 @@
 //! From which figures on a store or a process counts as slow or busy: all thresholds on [`StorePace`] and on vitals, and their order.
 //!
-//! Cheap reactions come first. Copies and moves give way before load is spread, and leaders leave a store last.
+//! Cheap reactions come first. Leaders leave a store last.
 
 use crate::pb::StorePace;
 
-/// A sync, a late raft thread or a round trip that clients notice. Copies get no faster.
-pub const NOTICED_MS: u32 = 10;
 /// A disk with such syncs is tested while it is idle, so that its recovery becomes known.
 pub const DOUBTFUL_SYNC_MS: u32 = 20;
 /// A disk counts as fully used if many bytes are written to it, and a sync takes this long. The share of the time in which it syncs says
@@ -15,17 +13,9 @@ pub const SATURATED_SYNC_MS: u32 = 40;
 pub const SLOW_MS: u32 = 100;
 /// The same for round trips. Stores at most distant sites answer sooner.
 pub const SLOW_ROUND_TRIP_MS: u32 = 150;
-const _: () = assert!(NOTICED_MS < DOUBTFUL_SYNC_MS && DOUBTFUL_SYNC_MS < SATURATED_SYNC_MS);
+const _: () = assert!(DOUBTFUL_SYNC_MS < SATURATED_SYNC_MS);
 // A slow store has recovered at half of the limit. Its disk must be tested until then.
 const _: () = assert!(SATURATED_SYNC_MS < SLOW_MS / 2 && SLOW_MS <= SLOW_ROUND_TRIP_MS);
-
-/// While requests wait no longer for a CPU, a store takes part in any number of moves.
-pub const WAIT_FREE_MS: u32 = 10;
-/// From this wait on, copies speed up only slowly.
-pub const WAIT_TIGHT_MS: u32 = 25;
-/// From this wait on, copies slow down, and a store takes part in one move at a time.
-pub const WAIT_FULL_MS: u32 = 100;
-const _: () = assert!(WAIT_FREE_MS < WAIT_TIGHT_MS && WAIT_TIGHT_MS < WAIT_FULL_MS);
 
 /// A process whose workers wake up this late is short of CPU.
 pub const LATE_WORKERS_MS: u32 = 20;
@@ -34,16 +24,13 @@ pub const THROTTLED_PERCENT: u32 = 25;
 
 /// A store that uses this much of its CPU cannot take all the leaders of a busy one.
 pub const OCCUPIED_PERCENT: u32 = 35;
-/// From this usage on, a store that serves clients takes part in half as many moves. Requests wait only after moves have begun, and stores
-/// of 0.2.0 do not report that.
-pub const FEWER_MOVES_PERCENT: u32 = 50;
 /// From this usage on, a store delays its own work.
 pub const BUSY_PERCENT: u32 = 60;
 /// Leaders gather while their store uses less.
 pub const GATHER_PERCENT: u32 = 70;
 /// A process that uses this much of its CPU, or of its memory, has none to spare.
 pub const SATURATED_PERCENT: u32 = 90;
-const _: () = assert!(OCCUPIED_PERCENT < FEWER_MOVES_PERCENT && FEWER_MOVES_PERCENT < BUSY_PERCENT);
+const _: () = assert!(OCCUPIED_PERCENT < BUSY_PERCENT);
 const _: () = assert!(BUSY_PERCENT < GATHER_PERCENT && GATHER_PERCENT < SATURATED_PERCENT);
 
 impl StorePace {

@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-use braid_host::config::{SNAPSHOT_BYTES_PER_SECOND, THREADS_MAX};
-use braid_host::transport::TransportConfig;
+use braid_host::config::THREADS_MAX;
 use braid_member::Settings;
 use braid_proto::check::REQUEST_BYTES_MAX;
 use braid_proxy::auth::config::{BCRYPT_COST, TOKEN_TTL};
@@ -241,8 +240,8 @@ pub struct StorageArgs {
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = size::<u64>(4096..=i64::MAX))]
     pub raft_log_keep_bytes: u64,
 
-    /// Bytes per second that a store writes of replicas from other stores, and that it sends of its own; 0: no limit
-    /// [default: what requests leave, up to 256MiB]
+    /// Limits the replica data that this store sends, and that it receives, to less than the cluster's move-bytes-per-second;
+    /// 0: no limit of its own [default: 0]
     #[arg(
         long,
         value_name = "BYTES",
@@ -252,13 +251,6 @@ pub struct StorageArgs {
 }
 
 impl StorageArgs {
-    /// The settings for sending to other stores.
-    pub fn transport(&self) -> TransportConfig {
-        TransportConfig {
-            snapshot_bytes_per_second: self.snapshot_bytes_per_second.unwrap_or(SNAPSHOT_BYTES_PER_SECOND),
-        }
-    }
-
     /// The quota, if there is one. As in etcd, a negative number means none.
     pub fn quota(&self) -> Option<u64> {
         u64::try_from(self.quota_backend_bytes).ok().filter(|bytes| *bytes > 0)

@@ -72,7 +72,7 @@ pub async fn run(args: DevArgs) -> Result<()> {
 
     let replicas = bootstrap::replicas(None, Some(stores as usize))?;
     let layout = Layout { replicas, replicas_max: replicas, cuts };
-    let fabric = Arc::new(Fabric::within_process(cluster_id, args.storage.transport()));
+    let fabric = Arc::new(Fabric::within_process(cluster_id));
     let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
     let membership = Membership::alone(cluster_id, NAME, ports.urls().remove(0));
     let member = Member::open(&membership, true, layout, auto_compaction, checks, &folder, &fabric).await?;

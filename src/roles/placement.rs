@@ -6,7 +6,6 @@ use std::sync::Arc;
 use anyhow::Result;
 use braid_common::generation::Generations;
 use braid_common::pool::Peer;
-use braid_host::transport::TransportConfig;
 use braid_member::Member;
 use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
@@ -45,7 +44,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
 
     let run = braid_member::Run::begin(&folder);
     let _own = Peer::own(&membership.me().url.addr, ports.addresses());
-    let fabric = Arc::new(Fabric::new(membership.cluster_id, TransportConfig::default(), Generations::default()));
+    let fabric = Arc::new(Fabric::new(membership.cluster_id, Generations::default()));
     let mut member =
         Member::open(&membership, settings.is_new, layout, auto_compaction, checks, &folder, &fabric).await?;
     member.remember_in(folder.path(), membership.roster());

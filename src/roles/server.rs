@@ -81,8 +81,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let run = braid_member::Run::begin(&folder);
     let _own = Peer::own(&membership.me().url.addr, peer_ports.addresses());
     let placement = Arc::new(PlacementClient::new(membership.endpoints()));
-    let fabric =
-        Arc::new(Fabric::new(membership.cluster_id, args.storage.transport(), placement.generations().clone()));
+    let fabric = Arc::new(Fabric::new(membership.cluster_id, placement.generations().clone()));
     let mut server = Server { args, membership, client_urls, process, folder, fabric, store: DeferredStore::default() };
     let mut member = Member::open(
         &server.membership,

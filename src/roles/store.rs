@@ -76,8 +76,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
     let run = braid_member::Run::begin(&folder);
     guards.follow(Arc::clone(&placement));
-    let fabric =
-        Arc::new(Fabric::new(registered.cluster_id, args.storage.transport(), placement.generations().clone()));
+    let fabric = Arc::new(Fabric::new(registered.cluster_id, placement.generations().clone()));
     let _generation = generation::follow(&folder, &fabric.generations)?;
     neighbours::recall(folder.path(), &fabric.addresses);
     let remembering = tokio::spawn(neighbours::remember(Arc::from(folder.path()), fabric.addresses.clone()));

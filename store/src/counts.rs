@@ -6,8 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::Host;
-use braid_world::world;
+use braid_host::{Host, at_low_priority};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -32,8 +31,8 @@ pub async fn keep(host: Arc<Host>, regions: Arc<Regions>, mut stop: watch::Recei
             continue;
         }
         let (regions, stop, begun) = (Arc::clone(&regions), stop.clone(), Instant::now());
-        // An error: the runtime ends, or the pass has panicked.
-        let Ok(is_done) = world::off_thread(move || pass(&regions, &|| !*stop.borrow())).await else { return };
+        // An error: no thread can be started, or the pass has panicked.
+        let Ok(is_done) = at_low_priority(move || pass(&regions, &|| !*stop.borrow())).await else { continue };
         (rest, done_at) = (REST.max(begun.elapsed()), state.filter(|_| is_done));
     }
 }

@@ -65,7 +65,7 @@ pub use copies::{each_live, live_record, mark_piece, next_attached};
 pub use events::{Ahead, Cursor, Moment, Page, PastEvent, known, page_changes, shown};
 pub use hash::Unhashed;
 pub use key::{ATTACHED, CountsPart, EVENTS, HISTORY, LATEST, LEASES, LOCKS, StoredKey};
-pub use lease_index::{collect, forget};
+pub use lease_index::{collect, forget, is_indexed};
 pub use loaded::rows_of;
 pub use merge::merge;
 pub use options::{
@@ -77,7 +77,7 @@ pub use read_view::{Effort, QUICK_RECORDS_MAX, ReadView, Still, quick_records_ma
 pub use region::RegionData;
 pub use size::{Memtables, NoHalf};
 pub use snapshot::Snapshot;
-pub use stored_counts::{continue_series, forget_counts};
+pub use stored_counts::{adopt_counts, continue_series};
 
 use braid_store_core::view::Damaged;
 

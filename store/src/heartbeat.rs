@@ -1,7 +1,6 @@
 //! Tells placement once a second what this store has and leads, and learns the other stores' addresses.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_common::generation::Generation;
@@ -140,7 +139,6 @@ impl Heartbeat {
         // If this does not arrive, the next one is full.
         let leaders = self.reports.gather(&self.regions, &self.shared, full);
         self.beats += 1;
-        self.shared.busy_percent_max.fetch_max(self.cpu.busy_percent(), Ordering::Relaxed);
         let checks_lonely = self.beats.is_multiple_of(LONELY_BEATS);
         let lonely = if checks_lonely { self.lonely() } else { Vec::new() };
         let searches = checks_lonely || full || self.unled.named.is_some() || self.unled.wants_census;
@@ -206,6 +204,9 @@ impl Heartbeat {
             self.placement.note_listed(Some(own.peer_addr.clone()));
         }
         self.stores_version = answer.stores_version;
+        if let Some(rate) = answer.move_bytes_per_second {
+            self.host.set_move_rate(rate);
+        }
         self.unled.wants_census = answer.wants_census;
         force::retire(&self.host, &answer.superseded);
         self.destroy(&answer.gone);

@@ -32,7 +32,6 @@
 mod aside;
 mod backup;
 mod compaction;
-mod copy_rate;
 mod counts;
 mod earlier_writes;
 pub mod engine;

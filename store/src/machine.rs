@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use braid_host::{DataRange, PeerHandle, RegionMachine, StateMachine};
-use braid_proto::pb::{Peer, Region};
+use braid_host::{DataRange, PeerHandle, RegionMachine, StateMachine, blocking_at_low_priority};
+use braid_proto::pb::{Peer, Region, SnapshotManifest};
 use braid_rows::{ColumnFamilyDescriptor, DB, Options, WriteBatch};
 use braid_store_core::entry::Txns;
 use bytes::Bytes;
@@ -110,11 +110,23 @@ impl StateMachine for Machine {
 
     fn before_clear(&self, db: &DB, region: &Region) -> Result<(), String> {
         self.stop_upkeep(region);
-        engine::forget(db, region).map_err(|damage| damage.0)
+        blocking_at_low_priority(|| engine::forget(db, region)).map_err(|damage| damage.0)
     }
 
-    fn on_snapshot(&self, db: &DB, region: &Region) -> Result<(), String> {
-        engine::forget_counts(db, region.region_id()).map_err(|damage| damage.0)?;
-        engine::collect(db, region).map_err(|damage| damage.0)
+    fn series(&self) -> Option<u64> {
+        self.regions.shared().boundary.series.get().copied()
+    }
+
+    fn is_indexed(&self, family: &str, value: &[u8]) -> bool {
+        engine::is_indexed(family, value)
+    }
+
+    fn on_snapshot(&self, db: &DB, region: &Region, manifest: &SnapshotManifest) -> Result<(), String> {
+        let boundary = &self.regions.shared().boundary;
+        engine::adopt_counts(db, boundary, region.region_id(), manifest.series).map_err(|damage| damage.0)?;
+        if manifest.needs_no_index {
+            return Ok(());
+        }
+        blocking_at_low_priority(|| engine::collect(db, region)).map_err(|damage| damage.0)
     }
 }

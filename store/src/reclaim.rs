@@ -13,8 +13,8 @@
 //!
 //! Files are listed when new work is found, and when the last list is done. Looking for work does not list them.
 //!
-//! A rewrite changes no row that a reader may ask for, so a range may come back into use meanwhile. Deleting whole files would be cheaper,
-//! but would take rows from engine snapshots.
+//! A rewrite changes no row that a reader may ask for, so a range may come back into use meanwhile. Files that lie entirely in a
+//! replica that leaves are deleted by the host instead, while it still reserves the range.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -46,10 +46,9 @@ const FAMILIES: [&str; 4] = [LATEST, HISTORY, EVENTS, ATTACHED];
 const SURVEY: Duration = Duration::from_secs(5);
 /// While no replica comes or goes, the files between them are checked in ever fewer surveys, down to one in so many.
 const SKIPPED_MAX: u32 = 64;
-/// A store with room that uses this many per cent of its CPU postpones so many surveys in a row: ten minutes. It is giving replicas away
-/// to get relief, and would flush and rewrite after each.
-const SATURATED_PERCENT: u32 = 90;
-const POSTPONED_MAX: u32 = 120;
+/// A store with room compacts the files between its replicas only after so many surveys in which none has come or gone. Otherwise each move
+/// of a rebalance would rewrite the upper levels, and files that the next move deletes.
+const SETTLED_SURVEYS: u32 = 4;
 /// Fewer dead bytes are left to RocksDB.
 const DEAD_BYTES_MIN: u64 = 1 << 20;
 /// A full store rests between two rewrites of all keys for so many times as long as it has worked, and at least for [`FULL_REST_MIN`].
@@ -135,8 +134,6 @@ struct Survey {
     gaps: Vec<DataRange>,
     /// Surveys since they have changed.
     unchanged: u32,
-    /// Surveys that were postponed in a row.
-    postponed: u32,
     /// The compaction boundary when deletes were last taken out of the way of reads.
     boundary: i64,
 }
@@ -186,10 +183,7 @@ impl Reclaimer {
         let is_due = floor_rose || self.survey.last.is_none_or(|last| now >= last + SURVEY);
         if let Some(regions) = regions.filter(|_| is_due && self.db.disk().is_some()) {
             self.survey.last = Some(now);
-            let busy_percent = regions.shared().busy_percent_max.swap(0, Ordering::Relaxed);
-            if floor_rose || !self.survey.postpones(busy_percent, need.want) {
-                self.survey_regions(regions)?;
-            }
+            self.survey_regions(regions, need.want)?;
             self.littered = self.in_the_way_of_reads(regions)?.or(self.littered.take());
         }
 
@@ -297,7 +291,7 @@ impl Reclaimer {
     }
 
     /// Finds the ranges of replicas that have left, and of regions whose deletes are compacted.
-    fn survey_regions(&mut self, regions: &Regions) -> Result<(), Failure> {
+    fn survey_regions(&mut self, regions: &Regions, want: Want) -> Result<(), Failure> {
         let (mut held, mut deleted) = (Vec::new(), Vec::new());
         for region in regions.all() {
             let ranges = data_ranges(&region.handle().region());
@@ -308,15 +302,14 @@ impl Reclaimer {
         }
         let gaps = [LATEST, HISTORY, EVENTS].map(|family| ranges::gaps(&held, family)).concat();
         let has_moved = std::mem::replace(&mut self.survey.gaps, gaps) != self.survey.gaps;
-        let unchanged = if has_moved { 0 } else { self.survey.unchanged + 1 };
-        self.survey.unchanged = unchanged;
-        if has_moved || !deleted.is_empty() {
+        let bytes = |range: &DataRange| ranges::bytes(&self.db, range);
+        let are_gaps_due = self.survey.are_gaps_due(has_moved, want);
+        let has_dead = || self.survey.gaps.iter().map(bytes).sum::<u64>() >= DEAD_BYTES_MIN;
+        // Only deletes in files get a job. Rows that have left may also be in memory still.
+        if are_gaps_due && (self.survey.unchanged <= SETTLED_SURVEYS || has_dead()) || !deleted.is_empty() {
             write_down(&self.db, &FAMILIES)?;
         }
-        let bytes = |range: &DataRange| ranges::bytes(&self.db, range);
-        // A reader's snapshot may have kept the rows, or their delete may have come later.
-        let is_due = has_moved || unchanged.is_power_of_two() || unchanged.is_multiple_of(SKIPPED_MAX);
-        if is_due && self.survey.gaps.iter().map(bytes).sum::<u64>() >= DEAD_BYTES_MIN {
+        if are_gaps_due && has_dead() {
             self.dead.extend_from_slice(&self.survey.gaps);
         }
         self.passes.count_deleted(deleted.iter().filter(|range| range.cf == HISTORY).map(bytes).sum());
@@ -337,9 +330,10 @@ impl Reclaimer {
 }
 
 impl Survey {
-    fn postpones(&mut self, busy_percent: u32, want: Want) -> bool {
-        let postpones = busy_percent >= SATURATED_PERCENT && want == Want::Nothing && self.postponed < POSTPONED_MAX;
-        self.postponed = if postpones { self.postponed + 1 } else { 0 };
-        postpones
+    /// Counts a survey. They are due again and again: a reader's snapshot may have kept the rows, or their delete may have come later.
+    fn are_gaps_due(&mut self, has_moved: bool, want: Want) -> bool {
+        self.unchanged = if has_moved { 0 } else { self.unchanged + 1 };
+        let is_settled = self.unchanged >= SETTLED_SURVEYS || want > Want::Nothing;
+        is_settled && (self.unchanged.is_power_of_two() || self.unchanged.is_multiple_of(SKIPPED_MAX))
     }
 }

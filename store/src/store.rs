@@ -76,8 +76,7 @@ pub struct StoreConfig {
     pub log_keep_entries: u64,
     /// The same in bytes.
     pub log_keep_bytes: u64,
-    /// Bytes of raft snapshots that are written per second, both those for other stores and those from them; 0: no limit.
-    /// `None`: as many as the store can take without slowing its raft log down.
+    /// This store's own ceiling for the cluster's `move-bytes-per-second`. `None` or 0: none.
     pub snapshot_bytes_per_second: Option<u64>,
     /// When puts are refused.
     pub space: SpaceLimits,
@@ -193,10 +192,7 @@ impl Store {
         let flushes = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
         let mut tasks = vec![heartbeat, ticker, flushes, flow, disk_check, fitness, counts, wait];
-        tasks.push(follow_data(&config, &host, Arc::clone(&space), stopped.clone()));
-        if config.snapshot_bytes_per_second.is_none() {
-            tasks.push(tokio::spawn(crate::copy_rate::run(Arc::clone(&host), stopped)));
-        }
+        tasks.push(follow_data(&config, &host, Arc::clone(&space), stopped));
         let mut store =
             Self { config, host, regions, local, orders, cluster, compaction, stop, refused, tasks, publisher, space };
         store.report_vitals(placement);
@@ -356,7 +352,6 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
         reads_stumble: false.into(),
         readers: Readers::default(),
         cache_misses: 0.into(),
-        busy_percent_max: 0_u32.into(),
         is_asked: false.into(),
         hooks: PerStore { publisher, revocations: Arc::default() },
     })
@@ -398,9 +393,7 @@ fn host_config(config: &StoreConfig) -> HostConfig {
         log_purge_bytes: config.log_purge_bytes,
         log_keep_entries: config.log_keep_entries,
         log_keep_bytes: config.log_keep_bytes,
-        snapshot_bytes_per_second: config
-            .snapshot_bytes_per_second
-            .unwrap_or(braid_host::config::SNAPSHOT_BYTES_PER_SECOND),
+        snapshot_bytes_per_second: config.snapshot_bytes_per_second.unwrap_or(0),
     }
 }
 

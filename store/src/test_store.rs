@@ -1,6 +1,5 @@
 //! A store without others, for tests: a real host whose regions have one peer each. Revisions come from a counter.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use braid_host::config::HostConfig;
@@ -43,7 +42,12 @@ impl Transport for Alone {
         false
     }
 
-    fn send_snapshot(&self, _: RaftFrame, _: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>) {
+    fn send_snapshot(
+        &self,
+        _: RaftFrame,
+        _: braid_host::SnapshotStream,
+        done: Box<dyn FnOnce(Result<(), String>) + Send>,
+    ) {
         done(Err("there is no other store".to_owned()));
     }
 }
@@ -96,7 +100,6 @@ impl TestStore {
             reads_stumble: false.into(),
             readers: Readers::default(),
             cache_misses: 0.into(),
-            busy_percent_max: 0_u32.into(),
             is_asked: false.into(),
             hooks: PerStore { publisher, revocations: Arc::default() },
         });

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, TransportConfig};
+use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry};
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStore;
@@ -86,8 +86,7 @@ pub fn config(id: u64, dir: &TempDir, space: SpaceLimits) -> StoreConfig {
 /// A transport to the stores in `registry`, and its address book, which is empty.
 pub fn transport(registry: &LocalRegistry) -> (GrpcTransport, AddressBook) {
     let addresses = AddressBook::default();
-    let config = TransportConfig::default();
-    (GrpcTransport::new(Handle::current(), CLUSTER, addresses.clone(), registry.clone(), config), addresses)
+    (GrpcTransport::new(Handle::current(), CLUSTER, addresses.clone(), registry.clone()), addresses)
 }
 
 /// A client for placement, which does not exist here: heartbeats fail, and nothing else needs it.

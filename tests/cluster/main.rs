@@ -28,6 +28,7 @@
 //! - `migrate`: a running etcd moves to a new cluster, and back.
 //! - `restart`: stop, start again, everything is there.
 //! - `differential`: random programs, every answer compared with a model of etcd.
+//! - `large_txns`: large transactions under raised limits, compared with etcd.
 //! - `kill`: processes are killed under load; every acknowledged write survives.
 //! - `stalls`: processes stay alive, but a link is broken or a disk hangs.
 //! - `elections`: how long a failover takes is a setting.
@@ -40,6 +41,7 @@
 //! - `recover`: a majority is lost for good, and what is left is brought back.
 //! - `reads`: answers of any size at every server; serializable reads that miss nothing, and need no quorum.
 //! - `memory`: requests that would hold more memory than there is are refused, and small ones go on.
+//! - `lifecycle`: `loadtest lifecycle` at a tiny size, and the move of a full-size region.
 //! - `long_run`: the long run of `loadtest`, at a tiny size.
 //! - `compare`: `loadtest compare` in bursts, at a tiny size.
 //! - `overload`: a flood is refused, and what was refused has not happened.
@@ -85,8 +87,10 @@ mod health;
 mod joining;
 mod kill;
 mod large_users;
+mod large_txns;
 mod last_hour;
 mod leases;
+mod lifecycle;
 mod limits;
 mod load_sources;
 mod long_run;

@@ -9,7 +9,7 @@ use axum::response::Response;
 use braid_common::generation::{Generation, Generations};
 use braid_common::pool::precheck;
 use braid_host::Transport;
-use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService, TransportConfig};
+use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService};
 use braid_proto::id::ClusterId;
 use braid_proto::relay;
 use futures::StreamExt as _;
@@ -32,21 +32,21 @@ pub struct Fabric {
 
 impl Fabric {
     /// A transport for hosts of cluster `cluster_id`, in this process and others.
-    pub fn new(cluster_id: ClusterId, config: TransportConfig, generations: Generations) -> Self {
+    pub fn new(cluster_id: ClusterId, generations: Generations) -> Self {
         let addresses = AddressBook::default();
-        Self { generations, ..Self::with(cluster_id, config, addresses.clone(), addresses) }
+        Self { generations, ..Self::with(cluster_id, addresses.clone(), addresses) }
     }
 
     /// A transport for a cluster whose hosts are all in this process. Addresses are ignored, so a host that is not open yet is not looked
     /// for elsewhere.
-    pub fn within_process(cluster_id: ClusterId, config: TransportConfig) -> Self {
-        Self::with(cluster_id, config, AddressBook::default(), AddressBook::default())
+    pub fn within_process(cluster_id: ClusterId) -> Self {
+        Self::with(cluster_id, AddressBook::default(), AddressBook::default())
     }
 
-    fn with(cluster_id: ClusterId, config: TransportConfig, addresses: AddressBook, reached: AddressBook) -> Self {
+    fn with(cluster_id: ClusterId, addresses: AddressBook, reached: AddressBook) -> Self {
         let registry = LocalRegistry::default();
         let runtime = Handle::current();
-        let transport = Arc::new(GrpcTransport::new(runtime, cluster_id, reached, registry.clone(), config));
+        let transport = Arc::new(GrpcTransport::new(runtime, cluster_id, reached, registry.clone()));
         let raft = RaftService::new(cluster_id, registry.clone());
         Self { registry, addresses, generations: Generations::default(), cluster_id, raft, transport }
     }

@@ -2,13 +2,12 @@
 //!
 //! Callers that know their bytes in advance wait before they send them ([`Pace::take`]). Readers wait afterwards ([`Pace::took`]).
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
-
-use crate::world;
 
 /// Pieces in which a second's bytes should pass, so that requests never wait long behind one.
 const PIECES: u64 = 50;
@@ -20,6 +19,9 @@ const GIVES_WAY: u32 = 7;
 /// Readers can catch up on this much unused time. It covers the read itself, which is over when its bytes are counted.
 const SLACK: Duration = Duration::from_millis(200);
 
+/// Copies may be this far ahead of their turns, so that late timers do not lower their rate.
+const LEAD: Duration = Duration::from_millis(20);
+
 /// Shared by everything under one limit.
 #[derive(Debug, Default)]
 pub struct Pace {
@@ -29,9 +31,7 @@ pub struct Pace {
     free_at: Mutex<Option<Instant>>,
     /// Until when a repair counts as under way.
     repair_until: Mutex<Option<Instant>>,
-    is_closed: AtomicBool,
-    /// Notified, under the lock of `free_at`, when this is closed.
-    closed: Condvar,
+    reset: Notify,
 }
 
 impl Pace {
@@ -50,9 +50,17 @@ impl Pace {
         self.bytes_per_second.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether bytes have passed under a limit since `then`.
-    pub fn was_used_since(&self, then: Instant) -> bool {
-        self.free_at().is_some_and(|free_at| free_at > then)
+    /// Like [`Self::set`], but copies that wait under another limit get new turns.
+    pub fn reset(&self, bytes_per_second: u64) {
+        if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
+            *self.free_at.lock() = None;
+            self.reset.notify_waiters();
+        }
+    }
+
+    /// How long `bytes` take at this limit.
+    pub fn time_for(&self, bytes: u64) -> Duration {
+        Duration::from_secs(bytes.checked_div(self.bytes_per_second.load(Ordering::Relaxed)).unwrap_or(0))
     }
 
     /// When the next bytes may pass; `None` if none have passed under a limit.
@@ -70,8 +78,12 @@ impl Pace {
 
     /// Waits until `bytes` of a copy may pass.
     pub async fn take(&self, bytes: usize, is_repair: bool) {
-        if let Some(turn) = self.turn_of_copy(bytes, is_repair, Instant::now()) {
-            tokio::time::sleep_until(turn).await;
+        loop {
+            let (reset, now) = (self.reset.notified(), Instant::now());
+            let Some(turn) = self.turn_of_copy(bytes, is_repair, now).filter(|turn| *turn > now + LEAD) else { return };
+            if tokio::time::timeout_at(turn - LEAD, reset).await.is_err() {
+                return;
+            }
         }
     }
 
@@ -86,25 +98,6 @@ impl Pace {
     /// Counts `bytes` that have passed without a turn. Their time begins at `since`, or after that of earlier bytes.
     pub fn charge(&self, bytes: usize, since: Instant) {
         _ = self.turn(bytes, since, Duration::MAX);
-    }
-
-    /// Blocks until `bytes` may pass. False: this was closed, and they may not.
-    pub fn take_blocking(&self, bytes: usize, is_repair: bool) -> bool {
-        // A simulated clock stands still while its only thread blocks.
-        if let Some(turn) = self.turn_of_copy(bytes, is_repair, Instant::now()).filter(|_| !world::is_simulated()) {
-            let mut free_at = self.free_at.lock();
-            while !self.is_closed.load(Ordering::Relaxed) && Instant::now() < turn {
-                self.closed.wait_until(&mut free_at, turn.into_std());
-            }
-        }
-        !self.is_closed.load(Ordering::Relaxed)
-    }
-
-    /// Wakes all blocked threads. From now on no thread blocks.
-    pub fn close(&self) {
-        let _free_at = self.free_at.lock();
-        self.is_closed.store(true, Ordering::Relaxed);
-        self.closed.notify_all();
     }
 
     fn turn_of_copy(&self, bytes: usize, is_repair: bool, now: Instant) -> Option<Instant> {
@@ -202,16 +195,15 @@ mod tests {
         assert!((9.5..10.1).contains(&seconds), "10 MB took {seconds} s");
     }
 
-    #[test]
-    fn closing_ends_the_longest_wait() {
-        let pace = std::sync::Arc::new(Pace::new(1));
-        assert!(pace.take_blocking(1 << 20, false), "the first one goes at once");
-        let waits = std::thread::spawn({
-            let pace = std::sync::Arc::clone(&pace);
-            move || pace.take_blocking(1, false)
+    #[tokio::test(start_paused = true)]
+    async fn a_raised_limit_takes_effect_at_once() {
+        let (pace, begun) = (Pace::new(1), Instant::now());
+        pace.charge(1 << 20, begun);
+        tokio::join!(pace.take(1, false), async {
+            pace.reset(1);
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            pace.reset(2);
         });
-        pace.close();
-        assert!(!waits.join().expect("ended"), "otherwise it would wait for twelve days");
-        assert!(!pace.take_blocking(1, false));
+        assert_eq!(begun.elapsed().as_secs(), 5);
     }
 }

@@ -79,6 +79,11 @@ pub trait Simulated {
         false
     }
 
+    /// See [`take_install_delay`].
+    fn take_install_delay(&self) -> Option<Duration> {
+        None
+    }
+
     /// See [`limit`].
     fn limit(&self, usual: usize, place: &Location<'_>) -> usize {
         _ = place;
@@ -292,6 +297,11 @@ pub fn is_stuck() -> bool {
 /// Whether the raft log of a simulated machine takes no writes at the moment. Its raft workers stand still then.
 pub fn log_hangs() -> bool {
     here().is_some_and(|simulated| simulated.log_hangs())
+}
+
+/// How long a simulated machine takes to install its next raft snapshot, if that is slow. Only the first caller gets it.
+pub fn take_install_delay() -> Option<Duration> {
+    here()?.take_install_delay()
 }
 
 /// How often work that is stuck looks whether it can continue.

@@ -10,7 +10,7 @@
 //!
 //! A region's data and its apply state are always in the same batch, so after a crash exactly a prefix of the log is applied.
 //! Entries that nothing waits for are collected and applied together (`later`). While reads wait for the disk, the state machine reads
-//! ahead for the entries of many regions at once (`ready`).
+//! ahead for the entries of many regions at once (`ready`). A follower that is far behind does not hold up other regions (`backlog`).
 //!
 //! Nothing here waits for a sync, except the entries of a recovery. What a crash undoes is applied again from the log, and whatever must
 //! not outlast it follows a sync on another thread: `docs/protocol.md` lists these steps under "Writes to disk".
@@ -43,12 +43,14 @@ use crate::waits::Queue;
 use crate::wakeup::Wakeup;
 use crate::{Done, Entry, Outcome};
 
+mod backlog;
 mod later;
 mod merges;
 mod ready;
 mod results;
 mod shares;
 
+use backlog::Backlog;
 use later::Later;
 use ready::Ready;
 use results::Results;
@@ -62,6 +64,7 @@ pub(crate) struct Applier {
     shares: Arc<Shares>,
     results: Results,
     later: Later,
+    backlog: Backlog,
 }
 
 /// The result of a step.
@@ -81,8 +84,15 @@ impl Applier {
         let mut all = Vec::new();
         for (thread, tasks) in queues.into_iter().enumerate() {
             let (core, shares) = (Arc::clone(core), Arc::clone(&shares));
-            let mut applier =
-                Self { core, tasks, thread, shares, results: Results::default(), later: Later::default() };
+            let mut applier = Self {
+                core,
+                tasks,
+                thread,
+                shares,
+                results: Results::default(),
+                later: Later::default(),
+                backlog: Backlog::default(),
+            };
             while applier.step() == Did::Something {}
             all.push(applier);
         }
@@ -108,35 +118,43 @@ impl Applier {
     /// Handles one task, and some of the entries that have waited long enough.
     pub fn step(&mut self) -> Did {
         let mut host = self.shares.enter(self.thread, &mut self.results);
-        let did = Self::work(&self.core, &mut host, &mut self.later, &self.tasks);
+        let did = Self::work(&self.core, &mut host, &mut self.later, &mut self.backlog, &self.tasks);
         host.results.report(&self.core);
         did
     }
 
-    fn work(core: &Arc<Core>, host: &mut Host<'_>, later: &mut Later, tasks: &Receiver<ApplyTask>) -> Did {
+    fn work(
+        core: &Arc<Core>,
+        host: &mut Host<'_>,
+        later: &mut Later,
+        backlog: &mut Backlog,
+        tasks: &Receiver<ApplyTask>,
+    ) -> Did {
         let (now, is_cold) = (Now::monotonic(), core.db.waits().are_expected());
         let (mut ready, bytes_max) = (Ready::default(), if is_cold { ready::BYTES_MAX } else { results::BYTES_MAX });
         while ready.bytes() < bytes_max
             && let Some(committed) = later.take_due(now)
         {
-            ready.extend([committed]);
+            ready.extend(backlog.admit(committed));
         }
         let (mut did, mut other) = (if ready.is_empty() { Did::Nothing } else { Did::Something }, None);
         while let Ok(task) = tasks.try_recv() {
             did = Did::Something;
+            backlog.tasks_ahead = backlog.tasks_ahead.saturating_sub(1);
             match task {
                 ApplyTask::Committed(pass, sent) => {
                     host.note_wait(core, &pass, sent, now);
                     let may_wait = |committed: &Committed| committed.can_wait && !host.is_awaited(committed.region);
                     ready.extend(pass.into_iter().filter_map(|committed| match may_wait(&committed) {
-                        true => later.add(committed, now),
-                        false => Some(later.join(committed)),
+                        true => backlog.admit(later.add(committed, now)?),
+                        false => backlog.admit(later.join(committed)),
                     }));
                 }
-                ApplyTask::Wanted(region) => ready.extend(later.take(region)),
+                ApplyTask::Wanted(region) => ready.extend(later.take(region).and_then(|it| backlog.admit(it))),
                 task => {
-                    // Peers are added or removed only after all earlier entries are applied.
-                    ready.extend(std::iter::from_fn(|| later.take_any()));
+                    // Peers are added or removed only after their earlier entries are applied.
+                    ready.extend(std::iter::from_fn(|| later.take_any()).filter_map(|it| backlog.admit(it)));
+                    ready.extend(backlog.take_all(task.region()));
                     other = Some(task);
                 }
             }
@@ -147,6 +165,14 @@ impl Applier {
         }
         while let Some(committed) = ready.take(core, host.results) {
             host.apply(core, committed);
+        }
+        if backlog.tasks_ahead == 0
+            && let Some(piece) = backlog.take_piece()
+        {
+            host.results.report(core);
+            ready.extend([piece]);
+            ready.take(core, host.results).into_iter().for_each(|piece| host.apply(core, piece));
+            (did, backlog.tasks_ahead) = (Did::Something, tasks.len());
         }
         let Some(task) = other else { return did };
         let _turn = host.take_turn(core);

@@ -11,8 +11,13 @@ use braid_world::world;
 
 use crate::support::SupportConfig;
 
-/// Limit for raft snapshots in bytes per second, for writing and for sending separately: 64 MiB take two seconds.
-pub const SNAPSHOT_BYTES_PER_SECOND: u64 = 32 << 20;
+/// Limit for sending raft snapshots, and for receiving them, until placement has sent `move-bytes-per-second`.
+pub const SNAPSHOT_BYTES_PER_SECOND: u64 = 100 << 20;
+
+/// The stricter of two limits, where 0 is none.
+pub(crate) fn lower_rate(one: u64, other: u64) -> u64 {
+    [one, other].into_iter().filter(|rate| *rate > 0).min().unwrap_or(0)
+}
 
 /// The most raft workers of a host, and the most apply threads.
 pub const THREADS_MAX: usize = 16;
@@ -64,8 +69,7 @@ pub struct HostConfig {
     pub log_keep_entries: u64,
     /// Bytes of a region's log, likewise.
     pub log_keep_bytes: u64,
-    /// Limit for writing raft snapshots to disk, both for and from other hosts, in bytes per second; 0: no limit. Sending has its own limit
-    /// ([`crate::transport::TransportConfig`]).
+    /// This host's own ceiling for [`crate::Host::set_move_rate`]; 0: none.
     pub snapshot_bytes_per_second: u64,
 }
 
@@ -87,7 +91,7 @@ impl HostConfig {
             log_purge_bytes: 1 << 30,
             log_keep_entries: 20_000,
             log_keep_bytes: 256 << 20,
-            snapshot_bytes_per_second: SNAPSHOT_BYTES_PER_SECOND,
+            snapshot_bytes_per_second: 0,
         }
     }
 }

@@ -2,13 +2,15 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Once;
 
 use braid_rows::{ColumnFamilyDescriptor, DB, Error, Options};
-use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode};
+use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, Env};
 
 use crate::StateMachine;
 use crate::config::HostConfig;
 use crate::error::OpenError;
+use crate::low_priority::blocking_at_low_priority;
 use crate::memory::MemoryDisk;
 use crate::meta::{CF_HOST, IDENT};
 
@@ -20,6 +22,7 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     if let Some(disk) = MemoryDisk::at(&config.dir) {
         return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer).with_lanes(config.appliers));
     }
+    start_compaction_threads();
     DB::check_lengths(dir).map_err(|why| OpenError::engine(dir, why))?;
     let db = open_rocksdb(config, dir, machine, true).or_else(|error| {
         // RocksDB's check of its logs also fails in two states that have lost nothing. After a write has found the disk full, a log is
@@ -78,6 +81,19 @@ fn lacks_room_to_flush(dir: &Path) -> bool {
     let logs = files.filter(|file| file.path().extension().is_some_and(|kind| kind == "log"));
     let bytes: u64 = logs.filter_map(|log| Some(log.metadata().ok()?.len())).sum();
     braid_world::world::disk(dir).is_ok_and(|disk| disk.available < 2 * bytes)
+}
+
+/// Starts RocksDB's compaction threads, which all databases of the process share, so that they inherit a low priority. RocksDB's own
+/// setting is so low that reads alone could starve them. If they fall behind, flow control slows puts down. Flushes keep their priority.
+fn start_compaction_threads() {
+    static STARTED: Once = Once::new();
+    STARTED.call_once(|| {
+        if let Err(error) =
+            blocking_at_low_priority(|| Env::new().map(|mut env| env.set_background_threads(background_jobs())))
+        {
+            tracing::warn!(%error, "compactions run at normal priority");
+        }
+    });
 }
 
 /// Threads for flushes and compactions, by the machine's cores. As long as one compaction at a time keeps up, RocksDB runs no more than

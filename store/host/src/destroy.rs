@@ -19,6 +19,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Peer, Region};
@@ -37,6 +38,9 @@ use crate::snapshot::clear;
 use crate::table::Holder;
 use crate::tasks::Delegate;
 use crate::{StateMachine, damage};
+
+/// Longer than an ordinary read takes.
+const READERS_GRACE: Duration = Duration::from_millis(100);
 
 /// Step 1, for a peer that the worker has given up. False: it stays, because it was frozen, or because its region is being created or
 /// installed, or because another region is about to replace its data.
@@ -148,16 +152,32 @@ pub(crate) fn clear_data(
     region: &Region,
     live: &[KeyRange],
 ) -> Result<(), String> {
+    let is_unread = await_readers(db);
     for piece in uncovered(&region.range(), live) {
         let piece = Region { start: piece.start, end: piece.end, ..region.clone() };
         if let Err(why) = machine.before_clear(db, &piece) {
             tracing::warn!(region = region.id, why, "data derived from damaged data was not deleted");
         }
         for range in machine.data_ranges(&piece) {
+            if let Some(cf) = db.cf_handle(range.cf).filter(|_| is_unread) {
+                // If this fails, compactions free the space.
+                _ = db.delete_files_cf(cf, &range.start, range.upper_bound());
+            }
             clear(db, &range)?;
         }
     }
     Ok(())
+}
+
+/// Whether all RocksDB snapshots from before the peer's end are released soon. Only then may whole files be deleted: a long scan that
+/// began before a split may still read these keys as those of another region.
+#[allow(clippy::disallowed_methods, reason = "a simulation has no files")]
+fn await_readers(db: &DB) -> bool {
+    let Some(ended) = db.disk().map(rocksdb::DB::latest_sequence_number) else { return false };
+    if db.has_snapshot_before(ended) {
+        std::thread::sleep(READERS_GRACE);
+    }
+    !db.has_snapshot_before(ended)
 }
 
 /// Step 4: the tombstone `grave` of `region` no longer has data to delete. Its epoch stays: if the region was absorbed, it is later than
@@ -259,10 +279,38 @@ impl Core {
 
 #[cfg(test)]
 mod tests {
+    use braid_proto::id::ClusterId;
+    use braid_proto::pb::Domain;
+
     use super::*;
+    use crate::config::HostConfig;
+    use crate::tests::kv::{CF, Kv};
 
     fn range(start: &'static str, end: &'static str) -> KeyRange {
         KeyRange { start: start.into(), end: end.into() }
+    }
+
+    #[test]
+    fn whole_files_are_deleted_unless_an_older_snapshot_may_read_them() {
+        let (dir, kv) = (tempfile::tempdir().unwrap(), Kv::default());
+        let config = HostConfig::new(dir.path().to_owned(), Domain::Store, ClusterId(1), 1);
+        let db = crate::database::open_db(&config, dir.path(), &kv).unwrap();
+        let data = db.cf_handle(CF).unwrap();
+        for key in ["a", "b", "c"] {
+            db.put_cf(data, key, "v").unwrap();
+            db.compact_range_cf(data, Some(key), Some(key));
+        }
+        let files_after_clear = |start: &'static str, end: &'static str| {
+            let region = Region { id: 1, start: start.into(), end: end.into(), ..Region::default() };
+            put_tombstone(&db, &region, Peer::voter(11, 1));
+            clear_data(&db, &kv, &region, &[]).unwrap();
+            assert_eq!(db.get_cf(data, start), Ok(None));
+            db.live_files().unwrap().iter().filter(|file| file.column_family_name == CF).count()
+        };
+        assert_eq!(files_after_clear("a", "b"), 2, "the neighbour's file stays");
+        let snapshot = db.snapshot();
+        assert_eq!(files_after_clear("b", "c"), 2);
+        assert!(snapshot.get_cf(data, "b").unwrap().is_some());
     }
 
     #[test]

@@ -104,6 +104,8 @@ pub(crate) struct PeerShared {
     pub failed_snapshots: ArcSwapOption<Vec<(u64, String)>>,
     /// If this peer leads: whether it is making or sending a raft snapshot.
     pub is_copying: AtomicBool,
+    /// See [`RegionReport::catch_up_progress`].
+    pub catch_up_progress: AtomicU64,
     /// Since when no leader is known ([`Now`]); 0 if one is. Written by the worker.
     pub alone_since: AtomicU64,
     /// When this peer last received a message from a leader, or led itself.
@@ -151,6 +153,7 @@ impl PeerHandle {
             catching_up: ArcSwap::new(listed(Vec::new())),
             failed_snapshots: ArcSwapOption::empty(),
             is_copying: AtomicBool::new(false),
+            catch_up_progress: AtomicU64::new(0),
             alone_since: AtomicU64::new(0),
             leader_heard: AtomicU64::new(Now::monotonic().0),
             is_in_the_way: AtomicBool::new(false),
@@ -374,6 +377,7 @@ impl PeerHandle {
             down_peers: self.0.down_peers.load().to_vec(),
             catching_up: self.0.catching_up.load().to_vec(),
             failed_snapshots: self.failed_snapshots(),
+            catch_up_progress: self.0.catch_up_progress.load(Ordering::Acquire),
             is_copying: self.0.is_copying.load(Ordering::Acquire),
             ..RegionReport::default()
         })

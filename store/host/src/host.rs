@@ -27,7 +27,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use crate::apply::Applier;
-use crate::config::{HostConfig, THREADS_MAX, Timing};
+use crate::config::{HostConfig, SNAPSHOT_BYTES_PER_SECOND, THREADS_MAX, Timing, lower_rate};
 use crate::dice::Dice;
 use crate::error::{AbortOnPanic, OpenError};
 use crate::fitness::Vitals;
@@ -43,6 +43,7 @@ use crate::shared::Core;
 use crate::snapshot::{self};
 use crate::spill::{AfterSync, Spiller};
 use crate::steps::{self, Steps};
+use crate::stream::Outflow;
 use crate::support::{Now, SupportTable};
 use crate::table::RegionTable;
 use crate::tasks::{ApplyQueues, ApplyTask, Delegate, HelperTask, Truncated};
@@ -140,7 +141,9 @@ impl Host {
         let support = Arc::new(SupportTable::new(config.host_id, incarnation, timing.support).of(config.domain));
         let room = Arc::clone(support.room());
         meters::begin();
-        let snapshot_pace = Arc::new(Pace::new(config.snapshot_bytes_per_second));
+        let pace = || Pace::new(lower_rate(config.snapshot_bytes_per_second, SNAPSHOT_BYTES_PER_SECOND));
+        let snapshot_pace = Arc::new(pace());
+        let outflow = Outflow { pace: pace(), dir: snap_dir.clone(), room: Arc::clone(&room), ..Outflow::default() };
         let core = Arc::new(Core {
             cluster_id: config.cluster_id,
             domain: config.domain,
@@ -153,6 +156,7 @@ impl Host {
                 dice: Dice::fair(),
                 logger: raft_logger(),
                 fences,
+                outflow: Arc::new(outflow),
                 kv: db.path().to_owned(),
             },
             db,
@@ -165,8 +169,7 @@ impl Host {
             missed: Mutex::new(missed.into_iter().map(|(region, own)| (region.id, (region, own))).collect()),
             posts,
             snap_dir: snap_dir.clone(),
-            snapshot_number: AtomicU64::new(0),
-            snapshots_running: Arc::default(),
+            snapshot_rate_max: config.snapshot_bytes_per_second,
             snapshot_pace: Arc::clone(&snapshot_pace),
             ticked: AtomicU64::new(0),
             room,
@@ -212,20 +215,16 @@ impl Host {
         &self.core.env.support
     }
 
-    /// Whether this host is making or sending a raft snapshot, or has received a part of one since `then`.
-    pub fn copies_since(&self, then: Instant) -> bool {
-        self.core.snapshots_running.load(Ordering::Acquire) > 0 || self.core.snapshot_pace.was_used_since(then)
-    }
-
     /// How long work waits for the threads that serve requests.
     pub fn waits(&self) -> &Waits {
         &self.core.waits
     }
 
-    /// Changes the limits for writing and for sending raft snapshots.
-    pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
-        self.core.snapshot_pace.set(bytes_per_second);
-        self.core.transport.set_snapshot_rate(bytes_per_second);
+    /// Limits the bytes of raft snapshots that this host sends, and those that it receives; 0: no limit but the host's own.
+    pub fn set_move_rate(&self, bytes_per_second: u64) {
+        let rate = lower_rate(self.core.snapshot_rate_max, bytes_per_second);
+        self.core.snapshot_pace.reset(rate);
+        self.core.env.outflow.pace.reset(rate);
     }
 
     /// Whether this host can do the work of a leader.
@@ -431,7 +430,6 @@ impl Host {
     pub fn shutdown(&self) {
         self.stopped.store(true, Ordering::Release);
         let Some(executor) = self.executor.lock().take() else { return };
-        self.core.snapshot_pace.close();
         for post in &self.core.posts {
             post.notes.send(Note::Stop);
         }

@@ -22,8 +22,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use braid_proto::id::Term;
-use braid_proto::pb::{Peer, RaftFrame, Region};
-use braid_rows::{ColumnFamilyDescriptor, DB, Options, WriteBatch};
+use braid_proto::pb::{Peer, RaftFrame, Region, SnapshotManifest};
+use braid_rows::{ColumnFamilyDescriptor, DB, Options, ReadOptions, WriteBatch};
 use bytes::Bytes;
 use rocksdb::DBCompressionType;
 
@@ -43,6 +43,7 @@ pub mod fitness;
 mod force;
 mod garbage;
 mod gc;
+mod generate;
 mod guard;
 mod handle;
 mod host;
@@ -69,6 +70,7 @@ mod spill;
 mod split;
 mod steps;
 mod storage;
+mod stream;
 pub mod support;
 mod sync;
 mod table;
@@ -90,12 +92,13 @@ pub use force::{LEAP, has_leapt};
 pub use handle::{Burst, PROPOSAL_BYTES_MAX, PeerHandle, Transferred};
 pub use host::{Host, SupportHeld};
 pub use leader_cause::explain_leader;
-pub use low_priority::{at_low_priority, lower_priority};
+pub use low_priority::{at_low_priority, blocking_at_low_priority, lower_priority};
 pub use merge::Frozen;
 pub use reads::Confirmed;
 pub use recover::{StoppedFolder, begin_use, is_used, owner};
 pub use room::{Allowance, Claim, Room, ask_for_reserve, take_reserve_request};
 pub use split::SplitSpec;
+pub use stream::SnapshotStream;
 
 /// The meaning of the entries of a host's regions. One value serves all regions of a host.
 pub trait StateMachine: Send + Sync + 'static {
@@ -148,10 +151,20 @@ pub trait StateMachine: Send + Sync + 'static {
         _ = (db, entries);
     }
 
-    /// What a receiver of a raft snapshot must know about all data of this host; 0 if nothing. Requested after the files are written, so
-    /// that it covers everything that was deleted while they were being written.
+    /// What a receiver of a raft snapshot must know about all data of this host; 0 if nothing.
     fn snapshot_mark(&self) -> i64 {
         0
+    }
+
+    /// See [`SnapshotManifest::series`].
+    fn series(&self) -> Option<u64> {
+        None
+    }
+
+    /// Whether [`Self::on_snapshot`] would derive anything from a row of `family` with this value.
+    fn is_indexed(&self, family: &str, value: &[u8]) -> bool {
+        _ = (family, value);
+        true
     }
 
     /// Called before a raft snapshot with this mark is installed. The mark must be durable on return. May be called repeatedly.
@@ -180,8 +193,8 @@ pub trait StateMachine: Send + Sync + 'static {
     ///
     /// # Errors
     /// The derived data cannot be written: fatal for the process.
-    fn on_snapshot(&self, db: &DB, region: &Region) -> Result<(), String> {
-        _ = (db, region);
+    fn on_snapshot(&self, db: &DB, region: &Region, manifest: &SnapshotManifest) -> Result<(), String> {
+        _ = (db, region, manifest);
         Ok(())
     }
 
@@ -221,6 +234,24 @@ pub struct DataRange {
     pub start: Vec<u8>,
     /// First key after the range; empty if it has no end.
     pub end: Vec<u8>,
+}
+
+impl DataRange {
+    /// `end`, or a key after all rows: none starts with `ff`.
+    pub fn upper_bound(&self) -> &[u8] {
+        if self.end.is_empty() { &[0xff; 32] } else { &self.end }
+    }
+
+    /// For a scan of the range that leaves the block cache alone.
+    fn read_options<'a>(&self) -> ReadOptions<'a> {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        options.set_iterate_lower_bound(self.start.clone());
+        if !self.end.is_empty() {
+            options.set_iterate_upper_bound(self.end.clone());
+        }
+        options
+    }
 }
 
 /// A committed data entry.
@@ -318,14 +349,8 @@ pub trait Transport: Send + Sync + 'static {
     /// unknown.
     fn send(&self, frame: RaftFrame) -> bool;
 
-    /// Sends a raft snapshot. `frame` contains the one MsgSnapshot, `files` are the manifest's files in order. `done` is called exactly
-    /// once, with the reason if sending failed.
-    fn send_snapshot(&self, frame: RaftFrame, files: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>);
-
-    /// Changes the limit for sending raft snapshots, if this transport has one.
-    fn set_snapshot_rate(&self, bytes_per_second: u64) {
-        _ = bytes_per_second;
-    }
+    /// Sends a raft snapshot. `frame` contains the one MsgSnapshot. `done` is called exactly once, with the reason if sending failed.
+    fn send_snapshot(&self, frame: RaftFrame, data: SnapshotStream, done: Box<dyn FnOnce(Result<(), String>) + Send>);
 }
 
 /// Receives frames and raft snapshots from the transport.

@@ -10,14 +10,14 @@ use braid_proto::pb::{LeaderCause, Peer, Region, RegionEpoch, SnapshotManifest};
 use braid_world::world;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
-use raft::eraftpb::{Message, Snapshot};
+use raft::eraftpb::Message;
 
 use crate::change::{ChangeRefused, Changed, PeerChange};
 use crate::handle::{PeerHandle, Transferred};
 use crate::meta::{ApplyState, Change, Force};
 use crate::reads::Confirmed;
 use crate::split::SplitSpec;
-use crate::storage::SnapshotFiles;
+use crate::storage::ReadySnapshot;
 use crate::support::Now;
 use crate::tasks::Install;
 use crate::wakeup::Wakeup;
@@ -311,7 +311,7 @@ pub(crate) enum Note {
         region: u64,
         peer: u64,
         to: u64,
-        result: Result<(Box<Snapshot>, SnapshotFiles), String>,
+        result: Result<Box<ReadySnapshot>, String>,
     },
     /// A snapshot was sent, or not.
     Sent {

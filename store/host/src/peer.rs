@@ -47,9 +47,11 @@ use crate::mail::Applied;
 use crate::meta::{ApplyState, RaftState};
 use crate::proposals::Proposals;
 use crate::storage::PeerStorage;
+use crate::stream::Outflow;
 use crate::support::{Now, SupportTable};
 
 mod attempts;
+mod catch_up;
 mod change;
 mod clock;
 mod command;
@@ -97,6 +99,7 @@ pub(crate) struct Env {
     /// The logger for raft's own messages.
     pub logger: slog::Logger,
     pub fences: Fences,
+    pub outflow: Arc<Outflow>,
     /// The folder of the database, beside which a loss of data is recorded.
     pub kv: std::path::PathBuf,
 }
@@ -200,7 +203,7 @@ impl Peer {
             heartbeat_tick: env.timing.heartbeat_ticks,
             applied: apply.map_or(0, |apply| apply.applied_index),
             max_size_per_msg: uncommitted.min(1 << 20),
-            max_inflight_msgs: 256,
+            max_inflight_msgs: catch_up::INFLIGHT_MAX,
             check_quorum: true,
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,
@@ -208,7 +211,7 @@ impl Peer {
             // Followers learn it from the next entries, or through `tell`.
             skip_bcast_commit: true,
             max_uncommitted_size: uncommitted,
-            max_committed_size_per_ready: 16 << 20,
+            max_committed_size_per_ready: 4 << 20,
             ..Config::default()
         };
         let raw = match RawNode::new(&config, storage, &env.logger) {

@@ -518,7 +518,7 @@ impl Recovery<'_> {
                 let old = state.replaced.as_ref();
                 old.map_or(Ok(()), |old| clear_data(self.db, self.machine, old, &[region.range()]))
                     // The crash may have come after the files were added and before the data derived from them was.
-                    .and_then(|()| self.machine.on_snapshot(self.db, region))
+                    .and_then(|()| self.machine.on_snapshot(self.db, region, &Default::default()))
             }
             Some(what) => return Err(self.damaged(what)),
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use braid_proto::id::{ClusterId, RegionId};
@@ -44,9 +44,10 @@ pub(crate) struct Core {
     pub missed: Mutex<BTreeMap<u64, (Region, Peer)>>,
     pub posts: Vec<Post>,
     pub snap_dir: PathBuf,
-    pub snapshot_number: AtomicU64,
-    pub snapshots_running: Arc<AtomicUsize>,
+    /// Limits incoming raft snapshots.
     pub snapshot_pace: Arc<Pace>,
+    /// See [`crate::config::HostConfig::snapshot_bytes_per_second`].
+    pub snapshot_rate_max: u64,
     pub apply: ApplyQueues,
     /// A bit for each worker that has ticked since support was last considered.
     pub ticked: AtomicU64,

@@ -92,7 +92,17 @@ impl Steps {
     fn help(&mut self) -> Duration {
         match self.helpers.try_recv() {
             Ok(task) => {
-                snapshot::carry_out(&self.core, task);
+                if matches!(task, HelperTask::Install(_))
+                    && let Some(delay) = world::take_install_delay()
+                {
+                    let core = Arc::clone(&self.core);
+                    tokio::spawn(async move {
+                        tokio::time::sleep(delay).await;
+                        core.help(task);
+                    });
+                } else {
+                    snapshot::carry_out(&self.core, task);
+                }
                 Duration::ZERO
             }
             Err(_) => Duration::MAX,

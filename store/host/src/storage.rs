@@ -9,9 +9,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use raft::eraftpb::{ConfState, Entry, Snapshot};
 use raft::{GetEntriesContext, RaftState as InitialState, Storage, StorageError};
@@ -19,7 +17,7 @@ use raft::{GetEntriesContext, RaftState as InitialState, Storage, StorageError};
 use crate::error::fatal;
 use crate::log::{LogError, LogStore};
 use crate::meta::{ApplyState, RaftState};
-use crate::room::Claim;
+use crate::stream::{CancelGuard, SnapshotStream};
 
 /// Bytes of entries that a leader keeps in memory for followers that lag. Entries that are not applied yet are kept in any case.
 const CACHE_BYTES_MAX: usize = 1 << 20;
@@ -58,12 +56,12 @@ pub enum SnapshotSlot {
     Idle,
     /// Requested by raft for this peer; the worker has not started it yet.
     Wanted(u64),
-    /// A helper thread is writing it.
+    /// A helper thread is opening it.
     Generating,
-    /// Complete; raft takes it with its next message to the peer.
+    /// raft takes it with its next message to the peer.
     Ready(Box<ReadySnapshot>),
-    /// Being sent to this peer.
-    Sending(u64),
+    /// Being sent to this peer. Without a guard it is cancelled, and the transport has yet to report that.
+    Sending(u64, Option<CancelGuard>),
     /// It could not be sent to this peer; raft is told at the next opportunity.
     Failed(u64),
 }
@@ -73,9 +71,9 @@ pub struct ReadySnapshot {
     /// The follower's peer.
     pub to: u64,
     /// The snapshot for raft.
-    pub snapshot: Box<Snapshot>,
-    /// The files, in manifest order.
-    pub files: SnapshotFiles,
+    pub snapshot: Snapshot,
+    pub stream: SnapshotStream,
+    pub guard: CancelGuard,
     /// Ticks that it has waited for raft.
     pub age: u64,
 }
@@ -91,30 +89,13 @@ impl SnapshotSlot {
         }
     }
 
-    /// The peer no longer leads: followers ask the new leader. A snapshot that is being created or sent is finished.
-    pub fn resign(&mut self) {
-        if matches!(self, Self::Wanted(_) | Self::Ready(_)) {
-            *self = Self::Idle;
-        }
-    }
-}
-
-/// Files of a raft snapshot on the sending side; dropping it removes them.
-pub struct SnapshotFiles {
-    /// The folder of this snapshot.
-    pub dir: PathBuf,
-    /// In manifest order.
-    pub files: Vec<PathBuf>,
-    /// Returned when the files are removed.
-    pub _permit: Permit,
-    /// Likewise.
-    pub _room: Claim,
-}
-
-impl Drop for SnapshotFiles {
-    fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.dir) {
-            tracing::warn!(dir = %self.dir.display(), %error, "cannot remove the files of a sent snapshot");
+    /// Stops the snapshot, unless its receiver `is_wanted`. One that is being opened is dropped when it is ready.
+    pub fn cancel_unless(&mut self, is_wanted: impl Fn(u64) -> bool) {
+        match self {
+            Self::Wanted(to) if !is_wanted(*to) => *self = Self::Idle,
+            Self::Ready(ready) if !is_wanted(ready.to) => *self = Self::Idle,
+            Self::Sending(to, guard) if !is_wanted(*to) => *guard = None,
+            _ => {}
         }
     }
 }
@@ -339,7 +320,7 @@ impl Storage for PeerStorage {
             SnapshotSlot::Ready(ready) if ready.to == to => {
                 let index = ready.snapshot.get_metadata().index;
                 if index >= request_index && index >= self.truncated.0 {
-                    return Ok((*ready.snapshot).clone());
+                    return Ok(ready.snapshot.clone());
                 }
                 *slot = SnapshotSlot::Wanted(to);
             }
@@ -347,27 +328,6 @@ impl Storage for PeerStorage {
             _ => {}
         }
         Err(StorageError::SnapshotTemporarilyUnavailable.into())
-    }
-}
-
-/// Most raft snapshots that a host creates and sends at a time.
-const SNAPSHOTS_MAX: usize = 2;
-
-/// The right to create and send one raft snapshot; returned when dropped.
-pub struct Permit(Arc<AtomicUsize>);
-
-impl Permit {
-    /// A permit, if one is left. There is one more for repairs.
-    pub(crate) fn take(running: &Arc<AtomicUsize>, is_repair: bool) -> Option<Self> {
-        let most = SNAPSHOTS_MAX + usize::from(is_repair);
-        let taken = running.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < most).then_some(n + 1));
-        taken.is_ok().then(|| Self(Arc::clone(running)))
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 

@@ -8,7 +8,7 @@ use raft::eraftpb::Entry;
 use crate::handle::PeerHandle;
 use crate::mail::SnapshotDir;
 use crate::meta::{ApplyState, RaftState};
-use crate::storage::Permit;
+use crate::stream::Permit;
 use crate::support::Now;
 use crate::{Done, RegionMachine};
 
@@ -41,6 +41,20 @@ pub(crate) enum ApplyTask {
         why: String,
     },
     Stop,
+}
+
+impl ApplyTask {
+    /// The region, if the task concerns only one.
+    pub fn region(&self) -> Option<u64> {
+        match *self {
+            Self::Committed(..) | Self::Stop => None,
+            Self::Register(ref delegate) => Some(delegate.handle.id()),
+            Self::Wanted(region)
+            | Self::Bury { region, .. }
+            | Self::Absorbed { region, .. }
+            | Self::Damaged { region, .. } => Some(region),
+        }
+    }
 }
 
 /// A region's state on the apply thread.
@@ -80,13 +94,7 @@ impl Committed {
 
 /// Tasks of the helper threads.
 pub(crate) enum HelperTask {
-    Generate {
-        region: u64,
-        peer: u64,
-        to: u64,
-        is_repair: bool,
-        permit: Permit,
-    },
+    Generate(Generate),
     /// Writes the intent to install a raft snapshot.
     Intend(Box<Install>),
     Install(Box<Install>),
@@ -99,6 +107,15 @@ pub(crate) enum HelperTask {
         region: u64,
     },
     Stop,
+}
+
+/// The leader `peer` needs a raft snapshot for the peer `to`.
+pub(crate) struct Generate {
+    pub region: u64,
+    pub peer: u64,
+    pub to: u64,
+    pub is_repair: bool,
+    pub permit: Permit,
 }
 
 /// A raft snapshot that is to replace a region's data here.

@@ -11,7 +11,7 @@ mod destroyed;
 mod folders;
 mod force;
 mod kept_log;
-mod kv;
+pub(crate) mod kv;
 mod leases;
 mod lost_files;
 mod merges;

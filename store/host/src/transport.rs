@@ -3,7 +3,7 @@
 //! ```text
 //!  raft worker ── send ──► LocalRegistry: the target is in this process ──────────────────────► Inbound::receive
 //!                    └──► Lane (one per domain, sender, target): bounded queue ── Stream RPC ──► RaftService ──┘
-//!  raft worker ── send_snapshot ──► 4 at a time, paced ── Snapshot RPC ──► files checked and synced ──► Inbound
+//!  raft worker ── send_snapshot ──► rate limit ── Snapshot RPC ──► files checked and synced ──► Inbound
 //! ```
 //!
 //! 1. A lane is one connection with one `Stream` call that stays open. The request body reads directly from the queue, so messages that
@@ -20,6 +20,7 @@
 
 mod address_book;
 mod client;
+mod files;
 mod lane;
 mod links;
 mod local;
@@ -32,7 +33,7 @@ mod tests;
 use braid_proto::pb::Domain;
 
 pub use address_book::AddressBook;
-pub use client::{GrpcTransport, TransportConfig};
+pub use client::GrpcTransport;
 pub use links::Contact;
 pub use local::LocalRegistry;
 pub use service::RaftService;
@@ -41,7 +42,7 @@ pub use service::RaftService;
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Larger frames are divided between messages.
 pub const FRAME_BYTES: usize = 4 << 20;
-/// Most snapshots that a process sends at a time, and most that it receives at a time.
+/// Most snapshots that a process receives at a time.
 pub const SNAPSHOTS_AT_ONCE: usize = 4;
 
 const _: () = assert!(FRAME_BYTES * 4 <= MESSAGE_BYTES_MAX);

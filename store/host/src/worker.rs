@@ -30,10 +30,10 @@ use crate::meta::RaftState;
 use crate::meters;
 use crate::peer::{Effects, Peer};
 use crate::shared::Core;
-use crate::storage::Permit;
+use crate::stream::Permit;
 use crate::support::{Now, Standing};
 use crate::table::Holder;
-use crate::tasks::{ApplyTask, HelperTask};
+use crate::tasks::{ApplyTask, Generate, HelperTask};
 use crate::waits::Queue;
 
 mod births;
@@ -456,11 +456,11 @@ impl Worker {
         effects.installs.into_iter().for_each(|task| self.core.help(task));
         for (region, peer, to, is_repair) in effects.generate {
             // Only a few snapshots are made or sent at once. The others remain wanted, and are tried again.
-            let Some(permit) = Permit::take(&self.core.snapshots_running, is_repair) else { continue };
+            let Some(permit) = Permit::take(&self.core.env.outflow, is_repair) else { continue };
             if let Some(live) = self.peers.get_mut(&region) {
                 live.on_generating(Now::monotonic(), &self.core.env);
             }
-            self.core.help(HelperTask::Generate { region, peer, to, is_repair, permit });
+            self.core.help(HelperTask::Generate(Generate { region, peer, to, is_repair, permit }));
         }
     }
 

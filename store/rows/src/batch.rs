@@ -37,13 +37,6 @@ pub(crate) enum Change<'a> {
     },
 }
 
-impl Change<'_> {
-    pub fn family(self) -> usize {
-        let (Self::Row { family, .. } | Self::DeleteRange { family, .. }) = self;
-        family
-    }
-}
-
 /// Changes of one database's rows that are written together, in order.
 #[derive(Default)]
 pub struct WriteBatch {

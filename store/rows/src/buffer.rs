@@ -53,6 +53,15 @@ pub struct Buffered {
     pub bytes: u64,
 }
 
+/// The kept rows that a change of the base invalidates.
+#[derive(Clone, Copy)]
+pub(crate) enum Stale<'a> {
+    Nothing,
+    /// Those in `[start, end)`.
+    Range(&'a [u8], &'a [u8]),
+    All,
+}
+
 #[derive(Default)]
 pub(crate) struct Buffer {
     /// The configured size; 0: nothing is buffered.
@@ -91,9 +100,12 @@ impl Layers {
 impl Buffer {
     pub fn write(&self, base: &Base, batch: &WriteBatch, sync: bool) -> Result<(), Error> {
         if self.bytes == 0 || sync || batch.deletes_ranges {
-            let families = batch.changes().map(Change::family);
+            let changed = batch.changes().map(|change| match change {
+                Change::Row { family, .. } => (family, Stale::All),
+                Change::DeleteRange { family, start, end } => (family, Stale::Range(start, end)),
+            });
             let write = || base.write(batch.changes(), batch.size_in_bytes(), sync);
-            return self.bypass(base, families, || until_it_fits(write))?;
+            return self.bypass(base, changed, || until_it_fits(write))?;
         }
         let limit = self.limit.load(Relaxed);
         loop {
@@ -112,10 +124,10 @@ impl Buffer {
     }
 
     /// Spills all earlier writes, and then runs `change`, which changes these column families in the base.
-    pub fn bypass<T>(
+    pub fn bypass<'a, T>(
         &self,
         base: &Base,
-        families: impl IntoIterator<Item = usize>,
+        families: impl IntoIterator<Item = (usize, Stale<'a>)>,
         change: impl FnOnce() -> T,
     ) -> Result<T, Error> {
         if self.bytes == 0 {
@@ -129,11 +141,16 @@ impl Buffer {
             layers.sealed = Some(std::mem::replace(&mut layers.open, next));
         }
         self.spill_sealed(base)?;
-        if families.into_iter().any(|family| Some(family) == self.kept_family) {
-            self.kept.clear();
-            return Ok(self.ahead.closed_for(change));
+        let mut is_kept = false;
+        for (_, stale) in families.into_iter().filter(|(family, _)| Some(*family) == self.kept_family) {
+            is_kept = true;
+            match stale {
+                Stale::Nothing => {}
+                Stale::Range(start, end) => self.kept.forget(start, end),
+                Stale::All => self.kept.clear(),
+            }
         }
-        Ok(change())
+        Ok(if is_kept { self.ahead.closed_for(change) } else { change() })
     }
 
     fn spill_sealed(&self, base: &Base) -> Result<(), Error> {

@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::base::{Base, Files};
+use crate::buffer::Stale;
 use crate::salvage::journal;
-use crate::{DB, Family, Options, memory, until_it_fits};
+use crate::{DB, Error, Family, Options, memory, until_it_fits};
 
 /// Folder in the database's own, for files that are being added to it or made from it.
 pub(crate) const PASSING: &str = "passing";
@@ -16,7 +17,40 @@ impl DB {
     /// # Errors
     /// If one of them cannot be read or added.
     pub fn ingest_cf(&self, family: Family<'_>, files: Vec<PathBuf>) -> Result<(), String> {
-        let added = self.buffer.bypass(&self.base, [family.index()], || self.ingest_below(family, files));
+        self.ingest_over(family, Stale::All, files)
+    }
+
+    /// The same for files none of whose keys exist yet. The record cache stays warm.
+    ///
+    /// # Errors
+    /// If one of them cannot be read or added.
+    pub fn ingest_new_cf(&self, family: Family<'_>, files: Vec<PathBuf>) -> Result<(), String> {
+        self.ingest_over(family, Stale::Nothing, files)
+    }
+
+    /// Deletes the files that lie entirely in `[start, end)`, without reading them. That can uncover older rows, so the caller must then
+    /// delete the range. Snapshots lose these rows too ([`Self::has_snapshot_before`]); open iterators do not.
+    ///
+    /// # Errors
+    /// If RocksDB returns one.
+    pub fn delete_files_cf(&self, family: Family<'_>, start: &[u8], end: &[u8]) -> Result<(), Error> {
+        let Some(files) = self.files() else { return Ok(()) };
+        // RocksDB includes the end of the range, which belongs to the neighbour.
+        let own = self.live_files()?.into_iter().filter(|file| file.column_family_name == files.names[family.index()]);
+        let last = own.filter_map(|file| file.end_key).filter(|last| (start..end).contains(&&last[..])).max();
+        let Some(last) = last else { return Ok(()) };
+        self.buffer.bypass(&self.base, [(family.index(), Stale::Range(start, end))], || ())?;
+        files.db.delete_file_in_range_cf(files.family(family.index()), start, &last[..])
+    }
+
+    /// Whether a snapshot is open that is older than RocksDB's write with this sequence number.
+    pub fn has_snapshot_before(&self, sequence: u64) -> bool {
+        let oldest = self.property_int_value("rocksdb.oldest-snapshot-sequence");
+        !oldest.is_ok_and(|oldest| oldest.is_some_and(|oldest| oldest == 0 || oldest >= sequence))
+    }
+
+    fn ingest_over(&self, family: Family<'_>, stale: Stale<'_>, files: Vec<PathBuf>) -> Result<(), String> {
+        let added = self.buffer.bypass(&self.base, [(family.index(), stale)], || self.ingest_below(family, files));
         self.writes.fetch_add(1, Ordering::Relaxed);
         added.map_err(|error| error.to_string())?
     }

@@ -47,7 +47,7 @@ pub struct Boundary {
     /// but all regions of a store share this struct.
     written: AtomicU64,
     /// The series of stored counts that are valid. Here for the same reason.
-    pub(super) series: OnceLock<u64>,
+    pub series: OnceLock<u64>,
     /// Set if this start has accepted a loss: the last index that the log of each region had then. Here for the same reason.
     pub salvaged_upto: OnceLock<BTreeMap<u64, u64>>,
     /// See [`Self::hold_compactions`].

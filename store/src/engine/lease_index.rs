@@ -20,7 +20,7 @@ use braid_rows::{DB, WriteBatch};
 use braid_store_core::view::{Damaged, Visit};
 use bytes::Bytes;
 
-use super::key::{self, ATTACHED};
+use super::key::{self, ATTACHED, LATEST};
 use super::scan::{Reader, decode_live, decode_record};
 
 /// Bytes of rows written at once while a region's rows are created or deleted.
@@ -72,12 +72,39 @@ fn no_row(row: &[u8]) -> Damaged {
     Damaged(format!("{row:02x?} is not a key of {ATTACHED}"))
 }
 
+fn unwritten(error: braid_rows::Error) -> Damaged {
+    Damaged(format!("{ATTACHED} cannot be written: {error}"))
+}
+
+/// Whether a row of `family` with this value may need an index row.
+pub fn is_indexed(family: &str, value: &[u8]) -> bool {
+    family == LATEST && !decode_live(&[], value).is_ok_and(|live| live.head.lease == 0)
+}
+
 /// Deletes the index rows of `region`'s live records, which are about to be deleted themselves. Can be repeated. Nothing of the region may
 /// be applied or read meanwhile.
 ///
 /// # Errors
 /// The records cannot be read, or the rows cannot be written.
 pub fn forget(db: &DB, region: &Region) -> Result<(), Damaged> {
+    let (reader, range) = (Reader::now(db), region.range());
+    let bytes = |family, start: &[u8], end: &[u8]| {
+        db.approximate_size_cf(reader.family(family), start, if end.is_empty() { &[0xff; 9] } else { end })
+    };
+    // The index of the whole store is usually far smaller than one region, and often empty.
+    if bytes(ATTACHED, &[], &[]) < bytes(LATEST, &range.start, &range.end) {
+        let mut options = reader.options();
+        options.fill_cache(false);
+        let mut rows = reader.rows(ATTACHED, options);
+        rows.seek(b"");
+        while let Some(row) = rows.key()? {
+            if range.contains(key::split_attached_key(row).ok_or_else(|| no_row(row))?.1) {
+                db.delete_cf(reader.family(ATTACHED), row).map_err(unwritten)?;
+            }
+            rows.next();
+        }
+        return Ok(());
+    }
     for_each_row(db, region, &mut |batch, row| {
         batch.delete_cf(Reader::now(db).family(ATTACHED), row);
     })
@@ -96,7 +123,7 @@ pub fn collect(db: &DB, region: &Region) -> Result<(), Damaged> {
 
 /// Walks the live records of `region`. For each that has a lease, `add` gets its index row and adds a change to the batch.
 fn for_each_row(db: &DB, region: &Region, add: &mut dyn FnMut(&mut WriteBatch, &[u8])) -> Result<(), Damaged> {
-    let write = |batch| db.write(batch).map_err(|error| Damaged(format!("{ATTACHED} cannot be written: {error}")));
+    let write = |batch| db.write(batch).map_err(unwritten);
     let mut rows = Reader::now(db).rows_of_latest(&region.range(), false);
     let mut batch = WriteBatch::default();
     let mut row = Vec::new();

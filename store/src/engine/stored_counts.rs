@@ -6,7 +6,7 @@
 //! - some of these events are gone, or the region has another range;
 //! - changes have arrived below the frontier, as they do in a restore. The batch that writes them deletes the head;
 //! - a program that does not delete the head may have written such changes. So they are valid only in their *series*: the unbroken run of
-//!   this folder's starts by versions that store counts. A raft snapshot brings those of another series.
+//!   this folder's starts by versions that store counts.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
@@ -64,12 +64,20 @@ pub fn continue_series(db: &DB, boundary: &Boundary, last: Option<u64>, start: u
     Ok(())
 }
 
-/// Makes the counts stale that a raft snapshot has brought. They may even be this folder's own, after a stay at version 0.1.0.
+/// Moves the counts that a raft snapshot has brought into this folder's series, if they were in that of the `sender`. Otherwise they are
+/// stale; they may even be this folder's own, after a stay at version 0.1.0.
 ///
 /// # Errors
-/// That cannot be written.
-pub fn forget_counts(db: &DB, region: RegionId) -> Result<(), Damaged> {
-    db.delete_cf(Reader::now(db).family(EVENTS), row(region, CountsPart::Head)).map_err(unwritten)
+/// They cannot be read or written.
+pub fn adopt_counts(db: &DB, boundary: &Boundary, region: RegionId, sender: Option<u64>) -> Result<(), Damaged> {
+    let (events, key) = (Reader::now(db).family(EVENTS), row(region, CountsPart::Head));
+    let head = read(Reader::now(db), region, CountsPart::Head)?.unwrap_or_default();
+    let written = match (boundary.series.get(), sender.and_then(|series| head.strip_prefix(&series.to_be_bytes()[..])))
+    {
+        (Some(own), Some(rest)) => db.put_cf(events, key, [&own.to_be_bytes(), rest].concat()),
+        _ => db.delete_cf(events, key),
+    };
+    written.map_err(unwritten)
 }
 
 impl RegionData {

@@ -38,6 +38,9 @@ impl CpuMeter {
 
 fn busy_percent(usage: &Usage) -> u32 {
     let Some(process) = usage.cpu_percent else { return 0 };
+    // Copies and scans yield to requests. If they counted, one move would be the reason for the next.
+    let yielding = usage.threads.iter().filter(|(name, _)| matches!(&name[..], "raft-snapshot" | "unhurried"));
+    let process = process - yielding.map(|(_, percent)| percent).sum::<f64>();
     let leading = usage.threads.iter().filter(|(name, _)| works_for_leaders(name)).map(|(_, percent)| *percent);
     (leading.fold(process / usage.cores, f64::max) as u32).clamp(1, 100)
 }
@@ -58,6 +61,8 @@ mod tests {
             busy_percent(&Usage { cpu_percent, cores, threads, ..Usage::default() })
         };
         assert_eq!([of(Some(100.0), 70.0, 8.0), of(Some(45.0), 10.0, 0.5), of(Some(0.0), 0.0, 2.0)], [70, 90, 1]);
+        let threads = vec![("raft-snapshot".to_owned(), 90.0)];
+        assert_eq!(busy_percent(&Usage { cpu_percent: Some(100.0), cores: 1.0, threads, ..Usage::default() }), 10);
         assert_eq!(of(None, 0.0, 2.0), 0);
     }
 }

@@ -68,7 +68,9 @@ fn work(reclaimer: &mut Reclaimer, need: Need, regions: Option<&Regions>, now: I
 /// Does what a store with room does after its start. Returns the mebibytes in files.
 fn swept(store: &TestStore) -> u64 {
     let mut reclaimer = Reclaimer::new(store.host.db(), Arc::clone(&store.shared.boundary));
-    work(&mut reclaimer, Need::default(), Some(&store.regions), Instant::now());
+    for survey in 0..=SETTLED_SURVEYS {
+        work(&mut reclaimer, Need::default(), Some(&store.regions), Instant::now() + SURVEY * survey);
+    }
     store.host.data_bytes() >> 20
 }
 
@@ -239,12 +241,13 @@ async fn a_full_quota_is_left_by_a_delete_and_a_compaction_of_its_revision() {
 }
 
 #[test]
-fn a_saturated_store_with_room_sweeps_seldom() {
-    let surveys = |busy_percent, want| {
+fn a_store_with_room_sweeps_when_the_moves_have_ended() {
+    let due = |want| {
         let mut survey = Survey::default();
-        (0..300).filter(|_| !survey.postpones(busy_percent, want)).count()
+        (0..20).filter(|at| survey.are_gaps_due([0, 3].contains(at), want)).collect::<Vec<_>>()
     };
-    assert_eq!([surveys(100, Want::Nothing), surveys(100, Want::Short), surveys(50, Want::Nothing)], [2, 300, 300]);
+    assert_eq!(due(Want::Nothing), [7, 11, 19]);
+    assert_eq!(due(Want::Short), [0, 1, 2, 3, 4, 5, 7, 11, 19]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

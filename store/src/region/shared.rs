@@ -52,8 +52,6 @@ pub struct Shared {
     pub readers: Readers,
     /// How many reads in a row have gone there.
     pub cache_misses: AtomicU32,
-    /// The highest `StorePace::busy_percent` since the last sweep was due.
-    pub busy_percent_max: AtomicU32,
     /// What the modules behind [`RegionHooks`] share.
     pub hooks: <RegionPeer as RegionHooks>::PerStore,
 }

@@ -2,7 +2,6 @@
 //! blocked.
 
 use std::collections::{HashMap, HashSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use braid_host::Transport;
@@ -408,9 +407,14 @@ impl Transport for Wire {
         self.faults.passes(&frame) && self.inner.send(frame)
     }
 
-    fn send_snapshot(&self, frame: RaftFrame, files: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>) {
+    fn send_snapshot(
+        &self,
+        frame: RaftFrame,
+        data: braid_host::SnapshotStream,
+        done: Box<dyn FnOnce(Result<(), String>) + Send>,
+    ) {
         match self.faults.passes(&frame) {
-            true => self.inner.send_snapshot(frame, files, done),
+            true => self.inner.send_snapshot(frame, data, done),
             false => done(Err("the store is cut off".to_owned())),
         }
     }

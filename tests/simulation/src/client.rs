@@ -39,6 +39,7 @@ mod lease_holder;
 mod lister;
 mod liveness;
 mod messenger;
+mod mover;
 mod operator;
 mod racer;
 mod rights;

@@ -9,6 +9,11 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 
 use crate::{ambush, computers, crash, destructions};
 
+thread_local! {
+    /// Bytes of raft snapshots that were sent.
+    pub static SNAPSHOT_BYTES: Arc<AtomicU64> = Arc::default();
+}
+
 /// Records them.
 #[derive(Default)]
 pub struct Counters {
@@ -49,6 +54,7 @@ impl Recorder for Counters {
         match key.name() {
             "braid_revision_holes_total" => Counter::from_arc(Arc::clone(&self.holes)),
             "braid_raft_applied_entries_total" => Counter::from_arc(Arc::clone(&self.entries)),
+            "braid_snapshot_sent_bytes_total" => Counter::from_arc(SNAPSHOT_BYTES.with(Arc::clone)),
             "braid_store_lease_partial_revocations_total" => {
                 self.lost_regions.borrow_mut().push(computers::elapsed().into());
                 Counter::noop()

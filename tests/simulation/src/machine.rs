@@ -1,6 +1,6 @@
 //! Implements [`braid_world::world`] for simulated machines: their clock, randomness, look-ups and connections.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::future::pending;
@@ -73,6 +73,8 @@ thread_local! {
     static SMALL_DISKS: RefCell<BTreeMap<Address, (u64, MemoryDisk)>> = RefCell::default();
     /// Computers whose disk takes no rows at the moment.
     static STUCK: RefCell<BTreeMap<Address, Stuck>> = RefCell::default();
+    /// How long the next install of a raft snapshot takes, on whichever computer. Empty once that has begun.
+    pub(crate) static INSTALL_DELAY: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
 /// How many microseconds the clock of a machine counts in a second, if clocks drift.
@@ -114,6 +116,7 @@ pub fn enter(setup: &Setup) -> Guard {
     addresses::begin();
     RATES.take();
     STUCK.take();
+    INSTALL_DELAY.take();
     SMALL_DISKS.take();
     world::simulate(Some(Rc::new(Machines { dice, seed, threads, small, lists, minute, cpu, broken })));
     turn(Duration::ZERO);
@@ -202,6 +205,10 @@ impl Simulated for Machines {
 
     fn log_hangs(&self) -> bool {
         computers::current().is_some_and(|computer| STUCK.with_borrow(|all| all.get(&computer) == Some(&Stuck::All)))
+    }
+
+    fn take_install_delay(&self) -> Option<Duration> {
+        INSTALL_DELAY.take()
     }
 
     /// Each call site has its own limit, for the whole run. Half of them keep the usual one, unless a client has many keys.

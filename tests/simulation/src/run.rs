@@ -139,7 +139,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let troubles = TROUBLES
         + setup.outage.map_or(Duration::ZERO, |outage| outage.length)
         + setup.handicap.map_or(Duration::ZERO, |_| Handicap::LENGTH)
-        + setup.mishap.map_or(Duration::ZERO, |_| Mishap::LENGTH);
+        + setup.mishap.map_or(Duration::ZERO, Mishap::length);
     let mut identities = Identities::default();
     let check = |computers: &Computers<'_>| {
         leases.check(computers, &machines);

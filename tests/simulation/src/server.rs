@@ -12,7 +12,6 @@ use std::time::Duration;
 use axum::extract::Request;
 use braid_common::pool::Peer;
 use braid_host::memory::MemoryDisk;
-use braid_host::transport::TransportConfig;
 use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
 use braid_member::folder::identity::{Claim, IDENTITY_FILE, Role, TEMPORARY_FILE};
@@ -304,8 +303,7 @@ impl Machine {
         let links = |cluster, id, client: PlacementClient| {
             self.folder.lock().cluster = Some(cluster);
             client.belong_to(cluster);
-            let transport = TransportConfig { snapshot_bytes_per_second: 0 };
-            let fabric = Arc::new(Fabric::new(cluster, transport, client.generations().clone()));
+            let fabric = Arc::new(Fabric::new(cluster, client.generations().clone()));
             Links {
                 cluster,
                 id,

@@ -12,7 +12,7 @@ use crate::machine::Cpu;
 use crate::net::{Address, Late};
 use crate::planted::Bug;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
-use crate::situations::{flooded, handicapped, long_outage, long_work, reused_ids, small_disks, unlucky};
+use crate::situations::{flooded, handicapped, long_outage, long_work, reused_ids, slow_move, small_disks, unlucky};
 
 /// Prefixes of the keys that clients use; the last third are accounts.
 const PREFIXES: [&str; 6] = ["a/", "b/", "c/", "d/", "x/", "y/"];
@@ -254,6 +254,8 @@ impl Setup {
             *self = unlucky(*mishap, self.clone());
         } else if random.below(30) == 0 {
             *self = reused_ids(self.clone());
+        } else if random.below(60) == 0 {
+            *self = slow_move(self.clone());
         }
     }
 

@@ -250,6 +250,11 @@ pub fn unlucky(mishap: Mishap, setup: Setup) -> Setup {
     Setup { mishap: Some(mishap), cuts: vec!["x/"], cpu, minute: MINUTE, ..busy(setup) }
 }
 
+/// See [`Mishap::SlowMove`]. Long steps make its minutes cheap.
+pub fn slow_move(setup: Setup) -> Setup {
+    Setup { servers: 4, cuts: Vec::new(), step: Duration::from_millis(5), ..unlucky(Mishap::SlowMove, setup) }
+}
+
 /// The ids of leases are used again, under the faults of the seed.
 pub fn reused_ids(setup: Setup) -> Setup {
     Setup { reuses_ids: true, faults: setup.faults.or(Some(Duration::from_millis(1_500))), ..busy(setup) }

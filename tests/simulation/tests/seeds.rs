@@ -9,7 +9,7 @@ use braid_simulation::seen::Seen;
 use braid_simulation::server::FREE_BYTES_MIN;
 use braid_simulation::situations::{
     crashed_founders, flooded, handicapped, long_outage, long_work, moved_server, moving_pods, no_folders, restarts,
-    reused_ids, saturated, small_disks, unlucky,
+    reused_ids, saturated, slow_move, small_disks, unlucky,
 };
 use braid_simulation::{Setup, apart, run};
 
@@ -147,6 +147,17 @@ fn no_mishap_leaves_anything_behind() {
     });
 }
 
+#[test]
+fn a_move_that_takes_minutes_copies_once_although_the_placement_leader_changes() {
+    let seeds: Vec<u64> = (1..=seeds::count(1, 6)).collect();
+    apart::each(&seeds, |seed| {
+        let seen = Seen::listen();
+        let report = run(slow_move(Setup::of(seed)));
+        assert!(report.is_well(), "{report}");
+        assert!(seen.has("operator ended"));
+    });
+}
+
 fn is_found_without_its_rule(mishap: Mishap) {
     let (rule, symptom) = match mishap {
         Mishap::FailedNode => ("P1", "out of reach"),
@@ -156,6 +167,7 @@ fn is_found_without_its_rule(mishap: Mishap) {
         Mishap::LateRevocation => ("L5", "living lease"),
         Mishap::FailingStore => ("V4", "missed outage"),
         Mishap::Handover => ("K3", "false advice"),
+        Mishap::SlowMove => unreachable!("it tests no rule"),
     };
     let report = run(Setup { broken: Some(rule), ..unlucky(mishap, Setup::of(1)) });
     assert!(report.findings().contains(symptom), "{mishap:?} without {rule}: {report}");

@@ -1,14 +1,11 @@
 //! A network between members in one process. Tests can interrupt it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use braid_host::{Inbound, Transport};
+use braid_host::{Inbound, SnapshotStream, Transport};
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::{ChronicleCopy, JoinRequest, JoinResponse, MemberRequest, RaftFrame};
 use braid_proto::service::BoxFuture;
@@ -86,18 +83,17 @@ impl Transport for Port {
         to.map(|inbound| inbound.receive(frame)).is_some()
     }
 
-    fn send_snapshot(&self, frame: RaftFrame, files: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>) {
+    fn send_snapshot(
+        &self,
+        frame: RaftFrame,
+        mut data: SnapshotStream,
+        done: Box<dyn FnOnce(Result<(), String>) + Send>,
+    ) {
         let Some(inbound) = self.0.inbound_of(&frame) else { return done(Err("not reachable".to_owned())) };
-        let number = self.0.snapshots.fetch_add(1, Ordering::AcqRel);
+        self.0.snapshots.fetch_add(1, Ordering::AcqRel);
         let deliver = move || {
-            let dir = inbound.snapshot_dir().join(format!("in-{number}"));
-            match copy(&files, &dir) {
-                Ok(()) => {
-                    inbound.receive_snapshot(frame, dir);
-                    done(Ok(()));
-                }
-                Err(error) => done(Err(error.to_string())),
-            }
+            let saved = data.save(frame, inbound.snapshot_dir());
+            done(saved.map(|(frame, dir)| inbound.receive_snapshot(frame, dir.keep())));
         };
         match world::is_simulated() {
             true => drop(world::off_thread(deliver)),
@@ -136,12 +132,4 @@ impl Others for Company {
             Some(answer.ok()?.into_inner())
         })
     }
-}
-
-fn copy(files: &[PathBuf], dir: &Path) -> io::Result<()> {
-    fs::create_dir_all(dir)?;
-    for (number, file) in files.iter().enumerate() {
-        fs::copy(file, dir.join(format!("{number}.sst")))?;
-    }
-    Ok(())
 }

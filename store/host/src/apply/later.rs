@@ -11,6 +11,8 @@ use crate::tasks::Committed;
 pub(super) const DELAY_MAX: Duration = Duration::from_millis(50);
 /// When a region has this many bytes waiting, they are applied at once.
 const BYTES_MAX: usize = 1 << 20;
+/// The same for entries, so that the delay alone never keeps a follower from counting as caught up.
+const ENTRIES_MAX: usize = 64;
 
 /// The delayed entries of all regions of a host.
 #[derive(Default)]
@@ -26,7 +28,7 @@ impl Later {
         let region = committed.region;
         let since = self.regions.get(&region).map_or(now, |(since, _)| *since);
         let all = self.join(committed);
-        if all.bytes >= BYTES_MAX {
+        if all.bytes >= BYTES_MAX || all.entries.len() >= ENTRIES_MAX {
             return Some(all);
         }
         if since == now {

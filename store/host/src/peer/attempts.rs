@@ -1,6 +1,6 @@
 //! Delays between attempts to send a raft snapshot to the same peer. They grow with each failure.
 //!
-//! Making a snapshot reads a whole region and writes it to disk. So it must not be repeated all the time if the cause of a failure does not
+//! Making a snapshot reads a whole region and sends it. So it must not be repeated all the time if the cause of a failure does not
 //! go away by itself (a damaged block, a full disk on either side). Only the receiver shows whether a snapshot has arrived, by having more
 //! of the log than before: it may still refuse a delivered file.
 
@@ -30,6 +30,8 @@ struct Attempt {
     why: Option<String>,
     /// The index of the snapshot that was sent, as long as the log after it is kept.
     sent: Option<u64>,
+    /// The same, for the rest of the term.
+    index: u64,
 }
 
 impl Attempts {
@@ -42,16 +44,23 @@ impl Attempts {
     pub fn begin(&mut self, to: u64, matched: u64, now: Now, tick: Duration) {
         let before = self.0.iter().position(|attempt| attempt.to == to).map(|at| self.0.swap_remove(at));
         let before = before.filter(|last| matched <= last.matched);
-        let (tries, why) = before.map_or((0, None), |last| (last.tries, last.why));
-        self.0.push(Attempt { to, matched, tries: tries + 1, next: now, why, sent: None });
+        let discarded =
+            |index: u64| (index > 0).then(|| "the receiver has not installed it; its log says why".to_owned());
+        let (tries, why) = before.map_or((0, None), |last| (last.tries, last.why.or_else(|| discarded(last.index))));
+        self.0.push(Attempt { to, matched, tries: tries + 1, next: now, why, sent: None, index: 0 });
         self.end(to, now, tick);
     }
 
     /// The snapshot with this index is on its way.
     pub fn send(&mut self, to: u64, index: u64) {
         if let Some(attempt) = self.of(to) {
-            attempt.sent = Some(index);
+            (attempt.sent, attempt.index) = (Some(index), index);
         }
+    }
+
+    /// The index of the last snapshot for `to`; 0 if there was none.
+    pub fn last_index(&self, to: u64) -> u64 {
+        self.0.iter().find(|attempt| attempt.to == to).map_or(0, |attempt| attempt.index)
     }
 
     /// The index after which receivers of snapshots still need the log. `present` has the peers that are not away, each with how much of
@@ -130,6 +139,16 @@ mod tests {
         let steps = [(0, 90), (100, 90), (200, 500), (510, 500), (520, 900)];
         let needed = steps.map(|(matched, nearly_all)| attempts.needed_after(&[(12, matched)], nearly_all));
         assert_eq!(needed, [Some(100), Some(100), Some(200), None, None]);
+    }
+
+    #[test]
+    fn a_snapshot_that_was_delivered_and_is_needed_again_has_failed() {
+        let mut attempts = Attempts::default();
+        attempts.begin(12, 0, Now(1), TICK);
+        attempts.send(12, 100);
+        assert_eq!(attempts.failed(|_| Some(0)), []);
+        attempts.begin(12, 0, Now(1), TICK);
+        assert_eq!(attempts.failed(|_| Some(0)).len(), 1);
     }
 
     #[test]

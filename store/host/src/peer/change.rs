@@ -7,7 +7,6 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::{Region, RegionEpoch};
 use raft::eraftpb::{Entry, EntryType};
 
-use super::reports::lacks_data;
 use super::{Env, Peer};
 use crate::change::{self, ChangeRefused, Changed, PeerChange, votes_new, votes_old};
 use crate::error::fatal;
@@ -15,9 +14,6 @@ use crate::merge::refuse_frozen;
 use crate::meta::Change;
 use crate::support::Now;
 use crate::{Done, Outcome};
-
-/// How many entries a learner may lack when it becomes a voter.
-const PROMOTE_LAG_MAX: u64 = 128;
 
 /// Reports the outcome of a change's entry to its requester.
 pub(super) fn answer_to(done: Changed) -> Done {
@@ -94,7 +90,7 @@ impl Peer {
         Ok(entry)
     }
 
-    /// Checks that the region can continue after a change of voters: a quorum of both sets responds, and the new voters have the log.
+    /// Checks that the region can continue after a change of voters: a quorum of both sets responds, and the new voters have caught up.
     fn check_voters(&self, region: &Region, entry: &Change, now: Now, env: &Env) -> Result<(), String> {
         let next = change::changed(region, entry)?;
         for votes in [votes_new, votes_old] {
@@ -104,15 +100,10 @@ impl Peer {
                 return Err(format!("only {answering} of {} voters would respond", voters.len()));
             }
         }
-        let raft = &self.raw.raft;
-        for id in &entry.promote {
-            let progress = raft.prs().get(*id).ok_or("raft does not know the learner yet")?;
-            let lag = raft.raft_log.last_index().saturating_sub(progress.matched);
-            if lacks_data(progress) || lag > PROMOTE_LAG_MAX || self.is_silent(*id, now, env) {
-                return Err(format!("peer {id} lacks {lag} entries, or does not respond"));
-            }
+        match entry.promote.iter().find(|id| !self.is_caught_up(**id) || self.is_silent(**id, now, env)) {
+            Some(id) => Err(format!("peer {id} has not caught up, or does not respond")),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Appends the entry of a change. Returns false if raft refuses it.
@@ -173,6 +164,7 @@ impl Peer {
         if self.reign().is_none() {
             return;
         }
+        self.raw.store().snapshots.borrow_mut().cancel_unless(|to| self.matched(to).is_some());
         let electorate = self.electorate(env);
         if let Some(reign) = &mut self.reign {
             reign.meet(self.members.peers.iter().map(|peer| peer.id), now);

@@ -105,6 +105,7 @@ impl Peer {
         }
         if turn.is_multiple_of(REPORT_TICKS) {
             self.report_catching_up(now, env);
+            self.limit_inflight();
             self.members.say_farewell();
         }
         self.leave_joint(env);
@@ -146,7 +147,10 @@ impl Peer {
             && raft.raft_log.committed >= before
             && reign.lease.until() > now
             && reign.lease.all_seen(now)
-            && raft.prs().iter().all(|(id, pr)| pr.matched >= before || self.is_silent(*id, now, env))
+            && raft
+                .prs()
+                .iter()
+                .all(|(id, pr)| (pr.matched >= before && self.is_caught_up(*id)) || self.is_silent(*id, now, env))
     }
 
     pub(super) fn pace(&self, now: Now, env: &Env) -> Pace {
@@ -158,7 +162,8 @@ impl Peer {
             return Pace::Busy;
         }
         let has_all = |id: u64, pr: &raft::Progress| {
-            (pr.matched == last && pr.committed_index >= committed) || self.is_silent(id, now, env)
+            (pr.matched == last && pr.committed_index >= committed && self.is_caught_up(id))
+                || self.is_silent(id, now, env)
         };
         let rests = reign.lease.all_seen(now) && raft.prs().iter().all(|(id, pr)| has_all(*id, pr));
         if rests { Pace::Rests } else { Pace::Waiting }

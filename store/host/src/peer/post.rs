@@ -39,7 +39,7 @@ impl Peer {
                 }
                 // raft does not use the fields that these two set.
                 MessageType::MsgHeartbeatResponse => {
-                    message.index = self.handle.applied_index();
+                    message.index = self.reported_applied();
                     self.post(message, effects);
                 }
                 MessageType::MsgTimeoutNow => {

@@ -10,9 +10,13 @@ use super::{Env, Peer};
 use crate::data_loss::notes;
 use crate::log::{LogOp, LogWrite};
 use crate::meta::RaftState;
-use crate::storage::{SnapshotFiles, entry_bytes};
+use crate::storage::entry_bytes;
+use crate::stream::SnapshotStream;
 use crate::support::Now;
 use crate::tasks::{Committed, HelperTask};
+
+/// A follower with so many bytes to apply takes no more entries, which leaves room in the apply queue for other regions.
+const BACKLOG_BYTES_MAX: usize = 16 << 20;
 
 /// Everything that the peers of a worker want done in one pass.
 #[derive(Default)]
@@ -38,7 +42,7 @@ pub(crate) struct OutgoingSnapshot {
     pub to: u64,
     pub host: u64,
     pub message: RaftMessage,
-    pub files: SnapshotFiles,
+    pub stream: SnapshotStream,
 }
 
 impl Peer {
@@ -51,7 +55,10 @@ impl Peer {
         self.post_dismissals(effects);
         self.want_snapshot(now, env, effects);
         self.note_region(effects);
-        if self.awaits_data() || (!room && self.apply_bytes > 0) {
+        if self.awaits_data()
+            || (!room && self.apply_bytes > 0)
+            || (self.apply_bytes >= BACKLOG_BYTES_MAX && !self.is_leader())
+        {
             return None;
         }
         if let Some(Arrival::Installed(withheld)) = self.arrival.take_if(|it| matches!(it, Arrival::Installed(_))) {

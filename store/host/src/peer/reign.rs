@@ -7,6 +7,7 @@ use raft::eraftpb::Entry;
 
 use super::Peer;
 use super::attempts::Attempts;
+use super::catch_up::ApplyProgress;
 use super::tell::ToldCommit;
 use crate::lease::LeaseBasis;
 use crate::proposals::Waiting;
@@ -23,6 +24,8 @@ pub(super) struct Reign {
     pub told: ToldCommit,
     /// Attempts to send raft snapshots to followers.
     pub attempts: Attempts,
+    /// The progress of the host's snapshots when this region last sent one, or waited for its turn.
+    pub copied: u64,
     /// Highest index for which truncating the log was proposed.
     pub truncates_to: u64,
     /// Send heartbeats with the next tick, even if the leader rests.
@@ -40,8 +43,7 @@ pub(super) struct Heard {
     pub at: Now,
     /// The configuration that it uses.
     pub conf_ver: u64,
-    /// How far it has applied the log, according to its last answer to a heartbeat. Version 0.2.0 always says 0.
-    pub applied: Option<u64>,
+    pub applied: Option<ApplyProgress>,
 }
 
 struct Reshaping {
@@ -60,6 +62,7 @@ impl Reign {
             waiting: Waiting::default(),
             told: ToldCommit::with_entries(committed),
             attempts: Attempts::default(),
+            copied: 0,
             truncates_to: 0,
             greets: false,
             announced: false,

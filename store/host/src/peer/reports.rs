@@ -1,17 +1,13 @@
-//! What is published about a region's peers: which are silent, which lack much of the log, and whether there is a leader.
+//! What is published about a region's peers: which are silent, which have not caught up, and whether there is a leader.
 
 use std::sync::atomic::Ordering;
 
 use arc_swap::ArcSwap;
-use raft::{Progress, ProgressState};
 
 use super::{Env, Peer};
 use crate::handle::listed;
 use crate::storage::SnapshotSlot;
 use crate::support::Now;
-
-/// How many entries a peer may lack and still be reported as caught up.
-const REPORT_LAG_MAX: u64 = 512;
 
 impl Peer {
     /// Whether the store of peer `id` does not support this one. As far as is known, messages do not reach it.
@@ -33,20 +29,25 @@ impl Peer {
         publish(&self.handle.0.down_peers, others.filter(silent).collect());
     }
 
-    /// Publishes which peers respond, but lack much of the log, and whether one is getting a raft snapshot.
-    pub(super) fn report_catching_up(&self, now: Now, env: &Env) {
-        let raft = &self.raw.raft;
-        let last = raft.raft_log.last_index();
-        let lacks = |id: &u64| match raft.prs().get(*id) {
-            Some(progress) => lacks_data(progress) || last.saturating_sub(progress.matched) > REPORT_LAG_MAX,
-            None => true,
-        };
+    /// Publishes which peers have not caught up, unless they are reported as down, and whether they make progress.
+    pub(super) fn report_catching_up(&mut self, now: Now, env: &Env) {
         let others = self.members.others(self.peer_id()).map(|peer| peer.id);
-        let lacking = others.filter(|id| !self.is_silent(*id, now, env)).filter(lacks).collect();
-        publish(&self.handle.0.catching_up, lacking);
-        let is_copying =
-            matches!(*self.raw.store().snapshots.borrow(), SnapshotSlot::Generating | SnapshotSlot::Sending(_));
+        let behind: Vec<u64> = others.filter(|id| !self.is_caught_up(*id) && !self.is_away(*id, now, env)).collect();
+        let (is_copying, is_queued) = match *self.raw.store().snapshots.borrow() {
+            SnapshotSlot::Generating | SnapshotSlot::Sending(..) => (true, false),
+            SnapshotSlot::Wanted(_) => (false, true),
+            _ => (false, false),
+        };
+        let Some(reign) = self.reign_mut() else { return };
+        if is_copying || is_queued {
+            reign.copied = env.outflow.progress.load(Ordering::Relaxed);
+        }
+        let applied: u64 = behind.iter().filter_map(|id| Some(reign.heard(*id).applied?.index)).sum();
+        // 0 stands for a version that reports no progress.
+        let progress = 1 + reign.copied + applied;
+        self.handle.0.catch_up_progress.store(progress, Ordering::Release);
         self.handle.0.is_copying.store(is_copying, Ordering::Release);
+        publish(&self.handle.0.catching_up, behind);
         self.publish_failed_snapshots();
     }
 
@@ -61,12 +62,6 @@ impl Peer {
             _ = shared.alone_since.compare_exchange(0, now.0, Ordering::AcqRel, Ordering::Acquire);
         }
     }
-}
-
-/// Whether a peer has nothing yet, or waits for a raft snapshot. This does not check whether it is replicating: after a snapshot that
-/// included the last entry, it stays in raft's probing state until there is another entry.
-pub(super) fn lacks_data(progress: &Progress) -> bool {
-    progress.matched == 0 || progress.state == ProgressState::Snapshot
 }
 
 fn publish(shown: &ArcSwap<Vec<u64>>, peers: Vec<u64>) {

@@ -87,7 +87,8 @@ impl Peer {
         shared.down_peers.store(listed(Vec::new()));
         shared.catching_up.store(listed(Vec::new()));
         shared.failed_snapshots.store(None);
-        self.raw.store().snapshots.borrow_mut().resign();
+        // Receivers ignore the snapshots of an earlier term.
+        self.raw.store().snapshots.borrow_mut().cancel_unless(|_| false);
     }
 
     /// Ends the lease for the rest of this term (rule O7).

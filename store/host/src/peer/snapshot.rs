@@ -19,7 +19,7 @@ use crate::RegionMachine;
 use crate::change::votes;
 use crate::mail::{Letter, Parcel, SnapshotDir};
 use crate::meta::{ApplyState, RaftState};
-use crate::storage::{ReadySnapshot, SnapshotFiles, SnapshotSlot};
+use crate::storage::{ReadySnapshot, SnapshotSlot};
 use crate::support::Now;
 use crate::tasks::{HelperTask, Install};
 
@@ -70,7 +70,7 @@ impl Peer {
     }
 
     /// How much of the log a follower has, as far as this leader knows.
-    fn matched(&self, peer: u64) -> Option<u64> {
+    pub(super) fn matched(&self, peer: u64) -> Option<u64> {
         self.raw.raft.prs().get(peer).map(|progress| progress.matched)
     }
 
@@ -97,18 +97,10 @@ impl Peer {
     }
 
     /// A snapshot for `to` was made, or could not be made.
-    pub fn on_generated(
-        &mut self,
-        to: u64,
-        result: Result<(Box<Snapshot>, SnapshotFiles), String>,
-        now: Now,
-        env: &Env,
-    ) {
+    pub fn on_generated(&mut self, to: u64, result: Result<Box<ReadySnapshot>, String>, now: Now, env: &Env) {
         let leads = self.is_leader();
         let slot = match result {
-            Ok((snapshot, files)) if leads => {
-                SnapshotSlot::Ready(Box::new(ReadySnapshot { to, snapshot, files, age: 0 }))
-            }
+            Ok(ready) if leads => SnapshotSlot::Ready(ready),
             Ok(_) => SnapshotSlot::Idle,
             Err(why) => {
                 self.end_attempt(to, now, env);
@@ -127,11 +119,12 @@ impl Peer {
     /// Sends the snapshot that raft has taken, with its files.
     pub(super) fn send_snapshot(&mut self, message: Message, effects: &mut Effects) {
         let (to, index) = (message.to, message.get_snapshot().get_metadata().index);
-        let slot = self.raw.store().snapshots.replace(SnapshotSlot::Sending(to));
+        let slot = self.raw.store().snapshots.take();
         match (slot, self.envelope(message)) {
             (SnapshotSlot::Ready(ready), Some((host, message))) if ready.to == to => {
-                let (region, peer, files) = (self.region_id(), self.peer_id(), ready.files);
-                effects.snapshots.push(OutgoingSnapshot { region, peer, to, host, message, files });
+                self.raw.store().snapshots.replace(SnapshotSlot::Sending(to, Some(ready.guard)));
+                let (region, peer, stream) = (self.region_id(), self.peer_id(), ready.stream);
+                effects.snapshots.push(OutgoingSnapshot { region, peer, to, host, message, stream });
                 if let Some(reign) = self.reign_mut() {
                     reign.attempts.send(to, index);
                 }
@@ -151,10 +144,13 @@ impl Peer {
     /// A snapshot has reached `to`, or could not be sent.
     pub fn on_sent(&mut self, to: u64, result: &Result<(), String>, now: Now, env: &Env) {
         self.end_attempt(to, now, env);
-        if let Err(why) = result {
+        let is_cancelled = matches!(*self.raw.store().snapshots.borrow(), SnapshotSlot::Sending(_, None));
+        if let Err(why) = result
+            && !is_cancelled
+        {
             self.on_failed_snapshot(to, why);
         }
-        if matches!(*self.raw.store().snapshots.borrow(), SnapshotSlot::Sending(peer) if peer == to) {
+        if matches!(*self.raw.store().snapshots.borrow(), SnapshotSlot::Sending(peer, _) if peer == to) {
             self.raw.store().snapshots.replace(SnapshotSlot::Idle);
         }
         let status = if result.is_ok() { SnapshotStatus::Finish } else { SnapshotStatus::Failure };

@@ -3,6 +3,7 @@
 use braid_proto::pb::Peer as PeerMeta;
 use raft::eraftpb::{Message, MessageType};
 
+use super::catch_up::ApplyProgress;
 use super::post::without_stray_entries;
 use super::reign::Heard;
 use super::transfer::cause_in;
@@ -95,10 +96,10 @@ impl Peer {
 
     /// If this peer leads, records senders, and answers to its heartbeats, on which its lease relies.
     fn hear(&mut self, (from, conf_ver): (u64, u64), message: &Message, incarnation: u64, now: Now) {
-        let term = self.raw.raft.term;
+        let (term, committed) = (self.raw.raft.term, self.raw.raft.raft_log.committed);
         let Some(reign) = self.reign_mut() else { return };
         let answers = message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.term == term;
-        reign.hear(from, Heard { at: now, conf_ver, applied: answers.then_some(message.index) });
+        reign.hear(from, Heard { at: now, conf_ver, applied: answers.then(|| ApplyProgress::of(message, committed)) });
         let Some(sent) = message.context.first_chunk::<8>().filter(|_| answers) else { return };
         let seen = Seen { sent: Now(u64::from_be_bytes(*sent)), incarnation };
         if seen.sent <= now && reign.lease.saw(from, seen) {

@@ -40,6 +40,7 @@ fn env(seed: u64) -> Env {
         dice: Dice::loaded(seed),
         logger: raft_logger(),
         fences: Default::default(),
+        outflow: Arc::default(),
         kv: "kv".into(),
     }
 }
@@ -216,7 +217,8 @@ impl Leader {
     /// A message from peer 11. Returns whether that is told to take over.
     fn hear(&mut self, kind: MessageType, conf_ver: u64, index: u64) -> bool {
         let message = Message { index, term: ApplyState::INITIAL.applied_term + 1, ..Follower::message(kind) };
-        self.peer.step((LEADER, conf_ver), 1, message, Now(1), &self.env);
+        let commit = if kind == MessageType::MsgHeartbeatResponse { Self::COMMITTED } else { 0 };
+        self.peer.step((LEADER, conf_ver), 1, Message { commit, ..message }, Now(1), &self.env);
         pass(&mut self.peer, &self.log, Now(1), &self.env);
         self.peer.raw.raft.lead_transferee.is_some()
     }
@@ -242,6 +244,7 @@ fn a_target_is_told_to_take_over_only_when_it_has_applied_every_change_of_peers(
     let mut leader = Leader::new();
     let ended = leader.transfer(Some(LeaderCause::Ordered));
     assert!(!leader.hear(MessageType::MsgHeartbeatResponse, 1, 0), "it could not campaign");
+    assert!(!leader.hear(MessageType::MsgHeartbeatResponse, 2, 1), "it has no data yet");
     assert!(leader.hear(MessageType::MsgHeartbeatResponse, 2, 0));
     assert!(ended.try_recv().is_err());
 }
@@ -402,4 +405,28 @@ fn equal_dice_make_equal_election_timeouts_of_one_to_two_times_the_shortest() {
     different.sort_unstable();
     different.dedup();
     assert_eq!(different, (shortest..2 * shortest).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_learner_has_caught_up_only_when_it_says_that_it_has_applied_nearly_everything() {
+    let (env, log, learner) = (env(1), Arc::new(MemoryLog::default()), PeerMeta::learner(12, 2));
+    let handle = PeerHandle::detached(&Region { peers: vec![PeerMeta::voter(13, 3), learner], ..region() });
+    let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
+    let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
+    peer.campaign(Now(1), &env);
+    pass(&mut peer, &log, Now(1), &env);
+    let term = handle.term().0;
+    (0..2 * catch_up::LAG_MAX).for_each(|_| peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ())));
+    let last = *pass(&mut peer, &log, Now(1), &env).last().unwrap();
+    assert_eq!(handle.report().unwrap().catching_up, [12], "silence proves nothing");
+    let mut report_after = |kind, index| {
+        let message = Message { from: 12, term, index, commit: last, ..Follower::message(kind) };
+        peer.step((learner, 1), 1, message, Now(1), &env);
+        peer.report_catching_up(Now(1), &env);
+        handle.report().unwrap()
+    };
+    assert_eq!(report_after(MessageType::MsgAppendResponse, last).catching_up, [12], "it only has the log");
+    let reports = [1, 100, last - 10].map(|applied| report_after(MessageType::MsgHeartbeatResponse, applied));
+    assert_eq!(reports.each_ref().map(|report| report.catching_up.len()), [1, 1, 0]);
+    assert_ne!(reports[0].catch_up_progress, reports[1].catch_up_progress);
 }

@@ -2,8 +2,8 @@
 //! end of the term, or once it is clear that this will not happen.
 //!
 //! raft accepts no proposal during a handover, and the new leader serves nothing before it has applied its log. So a handover first waits
-//! for its target, while proposals go on: always until that has applied every change of peers, which each of its messages shows, and on
-//! request until it has applied nearly everything, which its answers to heartbeats show.
+//! for its target, while proposals go on: always until that has caught up and applied every change of peers, and on request until
+//! it applies in a short time what is committed.
 
 use braid_proto::id::PeerId;
 use braid_proto::pb::{LeaderCause, Region};
@@ -15,8 +15,6 @@ use crate::handle::Transferred;
 use crate::leader_cause::explain_leader;
 use crate::support::Now;
 
-/// How many entries the target of a transfer may lack. Nothing can be proposed while it catches up.
-pub(super) const TRANSFER_LAG_MAX: u64 = 128;
 /// Why a transfer to a silent peer is refused.
 pub(super) const SILENT_TARGET: &str = "the target has not answered its leader lately: if its store is up, try again";
 
@@ -79,21 +77,13 @@ impl Peer {
         }
         let target =
             region.peer(PeerId(to)).filter(|peer| !peer.learner).ok_or("the target is no voter of the region")?;
-        self.judge_lag(to)?;
         if self.raw.raft.prs().get(to).is_none_or(|progress| !progress.recent_active) {
             return Err(SILENT_TARGET.to_owned());
         }
-        self.judge_fitness(target, now, env)
-    }
-
-    /// Checks that `to` has nearly all of the log.
-    pub(super) fn judge_lag(&self, to: u64) -> Result<(), String> {
-        let progress = self.raw.raft.prs().get(to).ok_or("the target is no voter of the region")?;
-        let lag = self.raw.raft.raft_log.last_index() - progress.matched;
-        if lag > TRANSFER_LAG_MAX {
-            return Err(format!("the target lacks {lag} entries: try again when it has caught up"));
+        if self.lacks_log(to) {
+            return Err("the target lacks many entries: try again when it has caught up".to_owned());
         }
-        Ok(())
+        self.judge_fitness(target, now, env)
     }
 
     /// A leader that is or will be a learner hands over to the voter that has most of the log.
@@ -101,7 +91,8 @@ impl Peer {
         let raft = &self.raw.raft;
         let best = region.peers.iter().filter(|peer| votes_new(peer));
         let best = best.filter_map(|peer| Some((raft.prs().get(peer.id)?, peer.id)));
-        let best = best.filter(|(progress, _)| progress.recent_active).max_by_key(|(progress, _)| progress.matched);
+        let best = best.filter(|(progress, _)| progress.recent_active);
+        let best = best.max_by_key(|(progress, id)| (self.is_caught_up(*id), progress.matched));
         let Some((_, to)) = best else { return };
         self.transfer_unasked(to, LeaderCause::Demoted, env);
     }
@@ -144,14 +135,15 @@ impl Peer {
         };
         // Otherwise raft would not let it campaign, and accept no proposal here until the transfer is given up.
         let knows_peers = heard.conf_ver >= self.members.conf_ver;
-        let has_lapped = heard.applied.is_some_and(|applied| applied == 0 || applied >= lap.goal);
+        let is_ready = knows_peers && self.is_caught_up(to);
+        let has_lapped = heard.applied.is_some_and(|applied| applied.index >= lap.goal);
         let was_quick = self.clock.ticks - lap.began <= env.timing.election_ticks as u64 / 2;
         let (next_lap, next_deadline) = (self.next_lap(), self.transfer_deadline(env));
         let Some(transfer) = &mut self.transfer else { return };
-        if knows_peers && cause.is_some() {
+        if is_ready && cause.is_some() {
             (transfer.lap, transfer.deadline) = (None, next_deadline);
             self.raw.transfer_leader(to);
-        } else if knows_peers && has_lapped && was_quick {
+        } else if is_ready && has_lapped && was_quick {
             self.end_transfer(Ok(()));
         } else if self.clock.ticks >= deadline {
             self.end_transfer(Err(

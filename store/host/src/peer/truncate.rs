@@ -1,6 +1,6 @@
 //! When a leader has the region's log truncated. [`crate::gc`] determines how far.
 
-use super::transfer::TRANSFER_LAG_MAX;
+use super::catch_up::LAG_MAX;
 use super::{Env, Peer};
 use crate::gc::{Need, Span, compact_index};
 use crate::meta::{Admin, Compact};
@@ -39,7 +39,7 @@ impl Peer {
     fn needed_after_snapshots(&mut self, now: Now, env: &Env) -> Option<u64> {
         let peers = self.raw.raft.prs().iter().map(|(id, progress)| (*id, progress.matched));
         let present: Vec<(u64, u64)> = peers.filter(|(id, _)| !self.is_away(*id, now, env)).collect();
-        let nearly_all = self.raw.raft.raft_log.last_index().saturating_sub(TRANSFER_LAG_MAX);
+        let nearly_all = self.raw.raft.raft_log.last_index().saturating_sub(LAG_MAX);
         self.reign_mut()?.attempts.needed_after(&present, nearly_all)
     }
 
@@ -51,7 +51,7 @@ impl Peer {
             SnapshotSlot::Ready(ready) => Some(ready.snapshot.get_metadata().index),
             // While a snapshot is being made or sent, its index is not known here. It is at least what is truncated now, so nothing more is
             // truncated.
-            SnapshotSlot::Generating | SnapshotSlot::Sending(_) => Some(store.truncated()),
+            SnapshotSlot::Generating | SnapshotSlot::Sending(..) => Some(store.truncated()),
             SnapshotSlot::Idle | SnapshotSlot::Wanted(_) | SnapshotSlot::Failed(_) => None,
         };
         Span {

@@ -13,7 +13,7 @@ impl Peer {
         if !self.is_leader() || self.transfer.is_some() || self.members.is_condemned() {
             return None;
         }
-        let is_ready = |id: &u64| !self.is_silent(*id, now, env) && self.judge_lag(*id).is_ok();
+        let is_ready = |id: &u64| !self.is_silent(*id, now, env) && self.is_caught_up(*id);
         let heirs: Vec<u64> = self.fit_voters(now, env).filter(is_ready).collect();
         // Regions choose different ones. A failed transfer ends the term, so the next attempt chooses another one, too.
         let turn = (self.region_id() + self.raw.raft.term).checked_rem(heirs.len() as u64)?;

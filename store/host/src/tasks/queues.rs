@@ -49,16 +49,11 @@ impl ApplyQueues {
 
     /// Passes a task to the threads that it concerns.
     pub fn send(&self, task: ApplyTask) {
-        let region = match task {
-            ApplyTask::Committed(pass, now) => return self.divide(pass, now),
-            ApplyTask::Stop => return self.0.iter().for_each(|queue| queue.tasks.send(ApplyTask::Stop)),
-            ApplyTask::Register(ref delegate) => delegate.handle.id(),
-            ApplyTask::Wanted(region)
-            | ApplyTask::Bury { region, .. }
-            | ApplyTask::Absorbed { region, .. }
-            | ApplyTask::Damaged { region, .. } => region,
-        };
-        self.0[self.thread_of(region)].tasks.send(task);
+        match (task.region(), task) {
+            (Some(region), task) => self.0[self.thread_of(region)].tasks.send(task),
+            (None, ApplyTask::Committed(pass, now)) => self.divide(pass, now),
+            (None, _) => self.0.iter().for_each(|queue| queue.tasks.send(ApplyTask::Stop)),
+        }
     }
 
     /// Entries of `region` with so many bytes were applied or dropped.

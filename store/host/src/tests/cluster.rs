@@ -34,8 +34,6 @@ pub struct Cluster {
     pub nodes: BTreeMap<u64, Node>,
     pub timing: Timing,
     pub keep_entries: u64,
-    /// Bytes of raft snapshots per second, for hosts started from now on; 0 for no limit.
-    pub snapshot_pace: u64,
     /// Raft workers and apply threads, for hosts started from now on.
     pub threads: (usize, usize),
     dir: TempDir,
@@ -98,7 +96,6 @@ impl Cluster {
             nodes: BTreeMap::new(),
             timing: timing(),
             keep_entries: 10_000,
-            snapshot_pace: 0,
             threads: (2, 2),
             dir,
         };
@@ -149,7 +146,6 @@ impl Cluster {
             appliers: self.threads.1,
             log_purge_bytes: 8 << 20,
             log_keep_entries: self.keep_entries,
-            snapshot_bytes_per_second: self.snapshot_pace,
             ..HostConfig::new(self.folder(host), Domain::Store, ClusterId(77), host)
         }
     }

@@ -7,9 +7,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -33,7 +31,7 @@ use super::net::is;
 use crate::config::HostConfig;
 use crate::memory::{MemoryDisk, unmount_all};
 use crate::meta::{ApplyState, Key};
-use crate::{Host, Inbound, Outcome, PeerChange, PeerHandle, SplitSpec, Transport};
+use crate::{Host, Inbound, Outcome, PeerChange, PeerHandle, SnapshotStream, SplitSpec, Transport};
 
 /// The host that crashes.
 const STRUCK: u64 = 3;
@@ -69,7 +67,6 @@ struct Wire {
     behind: Mutex<BTreeMap<u64, Vec<RaftFrame>>>,
     /// Raft snapshots that arrived together with entries.
     accompanied: AtomicUsize,
-    folders: AtomicU64,
 }
 
 impl Wire {
@@ -115,24 +112,24 @@ impl Transport for Port {
         true
     }
 
-    fn send_snapshot(&self, frame: RaftFrame, files: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>) {
+    fn send_snapshot(
+        &self,
+        frame: RaftFrame,
+        mut data: SnapshotStream,
+        done: Box<dyn FnOnce(Result<(), String>) + Send>,
+    ) {
         let wire = Arc::clone(&self.0);
         tokio::spawn(async move {
             let Some(inbound) = wire.inbound_of(&frame) else {
                 return done(Err("the host cannot be reached".to_owned()));
             };
-            let number = wire.folders.fetch_add(1, Ordering::SeqCst);
-            let dir = inbound.snapshot_dir().join(format!("in-{number}"));
-            fs::create_dir(&dir).expect("a folder");
-            for (number, file) in files.iter().enumerate() {
-                fs::copy(file, dir.join(format!("{number}.sst"))).expect("room");
-            }
+            let (frame, dir) = data.save(frame, inbound.snapshot_dir()).expect("room");
             wire.behind.lock().entry(frame.to_host).or_default();
             done(Ok(()));
             sleep(TRAVEL).await;
             let entries = wire.behind.lock().remove(&frame.to_host).unwrap_or_default();
             wire.accompanied.fetch_add(usize::from(!entries.is_empty()), Ordering::SeqCst);
-            inbound.receive_snapshot(frame, dir);
+            inbound.receive_snapshot(frame, dir.keep());
             entries.into_iter().for_each(|frame| wire.deliver(frame));
         });
     }

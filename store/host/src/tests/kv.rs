@@ -146,7 +146,7 @@ impl StateMachine for Kv {
         Ok(())
     }
 
-    fn on_snapshot(&self, db: &DB, region: &Region) -> Result<(), String> {
+    fn on_snapshot(&self, db: &DB, region: &Region, _: &braid_proto::pb::SnapshotManifest) -> Result<(), String> {
         if self.fail_to_index.swap(false, Ordering::AcqRel) {
             return Err("a test has requested this failure".to_owned());
         }

@@ -1,8 +1,6 @@
 //! A network between hosts in one process. Frames arrive at once, on the sender's thread; each snapshot has its own thread or task.
 
 use std::collections::HashMap;
-use std::fs;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -12,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-use crate::{Inbound, Transport};
+use crate::{Inbound, SnapshotStream, Transport};
 
 /// Called for each raft message that was delivered.
 pub type Watch = Box<dyn Fn(u64, u64, &Message) + Send + Sync>;
@@ -34,7 +32,9 @@ pub struct Net {
     pub snapshots_sent: AtomicUsize,
     /// How many snapshots fail before one is delivered.
     pub snapshots_to_fail: AtomicUsize,
-    number: AtomicU64,
+    /// The snapshots of this host are never read; they are in `held`, with their callbacks.
+    pub holds_snapshots_of: AtomicU64,
+    pub held: Mutex<Vec<(SnapshotStream, Box<dyn Send>)>>,
 }
 
 impl Net {
@@ -145,27 +145,24 @@ impl Transport for Port {
         true
     }
 
-    fn send_snapshot(&self, frame: RaftFrame, files: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>) {
+    fn send_snapshot(
+        &self,
+        frame: RaftFrame,
+        mut data: SnapshotStream,
+        done: Box<dyn FnOnce(Result<(), String>) + Send>,
+    ) {
+        if self.0.holds_snapshots_of.load(Ordering::Acquire) == frame.from_host {
+            return self.0.held.lock().push((data, Box::new(done)));
+        }
         let fail = self.0.snapshots_to_fail.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| n.checked_sub(1));
         let inbound = self.0.inbound_of(frame.from_host, frame.to_host).filter(|_| fail.is_err());
         let net = Arc::clone(&self.0);
         let deliver = move || {
             let Some(inbound) = inbound else { return done(Err("not reachable".to_owned())) };
-            let number = net.number.fetch_add(1, Ordering::AcqRel);
-            let dir = inbound.snapshot_dir().join(format!("in-{}-{number}", frame.to_host));
-            let copied = (|| {
-                fs::create_dir(&dir)?;
-                for (number, file) in files.iter().enumerate() {
-                    fs::copy(file, dir.join(format!("{number}.sst")))?;
-                }
-                Ok::<(), std::io::Error>(())
-            })();
-            if let Err(error) = copied {
-                return done(Err(error.to_string()));
-            }
-            net.snapshots_sent.fetch_add(1, Ordering::AcqRel);
-            inbound.receive_snapshot(frame, dir);
-            done(Ok(()));
+            done(data.save(frame, inbound.snapshot_dir()).map(|(frame, dir)| {
+                net.snapshots_sent.fetch_add(1, Ordering::AcqRel);
+                inbound.receive_snapshot(frame, dir.keep());
+            }));
         };
         match world::is_simulated() {
             true => drop(world::off_thread(deliver)),

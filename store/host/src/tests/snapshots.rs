@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use braid_proto::id::StoreId;
 use braid_proto::pb::{Peer, Region, SnapshotFile, SnapshotManifest};
 use braid_scripts::dice::Dice;
+use futures::FutureExt as _;
 use rocksdb::{Options, SstFileWriter};
 
 use super::cluster::{Cluster, clock, eventually, get, region};
@@ -16,7 +18,7 @@ use crate::log::{LogOp, LogWrite};
 use crate::mail::SnapshotDir;
 use crate::meta::{ApplyState, RaftState};
 use crate::recover;
-use crate::snapshot::{checksum, put_intent, replace_data, write_normal};
+use crate::snapshot::{put_intent, replace_data, write_normal};
 use crate::tasks::Install;
 use crate::{PeerChange, StateMachine};
 
@@ -173,8 +175,7 @@ fn a_raft_snapshot_that_has_arrived_does_not_wait_behind_those_that_are_made() {
     cluster.keep_entries = 20;
     cluster.start(2);
     cluster.start(3);
-    // Host 1 needs four seconds to write 1 MiB of raft snapshots, and there will be 8 MiB.
-    cluster.snapshot_pace = 256 << 10;
+    cluster.net.holds_snapshots_of.store(1, Ordering::Release);
     cluster.start(1);
     cluster.create(&[region(1, "", "h", &[1]), region(2, "h", "p", &[1]), region(3, "p", "", &[2])]);
     let mut random = Dice::new(1);
@@ -188,17 +189,19 @@ fn a_raft_snapshot_that_has_arrived_does_not_wait_behind_those_that_are_made() {
     for region in [1, 2] {
         cluster.change(region, &PeerChange::AddLearner(Peer::learner(region * 10 + 3, 3)));
     }
-    let snapshots = cluster.folder(1).join("snap");
-    let made = |file: &fs::DirEntry| file.path().join("0.sst").exists();
-    eventually("both are being made", || {
-        let folders = fs::read_dir(&snapshots).unwrap().map(Result::unwrap);
-        (folders.filter(made).count() == 2).then_some(())
-    });
+    eventually("both are being made", || (cluster.net.held.lock().len() == 2).then_some(()));
     eventually("the leader says that it copies", || cluster.leader(1).1.report().filter(|report| report.is_copying));
     assert!(!cluster.leader(3).1.report().unwrap().is_copying);
     cluster.change(3, &PeerChange::AddLearner(Peer::learner(31, 1)));
     eventually("the third region is here", || cluster.get(1, "q99"));
     assert!(cluster.get(3, "a0").is_none() && cluster.get(3, "i0").is_none(), "the others are still being made");
+    // The copy for a learner that is removed stops, and the other goes on.
+    cluster.change(1, &PeerChange::Remove(StoreId(3)));
+    let stopped = || cluster.net.held.lock().iter().filter_map(|(data, _)| data.cancelled().now_or_never()).count();
+    eventually("one copy stops", || (stopped() == 1).then_some(()));
+    assert_eq!(cluster.leader(2).1.report().unwrap().catching_up, [23]);
+    let snapshots = || cluster.nodes[&1].host.db().property_int_value("rocksdb.num-snapshots");
+    eventually("the copy holds no RocksDB snapshot", || (snapshots() == Ok(Some(0))).then_some(()));
 }
 
 /// Writes an SST file with one row, like that of a received snapshot. Returns the manifest with which it can be installed.
@@ -211,7 +214,7 @@ pub(super) fn received(dir: &Path, region: &Region) -> SnapshotManifest {
     file.put("new", "from snapshot").unwrap();
     file.finish().unwrap();
     let bytes = fs::metadata(&path).unwrap().len();
-    let crc32 = checksum(&path, |_| ()).unwrap();
+    let crc32 = crc32fast::hash(&fs::read(&path).unwrap());
     SnapshotManifest {
         region: Some(region.clone()),
         files: vec![SnapshotFile { cf: CF.to_owned(), bytes, crc32 }],

@@ -249,14 +249,14 @@ fn a_lagging_target_is_refused() {
     let (leader, handle, term) = cluster.leader(1);
     let behind = leader % 3 + 1;
     cluster.net.filter(Box::new(move |_, to, message| to != behind || !is(message, MessageType::MsgAppend)));
-    for n in 0..200 {
+    for n in 0..300 {
         cluster.put(1, &format!("k{n}"), "v");
     }
     let why = transfer(&handle, term, 10 + behind).unwrap_err();
     assert!(why.contains("lacks"), "{why}");
     assert!(handle.is_leader(term));
     cluster.net.heal();
-    cluster.await_value(behind, "k199", "v");
+    cluster.await_value(behind, "k299", "v");
 }
 
 #[test]

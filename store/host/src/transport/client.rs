@@ -1,37 +1,20 @@
 //! The sending side: chooses the way for each frame and snapshot.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Domain, RaftFrame};
-use braid_world::pace::Pace;
 use metrics::counter;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::lane::{Key, Lane};
 use super::send::{ReportOnce, SendSnapshot};
-use super::{AddressBook, LocalRegistry, SNAPSHOTS_AT_ONCE};
-use crate::Transport;
-use crate::config::SNAPSHOT_BYTES_PER_SECOND;
+use super::{AddressBook, LocalRegistry};
 use crate::meters::SendMeters;
-
-/// Settings for administrators.
-#[derive(Clone, Copy, Debug)]
-pub struct TransportConfig {
-    /// Most bytes of snapshots that this process sends per second, in total. 0: no limit.
-    pub snapshot_bytes_per_second: u64,
-}
-
-impl Default for TransportConfig {
-    fn default() -> Self {
-        TransportConfig { snapshot_bytes_per_second: SNAPSHOT_BYTES_PER_SECOND }
-    }
-}
+use crate::{SnapshotStream, Transport};
 
 /// The [`Transport`] of a process: directly to hosts of the same process, over gRPC to all others.
 ///
@@ -43,30 +26,13 @@ pub struct GrpcTransport {
     local: LocalRegistry,
     lanes: RwLock<BTreeMap<Key, Arc<Lane>>>,
     tasks: Mutex<JoinSet<()>>,
-    sending: Arc<Semaphore>,
-    pace: Arc<Pace>,
 }
 
 impl GrpcTransport {
     /// A transport of cluster `cluster` whose tasks run on `runtime`. It looks for hosts in `local` first, then in `book`.
-    pub fn new(
-        runtime: Handle,
-        cluster: ClusterId,
-        book: AddressBook,
-        local: LocalRegistry,
-        config: TransportConfig,
-    ) -> Self {
+    pub fn new(runtime: Handle, cluster: ClusterId, book: AddressBook, local: LocalRegistry) -> Self {
         book.follow(local.links());
-        GrpcTransport {
-            runtime,
-            cluster,
-            book,
-            local,
-            lanes: RwLock::default(),
-            tasks: Mutex::default(),
-            sending: Arc::new(Semaphore::new(SNAPSHOTS_AT_ONCE)),
-            pace: Arc::new(Pace::new(config.snapshot_bytes_per_second)),
-        }
+        GrpcTransport { runtime, cluster, book, local, lanes: RwLock::default(), tasks: Mutex::default() }
     }
 
     fn lane(&self, key: Key) -> Option<Arc<Lane>> {
@@ -108,30 +74,15 @@ impl Transport for GrpcTransport {
         sent
     }
 
-    fn set_snapshot_rate(&self, bytes_per_second: u64) {
-        self.pace.set(bytes_per_second);
-    }
-
     fn send_snapshot(
         &self,
         mut frame: RaftFrame,
-        files: Vec<PathBuf>,
+        data: SnapshotStream,
         done: Box<dyn FnOnce(Result<(), String>) + Send>,
     ) {
         frame.cluster_id = self.cluster.0;
         let outcome = ReportOnce::new(done);
-        let task = SendSnapshot {
-            frame,
-            files,
-            book: self.book.clone(),
-            local: self.local.clone(),
-            pace: Arc::clone(&self.pace),
-        };
-        let sending = Arc::clone(&self.sending);
-        self.runtime.spawn(async move {
-            // Bounded by the raft groups: each sends one snapshot to a follower at a time.
-            let _permit = sending.acquire_owned().await;
-            outcome.is(task.run().await);
-        });
+        let task = SendSnapshot { frame, data, book: self.book.clone(), local: self.local.clone() };
+        self.runtime.spawn(async move { outcome.is(task.run().await) });
     }
 }

@@ -1,34 +1,36 @@
-//! Sends one raft snapshot: the frame, then its files in chunks, within the process's limit.
+//! Sends one raft snapshot: the frame, then its files in chunks, within the host's limit.
 
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_common::pool::{Peer, explain};
+use braid_proto::id::RegionId;
 use braid_proto::pb::raft_client::RaftClient;
-use braid_proto::pb::{Domain, RaftFrame, SnapshotChunk};
-use braid_world::pace::Pace;
+use braid_proto::pb::{RaftDone, RaftFrame, SnapshotChunk};
 use braid_world::world;
-use bytes::Bytes;
 use metrics::counter;
+use tempfile::TempDir;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
 
+use super::files::manifest;
 use super::receive::{self, Intake};
 use super::{AddressBook, LocalRegistry, MESSAGE_BYTES_MAX, name};
 use crate::meters::SendMeters;
+use crate::stream::CHUNK_BYTES;
+use crate::{SnapshotStream, at_low_priority};
 
-/// Most bytes of one chunk.
-const CHUNK_BYTES: usize = 512 << 10;
-/// If a receiver accepts no chunk for this long, sending fails. Longer than the time for which a receiver may let a snapshot wait.
-const STALL: Duration = Duration::from_secs(45);
-/// How long the receiver may take after the last chunk: it syncs all files.
-const FINISH: Duration = Duration::from_secs(120);
+/// If a receiver makes no progress for this long, sending fails. Longer than the time for which it may let a snapshot wait.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// It also gets the time in which so many bytes pass the rate limit: connections buffer them, so the sender sees no progress.
+const BUFFERED_BYTES: u64 = 64 << 20;
 
-const _: () = assert!(STALL.as_secs() > receive::PLACE_TIMEOUT.as_secs());
+const _: () = assert!(STALL_TIMEOUT.as_secs() > receive::PLACE_TIMEOUT.as_secs());
 
 /// Reports the result of a snapshot exactly once, even if its task is dropped with the runtime.
 pub(super) struct ReportOnce(Option<Done>);
@@ -57,128 +59,160 @@ impl Drop for ReportOnce {
 
 pub(super) struct SendSnapshot {
     pub(super) frame: RaftFrame,
-    pub(super) files: Vec<PathBuf>,
+    pub(super) data: SnapshotStream,
     pub(super) book: AddressBook,
     pub(super) local: LocalRegistry,
-    pub(super) pace: Arc<Pace>,
 }
 
 impl SendSnapshot {
     pub(super) async fn run(self) -> Result<(), String> {
-        let domain = Domain::try_from(self.frame.domain).map_err(|error| error.to_string())?;
-        let to = self.frame.to_host;
-        // The receiver refuses a manifest that cannot be read.
-        let is_repair = receive::manifest(&self.frame).is_ok_and(|manifest| manifest.is_repair);
-        match self.local.get(domain, to) {
-            Some(inbound) => {
-                let mut intake = Intake::start(self.frame, inbound).map_err(|status| status.message().to_owned())?;
-                for (index, path) in self.files.iter().enumerate() {
-                    let mut file = Reader::open(path).await?;
-                    while let Some(data) = file.next(self.pace.piece()).await? {
-                        self.pace.take(data.len(), is_repair).await;
-                        if !intake.take(index as u32, data).await {
-                            break;
-                        }
-                    }
-                }
-                intake.finish().await.map_err(|status| status.message().to_owned())
-            }
-            None => {
-                let sent = SendMeters::to(domain, to);
-                let address = self
-                    .book
-                    .get(domain, to)
-                    .ok_or_else(|| format!("the address of {} is unknown", name(domain, to)))?;
-                self.over_the_network(&address, &sent, is_repair).await
-            }
-        }
-    }
-
-    async fn over_the_network(self, address: &str, sent: &SendMeters, is_repair: bool) -> Result<(), String> {
-        let channel = Peer::at(address).connect().await.map_err(|error| explain(&error))?;
-        let (chunks, body) = mpsc::channel(2);
-        let mut client = RaftClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let call = client.snapshot(ReceiverStream::new(body));
-        tokio::pin!(call);
-        // The receiver's response comes first, because it says why the receiver has stopped accepting chunks.
-        let fed = tokio::select! {
+        let region = RegionId(self.frame.messages.first().map_or(0, |message| message.region_id));
+        let (to, begun) = (name(self.frame.domain(), self.frame.to_host), Instant::now());
+        let cancelled = self.data.cancelled();
+        let bytes = tokio::select! {
             biased;
-            answer = &mut call => return judge(answer),
-            fed = self.feed(chunks, sent, is_repair) => fed,
-        };
-        match fed {
-            Ok(()) => match timeout(FINISH, call).await {
-                Ok(answer) => judge(answer),
-                Err(_) => Err(format!("{address} did not finish the snapshot in {FINISH:?}")),
-            },
-            Err(why) => Err(why),
-        }
-    }
-
-    /// Sends the frame and all files to `chunks`, and closes it at the end. After an error here, the receiver may see an end as well. It
-    /// compares what has arrived with the manifest, and refuses it.
-    async fn feed(self, chunks: mpsc::Sender<SnapshotChunk>, sent: &SendMeters, is_repair: bool) -> Result<(), String> {
-        put(&chunks, SnapshotChunk { head: Some(self.frame), ..Default::default() }).await?;
-        for (index, path) in self.files.iter().enumerate() {
-            let mut file = Reader::open(path).await?;
-            while let Some(data) = file.next(self.pace.piece()).await? {
-                self.pace.take(data.len(), is_repair).await;
-                counter!("braid_snapshot_sent_bytes_total").increment(data.len() as u64);
-                sent.bytes.increment(data.len() as u64);
-                put(&chunks, SnapshotChunk { head: None, file: index as u32, data }).await?;
-            }
-        }
+            why = cancelled => Err(why),
+            sent = self.send() => sent,
+        }?;
+        tracing::info!(%region, to, bytes, took = ?begun.elapsed(), "sent a raft snapshot");
         Ok(())
     }
-}
 
-async fn put(chunks: &mpsc::Sender<SnapshotChunk>, chunk: SnapshotChunk) -> Result<(), String> {
-    match timeout(STALL, chunks.send(chunk)).await {
-        Ok(Ok(())) => Ok(()),
-        // The call has ended. It is polled at the same time, and says why.
-        Ok(Err(_)) => std::future::pending().await,
-        Err(_) => Err(format!("the receiver took no data for {STALL:?}")),
+    /// Returns the bytes that were sent.
+    async fn send(self) -> Result<u64, String> {
+        let Self { frame, data, book, local } = self;
+        let (domain, to, is_repair) = (frame.domain(), frame.to_host, manifest(&frame).map_err(text)?.is_repair);
+        let mut chunks =
+            Chunks { data, saved: None, rest: SnapshotChunk::default(), is_repair, bytes: 0, has_ended: false };
+        let Some(inbound) = local.get(domain, to) else {
+            let address =
+                book.get(domain, to).ok_or_else(|| format!("the address of {} is unknown", name(domain, to)))?;
+            return over_the_network(&address, frame, chunks).await;
+        };
+        let mut intake = Intake::start(frame, inbound).map_err(text)?;
+        while let Some(chunk) = chunks.next().await?
+            && intake.take(chunk).await
+        {}
+        intake.finish().await.map(|()| chunks.bytes).map_err(text)
     }
 }
 
-fn judge<T>(answer: Result<tonic::Response<T>, tonic::Status>) -> Result<(), String> {
-    answer.map(|_| ()).map_err(|status| match status.message() {
+async fn over_the_network(address: &str, mut frame: RaftFrame, mut chunks: Chunks) -> Result<u64, String> {
+    let channel = Peer::at(address).connect().await.map_err(|error| explain(&error))?;
+    let mut client = RaftClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let stalled = || format!("{address} has stopped taking the snapshot");
+    match timeout(STALL_TIMEOUT, client.accepts_streamed_snapshots(RaftDone {})).await.map_err(|_| stalled())? {
+        Ok(_) => {}
+        Err(status) if status.code() == Code::Unimplemented => {
+            (frame, chunks) =
+                at_low_priority(move || chunks.save(frame)).await.map_err(|error| error.to_string())??;
+        }
+        Err(status) => return Err(text(status)),
+    }
+    let (sender, body) = mpsc::channel(2);
+    // Returns only if it fails. The receiver may then see an end too, which it refuses because the manifest does not match.
+    let feed = async {
+        let meters = SendMeters::to(frame.domain(), frame.to_host);
+        let mut next = Some(SnapshotChunk { head: Some(frame), ..SnapshotChunk::default() });
+        while let Some(chunk) = next {
+            counter!("braid_snapshot_sent_bytes_total").increment(chunk.data.len() as u64);
+            meters.bytes.increment(chunk.data.len() as u64);
+            next = match timeout(chunks.stall_timeout(), sender.send(chunk)).await.map_err(|_| stalled())? {
+                Ok(()) => chunks.next().await?,
+                // The call has ended, and its response says why.
+                Err(_) => None,
+            };
+        }
+        drop(sender);
+        tokio::time::sleep(chunks.stall_timeout()).await;
+        Err(stalled())
+    };
+    tokio::select! {
+        biased;
+        answer = client.snapshot(ReceiverStream::new(body)) => answer.map_err(text),
+        failed = feed => failed,
+    }?;
+    Ok(chunks.bytes)
+}
+
+fn text(status: Status) -> String {
+    match status.message() {
         "" => format!("{:?}", status.code()),
         message => message.to_owned(),
-    })
-}
-
-/// Reads a file in chunks.
-struct Reader {
-    /// `None` after a failed read.
-    file: Option<File>,
-    path: String,
-}
-
-impl Reader {
-    async fn open(path: &Path) -> Result<Self, String> {
-        let path_text = path.display().to_string();
-        let path = path.to_owned();
-        let file = off_thread(move || File::open(path)).await.map_err(|error| format!("{path_text}: {error}"))?;
-        Ok(Reader { file: Some(file), path: path_text })
-    }
-
-    /// The next chunk, of `piece` bytes at most; `None` at the end.
-    async fn next(&mut self, piece: usize) -> Result<Option<Bytes>, String> {
-        let bytes = piece.min(CHUNK_BYTES);
-        let Some(mut file) = self.file.take() else { return Ok(None) };
-        let read = off_thread(move || {
-            let mut chunk = Vec::with_capacity(bytes);
-            (&mut file).take(bytes as u64).read_to_end(&mut chunk)?;
-            Ok((file, chunk))
-        });
-        let (file, chunk) = read.await.map_err(|error| format!("{}: {error}", self.path))?;
-        self.file = Some(file);
-        Ok((!chunk.is_empty()).then(|| chunk.into()))
     }
 }
 
-/// Reads without blocking the connection.
-async fn off_thread<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    world::off_thread(read).await.map_err(io::Error::other).flatten()
+/// A snapshot's chunks, at the rate that the host allows.
+struct Chunks {
+    data: SnapshotStream,
+    /// If present, it has all of `data`.
+    saved: Option<Saved>,
+    /// What is left of the last chunk that was read.
+    rest: SnapshotChunk,
+    is_repair: bool,
+    /// Returned so far.
+    bytes: u64,
+    has_ended: bool,
+}
+
+impl Chunks {
+    async fn next(&mut self) -> Result<Option<SnapshotChunk>, String> {
+        if self.has_ended {
+            return Ok(None);
+        }
+        if self.rest.data.is_empty() {
+            self.rest = match self.saved.take() {
+                None => self.data.next().await?,
+                Some(saved) => {
+                    let read = world::off_thread(move || saved.next()).await.map_err(io::Error::other).flatten();
+                    let read = read.map_err(|error| format!("the snapshot's files cannot be read: {error}"))?;
+                    let Some((chunk, saved)) = read else { return Ok(None) };
+                    self.saved = Some(saved);
+                    chunk
+                }
+            };
+        }
+        let outflow = self.data.outflow();
+        let data = self.rest.data.split_to(self.rest.data.len().min(outflow.pace.piece()));
+        outflow.pace.take(data.len(), self.is_repair).await;
+        outflow.progress.fetch_add(1, Ordering::Relaxed);
+        (self.bytes, self.has_ended) = (self.bytes + data.len() as u64, self.rest.manifest.is_some());
+        Ok(Some(SnapshotChunk { head: None, file: self.rest.file, data, manifest: self.rest.manifest.take() }))
+    }
+
+    fn stall_timeout(&self) -> Duration {
+        STALL_TIMEOUT + self.data.outflow().pace.time_for(BUFFERED_BYTES)
+    }
+
+    /// Writes all files to disk first, because receivers before 0.4.0 need their checksums in `frame`. Blocks.
+    fn save(mut self, frame: RaftFrame) -> Result<(RaftFrame, Self), String> {
+        let outflow = Arc::clone(self.data.outflow());
+        let (frame, dir) = self.data.save(frame, &outflow.dir)?;
+        let files = 0..manifest(&frame).map_err(text)?.files.len() as u32;
+        self.saved = Some(Saved { dir, files, open: None });
+        Ok((frame, self))
+    }
+}
+
+/// Reads the files of a snapshot in chunks.
+struct Saved {
+    dir: TempDir,
+    /// Those that are not open yet.
+    files: std::ops::Range<u32>,
+    open: Option<(u32, File)>,
+}
+
+impl Saved {
+    fn next(mut self) -> io::Result<Option<(SnapshotChunk, Self)>> {
+        let mut data = Vec::with_capacity(CHUNK_BYTES);
+        loop {
+            if let Some((file, open)) = &self.open
+                && open.take(CHUNK_BYTES as u64).read_to_end(&mut data)? > 0
+            {
+                return Ok(Some((SnapshotChunk { file: *file, data: data.into(), ..SnapshotChunk::default() }, self)));
+            }
+            let Some(file) = self.files.next() else { return Ok(None) };
+            self.open = Some((file, File::open(self.dir.path().join(format!("{file}.sst")))?));
+        }
+    }
 }

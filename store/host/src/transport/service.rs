@@ -16,8 +16,8 @@ use super::receive::{Intake, PLACE_TIMEOUT};
 use super::{LocalRegistry, MESSAGE_BYTES_MAX, SNAPSHOTS_AT_ONCE, name};
 use crate::{Inbound, meters};
 
-/// A sender that is silent for this long in the middle of a snapshot counts as gone.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(45);
+/// A sender that is silent for this long in the middle of a snapshot counts as gone. It may have to skip many deleted rows.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The gRPC service `braid.Raft`. Cheap to clone; clones share everything.
 #[derive(Clone)]
@@ -99,7 +99,7 @@ impl RaftService {
                 return Err(Status::invalid_argument("a snapshot has one frame"));
             }
             received.increment(chunk.data.len() as u64);
-            if !intake.take(chunk.file, chunk.data).await {
+            if !intake.take(chunk).await {
                 break;
             }
         }
@@ -128,6 +128,10 @@ impl Raft for RaftService {
             done = self.frames(request.into_inner()) => done,
             stopped = self.until_stopped() => Err(stopped),
         }
+    }
+
+    async fn accepts_streamed_snapshots(&self, _: Request<RaftDone>) -> Result<Response<RaftDone>, Status> {
+        Ok(Response::new(RaftDone {}))
     }
 
     async fn snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Result<Response<RaftDone>, Status> {

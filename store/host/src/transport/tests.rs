@@ -150,7 +150,7 @@ impl Process {
 
 fn transport(book: &AddressBook) -> GrpcTransport {
     let (runtime, local) = (tokio::runtime::Handle::current(), LocalRegistry::default());
-    GrpcTransport::new(runtime, CLUSTER, book.clone(), local, TransportConfig::default())
+    GrpcTransport::new(runtime, CLUSTER, book.clone(), local)
 }
 
 /// An address book that knows one store.

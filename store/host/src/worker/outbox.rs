@@ -61,9 +61,8 @@ impl Worker {
     }
 
     fn send_snapshot(&self, snapshot: OutgoingSnapshot) {
-        let OutgoingSnapshot { region, peer, to, host, message, files } = snapshot;
+        let OutgoingSnapshot { region, peer, to, host, message, stream } = snapshot;
         let frame = RaftFrame { messages: vec![message], ..self.core.frame(host) };
-        let paths = files.files.clone();
         let forgotten = Err("the transport has dropped it".to_owned());
         let sent = SnapshotReport { notes: self.core.post(region).notes.clone(), region, peer, to, result: forgotten };
         let done = move |result: Result<(), String>| {
@@ -72,10 +71,9 @@ impl Worker {
                 metrics::counter!("braid_raft_snapshots_sent_total").increment(1);
             }
             sent.result = result;
-            // Removes the files. Nothing reads them any more.
-            drop(files);
+            drop(sent);
         };
-        self.core.transport.send_snapshot(frame, paths, Box::new(done));
+        self.core.transport.send_snapshot(frame, stream, Box::new(done));
     }
 }
 

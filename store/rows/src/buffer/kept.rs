@@ -1,6 +1,6 @@
 //! Rows of one column family that stay in memory after their spill, for gets of the present.
 //!
-//! Only a spill adds rows, and its own are found first until it has ended. Whatever changes the family in another way empties this. So a
+//! Only a spill adds rows, and its own are found first until it has ended. Whatever changes keys in another way removes them here. So a
 //! value that is found here is the one in the database.
 
 use std::collections::VecDeque;
@@ -66,6 +66,18 @@ impl Kept {
 
     fn table_bytes(&self) -> usize {
         (self.bytes_max / TABLES_MIN).min(TABLE_BYTES_MAX)
+    }
+
+    /// Removes the values in `[start, end)`. No rows may be added meanwhile.
+    pub fn forget(&self, start: &[u8], end: &[u8]) {
+        let within = |table: &Table| table.ids(0).filter(|id| (start..end).contains(&table.key(*id))).collect();
+        let found: Vec<Vec<_>> = self.tables.read().iter().map(within).collect();
+        for (table, ids) in found.iter().enumerate() {
+            for ids in ids.chunks(ROWS_AT_ONCE) {
+                let mut tables = self.tables.write();
+                ids.iter().for_each(|id| _ = tables[table].overwrite(*id, None));
+            }
+        }
     }
 
     pub fn clear(&self) {

@@ -192,3 +192,21 @@ fn a_discarded_range_goes_with_its_batch_and_causes_no_spill() {
     assert_eq!((stored(), disk.unsynced()), (b"c".to_vec(), 2));
     assert_eq!(["a", "b"].map(|key| db.get_cf(one, key).unwrap()), [None, None]);
 }
+
+#[test]
+fn a_range_that_leaves_or_arrives_keeps_other_rows_cached() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = buffered(in_memory(), 1_000, 100_000);
+    let (one, path, options) = (db.cf_handle("one").unwrap(), dir.path().join("0.sst"), Options::default());
+    ["a", "b", "c"].iter().for_each(|key| db.put_cf(one, key, "old").unwrap());
+    let mut batch = WriteBatch::new();
+    batch.delete_range_cf(one, "b", "c");
+    db.write(batch).unwrap();
+    let mut file = db.table_writer(&path, &options).unwrap();
+    file.put(b"b", b"new").unwrap();
+    file.finish().unwrap();
+    db.ingest_new_cf(one, vec![path]).unwrap();
+    let found = ["a", "b", "c"].map(|key| db.get_pinned_cf(one, key).unwrap().unwrap());
+    assert_eq!(found.each_ref().map(|value| value.is_from_buffer()), [true, false, true]);
+    assert_eq!(&*found[1], b"new");
+}

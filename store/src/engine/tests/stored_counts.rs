@@ -127,7 +127,7 @@ fn they_are_stale_after_changes_that_no_later_event_shows() {
     };
     let replaced = |data: &RegionData| {
         data.stop_upkeep();
-        forget_counts(&data.db, data.region()).expect("written");
+        adopt_counts(&data.db, &data.boundary, data.region(), None).expect("written");
         flip(data, 11, [0], false);
         pass(data);
     };
@@ -152,5 +152,17 @@ fn the_last_keys_are_found_through_them_at_any_revision() {
             RangeRequest { range_end: "any".into(), sort_order: 2, limit, max_mod_revision, ..Default::default() };
         let expected = braid_store_core::eval::read(&data, &last, &range, revision, None).expect("readable");
         assert_eq!(data.read_view(&|| true).range(&last, &range, revision, &[], ALL), Ok(expected));
+    }
+}
+
+#[test]
+fn the_receiver_of_a_raft_snapshot_uses_those_that_its_sender_trusts() {
+    for is_trusted in [true, false] {
+        let (disk, data) = stored();
+        let sender = data.boundary.series.get().map(|series| series ^ u64::from(!is_trusted));
+        let receiver = start(&disk, 9);
+        assert_ne!(receiver.boundary.series, data.boundary.series);
+        adopt_counts(&receiver.db, &receiver.boundary, receiver.region(), sender).expect("written");
+        assert_eq!(are_loaded(&receiver), is_trusted);
     }
 }

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use braid_host::config::{HostConfig, Timing};
-use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, TransportConfig};
+use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry};
 use braid_host::{DataRange, Entry, Host, Outcome, PeerHandle, RegionMachine, SplitSpec, StateMachine};
 use braid_proto::id::{ClusterId, RegionId, Term};
 use braid_proto::pb::{Domain, LeaseRow, Peer, RegionEntry, StoredLease};
@@ -53,7 +53,7 @@ impl StateMachine for Machine {
         forget(db, region).map_err(|damage| damage.0)
     }
 
-    fn on_snapshot(&self, db: &DB, region: &Region) -> Result<(), String> {
+    fn on_snapshot(&self, db: &DB, region: &Region, _: &braid_proto::pb::SnapshotManifest) -> Result<(), String> {
         self.taken.fetch_add(1, Ordering::AcqRel);
         collect(db, region).map_err(|damage| damage.0)
     }
@@ -122,7 +122,7 @@ impl Hosts {
         let machine = Arc::new(Machine::default());
         let runtime = self.runtime.handle().clone();
         let (book, local) = (AddressBook::default(), self.registry.clone());
-        let transport = GrpcTransport::new(runtime, CLUSTER, book, local, TransportConfig::default());
+        let transport = GrpcTransport::new(runtime, CLUSTER, book, local);
         let host = Host::open_with(config, timing, Arc::clone(&machine) as _, Arc::new(transport)).expect("a host");
         self.registry.register(Domain::Store, id, host.inbound());
         self.open.insert(id, (host, machine));

@@ -52,7 +52,9 @@ impl Book {
         })
         .await?;
         self.lead_placement(first).await?;
-        self.lead_region(KEY, second).await?;
+        if mishap != Mishap::SlowMove {
+            self.lead_region(KEY, second).await?;
+        }
         match mishap {
             Mishap::FailedNode => self.call_for(Blow::Vanish(second)).await,
             Mishap::SlowDns => self.call_for(Blow::SlowDns(second)).await,
@@ -71,6 +73,7 @@ impl Book {
                 return Ok(());
             }
             Mishap::Handover => return self.hand_over_placement(servers).await,
+            Mishap::SlowMove => return self.move_slowly(seed, servers).await,
         }
         for leader in servers {
             self.lead_placement(leader).await?;
@@ -123,7 +126,7 @@ impl Book {
         sleep(PAUSE).await;
     }
 
-    async fn put_at(&self, server: Address, value: &'static str) -> Step {
+    pub(super) async fn put_at(&self, server: Address, value: &'static str) -> Step {
         let send = async || KvClient::new(self.connect_at(server)).put(put(value)).await.map(drop);
         soon(&format!("a put at n{server}"), send).await
     }
@@ -171,12 +174,12 @@ fn put(value: &'static str) -> PutRequest {
 }
 
 /// The outcome of an order, from the text in its response.
-fn done(failed: String) -> Result<(), Status> {
+pub(super) fn done(failed: String) -> Result<(), Status> {
     if failed.is_empty() { Ok(()) } else { Err(Status::unavailable(failed)) }
 }
 
 /// Repeats `call` until it succeeds, for [`REACHED`] at most.
-async fn soon<T>(what: &str, call: impl AsyncFn() -> Result<T, Status>) -> Step<T> {
+pub(super) async fn soon<T>(what: &str, call: impl AsyncFn() -> Result<T, Status>) -> Step<T> {
     let until = Instant::now() + REACHED;
     loop {
         let why = match timeout(ANSWER_TIMEOUT, call()).await {

@@ -27,10 +27,12 @@ pub enum Mishap {
     FailingStore,
     /// Placement's leader is handed over again and again, while the stores report at different moments. Nothing fails.
     Handover,
+    /// A replica moves to a fourth server. Its copy and its install take minutes, and placement's leader changes during both.
+    SlowMove,
 }
 
 impl Mishap {
-    /// All of them.
+    /// Those that test a rule of the protocol.
     pub const ALL: [Self; 8] = [
         Self::FailedNode,
         Self::ReusedAddress,
@@ -41,10 +43,15 @@ impl Mishap {
         Self::FailingStore,
         Self::Handover,
     ];
-    /// The longest time that one lasts.
+    /// The longest time that one of these lasts.
     pub const LENGTH: Duration = Duration::from_secs(180);
     /// How long DNS is stale if an address is reused.
     pub const STALE: Duration = Duration::from_secs(10);
+
+    /// The longest time that it lasts.
+    pub fn length(self) -> Duration {
+        if self == Self::SlowMove { 3 * Self::LENGTH } else { Self::LENGTH }
+    }
 }
 
 /// A fault that a client calls for.

@@ -137,7 +137,7 @@ async fn a_host_that_cannot_be_dialled_is_missed_by_others_and_misses_them() {
     let (book_of_one, book_of_two) = (book(2, &nowhere), book(1, &one.address));
     let transport = |process: &Process, book: &AddressBook| {
         let (runtime, hosts) = (tokio::runtime::Handle::current(), process.hosts.clone());
-        GrpcTransport::new(runtime, CLUSTER, book.clone(), hosts, TransportConfig::default())
+        GrpcTransport::new(runtime, CLUSTER, book.clone(), hosts)
     };
     let (from_one, from_two) = (transport(&one, &book_of_one), transport(&two, &book_of_two));
     let second = Duration::from_secs(1);
@@ -162,6 +162,10 @@ struct Stalling {
 
 #[tonic::async_trait]
 impl Raft for Stalling {
+    async fn accepts_streamed_snapshots(&self, _: Request<RaftDone>) -> Result<Response<RaftDone>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn stream(&self, request: Request<Streaming<RaftFrame>>) -> Result<Response<RaftDone>, Status> {
         self.gate.clone().wait_for(|open| *open).await.map_err(|_| Status::aborted("the test has ended"))?;
         self.service.stream(request).await
@@ -213,8 +217,7 @@ async fn hosts_of_one_process_need_no_network() {
     let local = LocalRegistry::default();
     local.register(Domain::Store, 2, received.mirror.clone());
     let runtime = tokio::runtime::Handle::current();
-    let transport =
-        GrpcTransport::new(runtime, CLUSTER, AddressBook::default(), local.clone(), TransportConfig::default());
+    let transport = GrpcTransport::new(runtime, CLUSTER, AddressBook::default(), local.clone());
     assert!(transport.send(frame(2, 4)));
     let arrived = received.frames.try_recv().expect("it is there when send returns");
     assert_eq!(arrived, RaftFrame { cluster_id: CLUSTER.0, ..frame(2, 4) });

@@ -2,36 +2,49 @@
 
 use std::fs;
 
-use braid_proto::pb::{SnapshotChunk, SnapshotFile, SnapshotManifest};
+use braid_proto::pb::raft_server::{Raft, RaftServer};
+use braid_proto::pb::{RaftDone, SnapshotChunk, SnapshotFile, SnapshotManifest};
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::*;
 use crate::Allowance;
+use crate::stream::{CHUNK_BYTES, CancelGuard, Outflow, Permit, SnapshotStream, channel};
 
-/// Files of a snapshot on the sender's disk.
+/// Files of a snapshot.
 struct Files {
-    folder: tempfile::TempDir,
     contents: Vec<Vec<u8>>,
+    guards: parking_lot::Mutex<Vec<CancelGuard>>,
+    /// The sender's directory.
+    dir: tempfile::TempDir,
 }
 
 impl Files {
     /// One file for each size, each with different content.
     fn of(sizes: &[usize]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
         let content = |index: usize, size: usize| (0..size).map(|at| (at * 31 + index * 7 + at / 251) as u8).collect();
-        let contents: Vec<Vec<u8>> = sizes.iter().enumerate().map(|(index, &size)| content(index, size)).collect();
-        for (index, content) in contents.iter().enumerate() {
-            fs::write(folder.path().join(format!("{index}.sent")), content).unwrap();
-        }
-        Files { folder, contents }
+        let contents = sizes.iter().enumerate().map(|(index, &size)| content(index, size)).collect();
+        Files { contents, guards: Default::default(), dir: tempfile::tempdir().unwrap() }
     }
 
-    fn paths(&self) -> Vec<PathBuf> {
-        (0..self.contents.len()).map(|index| self.folder.path().join(format!("{index}.sent"))).collect()
+    fn stream(&self) -> SnapshotStream {
+        self.ending(Ok(self.manifest()))
+    }
+
+    fn ending(&self, end: Result<SnapshotManifest, String>) -> SnapshotStream {
+        let outflow = Arc::new(Outflow { dir: self.dir.path().to_owned(), ..Outflow::default() });
+        let (mut sink, stream, guard) = channel(Permit::take(&outflow, false).unwrap(), 1_000);
+        for (file, content) in (0..).zip(&self.contents) {
+            for data in content.chunks(CHUNK_BYTES) {
+                sink.send(Ok(SnapshotChunk { file, data: data.to_vec().into(), ..Default::default() })).unwrap();
+            }
+        }
+        sink.send(end.map(|manifest| SnapshotChunk { manifest: Some(manifest), ..Default::default() })).unwrap();
+        self.guards.lock().push(guard);
+        stream
     }
 
     fn manifest(&self) -> SnapshotManifest {
@@ -54,8 +67,16 @@ fn snapshot_frame(to: u64, manifest: &SnapshotManifest) -> RaftFrame {
     frame
 }
 
+/// The first frame of a snapshot whose estimated size is too low.
+fn estimate() -> RaftFrame {
+    snapshot_frame(
+        2,
+        &SnapshotManifest { files: vec![SnapshotFile { bytes: 1, ..Default::default() }], ..Default::default() },
+    )
+}
+
 /// Sends a snapshot and waits for the result.
-async fn send(transport: &GrpcTransport, frame: RaftFrame, files: Vec<PathBuf>) -> Result<(), String> {
+async fn send(transport: &GrpcTransport, frame: RaftFrame, files: SnapshotStream) -> Result<(), String> {
     let (done, ended) = oneshot::channel();
     transport.send_snapshot(frame, files, Box::new(move |result| done.send(result).unwrap()));
     tokio::time::timeout(WAIT_TIMEOUT, ended).await.expect("a verdict in time").expect("a verdict")
@@ -73,11 +94,11 @@ async fn files_arrive_intact_over_the_network() {
     let process = Process::start().await;
     let mut received = process.open(2);
     let transport = transport(&book(2, &process.address));
-    // Below, at and above the size of a chunk, and empty ones at the start, in the middle and at the end.
-    let files = Files::of(&[0, 1, 512 << 10, 0, 3_000_001, 17, 0]);
+    // Below, at and above the size of a chunk.
+    let files = Files::of(&[1, CHUNK_BYTES, 3_000_001, 17]);
     let frame = snapshot_frame(2, &files.manifest());
     let begun = tokio::time::Instant::now();
-    assert_eq!(send(&transport, frame.clone(), files.paths()).await, Ok(()));
+    assert_eq!(send(&transport, estimate(), files.stream()).await, Ok(()));
     let (arrived, folder) = received.snapshot().await;
     assert_eq!(arrived, frame);
     assert_eq!(folder.parent(), Some(received.mirror.folder.path()));
@@ -89,9 +110,8 @@ async fn files_arrive_intact_over_the_network() {
         seconds > 0.999 * bytes as f64 / SNAPSHOT_BYTES_PER_SECOND as f64,
         "the limit applied to every byte: {seconds} s"
     );
-    assert!(files.paths().iter().all(|path| path.exists()), "the sender keeps its files");
 
-    let other = send(&transport, frame, files.paths()).await;
+    let other = send(&transport, frame, files.stream()).await;
     assert_eq!(other, Ok(()));
     assert_ne!(received.snapshot().await.1, folder, "each snapshot has its own folder");
 }
@@ -102,14 +122,14 @@ async fn files_arrive_intact_inside_a_process() {
     let local = LocalRegistry::default();
     local.register(Domain::Store, 2, received.mirror.clone());
     let runtime = tokio::runtime::Handle::current();
-    let transport = GrpcTransport::new(runtime, CLUSTER, AddressBook::default(), local, TransportConfig::default());
+    let transport = GrpcTransport::new(runtime, CLUSTER, AddressBook::default(), local);
     let files = Files::of(&[700_000, 3]);
-    assert_eq!(send(&transport, snapshot_frame(2, &files.manifest()), files.paths()).await, Ok(()));
+    assert_eq!(send(&transport, snapshot_frame(2, &files.manifest()), files.stream()).await, Ok(()));
     assert_intact(&files, &received.snapshot().await.1);
 
     let mut manifest = files.manifest();
     manifest.files[0].crc32 ^= 1;
-    let why = send(&transport, snapshot_frame(2, &manifest), files.paths()).await.unwrap_err();
+    let why = send(&transport, estimate(), files.ending(Ok(manifest))).await.unwrap_err();
     assert!(why.starts_with("file 0 has sum"), "{why}");
     assert_eq!(received.folders(), 1);
 }
@@ -123,15 +143,15 @@ async fn what_does_not_match_the_manifest_is_refused_and_removed() {
     type Damage = fn(&mut SnapshotManifest);
     let cases: [(Damage, &str); 5] = [
         (|manifest| manifest.files[1].crc32 ^= 1, "file 1 has sum"),
-        (|manifest| manifest.files[0].bytes = 999, "file 0 is longer than its 999 bytes"),
+        (|manifest| manifest.files[0].bytes = 999, "file 0 has 1000 of 999 bytes"),
         (|manifest| manifest.files[0].bytes = 1001, "file 0 has 1000 of 1001 bytes"),
         (|manifest| manifest.files.truncate(1), "the manifest has 1 files"),
-        (|manifest| manifest.files.push(SnapshotFile { bytes: 5, ..Default::default() }), "file 2 has 0 of 5 bytes"),
+        (|manifest| manifest.files.push(SnapshotFile { bytes: 5, ..Default::default() }), "the manifest has 3 files"),
     ];
     for (damage, expect) in cases {
         let mut manifest = files.manifest();
         damage(&mut manifest);
-        let why = send(&transport, snapshot_frame(2, &manifest), files.paths()).await.unwrap_err();
+        let why = send(&transport, estimate(), files.ending(Ok(manifest))).await.unwrap_err();
         assert!(why.contains(expect), "{why}");
         until("the folder is removed", || received.folders() == 0).await;
     }
@@ -147,16 +167,18 @@ async fn a_snapshot_that_does_not_fit_is_refused_before_its_first_byte() {
     let local = LocalRegistry::default();
     local.register(Domain::Store, 2, received.mirror.clone());
     let runtime = tokio::runtime::Handle::current();
-    let beside = GrpcTransport::new(runtime, CLUSTER, AddressBook::default(), local, TransportConfig::default());
+    let beside = GrpcTransport::new(runtime, CLUSTER, AddressBook::default(), local);
     // The second file alone would fit.
     let files = Files::of(&[2 << 20, (1 << 20) + 1]);
     for transport in [&transport, &beside] {
-        let why = send(transport, snapshot_frame(2, &files.manifest()), files.paths()).await.unwrap_err();
+        let why = send(transport, snapshot_frame(2, &files.manifest()), files.stream()).await.unwrap_err();
         assert_eq!(why, "store s2 refuses the raft snapshot: the disk has room for 3 MiB more, not for 4 MiB");
         assert_eq!(received.folders(), 0);
     }
+    let why = send(&transport, estimate(), files.stream()).await.unwrap_err();
+    assert!(why.contains("the disk has room for 0 MiB more"), "beyond its estimate: {why}");
     received.mirror.room.set(Allowance { snapshot_bytes: 4 << 20, ..Allowance::default() });
-    assert_eq!(send(&transport, snapshot_frame(2, &files.manifest()), files.paths()).await, Ok(()));
+    assert_eq!(send(&transport, snapshot_frame(2, &files.manifest()), files.stream()).await, Ok(()));
     assert_intact(&files, &received.snapshot().await.1);
 }
 
@@ -200,7 +222,7 @@ async fn a_sender_that_goes_away_leaves_nothing_behind() {
     let (chunks, body) = mpsc::channel(4);
     let call = tokio::spawn(async move { client.snapshot(ReceiverStream::new(body)).await });
     chunks.send(SnapshotChunk { head: Some(head), ..Default::default() }).await.unwrap();
-    chunks.send(SnapshotChunk { head: None, file: 0, data: vec![1; 500].into() }).await.unwrap();
+    chunks.send(SnapshotChunk { head: None, manifest: None, file: 0, data: vec![1; 500].into() }).await.unwrap();
     until("it has begun", || received.folders() == 1).await;
     call.abort();
     until("the folder is removed", || received.folders() == 0).await;
@@ -213,16 +235,15 @@ async fn failures_of_the_sender_are_told() {
     let transport = transport(&book(2, &process.address));
     let files = Files::of(&[10, 10]);
     let frame = snapshot_frame(2, &files.manifest());
-    fs::remove_file(&files.paths()[1]).unwrap();
-    let why = send(&transport, frame.clone(), files.paths()).await.unwrap_err();
-    assert!(why.contains("1.sent: No such file"), "{why}");
+    let why = send(&transport, frame.clone(), files.ending(Err("unreadable".into()))).await.unwrap_err();
+    assert_eq!(why, "unreadable");
     until("the folder is removed", || received.folders() == 0).await;
 
-    let why = send(&transport, RaftFrame { to_host: 8, ..frame.clone() }, files.paths()).await.unwrap_err();
+    let why = send(&transport, RaftFrame { to_host: 8, ..frame.clone() }, files.stream()).await.unwrap_err();
     assert_eq!(why, "the address of store s8 is unknown");
 
     process.stop().await;
-    let why = send(&transport, frame, files.paths()).await.unwrap_err();
+    let why = send(&transport, frame, files.stream()).await.unwrap_err();
     assert!(why.contains("onnection refused"), "{why}");
 }
 
@@ -244,12 +265,15 @@ async fn a_fifth_snapshot_waits_for_a_place() {
     }
     let (done, mut ended) = oneshot::channel();
     let frame = snapshot_frame(2, &files.manifest());
-    transport.send_snapshot(frame, files.paths(), Box::new(move |result| done.send(result).unwrap()));
+    transport.send_snapshot(frame, files.stream(), Box::new(move |result| done.send(result).unwrap()));
     assert!(tokio::time::timeout(Duration::from_millis(200), &mut ended).await.is_err(), "it waits");
     assert_eq!(received.folders(), SNAPSHOTS_AT_ONCE);
 
     let (chunks, call) = held.pop().unwrap();
-    chunks.send(SnapshotChunk { head: None, file: 0, data: files.contents[0].clone().into() }).await.unwrap();
+    chunks
+        .send(SnapshotChunk { head: None, manifest: None, file: 0, data: files.contents[0].clone().into() })
+        .await
+        .unwrap();
     drop(chunks);
     call.await.unwrap().unwrap();
     assert_intact(&files, &received.snapshot().await.1);
@@ -261,11 +285,50 @@ async fn a_fifth_snapshot_waits_for_a_place() {
 fn a_verdict_comes_even_if_the_runtime_goes_first() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let handle = runtime.handle().clone();
-    let config = TransportConfig::default();
-    let transport = GrpcTransport::new(handle, CLUSTER, AddressBook::default(), LocalRegistry::default(), config);
+    let transport = GrpcTransport::new(handle, CLUSTER, AddressBook::default(), LocalRegistry::default());
     drop(runtime);
     let (done, ended) = std::sync::mpsc::channel();
     let frame = snapshot_frame(2, &SnapshotManifest::default());
-    transport.send_snapshot(frame, Vec::new(), Box::new(move |result| done.send(result).unwrap()));
+    transport.send_snapshot(frame, Files::of(&[]).stream(), Box::new(move |result| done.send(result).unwrap()));
     assert_eq!(ended.recv_timeout(WAIT_TIMEOUT).unwrap(), Err("the process is stopping".into()));
+}
+
+/// A receiver of 0.3.0. It passes on the chunks that it gets.
+struct Older(mpsc::UnboundedSender<SnapshotChunk>);
+
+#[tonic::async_trait]
+impl Raft for Older {
+    async fn stream(&self, _: Request<Streaming<RaftFrame>>) -> Result<Response<RaftDone>, Status> {
+        unreachable!("no frames are sent")
+    }
+
+    async fn accepts_streamed_snapshots(&self, _: Request<RaftDone>) -> Result<Response<RaftDone>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn snapshot(&self, mut call: Request<Streaming<SnapshotChunk>>) -> Result<Response<RaftDone>, Status> {
+        while let Some(chunk) = call.get_mut().message().await? {
+            self.0.send(chunk).unwrap();
+        }
+        Ok(Response::new(RaftDone {}))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_receiver_gets_the_final_manifest_first() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let transport = transport(&book(2, &listener.local_addr().unwrap().to_string()));
+    let (sender, mut chunks) = mpsc::unbounded_channel();
+    let server = tonic::transport::Server::builder().add_service(RaftServer::new(Older(sender)));
+    tokio::spawn(server.serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener)));
+    let files = Files::of(&[700_000, 3]);
+    assert_eq!(send(&transport, estimate(), files.stream()).await, Ok(()));
+    assert_eq!(chunks.try_recv().unwrap().head, Some(snapshot_frame(2, &files.manifest())));
+    let mut contents = vec![Vec::new(); 2];
+    while let Ok(chunk) = chunks.try_recv() {
+        assert_eq!(chunk.manifest, None);
+        contents[chunk.file as usize].extend_from_slice(&chunk.data);
+    }
+    assert!(contents == files.contents);
+    assert_eq!(fs::read_dir(files.dir.path()).unwrap().count(), 0);
 }

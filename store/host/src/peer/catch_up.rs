@@ -1,0 +1,64 @@
+//! The one meaning of "caught up": a peer has said that it has installed its raft snapshot and applied nearly all of the log. Reports,
+//! promotions and leader transfers all use it.
+
+use raft::ProgressState;
+use raft::eraftpb::Message;
+
+use super::Peer;
+use crate::meta::INITIAL_INDEX;
+
+/// Entries that a peer may be behind.
+pub(super) const LAG_MAX: u64 = 256;
+/// Unacknowledged appends to one follower.
+pub(super) const INFLIGHT_MAX: usize = 256;
+/// The same while it is behind, and each append is full. Both raft workers handle all of them in one pass, while other regions wait.
+const INFLIGHT_BEHIND_MAX: usize = 4;
+/// The applied index of a peer without usable data. 0 stands for version 0.2.0, which reports none.
+const NOTHING_APPLIED: u64 = 1;
+
+const _: () = assert!(NOTHING_APPLIED < INITIAL_INDEX);
+
+/// How far a peer has applied the log, according to its last heartbeat response.
+#[derive(Clone, Copy)]
+pub(super) struct ApplyProgress {
+    pub index: u64,
+    /// Committed entries after `index` when the response arrived.
+    lag: u64,
+}
+
+impl ApplyProgress {
+    pub fn of(response: &Message, committed: u64) -> Self {
+        let index = if response.index == 0 { response.commit } else { response.index };
+        Self { index, lag: committed.saturating_sub(index) }
+    }
+}
+
+impl Peer {
+    /// The applied index for this peer's heartbeat responses.
+    pub(super) fn reported_applied(&self) -> u64 {
+        self.handle.applied_index().max(NOTHING_APPLIED)
+    }
+
+    /// Whether this peer leads, and knows that peer `id` has caught up.
+    pub(super) fn is_caught_up(&self, id: u64) -> bool {
+        let (Some(reign), Some(progress)) = (self.reign(), self.raw.raft.prs().get(id)) else { return false };
+        let has_applied = |applied: ApplyProgress| {
+            applied.lag <= LAG_MAX && applied.index >= reign.attempts.last_index(id).max(INITIAL_INDEX)
+        };
+        // Probing does not count against it: after a snapshot that included the last entry, raft probes until there is another one.
+        let has_log = progress.matched > 0 && progress.state != ProgressState::Snapshot && !self.lacks_log(id);
+        id == self.peer_id() || has_log && reign.heard(id).applied.is_some_and(has_applied)
+    }
+
+    pub(super) fn lacks_log(&self, id: u64) -> bool {
+        self.matched(id).unwrap_or(0) + LAG_MAX < self.raw.raft.raft_log.last_index()
+    }
+
+    /// Sends a backlog in small portions.
+    pub(super) fn limit_inflight(&mut self) {
+        for peer in &self.members.peers {
+            let most = if self.lacks_log(peer.id) { INFLIGHT_BEHIND_MAX } else { INFLIGHT_MAX };
+            self.raw.raft.adjust_max_inflight_msgs(peer.id, most);
+        }
+    }
+}
