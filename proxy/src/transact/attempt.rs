@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::budget::{self, Budget, Tab};
+use braid_placement_client::ClientError;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::etcdserverpb::{
     Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Change, Share, region_request, region_response};
+use braid_proto::pb::{Change, RouteRequest, Share, region_request, region_response};
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{GrantedLock, Locks, NotDecided};
@@ -49,7 +50,7 @@ const UNLOCKED_KEYS_MAX: usize = 1_000;
 const UNLOCKED_READS_MAX: usize = 512;
 /// Ends an evaluation that would outlast its request. Only overlapping deletes get there, because each visits the segments of the others.
 const RECORDS_READ_MAX: usize = 1 << 27;
-/// Maximum number of keys that a Txn may change if one of its regions has a leader before version 0.4.0. Such a leader copies the puts
+/// Maximum number of keys that a Txn may change while the cluster has a store before version 0.4.0. As a leader, it copies the puts
 /// with each chunk of a wipe, and blocks reads until the last one.
 const OLD_LEADER_KEYS_MAX: i64 = 65_536;
 /// The same in bytes. Its raft entries are smaller.
@@ -99,13 +100,13 @@ pub async fn run(
     let known = attach_leases(shared, request, &mut parts, timeouts).await?;
     let Locked { locks, taken, bound, outcome } =
         Box::pin(with_locks(shared, request, plan, &parts, &known, taken_before, timeouts)).await?;
-    if !surely_writes(request) {
+    if matches!(request, Request::Txn(_)) && !surely_writes(request) {
         shared.write_streak.note(matches!(outcome, Ok(Evaluation::Write(..))));
     }
     match outcome {
         Ok(Evaluation::Write(changes, segments, mut answer)) => {
             let prepared = async {
-                check_versions(request, &taken, &changes, &segments)?;
+                check_versions(shared, request, &taken, &changes, &segments, timeouts).await?;
                 let writes = segments.expand(changes, &mut answer)?;
                 apart::past(shared, request, &mut answer, bound, timeouts.under_locks()).await?;
                 segments.read_previous(shared, &mut answer, timeouts.under_locks()).await.map_err(failed)?;
@@ -146,22 +147,35 @@ pub async fn run(
     }
 }
 
-/// Refuses a Txn that changes more than the leaders of its regions support.
-fn check_versions(
+/// Refuses a Txn that changes more than the oldest store supports. Any store may become a leader before the wipes end.
+async fn check_versions(
+    shared: &Shared,
     request: &Request,
     taken: &[GrantedLock],
     changes: &[Change],
     segments: &Segments,
+    timeouts: Timeouts,
 ) -> Result<(), Status> {
-    let (Request::Txn(_), Some(old)) = (request, taken.iter().find(|lock| !lock.changes_first)) else { return Ok(()) };
     let bytes: usize = changes.iter().map(Change::encoded_len).sum();
-    if segments.keys(changes) <= OLD_LEADER_KEYS_MAX && bytes <= OLD_LEADER_BYTES_MAX {
+    let is_small = segments.keys(changes) <= OLD_LEADER_KEYS_MAX && bytes <= OLD_LEADER_BYTES_MAX;
+    if is_small || !matches!(request, Request::Txn(_)) {
         return Ok(());
     }
+    let old = if let Some(lock) = taken.iter().find(|lock| !lock.changes_first) {
+        format!("the leader of region {}", lock.token.region_id)
+    } else {
+        let routes = shared.placement.get_routes(RouteRequest::default(), timeouts.deadline).await;
+        let routes = routes.map_err(|error| match error {
+            ClientError::Refused(status) => status,
+            ClientError::Unreachable { .. } => error::TIMEOUT.into(),
+        })?;
+        let is_old = |version: &str| matches!(version.get(..4), Some("0.1." | "0.2." | "0.3."));
+        let Some(store) = routes.stores.iter().find(|store| is_old(&store.version)) else { return Ok(()) };
+        format!("store {}", store.id)
+    };
     Err(Status::resource_exhausted(format!(
-        "braid: the transaction changes more than {OLD_LEADER_KEYS_MAX} keys or {OLD_LEADER_BYTES_MAX} bytes, and the leader of \
-         region {} is older than version 0.4.0; finish the upgrade, or use a separate DeleteRange, which has no such limit",
-        old.token.region_id
+        "braid: the transaction changes more than {OLD_LEADER_KEYS_MAX} keys or {OLD_LEADER_BYTES_MAX} bytes, and {old} is \
+         older than version 0.4.0; finish the upgrade, or use a separate DeleteRange, which has no such limit"
     )))
 }
 
@@ -175,7 +189,8 @@ async fn without_locks(
     timeouts: Timeouts,
 ) -> Result<ControlFlow<region_response::Result, Option<Bound>>, Failed> {
     let writes = match surely_writes(request) {
-        _ if !plan.writes() => false,
+        // Replicas still have the keys that are being wiped, so a repeated DeleteRange would guess wrong and wait for the lock.
+        _ if !plan.writes() || matches!(request, Request::DeleteRange(_)) => false,
         sure if sure || again => sure,
         _ => shared.write_streak.holds() || is_judged_in_turn(shared, parts) || guess(shared, request, plan).await,
     };
@@ -187,7 +202,7 @@ async fn without_locks(
     if let Evaluation::Read(answer) =
         evaluate_all(shared.budget(), request, plan, state, bound, &KnownLeases::default()).await?
     {
-        if plan.writes() {
+        if matches!(request, Request::Txn(_)) && plan.writes() {
             shared.write_streak.note(false);
         }
         return unchanged(shared, request, answer, bound, timeouts).await.map(ControlFlow::Break);

@@ -215,7 +215,9 @@ impl Placement for FakePlacement {
         let routes = routes.map(|(region, leader)| Route { region: Some(region), leader_store: leader.0 }).collect();
         let store =
             |(id, peer_addr): (&u64, &String)| Store { id: *id, peer_addr: peer_addr.clone(), ..Default::default() };
-        let stores = self.remote.iter().map(store).collect();
+        let old =
+            self.world.has_old_store().then(|| Store { id: 9, version: "0.3.0".to_owned(), ..Default::default() });
+        let stores = self.remote.iter().map(store).chain(old).collect();
         Ok(Response::new(RouteResponse { header: self.header(), routes, stores, not_ready, stores_version: 0 }))
     }
 

@@ -246,34 +246,21 @@ async fn only_a_range_may_be_read_for_longer_than_the_proxys_timeout() {
 }
 
 #[tokio::test]
-async fn a_page_that_is_read_for_long_is_read_again_after_a_split() {
+async fn a_range_that_is_read_for_long_is_read_again_after_a_split() {
     let cluster = Cluster::impatient(Duration::from_secs(1)).await;
     let (world, mut client) = (&cluster.world, cluster.client().await);
     client.put("k", "0").await.expect("served");
     let (finish, finished) = tokio::sync::oneshot::channel();
     world.script(1, Script::Hold(finished));
     let (before, mut reader) = (world.reached_so_far(), client.clone());
-    let slow = tokio::spawn(async move { reader.range(RangeRequest { limit: 10, ..range("a", "z") }).await });
+    let slow = tokio::spawn(async move { reader.range(range("a", "z")).await });
     world.reached(before, 1).await;
     // When this has timed out, so has a request that began before it.
     world.script(1, Script::Hang);
-    fails_as(client.range(range("a", "z")).await, error::TIMEOUT);
+    fails_as(client.range(range("k", "")).await, error::TIMEOUT);
     world.split("g");
     finish.send(()).expect("the page is still being read");
     assert_eq!(slow.await.expect("no panic").expect("served").count, 1);
-}
-
-#[tokio::test]
-async fn a_huge_range_gets_no_more_time_because_its_regions_are_small() {
-    let cluster = Cluster::impatient(Duration::from_secs(1)).await;
-    let (world, mut client) = (&cluster.world, cluster.client().await);
-    world.split("g");
-    client.put("k", "0").await.expect("served");
-    // One region is asked for its keys and the other for its count, which looks like a page.
-    world.script_after(1, 1, Script::Hang);
-    let begin = Instant::now();
-    client.range(RangeRequest { limit: 1 << 40, ..range("a", "z") }).await.expect_err("a region hangs");
-    assert!(begin.elapsed() < client.timeout / 2, "the client's own timeout has ended it");
 }
 
 #[tokio::test]

@@ -375,6 +375,11 @@ async fn a_transaction_deletes_a_large_range_without_listing_it_unless_a_leader_
     client.put("k00008", "free").await.expect("nothing is locked");
 
     cluster.world.set_old_leaders(false);
+    cluster.world.set_old_store(true);
+    let refused = client.txn(delete_if(0, put_op("a", "2"))).await.expect_err("it may become a leader");
+    assert!(refused.message().contains("store 9 is older"), "{refused}");
+
+    cluster.world.set_old_store(false);
     cluster.world.take_sent();
     assert!(client.txn(delete_if(0, put_op("a", "2"))).await.expect("served").succeeded);
     assert_eq!((cluster.world.take_sent(), client.range(range("k", "l")).await.expect("served").count), (0, 0));
@@ -422,4 +427,18 @@ async fn nothing_is_read_beforehand_while_compares_keep_holding() {
     }
     assert!(!create(0).await.0);
     assert_eq!(create(10).await, (true, true));
+}
+
+#[tokio::test]
+async fn a_repeated_delete_takes_no_locks_even_after_a_streak_of_writes() {
+    let cluster = Cluster::local(&["m"]).await;
+    let mut client = cluster.client().await;
+    for _ in 0..32 {
+        let success = vec![put_op("a", "1"), put_op("x", "1")];
+        client.txn(TxnRequest { compare: vec![mod_is("b", 0)], success, failure: Vec::new() }).await.expect("served");
+    }
+    assert_eq!(client.delete("a", "z").await.expect("served").deleted, 2);
+    cluster.world.take_calls();
+    assert_eq!(client.delete("a", "z").await.expect("served").deleted, 0);
+    assert!(cluster.world.take_calls().iter().all(|call| !call.ends_with("lock")));
 }

@@ -83,6 +83,8 @@ struct State {
     fleeting: usize,
     /// Whether locks are granted as by version 0.3.0.
     has_old_leaders: bool,
+    /// Whether placement lists a store of version 0.3.0 that leads nothing.
+    has_old_store: bool,
     /// By id.
     leases: BTreeMap<i64, leases::Held>,
     kept_alone: HashSet<i64>,
@@ -143,6 +145,14 @@ impl World {
 
     pub fn kill(&self, store: u64) {
         self.state.lock().dead.push(StoreId(store));
+    }
+
+    pub fn set_old_store(&self, old: bool) {
+        self.state.lock().has_old_store = old;
+    }
+
+    pub fn has_old_store(&self) -> bool {
+        self.state.lock().has_old_store
     }
 
     pub fn set_old_leaders(&self, old: bool) {

@@ -299,6 +299,10 @@ impl<R, W> Reign<R, W> {
         for token in self.locks.applied(seq) {
             if let Some(lock) = self.locks.get(token) {
                 deliver(lock, effects);
+                if lock.is_held() {
+                    // Only its wipes are left. Requests that wait for its puts or their leases can pass.
+                    self.queue.unpark();
+                }
             }
         }
         self.schedule_steps();

@@ -11,6 +11,7 @@
 use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
+use braid_proto::key_set::KeySet;
 use braid_proto::pb::{AttachedKeysResponse, Change, DetachLeaseResponse, ListedKeys, region_response};
 use bytes::Bytes;
 
@@ -109,6 +110,12 @@ impl<R, W> Evaluator<'_, R, W> {
             self.park(head, Vec::new());
             return Ok(());
         }
+        // A keep-alive must not wait for a wipe. A revocation does, so that no stored key outlives its lease.
+        if !close {
+            let deleted = self.reign.locks.iter().flat_map(Lock::deleted_ranges);
+            let skipped: KeySet = deleted.chain(std::mem::take(&mut listing.skipped)).collect();
+            listing.skipped = skipped.into_iter().collect();
+        }
         // A client gets the keys of one moment, unless there are very many.
         let is_shared = listing.found.is_page && (close || listing.found.count > 0);
         let most = if is_shared { self.reign.turns.share() } else { records_at_once() };
@@ -140,7 +147,7 @@ impl<R, W> Evaluator<'_, R, W> {
             return None;
         }
         let accesses: Vec<_> = keys.iter().map(|key| (KeyRange::single(key.clone()), false)).collect();
-        (!locks.all_conflicting(&accesses, |lock| !counts(lock))).then_some(accesses)
+        (!locks.all_conflicting(&accesses, |lock| !counts(lock) || lock.has_wiped(&accesses))).then_some(accesses)
     }
 
     /// What a revocation would lock to delete the `found` keys, if an overdue lock is in the way there.

@@ -33,7 +33,7 @@ impl<R, W> Evaluator<'_, R, W> {
     /// Decides a transaction whose primary belongs to this region.
     pub fn decide(&mut self, to: Option<R>, request: DecideRequest) {
         let mut shares = request.shares.into_iter();
-        let own = shares.next().unwrap_or_default();
+        let own = self.expand_small_wipes(shares.next().unwrap_or_default());
         let found = own.token.and_then(|token| self.reign.locks.get_mut(token));
         let lock = match found.filter(|lock| lock.row.txn == request.txn) {
             Some(lock) if lock.is_undecided() => lock,
@@ -51,7 +51,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let seq = self.lasting.next_seq();
         let Share { changes, subs, wipes, token, .. } = own;
         let (at_once, freed, urgency) = (wipes.is_empty(), lock.keys(), lock.urgency);
-        let mut row = StoredLock { shares: shares.collect(), wipes, ..lock.row.clone() };
+        let mut row = StoredLock { shares: shares.collect(), wipes, attaches: Vec::new(), ..lock.row.clone() };
         if at_once {
             row.ranges.clear();
             lock.ended = Some(seq);
@@ -71,7 +71,7 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// Does this region's share of a transaction that has happened.
     pub fn commit(&mut self, to: Option<R>, request: CommitRequest) {
-        let share = request.share.unwrap_or_default();
+        let share = self.expand_small_wipes(request.share.unwrap_or_default());
         let done = region_response::Result::Commit(CommitResponse {});
         let Some(lock) = share.token.and_then(|token| self.reign.locks.get_mut(token)) else {
             // The share is done and applied. But a leader that was deposed does not know about later locks, so the lease is checked.
@@ -96,7 +96,7 @@ impl<R, W> Evaluator<'_, R, W> {
             self.reign.push(Item { numbering, urgency, changes, subs, locks, ..Item::new(to, done, seq) });
             return self.reign.queue.unpark_at(freed);
         }
-        let row = StoredLock { revision, wipes, ..lock.row.clone() };
+        let row = StoredLock { revision, wipes, attaches: Vec::new(), ..lock.row.clone() };
         lock.next = Some((seq, row.clone()));
         let locks = vec![LockRow { key, token, lock: Some(row) }];
         self.refuse(to, busy("the share is being done"));

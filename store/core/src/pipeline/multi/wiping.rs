@@ -7,7 +7,7 @@
 use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Change, CommitResponse, LockRow, LockToken, Wipe, region_response};
+use braid_proto::pb::{Change, CommitResponse, LockRow, LockToken, Share, Wipe, region_response};
 use braid_world::world;
 use bytes::Bytes;
 use prost::Message as _;
@@ -53,10 +53,34 @@ pub fn is_wipe_full(keys: usize, bytes: usize) -> bool {
 }
 
 impl<R, W> Evaluator<'_, R, W> {
+    /// Converts the wipes of `share` to changes if they fit into one chunk, so that one entry applies it and unlocks.
+    pub(super) fn expand_small_wipes(&self, share: Share) -> Share {
+        let is_new = |token| self.reign.locks.get(token).is_some_and(Lock::is_undecided);
+        // The deletes must not contain placeholders.
+        let is_in_flight = |wipe: &Wipe| self.reign.overlay.touches(&range_of(wipe)).is_some();
+        if share.wipes.is_empty()
+            || self.lasting.lacks_space
+            || !share.token.is_some_and(is_new)
+            || share.wipes.iter().any(is_in_flight)
+        {
+            return share;
+        }
+        let mut wipes = share.wipes.clone();
+        // The first step reports data that cannot be read.
+        let Ok((mut changes, mut subs)) = wipe(&mut wipes, 0, 1, &self.view()) else { return share };
+        if !wipes.is_empty() || changes.iter().map(|change| change.key.len()).sum::<usize>() > WIPE_BYTES {
+            return share;
+        }
+        add_in_order(&mut changes, &mut subs, share.changes, share.subs);
+        Share { key: share.key, token: share.token, changes, subs, wipes }
+    }
+
     /// Does the next step of a transaction that wipes ranges here.
     pub fn step(&mut self, token: LockToken) -> Result<(), Damaged> {
         let Some(lock) = self.reign.locks.get(token).filter(|lock| lock.has_next_step()) else { return Ok(()) };
         let mut row = lock.row.clone();
+        // A delivered share is applied in its region, so no later leader needs it.
+        row.shares.retain(|share| lock.undelivered.contains(&share.token.unwrap_or_default()));
         let (key, revision, freed) = (lock.row_key(), row.revision, lock.keys());
         let (awaited, passing) = waiters(lock, self.reign.queue.parked());
         if !passing.is_empty() {
@@ -121,6 +145,11 @@ impl Lock {
             spans.iter().any(|(span, _)| left.overlaps(span))
         };
         self.plain_wipes().is_some_and(|wipes| !wipes.iter().any(is_left))
+    }
+
+    /// The ranges whose keys are all deleted, but not wiped yet.
+    pub fn deleted_ranges(&self) -> impl Iterator<Item = KeyRange> + '_ {
+        self.plain_wipes().unwrap_or_default().iter().map(range_of)
     }
 
     /// What is left to wipe, if its transaction has happened and has only whole ranges left to delete.

@@ -1,8 +1,8 @@
 //! Leases with more keys than are listed or deleted at once.
 
-use braid_proto::pb::{ListedKeys, Share, Wipe};
+use braid_proto::pb::{Change, ListedKeys, Share, Wipe};
 
-use super::super::locking::{M, commit, share};
+use super::super::locking::{M, change, commit, share};
 use super::*;
 
 fn first_page(close: bool) -> Work {
@@ -101,4 +101,26 @@ fn skipped_ranges_are_not_listed() {
     script.work(2, LeaseWork::Keys { id: 7, close: false, after }.into());
     let (page, _) = script.page(2);
     assert_eq!((page.keys, page.more), ([0, 9, last].map(|at| keys[at].clone()).to_vec(), false));
+}
+
+#[test]
+fn a_list_waits_for_the_puts_of_a_transaction_but_not_for_its_wipe() {
+    let (mut script, _) = with_many_keys();
+    let KeyRange { start, end } = user_range("0", "1");
+    let ranges = vec![LockRange { start: start.clone(), end: user_key(b"z"), exclusive: true }];
+    let request =
+        LockRequest { txn: Some(M), primary: user_key(b"!"), ranges, attaches: vec![7], ..Default::default() };
+    script.work(2, Work::Lock(request));
+    script.go_on(10);
+    let region_response::Result::Lock(lock) = script.answer(2) else { panic!("not locked") };
+    script.work(3, first_page(false));
+    // Pauses the wipe.
+    script.pipeline.set_lacks_space(true);
+    let (token, wipes) = (lock.token.expect("granted"), vec![Wipe { start, end, first_sub: 1, lease: 0 }]);
+    let put = Change { lease: 7, create_revision: 11, ..change("note", "v", 0) };
+    script.work(4, commit(11, Share { wipes, ..share(token, "0", vec![put], vec![0]) }));
+    script.go_on(11);
+    let region_response::Result::AttachedKeys(page) = script.answer(3) else { panic!("not listed") };
+    assert_eq!(page.keys, [user_key(b"note")]);
+    assert!(script.pipeline.has_locks());
 }

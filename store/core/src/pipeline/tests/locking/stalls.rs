@@ -10,7 +10,8 @@ fn a_wipe_that_cannot_read_is_tried_again_after_growing_pauses() {
     let KeyRange { start, end } = single("k");
     let wipe = Wipe { start, end, first_sub: 0, lease: 0 };
     let part = Share { key: key("k"), token: Some(token), wipes: vec![wipe], ..Share::default() };
-    script.work(2, commit(30, part));
+    script.pipeline.submit(2, commit(30, part), EPOCH, true, &mut script.effects);
+    assert!(!script.misses(&single("k")), "the error is left to the first step");
     let (entry, data) = script.proposed();
     script.applied.apply(&data);
     script.pipeline.entry_ended(entry, EntryEnd::Applied, &mut script.effects);

@@ -110,3 +110,46 @@ fn a_large_row_is_rewritten_less_often() {
     step(&mut script);
     assert_eq!(script.applied.0.len(), KEYS + 1 - 4 * WIPE_KEYS);
 }
+
+/// Locks `keys` keys and "note". The share puts that, and then wipes them.
+fn locked_for_wipe(keys: usize, primary: &str) -> (Script, Share) {
+    let mut script = (0..keys).fold(Script::leading(10), |script, n| script.with_key(&name(n), "old", 5));
+    let ranges = [vec![LockRange { start: key("k"), end: key("l"), exclusive: true }], exclusive(&["note"])].concat();
+    let request = LockRequest { txn: Some(M), primary: key(primary), ranges, wait: true, ..Default::default() };
+    let (token, _) = script.locked(1, Work::Lock(request));
+    let wipes = vec![Wipe { start: key("k"), end: key("l"), first_sub: 1, lease: 0 }];
+    (script, Share { wipes, ..share(token, "k", vec![change("note", "new", 0)], vec![0]) })
+}
+
+#[test]
+fn a_small_wipe_is_applied_and_unlocked_in_one_entry() {
+    for primary in ["k", "a"] {
+        let (mut script, own) = locked_for_wipe(2, primary);
+        if primary == "k" {
+            script.work(2, decide(vec![own]));
+            let (batch, _) = script.asked();
+            script.numbered(batch, 29);
+        } else {
+            script.work(2, commit(30, own));
+        }
+        let entry = script.proposed();
+        assert_eq!(RegionEntry::decode(entry.1.clone()).expect("an entry").txns[0].subs, [0, 1, 2]);
+        script.apply(entry);
+        assert_eq!((script.applied.0.len(), script.rows().len()), (1, 0));
+    }
+}
+
+#[test]
+fn steps_rewrite_only_undelivered_shares() {
+    let (mut script, own) = locked_for_wipe(KEYS, "k");
+    let (token, slow) = (own.token.expect("a token"), LockToken { region_id: 10, ..ELSEWHERE });
+    let other = |token, k, sub| share(token, k, vec![change(k, "new", 5)], vec![KEYS as u32 + sub]);
+    script.work(2, decide(vec![own, other(ELSEWHERE, "y", 1), other(slow, "z", 2)]));
+    let (batch, _) = script.asked();
+    script.numbered(batch, 29);
+    let decision = script.proposed();
+    script.apply(decision);
+    script.pipeline.delivered(token, ELSEWHERE);
+    script.settle();
+    assert_eq!(script.rows()[0].shares, [other(slow, "z", 2)]);
+}
