@@ -175,7 +175,6 @@ impl Drop for Compaction {
 
 impl Inner {
     fn run(&self, mut work: Work) {
-        braid_host::lower_priority();
         let (mut notifications, mut resume) = (0, None);
         while self.wait(&mut notifications, resume) {
             // Also during a rest or after a failure, because that may be what frees space.

@@ -276,9 +276,9 @@ fn a_row_that_the_leader_read_goes_along_and_counts_as_what_is_superseded() {
     apply(put(2, 0, &Bytes::new())).expect("applied");
     let find = || data.find(&key).expect("readable").expect("live");
     assert_eq!(find().row, "", "it is in memory");
-    let mut emptying = WriteBatch::new();
-    emptying.delete_range_cf(data.db.cf_handle(LATEST).expect("a family"), "x", "y");
-    data.db.write(emptying).expect("written");
+    // An ingestion empties the record cache.
+    let file = data.db.file_of(&file_options(LATEST), |file| file.put(b"x", b"")).expect("written");
+    data.db.take_in(data.db.cf_handle(LATEST).expect("a family"), &file).expect("ingested");
     let row = find().row;
     assert!(!row.is_empty());
     let contradiction = apply(put(9, 8, &row)).expect_err("the row is of another revision");

@@ -19,7 +19,7 @@ const NOTHING_APPLIED: u64 = 1;
 const _: () = assert!(NOTHING_APPLIED < INITIAL_INDEX);
 
 /// How far a peer has applied the log, according to its last heartbeat response.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct ApplyProgress {
     pub index: u64,
     /// Committed entries after `index` when the response arrived.

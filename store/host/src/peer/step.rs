@@ -56,7 +56,7 @@ impl Peer {
             // answer, because messages do not seem to reach the peer.
             self.greet();
         } else {
-            self.hear((from.id, conf_ver), &message, incarnation, now);
+            self.hear((from, conf_ver), &message, incarnation, now, env);
         }
         self.must_have_acknowledged(&message, env);
         let (term, leading) = (message.term, from_leader(&message));
@@ -95,11 +95,17 @@ impl Peer {
     }
 
     /// If this peer leads, records senders, and answers to its heartbeats, on which its lease relies.
-    fn hear(&mut self, (from, conf_ver): (u64, u64), message: &Message, incarnation: u64, now: Now) {
+    fn hear(&mut self, (sender, conf_ver): (PeerMeta, u64), message: &Message, incarnation: u64, now: Now, env: &Env) {
+        let from = sender.id;
         let (term, committed) = (self.raw.raft.term, self.raw.raft.raft_log.committed);
         let Some(reign) = self.reign_mut() else { return };
         let answers = message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.term == term;
-        reign.hear(from, Heard { at: now, conf_ver, applied: answers.then(|| ApplyProgress::of(message, committed)) });
+        let applied = answers.then(|| match env.support.hears_another(sender.store_id, incarnation) {
+            // Its store has just restarted. Until voters accept the new incarnation, a transfer would leave the region without a leader.
+            true => ApplyProgress::default(),
+            false => ApplyProgress::of(message, committed),
+        });
+        reign.hear(from, Heard { at: now, conf_ver, applied });
         let Some(sent) = message.context.first_chunk::<8>().filter(|_| answers) else { return };
         let seen = Seen { sent: Now(u64::from_be_bytes(*sent)), incarnation };
         if seen.sent <= now && reign.lease.saw(from, seen) {

@@ -265,6 +265,15 @@ fn an_heir_is_ready_when_it_applies_in_a_short_time_what_is_committed() {
 }
 
 #[test]
+fn a_restarted_target_is_told_to_take_over_only_when_it_can_get_votes() {
+    let (mut leader, asks) = (Leader::new(), braid_proto::pb::Support { request_seq: 1, ..Default::default() });
+    leader.env.support.on_frame(LEADER.store_id, 7, &asks, Now(1));
+    let ended = leader.transfer(Some(LeaderCause::Ordered));
+    assert!(!leader.hear(MessageType::MsgHeartbeatResponse, 2, Leader::COMMITTED), "it is another incarnation");
+    assert!(ended.try_recv().is_err());
+}
+
+#[test]
 fn an_heir_that_never_says_what_it_has_applied_only_has_to_answer() {
     let mut leader = Leader::new();
     let ended = leader.transfer(None);

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use super::lane::{Key, Lane};
 use super::send::{ReportOnce, SendSnapshot};
 use super::{AddressBook, LocalRegistry};
+use crate::low_priority::in_background;
 use crate::meters::SendMeters;
 use crate::{SnapshotStream, Transport};
 
@@ -83,6 +84,9 @@ impl Transport for GrpcTransport {
         frame.cluster_id = self.cluster.0;
         let outcome = ReportOnce::new(done);
         let task = SendSnapshot { frame, data, book: self.book.clone(), local: self.local.clone() };
-        self.runtime.spawn(async move { outcome.is(task.run().await) });
+        self.runtime.spawn(async move {
+            let ended = in_background(task.run()).await;
+            outcome.is(ended.unwrap_or_else(|error| Err(format!("the snapshot's task has failed: {error}"))));
+        });
     }
 }
