@@ -42,10 +42,6 @@ use window::WindowLength;
 pub use window::{SKIPPED, WINDOW_MAX, WINDOW_MIN, WindowRecord};
 
 #[cfg(test)]
-mod chaos;
-#[cfg(test)]
-mod copies;
-#[cfg(test)]
 mod tests;
 
 /// The largest number of revisions in one request. A store sends at most a few thousand transactions at once; a client that asks for far

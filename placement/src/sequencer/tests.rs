@@ -5,6 +5,9 @@
 use super::*;
 use braid_proto::id::Incarnation;
 
+mod chaos;
+mod copies;
+
 const CLUSTER: ClusterId = ClusterId(7);
 const MS: Duration = Duration::from_millis(1);
 

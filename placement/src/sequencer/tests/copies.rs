@@ -3,7 +3,7 @@
 
 use braid_scripts::dice::Dice;
 
-use super::*;
+use crate::sequencer::*;
 
 const CLUSTER: ClusterId = ClusterId(7);
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use braid_scripts::dice::Dice;
 
-use super::*;
+use crate::sequencer::*;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const MEMBERS: usize = 3;
