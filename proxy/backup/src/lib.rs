@@ -12,10 +12,10 @@ pub mod args;
 mod backup;
 mod behind;
 mod calls;
-#[cfg(test)]
-mod local;
 mod migrate;
 mod restore;
+#[cfg(test)]
+mod tests;
 
 /// Boxed, because a future is compiled in the crate that polls it.
 pub type Task<'a> = LocalBoxFuture<'a, Result<()>>;

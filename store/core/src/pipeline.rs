@@ -62,8 +62,6 @@ mod numbering;
 mod numbers;
 mod pump;
 mod queue;
-#[cfg(test)]
-mod random;
 mod reign;
 mod restoring;
 mod terms;

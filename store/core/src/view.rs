@@ -12,9 +12,7 @@ use crate::overlay::Overlay;
 use crate::record::Record;
 
 #[cfg(test)]
-pub(crate) mod model;
-#[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 /// Stored data cannot be read: an I/O error, a wrong checksum, or bytes that make no sense. The text says which.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

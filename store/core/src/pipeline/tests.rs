@@ -23,6 +23,7 @@ mod locking;
 mod merging;
 mod panics;
 mod peers;
+mod random;
 mod restoring;
 mod scripts;
 
@@ -152,7 +153,7 @@ impl BaseView for Partial<'_> {
     }
 }
 
-pub(super) const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
+const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
 
 /// A pipeline and its environment. Requests and readers are identified by numbers.
 struct Script {

@@ -5,9 +5,12 @@ use std::ops::ControlFlow;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::Change;
 
-use super::model::Model;
 use super::*;
 use crate::placeholder::{OWN, pending};
+
+pub(crate) mod model;
+
+use model::Model;
 
 fn put(key: &str, supersedes: i64, value: &str) -> Change {
     let value = Bytes::copy_from_slice(value.as_bytes());

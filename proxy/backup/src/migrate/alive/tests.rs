@@ -12,7 +12,6 @@ use tonic::service::Routes;
 use tonic::{Request, Streaming};
 
 use super::*;
-use crate::local;
 
 /// Time that each renewal takes.
 const SLOW: Duration = Duration::from_secs(1);
@@ -67,7 +66,7 @@ impl Lease for Etcd {
 
 impl Etcd {
     fn serve(self) -> Client {
-        local::serve(Routes::new(LeaseServer::new(self)))
+        crate::tests::serve(Routes::new(LeaseServer::new(self)))
     }
 }
 

@@ -15,7 +15,6 @@ use tonic::service::Routes;
 use tonic::{Request as Asked, Response, Status};
 
 use super::*;
-use crate::local;
 
 /// An etcd that only takes puts of [`VOID`].
 #[derive(Clone)]
@@ -79,7 +78,7 @@ impl Kv for Etcd {
 #[tokio::test]
 async fn revisions_are_used_up_exactly_and_a_foreign_write_is_noticed() {
     let etcd = Etcd(Arc::new(Mutex::new(Contents { newest: 10, voids: Vec::new() })));
-    let old = local::serve(Routes::new(KvServer::new(etcd.clone())));
+    let old = crate::tests::serve(Routes::new(KvServer::new(etcd.clone())));
     void(&old, 10, 1_000).await.expect("nobody else writes");
     assert_eq!(etcd.0.lock().newest, 1_000);
     // From an attempt that was given up.
@@ -129,7 +128,7 @@ fn shown(ops: &[Request]) -> Vec<String> {
 
 #[tokio::test]
 async fn keys_that_were_changed_twice_are_changed_again_as_etcd_accepts_it() {
-    let old = local::serve(Routes::default());
+    let old = crate::tests::serve(Routes::default());
     let change = |(key, deleted): (&'static str, bool)| {
         let kv = Some(KeyValue { key: key.into(), version: 1, ..KeyValue::default() });
         RestoredChange { kv, deleted, ..RestoredChange::default() }
@@ -150,7 +149,7 @@ async fn keys_that_were_changed_twice_are_changed_again_as_etcd_accepts_it() {
 #[tokio::test]
 async fn keys_that_were_changed_twice_are_not_changed_again_after_a_lost_response() {
     let etcd = Etcd(Arc::new(Mutex::new(Contents { newest: 10, voids: Vec::new() })));
-    let old = local::serve(Routes::new(KvServer::new(etcd.clone())));
+    let old = crate::tests::serve(Routes::new(KvServer::new(etcd.clone())));
     let change = |deleted| RestoredChange {
         kv: Some(KeyValue { key: "a".into(), version: 1, ..KeyValue::default() }),
         deleted,

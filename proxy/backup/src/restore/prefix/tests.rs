@@ -13,7 +13,6 @@ use tonic::service::Routes;
 use tonic::{Request as Asked, Response, Status};
 
 use super::*;
-use crate::local;
 
 /// A cluster with a single key.
 #[derive(Clone, Default)]
@@ -75,7 +74,7 @@ impl Kv for Cluster {
 #[tokio::test(start_paused = true)]
 async fn a_change_whose_answer_is_lost_does_not_count_as_somebody_elses() {
     let cluster = Cluster::default();
-    let client = local::serve(Routes::new(KvServer::new(cluster.clone())));
+    let client = crate::tests::serve(Routes::new(KvServer::new(cluster.clone())));
     let key = Bytes::from_static(b"k");
     let put = PutRequest { key: key.clone(), value: Bytes::from_static(b"old"), ..PutRequest::default() };
     let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };

@@ -12,7 +12,7 @@ use super::script::request;
 use crate::eval::{Context, Evaluated, ReadBudget, Request, deciding, evaluate};
 use crate::overlay::Overlay;
 use crate::record::Record;
-use crate::view::model::Model;
+use crate::view::tests::model::Model;
 use crate::view::{BaseView, Damaged, Found, View, Visit};
 
 /// Counts the records that are read.

@@ -18,7 +18,7 @@ use super::etcd::{self, Expected};
 use crate::eval::{Context, Evaluated, Leases, Request, WaitFor, evaluate, fill, fill_changes};
 use crate::overlay::Overlay;
 use crate::view::View;
-use crate::view::model::Model;
+use crate::view::tests::model::Model;
 
 /// An evaluated request that waits for its number or bound.
 struct Waiting {

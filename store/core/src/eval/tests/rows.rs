@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::script::{State, request};
 use crate::eval::{Context, Evaluated, evaluate};
 use crate::record::Record;
-use crate::view::model::Model;
+use crate::view::tests::model::Model;
 use crate::view::{BaseView, Damaged, Found, View};
 
 /// Applied data, none of which is in memory. Each row has this many bytes.

@@ -28,7 +28,7 @@ use crate::eval::{Context, Evaluated, Leases, Request, WaitFor, evaluate, fill_c
 use crate::overlay::Overlay;
 use crate::placeholder::{BEFORE, OWN, PENDING};
 use crate::view::View;
-use crate::view::model::Model;
+use crate::view::tests::model::Model;
 
 /// A state: applied data, and writes in flight on top.
 pub struct State {

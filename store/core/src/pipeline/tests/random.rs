@@ -13,11 +13,11 @@ use braid_scripts::dice::Dice;
 use bytes::Bytes;
 use prost::Message;
 
-use super::tests::EPOCH;
-use super::*;
+use super::EPOCH;
 use crate::eval::Request;
 use crate::eval::tests::etcd;
-use crate::view::model::Model;
+use crate::pipeline::*;
+use crate::view::tests::model::Model;
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 

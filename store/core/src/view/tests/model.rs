@@ -7,8 +7,8 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::Change;
 use bytes::Bytes;
 
-use super::{BaseView, Damaged, Visit};
 use crate::record::Record;
+use crate::view::{BaseView, Damaged, Found, Visit};
 
 /// The versions of each key, each with the revision that created it, oldest first. `None`: deleted.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +56,7 @@ impl BaseView for Model {
     }
 
     /// Leaves out the last key, so that evaluations find keys in both ways.
-    fn find_many(&self, keys: &[Bytes]) -> Result<Vec<Option<super::Found>>, Damaged> {
+    fn find_many(&self, keys: &[Bytes]) -> Result<Vec<Option<Found>>, Damaged> {
         keys[..keys.len() - 1].iter().map(|key| self.find(key)).collect()
     }
 
