@@ -73,7 +73,7 @@ mod tests {
 
     use super::*;
     use crate::engine::{CountsPart, EVENTS, StoredKey};
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn passes_go_on_until_an_idle_replica_keeps_no_changes() {

@@ -164,7 +164,7 @@ mod tests {
 
     use super::*;
     use crate::engine::{LEVEL0_FULL, LEVEL0_SLOW};
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     const LIMIT: Duration = Duration::from_secs(60);
 

@@ -461,7 +461,7 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     const WANTED: i64 = 1_000;
 

@@ -64,7 +64,7 @@ mod space;
 mod store;
 mod sync;
 #[cfg(test)]
-mod test_store;
+mod tests;
 mod vitals;
 mod wait;
 mod watch;

@@ -124,7 +124,7 @@ mod tests {
 
     use super::*;
     use crate::frontier::{self, Near};
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     const LIMIT: Duration = Duration::from_secs(60);
 

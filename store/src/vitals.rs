@@ -25,7 +25,7 @@ pub fn take(store_id: StoreId, host: &Host, meter: &mut Meter) -> StoreVitals {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_running_store_has_figures() {

@@ -36,7 +36,7 @@ pub async fn run(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receiver
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     #[tokio::test]
     async fn a_runtime_that_is_kept_busy_shows_for_as_long_as_there_are_requests() {

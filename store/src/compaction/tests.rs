@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::engine::{Ahead, EVENTS, EngineOptions, HISTORY, Page, RegionData, Unread, column_families};
-use crate::test_store::TestStore;
+use crate::tests::TestStore;
 
 const LIMIT: Duration = Duration::from_secs(20);
 const MB: u64 = 1 << 20;

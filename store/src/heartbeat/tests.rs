@@ -14,7 +14,7 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 use super::*;
-use crate::test_store::TestStore;
+use crate::tests::TestStore;
 
 /// Wants a full heartbeat in answer to the first one only.
 #[derive(Default)]

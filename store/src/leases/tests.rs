@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::*;
 use crate::engine::LEASES;
-use crate::test_store::TestStore;
+use crate::tests::TestStore;
 
 const LEASE: i64 = 7;
 

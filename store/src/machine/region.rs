@@ -226,7 +226,7 @@ mod tests {
 
     use super::*;
     use crate::engine::{EVENTS, StoredKey};
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     /// Otherwise it would go on without the keys and leases of the region that it has absorbed.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::service::LocalRegions;
-use crate::test_store::TestStore;
+use crate::tests::TestStore;
 
 fn region(id: u64, start: &'static str, end: &'static str, (conf_ver, version): (u64, u64)) -> Region {
     Region {

@@ -127,7 +127,7 @@ mod tests {
 
     use super::*;
     use crate::service::LocalRegions;
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     #[tokio::test]
     async fn a_replica_finds_its_leader_without_placement() {

@@ -118,7 +118,7 @@ mod tests {
 
     use super::*;
     use crate::engine::LATEST;
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     /// Too large for the record cache, and for sharing a block.
     const VALUE_BYTES: usize = 70_000;

@@ -12,7 +12,7 @@ use rocksdb::perf;
 use super::*;
 use crate::engine::{EngineOptions, Memtables, StoredKey, column_families};
 use crate::space::{Space, SpaceLimits};
-use crate::test_store::TestStore;
+use crate::tests::TestStore;
 
 const LIMIT: Duration = Duration::from_secs(60);
 

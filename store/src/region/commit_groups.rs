@@ -155,7 +155,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     #[tokio::test]
     async fn puts_in_fifty_regions_share_their_requests_to_the_sequencer() {

@@ -183,7 +183,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     #[test]
     fn a_peer_that_cannot_read_its_data_stops_leading_if_another_one_can() {

@@ -6,7 +6,7 @@ use braid_proto::pb::region_response;
 use tokio::time::Instant;
 
 use super::*;
-use crate::test_store::TestStore;
+use crate::tests::TestStore;
 
 const REGIONS: u64 = 600;
 const LIMIT: Duration = Duration::from_secs(60);

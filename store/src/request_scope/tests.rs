@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::engine::Effort;
 use crate::read::at_length;
-use crate::test_store::TestStore;
+use crate::tests::TestStore;
 
 const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
 

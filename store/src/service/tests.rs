@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::space::DataSize;
-use crate::test_store::TestStore;
+use crate::tests::TestStore;
 
 const LIMIT: Duration = Duration::from_secs(60);
 

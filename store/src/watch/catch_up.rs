@@ -227,7 +227,7 @@ mod tests {
 
     use super::super::feed::Feed;
     use super::*;
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn nothing_is_promised_about_keys_that_have_left_the_region() {

@@ -313,7 +313,7 @@ mod tests {
 
     use super::super::feed::Follow;
     use super::*;
-    use crate::test_store::TestStore;
+    use crate::tests::TestStore;
 
     const LIMIT: Duration = Duration::from_secs(60);
 
