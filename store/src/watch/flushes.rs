@@ -34,7 +34,7 @@ use crate::earlier_writes::wait_for_earlier_writes;
 use crate::region::RegionPeer;
 
 /// Time between two frontiers if nothing else causes one.
-const TICK: Duration = Duration::from_millis(100);
+pub(super) const TICK: Duration = Duration::from_millis(100);
 /// After a flush that is too heavy to be made promptly, pause for this many times as long as it took.
 const REST: u32 = 8;
 /// The longest pause. If a store owes a proxy an answer and sends nothing for most of a second, the proxy considers it silent.

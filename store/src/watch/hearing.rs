@@ -3,17 +3,22 @@
 //! A nudge usually brings the news with it. Otherwise the store has to ask, and it asks again for as long as something above the
 //! newest revision that it has heard is due: a question can be lost on the way, or because the sequencer has died.
 
-/// The most ticks between two questions.
-const PAUSE_MAX: u32 = 8;
+use std::time::Duration;
+
+use braid_world::backoff::Backoff;
+
+use super::flushes::TICK;
+
+const BACKOFF: Backoff = Backoff::new(TICK, TICK.saturating_mul(8));
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct Hearing {
     /// The newest due revision that was asked for; 0 if everything that was due has been heard since.
     asked: i64,
-    /// Ticks between the last question and the next.
-    pause: u32,
-    left: u32,
+    retries: u32,
+    /// Time since the last request, counted in whole ticks.
+    waited: Duration,
 }
 
 impl Hearing {
@@ -27,15 +32,14 @@ impl Hearing {
             return false;
         }
         if due > self.asked {
-            *self = Self { asked: due, pause: 1, left: 1 };
+            *self = Self { asked: due, ..Self::default() };
             return true;
         }
-        self.left -= u32::from(ticked).min(self.left);
-        if !ticked || self.left > 0 {
+        self.waited += TICK * u32::from(ticked);
+        if self.waited < BACKOFF.after(self.retries) {
             return false;
         }
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
-        self.left = self.pause;
+        (self.retries, self.waited) = (self.retries + 1, Duration::ZERO);
         true
     }
 }
