@@ -226,11 +226,6 @@ impl Presence {
         self.stores.get(&store).is_some_and(|heard| heard.start.incarnation != 0)
     }
 
-    /// Whether the process of a store runs version 0.1.0 (508803b), which does not report replicas without a leader.
-    pub fn is_older(&self, store: StoreId) -> bool {
-        self.has_beaten(store) && self.stores.get(&store).is_some_and(|heard| heard.start.life == 0)
-    }
-
     /// Whether a store is sending heartbeats.
     pub fn speaks(&self, store: StoreId, now: Instant) -> bool {
         self.has_beaten(store) && self.is_up(store, now)
