@@ -67,6 +67,10 @@ impl Panel {
             let number = names.iter().position(|known| *known == name).unwrap_or(names.len());
             let colour = COLOURS[number % COLOURS.len()];
             let pen = format!(r#"fill="none" stroke="{colour}" stroke-width="1.5" stroke-linejoin="round""#);
+            if let [only] = points[..] {
+                let (cx, cy) = (x(only.0), y(only.1));
+                push(out, format_args!(r#"<circle fill="{colour}" cx="{cx:.1}" cy="{cy:.1}" r="3.5"/>"#));
+            }
             let points: Vec<_> = points.iter().map(|point| format!("{:.1},{:.1}", x(point.0), y(point.1))).collect();
             push(out, format_args!(r#"<polyline {pen} points="{}"/>"#, points.join(" ")));
             if number == names.len() {
