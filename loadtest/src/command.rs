@@ -27,18 +27,18 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Measure one workload on a running cluster, or one case on a cluster that is started for it
+    /// Measure a workload on a running cluster, or a scenario on a temporary cluster
     Run(Box<run::Run>),
     /// Measure three braid servers side by side with three etcd members
     Compare(compare::Compare),
-    /// Break a cluster in many ways while clients record what they see, and print the verdict
+    /// Inject faults into a cluster and check the histories that clients record
     Faults(faults::Faults),
     /// Grow, repair and shrink a cluster of a given size under load, and measure each phase
     Lifecycle(lifecycle::Lifecycle),
     /// Fill a cluster with objects shaped like a Kubernetes registry
     #[command(alias = "k8s-load")]
     Load(load::Load),
-    /// Check a running cluster: its semantics, its consistency, its data
+    /// Check the semantics, consistency or data of a running cluster
     Check(check::Check),
     #[command(flatten)]
     Former(former::Former),
@@ -63,7 +63,7 @@ impl Cli {
 /// Where the servers are.
 #[derive(Debug, Clone, Args)]
 struct Endpoints {
-    /// Endpoints, separated by commas; they are used in turn
+    /// Comma-separated endpoints, used round-robin
     #[arg(long, value_name = "URL,..", value_delimiter = ',', default_value = "http://127.0.0.1:2379")]
     endpoints: Vec<Address>,
 }
@@ -80,7 +80,7 @@ struct WatchShape {
     /// Writers, each with one put in flight [default: 64]
     #[arg(long, value_name = "N")]
     writers: Option<usize>,
-    /// Closed loop: puts that the slowest watch may be behind [default: 256]
+    /// Closed loop: maximum lag of the slowest watch, in puts [default: 256]
     #[arg(long, value_name = "N")]
     ahead: Option<usize>,
 }

@@ -232,7 +232,7 @@ impl Auth {
             return Err(error::NO_PASSWORD_USER.into());
         }
         self.passwords().check(name, password, &hash).await.inspect_err(|why| {
-            tracing::info!(target: LOG_TARGET, user = name, why = why.message(), "a login was refused");
+            tracing::info!(target: LOG_TARGET, user = name, why = why.message(), "authentication failed");
         })?;
         Ok(revision)
     }

@@ -82,7 +82,7 @@ pub fn serve(shared: Arc<Shared>) -> Answers {
             made = make(&shared, answers.clone()) => made,
         };
         if let Err(why) = made {
-            tracing::warn!(why = why.message(), "a backup failed");
+            tracing::warn!(why = why.message(), "backup failed");
             _ = answers.send(Err(why)).await;
         }
     });
@@ -95,7 +95,7 @@ async fn must_be_whole(shared: &Shared) -> Result<(), Status> {
     let status = shared.presence.news().await;
     if status.alarms.contains(&UNFINISHED_MOVE) {
         return Err(Status::unavailable(
-            "braid: this cluster is being filled by braid migrate, and was not opened yet",
+            "braid: this cluster is being filled by braid migrate, and the cut-over has not happened yet",
         ));
     }
     if status.restoring { Err(alarms::RESTORING.into()) } else { Ok(()) }
@@ -282,8 +282,8 @@ pub(crate) async fn users(shared: &Shared) -> Result<Book, Status> {
 
 fn overtaken(revision: i64, compacted: i64) -> Status {
     Status::out_of_range(format!(
-        "braid: the backup at revision {revision} was overtaken by a compaction at {compacted} that did not wait for \
-         it; try again, and meanwhile do not compact with --physical, or on a full disk"
+        "braid: the backup at revision {revision} was overtaken by a compaction at {compacted}; try again, and do not \
+         compact with --physical or on a full disk while it runs"
     ))
 }
 

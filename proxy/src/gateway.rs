@@ -118,7 +118,7 @@ fn whole(route: &'static Route, answer: Option<Result<Bytes, Status>>, budget: B
     let message = match answer {
         Some(Ok(message)) => message,
         Some(Err(status)) => return failed(&status),
-        None => return failed(&Status::internal("braid: a call ended without an answer")),
+        None => return failed(&Status::internal("braid: the call ended without a response")),
     };
     let mut text = Text::new(route, Ok(message), budget);
     let first = text.next().unwrap_or_default();

@@ -126,9 +126,7 @@ impl Client {
             self.score().note_refused(Instant::now());
         }
         let has = match bound {
-            ClientBound::RestingOfOne => {
-                "watches, keep-alives and waits for locks: end those that are no longer needed"
-            }
+            ClientBound::RestingOfOne => "watches, keep-alives and lock waits: cancel those that are no longer needed",
             _ => "requests in progress: wait for responses before sending more",
         };
         let why = format!("braid: this connection has reached its limit of {max} {has}");

@@ -196,7 +196,7 @@ pub(crate) async fn ask(
     let ask = Ask { anchor: &anchor, within: |_: &KeyRange| true, op };
     shared.regions.ask(ask, timeouts).await.map_err(|failed| match failed {
         NoAnswer::Failed(status) => status,
-        NoAnswer::Spread | NoAnswer::TooLarge => Status::internal("braid: one lease cannot lie in two regions"),
+        NoAnswer::Spread | NoAnswer::TooLarge => Status::internal("braid: a lease cannot belong to two regions"),
     })
 }
 

@@ -96,7 +96,7 @@ pub enum NotDone {
 
 impl NotDone {
     fn too_old() -> Self {
-        Self::Refused(Status::unavailable("braid: placement's leader runs an older version: upgrade it first"))
+        Self::Refused(Status::unavailable("braid: the placement leader runs an older version: upgrade it first"))
     }
 }
 
@@ -232,7 +232,7 @@ impl Presence {
             Ok(_asking) => self.send(deadline).await,
             Err(_) => Err(ClientError::Unreachable {
                 endpoints: self.placement.endpoints().join(", "),
-                last: "an earlier request still waits for an answer".to_owned(),
+                last: "an earlier request is still pending".to_owned(),
             }),
         }
     }

@@ -211,8 +211,9 @@ impl<'s> Restoring<'s> {
         let is_compacted = bound.compacted > Revision::INITIAL.0;
         if keys > 0 || leases > 0 || users > 0 || is_compacted {
             return Err(Status::failed_precondition(format!(
-                "braid: this cluster is in use: it has {keys} keys, {leases} leases and {users} users at revision {}{}. \
-                 A backup can only be restored into a new cluster, whose servers start with empty folders",
+                "braid: this cluster is in use: it has {keys} keys, {leases} leases and {users} users at revision \
+                 {}{}. A backup can only be restored into a new cluster, whose servers start with empty data \
+                 directories",
                 bound.revision,
                 if is_compacted { ", and earlier history was compacted" } else { "" }
             )));
@@ -349,8 +350,8 @@ impl<'s> Restoring<'s> {
         let (epoch, revision) = self.begun;
         if self.shared.numbers.heard().0 == epoch && bound.revision != revision {
             return Err(Status::aborted(
-                "braid: there were writes to the cluster during the restore; start again with empty folders, and let \
-                 clients in only once the backup is restored",
+                "braid: there were writes to the cluster during the restore; start again with empty data directories, \
+                 and keep clients disconnected until the restore completes",
             ));
         }
         let revision = self.show(RestoreEnd { revision: end.revision.max(bound.revision + 1), ..end }).await?;
@@ -423,10 +424,7 @@ impl<'s> Restoring<'s> {
 
     async fn change_users(&self, change: &UserChange) -> Result<(), Status> {
         if let Some(grant) = grants_nothing(change) {
-            tracing::warn!(
-                role = grant.name,
-                "left out a permission for an empty range of keys, which permits nothing"
-            );
+            tracing::warn!(role = grant.name, "skipped a permission for an empty key range, which grants nothing");
             return Ok(());
         }
         until_known(self.again, |again| self.change_users_once(change.clone(), again)).await
@@ -490,7 +488,7 @@ async fn put_in(regions: Arc<RegionClient>, lane: Bytes, request: RestoreRequest
                 return Ok(SentPart { lane, left: Some(left) });
             }
             Err(NoAnswer::Failed(status)) if is_unknown(&status) && attempt < ATTEMPTS => {
-                tracing::info!(why = explain(&status), attempt, "sending a part of a backup again");
+                tracing::info!(why = explain(&status), attempt, "resending part of a backup");
                 (request.again, request.once_more) = (true, true);
                 attempt += 1;
             }
@@ -509,7 +507,7 @@ where
     loop {
         match change(again).await {
             Err(status) if is_unknown(&status) && attempt < ATTEMPTS => {
-                tracing::info!(why = explain(&status), attempt, "repeating a change whose outcome is unknown");
+                tracing::info!(why = explain(&status), attempt, "retrying a change whose outcome is unknown");
                 sleep(PAUSE * attempt).await;
                 (again, attempt) = (true, attempt + 1);
             }
@@ -533,7 +531,7 @@ where
     loop {
         match change().await {
             Err(status) if range::is(&status, error::TIMEOUT) && attempt < ATTEMPTS => {
-                tracing::info!(attempt, "repeating a change that placement has not confirmed");
+                tracing::info!(attempt, "retrying a change that placement has not confirmed");
                 sleep(PAUSE * attempt).await;
                 attempt += 1;
             }
@@ -553,7 +551,7 @@ where
             Err(ClientError::Refused(status))
                 if status.code() == Code::FailedPrecondition && begun.elapsed() < SILENT =>
             {
-                tracing::info!(why = explain(&status), "placement does not accept a change of users yet");
+                tracing::info!(why = explain(&status), "placement does not accept user changes yet");
                 sleep(backoff.advance()).await;
             }
             ended => return ended,

@@ -191,7 +191,7 @@ async fn alone_or_locked(
 /// does not help, a smaller request does.
 fn too_large() -> Status {
     Status::resource_exhausted(format!(
-        "braid: the keys and values that the transaction names exceed the {EFFECT_BYTES_MAX} bytes of a raft entry, or \
+        "braid: the keys and values in the transaction exceed the {EFFECT_BYTES_MAX} bytes of a raft entry, or \
          thousands of its deletes overlap; split it into smaller transactions"
     ))
 }

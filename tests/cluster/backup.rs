@@ -280,11 +280,11 @@ fn a_restarted_cluster_whose_restore_was_interrupted_is_not_used() {
     assert_eq!(status.message(), "braid: the backup is incomplete");
     crash(&mut cluster);
     wait_for("reads to be served", || Etcdctl::of(&cluster).output(&["get", "b"], b"").status.success().then_some(()));
-    assert!(Etcdctl::of(&cluster).error(&["put", "b", "1"], b"").contains("that was not completed"));
+    assert!(Etcdctl::of(&cluster).error(&["put", "b", "1"], b"").contains("a restore was not completed"));
     let (status, body) = http_get(&endpoint, "/health").expect("it answers");
     assert!(status == 503 && body.contains("RESTORING A BACKUP"), "{status} {body}");
     let snapshot = ["snapshot", "save", &cluster.path("snapshot")];
-    assert!(Etcdctl::of(&cluster).error(&snapshot, b"").contains("that was not completed"));
+    assert!(Etcdctl::of(&cluster).error(&snapshot, b"").contains("a restore was not completed"));
     let refused = run(&["backup", "create", &cluster.path("backups"), "--endpoints", &endpoint]);
     let why = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && why.contains("a backup is being restored"), "{why}");

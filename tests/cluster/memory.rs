@@ -127,7 +127,7 @@ async fn a_request_that_collects_too_much_is_refused_and_changes_nothing() {
     assert_eq!(metric(url, REFUSED), Some(8.0), "none was repeated");
     let done = kv.txn(txn([Op::RequestPut(put("other".to_owned(), 1)), Op::RequestRange(first(KEYS))])).await;
     let done = done.map(drop).expect_err("its range is too large");
-    assert!(done.code() == Code::Unknown && done.message().contains("has happened at revision"), "{done}");
+    assert!(done.code() == Code::Unknown && done.message().contains("committed at revision"), "{done}");
 
     assert_eq!(kv.range(by_value(3)).await.expect("it holds twice its limit").into_inner().kvs.len(), 3);
     assert_eq!(kv.range(first(52)).await.expect("13 MiB fit").into_inner().kvs.len(), 52);

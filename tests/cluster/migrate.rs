@@ -313,7 +313,7 @@ async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
     assert_eq!(leases(&old), leases(&new));
     old.put("after", "1");
     assert!(new.error(&["put", "after", "1"], b"").contains("corrupt cluster"));
-    assert!(this.run(&["follow"]).1.contains("this move was undone"));
+    assert!(this.run(&["follow"]).1.contains("this migration was undone"));
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn what_cannot_move_says_why_and_changes_nothing() {
     assert!(refused(&free_url(), &endpoint).contains("the old side (--from)"));
     assert!(refused(&etcd.url, &free_url()).contains("the new side (--to)"));
     assert!(refused(&endpoint, &endpoint).contains("is a braid"));
-    assert!(refused(&etcd.url, &etcd.url).contains("is not a client address of a braid"));
+    assert!(refused(&etcd.url, &etcd.url).contains("is not the client URL of a braid"));
     new.put("somebody", "1");
     assert!(refused(&etcd.url, &endpoint).contains("this cluster is in use"));
     new.put("still", "open");
@@ -351,7 +351,7 @@ fn what_cannot_move_says_why_and_changes_nothing() {
     // Killed where both sides are closed, or nearly: it is called again.
     let running = Running::start(&mut this.command(&["cut-over", "--user", "root:secret"]));
     let before: String =
-        (0..).map(|_| running.line()).take_while(|line| !line.contains("refuses writes from now on")).collect();
+        (0..).map(|_| running.line()).take_while(|line| !line.contains("rejects writes from now on")).collect();
     assert!(before.contains("has users, so it cannot be kept in sync"), "{before}");
     running.kill();
     assert!(this.run(&["follow", "--user", "root:secret"]).1.contains("a cut-over was interrupted"));
@@ -380,7 +380,7 @@ fn what_cannot_move_says_why_and_changes_nothing() {
     old.put("a", "goes on");
     this.does(&["undo"]);
     let said = refused(&etcd.url, &cluster.endpoints[0]);
-    assert!(said.contains("an alarm of another move"), "{said}");
+    assert!(said.contains("an alarm of another migration"), "{said}");
 }
 
 /// What Kubernetes does all day: leases with hundreds of keys end, and history is compacted. Then the new cluster is lost.
@@ -493,7 +493,7 @@ fn no_server_of_the_new_side_is_passed_over_and_leases_outlive_the_way_back() {
 
     cluster.process("n3").pause().expect("it can be paused");
     let (done, said) = this.run(&["undo"]);
-    assert!(!done && said.contains("n3") && said.contains("does not answer"), "{said}");
+    assert!(!done && said.contains("n3") && said.contains("does not respond"), "{said}");
     // The new side is open again.
     new.put("clients", "stay");
     cluster.process("n3").resume().expect("it goes on");
@@ -529,7 +529,7 @@ fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {
     this.is_at("moving");
     let to = std::mem::replace(&mut this.to, free_url());
     let (done, said) = this.run(&["cut-over"]);
-    assert!(!done && said.contains("the old side may still refuse writes"), "{said}");
+    assert!(!done && said.contains("the old side may still reject writes"), "{said}");
     this.to = to;
     cluster.process("dev").pause().expect("it can be paused");
     let (done, said) = this.run(&["undo"]);
@@ -558,7 +558,7 @@ fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {
     // No other cluster than that of the move is touched.
     let from = std::mem::replace(&mut this.from, this.to.clone());
     let (done, said) = this.run(&["undo"]);
-    assert!(!done && said.contains("belongs to a move"), "{said}");
+    assert!(!done && said.contains("belongs to a migration"), "{said}");
     this.from = from;
 
     new.put("small", "lost");
@@ -590,8 +590,8 @@ fn a_cluster_that_may_have_leases_follows_no_more_and_one_that_has_lost_its_etcd
     this.is_at("granting");
     let (done, said) = this.run(&["cut-over"]);
     assert!(!done && said.contains("only the new side has the lease 4d"), "{said}");
-    assert!(said.contains("start again with empty folders"), "{said}");
-    assert!(this.run(&["follow"]).1.contains("this move was undone"));
+    assert!(said.contains("start again with empty directories"), "{said}");
+    assert!(this.run(&["follow"]).1.contains("this migration was undone"));
     drop(cluster);
 
     let lease = old.lines(&["lease", "grant", "600"])[0].split(' ').nth(1).expect("its id").to_owned();
@@ -615,7 +615,7 @@ fn a_cluster_that_may_have_leases_follows_no_more_and_one_that_has_lost_its_etcd
     assert!(left[0].contains("granted with TTL(60s)") && left[0].contains("leased"), "{left:?}");
     new.put("clients", "go on");
     assert!(new.revision_of("clients") > newest + 1_000_000_000, "clients may have seen revisions that are lost");
-    assert!(this.run(&without_etcd).1.contains("this move is finished"));
+    assert!(this.run(&without_etcd).1.contains("this migration is finished"));
 }
 
 /// Whichever command of the page is repeated, clients stay on the side that it names.
@@ -643,7 +643,7 @@ fn the_commands_of_the_manual_can_each_be_given_twice_and_leave_etcd_as_it_was()
             }
             ("cut-over", _) => this.refuses(&[command], "clients use the new side already"),
             _ => {
-                assert!(this.does(&[command]).contains("its folder can be deleted"));
+                assert!(this.does(&[command]).contains("the state directory can be deleted"));
                 (open, closed) = (&old, &new);
             }
         }
@@ -666,17 +666,17 @@ fn an_etcd_belongs_to_one_move_at_a_time() {
     let clusters = [Cluster::dev(&[]), Cluster::dev(&[])];
     let [first, second] = clusters.each_ref().map(|cluster| Move::new(&etcd.url, &cluster.endpoints[0]));
     _ = second.follow("behind").interrupt().rest();
-    first.refuses(&["follow"], "belongs to another move");
+    first.refuses(&["follow"], "belongs to another migration");
     second.does(&["undo"]);
     _ = first.follow("behind").interrupt().rest();
     second.does(&["undo"]);
-    second.refuses(&["cut-over"], "belongs to another move");
+    second.refuses(&["cut-over"], "belongs to another migration");
     first.does(&["cut-over"]);
     assert_eq!(Etcdctl::at(&first.to).lines(&["lease", "list"]), ["found 0 leases"], "the claim is not copied");
     // The later stages are those of a cut-over that was killed.
     for stage in ["following", "moving", "granting"] {
         second.is_at(stage);
-        second.refuses(&["cut-over"], "an alarm of another move");
+        second.refuses(&["cut-over"], "an alarm of another migration");
     }
     second.refuses(&["undo"], "still blocks writes");
     assert!(is_closed(&old, &[]) && is_closed(&Etcdctl::at(&second.to), &[]));
@@ -684,7 +684,7 @@ fn an_etcd_belongs_to_one_move_at_a_time() {
     _ = first.follow("behind").interrupt().rest();
     second.is_at("following");
     let user = format!("--user=root:{}", first.noted()["password"].as_str().expect("text"));
-    second.refuses(&["cut-over", &user], "belongs to another move");
+    second.refuses(&["cut-over", &user], "belongs to another migration");
     first.does(&["undo", "--lose-writes"]);
     old.put("a", "2");
     assert_eq!(old.lines(&["lease", "list"]), ["found 0 leases"]);
@@ -704,8 +704,8 @@ fn of_two_moves_into_one_cluster_the_later_one_gives_way() {
     second.is_at("begun");
     second.closes_new_side();
 
-    first.refuses(&["cut-over"], "an alarm of another move");
-    second.refuses(&["follow"], "another move");
+    first.refuses(&["cut-over"], "an alarm of another migration");
+    second.refuses(&["follow"], "another migration");
     first.does(&["cut-over"]);
     let new = Etcdctl::of(&cluster);
     new.put("a", "2");

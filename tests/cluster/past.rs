@@ -379,7 +379,7 @@ fn a_backup_goes_on_where_it_was_broken_off_and_a_prefix_comes_back_into_a_clust
     }
     let health = || String::from_utf8(cluster.admin_output(&["health"]).stdout).expect("text");
     wait_for("health to miss the other backup", || {
-        health().contains("the backup in \"elsewhere\" lacks the last 10 minutes").then_some(())
+        health().contains("the backup in \"elsewhere\" is 10 minutes behind").then_some(())
     });
     assert!(!health().contains(&dest), "{}", health());
 
@@ -431,7 +431,7 @@ fn an_empty_cluster_does_not_take_the_place_of_the_lost_one() {
     // As cron and a service do it while somebody reads the manual.
     for hourly in [&["backup", "create"][..], &["backup", "follow"]] {
         let (done, refused) = said(&mut command(&[hourly, &[&dest, "--endpoints", url]].concat()));
-        assert!(!done && refused.contains("is empty, and the backups here are of another one"), "{refused}");
+        assert!(!done && refused.contains("is empty, and the backups here belong to another cluster"), "{refused}");
     }
     says(&mut command(&["backup", "create", "--full", &dest, "--endpoints", url]));
     let (done, refused) = said(&mut command(&["restore", &dest, "--endpoints", url]));
@@ -445,7 +445,7 @@ fn an_empty_cluster_does_not_take_the_place_of_the_lost_one() {
     std::fs::rename(Path::new(&dest).join(&lost), elsewhere.path().join(&lost)).expect("it can be moved");
     let elsewhere = elsewhere.path().display().to_string();
     let (done, refused) = said(&mut command(&["backup", "create", &elsewhere, "--endpoints", url]));
-    assert!(!done && refused.contains("is empty, and the backups here are of another one"), "{refused}");
+    assert!(!done && refused.contains("is empty, and the backups here belong to another cluster"), "{refused}");
 }
 
 #[test]
@@ -464,7 +464,7 @@ fn keys_that_somebody_holds_now_stay_when_a_prefix_comes_back() {
     server.put("svc/more", "new");
     let restored =
         says(&mut command(&["restore", &dest, "--endpoints", &url, "--prefix", "svc/", "--delete", "--yes"]));
-    assert!(restored.contains("2 with a lease are skipped") && restored.contains("2 keys restored"), "{restored}");
+    assert!(restored.contains("skipped 2 with a lease") && restored.contains("2 keys restored"), "{restored}");
     assert!(!restored.contains("warning"), "{restored}");
     let found = server.lines(&["get", "svc/", "--prefix"]);
     assert_eq!(found, ["svc/config", "old", "svc/instance-7", "alive", "svc/leader", "alive"]);

@@ -23,13 +23,13 @@ pub struct Check {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Send all kinds of requests for a few keys, then check that the answers are strictly serializable; you can break things meanwhile
+    /// Send mixed requests for a few keys and check strict serializability; you can inject faults meanwhile
     Serializability(Serializability),
-    /// Write steadily, then check that no acknowledged write was lost; you can break things meanwhile
+    /// Write steadily, then check that no acknowledged write was lost; you can inject faults meanwhile
     Durability(Durability),
-    /// Run random programs and compare every answer with a model of etcd's semantics
+    /// Run random programs and compare every response with a model of etcd's semantics
     Semantics(Semantics),
-    /// Send the same requests to two servers, as users with and without permissions, and compare every answer
+    /// Send the same requests to two servers, as users with and without permissions, and compare every response
     Users(Users),
     /// Read back what `load` wrote and compare every byte
     Data(Data),

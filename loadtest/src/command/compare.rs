@@ -29,8 +29,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = format!("Rows of --all, in this order:\n  {}\n\n{EXAMPLES}", ALL.join(" ")))]
 pub struct Compare {
-    /// The braid binary [default: braid next to this program]. A second one is measured in place of etcd; the same one twice shows how large
-    /// the noise is
+    /// The braid binary [default: braid next to this program]. A second one is measured in place of etcd; specify the same one twice to
+    /// measure noise
     #[arg(long, value_name = "FILE")]
     braid_bin: Vec<PathBuf>,
     /// Environment variable of the first side only; may be repeated. The second side is then braid, too
@@ -63,8 +63,8 @@ pub struct Compare {
     #[arg(long, value_name = "SIZE,..", value_delimiter = ',', num_args = 0..=1, default_missing_value = sizes::SIZES)]
     #[arg(conflicts_with_all = ["all", "keys", "braid_regions", "warmup_seconds", "secure", "cost_of_security"])]
     sizes: Vec<sizes::Size>,
-    /// How often each row is measured on each side. Rows with fewer connections than members are measured equally often at each member, so
-    /// possibly more often
+    /// Measurements per row and side. Rows with fewer connections than members are measured equally often at each member, which may add
+    /// rounds
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     #[arg(default_value_if("bursts", "true", "6"))]
     rounds: u16,
@@ -77,7 +77,7 @@ pub struct Compare {
     /// Keys loaded before the first measurement [default: 100000; 1000000 with --all]
     #[arg(long, value_name = "N")]
     keys: Option<u64>,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
     /// TCP connections of the client, spread over the endpoints
@@ -113,7 +113,7 @@ pub struct Compare {
     /// Disk quota of each member
     #[arg(long, value_name = "N", default_value_t = Setup::default().quota_bytes)]
     quota_backend_bytes: u64,
-    /// Folder on a real disk for the data, removed at the end [default: the system's temporary folder]
+    /// Directory on a real disk for the data, removed at the end [default: the system's temporary directory]
     #[arg(long, value_name = "FOLDER")]
     work_dir: Option<PathBuf>,
     /// Write all measurements to this file

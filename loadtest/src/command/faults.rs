@@ -25,7 +25,7 @@ const READY: Duration = Duration::from_secs(90);
 
 /// Shown by `faults --help`.
 const AFTER: &str = "\
-Exit code: 0 without violations, 1 with violations, 2 if nothing could be judged: a wrong flag, a cluster that did not
+Exit code: 0 without violations, 1 with violations, 2 if nothing could be checked: an invalid flag, a cluster that did not
 start, or a fault named in --faults that could not be injected even once. If a member or a cluster that loadtest started
 does not recover from a fault, that is a violation.
 
@@ -34,22 +34,22 @@ Faults:
   pause            stop a member with SIGSTOP for half of --every
   restart          terminate a member with SIGTERM, and start it again at once
   split            split a region in two                       (braid)
-  transfer-leader  give a region another leader                (braid)
+  transfer-leader  transfer a region's leadership              (braid)
   move-peer        move a replica to another store             (braid with more stores than replicas)
 
 Only if named, or with --faults all, and only for members that loadtest starts:
-  empty-folder     a member runs with an empty folder for half of --every to twice --every, sometimes followed by a second
-                   one; then they get their own folders back     (at least three members)
-  full-disk        a member's disk has 192 MiB left, or not a byte, for half of --every. To protect the machine's own disk,
+  empty-folder     a member runs with an empty directory for half of --every to twice --every, sometimes followed by a second
+                   one; then their directories are restored      (at least three members)
+  full-disk        a member's disk has 192 MiB or no space left, for half of --every. To protect the machine's own disk,
                    each member's data is on a small file system in memory. Mounting one needs root: run loadtest as root,
                    or with `unshare --map-root-user --mount loadtest faults ..`
-  cut              what one member sends to another is lost for half of --every; the other direction works. For this, the
+  cut              a one-way network partition between two members for half of --every. For this, the
                    members connect to each other through relays in loadtest    (at least two members)
-  broken-link      everything between two processes is lost for half of --every, first between the leader (of placement,
+  broken-link      a network partition between two processes for half of --every, first between the leader (of placement,
                    or of etcd) and a process that leads a region. Uses the same relays
   hung-disk        every write to a leader's disk waits for half of --every. Each member's data is on a small loop device,
                    which needs root
-  no-placement     a store that leads a region reaches other stores, but no member of placement, for half of --every
+  no-placement     a store that leads a region reaches other stores, but no placement member, for half of --every
                    (braid with --separate-roles or --extra-stores 2)
 
 Examples:
@@ -88,17 +88,17 @@ pub struct Faults {
     /// Process ids of the members on this machine, in the order of --endpoints, so that members can be paused
     #[arg(long, value_name = "PID,..", value_delimiter = ',', conflicts_with_all = ["braid_bin", "etcd_bin"])]
     pids: Vec<u32>,
-    /// Shell command that starts a member again in the foreground, so that members can be killed. Give it once for each of --pids, in their
-    /// order
+    /// Shell command that restarts a member in the foreground, so that members can be killed. Specify it once for each of --pids, in the
+    /// same order
     #[arg(long, value_name = "COMMAND", requires = "pids")]
     restart_command: Vec<String>,
-    /// Faults to inject: names from the list below, or all, for every fault that works with this cluster on this machine [default: the
-    /// first six, as far as they work with this cluster]
+    /// Faults to inject: names from the list below, or all, for every fault that this cluster and machine support [default: the first six,
+    /// where supported]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     faults: Vec<Named>,
-    /// Checks to run, one after the other: serializability (the cluster must be empty; also checks a watch on all keys), watches (of all
-    /// kinds, opened and closed all the time; no other client may compact), durability, availability (measures the longest time in
-    /// which a region takes no put through a healthy member)
+    /// Checks to run, in order: serializability (the cluster must be empty; also checks a watch on all keys), watches (of all kinds,
+    /// continuously opened and closed; no other client may compact), durability, availability (measures the longest time in which a region
+    /// accepts no put through a healthy member)
     #[arg(long, value_name = "NAME,..", value_delimiter = ',', default_value = "serializability,watches,durability")]
     checks: Vec<Check>,
     /// Duration of each check
@@ -113,10 +113,10 @@ pub struct Faults {
     /// Clients that open and close watches all the time, each with one stream of several watches; for the check `watches`
     #[arg(long, value_name = "N", default_value_t = 24, value_parser = clap::value_parser!(u32).range(..=1000))]
     watchers: u32,
-    /// Prefixes of the keys: give one in each region
+    /// Key prefixes; specify one per region
     #[arg(long, value_name = "PREFIX,..", value_delimiter = ',', default_value = "!a/,/b/,:c/,Fd/,Qe/,^f/,ig/,~h/")]
     prefixes: Vec<String>,
-    /// Folder for the data of started members, removed at the end [default: the system's temporary folder]
+    /// Directory for the data of started members, removed at the end [default: the system's temporary directory]
     #[arg(long, value_name = "FOLDER")]
     work_dir: Option<PathBuf>,
     /// Seed of the faults and requests

@@ -101,10 +101,10 @@ pub struct Run {
     /// load: size of all keys and values in GB (10^9 bytes), instead of --keys
     #[arg(long, value_name = "N", conflicts_with = "keys")]
     gigabytes: Option<f64>,
-    /// Bytes of a key, padded between prefix and number [default: the prefix and ten digits]
+    /// Key size in bytes, padded between prefix and number [default: the prefix and ten digits]
     #[arg(long, value_name = "N")]
     key_bytes: Option<usize>,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
     /// Prefix of the keys; kubernetes uses its own
@@ -135,15 +135,15 @@ pub struct Run {
 /// Measurements that need a cluster of their own, with a certain number of stores or certain flags.
 #[derive(Debug, Subcommand)]
 enum Case {
-    /// Measure what more stores gain, and what they cost
+    /// Measure how capacity and overhead scale with the number of stores
     Growth(Growth),
     /// Measure splits, leadership transfers, replica moves and a rebalance, under a steady load
     Moves(Moves),
-    /// Offer braid and etcd more requests than they bear, with deadlines; count what is served, refused and timed out
+    /// Load braid and etcd beyond capacity, with deadlines; count served, rejected and timed-out requests
     Overload(overload::Overload),
-    /// Load keys, then update and read them for long, with compaction and a memory limit; measure latency, CPU, memory and disk
+    /// Load keys, then run sustained updates and reads with compaction and a memory limit; measure latency, CPU, memory and disk
     Overwrite(Overwrite),
-    /// Measure the store of a Kubernetes control plane: lease renewals of many nodes, pods that come and go, API servers that watch
+    /// Simulate a Kubernetes control plane: node lease renewals, pod churn and API server watches
     ControlPlane(ControlPlane),
     /// Load the metadata of ten million JuiceFS files; measure lookup, list, create, rename and the walk of fsck, with fewer files also on etcd
     Juicefs(juicefs::Juicefs),

@@ -41,9 +41,9 @@ pub enum Disturbance {
     SplitMerge,
     /// A backup is taken
     Backup,
-    /// The leader is killed and comes back
+    /// The leader is killed and restarted
     Kill,
-    /// The leader is killed and removed, and a member with an empty folder is added
+    /// The leader is killed and removed, and a member with an empty directory is added
     Replace,
     /// A store joins and gets its share (braid only)
     Join,

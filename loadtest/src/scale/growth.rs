@@ -56,7 +56,7 @@ const QUICK_MOVES: [(&str, &str); 4] = [
 pub enum Part {
     /// Capacity with slow raft logs, and the busiest store's share of the work: 3,6,12,24 stores with 4 regions each
     Scaling,
-    /// What clients notice while 3 stores with slow raft logs become 6: at 50,70,120 % of their capacity
+    /// Client impact of scaling from 3 to 6 stores with slow raft logs: at 50,70,120 % of their capacity
     Joining,
     /// The same with logs at full speed, from one region: at 70 %
     Uncapped,
@@ -72,7 +72,7 @@ pub enum Part {
     Watch,
     /// Messages of an idle store: 24,100 stores with 8 regions each
     Idle,
-    /// Changes of placement's leader: 1000 simulated stores with 100 regions each
+    /// Changes of the placement leader: 1000 simulated stores with 100 regions each
     Placement,
 }
 

@@ -27,7 +27,7 @@ pub enum Name {
 
 /// Why a row cannot be read.
 #[derive(Debug, Error, PartialEq, Eq)]
-#[error("a row about users and roles is damaged, or was written by a newer version")]
+#[error("an auth record is corrupt, or was written by a newer version")]
 pub struct RowError;
 
 impl Name {

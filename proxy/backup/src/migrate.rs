@@ -68,7 +68,7 @@ pub async fn run(program: &dyn Program, args: MigrateArgs) -> Result<()> {
     // Another move may have won the new side, and this one's fence would block it.
     let Some(state) = notes.begun().filter(|state| state.stage == Stage::Begun) else { return ended };
     let withdrawn = claim::withdraw(&sides, state).await;
-    match (ended, withdrawn.context("this move may still have its claims: run braid migrate undo")) {
+    match (ended, withdrawn.context("this migration may still hold its claims: run braid migrate undo")) {
         (Err(why), Err(left)) => Err(why.context(format!("{left:#}"))),
         (ended, withdrawn) => ended.and(withdrawn),
     }

@@ -166,7 +166,9 @@ async fn connect(args: &ConnectionArgs) -> Result<(Url, Channel)> {
 
 fn explain(url: &Url, status: &Status) -> anyhow::Error {
     match status.code() {
-        Code::Unimplemented => anyhow!("{url} is not a client address of a braid that can restore; check --endpoints"),
+        Code::Unimplemented => {
+            anyhow!("{url} is not the client URL of a braid server that supports restore; check --endpoints")
+        }
         _ => anyhow!("{url}: {}", status.message()),
     }
 }

@@ -46,7 +46,7 @@ pub enum Unreadable {
     #[error("it is not an etcd database")]
     Foreign,
     /// The end is missing.
-    #[error("it is cut off: it has {has} bytes, but needs {needs}")]
+    #[error("it is truncated: it has {has} bytes, but needs {needs}")]
     CutOff {
         /// Its actual size.
         has: u64,
@@ -119,7 +119,7 @@ impl<'s, S: Source + ?Sized> Database<'s, S> {
         self.source.read_at(&mut page, place)?;
         let header = Header::decode(&page).ok_or_else(|| Unreadable::Damaged("a page has no header".to_owned()))?;
         if header.page != number {
-            return damaged(format!("says that it is page {}", header.page));
+            return damaged(format!("has the page id {}", header.page));
         }
         let overflow = u64::from(header.overflow);
         if overflow >= self.pages - number {

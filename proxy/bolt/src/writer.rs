@@ -129,7 +129,7 @@ impl<W: Write> Pages<W> {
         let taken = (HEADER + content.len()).div_ceil(PAGE);
         let (count, overflow) = (u16::try_from(count), u32::try_from(taken - 1));
         let (Ok(count), Ok(overflow)) = (count, overflow) else {
-            return Err(io::Error::other("a page cannot hold this much"));
+            return Err(io::Error::other("the data exceeds the maximum page size"));
         };
         self.out.write_all(&Header { page, flags, count, overflow }.encode())?;
         self.out.write_all(content)?;

@@ -51,16 +51,16 @@ pub enum Unusable {
     #[error(transparent)]
     Unreadable(#[from] Unreadable),
     /// It is an archive, or compressed.
-    #[error("it is packed ({0}): unpack it first")]
+    #[error("it is compressed or archived ({0}): unpack it first")]
     Packed(&'static str),
     /// It was not saved as a snapshot, or was cut off.
     #[error(
-        "it has no hash at its end: it was cut off, or copied from an etcd's folder (member/snap/db); if that etcd \
-         was stopped at the time, use --skip-hash-check"
+        "it has no hash at its end: it is truncated, or was copied from an etcd data directory (member/snap/db); if \
+         that etcd was stopped at the time, use --skip-hash-check"
     )]
     NoHash,
     /// It has changed since it was saved.
-    #[error("its hash is wrong: it was damaged after it was saved; take another backup")]
+    #[error("its hash is wrong: it was damaged after it was saved; use another backup")]
     WrongHash,
     /// It is a database of another program.
     #[error("it is a database, but not etcd's: it has no bucket {0:?}")]

@@ -153,7 +153,7 @@ impl Spool {
                 self.leases.insert(kv.lease);
             }
             let (begin, bytes) = (self.bodies.len(), kv.encoded_len());
-            let bytes = u32::try_from(bytes).map_err(|_| io::Error::other("a value has more than 4 GiB"))?;
+            let bytes = u32::try_from(bytes).map_err(|_| io::Error::other("a value exceeds 4 GiB"))?;
             kv.encode(&mut self.bodies).map_err(io::Error::other)?;
             self.heads.push((Head { place, until, bytes }, begin));
             if self.bodies.len() + self.heads.len() * size_of::<(Head, usize)>() >= self.run_bytes {
@@ -237,8 +237,8 @@ impl NewRun {
         let free = world::disk(path)?.available;
         if free < free_bytes_kept.saturating_add(bytes) {
             let what = format!(
-                "it is sorted in {}, whose disk has {} MiB free, of which {} MiB are reserved; free some space, or \
-                 use a machine with more",
+                "not enough space to sort it in {}: the disk has {} MiB free, of which {} MiB are reserved; free some \
+                 space, or use a machine with more",
                 path.display(),
                 free >> 20,
                 free_bytes_kept >> 20

@@ -87,7 +87,7 @@ impl Auth {
         };
         let end = join_all(older.iter().map(watch::Sender::closed));
         if timeout(WRITES_END, end).await.is_err() {
-            tracing::debug!("writes that the old rights have allowed are still running");
+            tracing::debug!("writes authorized under the previous permissions are still in flight");
         }
         version
     }
@@ -130,7 +130,7 @@ impl Auth {
         let replaces = if self.known().is_none() { Some(state.book.version()) } else { version };
         if is_next && let Err(why) = state.take(replaces, answer.whole, &answer.rows) {
             // The last known state is kept, but soon no longer used for decisions.
-            tracing::error!(%why, "cannot read users and roles; is this server older than placement's members?");
+            tracing::error!(%why, "cannot read users and roles; is this server older than the placement members?");
             return;
         }
         if state.book.version() >= answer.version && answer.decide_ms > 0 {

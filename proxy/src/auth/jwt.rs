@@ -63,7 +63,7 @@ impl Jwt {
     /// What is wrong with the method or the keys, for people.
     pub fn new(name: &str, public: Option<&[u8]>, private: Option<&[u8]>, ttl: Duration) -> Result<Self, String> {
         let (name, method) = method(name).ok_or_else(|| match name {
-            "" => format!("sign-method is missing; give one of {METHODS}"),
+            "" => format!("sign-method is missing; specify one of {METHODS}"),
             name => format!("sign-method is {name:?}, but must be one of {METHODS}"),
         })?;
         let private = private.map(|key| read_private(method, key)).transpose()?;
@@ -73,7 +73,9 @@ impl Jwt {
         };
         let own = private.as_ref().map(Private::public);
         let public = match (own, given) {
-            (None, None) => return Err("a key is missing; give priv-key, or pub-key to check tokens only".to_owned()),
+            (None, None) => {
+                return Err("a key is missing; specify priv-key, or pub-key to only verify tokens".to_owned());
+            }
             (Some(own), Some(given)) if own != given => {
                 return Err("pub-key and priv-key do not match".to_owned());
             }
@@ -95,7 +97,7 @@ impl Jwt {
         let part = |value: Value| URL_SAFE_NO_PAD.encode(value.to_string());
         let text = format!("{}.{}", part(header), part(claims));
         let signature = private.sign(text.as_bytes());
-        let signature = signature.ok_or_else(|| Status::internal("braid: a token cannot be signed"))?;
+        let signature = signature.ok_or_else(|| Status::internal("braid: cannot sign the token"))?;
         Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
@@ -191,7 +193,7 @@ fn read_private(method: Method, key: &[u8]) -> Result<Private, String> {
         }
         (Method::Rsa(encoding, _), _) => RsaKeyPair::from_pkcs8(der).map(|key| Private::Rsa(key, encoding)),
         (Method::Ecdsa(signs, _), PrivateKeyDer::Sec1(_)) => {
-            let incomplete = || wrong(&"it lacks the public key; add that: openssl pkey -in FILE -out NEW-FILE");
+            let incomplete = || wrong(&"it lacks the public key; add it with: openssl pkey -in FILE -out NEW-FILE");
             let (private, public) = ec_key(der).ok_or_else(incomplete)?;
             EcdsaKeyPair::from_private_key_and_public_key(signs, private, public, &SystemRandom::new())
                 .map(Private::Ecdsa)
@@ -199,7 +201,7 @@ fn read_private(method: Method, key: &[u8]) -> Result<Private, String> {
         (Method::Ecdsa(signs, _), _) => EcdsaKeyPair::from_pkcs8(signs, der, &SystemRandom::new()).map(Private::Ecdsa),
         _ => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map(Private::Ed25519),
     }
-    .map_err(|error| wrong(&format_args!("it does not fit the sign-method, or is damaged ({error})")))
+    .map_err(|error| wrong(&format_args!("it does not match the sign-method, or is damaged ({error})")))
 }
 
 /// The private and the public key in an ECPrivateKey. The crate `sec1` would refuse a key that spells out its curve.

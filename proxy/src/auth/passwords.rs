@@ -139,7 +139,7 @@ impl Inner {
 }
 
 fn overloaded() -> Status {
-    Status::resource_exhausted("braid: too many passwords are being checked at once; try again in a moment")
+    Status::resource_exhausted("braid: too many concurrent password checks; try again later")
 }
 
 #[cfg(test)]

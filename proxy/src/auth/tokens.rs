@@ -176,7 +176,7 @@ impl Tokens {
 }
 
 fn sign(prefix: &str, name: &str, revision: u64, now: u64, book: &Book) -> Result<String, Status> {
-    let key = book.token_keys().last().ok_or_else(|| Status::internal("braid: there is no key for tokens"))?;
+    let key = book.token_keys().last().ok_or_else(|| Status::internal("braid: no token signing key is available"))?;
     let mut text = Vec::with_capacity(HEAD + name.len() + TAIL);
     for number in [key.id, revision, now] {
         text.extend_from_slice(&number.to_be_bytes());

@@ -132,7 +132,7 @@ impl Archival for ArchivalService {
         let backup = request.into_inner().backup.unwrap_or_default();
         if backup.place.len() > PLACE_BYTES_MAX {
             return Err(Status::invalid_argument(format!(
-                "braid: the name of a backup's place can have at most {PLACE_BYTES_MAX} bytes"
+                "braid: the name of a backup destination can have at most {PLACE_BYTES_MAX} bytes"
             )));
         }
         self.shared.presence.followed(backup);

@@ -86,7 +86,7 @@ pub fn refusal(error: ClientError) -> Status {
 fn no_hour(error: ClientError) -> Status {
     match refusal(error) {
         status if status.code() == Code::Unimplemented => Status::unimplemented(
-            "braid: placement's leader runs version 0.1.0, which does not keep the last hour: upgrade it",
+            "braid: the placement leader runs version 0.1.0, which does not record the last hour of activity: upgrade it",
         ),
         status => status,
     }

@@ -118,12 +118,12 @@ impl BundleService {
         let address = &request.peer_addr;
         // Callers must not make this process dial whatever they like.
         if self.known(None).iter().all(|known| known.peer_addr != *address) {
-            return Err(Status::not_found("braid: this server knows no process at that address"));
+            return Err(Status::not_found("braid: no known process has that address"));
         }
         let ask = self.with_cluster_id(DescribeRequest { log_bytes_max: request.log_bytes_max, ..Default::default() });
         let mut client = BundleClient::new(Peer::at(address).link());
         let answer = timeout_at(timeouts.deadline, Box::pin(client.describe(ask))).await;
-        answer.map_err(|_| Status::deadline_exceeded("braid: it does not answer"))?.map(Response::into_inner)
+        answer.map_err(|_| Status::deadline_exceeded("braid: the process does not respond"))?.map(Response::into_inner)
     }
 }
 

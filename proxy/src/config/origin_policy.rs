@@ -11,9 +11,9 @@ use tonic::body::Body;
 
 use crate::paths::Pages;
 
-const NOT_ALLOWED: &str = "braid: refused a web page that --cors does not allow";
-const NOT_OWN: &str = "braid: refused a request to the console's API from a page of another host. Behind a reverse proxy, \
-                       have it pass on the Host header";
+const NOT_ALLOWED: &str = "braid: rejected a request from an origin that --cors does not allow";
+const NOT_OWN: &str = "braid: rejected a cross-origin request to the console API. If you use a reverse proxy, configure it to forward \
+     the Host header";
 
 /// What is served over HTTP, and to which clients.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ impl OriginPolicy {
         if self.hosts.iter().any(|known| known.eq_ignore_ascii_case(host)) {
             return None;
         }
-        tracing::warn!(host, "refused a request over HTTP for a host that is not in --host-whitelist");
+        tracing::warn!(host, "rejected an HTTP request for a host that is not in --host-whitelist");
         let text = format!(
             "braid: {host:?} is not in --host-whitelist. If this server has that name, add it there, or use TLS.\n"
         );

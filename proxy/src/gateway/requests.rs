@@ -110,7 +110,7 @@ where
                 }
                 let most = self.text_max;
                 return Poll::Ready(Err(Status::resource_exhausted(format!(
-                    "braid: the request has more than {most} bytes; send less at once, or raise --max-request-bytes"
+                    "braid: the request has more than {most} bytes; send a smaller request, or raise --max-request-bytes"
                 ))));
             }
             if self.is_read {

@@ -44,7 +44,7 @@ pub async fn compact(
 }
 
 fn failed(error: ClientError, timeouts: Timeouts) -> Status {
-    tracing::debug!(%error, "placement did not compact");
+    tracing::debug!(%error, "compaction request to placement failed");
     match error {
         ClientError::Refused(status) if status.code() == Code::ResourceExhausted => status,
         error => bound::unconfirmed(&error, timeouts).into(),

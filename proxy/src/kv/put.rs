@@ -26,6 +26,6 @@ pub async fn put(shared: &Shared, request: PutRequest, timeouts: Timeouts) -> Re
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),
         Err(NoAnswer::TooLarge) => Err(error::REQUEST_TOO_LARGE.into()),
-        Err(NoAnswer::Spread) => Err(Status::internal("braid: one key cannot lie in two regions")),
+        Err(NoAnswer::Spread) => Err(Status::internal("braid: a key cannot belong to two regions")),
     }
 }

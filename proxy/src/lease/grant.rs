@@ -72,7 +72,7 @@ pub async fn grant(
         if request.id != 0 || timeouts.is_leader_overdue() || !another_may_do(&status) {
             return Err(status);
         }
-        tracing::debug!(why = status.message(), "trying another id for a lease");
+        tracing::debug!(why = status.message(), "retrying lease grant with another id");
         tokio::time::sleep_until(timeouts.deadline.min(Instant::now() + retry::pause(attempt))).await;
         attempt += 1;
     }

@@ -226,7 +226,7 @@ where
     fn give_up(&mut self, ids: &[i64], why: Status) -> Result<(), Status> {
         let requests = ids.iter().map(|id| u64::from(self.lines.settle(*id, || region_of(&self.shared, *id)))).sum();
         given_up(requests);
-        tracing::debug!(leases = ids.len(), %why, "giving up keep-alives");
+        tracing::debug!(leases = ids.len(), %why, "abandoning keep-alives");
         let harms_nobody = self.questions.is_empty() && Instant::now() >= self.lives_until;
         let silent = self.heard.elapsed() >= self.shared.config.request_timeout;
         let cut_off = silent && self.shared.presence.status().leader() == 0;

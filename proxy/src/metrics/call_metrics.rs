@@ -37,13 +37,13 @@ static CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version"
 const VERSIONS: [&str; 11] = ["unknown", "3.0", "3.1", "3.2", "3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.9"];
 /// Duration of calls, from their headers to the end of the response. The buckets are the same as etcd's.
 static HANDLING: LazyLock<HistogramVec> = LazyLock::new(|| {
-    let text = "Seconds from a call's headers to the end of its answer.";
+    let text = "Latency of gRPC calls in seconds, from request headers to the end of the response.";
     let registered = register_histogram_vec!("grpc_server_handling_seconds", text, &LABELS);
     registered.expect("the name is fine and taken once")
 });
 /// The same for the calls that etcd applies to its data, by its names for them.
 static REQUESTS: LazyLock<HistogramVec> = LazyLock::new(|| {
-    let (name, text) = ("etcd_server_request_duration_seconds", "Seconds until a request is answered.");
+    let (name, text) = ("etcd_server_request_duration_seconds", "Request latency in seconds.");
     register_histogram_vec!(name, text, &["type", "success"], etcd_buckets()).expect("the name is fine and taken once")
 });
 const LABELS: [&str; 3] = ["grpc_service", "grpc_method", "grpc_type"];

@@ -25,8 +25,8 @@ use crate::paths::{self, Pages, Port};
 
 /// A header in which browsers state where a page has come from. Pages cannot change it.
 static SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-const OF_A_PAGE: &str = "braid: web pages cannot use gRPC; use JSON below /v3/. A proxy that translates requests of \
-                         web pages has to remove the headers Origin and Sec-Fetch-Site";
+const OF_A_PAGE: &str = "braid: web pages cannot use gRPC; use the JSON gateway under /v3/. A proxy that translates browser requests must \
+     remove the Origin and Sec-Fetch-Site headers";
 const NOT_GRPC: &str =
     "braid: this path is for gRPC calls, with the content type application/grpc. For JSON, use a path below /v3/\n";
 /// The content type of gRPC. A suffix, such as `+proto`, may follow.
@@ -50,7 +50,7 @@ pub fn refusal<B>(port: Port, request: &Request<B>) -> Option<Response<Body>> {
             }
         },
     };
-    tracing::warn!(path, origin = ?headers.get(ORIGIN), "refused a gRPC call that a web page can make");
+    tracing::warn!(path, origin = ?headers.get(ORIGIN), "rejected a gRPC call that may come from a browser");
     Some(refusal)
 }
 

@@ -79,8 +79,10 @@ where
                     return Poll::Pending;
                 }
                 ready!(me.stall.get_or_insert_with(|| Box::pin(sleep(me.timeout))).as_mut().poll(context));
-                let why =
-                    format!("braid: the rest of a request has not arrived for {:?}; it has not happened", me.timeout);
+                let why = format!(
+                    "braid: timed out after {:?} waiting for the rest of the request; it was not executed",
+                    me.timeout
+                );
                 me.paid = None;
                 return Poll::Ready(Some(Err(Status::deadline_exceeded(why).into())));
             };

@@ -97,7 +97,7 @@ pub async fn serve(
     }
     drop(arrivals);
     if tokio::time::timeout(grace, graceful.shutdown()).await.is_err() {
-        tracing::warn!(connections = connections.len(), "cut off connections that did not finish in time");
+        tracing::warn!(connections = connections.len(), "closed connections that did not drain in time");
     }
     connections.shutdown().await;
 }
@@ -153,7 +153,7 @@ pub async fn converse(
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), front);
     let connection = budget.clone().run(watcher.watch(connection), || executor.take_caught_up());
     if let Err(error) = executor.clone().run(&turns, connection).await {
-        tracing::debug!(%error, "a connection failed");
+        tracing::debug!(%error, "connection failed");
     }
     budget.run(next.run(), || true).await;
 }

@@ -33,8 +33,8 @@ impl fmt::Display for Why {
         f.write_str(match self {
             Self::NoLeader => "it has no leader",
             Self::NoLease => "its leader has no lease",
-            Self::Sought => "its leader is being looked for",
-            Self::Unfinished => "something is in progress there, or its leader has no lease",
+            Self::Sought => "its leader is being located",
+            Self::Unfinished => "an operation is in progress there, or its leader has no lease",
         })
     }
 }

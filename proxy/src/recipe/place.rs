@@ -58,8 +58,9 @@ impl Place {
             let withdrawal = (place.put == place.created).then(|| place.withdrawal());
             Ok::<_, Status>((place, header, withdrawal))
         });
-        let taken =
-            taken.await.unwrap_or_else(|error| Err(Status::internal(format!("braid: no place taken: {error}"))));
+        let taken = taken
+            .await
+            .unwrap_or_else(|error| Err(Status::internal(format!("braid: cannot join the wait queue: {error}"))));
         let (place, header, withdrawal) = taken?;
         if let Some(withdrawal) = withdrawal {
             withdrawal.keep();
@@ -175,6 +176,6 @@ async fn take_back(recipes: &Recipes, request: TxnRequest) {
         txn::txn(&recipes.shared, request, timeouts).await
     };
     if let Err(why) = taken.await {
-        tracing::debug!(%why, "cannot delete the key of a caller that has gone; it ends with its lease");
+        tracing::debug!(%why, "cannot delete the key of a disconnected client; it will expire with its lease");
     }
 }

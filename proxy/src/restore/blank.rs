@@ -40,7 +40,7 @@ pub async fn must_be_blank(shared: &Arc<Shared>, revision: i64) -> Result<(), St
                 Ok(region_response::Result::Error(error)) if error.message.starts_with(NOT_RESTORED) => {
                     tracing::info!(why = error.message, "refused to restore a backup");
                     return Err(Status::failed_precondition(
-                        "braid: an earlier restore into this cluster was not completed: start again with empty folders",
+                        "braid: an earlier restore into this cluster was not completed: start again with empty data directories",
                     ));
                 }
                 // For example because a client watches the region.

@@ -29,7 +29,7 @@ pub async fn divide(placement: &Arc<PlacementClient>, cuts: &[Bytes]) {
         halve(placement, cuts, &places, until).await;
         let all = ScatterRequest { start: user_key(b""), ..ScatterRequest::default() };
         if let Err(why) = placement.scatter(all, until).await {
-            tracing::debug!(%why, "cannot spread the new regions");
+            tracing::debug!(%why, "cannot scatter the new regions");
         }
         let moving = || placement.operator_list(OperatorListRequest::default(), until);
         while moving().await.is_ok_and(|operators| !operators.operators.is_empty()) {

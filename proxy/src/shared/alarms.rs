@@ -19,8 +19,10 @@ use tonic::Code;
 use crate::presence::ClusterStatus;
 
 /// The error for changes while [`UNFINISHED_RESTORE`] is set, and for backups during any restore.
-pub const RESTORING: EtcdStatus =
-    EtcdStatus { code: Code::Unavailable, message: "braid: a backup is being restored, or that was not completed" };
+pub const RESTORING: EtcdStatus = EtcdStatus {
+    code: Code::Unavailable,
+    message: "braid: a backup is being restored, or a restore was not completed",
+};
 
 /// The active alarms, according to placement's last response. `myself` is the member that answers.
 pub fn raised(status: &ClusterStatus, myself: u64) -> Vec<AlarmMember> {

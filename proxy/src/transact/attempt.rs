@@ -120,7 +120,7 @@ pub async fn run(
             let locked = begun.elapsed();
             let revision = decide(shared, locks, shares, timeouts).await?;
             let decided = begun.elapsed();
-            tracing::debug!(regions = taken.len(), looked = ?read_took, ?locked, ?decided, revision, "a transaction over regions");
+            tracing::debug!(regions = taken.len(), looked = ?read_took, ?locked, ?decided, revision, "cross-region transaction");
             complete(shared, request, answer, own, revision, timeouts).await
         }
         // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
@@ -132,7 +132,7 @@ pub async fn run(
         }
         Ok(Evaluation::Unattached) => {
             locks.give_up().await;
-            Err(Status::internal("braid: a transaction puts a lease that it has not asked for").into())
+            Err(Status::internal("braid: a transaction uses a lease that it has not requested").into())
         }
         // A missing lease may have been granted before the locks were taken.
         Err(Failed::With(status)) if is(&status, error::LEASE_NOT_FOUND) => {
@@ -416,11 +416,11 @@ async fn unchanged(
 pub fn untold(revision: i64, why: &Status) -> Status {
     if budget::is_refusal(why) {
         return Status::unknown(format!(
-            "braid: the transaction has happened at revision {revision}, but there is not enough memory for its ranges. Read \
-             them with a limit, in pages or with RangeStream"
+            "braid: the transaction committed at revision {revision}, but there is not enough memory for its ranges. \
+             Read them with a limit, in pages or with RangeStream"
         ));
     }
-    tracing::debug!(revision, %why, "the ranges of a transaction cannot be read after it");
+    tracing::debug!(revision, %why, "cannot read the ranges of a committed transaction");
     error::TIMEOUT.into()
 }
 
@@ -527,7 +527,7 @@ fn evaluate(
         Ok(Evaluated::TooLarge) => Err(too_large().into()),
         Ok(Evaluated::Wait(WaitFor::Lease(_))) => Ok(Evaluation::Unattached),
         Ok(Evaluated::Wait(wait)) => {
-            Err(Status::internal(format!("braid: nothing is in flight, and yet {wait:?}")).into())
+            Err(Status::internal(format!("braid: unexpected wait with no write in flight: {wait:?}")).into())
         }
         Err(damaged) => {
             broken(Invariant::PlanRead, format_args!("{damaged}"));

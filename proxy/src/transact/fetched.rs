@@ -64,7 +64,7 @@ impl Fetched {
 }
 
 fn not_read(range: &KeyRange) -> Damaged {
-    Damaged(format!("a transaction is evaluated on {range:?}, of which that was not read"))
+    Damaged(format!("a transaction is evaluated on {range:?}, but the required data was not read"))
 }
 
 impl BaseView for Fetched {

@@ -215,8 +215,8 @@ impl Hub {
                     Effect::Broken { store, region, follow, revision, frontier } => broken(
                         Invariant::FrontierHeard,
                         format_args!(
-                            "{store} sent follow {follow} an event of {region} at @{revision}, after it had promised \
-                             that everything up to @{frontier} was sent"
+                            "{store} sent subscription {follow} an event of {region} at @{revision}, after it had \
+                             promised that everything up to @{frontier} was sent"
                         ),
                     ),
                 }
@@ -372,7 +372,7 @@ impl Hub {
             Trouble::None if attempt == 0 => {}
             Trouble::None => tokio::time::sleep(retry::pause(last)).await,
             Trouble::Refused(store, why) => {
-                tracing::debug!(%store, ?why, attempt, "a store refused a follow");
+                tracing::debug!(%store, ?why, attempt, "store rejected a watch subscription");
                 self.regions.heed(&key, store, Some(why), last, timeouts).await;
             }
             Trouble::Lost(store) => self.regions.heed(&key, store, None, last, timeouts).await,

@@ -61,8 +61,8 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 /// The reason for refusing a watch whose id is in use.
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 /// The reason for refusing a watch beyond the number that the memory allows.
-const TOO_MANY: &str = "braid: not enough memory for another watch: end those that are no longer needed, watch prefixes \
-                        instead of keys, or give the server more memory";
+const TOO_MANY: &str = "braid: not enough memory for another watch: cancel those that are no longer needed, watch prefixes instead of \
+     keys, or give the server more memory";
 /// The reason for ending a watch whose next revision cannot be held.
 const TOO_LARGE: &str = "braid: not enough memory for the events of the next revision: list the keys in pages and watch from \
                          there, watch without prev_kv, or give the server more memory";

@@ -83,7 +83,7 @@ pub async fn run(
         Err(why) => (why, Duration::ZERO),
     };
     let rest = if matches!(end, Down::Mute) { REST } else { Duration::ZERO };
-    tracing::info!(%store, why = %end, "no watch stream to a store");
+    tracing::info!(%store, why = %end, "watch stream to store is unavailable");
     if let Way::There(Some(address), detours) = &way {
         detours.doubt(address);
     }

@@ -115,7 +115,7 @@ async fn an_upload_that_stalls_ends_and_gives_its_memory_back() {
     let request = http::Request::post("/etcdserverpb.KV/Put").header("content-type", "application/grpc").body(body);
     let response = cluster.channel().await.oneshot(request.expect("a request")).await.expect("answered");
     let status = tonic::Status::from_header_map(response.headers()).expect("an error");
-    assert!(status.message().contains("the rest of a request has not arrived"), "{status}");
+    assert!(status.message().contains("waiting for the rest of the request"), "{status}");
 }
 
 #[tokio::test]

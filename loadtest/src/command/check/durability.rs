@@ -24,10 +24,10 @@ pub struct Durability {
     /// Clients, each with one operation in flight
     #[arg(long, value_name = "N", default_value_t = 16)]
     clients: u32,
-    /// Keys
+    /// Number of keys
     #[arg(long, value_name = "N", default_value_t = 400)]
     keys: u32,
-    /// Prefixes of the keys, used in turn: give one in each region to write to all of them. They must be empty
+    /// Key prefixes, used round-robin; specify one per region to write to all regions. They must be empty
     #[arg(long, value_name = "PREFIX,..", value_delimiter = ',', default_value = "soak/")]
     prefixes: Vec<String>,
     /// Format of the result

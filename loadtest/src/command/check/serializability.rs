@@ -33,13 +33,13 @@ pub struct Serializability {
     /// Regions of the started braid servers
     #[arg(long, value_name = "N", default_value_t = 8)]
     regions: u32,
-    /// Kill -9 one started member after the other at this interval, and start it again after the same time
+    /// Kill -9 the started members in turn at this interval, and restart each after the same interval
     #[arg(long, value_name = "S")]
     kill_seconds: Option<f64>,
-    /// Pause every second of these members (SIGSTOP) instead of killing it
+    /// Pause every other member (SIGSTOP) instead of killing it
     #[arg(long, requires = "kill_seconds")]
     pauses: bool,
-    /// Folder for the data of started members, removed at the end [default: the system's temporary folder]
+    /// Directory for the data of started members, removed at the end [default: the system's temporary directory]
     #[arg(long, value_name = "FOLDER")]
     work_dir: Option<PathBuf>,
     /// How long the clients send requests
@@ -48,7 +48,7 @@ pub struct Serializability {
     /// Clients, each with one request in flight
     #[arg(long, value_name = "N", default_value_t = 16)]
     clients: u32,
-    /// Prefixes of the keys: give one in each region. The whole key space must be empty
+    /// Key prefixes; specify one per region. The whole key space must be empty
     #[arg(long, value_name = "PREFIX,..", value_delimiter = ',', default_value = "!a/,/b/,:c/,Fd/,Qe/,^f/,ig/,~h/")]
     prefixes: Vec<String>,
     /// Keys under each prefix: with fewer keys, clients conflict more often
@@ -57,7 +57,7 @@ pub struct Serializability {
     /// Seed of the requests
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// Treat a revision at which nothing happened as a violation too, as for etcd
+    /// Also treat gaps between revisions as violations, as for etcd
     #[arg(long)]
     dense: bool,
     /// Format of the result

@@ -48,13 +48,13 @@ pub struct ControlPlane {
     /// How long an event is kept; its etcd lease lasts a minute longer
     #[arg(long, value_name = "S", default_value_t = 3_600)]
     event_ttl_seconds: u32,
-    /// After the measurement, disturb the cluster in these ways, one after the other; without a list, in all that it allows
+    /// Disturbances to run in order after the measurement; without a list, all that the cluster supports
     #[arg(long, value_name = "LIST", value_enum, value_delimiter = ',', num_args = 0..)]
     disturb: Option<Vec<Disturbance>>,
-    /// Time after each disturbance that still counts for it, and for which a killed server stays down
+    /// Measurement time after each disturbance; also the downtime of a killed server
     #[arg(long, value_name = "S", default_value_t = 10.0)]
     rest_seconds: f64,
-    /// Folder on a real disk for the data, removed at the end [default: the system's temporary folder]
+    /// Directory on a real disk for the data, removed at the end [default: the system's temporary directory]
     #[arg(long, value_name = "FOLDER")]
     work_dir: Option<PathBuf>,
     /// Seed of the objects

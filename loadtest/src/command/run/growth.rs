@@ -33,10 +33,10 @@ pub struct Growth {
     /// Numbers of stores, measured one after the other [default: see --parts]
     #[arg(long, value_name = "N,..", value_delimiter = ',')]
     stores: Option<Vec<usize>>,
-    /// Joining, uncapped: loads, in percent of what three stores bear [default: see --parts]
+    /// Joining, uncapped: loads, in percent of the capacity of three stores [default: see --parts]
     #[arg(long, value_name = "PERCENT,..", value_delimiter = ',')]
     shares: Option<Vec<f64>>,
-    /// How often everything is measured; the summary has the medians and ranges
+    /// Number of rounds; the summary shows medians and ranges
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
     /// Draw the first of the parts scaling, joining and uncapped into this SVG file
@@ -45,7 +45,7 @@ pub struct Growth {
     /// Print a line every three seconds while stores join
     #[arg(long)]
     trace: bool,
-    /// Keep the servers' logs, in a new folder below this one for each cluster
+    /// Keep server logs here, in one subdirectory per cluster
     #[arg(long, value_name = "FOLDER")]
     logs: Option<PathBuf>,
     /// Accepted for older scripts; has no effect
@@ -60,10 +60,10 @@ pub struct Growth {
     /// Number of regions that each cluster starts with [default: see --parts]
     #[arg(long, value_name = "N")]
     regions: Option<u64>,
-    /// Keys
+    /// Number of keys
     #[arg(long, value_name = "N", default_value_t = 50_000)]
     keys: u64,
-    /// Bytes of a value; scaling and joining use at least 2000
+    /// Value size in bytes; scaling and joining use at least 2000
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
     /// Cost: workloads to measure [default: put,get]
@@ -81,7 +81,7 @@ pub struct Growth {
     /// Warm-up time before each measurement, under the same load
     #[arg(long, value_name = "S", default_value_t = 2.0)]
     warmup_seconds: f64,
-    /// How long a rebalance may take; the load ends at the latest this long after new stores were started
+    /// Rebalance timeout; the load also ends at most this long after the new stores start
     #[arg(long, value_name = "S", default_value_t = 300.0)]
     balance_seconds: f64,
     /// A cluster under load has settled when it has been balanced and unchanged for this long

@@ -16,10 +16,10 @@ pub struct Juicefs {
     /// Files on braid alone; each has three keys
     #[arg(long, value_name = "N", default_value_t = 10_000_000)]
     files: u32,
-    /// Files on both etcd and braid; 0 leaves that out. etcd's walk takes four times as long for twice as many
+    /// Files on both etcd and braid; 0 skips the comparison. The time of etcd's walk grows quadratically
     #[arg(long, value_name = "N", default_value_t = 50_000)]
     etcd_files: u32,
-    /// Servers of each cluster. One holds as much as each of three, and is loaded sooner on a small machine
+    /// Servers per cluster. A single server holds as much as each of three, and loads faster on a small machine
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
     servers: u8,
     /// Regions of braid, at both sizes [default: one for every 1.5 million keys of --files]
@@ -31,7 +31,7 @@ pub struct Juicefs {
     /// Number of lookups, of creates and of renames; there is one list for every ten
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     operations: u64,
-    /// Caches of a braid server. The run fails if a server takes 1 GiB more
+    /// Cache size of a braid server. The run fails if a server uses 1 GiB more than this
     #[arg(long, value_name = "N", default_value_t = 256)]
     cache_mib: u32,
     /// The braid binary [default: braid next to this program]
@@ -43,7 +43,7 @@ pub struct Juicefs {
     /// Additional flag of braid's servers, as --flag=value; may be repeated
     #[arg(long = "server-flag", value_name = "FLAG", allow_hyphen_values = true)]
     flags: Vec<String>,
-    /// Folder for the data, removed at the end [default: the system's temporary folder]
+    /// Directory for the data, removed at the end [default: the system's temporary directory]
     #[arg(long, value_name = "FOLDER")]
     work_dir: Option<PathBuf>,
     /// Format of the result

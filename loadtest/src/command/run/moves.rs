@@ -32,7 +32,7 @@ pub struct Moves {
     /// Initial size of a region's keys and values
     #[arg(long, value_name = "MIB", default_value_t = 64)]
     region_mebibytes: u64,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     value_bytes: usize,
     /// Percentage of each value that is compressible
@@ -56,7 +56,7 @@ pub struct Moves {
     /// Duration of the measurement before the rebalance, for comparison
     #[arg(long, value_name = "S", default_value_t = 20.0)]
     seconds: f64,
-    /// How long a move or the rebalance may take
+    /// Timeout of a move or the rebalance
     #[arg(long, value_name = "S", default_value_t = 1200.0)]
     balance_seconds: f64,
 }

@@ -28,28 +28,28 @@ pub struct Overload {
     /// The type of request
     #[arg(long, value_enum, value_name = "TYPE", default_value_t = Request::Put)]
     request: Request,
-    /// Offered loads, as multiples of what the servers bear [default: 0.5,1,2,4,10 with the first deadline, 2,4 with the others]
+    /// Offered loads, as multiples of the servers' capacity [default: 0.5,1,2,4,10 with the first deadline, 2,4 with the others]
     #[arg(long, value_name = "N,..", value_delimiter = ',', value_parser = positive)]
     loads: Vec<f64>,
-    /// How long clients wait for an answer
+    /// Request deadlines
     #[arg(long, value_name = "S,..", value_delimiter = ',', value_parser = positive, default_value = "1,5")]
     deadlines: Vec<f64>,
-    /// Duration of each measurement; its second half counts
+    /// Duration of each measurement; only its second half is reported
     #[arg(long, value_name = "S", value_parser = positive, default_value_t = 10.0)]
     seconds: f64,
-    /// How often everything is measured
+    /// Number of rounds
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Clients of the closed loop that finds what the servers bear
+    /// Clients of the closed loop that measures capacity
     #[arg(long, value_name = "N", default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..))]
     clients: u32,
-    /// TCP connections of the flood, spread over the three servers
+    /// TCP connections of the open loop, spread over the three servers
     #[arg(long, value_name = "N", default_value_t = 6, value_parser = clap::value_parser!(u16).range(1..))]
     connections: u16,
     /// Number of keys
     #[arg(long, value_name = "N", default_value_t = 50_000)]
     keys: u64,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
     /// Number of braid's regions, split evenly over the keys [default: 2 for txn, otherwise 1]
@@ -58,7 +58,7 @@ pub struct Overload {
     /// Additional flag of braid's servers, as --server-flag=--name=value; may be repeated
     #[arg(long = "server-flag", value_name = "FLAG", allow_hyphen_values = true)]
     server_flags: Vec<String>,
-    /// Folder on a real disk for the data, removed at the end [default: the system's temporary folder]
+    /// Directory on a real disk for the data, removed at the end [default: the system's temporary directory]
     #[arg(long, value_name = "FOLDER")]
     work_dir: Option<PathBuf>,
     /// Write all measurements to this file, with the counts of every second

@@ -33,25 +33,25 @@ pub struct Overwrite {
     /// An etcd binary, which is measured last
     #[arg(long, value_name = "FILE")]
     etcd_bin: Option<PathBuf>,
-    /// Servers
+    /// Number of servers
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u8).range(1..=3))]
     servers: u8,
-    /// Memory of each server, including the kernel's cache of its files; needs root [default: no limit]
+    /// Memory limit of each server, including its page cache; needs root [default: no limit]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     memory_mib: Option<u32>,
-    /// Keys, of 24 bytes
+    /// Number of 24-byte keys
     #[arg(long, value_name = "N", default_value_t = 2_000)]
     keys: u64,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, value_name = "N", default_value_t = 4_096)]
     value_bytes: usize,
-    /// The part of a value that is zeros; the rest is random
+    /// Percentage of each value that is zeros; the rest is random
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u8).range(..=100))]
     compressible_percent: u8,
     /// Stop loading after this time, and continue with the keys that are there
     #[arg(long, value_name = "S", value_parser = value_parser!(u32).range(1..))]
     load_seconds: Option<u32>,
-    /// What follows the load: see below [default: steady, for --seconds]
+    /// Phases after the load: see below [default: steady, for --seconds]
     #[arg(long, value_name = "PHASE,..", value_delimiter = ',', conflicts_with = "seconds")]
     phases: Vec<Phase>,
     /// Duration of the run after the load
@@ -66,7 +66,7 @@ pub struct Overwrite {
     /// Gets per second in a steady phase
     #[arg(long, value_name = "N", default_value_t = 0)]
     get_rate: u32,
-    /// Keys that one request updates, by a transaction if they are several. Rates still count keys
+    /// Keys updated per request, in a transaction if more than one. Rates still count keys
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u8).range(1..=128))]
     batch: u8,
     /// Clients that update, and as many that read; each has one request in flight
@@ -78,10 +78,10 @@ pub struct Overwrite {
     /// Additional flag of braid's servers, as --flag=value; may be repeated
     #[arg(long = "server-flag", value_name = "FLAG", allow_hyphen_values = true)]
     flags: Vec<String>,
-    /// Folder for the servers' data, which is removed at the end [default: the system's temporary folder]
+    /// Directory for the servers' data, which is removed at the end [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
-    /// Keep data and logs in this folder, and load only the keys that it lacks. All braid binaries use the same data, in turn
+    /// Keep data and logs in this directory, and load only the keys that it lacks. All braid binaries use the same data, in turn
     #[arg(long, value_name = "DIR", conflicts_with = "work_dir")]
     keep: Option<PathBuf>,
     /// Format of the result. With several programs, JSON is a list

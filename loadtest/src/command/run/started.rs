@@ -15,7 +15,7 @@ pub struct Started {
     /// The braid binary [default: braid next to this program]
     #[arg(long, value_name = "FILE")]
     braid_bin: Option<PathBuf>,
-    /// Folder for the data, removed at the end [default: the system's temporary folder]
+    /// Directory for the data, removed at the end [default: the system's temporary directory]
     #[arg(long, value_name = "FOLDER")]
     work_dir: Option<PathBuf>,
     /// Members of the placement group

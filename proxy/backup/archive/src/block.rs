@@ -94,7 +94,7 @@ impl<W: Write> Writer<W> {
             return Ok(());
         }
         if part.len() > BLOCK_BYTES_MAX {
-            return Err(io::Error::other("one change has more than 1 GiB"));
+            return Err(io::Error::other("a single change exceeds 1 GiB"));
         }
         let packed = self.packer.compress(&part)?;
         self.seal.check = crc32c::crc32c_append(self.seal.check, &packed);
@@ -190,13 +190,13 @@ impl<R: Read> Reader<R> {
         let damaged = |what: &str| Unreadable::Damaged(format!("{what} at byte {}", self.seal.bytes));
         if length == 0 {
             if (bytes, check) != (0, self.seal.check) {
-                return Err(damaged("an invalid end"));
+                return Err(damaged("invalid end marker"));
             }
             self.ended = true;
-            return if self.from.read(&mut [0])? == 0 { Ok(None) } else { Err(damaged("more data after the end")) };
+            return if self.from.read(&mut [0])? == 0 { Ok(None) } else { Err(damaged("trailing data")) };
         }
         if bytes > BLOCK_BYTES_MAX || length > zstd::zstd_safe::compress_bound(bytes) {
-            return Err(damaged("an impossible length"));
+            return Err(damaged("invalid length"));
         }
         // Grows as bytes arrive, so that a damaged length does not allocate memory at once.
         let mut packed = Vec::new();
@@ -204,7 +204,7 @@ impl<R: Read> Reader<R> {
             return Err(Unreadable::CutOff);
         }
         if crc32c::crc32c_append(self.seal.check, &packed) != check {
-            return Err(damaged("a wrong checksum"));
+            return Err(damaged("checksum mismatch"));
         }
         let part = self.unpacker.decompress(&packed, bytes).ok().filter(|part| part.len() == bytes);
         let part = part.and_then(|part| RestorePart::decode(&part[..]).ok());

@@ -36,13 +36,13 @@ pub enum Unreadable {
     #[error(transparent)]
     Io(io::Error),
     /// It is a file of another kind.
-    #[error("it is not a file of a braid backup")]
+    #[error("not a braid backup file")]
     Foreign,
     /// It has a newer format.
     #[error("its format is {0:?}, from a newer braid: use that version or a later one")]
     Later(String),
     /// The end is missing.
-    #[error("it is cut off")]
+    #[error("it is truncated")]
     CutOff,
     /// It has changed since it was written.
     #[error("it is damaged: {0}")]

@@ -106,7 +106,7 @@ impl Manifest {
         let (first, json) = text.split_once('\n').ok_or(Unreadable::CutOff)?;
         let json = json.strip_suffix('\n').ok_or(Unreadable::CutOff)?;
         if first != first_line(json) {
-            return Err(damaged("a wrong checksum".to_owned()));
+            return Err(damaged("checksum mismatch".to_owned()));
         }
         serde_json::from_str(json).map_err(|error| damaged(error.to_string()))
     }

@@ -32,7 +32,7 @@ pub struct BackupArgs {
 /// How to reach a cluster, and as which user.
 #[derive(Args, Clone, Debug)]
 pub struct ConnectionArgs {
-    /// Client addresses of the cluster; those that do not respond are skipped
+    /// Client URLs of the cluster; unresponsive ones are skipped
     #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://127.0.0.1:2379", global = true)]
     pub endpoints: Vec<Target>,
 
@@ -40,11 +40,11 @@ pub struct ConnectionArgs {
     #[command(flatten)]
     pub security: SecurityArgs,
 
-    /// User with the role root, if authentication is enabled; may be NAME:PASSWORD
+    /// User with the root role, if authentication is enabled; may be NAME:PASSWORD
     #[arg(long, value_name = "NAME", global = true)]
     pub user: Option<String>,
 
-    /// The user's password; in BRAID_PASSWORD it does not show up in the process list
+    /// The user's password; use BRAID_PASSWORD to keep it out of the process list
     #[arg(long, value_name = "PASSWORD", global = true, hide_env_values = true)]
     pub password: Option<String>,
 }
@@ -64,30 +64,30 @@ impl ConnectionArgs {
 /// The commands of `braid backup`. DEST is a folder, or `s3://bucket/prefix`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum BackupCommand {
-    /// Backs up what has changed since the last backup, or everything if there is none; continues an interrupted backup
+    /// Creates an incremental backup, or a full one if none exists; resumes an interrupted backup
     Create {
-        /// Folder or bucket
+        /// Directory or bucket
         #[command(flatten)]
         dest: DestArgs,
-        /// Back up everything anew, even if there are complete or interrupted backups
+        /// Create a new full backup, even if complete or interrupted backups exist
         #[arg(long)]
         full: bool,
-        /// Do not let the cluster hash its data, which reads all of it; verify --level hash then has nothing to compare with
+        /// Skip the cluster's hash, which reads all data; verify --level hash then has nothing to compare with
         #[arg(long)]
         no_hash: bool,
-        /// Have braid admin health warn if no run with this option succeeds within this time, for example 2h
+        /// Make braid admin health warn if no run with this option succeeds within this time, such as 2h
         #[arg(long, value_name = "TIME", value_parser = time)]
         next_within: Option<Duration>,
         /// How fast it reads.
         #[command(flatten)]
         pace: PaceArgs,
     },
-    /// Backs up changes every few seconds, until it is stopped
+    /// Backs up changes continuously until stopped
     Follow {
-        /// Folder or bucket
+        /// Directory or bucket
         #[command(flatten)]
         dest: DestArgs,
-        /// How often
+        /// Interval between backups
         #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time)]
         every: Duration,
         /// How fast it reads.
@@ -97,39 +97,39 @@ pub enum BackupCommand {
         #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
         listen_metrics_urls: Vec<Url>,
     },
-    /// Lists the backups, and the period in which any point in time can be restored
+    /// Lists backups and the time range available for point-in-time restore
     List {
-        /// Folder or bucket
+        /// Directory or bucket
         #[command(flatten)]
         dest: DestArgs,
-        /// One backup per line, with tabs, for programs
+        /// Print one tab-separated line per backup, for scripts
         #[arg(long)]
         simple: bool,
     },
     /// Checks backups without restoring them; exits with 1 if one is incomplete or damaged
     Verify {
-        /// Folder or bucket
+        /// Directory or bucket
         #[command(flatten)]
         dest: DestArgs,
-        /// How thoroughly
+        /// Verification level
         #[arg(long, value_enum, default_value_t = Level::Checksums)]
         level: Level,
     },
-    /// Ends warnings that backups in DEST are late, until the next run there; deletes nothing
+    /// Clears overdue-backup warnings for DEST until the next run there; deletes nothing
     Forget {
-        /// Folder or bucket
+        /// Directory or bucket
         #[command(flatten)]
         dest: DestArgs,
     },
-    /// Deletes backups that are no longer needed, but never one that a later one depends on
+    /// Permanently deletes old backups, except those that a retained backup depends on
     Prune {
-        /// Folder or bucket
+        /// Directory or bucket
         #[command(flatten)]
         dest: DestArgs,
-        /// Least number of full backups to keep, with everything that came after them
+        /// Minimum number of full backups to keep, with all later incremental backups
         #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         keep: u32,
-        /// Keep what is needed to restore any point in time since then, for example 30d; without it, only --keep counts
+        /// Keep the backups needed to restore any point in this period, such as 30d; if unset, only --keep applies
         #[arg(long, value_name = "TIME", value_parser = time)]
         older_than: Option<Duration>,
         /// Only list what would be deleted
@@ -141,7 +141,7 @@ pub enum BackupCommand {
 /// Where backups are.
 #[derive(Args, Clone, Debug)]
 pub struct DestArgs {
-    /// A folder, or s3://bucket/prefix with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL
+    /// A directory, or s3://bucket/prefix with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL
     #[arg(value_name = "DEST")]
     pub dest: String,
 }
@@ -149,7 +149,7 @@ pub struct DestArgs {
 /// How fast to read.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct PaceArgs {
-    /// Most bytes per second to read from the cluster, such as 100MB; the default is no limit
+    /// Maximum bytes per second to read from the cluster, such as 100MB; unlimited by default
     #[arg(long, value_name = "BYTES", value_parser = rate)]
     pub rate: Option<u64>,
 }
@@ -157,18 +157,18 @@ pub struct PaceArgs {
 /// How thoroughly to check a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Level {
-    /// All files exist and have the right lengths
+    /// Check that all files exist and have the expected sizes
     Files,
-    /// Their checksums are right, too, which reads all of them
+    /// Also read all files and verify their checksums
     Checksums,
-    /// Their keys also match the cluster's own hash
+    /// Also compare the keys with the hash computed by the cluster
     Hash,
 }
 
 fn rate(text: &str) -> Result<u64, String> {
     let bytes = byte_size::parse(text.trim().trim_end_matches("/s"));
     match bytes.ok_or_else(|| format!("{text:?} is not a number of bytes such as 100MB"))? {
-        ..100_000 => Err("that would take forever; give at least 100KB".to_owned()),
+        ..100_000 => Err("the rate is too low; specify at least 100KB".to_owned()),
         bytes => Ok(bytes),
     }
 }

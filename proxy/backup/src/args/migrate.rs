@@ -24,15 +24,15 @@ pub struct MigrateArgs {
 /// How to reach both clusters, and as which user.
 #[derive(Args, Clone, Debug)]
 pub struct SidesArgs {
-    /// Client addresses of the etcd that clients use
+    /// Client URLs of the source etcd cluster (the old side)
     #[arg(long, value_name = "URLS", value_delimiter = ',', global = true)]
     pub from: Vec<Target>,
 
-    /// Client addresses of the new braid cluster
+    /// Client URLs of the target braid cluster (the new side)
     #[arg(long, value_name = "URLS", value_delimiter = ',', global = true)]
     pub to: Vec<Target>,
 
-    /// Authorities that sign the certificates of --from; the default is the machine's own list
+    /// CA bundle for verifying --from; defaults to the system's CAs
     #[arg(long, value_name = "FILE", global = true)]
     pub from_cacert: Option<PathBuf>,
 
@@ -44,11 +44,11 @@ pub struct SidesArgs {
     #[arg(long, value_name = "FILE", global = true, requires = "from_cert")]
     pub from_key: Option<PathBuf>,
 
-    /// No client of etcd has a certificate with the common name root. With --from-cert, etcd is kept in sync only if you confirm this
+    /// Confirm that no etcd client has a certificate with the common name root; required to keep etcd in sync with --from-cert
     #[arg(long, global = true)]
     pub no_root_certificate: bool,
 
-    /// Authorities that sign the certificates of --to; the default is the machine's own list
+    /// CA bundle for verifying --to; defaults to the system's CAs
     #[arg(long, value_name = "FILE", global = true)]
     pub to_cacert: Option<PathBuf>,
 
@@ -60,11 +60,11 @@ pub struct SidesArgs {
     #[arg(long, value_name = "FILE", global = true, requires = "to_cert")]
     pub to_key: Option<PathBuf>,
 
-    /// User with the role root, if etcd has users; the new cluster gets the same users
+    /// User with the root role, if etcd has users; users are copied to the new cluster
     #[arg(long, value_name = "NAME", global = true)]
     pub user: Option<String>,
 
-    /// The user's password; in BRAID_PASSWORD it does not show up in the process list
+    /// The user's password; use BRAID_PASSWORD to keep it out of the process list
     #[arg(long, value_name = "PASSWORD", global = true, hide_env_values = true)]
     pub password: Option<String>,
 }
@@ -95,40 +95,41 @@ impl SidesArgs {
 /// The steps of a move.
 #[derive(Subcommand, Clone, Debug)]
 pub enum MigrateCommand {
-    /// Copies etcd's data to the new cluster, and then every change until it is stopped. After a cut-over it keeps etcd in sync
+    /// Copies etcd's data to the new cluster, then replicates changes until stopped. After a cut-over, keeps etcd in sync
     Follow {
-        /// The folder for notes.
+        /// The state directory.
         #[command(flatten)]
         notes: NotesArgs,
         /// Addresses that serve /metrics
         #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
         listen_metrics_urls: Vec<Url>,
     },
-    /// Makes etcd refuse writes for some seconds, copies the last changes, compares both sides, and opens the new cluster
+    /// Switches writes to the new cluster; may lose writes with --old-side-is-gone. First blocks writes to etcd for a few seconds, copies
+    /// the last changes and compares both sides
     CutOver {
-        /// The folder for notes.
+        /// The state directory.
         #[command(flatten)]
         notes: NotesArgs,
-        /// Give up, and let etcd accept writes again, if they are refused for longer than this
+        /// Abort and re-enable writes on etcd if they are blocked for longer than this
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = time)]
         at_most: Duration,
-        /// Open the new cluster without etcd, all of whose members have stopped for good. What has not been copied yet is lost
+        /// Loses all changes not yet copied: cut over without etcd, whose members have all stopped permanently
         #[arg(long)]
         old_side_is_gone: bool,
     },
-    /// Closes the new cluster, opens etcd, and confirms that nothing of the move is left there. If etcd is kept in sync, it gets all writes
-    /// first
+    /// Switches writes back to etcd; may lose writes with --lose-writes or --new-side-is-gone. If etcd is kept in sync, it receives all
+    /// writes first. Verifies that no migration state remains in etcd
     Undo {
-        /// The folder for notes.
+        /// The state directory.
         #[command(flatten)]
         notes: NotesArgs,
-        /// If etcd is kept in sync: give up, and let the new cluster accept writes again, if they are refused for longer than this
+        /// If etcd is kept in sync: abort and re-enable writes on the new cluster if they are blocked for longer than this
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = time)]
         at_most: Duration,
-        /// Go back even if clients have written to the new cluster: etcd will not have those writes
+        /// Loses writes: roll back even if the new cluster has writes that etcd lacks
         #[arg(long)]
         lose_writes: bool,
-        /// Go back without asking the new cluster, all of whose servers have stopped for good
+        /// May lose writes: roll back without the new cluster, whose servers have all stopped permanently
         #[arg(long)]
         new_side_is_gone: bool,
     },
@@ -137,7 +138,7 @@ pub enum MigrateCommand {
 /// Where a move keeps its notes.
 #[derive(Args, Clone, Debug)]
 pub struct NotesArgs {
-    /// Folder for the notes of this move, the same for all its commands. At first it needs space for a snapshot of etcd
+    /// State directory of this migration, shared by all its commands. Initially needs space for an etcd snapshot
     #[arg(value_name = "FOLDER")]
     pub folder: PathBuf,
 }

@@ -15,7 +15,7 @@ use super::backup::ConnectionArgs;
 #[derive(Args, Clone, Debug)]
 #[command(group(ArgGroup::new("keys").multiple(true).conflicts_with_all(["branch", "mark_compacted"])))]
 pub struct RestoreArgs {
-    /// Folder or s3://bucket/prefix with backups by `braid backup`, or a file saved by `etcdctl snapshot save`
+    /// Directory or s3://bucket/prefix with backups by `braid backup`, or a file saved by `etcdctl snapshot save`
     #[arg(value_name = "BACKUP")]
     pub backup: String,
 
@@ -35,19 +35,19 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "ID", value_parser = cluster)]
     pub cluster: Option<u64>,
 
-    /// Restore only keys with this prefix, into a cluster that is in use; keys with a lease are skipped
+    /// Overwrite keys with this prefix in a live cluster with their backed-up values; keys with a lease are skipped
     #[arg(long, value_name = "KEY", group = "keys", conflicts_with_all = ["from", "to"])]
     pub prefix: Option<Key>,
 
-    /// Like --prefix, for the keys from this one on
+    /// Like --prefix, for the range that starts at this key (inclusive)
     #[arg(long, value_name = "KEY", group = "keys")]
     pub from: Option<Key>,
 
-    /// Like --prefix, for the keys below this one; together with --from, for those in between
+    /// Like --prefix, for the range that ends at this key (exclusive); can be combined with --from
     #[arg(long, value_name = "KEY", group = "keys")]
     pub to: Option<Key>,
 
-    /// With --prefix: delete keys that did not exist then
+    /// With --prefix: delete keys that did not exist at the restored revision
     #[arg(long, requires = "keys")]
     pub delete: bool,
 
@@ -67,11 +67,11 @@ pub struct RestoreArgs {
     #[arg(long)]
     pub skip_hash_check: bool,
 
-    /// How far above all backups the new cluster starts, so that no revision is assigned twice; 0: exactly at the restored revision
+    /// Start this many revisions above all backups, so that no revision is reused; 0 starts at the restored revision
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000_000)]
     pub bump_revision: u64,
 
-    /// End watches from before with "compacted", so that clients read everything again; the default if revisions are raised
+    /// Cancel watches on earlier revisions with "compacted", so that clients relist; the default if the revision is bumped
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub mark_compacted: Option<bool>,
 }

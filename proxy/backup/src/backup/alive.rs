@@ -37,7 +37,7 @@ impl Sign {
                 sleep(RENEW_INTERVAL).await;
                 // Other runs may then consider this one dead and repeat its work.
                 if let Err(error) = place.put_soon(backup, &name, text(at)).await {
-                    tracing::debug!(%error, "cannot renew the sign of life");
+                    tracing::debug!(%error, "cannot renew the backup's heartbeat file");
                 }
             }
         });

@@ -73,7 +73,7 @@ pub struct Changes {
 
 /// Some changes could not be written to this machine's disk, so what follows them is of no use.
 #[derive(Debug, Error)]
-#[error("cannot keep the latest changes on this machine's disk; set TMPDIR to use another folder")]
+#[error("cannot buffer the latest changes on local disk; set TMPDIR to use another directory")]
 pub struct SpoolError;
 
 struct Watch {
@@ -206,7 +206,7 @@ impl Changes {
             WatchOutcome::Elsewhere(other) => return Err(OtherCluster { cluster: self.cluster, other }.into()),
         };
         if revision < self.written.0 {
-            bail!("the watch has gone back from {} to {revision}; is this the same cluster?", self.written.0);
+            bail!("the watch revision went backwards from {} to {revision}; is this the same cluster?", self.written.0);
         }
         self.last = self.last.filter(|_| revision == self.written.0);
         self.written = (revision, u32::MAX);

@@ -59,7 +59,7 @@ pub async fn run(
         && let Err(error) = report::is_at(&work.client, &name, begun, next).await
     {
         say(format_args!(
-            "the backup is complete, but braid admin health may call it late, because no server could be told: {error:#}"
+            "the backup is complete, but braid admin health may report it as late, because no server could be notified: {error:#}"
         ));
     }
     Ok(())
@@ -177,8 +177,8 @@ pub async fn keep_history(work: &Work, full: bool) -> Result<History> {
         return Ok(history);
     }
     bail!(
-        "this cluster ({cluster:016x}) is empty, and the backups here are of another one: to restore them, do so \
-         first; to back up the empty cluster, use braid backup create --full"
+        "this cluster ({cluster:016x}) is empty, and the backups here belong to another cluster: restore them first, \
+         or use braid backup create --full to back up the empty cluster"
     )
 }
 
@@ -188,8 +188,9 @@ async fn must_have_reached(work: &Work, last: Name) -> Result<()> {
     let newest = History::keep(&work.client, 0).await?.said.revision;
     ensure!(
         newest >= last.revision,
-        "the cluster is at revision {newest}, but the newest backup here has revision {}: the cluster was restored from an \
-         older copy of its folders. Keep these backups, and make new ones in another folder or bucket",
+        "the cluster is at revision {newest}, but the newest backup here has revision {}: the cluster was restored \
+         from an older copy of its data directories. Keep these backups, and write new ones to another directory or \
+         bucket",
         last.revision
     );
     Ok(())

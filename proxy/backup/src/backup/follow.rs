@@ -52,7 +52,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(60);
 /// What a failed check means.
 const UNLINKED: &str = "the latest changes cannot be restored, because a backup before them is missing or incomplete";
 /// What [`Gap::Compacted`] means.
-pub const OVERTAKEN: &str = "a compaction has overtaken the watch";
+pub const OVERTAKEN: &str = "the watch revision has been compacted";
 
 /// Why following has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub async fn run(
     rate: Option<u64>,
     pages: &[Url],
 ) -> Result<()> {
-    let stop = program.stop_on_signals().context("cannot watch for signals")?;
+    let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     let behind = Behind::begin();
     behind.show(program, "backup", pages, ProgressBar::new_spinner(), &stop).await?;
     let client = Arc::new(args.client()?);
@@ -104,7 +104,7 @@ pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behi
             if let Some(reason) = restart_reason {
                 bail!("{reason}: run braid backup create");
             }
-            say("stopped before the first backup was complete; run braid backup create to have one");
+            say("stopped before the first backup was complete; run braid backup create to complete it");
             return Ok(());
         };
         drop(history);
@@ -225,7 +225,7 @@ async fn follow(
         match joined {
             Ok(()) => {}
             Err(error) if is_final(&error) => return Err(error),
-            Err(error) => say(format_args!("{error:#}; the last {count} backups stay as they are")),
+            Err(error) => say(format_args!("{error:#}; the last {count} backups are left unmerged")),
         }
         // Parts that could not be joined are not tried again, because they can be restored as well.
         if ends || !is_joined {
@@ -244,7 +244,8 @@ async fn follow(
             }
             let Some(pause) = rewrite_pauses.next() else {
                 bail!(
-                    "the latest backup of users in {dest} keeps being deleted or replaced: stop what does that, and run braid backup create"
+                    "the latest backup of users in {dest} keeps being deleted or replaced: stop the process \
+                     responsible, and run braid backup create"
                 );
             };
             sleep(pause).await;

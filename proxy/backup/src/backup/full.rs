@@ -161,7 +161,7 @@ async fn go_on(work: &Work, name: Name, files: &Files) -> Result<Option<Plan>> {
     let begun = begun.and_then(|begun| Some((begun.cuts, begun.others.filter(|(part, _)| is_there(part))?)));
     let Some((cuts, others)) = begun else {
         super::say(format_args!(
-            "{shown} was interrupted and cannot be continued: starting again; braid backup prune deletes it after a day"
+            "{shown} was interrupted and cannot be resumed: starting again; braid backup prune deletes it after a day"
         ));
         return Ok(None);
     };
@@ -239,11 +239,11 @@ async fn read_part(
         let spooled = sorting.await.map_err(io::Error::other).and_then(|sorted| sorted);
         match (spooled, floor) {
             (Ok(spooled), Some(floor)) => Ok(Ok(spooled.above(floor.max(compacted)))),
-            (Ok(_), None) => Err(Status::unavailable("the answer was cut off")),
+            (Ok(_), None) => Err(Status::unavailable("the response was truncated")),
             (Err(error), _) => Ok(Err(error)),
         }
     });
-    let sorted = sorted.await?.context("cannot sort on this machine's disk; set TMPDIR to use another folder")?;
+    let sorted = sorted.await?.context("cannot sort on local disk; set TMPDIR to use another directory")?;
     let (floor, leases) = (sorted.floor(), sorted.leases());
     let (pieces, mut packed) = mpsc::channel(PIECES_READY);
     let packing = tokio::task::spawn_blocking(move || pack(sorted, Pieces(pieces)));

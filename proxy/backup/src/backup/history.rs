@@ -24,8 +24,8 @@ pub struct History {
 /// Another cluster has replaced the original one at the same addresses.
 #[derive(Debug, Error)]
 #[error(
-    "cluster {other:016x} answers at the addresses of {cluster:016x}, whose backup ends here. If the new cluster is \
-     to be restored from it, do so first"
+    "cluster {other:016x} now serves the endpoints of {cluster:016x}, so this backup stops. If the new cluster is to \
+     be restored from it, do so first"
 )]
 pub struct OtherCluster {
     /// The one that was backed up.
@@ -79,7 +79,7 @@ type Answers = Streaming<KeepHistoryResponse>;
 async fn ask(session: &Session, revision: i64) -> Result<(KeepHistoryResponse, Answers), Status> {
     let mut client = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
     let mut answers = client.keep_history(session.request(KeepHistoryRequest { revision })).await?.into_inner();
-    let said = answers.message().await?.ok_or_else(|| Status::unavailable("no answer"))?;
+    let said = answers.message().await?.ok_or_else(|| Status::unavailable("no response"))?;
     Ok((said, answers))
 }
 

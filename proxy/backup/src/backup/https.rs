@@ -17,8 +17,8 @@ pub struct Connector;
 /// The certificate of a server was refused. The text continues a sentence about it.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the server's certificate {0} (trusted are the authorities in the file that SSL_CERT_FILE names, or else in the \
-     machine's list, from the package ca-certificates)"
+    "the server's certificate {0} (trusted CAs are read from SSL_CERT_FILE if set, otherwise from the system's \
+     ca-certificates package)"
 )]
 struct RefusedCertificate(String);
 

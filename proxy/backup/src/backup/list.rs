@@ -41,7 +41,7 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
                 _ if found.written(name) > now() - SILENT => {
                     "unfinished: a run is writing it, or has just ended".to_owned()
                 }
-                _ => "unfinished: braid backup create continues it if possible".to_owned(),
+                _ => "unfinished: braid backup create resumes it if possible".to_owned(),
             };
             let (time, bytes) = (shown(name.time), size(bytes(&found, name)));
             print(format_args!("  {time}  revision {:<12} {bytes:>12}  {kind}", name.revision))?;

@@ -81,8 +81,8 @@ pub async fn at(place: &Place, cluster: u64, time: i64) -> Result<Moment> {
             next.after
         ),
         None => bail!(
-            "the newest backup is from {then}, at revision {revision}, and has nothing about the time between then and \
-             {asked}; to restore it, leave out --at"
+            "the newest backup is from {then}, at revision {revision}, and does not cover {asked}; to restore it, \
+             omit --at"
         ),
     }
 }
@@ -114,7 +114,7 @@ impl Others {
         let unknown = leases.iter().filter(|id| !self.ttls.contains_key(*id)).count();
         let leases = (unknown > 0).then(|| {
             format!(
-                "{unknown} leases with keys had ended before a backup saw their TTL: they get {UNKNOWN_TTL} seconds"
+                "{unknown} leases with keys ended before a backup recorded their TTL: they get {UNKNOWN_TTL} seconds"
             )
         });
         self.doubt.iter().cloned().chain(leases).collect()
@@ -208,8 +208,8 @@ fn choose(all: &[Sample<'_>], revision: i64, time: Option<i64>) -> Option<Others
     let why = why.or_else(|| closed.map(|next| format!("authentication was on for the users of {}", next.shown())));
     let doubt = why.map(|why| {
         format!(
-            "{why}: those backed up for {} are restored, with authentication {authentication}; check them before you let \
-             clients in",
+            "{why}: those backed up for {} are restored, with authentication {authentication}; check them before \
+             clients connect",
             taken.shown()
         )
     });

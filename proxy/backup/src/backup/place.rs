@@ -119,7 +119,7 @@ impl Place {
             return Ok(Self { store, folder: None, bucket, shown, given_up: GivenUp::default() });
         }
         if dest.contains("://") {
-            bail!("{dest}: must be a folder or s3://bucket/prefix");
+            bail!("{dest}: must be a directory or s3://bucket/prefix");
         }
         if new {
             durable::create_dir(dest.as_ref()).with_context(failed)?;
@@ -164,7 +164,7 @@ impl Place {
             Ok(listed) => listed,
             Err(_) => {
                 // Not to stdout, which others may parse.
-                _ = writeln!(io::stderr(), "{} has not answered yet; waiting for up to {RETRY_TIMEOUT:?}", self.shown);
+                _ = writeln!(io::stderr(), "{} has not responded yet; waiting for up to {RETRY_TIMEOUT:?}", self.shown);
                 listed.await
             }
         };
@@ -200,10 +200,7 @@ impl Place {
             }
         }
         for (is, backup) in misnamed {
-            _ = writeln!(
-                io::stderr(),
-                "ignored {is}, where upper and lower case have been changed: rename it to {backup}"
-            );
+            _ = writeln!(io::stderr(), "ignored {is}, whose letter case has changed: rename it to {backup}");
         }
         Ok(found)
     }
@@ -407,10 +404,10 @@ pub fn dest_around(path: &str) -> Option<&str> {
 fn must_be_called(backup: Name, [cluster, folder, name]: [&str; 3]) -> Result<()> {
     let (is, right) = (format!("{cluster}/{folder}"), backup.to_string());
     if is != right {
-        bail!("upper and lower case have been changed in {is}: rename it to {right}");
+        bail!("the letter case has changed in {is}: rename it to {right}");
     }
     if name != MANIFEST && name.eq_ignore_ascii_case(MANIFEST) {
-        bail!("upper and lower case have been changed in {is}/{name}: rename all files there to lower case");
+        bail!("the letter case has changed in {is}/{name}: rename all files there to lower case");
     }
     Ok(())
 }
@@ -427,7 +424,7 @@ fn manifest_of(backup: Name, bytes: &[u8]) -> Result<Manifest> {
 fn absolute(dest: &str) -> Result<PathBuf> {
     std::fs::canonicalize(dest).map_err(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            anyhow::Error::new(error).context("this user must be allowed to enter every folder above it")
+            anyhow::Error::new(error).context("this user needs search permission on every parent directory")
         }
         _ => error.into(),
     })

@@ -85,14 +85,14 @@ impl Past {
     pub async fn to(place: Place, cluster: u64, choose: &dyn Fn(&[Name]) -> Option<Chain>) -> Result<Self> {
         let (choice, held) = choose_and_hold(&place, cluster, choose).await?;
         if let (None, Some((name, why))) = (&choice.chain, choice.broken.first()) {
-            bail!("no full backup leads to that moment: {} cannot be restored: {why}", place.shown(*name));
+            bail!("no full backup covers that point in time: {} cannot be restored: {why}", place.shown(*name));
         }
         Self::of(place, choice.chain, held)
     }
 
     fn of(place: Place, chain: Option<CompleteChain>, held: LoadedFiles) -> Result<Self> {
         let CompleteChain { links, revision } =
-            chain.context("no full backup leads to that moment; see braid backup list")?;
+            chain.context("no full backup covers that point in time; see braid backup list")?;
         let compacted = links[0].1.compacted;
         if revision < compacted {
             bail!(

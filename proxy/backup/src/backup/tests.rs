@@ -459,7 +459,7 @@ fn a_new_cluster_is_not_backed_up_in_place_of_the_lost_one() {
             continue;
         };
         let why = why.to_string();
-        assert!(why.contains("cluster 0000000000000008 answers at the addresses of 0000000000000007"), "{why}");
+        assert!(why.contains("cluster 0000000000000008 now serves the endpoints of 0000000000000007"), "{why}");
         assert!(left.is_empty(), "{left:?}");
         lost += 1;
     }

@@ -60,7 +60,7 @@ async fn check(place: &Place, found: &Listing, name: Name, level: Level) -> Resu
     let of_it: Vec<Name> = found.finished().into_iter().filter(|other| other.cluster == name.cluster).collect();
     Chain::to(&of_it, name.revision).context("the backup that it depends on is missing")?;
     if level == Level::Files {
-        return Ok("all files are there".to_owned());
+        return Ok("all files are present".to_owned());
     }
     let changes = {
         let (place, manifest) = (place.clone(), manifest.clone());

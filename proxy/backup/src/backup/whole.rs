@@ -20,7 +20,7 @@ const AT_ONCE: usize = 16;
 pub const LISTED_AGAIN: usize = 10;
 /// The error after that many attempts.
 pub const TOO_FAST: &str =
-    "backups are deleted faster than they can be read: is braid backup prune running all the time?";
+    "backups are deleted faster than they can be read: is braid backup prune running continuously?";
 /// Why a backup cannot be restored although its own files are there.
 pub const UNLINKED: &str = "a backup that it depends on is missing or incomplete";
 

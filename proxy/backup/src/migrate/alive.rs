@@ -84,8 +84,8 @@ async fn keep(sides: &Sides) -> Result<Infallible> {
 fn must_be_alive(renewed: Option<Duration>) -> Result<Duration> {
     renewed.with_context(|| {
         format!(
-            "a lease has expired at {OLD}. Have its members elect another leader (etcdctl move-leader, or restart the \
-             only member), which renews all leases, and run this again at once"
+            "a lease has expired at {OLD}. Trigger a leader election to renew all leases (etcdctl move-leader, or \
+             restart the only member), then retry immediately"
         )
     })
 }
@@ -114,7 +114,7 @@ async fn renew_part(client: &Client, ids: &[i64]) -> Result<Option<Duration>> {
                     false => Err(Status::unavailable("a lease was not renewed in time")),
                 };
             };
-            let answer = answer?.ok_or_else(|| Status::unavailable("the call has ended"))?;
+            let answer = answer?.ok_or_else(|| Status::unavailable("the stream was closed"))?;
             if answer.ttl <= 0 {
                 return Ok(None);
             }

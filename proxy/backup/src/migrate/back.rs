@@ -43,14 +43,15 @@ const NEAR: i64 = 200;
 /// TTL in seconds of a lease that has already ended on the new side. Its keys are about to be deleted.
 const ENDED_TTL: i64 = 60;
 /// What follows once something else has written to the old side.
-const DIVERGED: &str = "the old side can no longer be kept in sync, and refuses writes again; to go back, restore a snapshot of the new side, or give up its later writes with braid migrate undo --lose-writes";
+const DIVERGED: &str = "the old side can no longer be kept in sync, and rejects writes again; to roll back, restore a snapshot of the \
+     new side, or discard its later writes with braid migrate undo --lose-writes";
 
 /// Changes the old side from refusing all writes to accepting only ours. Returns connections that can write to it. Idempotent.
 pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<Sides> {
     sides.must_be(&notes.state()?.clone()).await?;
     ensure!(
         !fence::is_up(&sides.new, notes.state()?.id).await.context(NEW)?,
-        "an undo was interrupted, and {NEW} refuses writes: run braid migrate undo again, or cut-over to stay there"
+        "an undo was interrupted, and {NEW} rejects writes: run braid migrate undo again, or cut-over to stay there"
     );
     if notes.state()?.stage == Stage::Moved {
         if let Some(why) = gate::leak(sides).await? {
@@ -202,7 +203,7 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
         let before = prepare(sides, notes).await?;
         let begun = Instant::now();
         let went = timeout(at_most, go(sides, notes, &before)).await;
-        went.unwrap_or_else(|_| Err(anyhow!("it has taken longer than --at-most {at_most:?}")))?;
+        went.unwrap_or_else(|_| Err(anyhow!("it took longer than --at-most {at_most:?}")))?;
         anyhow::Ok(begun.elapsed().as_secs_f64())
     };
     let moved = tokio::select! {
@@ -211,14 +212,14 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
     };
     let why = match moved {
         Ok(seconds) => {
-            say(format_args!("the old side has all writes; they were refused for {seconds:.1} s"));
+            say(format_args!("the old side has all writes; they were rejected for {seconds:.1} s"));
             return Ok(());
         }
         Err(why) => why,
     };
     if notes.state()?.stage == Stage::Reopening {
         return Err(
-            why.context("the old side may be open, and the new one refuses writes: run braid migrate undo again")
+            why.context("the old side may be open, and the new one rejects writes: run braid migrate undo again")
         );
     }
     // Even if this command has not closed it: an earlier one may have, and was killed.
@@ -229,8 +230,8 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
     match reopened.await {
         Ok(()) => Err(why.context("clients stay on the new side, which accepts writes as before")),
         Err(error) => Err(why.context(format!(
-            "clients were not moved, and the new side may still refuse writes ({error:#}): run braid migrate undo again, \
-             or cut-over to stay there"
+            "clients were not moved, and the new side may still reject writes ({error:#}): run braid migrate undo \
+             again, or cut-over to stay there"
         ))),
     }
 }
@@ -241,7 +242,7 @@ async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<Same> {
     // The command that started this may have been killed before.
     lock(sides, notes).await?;
     let ready = async {
-        let hint = "if the new cluster is lost for good, use --new-side-is-gone";
+        let hint = "if the new cluster is permanently lost, use --new-side-is-gone";
         sides.must_be_new(notes.state()?).await.context(hint)?;
         must_have_no_users(sides).await?;
         servers::must_answer(sides, notes.state()?).await?;
@@ -255,7 +256,7 @@ async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<Same> {
 async fn must_have_no_users(sides: &Sides) -> Result<()> {
     ensure!(
         !gate::has_users(&sides.new).await.context(NEW)?,
-        "{NEW} has users. They cannot be copied back, and without them the old side serves everyone. Disable \
+        "{NEW} has users. They cannot be copied back, so the old side would allow unauthenticated access. Disable \
          authentication and delete them, or restore a snapshot of the new side"
     );
     Ok(())
@@ -272,7 +273,7 @@ async fn go(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
 /// Makes the new side refuse writes, and brings the rest to the old one.
 async fn close(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
     let state = notes.state()?.clone();
-    say("the new side refuses writes from now on");
+    say("the new side rejects writes from now on");
     fence::raise(&sides.new, state.id).await.context(NEW)?;
     servers::must_refuse(sides, &state).await?;
     let mut settled = Instant::now() + fence::SETTLED;

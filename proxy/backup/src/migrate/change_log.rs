@@ -122,7 +122,7 @@ async fn write(
             Ok(told) => {
                 for txn in told.txns {
                     revision = txn.revision;
-                    file.write_all(&frame(&txn)).context("cannot write what the old side changes")?;
+                    file.write_all(&frame(&txn)).context("cannot write the old side's change log")?;
                 }
                 continue;
             }
@@ -241,7 +241,7 @@ impl<'a> Changes<'a> {
     pub async fn next(&mut self) -> Result<ChangeBatch, Interruption> {
         loop {
             if let Some(file) = &mut self.file {
-                if let Some(told) = file.next().context("cannot read what the old side has changed")? {
+                if let Some(told) = file.next().context("cannot read the old side's change log")? {
                     self.after = file.after;
                     return Ok(told);
                 }

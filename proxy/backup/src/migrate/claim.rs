@@ -101,8 +101,8 @@ async fn has_old(sides: &Sides, id: u64) -> Result<bool> {
     let found = leases::ttl(&sides.old, LEASE).await.context(OLD)?;
     ensure!(
         found.is_none_or(|found| found == ttl(id)),
-        "{OLD} belongs to another move. Unless that one has cut over, give it up with braid migrate undo and its folder; \
-         if the folder is gone, with etcdctl lease revoke {LEASE:x}"
+        "{OLD} belongs to another migration. Unless that one has cut over, abort it with braid migrate undo and its \
+         state directory; if the directory is lost, use etcdctl lease revoke {LEASE:x}"
     );
     Ok(found.is_some())
 }
@@ -113,8 +113,8 @@ fn ttl(id: u64) -> i64 {
 
 fn is_open(side: &str) -> String {
     format!(
-        "{side} is not closed by this move, so clients may be using it, and the other side stays as it is. The folder is \
-         an outdated copy, or the move's alarm was disarmed"
+        "{side} is not closed by this migration, so clients may be using it; the other side is left unchanged. The \
+         state directory is an outdated copy, or the migration's alarm was disarmed"
     )
 }
 
@@ -123,7 +123,7 @@ async fn unless_silent(side: &str, check: impl Future<Output = Result<()>>) -> R
     match timeout(RESPONSE_TIMEOUT, check).await {
         Ok(Ok(())) => {}
         Ok(Err(why)) if !why.is::<Unanswered>() => return Err(why),
-        _ => say(format_args!("{side} does not answer; according to the folder, it refuses writes")),
+        _ => say(format_args!("{side} does not respond; according to the state directory, it rejects writes")),
     }
     Ok(())
 }

@@ -48,7 +48,7 @@ pub async fn run(
     if old_side_is_gone && !matches!(notes.state()?.stage, Stage::Opening | Stage::Moved | Stage::Returning) {
         return take_over::run(sides, notes).await;
     }
-    let stop = program.stop_on_signals().context("cannot watch for signals")?;
+    let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     match notes.state()?.stage {
         Stage::Begun | Stage::Following | Stage::Moving | Stage::Granting => {}
         // The new side has everything, and the old one may be gone by now.
@@ -58,7 +58,9 @@ pub async fn run(
             bail!("clients are being moved back to the old side: run braid migrate undo again")
         }
         Stage::Undone => {
-            bail!("this move was undone; start again with empty folders for the new cluster and for this move")
+            bail!(
+                "this migration was undone; start again with empty directories for the new cluster and for this migration"
+            )
         }
     }
     let was_killed = matches!(notes.state()?.stage, Stage::Moving | Stage::Granting);
@@ -67,13 +69,13 @@ pub async fn run(
         () = stop.wanted() => Err(anyhow!("stopped before anything was changed")),
     };
     let prepared = prepared.map_err(|why| match why.is::<Unanswered>() {
-        true => why.context("cannot ask both clusters; if etcd is lost for good, use --old-side-is-gone"),
+        true => why.context("cannot reach both clusters; if etcd is permanently lost, use --old-side-is-gone"),
         false => why,
     });
     let (users, before) = match was_killed {
         true => prepared.context(
-            "a cut-over was interrupted, and the old side may still refuse writes: run braid migrate undo, or cut-over \
-             again",
+            "a cut-over was interrupted, and the old side may still reject writes: run braid migrate undo, or \
+             cut-over again",
         )?,
         false => prepared?,
     };
@@ -81,14 +83,14 @@ pub async fn run(
     let begun = Instant::now();
     let moved = tokio::select! {
         moved = timeout(at_most, go(sides, notes, &users, &before)) => {
-            moved.unwrap_or_else(|_| Err(anyhow!("it has taken longer than --at-most {at_most:?}")))
+            moved.unwrap_or_else(|_| Err(anyhow!("it took longer than --at-most {at_most:?}")))
         }
         () = stop.wanted() => Err(anyhow!("it was stopped")),
     };
     let Err(why) = moved else {
         say(format_args!(
-            "clients can use the new cluster, from revision {} on; writes were refused for {:.1} s. The old side \
-             still refuses writes; unless it has users, braid migrate follow keeps it in sync from now on. braid \
+            "clients can use the new cluster, from revision {} on; writes were rejected for {:.1} s. The old side \
+             still rejects writes; unless it has users, braid migrate follow keeps it in sync from now on. braid \
              migrate undo reverts the cut-over",
             notes.state()?.opened,
             begun.elapsed().as_secs_f64()
@@ -103,15 +105,15 @@ pub async fn run(
     match undone.await {
         Ok(()) if notes.state()?.stage == Stage::Undone => Err(why.context(
             "clients were not moved, and the old side accepts writes as before. The new cluster has leases or users \
-             already: start again with empty folders for it and for this move",
+             already: start again with empty directories for it and for this migration",
         )),
         Ok(()) => Err(why.context("clients were not moved, and the old side accepts writes as before")),
         Err(error) if notes.state().is_ok_and(|state| state.stage == Stage::Moved) => Err(why.context(format!(
-            "clients can use the new cluster all the same, and the old side refuses writes, because that could not be \
-             undone ({error:#})"
+            "clients can use the new cluster anyway, and the old side rejects writes, because the cut-over could not \
+             be reverted ({error:#})"
         ))),
         Err(error) => Err(why.context(format!(
-            "clients were not moved, and the old side may still refuse writes ({error:#}): run braid migrate undo, or \
+            "clients were not moved, and the old side may still reject writes ({error:#}): run braid migrate undo, or \
              cut-over again"
         ))),
     }
@@ -145,8 +147,8 @@ async fn reopen(sides: &Sides, state: &MoveState) -> Result<()> {
     sides.must_be_new(state).await?;
     ensure!(
         fence::is_up(&sides.new, state.id).await.context(NEW)?,
-        "this move is finished, and clients use the new side already. braid migrate follow keeps the old side in sync, \
-         and braid migrate undo goes back"
+        "this migration is finished, and clients use the new side already. braid migrate follow keeps the old side in \
+         sync, and braid migrate undo rolls back"
     );
     claim::open_new(sides, state).await?;
     say("clients can use the new cluster again");
@@ -179,7 +181,7 @@ async fn go(sides: &Sides, notes: &mut Notes, users: &Users, before: &Same) -> R
         if notes.state()?.stage != Stage::Granting {
             notes.is_at(Stage::Moving)?;
         }
-        say("the old side refuses writes from now on");
+        say("the old side rejects writes from now on");
         fence::raise(&sides.old, notes.state()?.id).await.context(OLD)?;
         // Behind the fence, the claim cannot change hands.
         claim::take_old(sides, notes.state()?.id).await?;

@@ -49,14 +49,15 @@ pub struct ChangeBatch {
 impl Events {
     /// The changes of the old side after `revision`.
     pub async fn of_old(session: &Session, revision: i64) -> Result<Self, Interruption> {
-        let advice = "Start again with empty folders for the new cluster and for this move, and keep it running";
+        let advice =
+            "Start again with empty directories for the new cluster and for this migration, and keep it running";
         Self::begin(session, revision + 1, Interruption::Old, advice).await
     }
 
     /// The changes of the new side from `revision` on. It must not be in the future, because braid does not report the progress of such a
     /// watch.
     pub async fn of_new(session: &Session, revision: i64) -> Result<Self, Interruption> {
-        let advice = "The old side can no longer be kept in sync; to go back, restore a snapshot of the new side";
+        let advice = "The old side can no longer be kept in sync; to roll back, restore a snapshot of the new side";
         Self::begin(session, revision, Interruption::New, advice).await
     }
 

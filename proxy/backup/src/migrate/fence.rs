@@ -63,7 +63,7 @@ pub async fn withdraw(client: &Client, id: u64) -> Result<()> {
 /// Fails if a fence other than `id` is up.
 pub async fn must_be_alone(client: &Client, id: u64) -> Result<()> {
     match foreign(client, id).await? {
-        Some(other) => bail!("it has an alarm of another move, or is damaged (CORRUPT of member {other})"),
+        Some(other) => bail!("it has an alarm of another migration, or is damaged (CORRUPT of member {other})"),
         None => Ok(()),
     }
 }

@@ -59,7 +59,7 @@ impl Filling {
 
     async fn answer(&mut self) -> Result<i64, Status> {
         let answer = self.answers.message().await?;
-        answer.ok_or_else(|| Status::unavailable("the call has ended"))?;
+        answer.ok_or_else(|| Status::unavailable("the stream was closed"))?;
         Ok(self.under_way.pop_front().unwrap_or_default())
     }
 }
@@ -69,7 +69,7 @@ pub async fn one_step(session: &Session, part: RestorePart) -> Result<i64, Statu
     let step = futures::stream::iter([RestoreStep { part: Some(part), again: true }]);
     let mut client = RestorationClient::new(session.channel.clone());
     let mut answers = client.restore_steps(session.request(step)).await?.into_inner();
-    let done = answers.message().await?.ok_or_else(|| Status::unavailable("the call has ended"))?;
+    let done = answers.message().await?.ok_or_else(|| Status::unavailable("the stream was closed"))?;
     Ok(done.revision)
 }
 

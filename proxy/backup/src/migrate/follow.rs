@@ -40,7 +40,7 @@ const BACKOFF: Backoff = Backoff::from_millis(500, 4_000);
 /// Time between two messages about that.
 const SAY_AGAIN: Duration = Duration::from_secs(60);
 /// The progress bar for the snapshot.
-const FILLED: &str = "{pos} changes of the snapshot are in the new cluster, {per_sec}";
+const FILLED: &str = "{pos} snapshot changes copied to the new cluster, {per_sec}";
 
 /// When to stop following.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +66,7 @@ impl Goal {
 
 /// Runs the command until it is stopped. `pages` serve the metrics.
 pub async fn run(program: &dyn Program, sides: &Sides, notes: &mut Notes, pages: &[Url]) -> Result<()> {
-    let stop = program.stop_on_signals().context("cannot watch for signals")?;
+    let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     sides.behind.show(program, "migrate", pages, ProgressBar::hidden(), &stop).await?;
     tokio::select! {
         ended = async {
@@ -95,23 +95,23 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
     ensure!(
         old.revision >= state.revision,
         "{OLD} is at revision {}, but the new one has everything up to {}: the old side was restored from an older \
-         copy. Start again with empty folders for the new cluster and for this move",
+         copy. Start again with empty directories for the new cluster and for this migration",
         old.revision,
         state.revision
     );
     match state.stage {
         Stage::Begun | Stage::Following => {}
         Stage::Moving | Stage::Granting | Stage::Opening => bail!(
-            "a cut-over was interrupted, and {OLD} may refuse writes: run braid migrate cut-over again, or braid \
+            "a cut-over was interrupted, and {OLD} may reject writes: run braid migrate cut-over again, or braid \
              migrate undo"
         ),
-        Stage::Moved | Stage::Returning => bail!("this move is finished"),
+        Stage::Moved | Stage::Returning => bail!("this migration is finished"),
         Stage::Undoing | Stage::Reopening => {
             bail!("clients are being moved back to the old side: run braid migrate undo again")
         }
         Stage::Undone => bail!(
-            "this move was undone, and the new cluster can no longer be used: start again with empty folders for it \
-             and for this move"
+            "this migration was undone, and the new cluster can no longer be used: start again with empty directories \
+             for it and for this migration"
         ),
     }
     claim::take_old(sides, state.id).await?;
@@ -121,8 +121,8 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
     }
     ensure!(
         fence::is_up(&sides.new, state.id).await.context(NEW)?,
-        "{NEW} no longer knows this move: its folders were emptied, or the alarm that blocks writes was disarmed. \
-         Start again with empty folders for the new cluster and for this move"
+        "{NEW} has no record of this migration: its data directories were emptied, or the alarm that blocks writes \
+         was disarmed. Start again with empty directories for the new cluster and for this migration"
     );
     // Another fence would keep the new side closed at the end of a cut-over.
     fence::must_be_alone(&sides.new, state.id).await.context(NEW)?;
@@ -198,7 +198,7 @@ pub async fn through(sides: &Sides, mut session: impl AsyncFnMut() -> Result<(),
             return Err(why.context(what));
         }
         if complained.is_none_or(|since| since.elapsed() > SAY_AGAIN) {
-            say(format_args!("{what} does not answer, retrying: {}", status.message()));
+            say(format_args!("{what} does not respond, retrying: {}", status.message()));
             complained = Some(Instant::now());
         }
         side.pass_over();
@@ -214,7 +214,7 @@ pub async fn through(sides: &Sides, mut session: impl AsyncFnMut() -> Result<(),
 pub async fn retry_unanswered<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     loop {
         match attempt().await {
-            Err(why) if why.is::<Unanswered>() => say(format_args!("a side does not answer, retrying: {why:#}")),
+            Err(why) if why.is::<Unanswered>() => say(format_args!("a side does not respond, retrying: {why:#}")),
             ended => return ended,
         }
     }

@@ -24,13 +24,14 @@ pub async fn leak(sides: &Sides) -> Result<Option<String>> {
     if has_users(&sides.old).await.context(OLD)? {
         return Ok(Some(format!(
             "{OLD} has users, so it cannot be kept in sync after the cut-over. Once clients have written to the new \
-             cluster, only a snapshot takes their writes back to etcd"
+             cluster, their writes can only return to etcd through a snapshot"
         )));
     }
     Ok(sides.may_have_root_certificate().then(|| {
         format!(
-            "a client whose certificate has the common name {ROOT} could write to {OLD} while that is kept in sync \
-             after the cut-over. If there is no such client, say so then: braid migrate follow --no-root-certificate"
+            "a client whose certificate has the common name {ROOT} could write to {OLD} while it is kept in sync \
+             after the cut-over. If there is no such client, confirm it at that point: braid migrate follow \
+             --no-root-certificate"
         )
     }))
 }

@@ -163,7 +163,7 @@ impl Notes {
     /// No move has started.
     pub fn state(&self) -> Result<&MoveState> {
         let nothing =
-            || format!("{} does not contain a move: start one with braid migrate follow", self.folder.display());
+            || format!("{} does not contain a migration: start one with braid migrate follow", self.folder.display());
         self.state.as_ref().with_context(nothing)
     }
 

@@ -36,13 +36,13 @@ struct ServerReply {
 }
 
 /// What to do about a server that does not answer.
-const ADVICE: &str = "If it was stopped for good, remove it (etcdctl member remove); otherwise start it, or add its \
-                      address to --to if it cannot be reached from here";
+const ADVICE: &str = "If it was stopped permanently, remove it (etcdctl member remove); otherwise start it, or add its address to --to \
+     if it is unreachable from here";
 
 /// Fails unless every server answers.
 pub async fn must_answer(sides: &Sides, state: &MoveState) -> Result<()> {
     match silent(sides, state, |_| true).await? {
-        Some(server) => bail!("{server} does not answer. {ADVICE}"),
+        Some(server) => bail!("{server} does not respond. {ADVICE}"),
         None => Ok(()),
     }
 }
@@ -50,7 +50,7 @@ pub async fn must_answer(sides: &Sides, state: &MoveState) -> Result<()> {
 /// Fails unless every server knows of the fence, and so refuses writes. Servers say so only once the writes that they had let in have ended.
 pub async fn must_refuse(sides: &Sides, state: &MoveState) -> Result<()> {
     match silent(sides, state, |word| word.fences.contains(&state.id)).await? {
-        Some(server) => bail!("{server} does not confirm that it refuses writes. {ADVICE}"),
+        Some(server) => bail!("{server} does not confirm that it rejects writes. {ADVICE}"),
         None => Ok(()),
     }
 }
@@ -72,7 +72,7 @@ pub async fn must_be_gone(sides: &Sides, state: &MoveState) -> Result<()> {
     let ways = sides.new_each(&known, false)?;
     if let Some(url) = any_running(&ways, state.to).await {
         bail!(
-            "{url} still accepts connections, so clients may write to {NEW}: stop all of its servers, or leave out \
+            "{url} still accepts connections, so clients may write to {NEW}: stop all of its servers, or omit \
              --new-side-is-gone"
         );
     }
@@ -83,7 +83,7 @@ pub async fn must_be_gone(sides: &Sides, state: &MoveState) -> Result<()> {
 pub async fn old_must_be_gone(sides: &Sides, state: &MoveState) -> Result<()> {
     if let Some(url) = any_running(&sides.old_each()?, state.from).await {
         bail!(
-            "{url} still accepts connections, so clients may write to {OLD}: stop all of its members, or leave out \
+            "{url} still accepts connections, so clients may write to {OLD}: stop all of its members, or omit \
              --old-side-is-gone"
         );
     }

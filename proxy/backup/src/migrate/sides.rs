@@ -54,8 +54,8 @@ impl Sides {
     /// Dials nothing yet. `state` has the password for the old side, if that is locked.
     pub fn open(args: &SidesArgs, state: Option<&MoveState>) -> Result<Self> {
         let (mut old, new) = (args.old_side(), args.new_side());
-        ensure!(!old.endpoints.is_empty(), "--from is missing: the client addresses of the etcd that clients use");
-        ensure!(!new.endpoints.is_empty(), "--to is missing: the client addresses of the new cluster");
+        ensure!(!old.endpoints.is_empty(), "--from is missing: specify the client URLs of the source etcd cluster");
+        ensure!(!new.endpoints.is_empty(), "--to is missing: specify the client URLs of the new cluster");
         if let Some(state) = state.filter(|state| state.has_gate()) {
             (old.user, old.password) = (Some(ROOT.to_owned()), Some(state.password.clone()));
         }
@@ -114,8 +114,8 @@ impl Sides {
         let (old, new) = self.now().await?;
         ensure!(
             (old.cluster, new.cluster) == (state.from, state.to),
-            "the folder belongs to a move from cluster {:x} to {:x}, but these are {:x} and {:x}: use the same --from \
-             and --to, or another folder for another move",
+            "the directory belongs to a migration from cluster {:x} to {:x}, but these are {:x} and {:x}: use the \
+             same --from and --to, or another directory for another migration",
             state.from,
             state.to,
             old.cluster,
@@ -160,7 +160,10 @@ impl Sides {
 
 fn must_be_cluster(state: Now, side: &str, cluster: u64) -> Result<()> {
     let found = state.cluster;
-    ensure!(found == cluster, "the folder belongs to a move with cluster {cluster:x}, but {side} is cluster {found:x}");
+    ensure!(
+        found == cluster,
+        "the directory belongs to a migration with cluster {cluster:x}, but {side} is cluster {found:x}"
+    );
     Ok(())
 }
 

@@ -34,13 +34,13 @@ pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
     let state = notes.state()?.clone();
     ensure!(
         state.stage != Stage::Undone,
-        "this move was undone, so {NEW} lacks what clients have written to {OLD} since: start a new cluster from a \
-         backup"
+        "this migration was undone, so {NEW} lacks what clients have written to {OLD} since: start a new cluster from \
+         a backup"
     );
     ensure!(
         state.revision >= state.base,
-        "{NEW} does not have all keys yet. Start again there with empty folders, and restore the snapshot of {OLD}, which \
-         has everything up to revision {}: braid restore {}",
+        "{NEW} does not have all keys yet. Start again there with empty directories, and restore the snapshot of \
+         {OLD}, which has everything up to revision {}: braid restore {}",
         state.base,
         notes.path(SNAPSHOT).display()
     );
@@ -56,8 +56,8 @@ pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
     alive::renew(&sides.new, &granted).await.context(NEW)?;
     open(sides, notes).await?;
     say(format_args!(
-        "clients can use the new cluster, from revision {newest} on. It has everything up to revision {} of the old side. \
-         Later changes are lost, and so are users and roles that it does not have yet. {} leases end in {TTL} s, with \
+        "clients can use the new cluster, from revision {newest} on. It has everything up to revision {} of the old \
+         side. Later changes are lost, as are users and roles that were not copied. {} leases expire in {TTL} s, with \
          their keys, unless clients renew them",
         state.revision,
         leases.len()

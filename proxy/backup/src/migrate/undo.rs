@@ -46,7 +46,7 @@ pub async fn run(
     match state.stage {
         Stage::Begun | Stage::Following => sides.must_be_old(&state).await?,
         Stage::Returning if !given_up.writes && !given_up.new_side => {
-            let stop = program.stop_on_signals().context("cannot watch for signals")?;
+            let stop = program.stop_on_signals().context("cannot install signal handlers")?;
             back::run(sides, notes, at_most, &stop).await?;
         }
         _ => {
@@ -58,16 +58,18 @@ pub async fn run(
     must_be_as_before(sides, &state).await?;
     say(match notes.state()?.stage {
         Stage::Begun | Stage::Following => {
-            "no clients were moved. braid migrate follow continues with the same new cluster; another move needs an \
-             empty one"
+            "no clients were moved. braid migrate follow continues with the same new cluster; another migration needs \
+             an empty one"
         }
-        _ if given_up.new_side => "the old side accepts writes again; never start the new cluster again as it was",
+        _ if given_up.new_side => {
+            "the old side accepts writes again; never start the new cluster again with its existing data"
+        }
         _ => {
-            "the old side accepts writes again, and the new one refuses them; before another move, empty the new \
-             one's folders"
+            "the old side accepts writes again, and the new one rejects them; before another migration, empty the new \
+             one's data directories"
         }
     });
-    say("nothing of this move is left on the old side, so its folder can be deleted");
+    say("no migration state is left on the old side, so the state directory can be deleted");
     Ok(())
 }
 
@@ -79,7 +81,7 @@ async fn must_reach(sides: &Sides, state: &MoveState, given_up: GivenUp) -> Resu
             servers::must_be_gone(sides, state).await
         }
         Stage::Opening | Stage::Moved | Stage::Returning => {
-            let hint = "cannot ask both clusters; if the new one is lost for good, use --new-side-is-gone";
+            let hint = "cannot reach both clusters; if the new one is permanently lost, use --new-side-is-gone";
             sides.must_be(state).await.context(hint).map(drop)
         }
         // The new side is closed, or was never open. It may be out of reach.
@@ -90,10 +92,10 @@ async fn must_reach(sides: &Sides, state: &MoveState, given_up: GivenUp) -> Resu
 /// Fails if the old side still has the lock or the fence of this move. It is asked without the password in the notes, as after their loss.
 async fn must_be_as_before(sides: &Sides, before: &MoveState) -> Result<()> {
     let old = sides.old_anew()?;
-    let keep = "keep this move's folder, and run braid migrate undo again";
+    let keep = "keep the state directory, and run braid migrate undo again";
     let is_locked = before.has_gate() && gate::has_users(&old).await.context(OLD).context(keep)?;
     let is_fenced = fence::is_up(&old, before.id).await.context(OLD).context(keep)?;
-    ensure!(!is_locked && !is_fenced, "{OLD} is still closed by this move: {keep}");
+    ensure!(!is_locked && !is_fenced, "{OLD} is still closed by this migration: {keep}");
     Ok(())
 }
 
@@ -147,7 +149,7 @@ async fn renew_leases(sides: &Sides, notes: &Notes) -> Result<()> {
 async fn close(sides: &Sides, state: &MoveState, may_lose_writes: bool) -> Result<()> {
     fence::raise(&sides.new, state.id).await.context(NEW)?;
     match servers::must_refuse(sides, state).await {
-        Err(why) if may_lose_writes => say(format_args!("{why:#}. Whatever it still accepts is lost")),
+        Err(why) if may_lose_writes => say(format_args!("{why:#}. Any writes that it still accepts are lost")),
         refused => refused?,
     }
     if may_lose_writes {
@@ -169,13 +171,14 @@ async fn stay(sides: &Sides, notes: &mut Notes, why: anyhow::Error) -> anyhow::E
     };
     match reopened.await {
         Ok(()) => why,
-        Err(error) => why.context(format!("{NEW} may still refuse writes ({error:#}): run braid migrate cut-over")),
+        Err(error) => why.context(format!("{NEW} may still reject writes ({error:#}): run braid migrate cut-over")),
     }
 }
 
 /// Fails if the new side is not as it was when it was opened.
 async fn must_be_unchanged(sides: &Sides, opened: i64, users: Option<u64>) -> Result<()> {
-    let advice = "Use --lose-writes to discard that, or take everything back to etcd with a snapshot of the new side";
+    let advice =
+        "Use --lose-writes to discard these changes, or restore etcd from a snapshot of the new side to keep them";
     let newest = sides::now(&sides.new).await.context(NEW)?.revision;
     if newest > opened && has_changes(&sides.new, opened, newest).await.context(NEW)? {
         bail!(

@@ -76,7 +76,7 @@ struct Difference {
 /// Runs the command for [`RestoreArgs::keys`].
 pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: Bytes) -> Result<()> {
     if !end.is_empty() && (end <= *start || end[..] == [0]) {
-        bail!("there are no keys between --from and --to: --to has to be the higher one");
+        bail!("there are no keys between --from and --to: --to must be greater than --from");
     }
     let then = {
         let (source, start, end) = (Arc::clone(&source), start.clone(), end.clone());
@@ -91,9 +91,9 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
         only_now.keys().try_for_each(|key| print(format_args!("- {}", key_text::escape(key))))?;
     }
     let (new, old) = (puts.values().filter(|put| put.seen == 0).count(), puts.len());
-    let kept = if args.delete { "" } else { " and are kept; use --delete to delete them" };
+    let kept = if args.delete { "" } else { " (kept unless you specify --delete)" };
     say(format_args!(
-        "{} missing now, {} another value, {} did not exist then{}; {leased} with a lease are skipped",
+        "{} missing now, {} another value, {} did not exist then{}; skipped {leased} with a lease",
         counted(new, "key is", "keys are"),
         counted(old - new, "has", "have"),
         only_now.len(),
@@ -105,7 +105,11 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
     let deletes = if args.delete { only_now } else { BTreeMap::new() };
     if puts.len() + deletes.len() > 0 {
         let what = format!("put {} and delete {}", counted(puts.len(), "key", "keys"), deletes.len());
-        confirm_or_warn(args.yes, &what, "This cluster is in use, and its clients see the old values at once.")?;
+        confirm_or_warn(
+            args.yes,
+            &what,
+            "This cluster is in use, and its clients will see the restored values immediately.",
+        )?;
     }
     let (done, changed) = carry_out(&client, source, (start.clone(), end), puts, deletes).await?;
     say(format_args!("{} restored", counted(done, "key", "keys")));

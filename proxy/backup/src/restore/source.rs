@@ -61,9 +61,8 @@ impl Source {
         if args.backup.starts_with("s3://") || path.is_dir() {
             let past = Past::find(Place::open(&args.backup, false)?, args.cluster, target).await;
             let past = match dest_around(&args.backup) {
-                Some(dest) => {
-                    past.with_context(|| format!("this is a part of {dest}: give that, the DEST of braid backup"))
-                }
+                Some(dest) => past
+                    .with_context(|| format!("this is a part of {dest}: specify that path, the DEST of braid backup")),
                 None => past,
             }?;
             let time = past.time.or(past.is_at_an_end().then(|| past.last().time));
@@ -82,7 +81,7 @@ impl Source {
             File::open(&path)?.take(32).read_to_end(&mut first)?;
             if is_ours(&first) {
                 bail!(
-                    "this is a single file of a braid backup: give the folder with all of them, the DEST of braid \
+                    "this is a single file of a braid backup: specify the whole backup directory, the DEST of braid \
                      backup"
                 );
             }

@@ -87,12 +87,15 @@ fn files_that_are_not_whole_are_refused_with_the_reason() {
     let database = &whole[..whole.len() - 32];
     assert!(refused(database, false).unwrap_err().contains("no hash at its end"));
     assert_eq!(refused(database, true), Ok(()), "as it lies in a data folder");
-    assert!(refused(&whole[..whole.len() - 5_000], false).unwrap_err().contains("cut off"));
+    assert!(refused(&whole[..whole.len() - 5_000], false).unwrap_err().contains("truncated"));
     assert!(refused(b"no database", false).unwrap_err().contains("not an etcd database"));
     assert!(refused(b"", true).unwrap_err().contains("not an etcd database"));
-    assert_eq!(refused(&[0x1f, 0x8b, 8, 0], false).unwrap_err(), "it is packed (gzip): unpack it first");
+    assert_eq!(
+        refused(&[0x1f, 0x8b, 8, 0], false).unwrap_err(),
+        "it is compressed or archived (gzip): unpack it first"
+    );
     let tar = [&[b'a'; 257][..], b"ustar\0", &[0; 1_000]].concat();
-    assert_eq!(refused(&tar, true).unwrap_err(), "it is packed (tar): unpack it first");
+    assert_eq!(refused(&tar, true).unwrap_err(), "it is compressed or archived (tar): unpack it first");
     let mut damaged = whole.clone();
     let place = damaged.len() - 3_000;
     damaged[place] ^= 1;

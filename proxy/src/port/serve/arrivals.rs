@@ -174,7 +174,7 @@ async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin, pages: Router) {
     let mut builder = http1::Builder::new();
     let connection = builder.timer(TokioTimer::new()).keep_alive(false).serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
-        tracing::debug!(%error, "a connection failed");
+        tracing::debug!(%error, "connection failed");
     }
 }
 

@@ -31,7 +31,7 @@ impl DescriptorLimit {
         let stays = number < self.0.load(Ordering::Relaxed);
         if !stays {
             metrics::counter!("braid_connections_refused_total").increment(1);
-            tracing::warn!("refused a connection: the process has nearly reached its limit of open files; raise it");
+            tracing::warn!("rejected a connection: the process is near its limit of open files; raise the limit");
         }
         stays
     }

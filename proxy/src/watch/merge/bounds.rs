@@ -167,7 +167,7 @@ impl Merge {
         (group.recheck_at, group.paused) = (0, true);
         self.totals.waiting_events -= events - group.waiting_events;
         self.totals.waiting_bytes -= bytes - group.waiting_bytes;
-        tracing::debug!(ahead = ahead.len(), events, "too many events wait for a piece that lags");
+        tracing::debug!(ahead = ahead.len(), events, "too many events are buffered behind a lagging range");
         ahead.into_iter().for_each(|index| self.pause(name, index, cut));
     }
 }

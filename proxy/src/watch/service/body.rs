@@ -34,8 +34,8 @@ const REPORT_SECONDS: u64 = 5;
 /// After so many checks without reading anything, a client loses its stream.
 const UNREAD_CHECKS_MAX: u32 = 4;
 /// The error for that client.
-const UNREAD: &str = "braid: this watch stream was not read, and the server needs the memory of its events; watch again from \
-                      the last revision that you have received";
+const UNREAD: &str = "braid: this watch stream was not read, and was closed to free memory; watch again from the last revision \
+     received";
 
 /// All streams of a service.
 #[derive(Default)]
