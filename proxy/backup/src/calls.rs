@@ -1,11 +1,51 @@
 //! Calls of etcd's API that backups and migrations share.
 
 use anyhow::Result;
-use braid_command::client::Client;
+use braid_command::client::{Client, Session};
 use braid_proto::error;
-use braid_proto::etcd::etcdserverpb::HashKvRequest;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use tonic::Status;
+use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use braid_proto::etcd::etcdserverpb::{
+    HashKvRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+/// A watch over all keys. Large responses arrive in fragments.
+pub struct WatchAll {
+    requests: mpsc::Sender<WatchRequest>,
+    responses: Streaming<WatchResponse>,
+}
+
+impl WatchAll {
+    pub async fn start(session: &Session, start_revision: i64) -> Result<Self, Status> {
+        let (requests, queued) = mpsc::channel(2);
+        let create = WatchCreateRequest {
+            key: vec![0].into(),
+            range_end: vec![0].into(),
+            start_revision,
+            fragment: true,
+            ..WatchCreateRequest::default()
+        };
+        _ = requests.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
+        let mut client = WatchClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        let responses = client.watch(session.request(ReceiverStream::new(queued))).await?.into_inner();
+        Ok(Self { requests, responses })
+    }
+
+    pub fn request_progress(&self) {
+        let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+        // A request that is still in the queue does the same.
+        _ = self.requests.try_send(WatchRequest { request_union: Some(request) });
+    }
+
+    /// Cancel-safe.
+    pub async fn next(&mut self) -> Result<WatchResponse, Status> {
+        self.responses.message().await?.ok_or_else(|| Status::unavailable("the watch has ended"))
+    }
+}
 
 /// The hash of the cluster's keys at `revision`; `None` if it is compacted.
 pub async fn hash(client: &Client, revision: i64) -> Result<Option<u32>> {

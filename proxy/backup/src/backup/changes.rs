@@ -19,24 +19,19 @@ use braid_archive::manifest::{Manifest, Part};
 use braid_archive::name::Name;
 use braid_archive::timeline::Timeline;
 use braid_command::client::Session;
-use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
-use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
-use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::RestoredChange;
 use braid_store_core::hash::never_zero;
 use braid_world::durable::BulkWriter;
 use prost::Message as _;
 use thiserror::Error;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::full::{self, Work};
 use super::history::{History, OtherCluster, cluster_at};
 use super::others::{self, Reading};
-use crate::calls::{cancelled, is_auth_failure};
+use crate::calls::{WatchAll, cancelled, is_auth_failure};
 
 /// Prefix of the names of files with changes.
 const CHANGES: &str = "changes";
@@ -77,8 +72,7 @@ pub struct Changes {
 pub struct SpoolError;
 
 struct Watch {
-    answers: Streaming<WatchResponse>,
-    ask: mpsc::Sender<WatchRequest>,
+    stream: WatchAll,
     /// Revision and index of the last change received.
     heard: (i64, u32),
     /// Checksum of the changes that were skipped; `None` once it has been compared.
@@ -235,7 +229,8 @@ impl Changes {
                 if cluster != self.cluster {
                     return Ok(Ok(WatchOutcome::Elsewhere(cluster)));
                 }
-                self.begin(session).await?
+                let stream = WatchAll::start(session, self.start_revision()).await?;
+Watch { stream, heard: (0, 0), skipped: Some(0) }
             }
         };
         let (mut asked, mut next_ask) = (false, then);
@@ -244,14 +239,12 @@ impl Changes {
                 biased;
                 // A progress request gets no response at all while a region has no leader, so it is repeated.
                 () = sleep_until(next_ask) => {
-                    let ask = RequestUnion::ProgressRequest(WatchProgressRequest {});
-                    _ = watch.ask.try_send(WatchRequest { request_union: Some(ask) });
+                    watch.stream.request_progress();
                     (asked, next_ask) = (true, Instant::now() + ASK_EVERY);
                     continue;
                 }
-                answer = watch.answers.message() => answer?,
+                answer = watch.stream.next() => answer?,
             };
-            let answer = answer.ok_or_else(|| Status::unavailable("the watch has ended"))?;
             if answer.canceled && answer.compact_revision > 0 && !is_auth_failure(&answer.cancel_reason) {
                 if answer.cancel_reason.is_empty() {
                     return Ok(Ok(WatchOutcome::Gap(Gap::Compacted)));
@@ -261,7 +254,8 @@ impl Changes {
                     return Ok(Ok(WatchOutcome::Gap(Gap::TooLarge)));
                 }
                 self.too_large = Some(self.written.0);
-                (watch, asked) = (self.begin(session).await?, false);
+                (watch, asked) = (let stream = WatchAll::start(session, self.start_revision()).await?;
+Watch { stream, heard: (0, 0), skipped: Some(0) }, false);
                 continue;
             }
             if answer.canceled {
@@ -296,20 +290,6 @@ impl Changes {
         self.written.0 + i64::from(self.too_large == Some(self.written.0))
     }
 
-    async fn begin(&self, session: &Session) -> Result<Watch, Status> {
-        let (ask, asked) = mpsc::channel(2);
-        let create = WatchCreateRequest {
-            key: vec![0].into(),
-            range_end: vec![0].into(),
-            start_revision: self.start_revision(),
-            fragment: true,
-            ..WatchCreateRequest::default()
-        };
-        _ = ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
-        let mut client = WatchClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        let answers = client.watch(session.request(ReceiverStream::new(asked))).await?.into_inner();
-        Ok(Watch { answers, ask, heard: (0, 0), skipped: Some(0) })
-    }
 
     /// Returns false if the event does not follow the changes received before.
     fn take(&mut self, watch: &mut Watch, event: Event) -> io::Result<bool> {

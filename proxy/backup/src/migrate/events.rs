@@ -9,23 +9,17 @@
 
 use anyhow::anyhow;
 use braid_command::client::Session;
-use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
-use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
-use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::{RestoredChange, RestoredTxn};
 use prost::Message as _;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::interruption::Interruption;
-use crate::calls::cancelled;
+use crate::calls::{WatchAll, cancelled};
 
 /// A watch.
 pub struct Events {
-    answers: Streaming<WatchResponse>,
-    ask: mpsc::Sender<WatchRequest>,
+    stream: WatchAll,
     /// Events of a transaction that may continue in the next fragment.
     held: Vec<Event>,
     after: i64,
@@ -67,31 +61,18 @@ impl Events {
         broken: fn(Status) -> Interruption,
         advice: &'static str,
     ) -> Result<Self, Interruption> {
-        let (ask, asked) = mpsc::channel(2);
-        let create = WatchCreateRequest {
-            key: vec![0].into(),
-            range_end: vec![0].into(),
-            start_revision,
-            fragment: true,
-            ..WatchCreateRequest::default()
-        };
-        _ = ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
-        let mut client = WatchClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        let answers = client.watch(session.request(ReceiverStream::new(asked))).await.map_err(broken)?.into_inner();
-        Ok(Self { answers, ask, held: Vec::new(), after: start_revision - 1, broken, advice })
+        let stream = WatchAll::start(session, start_revision).await.map_err(broken)?;
+        Ok(Self { stream, held: Vec::new(), after: start_revision - 1, broken, advice })
     }
 
     /// Asks the side for its progress.
     pub fn ask(&self) {
-        let ask = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        // A request that is still in the queue does the same.
-        _ = self.ask.try_send(WatchRequest { request_union: Some(ask) });
+        self.stream.request_progress();
     }
 
     /// The next changes. Cancel-safe.
     pub async fn next(&mut self) -> Result<ChangeBatch, Interruption> {
-        let answer = self.answers.message().await.map_err(self.broken)?;
-        let answer = answer.ok_or_else(|| (self.broken)(Status::unavailable("the watch has ended")))?;
+        let answer = self.stream.next().await.map_err(self.broken)?;
         // If braid gives a reason, such as a lack of memory or rights, the changes still exist.
         if answer.canceled && answer.compact_revision > 0 && answer.cancel_reason.is_empty() {
             return Err(Interruption::Ended(anyhow!(
