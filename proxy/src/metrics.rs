@@ -1,6 +1,5 @@
 //! Metrics with etcd's names.
 
-pub mod byte_counter;
 pub mod call_metrics;
 pub mod message_counter;
 pub mod meters;

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
+use metrics::{Counter, counter};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
@@ -94,17 +95,27 @@ impl PollBudget {
     }
 }
 
-/// A connection with a limit per poll.
-#[derive(Debug)]
+/// A connection with a limit per poll. It also counts its bytes, in metrics with etcd's names.
 pub struct ReadLimited<S> {
     stream: S,
     budget: PollBudget,
+    received: Counter,
+    sent: Counter,
 }
 
 impl<S> ReadLimited<S> {
     /// Limits reads of `stream`.
     pub fn new(stream: S, budget: PollBudget) -> Self {
-        Self { stream, budget }
+        let received = counter!("etcd_network_client_grpc_received_bytes_total");
+        let sent = counter!("etcd_network_client_grpc_sent_bytes_total");
+        Self { stream, budget, received, sent }
+    }
+
+    fn wrote(&self, wrote: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Ok(bytes)) = wrote {
+            self.sent.increment(bytes as u64);
+        }
+        wrote
     }
 }
 
@@ -117,7 +128,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadLimited<S> {
         }
         let before = into.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, into);
-        self.budget.0.bytes.fetch_add(into.filled().len() - before, Ordering::Relaxed);
+        let bytes = into.filled().len() - before;
+        // Most polls read nothing, and all connections share the counter.
+        if bytes > 0 {
+            self.budget.0.bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.received.increment(bytes as u64);
+        }
         if read.is_pending() {
             self.budget.set_behind(false);
         }
@@ -127,7 +143,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadLimited<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for ReadLimited<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        let wrote = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.wrote(wrote)
     }
 
     fn poll_write_vectored(
@@ -135,7 +152,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadLimited<S> {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
+        let wrote = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
+        self.wrote(wrote)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -20,7 +20,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
 use crate::config::Terms;
-use crate::metrics::byte_counter::ByteCounter;
 use crate::port::authority::MendAuthority;
 use crate::port::connection_executor::ConnectionExecutor;
 use crate::port::front::{Front, Next};
@@ -148,7 +147,7 @@ pub async fn converse(
     let builder = builder(executor.clone(), terms);
     let (next, turns) = (Next::default(), front.turns());
     let front = front.on(&budget, next.clone());
-    let stream = ReadLimited::new(MendAuthority::new(ByteCounter::new(stream)), budget.clone());
+    let stream = MendAuthority::new(ReadLimited::new(stream, budget.clone()));
     let stream = WriteBuffer::new(Shedding::new(stream, front.clone().on(&budget, Next::default())));
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), front);
     let connection = budget.clone().run(watcher.watch(connection), || executor.take_caught_up());
