@@ -87,6 +87,10 @@ impl RegionHooks for RegionPeer {
         self.shared().runtime.spawn(leases::revoke(self.weak(), lease, ranges));
     }
 
+    fn is_watched(&self) -> bool {
+        self.live().any()
+    }
+
     fn tell_numbered(&self) {
         if self.live().any() {
             self.shared().hooks.publisher.numbered();

@@ -244,7 +244,7 @@ impl RegionPeer {
                 // Before a number is requested, so that no later flush can miss it.
                 self.shared.unrest.stir_locked(|| self.id(), &self.restless);
             }
-            (result, self.counted_held.raise(pipeline.held()), pipeline.wait_times())
+            (result, self.counted_held.raise(pipeline.held(self.is_watched())), pipeline.wait_times())
         };
         requester::add_phases(&mut effects, wait_times, self.handle.slow_log_us());
         effects.into_iter().for_each(carry_out);

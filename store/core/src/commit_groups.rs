@@ -5,7 +5,8 @@
 //! grow with the load, and a lone request waits for nothing.
 //!
 //! Steps of transactions over several regions can be *patient*. They take part in the next commit group, but begin one themselves only when
-//! none is under way, and the first of them has waited for as long as the last commit group took.
+//! none is under way, and the first of them has waited for as long as the last commit group took. *Deferred* steps, for which no
+//! client waits, do the same after a longer time.
 //!
 //! This decides only about time. Each region numbers, proposes and commits its entries by itself.
 
@@ -19,9 +20,11 @@ pub const ROUND_WAIT_MS_MAX: u64 = 20;
 /// The most that a lack of CPU adds to that.
 const CPU_WAIT_MS_MAX: u64 = 300;
 
-/// The least and the most milliseconds that patient requests wait for company.
+/// The least and the most milliseconds that patient requests wait for company, unless CPU is short.
 const LINGER_MS_MIN: u64 = 1;
 const LINGER_MS_MAX: u64 = 5;
+/// How long deferred requests wait for a commit group. A read of their keys ends the wait, but then takes as long as a write.
+const DEFER_MS: u64 = 50;
 /// So many patient requests are worth a commit group, and count as urgent.
 const PATIENT_MAX: usize = 32;
 
@@ -32,6 +35,8 @@ pub struct Requests {
     pub urgent: usize,
     /// Those that wait for company.
     pub patient: usize,
+    /// Those that no client waits for.
+    pub deferred: usize,
 }
 
 /// Identifies a commit group.
@@ -50,8 +55,8 @@ pub struct CommitGroups<R> {
     waiting: Vec<R>,
     requests: usize,
     patient: usize,
-    /// When the first patient request stops waiting for company.
-    patient_until_ms: u64,
+    /// When the first patient or deferred request stops waiting for company.
+    linger_until_ms: Option<u64>,
     /// How long the last commit group took.
     took_ms: u64,
     cpu_wait_ms: u64,
@@ -67,7 +72,7 @@ impl<R> Default for CommitGroups<R> {
             waiting: Vec::new(),
             requests: 0,
             patient: 0,
-            patient_until_ms: 0,
+            linger_until_ms: None,
             took_ms: 0,
             cpu_wait_ms: 0,
             under_way: VecDeque::new(),
@@ -86,24 +91,33 @@ impl<R> CommitGroups<R> {
 
     /// Adds patient requests of a region that has joined.
     pub fn add_patient(&mut self, requests: usize, now_ms: u64) {
-        if self.patient == 0 {
-            self.patient_until_ms = now_ms + self.took_ms.clamp(LINGER_MS_MIN, LINGER_MS_MAX);
-        }
+        // While CPU is short, requests would otherwise spend this time waiting behind the work of small commit groups.
+        let saturated_ms = self.cpu_wait_ms.min(2 * self.took_ms).min(DEFER_MS);
+        self.linger_until(now_ms + self.took_ms.clamp(LINGER_MS_MIN, LINGER_MS_MAX).max(saturated_ms));
         self.patient += requests;
         if self.patient >= PATIENT_MAX {
             self.requests += std::mem::take(&mut self.patient);
         }
     }
 
+    /// Adds deferred requests of a region that has joined.
+    pub fn add_deferred(&mut self, now_ms: u64) {
+        self.linger_until(now_ms + DEFER_MS);
+    }
+
+    fn linger_until(&mut self, until_ms: u64) {
+        self.linger_until_ms = Some(self.linger_until_ms.map_or(until_ms, |before| before.min(until_ms)));
+    }
+
     /// Whether requests come one by one, so that it is useless to look for company.
     pub fn is_quiet(&self) -> bool {
-        self.under_way.is_empty() && self.last_requests <= 1
+        self.under_way.is_empty() && self.last_requests <= 1 && self.requests == 0 && self.patient == 0
     }
 
     /// From when on the next commit group may begin; `None` if nobody waits.
     pub fn due(&self) -> Option<u64> {
         if self.requests == 0 && !self.waiting.is_empty() {
-            return Some(self.under_way.back().map_or(0, |last| last.until_ms).max(self.patient_until_ms));
+            return Some(self.under_way.back().map_or(0, |last| last.until_ms).max(self.linger_until_ms.unwrap_or(0)));
         }
         let larger = self.under_way.back().filter(|last| last.requests > self.requests);
         let in_the_way = larger.or_else(|| self.under_way.iter().nth_back(UNDER_WAY_MAX - 1));
@@ -121,7 +135,7 @@ impl<R> CommitGroups<R> {
         self.due().filter(|due| *due <= now_ms)?;
         self.under_way.retain(|group| group.until_ms > now_ms);
         self.begun += 1;
-        self.patient = 0;
+        (self.patient, self.linger_until_ms) = (0, None);
         self.last_requests = std::mem::take(&mut self.requests);
         let id = CommitGroupId(self.begun);
         let until_ms = now_ms + ROUND_WAIT_MS_MAX + self.cpu_wait_ms;
@@ -187,6 +201,32 @@ mod tests {
         groups.begin(1_100).unwrap();
         assert_eq!(patient(&mut groups, 'e', 1, 1_100), Some(1_100 + ROUND_WAIT_MS_MAX), "a commit group is under way");
         assert_eq!(patient(&mut groups, 'f', PATIENT_MAX, 1_100), Some(0));
+    }
+
+    #[test]
+    fn deferred_requests_join_the_next_group_and_delay_nobody() {
+        let mut groups = CommitGroups::default();
+        groups.join(Some('a'), 0);
+        groups.add_deferred(0);
+        assert_eq!((groups.due(), groups.is_quiet()), (Some(DEFER_MS), true));
+        groups.join(Some('b'), 0);
+        groups.add_patient(1, 10);
+        groups.add_deferred(10);
+        assert_eq!(groups.begin(10 + LINGER_MS_MIN).unwrap().1, ['a', 'b']);
+    }
+
+    #[test]
+    fn patient_requests_wait_longer_while_cpu_is_short() {
+        for (cpu_wait_ms, took_ms, linger_ms) in [(0, 20, LINGER_MS_MAX), (8, 20, 16), (99, 4, 8), (99, 99, DEFER_MS)] {
+            let mut groups = CommitGroups::default();
+            groups.note_cpu_wait(cpu_wait_ms);
+            groups.join(Some('a'), 1);
+            let (first, _) = groups.begin(0).unwrap();
+            groups.end(first, took_ms);
+            groups.join(Some('b'), 0);
+            groups.add_patient(1, 100);
+            assert_eq!(groups.due(), Some(100 + linger_ms));
+        }
     }
 
     #[test]

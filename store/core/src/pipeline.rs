@@ -80,7 +80,7 @@ pub use leases::{
     EXPIRING_MAX, Keep, LeaseState, LeaseTable, LeaseWork, Registered, checkpoint_ms, extension_ms, lease_keys_at_once,
     revocation_continues,
 };
-pub use multi::{ASK_TICKS, Blocker, LOCKS_MAX, SILENT_TICKS_MAX, TxnOutcome};
+pub use multi::{ASK_TICKS, Blocker, FINISHED_WAIT_MS, LOCKS_MAX, SILENT_TICKS_MAX, TxnOutcome};
 use queue::Queued;
 use reign::Reign;
 pub use reign::ReignId;
@@ -235,16 +235,22 @@ impl<R, W> Pipeline<R, W> {
         (waiting, self.lasting.entries.len())
     }
 
-    /// The evaluated requests that need a commit group, and only wait because they are [held](Self::hold_back).
-    pub fn held(&self) -> Requests {
+    /// The evaluated requests that need a commit group, and only wait because they are [held](Self::hold_back). If the region
+    /// `is_watched`, none is deferred, because a share holds back events.
+    pub fn held(&self, is_watched: bool) -> Requests {
         let Some(reign) = self.state.reign() else { return Requests::default() };
         let (items, entries) = (&reign.unproposed, &self.lasting.entries);
         if items.is_asking() || !entries.may_follow(items.len()) {
             return Requests::default();
         }
-        match reign.is_pressed(entries) {
-            true => Requests { urgent: items.len(), patient: 0 },
-            false => Requests { urgent: items.count(Urgency::Urgent), patient: items.count(Urgency::Patient) },
+        if reign.is_pressed(entries) {
+            return Requests { urgent: items.len(), ..Requests::default() };
+        }
+        let [urgent, patient, deferred] =
+            [Urgency::Urgent, Urgency::Patient, Urgency::Deferred].map(|of| items.count(of));
+        match is_watched {
+            true => Requests { urgent, patient: patient + deferred, deferred: 0 },
+            false => Requests { urgent, patient, deferred },
         }
     }
 
@@ -315,8 +321,8 @@ impl<R, W> Pipeline<R, W> {
         let (Some(reign), lasting) = (self.state.reign_mut(), &mut self.lasting) else { return Ok(()) };
         let mut evaluator = Evaluator { reign, lasting, base, heard, effects };
         let read = evaluator.run();
-        if !evaluator.lasting.is_held {
-            evaluator.add_done_records();
+        evaluator.flush_finished();
+        if !lasting.is_held {
             reign.start_batches(heard, lasting, effects);
         }
         let is_idle = reign.is_idle(&lasting.entries);
@@ -352,14 +358,15 @@ impl<R, W> Pipeline<R, W> {
 
     /// Whether [`Self::tick`] has anything to do.
     pub fn has_ticks(&self) -> bool {
-        self.state.reign().is_some_and(|reign| !reign.locks.is_empty() || !reign.leases.is_empty())
+        let Some(reign) = self.state.reign() else { return false };
+        !reign.locks.is_empty() || !reign.finished.is_empty() || !reign.leases.is_empty()
     }
 
     /// Lets leases expire, gives up transactions whose coordinator has been silent for too long, and repeats open questions.
     pub fn tick(&mut self, effects: &mut Vec<Effect<R, W>>) {
         if let Some(reign) = self.state.reign_mut() {
             reign.tick_leases(self.lasting.now, effects);
-            reign.tick_locks(effects);
+            reign.tick_locks(self.lasting.now, effects);
         }
     }
 

@@ -23,8 +23,8 @@ pub struct StoreCommitGroups {
 #[derive(Default)]
 struct State {
     groups: CommitGroups<Weak<RegionPeer>>,
-    /// Whether there is a task that will begin the next commit group.
-    has_task: bool,
+    /// When the task that begins commit groups checks them next. 0: it is awake. `None`: there is no task.
+    task_wakes_ms: Option<u64>,
 }
 
 impl StoreCommitGroups {
@@ -33,10 +33,9 @@ impl StoreCommitGroups {
         self.state.lock().groups.note_cpu_wait(wait.as_millis() as u64);
     }
 
-    fn change(&self, state: &mut State, change: impl FnOnce(&mut CommitGroups<Weak<RegionPeer>>)) {
-        let before = state.groups.due();
-        change(&mut state.groups);
-        if state.groups.due() < before {
+    fn wake_if_due_sooner(&self, state: &mut State) {
+        if state.groups.due().zip(state.task_wakes_ms).is_some_and(|(due, wakes)| due < wakes) {
+            state.task_wakes_ms = Some(0);
             self.sooner.notify_one();
         }
     }
@@ -47,6 +46,7 @@ impl StoreCommitGroups {
 pub struct Counted {
     urgent: AtomicUsize,
     patient: AtomicUsize,
+    deferred: AtomicUsize,
 }
 
 impl Counted {
@@ -54,15 +54,20 @@ impl Counted {
     pub fn raise(&self, held: Requests) -> Option<(bool, Requests)> {
         let urgent = self.urgent.fetch_max(held.urgent, Ordering::Relaxed);
         let patient = self.patient.fetch_max(held.patient, Ordering::Relaxed);
-        let more =
-            Requests { urgent: held.urgent.saturating_sub(urgent), patient: held.patient.saturating_sub(patient) };
-        (more != Requests::default()).then_some((urgent + patient == 0, more))
+        let deferred = self.deferred.fetch_max(held.deferred, Ordering::Relaxed);
+        let more = Requests {
+            urgent: held.urgent.saturating_sub(urgent),
+            patient: held.patient.saturating_sub(patient),
+            deferred: held.deferred.saturating_sub(deferred),
+        };
+        (more != Requests::default()).then_some((urgent + patient + deferred == 0, more))
     }
 
     /// Their commit group has begun.
     pub fn clear(&self) {
         self.urgent.store(0, Ordering::Relaxed);
         self.patient.store(0, Ordering::Relaxed);
+        self.deferred.store(0, Ordering::Relaxed);
     }
 }
 
@@ -82,9 +87,9 @@ impl CommitGroup {
         if !self.has_ended.swap(true, Ordering::Relaxed)
             && let Some(shared) = self.shared.upgrade()
         {
-            shared
-                .commit_groups
-                .change(&mut shared.commit_groups.state.lock(), |groups| groups.end(self.id, shared.now()));
+            let mut state = shared.commit_groups.state.lock();
+            state.groups.end(self.id, shared.now());
+            shared.commit_groups.wake_if_due_sooner(&mut state);
         }
     }
 }
@@ -98,21 +103,23 @@ impl Drop for CommitGroup {
 /// Adds requests to the next commit group, and their region unless it waits already. The caller holds no lock of a region.
 pub fn join(shared: &Arc<Shared>, region: Option<Weak<RegionPeer>>, requests: Requests) {
     let mut state = shared.commit_groups.state.lock();
-    shared.commit_groups.change(&mut state, |groups| {
-        groups.join(region, requests.urgent);
-        if requests.patient > 0 {
-            groups.add_patient(requests.patient, shared.now());
-        }
-    });
-    if state.has_task {
-        return;
+    let (is_quiet, now) = (state.groups.is_quiet(), shared.now());
+    state.groups.join(region, requests.urgent);
+    if requests.patient > 0 {
+        state.groups.add_patient(requests.patient, now);
     }
-    let begun = if state.groups.is_quiet() { state.groups.begin(shared.now()) } else { None };
-    state.has_task = begun.is_none();
-    drop(state);
-    match begun {
-        Some(begun) => run(shared, begun),
-        None => _ = shared.runtime.spawn(begin_when_due(Arc::clone(shared))),
+    if requests.deferred > 0 {
+        state.groups.add_deferred(now);
+    }
+    if is_quiet && let Some(begun) = state.groups.begin(now) {
+        drop(state);
+        run(shared, begun);
+    } else if state.task_wakes_ms.is_some() {
+        shared.commit_groups.wake_if_due_sooner(&mut state);
+    } else {
+        state.task_wakes_ms = Some(0);
+        drop(state);
+        shared.runtime.spawn(begin_when_due(Arc::clone(shared)));
     }
 }
 
@@ -122,7 +129,7 @@ async fn begin_when_due(shared: Arc<Shared>) {
         let (begun, due) = {
             let mut state = shared.commit_groups.state.lock();
             let next = (state.groups.begin(shared.now()), state.groups.due());
-            state.has_task = next.1.is_some();
+            state.task_wakes_ms = next.1;
             next
         };
         if let Some(begun) = begun {

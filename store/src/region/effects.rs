@@ -48,6 +48,9 @@ pub trait RegionHooks {
     /// Deletes the keys of a lease that has ended. See [`Effect::Revoke`].
     fn revoke(&self, lease: i64, ranges: Vec<LeaseRange>);
 
+    /// Whether a watch waits for the region's events. Called under the pipeline's lock.
+    fn is_watched(&self) -> bool;
+
     /// Sends the region's new frontier to its followers. Called when an entry has ended and the pipeline knows of it.
     fn tell_frontier(&self);
 

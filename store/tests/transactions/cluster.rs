@@ -19,6 +19,7 @@ use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::Ask;
 use braid_store_client::route::Route;
+use braid_store_core::pipeline::FINISHED_WAIT_MS;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
@@ -249,7 +250,7 @@ impl Cluster {
 
     /// Waits until no replica has a lock or a record left.
     pub async fn forgets_all_locks(&self, within: Duration) {
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + within + Duration::from_millis(FINISHED_WAIT_MS);
         loop {
             let rows = self.lock_rows();
             if rows == 0 {

@@ -135,6 +135,10 @@ impl Barrier {
         Self { id, until, stage }
     }
 
+    pub fn is_for_merge(&self) -> bool {
+        self.until == Until::Empty
+    }
+
     pub fn stops_evaluation(&self) -> bool {
         self.stage != Stage::Unlocking
     }
@@ -210,6 +214,7 @@ impl<R, W> Reign<R, W> {
     /// The region was split, and `left` remains. Locks outside it belong to the other half, whose leader loads them from their rows.
     pub fn leave_locks(&mut self, left: &Region, effects: &mut Vec<Effect<R, W>>) {
         let range = left.range();
+        self.finished.retain_within(&range);
         let is_gone = |lock: &Lock| !range.contains(&lock.row_key());
         if self.locks.any(is_gone) {
             let gone = self.locks.iter().filter(|lock| is_gone(lock)).map(Lock::token).collect::<Vec<_>>();

@@ -147,8 +147,7 @@ pub enum Work {
     Commit(pb::CommitRequest),
     /// The region's own work: the next step of a decided transaction that holds this lock.
     Step(LockToken),
-    /// The region's own work: release the locks of transactions that are over without a decision, and delete the records whose shares are
-    /// done.
+    /// The region's own work: release the locks of transactions that are over without a decision.
     Tidy,
     /// Work on a lease.
     Lease(LeaseWork),

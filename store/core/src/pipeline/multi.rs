@@ -8,22 +8,25 @@
 //! | coordinator | release | ends undecided locks: all of the transaction, or one |
 //! | primary | commit | writes a share and unlocks, in one entry |
 //! | itself | step | deletes the next keys of a large share (`wiping`) |
-//! | itself | tidy | ends locks whose coordinator is silent, or whose primary has no record; deletes records whose shares are done |
+//! | itself | tidy | ends locks whose coordinator is silent, or whose primary has no record |
 
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{LockResponse, LockToken, TxnId, region_response};
+use braid_proto::pb::{LockResponse, LockToken, ReleaseResponse, TxnId, region_response};
 use braid_world::sabotage;
 use bytes::Bytes;
 
+use super::barrier::Barrier;
 use super::evaluate::Evaluator;
 use super::queue::Queued;
 use super::reign::Reign;
 use super::terms::State;
+use super::unproposed::{Item, Urgency};
 use super::{Effect, LONG_TICKS, Pipeline, Woken, Work};
 use crate::view::{BaseView, Damaged};
 
 mod deciding;
 mod denied;
+mod finished;
 mod holders;
 mod lock;
 mod locks;
@@ -33,15 +36,13 @@ mod wiping;
 
 pub use deciding::fill_row;
 pub use denied::Denied;
+pub use finished::{FINISHED_WAIT_MS, FinishedRecords};
 pub use lock::Lock;
 pub use locks::{ASK_TICKS, LOCKS_MAX, LockTable, OVERDUE_TICKS, SILENT_TICKS_MAX};
 use taking::{MayLock, wanted};
 #[cfg(test)]
 pub use wiping::{PROGRESS_TICKS, WIPE_KEYS};
 pub use wiping::{is_wipe_full, wipe_bytes, wiped_at_once};
-
-/// When this many records are done, they are deleted before the next tick.
-const DONE_AT_ONCE: usize = 64;
 
 /// The outcome of a transaction, as its primary's leader knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -151,11 +152,7 @@ impl<R, W> Pipeline<R, W> {
         if let Some(record) = reign.locks.get_mut(token) {
             record.undelivered.retain(|left| *left != share);
         }
-        // A record whose shares are done blocks nobody, so many of them are deleted together.
-        let done = reign.locks.iter().filter(|lock| lock.is_done()).count();
-        if done > 0 && done.is_multiple_of(DONE_AT_ONCE) {
-            reign.schedule_tidying();
-        }
+        reign.forget_finished(self.lasting.now);
     }
 
     /// What a read of `range` at `revision` must wait for because of a transaction over several regions (rule M7). Check
@@ -244,18 +241,20 @@ impl<R, W> Evaluator<'_, R, W> {
             Work::Tidy => {
                 self.reign.tidying = false;
                 self.give_up(None, Lock::is_over);
-                self.end_locks(None, Lock::is_done);
             }
         }
         self.reign.waiters.wake_unlocked(&self.reign.locks, self.effects);
         Ok(())
     }
 
-    /// Deletes the records whose shares are done, if an entry is about to be written anyway.
-    pub fn add_done_records(&mut self) {
-        let items = &self.reign.unproposed;
-        if items.has_next_entry() && self.lasting.entries.may_follow(items.len()) {
-            self.end_locks(None, Lock::is_done);
+    /// Adds an empty item, whose entry deletes the finished records, if they have waited long enough or a merge is next. So the region is
+    /// never idle for a merge while it has any (rule S4).
+    pub fn flush_finished(&mut self) {
+        let Reign { barrier, finished, .. } = &*self.reign;
+        let is_due = barrier.as_ref().map_or(finished.is_due(self.lasting.now), Barrier::is_for_merge);
+        if !finished.is_empty() && is_due && self.reign.is_idle(&self.lasting.entries) {
+            let item = Item::new(None, region_response::Result::Release(ReleaseResponse {}), self.lasting.next_seq());
+            self.reign.push(Item { urgency: Urgency::Deferred, ..item });
         }
     }
 }
@@ -263,9 +262,11 @@ impl<R, W> Evaluator<'_, R, W> {
 /// Reactions to time, and to what is applied.
 impl<R, W> Reign<R, W> {
     /// One tick for locks.
-    pub fn tick_locks(&mut self, effects: &mut Vec<Effect<R, W>>) {
+    pub fn tick_locks(&mut self, now: u64, effects: &mut Vec<Effect<R, W>>) {
         // The lock of a slow transaction should outlive this leader.
-        self.unproposed.hurry();
+        self.unproposed.schedule_idle();
+        // A record's own wipes may have ended after its last share.
+        self.forget_finished(now);
         for lock in self.locks.iter_mut() {
             lock.age = lock.age.saturating_add(1);
             lock.silent = lock.silent.saturating_add(1);
@@ -286,7 +287,7 @@ impl<R, W> Reign<R, W> {
         }
         self.report_wipes(effects);
         self.schedule_steps();
-        if self.locks.any(|lock| lock.is_over() || lock.is_done()) {
+        if self.locks.any(Lock::is_over) {
             self.schedule_tidying();
         }
     }
@@ -315,6 +316,17 @@ impl<R, W> Reign<R, W> {
             deliver(lock, effects);
         }
         self.schedule_steps();
+    }
+
+    /// Takes the records whose shares are done out of the lock table.
+    fn forget_finished(&mut self, now: u64) {
+        self.locks.retain(|lock| {
+            let is_done = lock.is_done();
+            if is_done {
+                self.finished.push(lock, now);
+            }
+            !is_done
+        });
     }
 
     /// Queues the region's check of all locks, unless it is queued already.

@@ -145,6 +145,7 @@ impl<R, W> Reign<R, W> {
             in_flight.answers.extend(item.to.map(|to| (to, item.response)));
         }
         if in_flight.seq > 0 {
+            self.finished.move_to(&mut entry.locks, eval::EFFECT_BYTES_MAX.saturating_sub(in_flight.bytes));
             let numbers = counter.abs_diff(base);
             effects.push(Effect::Propose { entry: in_flight.id, term, data: entry::encode(&entry), numbers });
             lasting.entries.push(in_flight);

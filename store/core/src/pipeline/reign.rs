@@ -12,7 +12,7 @@ use super::answers::{judge, refuse};
 use super::barrier::Barrier;
 use super::entries::Entries;
 use super::leases::{Attached, LeaseTable, Turns, UntilGone};
-use super::multi::{Denied, LockTable};
+use super::multi::{Denied, FinishedRecords, LockTable};
 use super::numbers::Numbers;
 use super::queue::Queue;
 use super::unproposed::{Item, Unproposed};
@@ -53,6 +53,8 @@ pub struct Reign<R, W> {
     pub waiters: Waiters<R, W>,
     /// Locks and records of transactions over several regions.
     pub locks: LockTable,
+    /// Records that have left `locks`, but still have rows.
+    pub finished: FinishedRecords,
     /// The newest revision of a share here. The sequencer has assigned it, although this process may not have heard of it.
     pub newest_share: i64,
     /// The leases whose records belong to this region.
@@ -111,6 +113,7 @@ impl<R, W> Reign<R, W> {
             unproposed: Unproposed::new(),
             waiters: Waiters::new(),
             locks: LockTable::load(locks),
+            finished: FinishedRecords::default(),
             leases: LeaseTable::load(leases, lasting.now),
             attached: Attached::new(),
             until_gone: UntilGone::new(),

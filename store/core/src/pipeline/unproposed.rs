@@ -31,7 +31,9 @@ pub enum Urgency {
     Urgent,
     /// It waits a moment for a commit group that it can share.
     Patient,
-    /// It waits for the region's next entry, or until [`Unproposed::hurry`].
+    /// No client waits for it, so it waits longer.
+    Deferred,
+    /// It waits for the region's next entry, or until [`Unproposed::schedule_idle`].
     Idle,
 }
 
@@ -117,14 +119,14 @@ pub struct Unproposed<R> {
     ready: VecDeque<Item<R>>,
     ready_bytes: usize,
     /// How many of `ready` have each urgency.
-    by_urgency: [usize; 3],
+    by_urgency: [usize; 4],
     asked: Option<AwaitedBatch<R>>,
 }
 
 impl<R> Unproposed<R> {
     /// No items.
     pub fn new() -> Self {
-        Self { ready: VecDeque::new(), ready_bytes: 0, by_urgency: [0; 3], asked: None }
+        Self { ready: VecDeque::new(), ready_bytes: 0, by_urgency: [0; 4], asked: None }
     }
 
     /// Adds an item at the end.
@@ -145,16 +147,20 @@ impl<R> Unproposed<R> {
         self.by_urgency[urgency as usize]
     }
 
-    /// Makes all items urgent.
-    pub fn hurry(&mut self) {
-        self.ready.iter_mut().for_each(|item| item.urgency = Urgency::Urgent);
-        self.by_urgency = [0; 3];
-        self.by_urgency[Urgency::Urgent as usize] = self.ready.len();
+    /// Makes idle items join the next commit group.
+    pub fn schedule_idle(&mut self) {
+        for item in self.ready.iter_mut().filter(|item| item.urgency == Urgency::Idle) {
+            item.urgency = Urgency::Deferred;
+            self.by_urgency[Urgency::Idle as usize] -= 1;
+            self.by_urgency[Urgency::Deferred as usize] += 1;
+        }
     }
 
-    /// Whether the next batch can be taken out, and an item that is in no batch writes something.
-    pub fn has_next_entry(&self) -> bool {
-        !self.is_asking() && self.ready.iter().any(|item| item.seq > 0)
+    /// Removes the lock rows of item `seq`, unless it is in a batch already.
+    pub fn drop_lock_rows(&mut self, seq: u64) {
+        if let Some(item) = self.ready.iter_mut().find(|item| item.seq == seq) {
+            item.locks.clear();
+        }
     }
 
     /// Whether an item that is in no batch needs a number or a bound.

@@ -1,4 +1,4 @@
-//! How the locks of transactions over several regions end: decided here, committed as a share, released, or forgotten.
+//! How the locks of transactions over several regions end: decided here, committed as a share, or released.
 
 use std::cell::Cell;
 
@@ -60,6 +60,8 @@ impl<R, W> Evaluator<'_, R, W> {
         lock.next = stays.then(|| (seq, row.clone()));
         lock.stepping = false;
         let written = LockRow { key: lock.row_key(), token, lock: stays.then_some(row) };
+        // The decision replaces the row of an early lock. If the decision fails, the lock is only in memory, which rule M3 allows.
+        self.reign.unproposed.drop_lock_rows(lock.made);
         self.reign.overlay.push(seq, self.heard, &changes);
         let response = DecideResponse { over: false, revision: OWN };
         let item = Item::new(to, region_response::Result::Decide(response), seq);
@@ -92,7 +94,7 @@ impl<R, W> Evaluator<'_, R, W> {
             lock.ended = Some(seq);
             let locks = vec![LockRow { key, token, lock: None }];
             // The client has its response already.
-            let (numbering, urgency) = (Numbering::Known(revision), Urgency::Patient);
+            let (numbering, urgency) = (Numbering::Known(revision), Urgency::Deferred);
             self.reign.push(Item { numbering, urgency, changes, subs, locks, ..Item::new(to, done, seq) });
             return self.reign.queue.unpark_at(freed);
         }
@@ -132,7 +134,7 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// Ends locks without changes under them. Returns false if there are none, and nobody waits for a response. `ends` must be false for
     /// locks that have ended.
-    pub fn end_locks(&mut self, mut to: Option<R>, ends: impl Fn(&Lock) -> bool) -> bool {
+    fn end_locks(&mut self, mut to: Option<R>, ends: impl Fn(&Lock) -> bool) -> bool {
         if to.is_none() && !self.reign.locks.any(&ends) {
             return false;
         }

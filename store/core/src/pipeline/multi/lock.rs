@@ -171,12 +171,9 @@ impl Lock {
         self.row.ranges.iter().map(|range| (key_range(range), range.exclusive))
     }
 
-    /// Whether this is the record of a decided transaction that may still hold locks in other regions.
-    pub fn has_undelivered(&self) -> bool {
-        match &self.next {
-            Some((_, row)) if self.row.revision == 0 => !row.shares.is_empty(),
-            _ => !self.undelivered.is_empty(),
-        }
+    /// Whether this is a record whose decision is in flight, and has shares for other regions.
+    pub fn is_being_decided(&self) -> bool {
+        self.row.revision == 0 && self.next.as_ref().is_some_and(|(_, row)| !row.shares.is_empty())
     }
 
     /// What a transaction that has happened at or below `revision` still has to wipe, if its lock hides nothing else. For a read at that

@@ -82,7 +82,7 @@ impl LockTable {
     }
 
     /// Removes all locks for which `stays` is false.
-    fn retain(&mut self, mut stays: impl FnMut(&mut Lock) -> bool) {
+    pub fn retain(&mut self, mut stays: impl FnMut(&mut Lock) -> bool) {
         for gone in self.locks.extract_if(.., |lock| !stays(lock)) {
             self.holders.remove(gone.token(), &gone.named);
         }

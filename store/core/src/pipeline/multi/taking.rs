@@ -212,10 +212,11 @@ impl<R, W> Evaluator<'_, R, W> {
         }
     }
 
-    /// Transactions that had locked the same keys and were decided here. The response with this list comes after their decision in the log.
+    /// Transactions that had locked the same keys and are being decided here. The response with this list comes after their decision in
+    /// the log. Earlier ones are left out: their shares are already sent, and the coordinator would take them for contention.
     fn decided_before(&self, wanted: &[(KeyRange, bool)]) -> Vec<TxnId> {
         let before =
-            self.reign.locks.met_by(wanted).filter(|lock| lock.has_undelivered()).filter_map(|lock| lock.row.txn);
+            self.reign.locks.met_by(wanted).filter(|lock| lock.is_being_decided()).filter_map(|lock| lock.row.txn);
         before.take(DECIDED_MAX).collect()
     }
 

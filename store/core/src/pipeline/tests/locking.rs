@@ -178,9 +178,12 @@ fn a_primary_decides_delivers_and_forgets() {
     assert_eq!(share.changes[0].create_revision, 41, "the placeholder is filled in");
     assert_eq!(script.rows()[0].revision, 41, "the record stays until the share is done");
     script.pipeline.delivered(token, ELSEWHERE);
-    script.pump();
+    script.tick();
     script.settle();
-    assert_eq!(script.rows().len(), 1, "a single record does not get an entry of its own");
+    assert_eq!(script.rows().len(), 1, "the record waits for the next entry");
+    assert!(script.pipeline.is_calm() && script.pipeline.has_ticks());
+    assert_eq!(script.pipeline.outcome(M), TxnOutcome::Over, "late copies of its locks do not wait for that");
+    script.pipeline.at(FINISHED_WAIT_MS);
     script.tick();
     script.settle();
     assert_eq!(script.rows().len(), 0);

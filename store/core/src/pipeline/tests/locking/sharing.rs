@@ -8,9 +8,9 @@ fn early(txn: TxnId, k: &str, patient: bool) -> Work {
     Work::Lock(LockRequest { early: true, patient, ..request })
 }
 
-fn decision(token: LockToken) -> Work {
+fn decision(token: LockToken, value: &str) -> Work {
     let own = share(token, "a", vec![change("a", "new", 0)], vec![0]);
-    decide(vec![own, share(ELSEWHERE, "z", vec![change("z", "new", 0)], vec![1])])
+    decide(vec![own, share(ELSEWHERE, "z", vec![change("z", value, 0)], vec![1])])
 }
 
 impl Script {
@@ -20,10 +20,10 @@ impl Script {
         script
     }
 
-    /// The urgent and the patient requests that want a commit group.
-    fn wants(&self) -> (usize, usize) {
-        let held = self.pipeline.held();
-        (held.urgent, held.patient)
+    /// The urgent, patient and deferred requests that want a commit group.
+    fn wants(&self) -> (usize, usize, usize) {
+        let held = self.pipeline.held(false);
+        (held.urgent, held.patient, held.deferred)
     }
 
     fn begin_commit_group(&mut self, asks: bool) {
@@ -32,16 +32,28 @@ impl Script {
         self.pipeline.hold_back();
     }
 
-    /// Runs a commit group, which has to write everything as one entry.
-    fn one_entry(&mut self) {
+    /// Runs a commit group, which has to write everything as one entry. Returns the number of its lock rows.
+    fn one_entry(&mut self) -> usize {
         self.begin_commit_group(self.pipeline.needs_numbers());
         if !self.asks_nothing() {
             let (batch, _) = self.asked();
             self.numbered(batch, self.heard + 10);
         }
         let entry = self.proposed();
+        let rows = RegionEntry::decode(entry.1.clone()).expect("an entry").locks.len();
         self.apply(entry);
         assert_eq!(self.pipeline.depth(), (0, 0));
+        rows
+    }
+
+    /// A primary that has decided a transaction, which puts `value` in another region.
+    fn with_record(value: &str) -> (Self, LockToken) {
+        let mut script = Self::in_commit_groups();
+        script.work(1, early(M, "a", false));
+        let token = script.token_for(1);
+        script.work(2, decision(token, value));
+        script.one_entry();
+        (script, token)
     }
 
     fn token_for(&mut self, id: u32) -> LockToken {
@@ -51,19 +63,66 @@ impl Script {
 
 #[test]
 fn a_primary_locks_decides_and_deletes_earlier_records_in_one_entry() {
-    for (patient, wants) in [(false, (1, 0)), (true, (0, 1))] {
+    for (patient, wants) in [(false, (1, 0, 0)), (true, (0, 1, 0))] {
         let mut script = Script::in_commit_groups();
-        for revision in [21, 31, 41] {
+        for (revision, rows) in [(21, 1), (31, 2), (41, 2)] {
             script.work(1, early(M, "a", patient));
             let token = script.token_for(1);
-            assert_eq!(script.wants(), (0, 0));
-            script.work(2, decision(token));
+            assert_eq!(script.wants(), (0, 0, 0));
+            script.work(2, decision(token, "new"));
             assert_eq!(script.wants(), wants);
-            script.one_entry();
+            assert_eq!(script.one_entry(), rows, "the lock has no row of its own");
             assert_eq!(script.rows().iter().map(|row| row.revision).collect::<Vec<_>>(), [revision]);
             script.pipeline.delivered(token, ELSEWHERE);
         }
     }
+}
+
+/// S4.
+#[test]
+fn a_merge_waits_until_finished_records_are_deleted() {
+    let (mut script, token) = Script::with_record("new");
+    script.pipeline.delivered(token, ELSEWHERE);
+    let barrier = script.pipeline.begin_barrier(Until::Empty).expect("no other");
+    script.begin_commit_group(true);
+    let (batch, _) = script.asked();
+    script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects);
+    script.pump();
+    assert_eq!((script.pipeline.is_drained(barrier), script.wants()), (false, (1, 0, 0)));
+    script.one_entry();
+    assert!(script.pipeline.is_drained(barrier) && script.rows().is_empty());
+}
+
+/// S1, S3.
+#[test]
+fn a_split_leaves_a_finished_record_to_the_half_with_its_key() {
+    let (mut script, token) = Script::with_record("new");
+    script.pipeline.delivered(token, ELSEWHERE);
+    let barrier = script.pipeline.begin_barrier(Until::Uncut(key("a"))).expect("no other");
+    script.pipeline.at(FINISHED_WAIT_MS);
+    script.tick();
+    assert!(script.pipeline.is_drained(barrier));
+    let left = Region { end: key("a"), ..script.pipeline.region().clone() };
+    script.pipeline.on_region(left, &mut script.effects);
+    script.pipeline.end_barrier(barrier);
+    script.tick();
+    assert_eq!(script.wants(), (0, 0, 0));
+}
+
+#[test]
+fn a_large_finished_record_does_not_wait_for_an_entry() {
+    let (mut script, token) = Script::with_record(&"v".repeat(100_000));
+    script.pipeline.delivered(token, ELSEWHERE);
+    script.one_entry();
+    assert!(script.rows().is_empty());
+}
+
+#[test]
+fn an_unacknowledged_share_is_no_contention_at_the_primary() {
+    let (mut script, _) = Script::with_record("new");
+    let Work::Lock(request) = early(OTHER, "a", false) else { unreachable!() };
+    script.work(3, Work::Lock(LockRequest { wait: true, ..request }));
+    assert!(script.lock_answer(3).expect("granted from memory").decided.is_empty());
 }
 
 #[test]
@@ -74,7 +133,8 @@ fn a_participant_answers_from_the_log_and_its_share_joins_the_next_entry() {
     script.one_entry();
     let token = script.token_for(1);
     script.work(2, commit(15, share(token, "y", vec![change("y", "new", 0)], vec![0])));
-    assert_eq!(script.wants(), (0, 1));
+    assert_eq!(script.wants(), (0, 0, 1));
+    assert_eq!(script.pipeline.held(true).patient, 1, "watches wait for it");
     script.work(3, early(OTHER, "z", false));
     script.submit(4, put("b", "v"));
     script.one_entry();
@@ -89,7 +149,7 @@ fn the_reader_of_a_share_waits_neither_for_company_nor_the_sequencer_nor_the_nex
     let token = script.token_for(1);
     script.work(2, commit(15, share(token, "y", vec![change("y", "new", 0)], vec![0])));
     script.pipeline.wait_applied(token.seq + 1, 9, &mut script.effects);
-    assert_eq!(script.wants(), (1, 0));
+    assert_eq!(script.wants(), (1, 0, 0));
     script.begin_commit_group(true);
     assert!(script.asks_nothing());
     script.settle();
@@ -114,7 +174,7 @@ fn a_primary_does_not_show_writes_in_flight_early() {
     script.submit(1, put("a", "v"));
     script.work(2, early(M, "a", true));
     assert!(script.lock_answer(2).is_none());
-    assert_eq!(script.wants(), (2, 0));
+    assert_eq!(script.wants(), (2, 0, 0));
     script.one_entry();
     assert_eq!(script.lock_answer(2).expect("locked").data[0].kvs[0].mod_revision, 21);
 }
@@ -126,11 +186,11 @@ fn an_early_lock_is_written_after_a_tick_or_when_others_wait() {
         |script| _ = script.pipeline.begin_barrier(Until::Idle),
         |script| script.submit(2, put("a", "waits")),
     ];
-    for cause in causes {
+    for (cause, wants) in causes.into_iter().zip([(0, 0, 1), (1, 0, 0), (1, 0, 0)]) {
         let mut script = Script::in_commit_groups();
         script.work(1, early(M, "a", true));
         cause(&mut script);
-        assert_eq!(script.wants(), (1, 0));
+        assert_eq!(script.wants(), wants);
     }
 }
 
@@ -152,7 +212,7 @@ fn a_transaction_is_over_if_its_primarys_lock_never_reaches_the_log() {
         assert_eq!(script.pipeline.outcome(M), TxnOutcome::Later);
         lose(&mut script);
         assert_eq!(script.pipeline.outcome(M), TxnOutcome::Over);
-        script.work(2, decision(token));
+        script.work(2, decision(token, "new"));
         script.begin_commit_group(true);
         script.number(20);
         assert_eq!(script.answers(), ["2 judged Decide(DecideResponse { over: true, revision: 0 })"]);
