@@ -369,7 +369,6 @@ fn start_compaction(store: StoreId, host: &Host, shared: &Shared, news: Arc<Noti
 fn follow_data(config: &StoreConfig, host: &Host, space: Arc<Space>, stop: signal::Receiver<bool>) -> JoinHandle<()> {
     let memory = engine::shape::Memory {
         block_cache: config.block_cache_bytes as u64,
-        record_cache: config.record_cache_bytes as u64,
         memtable: config.memtable_bytes as u64,
         memtable_max: config.memtable_bytes_max as u64,
     };

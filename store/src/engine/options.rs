@@ -43,6 +43,10 @@ const LEVEL0_BRAKES: (i32, i32) = (48, 64);
 /// Memtables of one column family, including the active one.
 const MEMTABLES_MAX: i32 = 3;
 
+/// A smaller block cache is left to indexes, filters and the blocks that are read.
+const WARM_CACHE_BYTES_MIN: u64 = 32 << 20;
+/// See [`caches_new_files`].
+const WARM: &str = "block_based_table_factory={prepopulate_block_cache=kFlushAndCompaction}";
 /// The blocks of a deleted file leave the cache, unless fewer than one in a thousand are in it. They would stay until it is full.
 const UNCACHED: &str = "uncache_aggressiveness=690";
 /// A spill is sorted, so the search for a row's place begins at the previous one.
@@ -87,12 +91,21 @@ pub fn buffer(memtable_bytes: usize, record_bytes: usize) -> BufferOptions {
     }
 }
 
+/// Whether new files of live records go into the block cache, if all such files have `latest_bytes`. Blocks are about twice as large in
+/// the cache as in their files.
+pub fn caches_new_files(block_cache_bytes: u64, latest_bytes: u64) -> bool {
+    block_cache_bytes >= WARM_CACHE_BYTES_MIN && latest_bytes < block_cache_bytes / 2
+}
+
 /// The column families of region data. Compaction drops history below `boundary`.
 pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<ColumnFamilyDescriptor> {
     // A cache without locks, because every point read uses it several times. It estimates the size of an entry by itself (0).
     let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
     let family = |name| {
         let mut family = common(name, memtable_size(options.memtable_bytes), &cache);
+        if name == LATEST && caches_new_files(options.block_cache_bytes as u64, 0) {
+            family = family.get_options_from_string(WARM).expect("RocksDB has these options");
+        }
         family.set_disable_auto_compactions(boundary.compactions_wait());
         if matches!(name, HISTORY | EVENTS) {
             family.set_target_file_size_base(HISTORY_FILE_BYTES);

@@ -4,8 +4,8 @@
 //! - A compaction of level 0 rewrites the whole next level, so more files at once are cheaper. But a range steps over every version of its
 //!   keys in these files. Among many keys few are written twice.
 //! - Larger memtables and a larger base level save most of a level of compactions. They need memory, and room on the disk.
-//! - New files of live records go into the block cache, so that reads do not start cold after a compaction or at a new leader. That is
-//!   needless while the record cache has these records, and displaces blocks that are in use once they do not all fit.
+//! - New files of live records go into the block cache, so that reads do not start cold after a compaction or at a new leader. That
+//!   begins with the first file, which may never be rewritten. It ends once they do not all fit, and would displace blocks that are in use.
 
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use rocksdb::AsRawPtr as _;
 use tokio::sync::watch;
 
 use super::key::{EVENTS, HISTORY, LATEST};
-use super::options::write_buffer_size;
+use super::options::{caches_new_files, write_buffer_size};
 
 /// Time between two checks of the data.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -38,7 +38,6 @@ const FREE_BYTES_PER_SCALE: u64 = 4 << 30;
 #[derive(Clone, Copy, Debug)]
 pub struct Memory {
     pub block_cache: u64,
-    pub record_cache: u64,
     /// The size of memtables when the database is opened.
     pub memtable: u64,
     /// The size up to which they grow.
@@ -65,7 +64,7 @@ struct Shape {
 
 /// Keeps the settings of `db` suitable until `stop` is set. `free` returns the bytes that puts may still add.
 pub async fn follow(db: Arc<DB>, memory: Memory, free: impl Fn() -> u64, mut stop: watch::Receiver<bool>) {
-    let mut shape = Shape::OPENED;
+    let mut shape = Shape::opened(memory);
     while db.disk().is_some() {
         tokio::select! {
             biased;
@@ -80,7 +79,9 @@ pub async fn follow(db: Arc<DB>, memory: Memory, free: impl Fn() -> u64, mut sto
 }
 
 impl Shape {
-    const OPENED: Self = Self { level0_files: LEVEL0_FILES_MIN, scale: 1, is_warm: false };
+    fn opened(memory: Memory) -> Self {
+        Self { level0_files: LEVEL0_FILES_MIN, scale: 1, is_warm: caches_new_files(memory.block_cache, 0) }
+    }
 
     /// Gives `db`, which has this shape, the one that suits it. Blocks on the disk.
     fn adapt(self, db: &DB, memory: Memory, free: u64) -> Self {
@@ -102,8 +103,7 @@ impl Shape {
             level0_files: (latest / BYTES_PER_FILE).clamp(LEVEL0_FILES_MIN, LEVEL0_FILES_MAX),
             // A change costs compactions, so it shrinks one step later than it grows.
             scale: self.scale.clamp(scale(steps), scale(steps + 1)),
-            // Blocks are about twice as large in the cache as in their files.
-            is_warm: (memory.record_cache..memory.block_cache / 2).contains(&latest),
+            is_warm: caches_new_files(memory.block_cache, latest),
         }
     }
 
@@ -157,19 +157,20 @@ const _: () = assert!(LEVEL0_FILES_MAX < super::pressure::LEVEL0_SLOW, "files th
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::options::column_families;
     use crate::engine::tests::open;
+    use crate::engine::{Boundary, EngineOptions};
 
     const MIB: u64 = 1 << 20;
     const GIB: u64 = 1 << 30;
-    const LARGE: Memory =
-        Memory { block_cache: 4 * GIB, record_cache: 256 * MIB, memtable: 32 * MIB, memtable_max: 128 * MIB };
+    const LARGE: Memory = Memory { block_cache: 4 * GIB, memtable: 32 * MIB, memtable_max: 128 * MIB };
     /// That of the tests' databases.
-    const TINY: Memory = Memory { block_cache: 4 * MIB, record_cache: 0, memtable: MIB, memtable_max: 4 * MIB };
+    const TINY: Memory = Memory { block_cache: 4 * MIB, memtable: MIB, memtable_max: 4 * MIB };
 
     #[test]
     fn the_shape_follows_the_live_records() {
-        let of = |mib| Shape::OPENED.next(LARGE, Sizes { latest: mib * MIB, history: 0, free: u64::MAX });
-        assert_eq!([0, 100].map(of), [Shape::OPENED; 2]);
+        let of = |mib| Shape::opened(LARGE).next(LARGE, Sizes { latest: mib * MIB, history: 0, free: u64::MAX });
+        assert_eq!([0, 100].map(of), [Shape::opened(LARGE); 2]);
         let shapes = [300, 800, 3_000, 5_000, 1 << 20].map(of);
         assert_eq!(shapes.map(|shape| shape.level0_files), [4, 6, 12, 12, 12]);
         assert_eq!(shapes.map(|shape| shape.scale), [1, 1, 1, 2, 4]);
@@ -179,7 +180,7 @@ mod tests {
     #[test]
     fn memtables_grow_only_with_memory_and_free_space_and_do_not_swing() {
         let sizes = |free| Sizes { latest: GIB, history: 100 * GIB, free: free * GIB };
-        let mut shape = Shape::OPENED;
+        let mut shape = Shape::opened(LARGE);
         let scales = [7, 8, 15, 16, 15, 11, 15, 3].map(|free| {
             shape = shape.next(LARGE, sizes(free));
             shape.scale
@@ -193,8 +194,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let db = open(&dir);
         let latest = db.cf_handle(LATEST).unwrap();
-        let shape = Shape { level0_files: 8, ..Shape::OPENED };
-        assert_eq!(shape.set(Shape::OPENED, &db, TINY), [""; 0]);
+        let shape = Shape { level0_files: 8, ..Shape::opened(TINY) };
+        assert_eq!(shape.set(Shape::opened(TINY), &db, TINY), [""; 0]);
         for _ in 1..8 {
             db.put_cf(latest, b"key", b"value").unwrap();
             db.flush_cf(latest).unwrap();
@@ -210,7 +211,7 @@ mod tests {
         let db = open(&dir);
         let (latest, disk) = (db.cf_handle(LATEST).unwrap(), db.disk().unwrap());
         limit_logs(disk, 2 * TINY.memtable).unwrap();
-        assert_eq!(Shape { scale: 4, ..Shape::OPENED }.set(Shape::OPENED, &db, TINY), [""; 0]);
+        assert_eq!(Shape { scale: 4, ..Shape::opened(TINY) }.set(Shape::opened(TINY), &db, TINY), [""; 0]);
         // The next memtable has the new size.
         db.put_cf(latest, b"key", b"value").unwrap();
         db.flush_cf(latest).unwrap();
@@ -221,12 +222,18 @@ mod tests {
     }
 
     #[test]
-    fn new_files_go_into_the_cache_only_while_the_record_cache_is_too_small() {
-        let dir = tempfile::tempdir().unwrap();
-        let db = open(&dir);
-        let (latest, mut shape) = (db.cf_handle(LATEST).unwrap(), Shape::OPENED);
-        for (key, record_cache, is_cached) in [("a", MIB, false), ("b", 0, true), ("c", MIB, false)] {
-            shape = shape.adapt(&db, Memory { record_cache, ..TINY }, 0);
+    fn new_files_go_into_the_cache_from_the_first_one_on_while_they_fit() {
+        let (dir, mut options) = (tempfile::tempdir().unwrap(), braid_rows::Options::default());
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        let engine = EngineOptions { block_cache_bytes: 64 << 20, memtable_bytes: 1 << 20 };
+        let db = DB::open_cf_descriptors(&options, dir.path(), column_families(&engine, &Boundary::default())).unwrap();
+        let (latest, memory) = (db.cf_handle(LATEST).unwrap(), Memory { block_cache: 64 * MIB, ..TINY });
+        let mut shape = Shape::opened(memory);
+        for (key, mib, is_cached) in [("a", 0, true), ("b", 32, false), ("c", 31, true)] {
+            let next = shape.next(memory, Sizes { latest: mib * MIB, history: 0, free: 0 });
+            assert_eq!(next.set(shape, &db, memory), [""; 0]);
+            shape = next;
             db.put_cf(latest, key, "value").unwrap();
             db.flush_cf(latest).unwrap();
             assert_eq!(braid_rows::from_caches(|| db.snapshot().get_cf(latest, key)).is_some(), is_cached, "{key}");
