@@ -17,7 +17,7 @@ use super::{RegionPeer, Shared};
 pub struct StoreCommitGroups {
     state: Mutex<State>,
     /// Tells the task that the next commit group is due sooner.
-    sooner: Notify,
+    sooner: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -119,13 +119,14 @@ pub fn join(shared: &Arc<Shared>, region: Option<Weak<RegionPeer>>, requests: Re
     } else {
         state.task_wakes_ms = Some(0);
         drop(state);
-        shared.runtime.spawn(begin_when_due(Arc::clone(shared)));
+        shared.runtime.spawn(begin_when_due(Arc::downgrade(shared)));
     }
 }
 
-async fn begin_when_due(shared: Arc<Shared>) {
+async fn begin_when_due(store: Weak<Shared>) {
     loop {
         tokio::task::yield_now().await;
+        let Some(shared) = store.upgrade() else { return };
         let (begun, due) = {
             let mut state = shared.commit_groups.state.lock();
             let next = (state.groups.begin(shared.now()), state.groups.due());
@@ -136,7 +137,10 @@ async fn begin_when_due(shared: Arc<Shared>) {
             run(&shared, begun);
         }
         let Some(due) = due else { return };
-        _ = timeout_at(shared.started + Duration::from_millis(due), shared.commit_groups.sooner.notified()).await;
+        let (due, sooner) = (shared.started + Duration::from_millis(due), Arc::clone(&shared.commit_groups.sooner));
+        // A sleeping task must not keep the database of a closed store open.
+        drop(shared);
+        _ = timeout_at(due, sooner.notified()).await;
     }
 }
 
