@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_auth::{Access, Book, Keys, Needs};
+use braid_auth::{Access, AuthStore, Keys, Needs};
 use braid_proto::admin::USERS_UNKNOWN;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::key::KeyRange;
@@ -142,7 +142,7 @@ pub struct Auth {
 
 #[derive(Default)]
 struct State {
-    book: Book,
+    book: AuthStore,
     /// Every write that this book has allowed holds a receiver until it ends.
     writing: watch::Sender<()>,
     /// This proxy may make decisions by this book until then.
@@ -324,7 +324,7 @@ impl Auth {
     }
 
     /// Reads from the book.
-    pub fn read<T>(&self, reader: impl FnOnce(&Book) -> T) -> T {
+    pub fn read<T>(&self, reader: impl FnOnce(&AuthStore) -> T) -> T {
         reader(&self.state.read().book)
     }
 
@@ -434,7 +434,7 @@ impl Caller {
         if may { Ok(()) } else { Err(error::PERMISSION_DENIED.into()) }
     }
 
-    /// See [`Book::permitted`]. Empty while authentication is off.
+    /// See [`AuthStore::permitted`]. Empty while authentication is off.
     pub fn permitted(&self, access: Access) -> Vec<KeyRange> {
         self.0
             .as_ref()

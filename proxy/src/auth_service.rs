@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_auth::Book;
+use braid_auth::AuthStore;
 use braid_placement_client::ClientError;
 use braid_proto::admin::DIAGNOSIS_LOGIN;
 use braid_proto::error;
@@ -55,7 +55,7 @@ impl AuthService {
     }
 
     /// Reads from the book after this proxy has caught up.
-    async fn read_book<T>(&self, timeouts: Timeouts, reader: impl FnOnce(&Book) -> T) -> Result<T, Status> {
+    async fn read_book<T>(&self, timeouts: Timeouts, reader: impl FnOnce(&AuthStore) -> T) -> Result<T, Status> {
         self.shared.auth.catch_up(&self.shared.placement, timeouts).await?;
         Ok(self.shared.auth.read(reader))
     }
@@ -69,7 +69,7 @@ impl AuthService {
     async fn concerned(
         &self,
         request: &Request<impl Sync>,
-        is_own: impl FnOnce(&Book, &str) -> bool,
+        is_own: impl FnOnce(&AuthStore, &str) -> bool,
     ) -> Result<Timeouts, Status> {
         let timeouts = self.shared.timeouts(request.metadata());
         let caller: Caller = self.shared.caller(request, RightsAge::Newest, timeouts).await?;
@@ -113,7 +113,7 @@ impl EtcdAuth for AuthService {
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
         let timeouts = self.shared.timeouts(request.metadata());
-        let reader = |book: &Book| (book.is_enabled(), book.revision());
+        let reader = |book: &AuthStore| (book.is_enabled(), book.revision());
         let (enabled, auth_revision) = self.read_book(timeouts, reader).await?;
         Ok(Response::new(AuthStatusResponse { header: self.header().await, enabled, auth_revision }))
     }
@@ -174,13 +174,13 @@ impl EtcdAuth for AuthService {
 
     async fn user_list(&self, request: Request<AuthUserListRequest>) -> Result<Response<AuthUserListResponse>, Status> {
         let timeouts = self.shared.root(&request).await?;
-        let users = self.read_book(timeouts, Book::user_names).await?;
+        let users = self.read_book(timeouts, AuthStore::user_names).await?;
         Ok(Response::new(AuthUserListResponse { header: self.header().await, users }))
     }
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Result<Response<AuthRoleGetResponse>, Status> {
         let role = request.get_ref().role.clone();
-        let has = |book: &Book, name: &str| book.user(name).is_some_and(|user| user.roles.contains(&role));
+        let has = |book: &AuthStore, name: &str| book.user(name).is_some_and(|user| user.roles.contains(&role));
         let timeouts = self.concerned(&request, has).await?;
         let perm = self.read_book(timeouts, |book| book.permissions(&role)).await??;
         Ok(Response::new(AuthRoleGetResponse { header: self.header().await, perm }))
@@ -188,7 +188,7 @@ impl EtcdAuth for AuthService {
 
     async fn role_list(&self, request: Request<AuthRoleListRequest>) -> Result<Response<AuthRoleListResponse>, Status> {
         let timeouts = self.shared.root(&request).await?;
-        let roles = self.read_book(timeouts, Book::role_names).await?;
+        let roles = self.read_book(timeouts, AuthStore::role_names).await?;
         Ok(Response::new(AuthRoleListResponse { header: self.header().await, roles }))
     }
 }

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_auth::{Book, Name};
+use braid_auth::{AuthStore, Name};
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::etcd::etcdserverpb::SnapshotResponse;
 use braid_proto::key::{KeyRange, all_leases};
@@ -264,10 +264,10 @@ async fn leases(shared: &Shared, used: HashSet<i64>) -> Result<BTreeMap<u64, i64
 }
 
 /// The current users and roles.
-pub(crate) async fn users(shared: &Shared) -> Result<Book, Status> {
+pub(crate) async fn users(shared: &Shared) -> Result<AuthStore, Status> {
     let request = FollowUsersRequest { at_once: true, ..FollowUsersRequest::default() };
     let timeouts = timeouts();
-    let mut book = Book::default();
+    let mut book = AuthStore::default();
     let answer = shared.placement.follow_users(request, timeouts.deadline).await;
     let answer = answer.map_err(|_| Status::from(bound::no_leader(timeouts)))?;
     for row in &answer.rows {

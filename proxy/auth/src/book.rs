@@ -71,7 +71,7 @@ impl PartialEq for Recent {
 
 /// See the crate documentation.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Book {
+pub struct AuthStore {
     pub(crate) enabled: bool,
     /// Changes that count for the auth revision.
     pub(crate) changes: u64,
@@ -86,7 +86,7 @@ pub struct Book {
     pub(crate) recent: Recent,
 }
 
-impl Book {
+impl AuthStore {
     /// Whether requests need a user.
     pub fn is_enabled(&self) -> bool {
         self.enabled

@@ -14,7 +14,7 @@ use braid_proto::pb::TokenKey;
 use braid_proto::pb::user_change::Change;
 use bytes::Bytes;
 
-use crate::book::{Book, ROOT, User};
+use crate::book::{AuthStore, ROOT, User};
 use crate::rows::Name;
 
 /// Keys for signing tokens: the newest, and the previous one until its tokens have expired.
@@ -23,7 +23,7 @@ const KEYS_MAX: usize = 2;
 /// The rows touched by a change; none if nothing had to be changed.
 type Changed = Result<Vec<Name>, EtcdStatus>;
 
-impl Book {
+impl AuthStore {
     /// Applies one change. The result is the same on every member.
     ///
     /// # Errors

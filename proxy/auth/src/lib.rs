@@ -1,8 +1,8 @@
 //! Users, roles and their rights to keys, as a pure value.
 //!
 //! ```text
-//!   UserChange ──► Book::apply ──► names of rows that changed ──► placement's data, proxies ──► Book::take
-//!   a request  ──► Needs       ──► Book::may: a binary search in the user's merged ranges
+//!   UserChange ──► AuthStore::apply ──► names of rows that changed ──► placement's data, proxies ──► AuthStore::take
+//!   a request  ──► Needs       ──► AuthStore::may: a binary search in the user's merged ranges
 //! ```
 //!
 //! The placement group applies changes. Proxies receive the changed rows and make the decisions. Both have the whole book in memory. The
@@ -19,7 +19,7 @@ mod rows;
 #[cfg(test)]
 mod tests;
 
-pub use book::{Book, ROOT, User};
+pub use book::{AuthStore, ROOT, User};
 pub use needs::{Access, Keys, Needs};
 pub use rights::Rights;
 pub use rows::{Name, RowError};

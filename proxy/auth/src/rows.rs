@@ -12,7 +12,7 @@ use braid_proto::pb::{StoredAuth, StoredRole, StoredUser, UserRow};
 use prost::Message;
 use thiserror::Error;
 
-use crate::book::{Book, User};
+use crate::book::{AuthStore, User};
 
 /// The name of a row.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,7 +53,7 @@ impl Name {
     }
 }
 
-impl Book {
+impl AuthStore {
     /// The value of a row; `None` if it does not exist.
     pub fn row(&self, name: &Name) -> Option<Vec<u8>> {
         match name {

@@ -148,7 +148,7 @@ fn landmarks() -> BTreeSet<String> {
     KEYS.iter().filter(|key| !key.is_empty()).flat_map(|key| [(*key).to_owned(), format!("{key}\0")]).collect()
 }
 
-fn agree(book: &Book, model: &Model) {
+fn agree(book: &AuthStore, model: &Model) {
     assert_eq!(book.is_enabled(), model.enabled);
     assert_eq!(book.user_names(), model.users.keys().cloned().collect::<Vec<_>>());
     assert_eq!(book.role_names(), model.roles.keys().cloned().collect::<Vec<_>>());
@@ -178,8 +178,8 @@ fn agree(book: &Book, model: &Model) {
 #[test]
 fn random_changes_come_to_what_a_simple_model_says() {
     for seed in 0..60 {
-        let (mut random, mut book, mut model) = (Dice::new(seed), Book::default(), Model::default());
-        let mut follower = Book::default();
+        let (mut random, mut book, mut model) = (Dice::new(seed), AuthStore::default(), Model::default());
+        let mut follower = AuthStore::default();
         for step in 0..120 {
             let change = some_change(&mut random);
             let (before, context) = (book.clone(), format!("seed {seed}, step {step}: {change:?}"));
@@ -197,7 +197,7 @@ fn random_changes_come_to_what_a_simple_model_says() {
                 agree(&follower, &model);
             }
         }
-        let mut loaded = Book::default();
+        let mut loaded = AuthStore::default();
         for row in book.rows() {
             let name = Name::from_key(&row.name).expect("a name");
             loaded.take(&name, row.value.as_deref()).expect("a row");
@@ -223,7 +223,7 @@ fn permit(role: &str, key: String) -> Change {
 
 #[test]
 fn a_change_among_ten_thousand_users_touches_only_whom_it_concerns() {
-    let mut book = Book::default();
+    let mut book = AuthStore::default();
     for number in 0..10_000 {
         let name = format!("n{number}");
         for change in [user(&name), Change::AddRole(AuthRoleAddRequest { name: name.clone() }), grant(&name, &name)] {
@@ -231,7 +231,7 @@ fn a_change_among_ten_thousand_users_touches_only_whom_it_concerns() {
         }
         book.apply(permit(&name, name.clone())).expect("done");
     }
-    let may = |book: &Book, name: &str| book.may(name, Access::Write, name.as_bytes(), b"");
+    let may = |book: &AuthStore, name: &str| book.may(name, Access::Write, name.as_bytes(), b"");
     assert!((0..10_000).all(|number| may(&book, &format!("n{number}"))));
     let rows = book.apply(permit("n7", "other".into())).expect("done");
     assert_eq!(rows, [Name::Settings, Name::Role("n7".into())]);
@@ -242,7 +242,7 @@ fn a_change_among_ten_thousand_users_touches_only_whom_it_concerns() {
 
 #[test]
 fn tokens_end_with_the_password_the_user_and_authentication() {
-    let mut book = Book::default();
+    let mut book = AuthStore::default();
     book.apply(user("ann")).expect("done");
     book.apply(user("root")).expect("done");
     book.apply(grant("root", "root")).expect("done");
@@ -261,7 +261,7 @@ fn tokens_end_with_the_password_the_user_and_authentication() {
 
 #[test]
 fn two_keys_of_tokens_are_valid_at_a_time() {
-    let mut book = Book::default();
+    let mut book = AuthStore::default();
     for secret in ["a", "b", "c"] {
         book.apply(Change::TokenKey(TokenKey { id: 0, secret: secret.into(), since_ms: 1 })).expect("done");
     }

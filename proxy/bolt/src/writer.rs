@@ -34,7 +34,7 @@ impl Layout {
     }
 }
 
-/// See the module documentation. Buckets may be written in any order, but their rows must be sorted.
+/// Buckets may be written in any order, but their rows must be sorted.
 pub struct Writer<W> {
     pages: Pages<W>,
     layout: Layout,

@@ -20,7 +20,6 @@ pub enum TokenKind {
     Jwt(Arc<Jwt>),
 }
 
-/// See the module documentation.
 #[derive(Clone, Debug)]
 pub struct AuthConfig {
     /// The type of tokens.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use braid_auth::{Book, Name, RowError};
+use braid_auth::{AuthStore, Name, RowError};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
@@ -156,7 +156,7 @@ impl State {
         if !whole {
             return rows.iter().try_for_each(|row| take(&mut self.book, row));
         }
-        let mut book = Book::default();
+        let mut book = AuthStore::default();
         rows.iter().try_for_each(|row| take(&mut book, row))?;
         // The response may be older than what is known by now. But placement's leader only knows less than the request said if it has
         // continued from an older copy, by `--force-new-cluster`. Then what it knows applies.
@@ -168,7 +168,7 @@ impl State {
     }
 }
 
-fn take(book: &mut Book, row: &UserRow) -> Result<(), RowError> {
+fn take(book: &mut AuthStore, row: &UserRow) -> Result<(), RowError> {
     let name = Name::from_key(&row.name).ok_or(RowError)?;
     book.take(&name, row.value.as_deref())
 }

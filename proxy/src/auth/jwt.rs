@@ -38,7 +38,6 @@ enum Private {
     Ed25519(Ed25519KeyPair),
 }
 
-/// See the module documentation.
 pub struct Jwt {
     name: &'static str,
     method: Method,

@@ -30,7 +30,6 @@ type Tag = [u8; 32];
 /// A check in progress, which others can join.
 type Comparison = Shared<BoxFuture<'static, Option<bool>>>;
 
-/// See the module documentation.
 pub struct Passwords(Arc<Inner>);
 
 struct Inner {

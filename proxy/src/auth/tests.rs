@@ -19,8 +19,8 @@ use super::*;
 use crate::watch::session::{Limits, Session};
 
 /// Root, and Ann, who may read keys that start with "a".
-fn book() -> Book {
-    let mut book = Book::default();
+fn book() -> AuthStore {
+    let mut book = AuthStore::default();
     let user = |name: &str| Change::AddUser(AuthUserAddRequest { name: name.into(), ..Default::default() });
     let grant =
         |user: &str, role: &str| Change::GrantRole(AuthUserGrantRoleRequest { user: user.into(), role: role.into() });
@@ -40,7 +40,7 @@ fn book() -> Book {
     book
 }
 
-fn whole(book: &Book, decide_ms: u32) -> FollowUsersResponse {
+fn whole(book: &AuthStore, decide_ms: u32) -> FollowUsersResponse {
     FollowUsersResponse { version: book.version(), rows: book.rows(), whole: true, decide_ms, ..Default::default() }
 }
 
@@ -138,9 +138,9 @@ async fn what_placement_has_forgotten_no_longer_applies() {
     new.apply(Change::AddRole(AuthRoleAddRequest { name: "lost".into() })).expect("done");
     auth.take_in(None, whole(&new, 3_000), Moment::now());
     auth.take_in(Some(old.version()), whole(&old, 3_000), Moment::now());
-    assert_eq!(auth.read(Book::version), new.version(), "that was a late response");
+    assert_eq!(auth.read(AuthStore::version), new.version(), "that was a late response");
     auth.take_in(Some(new.version()), whole(&old, 3_000), Moment::now());
-    assert_eq!(auth.read(Book::version), old.version(), "placement has continued from an older copy");
+    assert_eq!(auth.read(AuthStore::version), old.version(), "placement has continued from an older copy");
     assert!(auth.read(|book| book.permissions("lost").is_err()));
 }
 
@@ -157,11 +157,12 @@ async fn what_was_read_while_rights_changed_is_not_told() {
     let version = book.version();
     let taken = AuthRoleAddRequest { name: "other".into() };
     book.apply(Change::AddRole(taken)).expect("done");
-    let rows = |book: &Book| {
+    let rows = |book: &AuthStore| {
         let changed = book.changed_since(version).expect("lately");
         changed.into_iter().map(|name| book.sent(name)).collect::<Vec<_>>()
     };
-    let news = |book: &Book| FollowUsersResponse { version: book.version(), rows: rows(book), ..Default::default() };
+    let news =
+        |book: &AuthStore| FollowUsersResponse { version: book.version(), rows: rows(book), ..Default::default() };
     auth.take_in(Some(version), news(&book), Moment::now());
     assert!(asked.still_may().is_ok(), "that was about somebody else");
     book.apply(Change::DeleteRole(braid_proto::etcd::etcdserverpb::AuthRoleDeleteRequest { role: "as".into() }))
@@ -286,7 +287,7 @@ async fn nobody_passes_while_a_recovery_has_made_the_users_unknown() {
 #[test]
 fn a_late_response_does_not_bring_forgotten_rights_back() {
     let auth = Auth::new(&AuthConfig::default());
-    auth.take_in(None, whole(&Book::default(), 3_000), Moment::now());
+    auth.take_in(None, whole(&AuthStore::default(), 3_000), Moment::now());
     auth.forget();
     auth.take_in(Some(0), FollowUsersResponse::default(), Moment::now());
     assert!(!auth.is_off());

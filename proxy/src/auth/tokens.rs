@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use braid_auth::Book;
+use braid_auth::AuthStore;
 use braid_proto::error::{self, EtcdStatus};
 use braid_world::world;
 use parking_lot::RwLock;
@@ -76,7 +76,6 @@ struct Seen {
     until_ms: AtomicU64,
 }
 
-/// See the module documentation.
 pub struct Tokens {
     kind: TokenKind,
     ttl: Duration,
@@ -94,7 +93,7 @@ impl Tokens {
     ///
     /// # Errors
     /// There is no key to sign with.
-    pub fn issue(&self, name: &str, revision: u64, book: &Book) -> Result<String, Status> {
+    pub fn issue(&self, name: &str, revision: u64, book: &AuthStore) -> Result<String, Status> {
         match &self.kind {
             TokenKind::Simple => sign("", name, revision, world::unix_ms(), book),
             TokenKind::Jwt(jwt) => jwt.sign(name, revision, world::unix_ms()),
@@ -105,7 +104,7 @@ impl Tokens {
     ///
     /// # Errors
     /// It is not valid, or no longer.
-    pub fn check(&self, token: &str, book: &Book) -> Result<Arc<str>, Refused> {
+    pub fn check(&self, token: &str, book: &AuthStore) -> Result<Arc<str>, Refused> {
         let now = world::unix_ms();
         let sliding = matches!(self.kind, TokenKind::Simple);
         let known = self.seen.read().get(token).map(|seen| {
@@ -137,12 +136,12 @@ impl Tokens {
     }
 
     /// Like [`Self::issue`], for a limited token.
-    pub(super) fn issue_limited(&self, name: &str, revision: u64, book: &Book) -> Result<String, Status> {
+    pub(super) fn issue_limited(&self, name: &str, revision: u64, book: &AuthStore) -> Result<String, Status> {
         sign(LIMITED, name, revision, world::unix_ms(), book)
     }
 
     /// Like [`Self::check`], but accepts limited tokens too. Using them does not renew them.
-    pub(super) fn check_limited(&self, token: &str, book: &Book) -> Result<Arc<str>, Refused> {
+    pub(super) fn check_limited(&self, token: &str, book: &AuthStore) -> Result<Arc<str>, Refused> {
         if !token.starts_with(LIMITED) {
             return self.check(token, book);
         }
@@ -150,7 +149,7 @@ impl Tokens {
         (until_ms > world::unix_ms() && book.honours(&name, revision)).then_some(name).ok_or(Refused::Invalid)
     }
 
-    fn read(&self, token: &str, book: &Book) -> Result<Claims, Refused> {
+    fn read(&self, token: &str, book: &AuthStore) -> Result<Claims, Refused> {
         match &self.kind {
             TokenKind::Simple => read("", token, self.ttl_ms(), book),
             TokenKind::Jwt(jwt) => jwt.read(token, world::unix_ms()).ok_or(Refused::Invalid),
@@ -175,7 +174,7 @@ impl Tokens {
     }
 }
 
-fn sign(prefix: &str, name: &str, revision: u64, now: u64, book: &Book) -> Result<String, Status> {
+fn sign(prefix: &str, name: &str, revision: u64, now: u64, book: &AuthStore) -> Result<String, Status> {
     let key = book.token_keys().last().ok_or_else(|| Status::internal("braid: no token signing key is available"))?;
     let mut text = Vec::with_capacity(HEAD + name.len() + TAIL);
     for number in [key.id, revision, now] {
@@ -188,7 +187,7 @@ fn sign(prefix: &str, name: &str, revision: u64, now: u64, book: &Book) -> Resul
     Ok(format!("{prefix}{}", URL_SAFE_NO_PAD.encode(text)))
 }
 
-fn read(prefix: &str, token: &str, ttl_ms: u64, book: &Book) -> Result<Claims, Refused> {
+fn read(prefix: &str, token: &str, ttl_ms: u64, book: &AuthStore) -> Result<Claims, Refused> {
     let token = token.strip_prefix(prefix).ok_or(Refused::Invalid)?;
     let text = URL_SAFE_NO_PAD.decode(token).map_err(|_| Refused::Invalid)?;
     let (text, signature) = text.split_last_chunk::<TAIL>().ok_or(Refused::Invalid)?;
@@ -217,8 +216,8 @@ mod tests {
         Change::TokenKey(TokenKey { id: 0, secret: secret.to_owned().into(), since_ms: 1 })
     }
 
-    fn book() -> Book {
-        let mut book = Book::default();
+    fn book() -> AuthStore {
+        let mut book = AuthStore::default();
         let ann = AuthUserAddRequest { name: "ann".into(), ..Default::default() };
         for change in [key("one"), Change::AddUser(ann)] {
             book.apply(change).expect("done");

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_auth::Book;
+use braid_auth::AuthStore;
 use braid_proto::etcd::authpb::UserAddOptions;
 use braid_proto::etcd::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
@@ -11,7 +11,7 @@ use braid_proto::pb::UserChange;
 use braid_proto::pb::user_change::Change;
 
 /// The changes that create `book`.
-pub fn changes(book: &Book) -> Vec<UserChange> {
+pub fn changes(book: &AuthStore) -> Vec<UserChange> {
     let mut changes = Vec::new();
     for name in book.role_names() {
         changes.push(Change::AddRole(AuthRoleAddRequest { name: name.clone() }));

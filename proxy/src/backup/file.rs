@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
 
-use braid_auth::Book;
+use braid_auth::AuthStore;
 use braid_bolt::{Layout, Writer};
 use braid_proto::etcd::authpb::{Role, User, UserAddOptions};
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, SnapshotResponse};
@@ -30,7 +30,7 @@ pub struct Contents {
     /// The seconds of each lease, in the order of etcd's bucket.
     pub leases: BTreeMap<u64, i64>,
     /// Users and roles.
-    pub users: Book,
+    pub users: AuthStore,
     /// The server that makes the backup, which becomes the only member.
     pub member: u64,
 }
@@ -163,6 +163,6 @@ impl Contents {
     }
 }
 
-fn permissions(users: &Book, role: &str) -> Vec<braid_proto::etcd::authpb::Permission> {
+fn permissions(users: &AuthStore, role: &str) -> Vec<braid_proto::etcd::authpb::Permission> {
     users.permissions(role).unwrap_or_default()
 }

@@ -39,7 +39,7 @@ use crate::port::front::Front;
 /// The protocol with which a page sends its token: `Sec-WebSocket-Protocol: Bearer, TOKEN`.
 const BEARER: &str = "Bearer";
 /// How long to wait for the client's close message.
-const GOODBYE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether the client requests a websocket.
 pub fn is_wanted(headers: &HeaderMap) -> bool {
@@ -131,7 +131,7 @@ async fn converse(
         () = &mut hear => return,
         () = answer => {}
     }
-    _ = tokio::time::timeout(GOODBYE, hear).await;
+    _ = tokio::time::timeout(CLOSE_TIMEOUT, hear).await;
 }
 
 /// The client's messages, as the body of a request.

@@ -50,7 +50,7 @@ enum Verdict {
 
 /// Corrects the bytes of a connection.
 #[derive(Debug)]
-struct Mender {
+struct AuthorityRewriter {
     stage: Stage,
     /// Received, but not examined yet.
     pending: BytesMut,
@@ -60,7 +60,7 @@ struct Mender {
     ready: BytesMut,
 }
 
-impl Mender {
+impl AuthorityRewriter {
     fn new() -> Self {
         Self { stage: Stage::Preface, pending: BytesMut::new(), passing: 0, ready: BytesMut::new() }
     }
@@ -157,13 +157,13 @@ fn is_host(byte: u8) -> bool {
 #[derive(Debug)]
 pub struct MendAuthority<S> {
     stream: S,
-    mender: Mender,
+    rewriter: AuthorityRewriter,
 }
 
 impl<S> MendAuthority<S> {
     /// Corrects what is read from `stream`.
     pub fn new(stream: S) -> Self {
-        Self { stream, mender: Mender::new() }
+        Self { stream, rewriter: AuthorityRewriter::new() }
     }
 }
 
@@ -171,12 +171,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for MendAuthority<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         loop {
-            if !this.mender.ready.is_empty() {
-                let now = this.mender.ready.len().min(buf.remaining());
-                buf.put_slice(&this.mender.ready.split_to(now));
+            if !this.rewriter.ready.is_empty() {
+                let now = this.rewriter.ready.len().min(buf.remaining());
+                buf.put_slice(&this.rewriter.ready.split_to(now));
                 return Poll::Ready(Ok(()));
             }
-            if this.mender.stage == Stage::Through {
+            if this.rewriter.stage == Stage::Through {
                 return Pin::new(&mut this.stream).poll_read(cx, buf);
             }
             let mut chunk = [0; CHUNK];
@@ -184,10 +184,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for MendAuthority<S> {
             ready!(Pin::new(&mut this.stream).poll_read(cx, &mut read))?;
             if read.filled().is_empty() {
                 // End of the connection: the server handles the rest.
-                this.mender.let_through();
+                this.rewriter.let_through();
             } else {
-                this.mender.pending.extend_from_slice(read.filled());
-                this.mender.advance();
+                this.rewriter.pending.extend_from_slice(read.filled());
+                this.rewriter.advance();
             }
         }
     }

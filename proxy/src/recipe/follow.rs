@@ -18,12 +18,12 @@ const REVISIONS_MAX: usize = 64;
 pub struct Follow {
     source: Arc<dyn Source>,
     id: SubscriptionId,
-    ears: Arc<Ears>,
+    sink: Arc<EventSink>,
 }
 
 /// The receiver that the source calls.
 #[derive(Default)]
-struct Ears(Mutex<State>);
+struct EventSink(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -39,10 +39,10 @@ struct State {
 impl Follow {
     /// Subscribes to `wanted`.
     pub fn begin(source: Arc<dyn Source>, id: SubscriptionId, wanted: Wanted) -> Self {
-        let ears = Arc::new(Ears::default());
-        let receiver: Arc<Ears> = Arc::clone(&ears);
+        let sink = Arc::new(EventSink::default());
+        let receiver: Arc<EventSink> = Arc::clone(&sink);
         source.subscribe(id, wanted, receiver);
-        Self { source, id, ears }
+        Self { source, id, sink }
     }
 
     /// The next event and its revision. `None` if the next events are compacted.
@@ -51,7 +51,7 @@ impl Follow {
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<(i64, Event)>> {
-        let mut state = self.ears.0.lock();
+        let mut state = self.sink.0.lock();
         if let Some(event) = state.events.front_mut().and_then(|(revision, rest)| Some((*revision, rest.pop()?))) {
             if state.events[0].1.events == 0 {
                 state.events.pop_front();
@@ -80,7 +80,7 @@ impl Drop for Follow {
     }
 }
 
-impl Ears {
+impl EventSink {
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.0.lock();
         let result = change(&mut state);
@@ -93,7 +93,7 @@ impl Ears {
     }
 }
 
-impl Receiver for Ears {
+impl Receiver for EventSink {
     fn take(&self, _: SubscriptionId, batch: &Batch, from: usize) -> usize {
         self.change(|state| {
             for index in from..batch.len() {

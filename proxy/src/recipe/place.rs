@@ -21,7 +21,6 @@ use super::{By, Recipes, created_at, first, found, get, op, own_key, prefix};
 use crate::in_flight::too_many;
 use crate::kv::txn;
 
-/// See the module documentation.
 pub struct Place {
     recipes: Arc<Recipes>,
     /// The prefix of all keys in the queue.

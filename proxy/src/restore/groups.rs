@@ -10,7 +10,6 @@ use braid_proto::id::RegionId;
 use braid_proto::pb::{RestoredChange, RestoredTxn};
 use braid_store_client::route::Route;
 
-/// See the module documentation.
 #[derive(Default)]
 pub struct Groups {
     groups: Vec<(Arc<Route>, Vec<RestoredTxn>)>,

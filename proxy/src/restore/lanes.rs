@@ -35,7 +35,6 @@ pub struct Load {
     pub once_more: bool,
 }
 
-/// See the module documentation.
 #[derive(Default)]
 pub struct Lanes {
     /// Lanes by their start key. Empty ones are removed.

@@ -7,7 +7,6 @@ const CROWD_MIN: u32 = 4;
 /// For how many more transactions a crowd is remembered. Those that share a commit group end together, and their clients return one by one.
 const REMEMBERED: u32 = 16;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Crowd {
     in_progress: AtomicU32,

@@ -25,7 +25,6 @@ const REFRESH_WAIT_MAX: Duration = Duration::from_millis(100);
 /// How long reads wait that name a newer revision than is known here. Older data would be wrong for them, so they wait out an election.
 const NAMED_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module documentation.
 pub struct SeenRevision {
     begun: Instant,
     /// The newest revision in any response. Never decreases.

@@ -38,7 +38,6 @@ const SEQUENCER_TIMEOUT: Duration = Duration::from_millis(250);
 /// Interval for checking whether this process still learns of new revisions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
 pub struct WatchStarts {
     numbers: Arc<Numbers>,
     seen: Arc<SeenRevision>,

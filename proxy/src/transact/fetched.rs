@@ -18,7 +18,6 @@ use prost::Message as _;
 use super::plan::{PlannedRead, ReadKind};
 use super::wipe::Segments;
 
-/// See the module documentation.
 #[derive(Default)]
 pub struct Fetched {
     /// The keys that were read or counted.

@@ -47,7 +47,6 @@ pub struct Moment {
     pub events: Vec<Event>,
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Batch {
     /// In order. The events of one revision are a *moment*.

@@ -105,7 +105,6 @@ pub enum Effect {
     /// Find out which regions have `range`, and their leaders, then call [`Merge::placed`].
     Place {
         piece: u64,
-        /// Its keys.
         range: KeyRange,
         /// How many attempts to follow it have failed in a row.
         attempt: u32,
@@ -159,7 +158,6 @@ pub enum Trouble {
 /// Where to follow a part of a piece.
 #[derive(Clone, Debug)]
 pub struct Tile {
-    /// Its keys.
     pub range: KeyRange,
     pub region: RegionId,
     pub epoch: RegionEpoch,

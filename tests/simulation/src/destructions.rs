@@ -21,7 +21,6 @@ pub fn cue(counter: &str) {
     }
 }
 
-/// See the module documentation.
 #[derive(Default)]
 pub struct Destructions {
     /// Everything that a disk has ever shown. The only store that has applied a removal may announce it, and then lose power.

@@ -22,7 +22,7 @@ mod handicap;
 mod mishap;
 
 pub use handicap::Handicap;
-pub use mishap::{Blow, Mishap};
+pub use mishap::{Blow, FaultScenario};
 
 /// A fault that lasts for a while.
 enum Trouble {

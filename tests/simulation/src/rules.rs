@@ -1,6 +1,6 @@
 //! The rules of `docs/protocol.md`, each with the way in which simulated servers can be made to break it.
 
-use crate::faults::Mishap;
+use crate::faults::FaultScenario;
 use crate::planted::Bug;
 use crate::situations::{
     broken_connections, broken_link, changing_rights, crowded, cut_locks, cut_off, deposed, ended, hanging_disk, hasty,
@@ -124,7 +124,7 @@ pub const RULES: [Rule; 71] = [
     line("S4", &["cannot be merged"]).since(4),
     line("K1", &["destroyed replica"]).since(5),
     rare("K2", outage, &["has no quorum without it"]),
-    rare("K3", |setup| unlucky(Mishap::Handover, setup), &["false advice"]),
+    rare("K3", |setup| unlucky(FaultScenario::Handover, setup), &["false advice"]),
     recovery("G1", &["lost guard"]).since(7),
     recovery("G2", &["repeated revision", "older placement", "a put takes for ever"]).since(4),
     recovery("G3", &["older placement", "repeated revision", "two leaders"]),
@@ -133,7 +133,7 @@ pub const RULES: [Rule; 71] = [
     rare("L2", late_leases, &["had ended at"]),
     rare("L3", leases, &["before its time"]).since(2),
     rare("L4", inherited_leases, &["before its time"]).since(3),
-    rare("L5", |setup| unlucky(Mishap::LateRevocation, setup), &["living lease"]),
+    rare("L5", |setup| unlucky(FaultScenario::LateRevocation, setup), &["living lease"]),
     rare("C1", power_cuts, &["forgotten boundary"]),
     line("C2", &["compaction:", UNLIKE_ETCD]),
     line("C3", &[UNLIKE_ETCD]),
@@ -141,11 +141,11 @@ pub const RULES: [Rule; 71] = [
     rare("V1", no_placement, KEPT_WAITING),
     rare("V2", hanging_disk, KEPT_WAITING).since(2),
     rare("V3", broken_link, KEPT_WAITING),
-    rare("V4", |setup| unlucky(Mishap::FailingStore, setup), &["missed outage"]),
-    rare("P1", |setup| unlucky(Mishap::FailedNode, setup), OUT_OF_REACH),
-    rare("P2", |setup| unlucky(Mishap::ReusedAddress, setup), OUT_OF_REACH),
-    rare("P3", |setup| unlucky(Mishap::SlowDns, setup), OUT_OF_REACH),
-    rare("P4", |setup| unlucky(Mishap::LateWrite, setup), &["late write"]),
+    rare("V4", |setup| unlucky(FaultScenario::FailingStore, setup), &["missed outage"]),
+    rare("P1", |setup| unlucky(FaultScenario::FailedNode, setup), OUT_OF_REACH),
+    rare("P2", |setup| unlucky(FaultScenario::ReusedAddress, setup), OUT_OF_REACH),
+    rare("P3", |setup| unlucky(FaultScenario::SlowDns, setup), OUT_OF_REACH),
+    rare("P4", |setup| unlucky(FaultScenario::LateWrite, setup), &["late write"]),
 ];
 
 impl Rule {

@@ -23,7 +23,7 @@ use crate::client::Book;
 use crate::computers::{Computers, Outcome};
 use crate::counters::Counters;
 use crate::destructions::Destructions;
-use crate::faults::{Faults, Handicap, Mishap, Struck};
+use crate::faults::{FaultScenario, Faults, Handicap, Struck};
 use crate::identities::Identities;
 use crate::leases::Leases;
 use crate::scene::Scene;
@@ -139,7 +139,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let troubles = TROUBLES
         + setup.outage.map_or(Duration::ZERO, |outage| outage.length)
         + setup.handicap.map_or(Duration::ZERO, |_| Handicap::LENGTH)
-        + setup.mishap.map_or(Duration::ZERO, Mishap::length);
+        + setup.mishap.map_or(Duration::ZERO, FaultScenario::length);
     let mut identities = Identities::default();
     let check = |computers: &Computers<'_>| {
         leases.check(computers, &machines);

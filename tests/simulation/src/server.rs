@@ -42,7 +42,7 @@ use tonic::transport::Server as GrpcServer;
 use tower::{ServiceExt, service_fn};
 
 use crate::computers::Outcome;
-use crate::faults::Mishap;
+use crate::faults::FaultScenario;
 use crate::net::{self, Address, Incoming};
 use crate::planted::{self, Bug};
 use crate::{addresses, failing, files, machine, slow_disk, speed, work};
@@ -96,8 +96,8 @@ pub struct Machine {
     pub admits_everything: bool,
     pub bug: Option<Bug>,
     /// What its cluster goes through.
-    pub mishap: Option<Mishap>,
-    /// Its store fails most puts at the moment. Only in [`Mishap::FailingStore`].
+    pub mishap: Option<FaultScenario>,
+    /// Its store fails most puts at the moment. Only in [`FaultScenario::FailingStore`].
     pub fails_puts: Arc<AtomicBool>,
     /// Its flags give its member another address than at first.
     pub has_moved: AtomicBool,
@@ -210,7 +210,7 @@ impl Machine {
         let regions = RegionClient::connect(cluster, Arc::clone(&client));
         let mut store = None;
         if let Some(registered) = registered {
-            if self.mishap == Some(Mishap::Handover) {
+            if self.mishap == Some(FaultScenario::Handover) {
                 // Simulated stores start together, so a new leader of placement would hear all of them at once.
                 tokio::time::sleep(STAGGER * self.number as u32).await;
             }
@@ -388,7 +388,7 @@ impl Machine {
         *self.leases.lock() = Some(Box::new(store.leases()));
         let real = store.local();
         let mut local = self.speed.map_or(Arc::clone(&real), |rate| speed::limit(real, rate));
-        if self.mishap == Some(Mishap::FailingStore) {
+        if self.mishap == Some(FaultScenario::FailingStore) {
             local = failing::wrap(local, Arc::clone(&self.fails_puts));
         }
         let service = store.service().through(Arc::clone(&local));

@@ -7,7 +7,7 @@ use braid_judges::Random;
 
 use crate::ambush::Change;
 use crate::client::{Flood, Workday};
-use crate::faults::{ALWAYS, Away, Handicap, Kind, Mishap, Outage};
+use crate::faults::{ALWAYS, Away, FaultScenario, Handicap, Kind, Outage};
 use crate::machine::Cpu;
 use crate::net::{Address, Late};
 use crate::planted::Bug;
@@ -70,7 +70,7 @@ pub struct Setup {
     /// One server is alive but cannot do all its work, for a long time.
     pub handicap: Option<Handicap>,
     /// What the only client goes through.
-    pub mishap: Option<Mishap>,
+    pub mishap: Option<FaultScenario>,
     /// Whether machines sometimes vanish and come back at another address, and DNS is stale, slow or dead.
     pub pods: bool,
     /// Whether the only client uses the ids of its leases again.
@@ -250,7 +250,7 @@ impl Setup {
             *self = small_disks(self.clone());
         } else if random.below(30) == 0 {
             *self = flooded(self.clone());
-        } else if let Some(mishap) = Mishap::ALL.get(random.below(120) as usize) {
+        } else if let Some(mishap) = FaultScenario::ALL.get(random.below(120) as usize) {
             *self = unlucky(*mishap, self.clone());
         } else if random.below(30) == 0 {
             *self = reused_ids(self.clone());

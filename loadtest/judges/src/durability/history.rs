@@ -109,7 +109,6 @@ pub struct Read {
 pub struct Found {
     /// The write that created the value; none if it was not written here.
     pub number: Option<u32>,
-    /// Its mod_revision.
     pub mod_revision: i64,
     /// How many puts the server counted.
     pub version: i64,

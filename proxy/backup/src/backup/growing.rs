@@ -12,7 +12,6 @@ use tempfile::TempPath;
 
 use super::upload::Upload;
 
-/// See the module documentation.
 pub struct GrowingFile {
     out: Out,
     /// The name for people.

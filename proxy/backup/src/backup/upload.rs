@@ -40,7 +40,6 @@ impl GivenUp {
     }
 }
 
-/// See the module documentation.
 pub struct Upload {
     store: Arc<dyn ObjectStore>,
     path: Path,

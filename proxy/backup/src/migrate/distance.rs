@@ -11,7 +11,6 @@ use crate::behind::Behind;
 /// Time between two messages.
 const SAY_EVERY: Duration = Duration::from_secs(10);
 
-/// See the module documentation.
 pub struct Distance {
     behind: Behind,
     /// When each revision was the newest, in seconds, for revisions that this side has not reached yet.

@@ -26,7 +26,6 @@ pub const TOGETHER_MAX: usize = 1_024;
 /// several.
 pub const ALONE_MAX: usize = 32;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Lines {
     /// All leases with unanswered requests.

@@ -25,16 +25,16 @@ fn headers(stream: u8, authority: &[u8]) -> Vec<u8> {
 
 /// The output if `input` arrives in pieces of `size` bytes.
 fn mended(input: &[u8], size: usize) -> (Vec<u8>, Stage) {
-    let mut mender = Mender::new();
+    let mut rewriter = AuthorityRewriter::new();
     for piece in input.chunks(size) {
-        if mender.stage == Stage::Through {
-            mender.ready.extend_from_slice(piece);
+        if rewriter.stage == Stage::Through {
+            rewriter.ready.extend_from_slice(piece);
         } else {
-            mender.pending.extend_from_slice(piece);
-            mender.advance();
+            rewriter.pending.extend_from_slice(piece);
+            rewriter.advance();
         }
     }
-    (mender.ready.to_vec(), mender.stage)
+    (rewriter.ready.to_vec(), rewriter.stage)
 }
 
 #[test]

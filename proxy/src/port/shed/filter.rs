@@ -58,7 +58,6 @@ pub trait Judge {
     fn note_dropped(&self, bytes: usize);
 }
 
-/// See the module documentation.
 #[derive(Default)]
 pub struct Filter {
     is_off: bool,

@@ -40,7 +40,6 @@ struct Entry {
     decoded: OnceCell<Option<HeaderValue>>,
 }
 
-/// See the module documentation.
 #[derive(Default)]
 pub struct Table {
     /// The newest first.

@@ -18,7 +18,6 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Memory for a revision in addition to its events.
 pub const REVISION_BYTES: usize = 128;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Waiting {
     /// In order. No chunk is empty.

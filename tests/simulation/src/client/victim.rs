@@ -1,4 +1,4 @@
-//! A client that meets a [`Mishap`]. Afterwards every server must reach every other one, whoever leads, and no failed put may come back.
+//! A client that meets a [`FaultScenario`]. Afterwards every server must reach every other one, whoever leads, and no failed put may come back.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tonic::{Request, Status};
 
 use super::{ANSWER_TIMEOUT, Book, PAUSE};
 use crate::computers::Outcome;
-use crate::faults::{Blow, Mishap};
+use crate::faults::{Blow, FaultScenario};
 use crate::net::Address;
 
 /// A key of the last region.
@@ -32,7 +32,7 @@ pub(super) type Step<T = ()> = Result<T, String>;
 
 impl Book {
     /// Runs as the only client of three servers.
-    pub async fn meet(self, seed: u64, mishap: Mishap) -> Outcome {
+    pub async fn meet(self, seed: u64, mishap: FaultScenario) -> Outcome {
         let servers = [0, 1, 2].map(|place| 1 + (seed + place) % 3);
         match self.go_through(seed, mishap, servers).await {
             Ok(()) => self.see_health(&mut Random::new(seed, 26_000)).await,
@@ -42,7 +42,7 @@ impl Book {
         Ok(())
     }
 
-    async fn go_through(&self, seed: u64, mishap: Mishap, servers: [Address; 3]) -> Step {
+    async fn go_through(&self, seed: u64, mishap: FaultScenario, servers: [Address; 3]) -> Step {
         let [first, second, third] = servers;
         self.put_at(first, "first").await?;
         *self.begun.borrow_mut() = true;
@@ -52,28 +52,28 @@ impl Book {
         })
         .await?;
         self.lead_placement(first).await?;
-        if mishap != Mishap::SlowMove {
+        if mishap != FaultScenario::SlowMove {
             self.lead_region(KEY, second).await?;
         }
         match mishap {
-            Mishap::FailedNode => self.call_for(Blow::Vanish(second)).await,
-            Mishap::SlowDns => self.call_for(Blow::SlowDns(second)).await,
-            Mishap::DeadDns => self.call_for(Blow::DeadDns).await,
-            Mishap::ReusedAddress => {
+            FaultScenario::FailedNode => self.call_for(Blow::Vanish(second)).await,
+            FaultScenario::SlowDns => self.call_for(Blow::SlowDns(second)).await,
+            FaultScenario::DeadDns => self.call_for(Blow::DeadDns).await,
+            FaultScenario::ReusedAddress => {
                 self.call_for(Blow::Reuse(second)).await;
-                sleep(Mishap::STALE).await;
+                sleep(FaultScenario::STALE).await;
             }
-            Mishap::LateWrite => {
+            FaultScenario::LateWrite => {
                 self.fail_put(second, (first, third), BREAKS[0]).await?;
                 return self.fail_put(second, (third, first), BREAKS[1]).await;
             }
-            Mishap::LateRevocation => return self.revoke_at_slow_link(seed, servers).await,
-            Mishap::FailingStore => {
+            FaultScenario::LateRevocation => return self.revoke_at_slow_link(seed, servers).await,
+            FaultScenario::FailingStore => {
                 self.put_at_failing_store(first, second).await;
                 return Ok(());
             }
-            Mishap::Handover => return self.hand_over_placement(servers).await,
-            Mishap::SlowMove => return self.move_slowly(seed, servers).await,
+            FaultScenario::Handover => return self.hand_over_placement(servers).await,
+            FaultScenario::SlowMove => return self.move_slowly(seed, servers).await,
         }
         for leader in servers {
             self.lead_placement(leader).await?;

@@ -10,7 +10,7 @@ use crate::server::store_port;
 
 /// What happens to a cluster of three servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mishap {
+pub enum FaultScenario {
     /// A follower vanishes in silence, and comes back at a new address.
     FailedNode,
     /// All servers come back at other addresses, one at that of its neighbour, and DNS is stale for ten seconds.
@@ -31,7 +31,7 @@ pub enum Mishap {
     SlowMove,
 }
 
-impl Mishap {
+impl FaultScenario {
     /// Those that test a rule of the protocol.
     pub const ALL: [Self; 8] = [
         Self::FailedNode,
@@ -57,19 +57,19 @@ impl Mishap {
 /// A fault that a client calls for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blow {
-    /// See [`Mishap::FailedNode`].
+    /// See [`FaultScenario::FailedNode`].
     Vanish(Address),
-    /// See [`Mishap::ReusedAddress`]. This server gets the address of the next one.
+    /// See [`FaultScenario::ReusedAddress`]. This server gets the address of the next one.
     Reuse(Address),
-    /// See [`Mishap::SlowDns`]. This server restarts.
+    /// See [`FaultScenario::SlowDns`]. This server restarts.
     SlowDns(Address),
-    /// See [`Mishap::DeadDns`].
+    /// See [`FaultScenario::DeadDns`].
     DeadDns,
     /// Nothing passes between two servers for this long.
     Cut(Address, Address, Duration),
     /// For this long, what the first sends to the store of the second takes as long. It has left its kernel, so nobody can call it back.
     Delay(Address, Address, Duration),
-    /// See [`Mishap::FailingStore`]. The store of this server fails for this long.
+    /// See [`FaultScenario::FailingStore`]. The store of this server fails for this long.
     FailPuts(Address, Duration),
 }
 
@@ -91,17 +91,17 @@ impl Faults {
                 ips.insert(heir as usize - 1, addresses::of(1 + heir % servers).expect("all servers are there"));
                 for (server, ip) in (1..=servers).zip(ips) {
                     on.vanish(server);
-                    self.comes_back(on, (server, ip), now + AWAY, Mishap::STALE);
+                    self.comes_back(on, (server, ip), now + AWAY, FaultScenario::STALE);
                 }
             }
             Blow::SlowDns(server) => {
                 let slow = Dns::Slow(Duration::from_millis(1_100 + self.random.below(2_000)));
-                self.add(now + Mishap::LENGTH, on.disturb_dns(slow));
+                self.add(now + FaultScenario::LENGTH, on.disturb_dns(slow));
                 on.kill(server, None);
                 self.add(now + AWAY, Trouble::Down(server));
             }
             Blow::DeadDns => {
-                self.add(now + Mishap::LENGTH, on.disturb_dns(Dns::Dead));
+                self.add(now + FaultScenario::LENGTH, on.disturb_dns(Dns::Dead));
                 (1..=servers).for_each(|one| (one..=servers).for_each(|other| net::reset(one, other)));
             }
             Blow::Cut(one, other, length) => {

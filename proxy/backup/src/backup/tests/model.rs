@@ -27,7 +27,6 @@ pub struct State {
     pub leased: BTreeMap<String, i64>,
 }
 
-/// See the module documentation.
 pub struct Model {
     cluster: Cluster,
     /// The oldest first.
