@@ -14,7 +14,7 @@ ctl() {
     "$etcdctl" --endpoints="$endpoints" "$@"
 }
 
-echo "# service discovery: an instance is a key with a lease, and whoever keeps the lease alive is there"
+echo "# service discovery: an instance stays registered while it keeps its lease alive"
 lease=$(ctl lease grant 2 | cut -d' ' -f2)
 ctl put services/api/10.0.0.1:80 up --lease="$lease" >/dev/null
 # Not through ctl: what is killed below must be etcdctl itself, and not a shell that waits for it.
@@ -31,12 +31,12 @@ next=$(($(ctl get services -w fields | sed -n 's/^"Revision" : //p') + 1))
 watcher=$!
 trap 'kill $keeper $watcher 2>/dev/null || true; rm -rf "$room"' EXIT
 kill -9 "$keeper"
-echo "nobody keeps it alive any more"
+echo "keep-alives stopped"
 sed -n '/^DELETE$/{n;s/^/gone: /p;q;}' <"$room/events"
 kill "$watcher"
 echo "known: $(ctl get --prefix --keys-only services/api/ | tr -d '\n')"
 
-echo "# a lock: three at once, one after the other"
+echo "# a lock: three concurrent clients acquire it in turn"
 for name in one two three; do
     # shellcheck disable=SC2016 # the inner shell expands them
     ctl lock locks/room -- sh -c 'mkdir "$1/in" && rmdir "$1/in" && echo "$2 was alone"' sh "$room" "$name" &

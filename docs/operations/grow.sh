@@ -1,6 +1,6 @@
 #!/bin/sh
-# Shows how a cluster grows: starts three servers in a temporary folder, adds a store while a client writes, follows the data as it
-# moves, and checks that every put is there. Then it stops them and deletes the folder.
+# Shows how a cluster grows: starts three servers in a temporary directory, adds a store while a client writes, follows the data as it
+# moves, and checks that every put is there. Then it stops them and deletes the directory.
 #
 #   docs/operations/grow.sh BRAID [CLIENT_URL PEER_URL PEER_URL PEER_URL PEER_URL]
 #
@@ -64,7 +64,7 @@ await() {
     for _ in $(seq 120); do
         sleep 0.5
         for pid in $pids; do
-            kill -0 "$pid" 2>/dev/null || fail "a process has ended"
+            kill -0 "$pid" 2>/dev/null || fail "a process has exited"
         done
         if "$@" >/dev/null 2>&1; then return; fi
     done
@@ -87,7 +87,7 @@ write() {
     done
 }
 
-say "What etcd cannot do: grow. A temporary cluster of three servers, with eight regions"
+say "Scaling out: a temporary cluster of three servers, with eight regions"
 prefixes='a b c d e f g h'
 server n1 "$peer1" "$endpoint"
 server n2 "$peer2" "unix://$work/n2.sock"
@@ -96,7 +96,7 @@ await ctl --command-timeout=2s endpoint health
 for prefix in $prefixes; do
     head -c 750000 /dev/urandom | base64 | ctl put "$prefix/old" >/dev/null
 done
-admin rebalance --timeout 120 >"$work/rebalance.log" 2>&1 || fail "the new cluster does not get balanced"
+admin rebalance --timeout 120 >"$work/rebalance.log" 2>&1 || fail "the new cluster did not become balanced"
 admin store list
 
 say "A client keeps writing while a fourth store joins"

@@ -45,17 +45,17 @@ tries=0
 until "$etcdctl" --endpoints="$endpoint" --command-timeout=2s endpoint health >/dev/null 2>&1; do
     kill -0 $pid 2>/dev/null || { wait $pid || exit $?; exit 1; }
     tries=$((tries + 1))
-    [ $tries -lt 60 ] || { echo "tour: the cluster does not get healthy" >&2; exit 1; }
+    [ $tries -lt 60 ] || { echo "tour: the cluster did not become healthy" >&2; exit 1; }
     sleep 0.5
 done
 
-say "Put and get, as with etcd: one revision for every change, over all regions"
+say "Put and get, as with etcd: one revision per change, ordered across all regions"
 ctl put /app/color green
 ctl put zebra striped
 ctl get /app/color
 ctl get zebra --write-out=fields
 
-say "A prefix, a limit, a range over every region, newest first"
+say "Range reads: a prefix with a limit, then all regions, newest first"
 for pod in a b c d e; do
     "$etcdctl" --endpoints="$endpoint" put "/registry/pods/default/$pod" "pod $pod" >/dev/null
 done
@@ -74,27 +74,27 @@ get /app/color
 printf '%s.\n' "$txn"
 printf '%s' "$txn" | "$etcdctl" --endpoints="$endpoint" txn
 
-say "The past: the color as it was at its first revision"
+say "A historical read: the color at its first revision"
 first=$("$etcdctl" --endpoints="$endpoint" get /app/color --write-out=fields | sed -n 's/^"CreateRevision" : //p')
 ctl get /app/color --rev="$first"
 
 say "Delete"
 ctl del zebra
 
-say "What etcd does not have: where the keys are"
+say "Sharding: which stores and regions hold the keys"
 admin store list
 admin region list
 admin region at-key /app/color
 
-say "Cut a region in two while it serves"
+say "Split a region online"
 if "$braid" admin --endpoints="$endpoint" region list --output json | grep -q '"key": "/registry/pods/default/c"'; then
-    echo "(already cut by an earlier tour)"
+    echo "(already split by an earlier tour)"
 else
     admin region split /registry/pods/default/c
 fi
 ctl get /registry/pods/ --prefix --keys-only
 
-say "Let another store lead the first region"
+say "Transfer leadership of the first region"
 admin region transfer-leader r4 --to store-2
 
 # Other processes cannot join `braid dev`, so this needs a cluster of its own.
@@ -106,7 +106,7 @@ if [ "${BRAID_TOUR:-}" = once ]; then
     say "Done"
     exit 0
 fi
-say "The cluster in $data keeps running; Ctrl-C stops it, the next start finds its data. Try it from another terminal:"
+say "The cluster in $data keeps running; Ctrl-C stops it and keeps its data. Try it from another terminal:"
 echo "etcdctl --endpoints=$endpoint get / --prefix"
 trap 'trap - EXIT; wait $pid; exit 0' INT
 wait $pid

@@ -137,12 +137,12 @@ fn recipes(cluster: &Cluster) {
     assert_eq!(
         said,
         [
-            "# service discovery: an instance is a key with a lease, and whoever keeps the lease alive is there",
+            "# service discovery: an instance stays registered while it keeps its lease alive",
             "known: services/api/10.0.0.1:80",
-            "nobody keeps it alive any more",
+            "keep-alives stopped",
             "gone: services/api/10.0.0.1:80",
             "known: ",
-            "# a lock: three at once, one after the other",
+            "# a lock: three concurrent clients acquire it in turn",
             "one was alone",
             "three was alone",
             "two was alone",

@@ -2,7 +2,7 @@
 # Writes Grafana's dashboards and Prometheus' alert rules from monitoring.txt.
 #
 #   docs/deploy/monitoring/make.sh          to where the Helm chart has them
-#   docs/deploy/monitoring/make.sh FOLDER   elsewhere, to compare
+#   docs/deploy/monitoring/make.sh DIR      elsewhere, to compare
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 out=${1:-$here/../helm/braid/monitoring}
@@ -10,7 +10,7 @@ out=${1:-$here/../helm/braid/monitoring}
 awk -F '  +' -v out="$out" '
 # Text as JSON has it, which is YAML too.
 function text(s) {
-    if (s ~ /\\/) fail("backslashes are not for here: awks do not agree about them")
+    if (s ~ /\\/) fail("backslashes are not supported: awk implementations treat them differently")
     gsub(/"/, "\\\"", s)
     return "\"" s "\""
 }

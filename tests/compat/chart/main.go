@@ -71,7 +71,7 @@ func servers(helm *helm, server *apiServer, braid, dir string) (failed error) {
 	if err != nil {
 		return err
 	}
-	if err := helm.upgradeFails("kv", "kv-braid-3 is no member yet: `etcdctl member add`", "servers.replicas=4"); err != nil {
+	if err := helm.upgradeFails("kv", "kv-braid-3 is not a member yet: `etcdctl member add`", "servers.replicas=4"); err != nil {
 		return err
 	}
 	if _, err := helm.upgrade("kv", "servers.replicas=4", "servers.members=4"); err != nil {
@@ -155,7 +155,7 @@ func parts(helm *helm, braid, dir string) (failed error) {
 	if strings.Count(manifest, "activeDeadlineSeconds: 86400") != 2 {
 		return fmt.Errorf("a pod that cannot start would end the backups: %s", manifest)
 	}
-	if err := helm.upgradeFails("braid", "placement.replicas stays 3", append(values, "placement.replicas=5")...); err != nil {
+	if err := helm.upgradeFails("braid", "placement.replicas must remain 3", append(values, "placement.replicas=5")...); err != nil {
 		return err
 	}
 	// Without the values of the release, helm takes those of the chart.
@@ -282,7 +282,7 @@ func (h *helm) refuses() error {
 		"servers.flags.data-dir=/elsewhere": "the chart sets --data-dir itself",
 		"servers.flags.Quota=1":             "/servers/flags",
 		"backup.to=ftp://nowhere":           "/backup/to",
-		"backup.to=/backup":                 "backup.claim has to name",
+		"backup.to=/backup":                 "backup.claim must name",
 		"spread.hosts=never":                "/spread/hosts",
 		"tls.clients.verify=perhaps":        "/tls/clients/verify",
 		"backup.schedule=hourly":            "/backup/schedule",

@@ -1,8 +1,8 @@
 apiVersion: v2
 name: braid
-description: etcd's API on as many raft groups as the data needs
+description: A sharded, multi-raft key-value store with the etcd v3 API
 type: application
 version: 0.4.0
 appVersion: 0.4.0
-# From 1.30 on pods may rest before they end.
+# The preStop sleep action requires 1.30.
 kubeVersion: ">=1.30.0-0"

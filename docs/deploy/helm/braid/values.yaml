@@ -1,17 +1,17 @@
-# servers: some `braid server`, which are what as many etcd members are.
-# parts: placement, stores and proxies apart, as many of each as are needed.
+# servers: `braid server` pods, each equivalent to an etcd member.
+# parts: separate pods for placement, stores and proxies, sized independently.
 shape: servers
 
 image:
-  # `make package` makes the image; put it into a registry that the cluster reaches.
+  # `make package` builds the image; push it to a registry that the cluster can reach.
   repository: braid
-  tag: ""                    # the chart's appVersion
+  tag: ""                    # defaults to the chart's appVersion
   pullPolicy: IfNotPresent
-  pullSecrets: []            # names
+  pullSecrets: []            # secret names
 
 servers:
-  replicas: 3                # another number: docs/operations/helm.md#changing-the-number-of-pods
-  members: 0                 # that number, once `etcdctl member add` or `remove` has been done
+  replicas: 3                # to scale, see docs/operations/helm.md#changing-the-number-of-pods
+  members: 0                 # set to the new count after `etcdctl member add` or `remove`
   disk: {size: 20Gi, class: ""}
   resources:
     requests: {cpu: 500m, memory: 1Gi}
@@ -22,7 +22,7 @@ servers:
   #  quota-backend-bytes: 16GiB
 
 placement:
-  replicas: 3                # stays as it is
+  replicas: 3                # cannot be changed after installation
   disk: {size: 5Gi, class: ""}
   resources:
     requests: {cpu: 250m, memory: 256Mi}
@@ -30,7 +30,7 @@ placement:
   flags: {}
 
 stores:
-  replicas: 3                # fewer: those that go are emptied first
+  replicas: 3                # scaling down drains the removed stores first
   disk: {size: 100Gi, class: ""}
   resources:
     requests: {cpu: "1", memory: 2Gi}
@@ -44,10 +44,10 @@ proxies:
     limits: {memory: 1Gi}
   flags: {}
 
-# Whether to restart pods although others of their kind are down: only for an upgrade that is to repair those.
+# Allow restarts while other pods of the same role are down. Use only for an upgrade that repairs them.
 updateWhileDown: false
 
-# Whether processes of one kind may share a place: `required` never, `preferred` if there is no other.
+# Spreading of pods with the same role: `required` is a hard constraint, `preferred` is best effort.
 spread: {hosts: required, zones: preferred}
 
 pods:
@@ -56,25 +56,25 @@ pods:
   tolerations: []
   priorityClassName: ""
 
-# What clients dial: NAME:2379.
+# The client service: NAME:2379.
 service: {type: ClusterIP, annotations: {}}
 
-# Secrets with tls.crt, tls.key and ca.crt. Without one, whoever reaches the port can do everything.
+# Secrets with tls.crt, tls.key and ca.crt. Without one, anyone who can reach the port has full access.
 tls:
   clients:
     secret: ""
-    verify: true             # clients must show a certificate that ca.crt has signed
+    verify: true             # clients must present a certificate signed by ca.crt
   peers: {secret: ""}
-  # With the name of an issuer, cert-manager makes both secrets and keeps them new.
+  # If an issuer is named, cert-manager creates and renews both secrets.
   certManager: {name: "", kind: Issuer, group: cert-manager.io}
 
 backup:
-  to: ""                     # s3://bucket/prefix, or /backup with a claim; empty: none
+  to: ""                     # s3://bucket/prefix, or /backup with a claim; empty disables backups
   claim: ""                  # a PersistentVolumeClaim, mounted at /backup
-  secret: ""                 # its keys are variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, BRAID_USER, BRAID_PASSWORD
+  secret: ""                 # environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, BRAID_USER, BRAID_PASSWORD
   schedule: 0 * * * *
   fullSchedule: 30 3 * * 0
-  nextWithin: ""             # after this time without a backup there is a warning; empty: 2h if `schedule` is hourly, else never
+  nextWithin: ""             # warn after this long without a backup; empty: 2h if `schedule` is hourly, else never
   keep: 30d
 
 # For the Prometheus operator, and for Grafana's sidecar.
@@ -82,8 +82,8 @@ monitoring:
   scrape: false
   rules: false
   dashboards: false
-  labels: {}                 # by which Prometheus finds what is for it
-  runbooks: ""               # address of this repository's files, in front of docs/operations/alerts.md
+  labels: {}                 # labels that your Prometheus selects
+  runbooks: ""               # base URL of this repository's files, prepended to docs/operations/alerts.md
 
 ipv6: false                  # listen on [::]; only images up to 0.2.0 need it for IPv6
-token: ""                    # --initial-cluster-token; another one after all data was lost
+token: ""                    # --initial-cluster-token; change it after total data loss

@@ -7,21 +7,21 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} of {{ $labels.job }} does not answer"
+      summary: "{{ $labels.instance }} of {{ $labels.job }} is unreachable"
       runbook_url: docs/operations/alerts.md#braiddown
   - alert: BraidAllDown
     expr: "sum by (job) (up{job=~\".*braid.*\"}) == 0 or count by (job) (last_over_time(up{job=~\".*braid.*\"}[1d])) unless count by (job) (up{job=~\".*braid.*\"})"
     for: 2m
     labels: {severity: critical}
     annotations:
-      summary: "No process of {{ $labels.job }} answers"
+      summary: "No process of {{ $labels.job }} is reachable"
       runbook_url: docs/operations/alerts.md#braidalldown
   - alert: BraidNoLeader
     expr: "max by (job) (braid_placement_is_leader{job=~\".*braid.*\"}) == 0 or count by (job) (etcd_server_has_leader{job=~\".*braid.*\"} == 0 and on (job, instance) braid_placement_takes_part{job=~\".*braid.*\"}) >= count by (job) (etcd_server_has_leader{job=~\".*braid.*\"} == 1)"
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: "Placement of {{ $labels.job }} has no leader: nothing can be written"
+      summary: "Placement of {{ $labels.job }} has no leader: writes are unavailable"
       runbook_url: docs/operations/alerts.md#braidnoleader
   - alert: BraidTwoClusters
     expr: "sum by (job) (braid_placement_is_leader{job=~\".*braid.*\"}) > 1"
@@ -35,28 +35,28 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "Placement of {{ $labels.job }} has had {{ $value | humanize }} leaders in a quarter of an hour"
+      summary: "Placement of {{ $labels.job }} has had {{ $value | humanize }} leader changes in 15 minutes"
       runbook_url: docs/operations/alerts.md#braidleaderchanges
   - alert: BraidMemberWaits
     expr: "braid_placement_takes_part{job=~\".*braid.*\"} == 0"
     for: 15m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} waits to take part in placement's group"
+      summary: "{{ $labels.instance }} is waiting to join the placement group"
       runbook_url: docs/operations/alerts.md#braidmemberwaits
   - alert: BraidNumbersStandStill
     expr: "max by (job) (braid_sequencer_behind{job=~\".*braid.*\"}) == 1"
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: "Placement of {{ $labels.job }} gives out no revisions: nothing can be written"
+      summary: "Placement of {{ $labels.job }} is not allocating revisions: writes are unavailable"
       runbook_url: docs/operations/alerts.md#braidnumbersstandstill
   - alert: BraidInvariantBroken
     expr: "max_over_time(braid_broken_invariants_total{job=~\".*braid.*\"}[1h]) > 0"
     for: 0m
     labels: {severity: critical}
     annotations:
-      summary: "{{ $labels.instance }} has found a fault of braid: {{ $labels.invariant }}"
+      summary: "{{ $labels.instance }} has detected an invariant violation: {{ $labels.invariant }}"
       runbook_url: docs/operations/alerts.md#braidinvariantbroken
   - alert: BraidRequestsFail
     expr: "sum by (job) (rate(grpc_server_handled_total{job=~\".*braid.*\", grpc_code=~\"DataLoss|DeadlineExceeded|Internal|Unavailable|Unknown\"}[5m])) / sum by (job) (rate(grpc_server_handled_total{job=~\".*braid.*\"}[5m])) > 0.01"
@@ -70,91 +70,91 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "One {{ $labels.grpc_method }} in a hundred takes {{ $value | humanizeDuration }} at {{ $labels.job }}"
+      summary: "The p99 latency of {{ $labels.grpc_method }} is {{ $value | humanizeDuration }} at {{ $labels.job }}"
       runbook_url: docs/operations/alerts.md#braidrequestsslow
   - alert: BraidConnectionsRefused
     expr: "rate(braid_connections_refused_total{job=~\".*braid.*\"}[5m]) > 0"
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} refuses connections, because it has as many open files as it may"
+      summary: "{{ $labels.instance }} is rejecting connections at its open file limit"
       runbook_url: docs/operations/alerts.md#braidconnectionsrefused
   - alert: BraidWatchesHeldBack
     expr: "braid_proxy_watch_held_back_seconds{job=~\".*braid.*\"} > 10"
     for: 2m
     labels: {severity: critical}
     annotations:
-      summary: "Watches at {{ $labels.instance }} have heard nothing for {{ $value | humanizeDuration }}"
+      summary: "Watches at {{ $labels.instance }} have been stalled for {{ $value | humanizeDuration }}"
       runbook_url: docs/operations/alerts.md#braidwatchesheldback
   - alert: BraidCertificateEndsSoon
     expr: "braid_certificate_expiry_timestamp_seconds{job=~\".*braid.*\"} - time() < 14 * 86400"
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+      summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
       runbook_url: docs/operations/alerts.md#braidcertificateendssoon
   - alert: BraidCertificateEndsToday
     expr: "braid_certificate_expiry_timestamp_seconds{job=~\".*braid.*\"} - time() < 86400"
     for: 5m
     labels: {severity: critical}
     annotations:
-      summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} ends within a day, or has ended"
+      summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} expires within a day, or has expired"
       runbook_url: docs/operations/alerts.md#braidcertificateendstoday
   - alert: BraidBackupBehind
     expr: "braid_backup_behind_seconds{job=~\".*braid.*\"} > 300"
     for: 5m
     labels: {severity: critical}
     annotations:
-      summary: "With {{ $labels.job }} the last {{ $value | humanizeDuration }} of its data would be lost"
+      summary: "The backup of {{ $labels.job }} lacks the last {{ $value | humanizeDuration }} of writes"
       runbook_url: docs/operations/alerts.md#braidbackupbehind
   - alert: BraidBackupLate
     expr: "max by (job) (braid_placement_backups_late{job=~\".*braid.*\"}) > 0"
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "Backups of {{ $labels.job }} that should have been made by now: {{ $value }}"
+      summary: "Overdue backups of {{ $labels.job }}: {{ $value }}"
       runbook_url: docs/operations/alerts.md#braidbackuplate
   - alert: BraidReplicasDiffer
     expr: "max by (job) (braid_placement_regions_differing{job=~\".*braid.*\"}) > 0"
     for: 2m
     labels: {severity: critical}
     annotations:
-      summary: "Regions of {{ $labels.job }} whose replicas do not have the same data: {{ $value }}"
+      summary: "Regions of {{ $labels.job }} with inconsistent replicas: {{ $value }}"
       runbook_url: docs/operations/alerts.md#braidreplicasdiffer
   - alert: BraidStoreSilent
     expr: "max by (job) (braid_placement_stores{job=~\".*braid.*\", state=\"down\"}) > 0"
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "Stores of {{ $labels.job }} from which placement hears nothing: {{ $value }}"
+      summary: "Stores of {{ $labels.job }} that send no heartbeats: {{ $value }}"
       runbook_url: docs/operations/alerts.md#braidstoresilent
   - alert: BraidRegionsWithoutLeader
     expr: "max by (job) (braid_placement_regions{job=~\".*braid.*\", state=\"leaderless\"}) > 0"
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: "Regions of {{ $labels.job }} without a leader, whose keys can be neither read nor written: {{ $value }}"
+      summary: "Regions of {{ $labels.job }} without a leader, unavailable for reads and writes: {{ $value }}"
       runbook_url: docs/operations/alerts.md#braidregionswithoutleader
   - alert: BraidReplicasMissing
     expr: "max by (job) (braid_placement_regions{job=~\".*braid.*\", state=\"unwell\"}) > 0"
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: "Regions of {{ $labels.job }} that have lacked replicas for an hour: {{ $value }}"
+      summary: "Regions of {{ $labels.job }} that have been under-replicated for an hour: {{ $value }}"
       runbook_url: docs/operations/alerts.md#braidreplicasmissing
   - alert: BraidStoreFull
     expr: "braid_store_writable{job=~\".*braid.*\"} == 0"
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: "The store of {{ $labels.instance }} is full and refuses puts"
+      summary: "The store of {{ $labels.instance }} is full and rejects puts"
       runbook_url: docs/operations/alerts.md#braidstorefull
   - alert: BraidStoreFullSoon
     expr: "predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~\".*braid.*\"}[6h], 86400) > etcd_server_quota_backend_bytes{job=~\".*braid.*\"}"
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: "The store of {{ $labels.instance }} is full within a day if it grows on like this"
+      summary: "The store of {{ $labels.instance }} will be full within a day at the current growth rate"
       runbook_url: docs/operations/alerts.md#braidstorefullsoon
   - alert: BraidStoreNearlyFull
     expr: "braid_store_free_bytes{job=~\".*braid.*\"} < 2 * braid_store_free_bytes_min{job=~\".*braid.*\"} or etcd_mvcc_db_total_size_in_bytes{job=~\".*braid.*\"} > 0.9 * etcd_server_quota_backend_bytes{job=~\".*braid.*\"}"
@@ -168,28 +168,28 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "The disk of {{ $labels.instance }} lacks the room for compactions"
+      summary: "The disk of {{ $labels.instance }} has too little space for compactions"
       runbook_url: docs/operations/alerts.md#braidcompactionwaitsforspace
   - alert: BraidDiskSlow
     expr: "histogram_quantile(0.99, sum by (le, job, instance) (rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~\".*braid.*\"}[5m]))) > 0.25"
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "One synced write in a hundred takes {{ $value | humanizeDuration }} at {{ $labels.instance }}"
+      summary: "The p99 WAL fsync latency is {{ $value | humanizeDuration }} at {{ $labels.instance }}"
       runbook_url: docs/operations/alerts.md#braiddiskslow
   - alert: BraidPutsSlowedDown
     expr: "braid_store_put_limit_bytes_per_second{job=~\".*braid.*\"} > 0 or braid_store_delayed_write_bytes_per_second{job=~\".*braid.*\"} > 0 or braid_store_writes_stopped{job=~\".*braid.*\"} > 0"
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} slows puts down, because compaction is behind"
+      summary: "{{ $labels.instance }} is throttling puts because compaction is behind"
       runbook_url: docs/operations/alerts.md#braidputssloweddown
   - alert: BraidDiskDamaged
     expr: "max_over_time(braid_damaged_regions_total{job=~\".*braid.*\"}[1h]) > 0 or max_over_time(braid_raft_log_unreadable_total{job=~\".*braid.*\"}[1h]) > 0"
     for: 0m
     labels: {severity: warning}
     annotations:
-      summary: "The disk of {{ $labels.instance }} has damaged data"
+      summary: "The disk of {{ $labels.instance }} has corrupt data"
       runbook_url: docs/operations/alerts.md#braiddiskdamaged
   - alert: BraidLogLinesLost
     expr: "increase(braid_log_lines_lost_total{job=~\".*braid.*\"}[15m]) > 0 or braid_log_lines_lost_total{job=~\".*braid.*\"} > 0 unless braid_log_lines_lost_total{job=~\".*braid.*\"} offset 15m"

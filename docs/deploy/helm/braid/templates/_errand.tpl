@@ -4,7 +4,7 @@
 {{- $secret := include "braid.secret.clients" $root -}}
 metadata:
   labels:
-    # Without its instance, so that no service takes it for a part of the cluster.
+    # No instance label, so that no service selects this pod.
     app.kubernetes.io/name: braid
     app.kubernetes.io/component: {{ .component }}
 spec:

@@ -1,7 +1,7 @@
 {{- /* Refuses installations and upgrades that would lose something, before anything is changed. Needs a cluster to ask: `helm template` refuses nothing. */}}
 {{- define "braid.guards" -}}
 {{- $name := include "braid.name" . }}{{ $isServers := eq .Values.shape "servers" }}
-{{- $again := "repeat the values of this release, with --reset-then-reuse-values" }}
+{{- $again := "reuse the values of this release with --reset-then-reuse-values" }}
 {{- $other := include "braid.part" (dict "root" . "role" (ternary "placement" "server" $isServers)) }}
 {{- if include "braid.has" (list . "apps/v1" "StatefulSet" $other) }}
 {{- fail (printf "shape=%s would replace this release by an empty cluster: %s" .Values.shape $again) }}
@@ -23,7 +23,7 @@
 {{- $args := include "braid.args" (list $ (ternary "Deployment" "StatefulSet" (eq $role "proxy")) (include "braid.part" (dict "root" $ "role" $role))) }}
 {{- $hadTLS := contains "--peer-cert-file=/tls/peers/" $args }}
 {{- if and $hadTLS (not $hasTLS) (not (contains "--peer-tls-optional=true" $args)) }}
-{{- fail (printf "without tls.peers the pods that restart first could not reach the others, which expect TLS: %s; to end TLS, first upgrade with %s.flags.peer-tls-optional=true" $again $kind) }}
+{{- fail (printf "without tls.peers the pods that restart first could not reach the others, which expect TLS: %s; to disable TLS, first upgrade with %s.flags.peer-tls-optional=true" $again $kind) }}
 {{- end }}
 {{- if and $args $hasTLS (not $hadTLS) (not (get (get $.Values $kind).flags "peer-tls-optional")) }}
 {{- fail (printf "with tls.peers the pods that restart first could not reach the others, which have no TLS yet: set %s.flags.peer-tls-optional=true, and remove it with the next upgrade" $kind) }}
@@ -53,7 +53,7 @@
 {{- range dig "spec" "volumeClaimTemplates" list $set }}
 {{- $has := dig "spec" "resources" "requests" "storage" "" . }}{{ $wanted := $.of.disk.size }}
 {{- if ne (include "braid.bytes" $has) (include "braid.bytes" $wanted) }}
-{{- fail (printf "Kubernetes cannot change the disks of %s from %s to %s: do what docs/operations/helm.md says about larger disks" (include "braid.part" $) $has $wanted) }}
+{{- fail (printf "Kubernetes cannot change the disks of %s from %s to %s: see docs/operations/helm.md for how to expand disks" (include "braid.part" $) $has $wanted) }}
 {{- end }}
 {{- $had := dig "spec" "storageClassName" "" . }}{{ $class := $.of.disk.class | default "" }}
 {{- if ne $had $class }}
@@ -64,7 +64,7 @@
 {{- $ready := int (dig "status" "readyReplicas" 0 $set) }}{{ $stay := min (int $set.spec.replicas) (int .of.replicas) }}
 {{- /* If none is ready, there is nothing to lose. */}}
 {{- if and (gt $ready 0) (lt $ready (int $stay)) }}
-{{- fail (printf "only %d of %d pods of %s are ready, and an update would stop one more: wait for them, or set updateWhileDown=true if it is to repair them" $ready (int $set.spec.replicas) (include "braid.part" .)) }}
+{{- fail (printf "only %d of %d pods of %s are ready, and an update would stop one more: wait for them, or set updateWhileDown=true if this update repairs them" $ready (int $set.spec.replicas) (include "braid.part" .)) }}
 {{- end }}
 {{- end }}
 {{- end }}

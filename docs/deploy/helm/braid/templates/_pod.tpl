@@ -3,7 +3,7 @@
 {{- $own := list "name" "data-dir" "labels" "initial-cluster" "initial-cluster-token" "placement-endpoints" "listen-client-urls"
   "listen-peer-urls" "listen-metrics-urls" "advertise-client-urls" "advertise-peer-urls" }}
 {{- range $name, $value := . }}
-{{- if has $name $own }}{{ fail (printf "the chart sets --%s itself: leave it out of the flags" $name) }}{{ end }}
+{{- if has $name $own }}{{ fail (printf "the chart sets --%s itself: remove it from the flags" $name) }}{{ end }}
 - --{{ $name }}={{ if kindIs "string" $value }}{{ $value }}{{ else }}{{ toJson $value }}{{ end }}
 {{- end }}
 {{- end }}
@@ -80,7 +80,7 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  # Variables such as BRAID_PORT would be taken for settings.
+  # Variables such as BRAID_PORT would be read as settings.
   enableServiceLinks: false
   automountServiceAccountToken: false
   terminationGracePeriodSeconds: 60
@@ -116,7 +116,7 @@ spec:
     - {{ .role }}
     - --name=$(POD)
     {{- if $keeps }}
-    # Below the disk's own folder, in which there may be a lost+found.
+    # A subdirectory, because the volume's root may contain lost+found.
     - --data-dir=/data/braid
     - --listen-peer-urls={{ include "braid.scheme.peers" $root }}://{{ $any }}:2380
     {{- end }}
@@ -148,7 +148,7 @@ spec:
     - {name: peer, containerPort: 2380}
     {{- end }}
     - {name: metrics, containerPort: 2381}
-    # A process that waits for others is alive. To be ready it needs a majority, and its data.
+    # A process that waits for others is alive. Readiness requires a quorum and its data.
     livenessProbe:
       httpGet: {path: /livez, port: metrics}
       periodSeconds: 10
@@ -158,7 +158,7 @@ spec:
       httpGet: {path: /readyz, port: metrics}
       periodSeconds: 5
       timeoutSeconds: 5
-    # Opening a large database takes its time.
+    # Opening a large database is slow.
     startupProbe:
       httpGet: {path: /livez, port: metrics}
       periodSeconds: 5
@@ -207,7 +207,7 @@ metadata:
 spec:
   serviceName: {{ include "braid.name" $root }}-peers
   replicas: {{ .of.replicas }}
-  # The first ones are not ready before they have met. Updates still go from one to the next.
+  # Initial members become ready only together. Updates still roll one pod at a time.
   podManagementPolicy: Parallel
   minReadySeconds: 10
   selector:
@@ -223,7 +223,7 @@ spec:
       {{- end }}
       resources: {requests: {storage: {{ .of.disk.size }}}}
 ---
-# One at a time, which leaves each region a majority. One of two is none.
+# One at a time, so each region keeps its quorum. One of two is not a quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

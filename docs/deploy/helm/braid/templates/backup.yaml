@@ -1,7 +1,7 @@
 {{- with .Values.backup }}
 {{- if .to }}
 {{- if and (not .claim) (not (hasPrefix "s3://" .to)) }}
-{{- fail "backup.to is a folder: backup.claim has to name the PersistentVolumeClaim that is mounted at /backup" }}
+{{- fail "backup.to is a directory: backup.claim must name the PersistentVolumeClaim that is mounted at /backup" }}
 {{- end }}
 {{- $create := list "backup" "create" .to }}
 {{- with .nextWithin | default (ternary "2h" "" (regexMatch "^[^ ]+( [*]){4}$" .schedule)) }}
@@ -25,9 +25,9 @@ spec:
   successfulJobsHistoryLimit: 1
   jobTemplate:
     spec:
-      # What was broken off is continued.
+      # A retry resumes the interrupted backup.
       backoffLimit: 3
-      # A pod that cannot start, for example because its image is missing, would otherwise hold up all later runs for ever.
+      # A pod that cannot start, for example because its image is missing, would otherwise block all later runs.
       activeDeadlineSeconds: 86400
       template: {{- include "braid.errand" (dict "root" $ "component" "backup" "claim" $.Values.backup.claim "steps" $it.steps) | nindent 8 }}
 {{- end }}

@@ -12,7 +12,7 @@ spec:
       app.kubernetes.io/component: peers
   endpoints:
   - port: metrics
-    # The alert rules know a cluster by its job.
+    # The alert rules identify a cluster by its job.
     relabelings:
     - {targetLabel: job, replacement: braid/{{ .Release.Namespace }}/{{ .Release.Name }}}
     - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}

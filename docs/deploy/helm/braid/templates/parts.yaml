@@ -1,7 +1,7 @@
 {{- if eq .Values.shape "parts" }}
 {{- $placement := dict "root" . "role" "placement" "of" .Values.placement }}
 {{- if ne (int (include "braid.now" $placement)) (int .Values.placement.replicas) }}
-{{- fail (printf "placement.replicas stays %s" (include "braid.now" $placement)) }}
+{{- fail (printf "placement.replicas must remain %s" (include "braid.now" $placement)) }}
 {{- end }}
 {{- $copies := int (dig "replicas" 3 .Values.placement.flags) }}
 {{- if lt (int .Values.stores.replicas) $copies }}

@@ -3,8 +3,8 @@
 {{- $now := int (include "braid.now" $it) }}{{ $wanted := int .Values.servers.replicas }}
 {{- if and (ne $now $wanted) (ne $wanted (int .Values.servers.members)) }}
 {{- $last := printf "%s-%d" (include "braid.part" $it) (sub (max $now $wanted) 1) }}
-{{- $first := ternary (printf "%s is no member yet: `etcdctl member add`" $last) (printf "%s has data: `etcdctl member remove`" $last) (gt $wanted $now) }}
-{{- fail (printf "%s, then say so with servers.members=%d" $first $wanted) }}
+{{- $first := ternary (printf "%s is not a member yet: `etcdctl member add`" $last) (printf "%s has data: `etcdctl member remove`" $last) (gt $wanted $now) }}
+{{- fail (printf "%s, then confirm with servers.members=%d" $first $wanted) }}
 {{- end }}
 {{- $_ := set $it "args" (list
   (printf "--advertise-client-urls=%s://$(POD).%s:2379" (include "braid.scheme.clients" .) (include "braid.domain" .))

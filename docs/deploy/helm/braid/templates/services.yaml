@@ -1,5 +1,5 @@
 {{- include "braid.guards" . -}}
-# What etcd's clients dial.
+# The endpoint for etcd clients.
 apiVersion: v1
 kind: Service
 metadata:
@@ -16,7 +16,7 @@ spec:
     {{- include "braid.selector" . | nindent 4 }}
     app.kubernetes.io/component: {{ ternary "server" "proxy" (eq .Values.shape "servers") }}
 ---
-# Gives each process a name, also before it is ready: they have to meet for that.
+# Publishes DNS names for unready pods too: members must reach each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
