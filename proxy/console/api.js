@@ -44,13 +44,14 @@ export async function get(path, options) {
     const response = await fetch(path, options);
     return { response, text: await response.text() };
   } catch {
-    throw new Refusal("This proxy does not answer. Is it running and reachable?", 14);
+    throw new Refusal("Cannot connect to the proxy. Check that it is running and reachable.", 14);
   }
 }
 
 // If a login is needed, asks for it and then repeats the request, so that nothing typed into a dialog is lost.
 async function post(path, body, isLogin = false) {
-  const headers = { "content-type": "application/json" };
+  // The second header keeps the request out of the load statistics.
+  const headers = { "content-type": "application/json", "grpc-metadata-braid-console": "true" };
   // Without a leader, administrators then get a token for questions about health.
   if (isLogin) headers["grpc-metadata-braid-diagnosis"] = "true";
   const token = user.token;
@@ -62,10 +63,10 @@ async function post(path, body, isLogin = false) {
   } catch {
     throw new Refusal(response.status === 404
       ? "This proxy does not serve JSON (--enable-grpc-gateway=false), which the console needs."
-      : `Cannot read the response: ${text.slice(0, 200)}`, 2);
+      : `Cannot parse the response: ${text.slice(0, 200)}`, 2);
   }
   if (response.ok) return answer;
-  if (answer.code === 12 && !answer.message) throw new Refusal("Placement's leader has an older version, which cannot answer this.", 12);
+  if (answer.code === 12 && !answer.message) throw new Refusal("The placement leader runs an older version that does not support this request.", 12);
   const refusal = new Refusal(answer.message || answer.error || response.statusText, answer.code);
   if (!isLogin && refusal.wantsUser && (user.token !== token || await logIn())) return post(path, body);
   throw refusal;
@@ -75,7 +76,7 @@ async function post(path, body, isLogin = false) {
 export const etcd = (path, body = {}) => post(`/v3/${path}`, body);
 
 // Keys, with the number of all keys in the range. Regions count their keys on the first request, millions in seconds. If that exceeds the
-// time limit, the request is repeated while the page is shown, but not for ever: without a majority the error is the same.
+// time limit, the request is repeated while the page is shown, but not for ever: without a quorum the error is the same.
 export async function range(body, isShown) {
   for (let tries = 1; ; tries++) {
     try {
@@ -84,7 +85,7 @@ export async function range(body, isShown) {
       return answer;
     } catch (error) {
       if (!error.isLate || !isShown() || tries === TRIES) throw error;
-      say("No response yet, retrying. Counting very many keys takes a while the first time.");
+      say("No response yet, retrying. The first count of a large key range can be slow.");
     }
   }
 }
@@ -97,7 +98,7 @@ export async function admin(method, body) {
   const answer = await post(`/console/api/${method}`, body || {});
   if (answer.failed) throw new Refusal(answer.failed, 9);
   // An empty answer would look as if nothing had happened.
-  if (answer.coverage && answer.coverage.from_ms === answer.coverage.until_ms) throw new Refusal("Only the last hour is kept.", 11);
+  if (answer.coverage && answer.coverage.from_ms === answer.coverage.until_ms) throw new Refusal("Only the last hour is retained.", 11);
   return answer;
 }
 

@@ -14,6 +14,9 @@ use axum::routing::get;
 /// Prefix of the admin API's paths, which end with the name of a method.
 pub const API: &str = "/console/api/";
 
+/// Metadata that marks the console's own requests, which are excluded from the load statistics.
+pub static MARKER: HeaderName = HeaderName::from_static("braid-console");
+
 /// Only allows what this proxy serves, and does not allow other pages to embed the console.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
@@ -31,14 +34,12 @@ macro_rules! files {
     };
 }
 
-/// All files of the console.
 const FILES: &[(&str, &str)] = files! {
     "index.html" "style.css" "icon.svg" "main.js" "api.js" "page.js" "text.js" "overview.js" "regions.js" "actions.js" "heat.js"
     "growth.js" "lag.js" "keys.js" "value.js" "decode.js" "scan.js" "address.js" "chart.js" "insight.js" "calls.js" "events.js"
-    "slow.js" "load.js" "stores.js" "store.js"
+    "slow.js" "load.js" "stores.js" "store.js" "map.js"
 };
 
-/// The routes of the console.
 pub fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new()
         // Relative links in the pages require the slash.
@@ -47,7 +48,7 @@ pub fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
         .route("/console/{name}", get(|Path(name): Path<String>| async move { file(&name) }))
 }
 
-/// Leads a browser from `/` to the console. `None` for all other requests: programs get a 404 there, as from etcd.
+/// Redirects a browser from `/` to the console. `None` for all other requests: programs get a 404 there, as from etcd.
 pub fn redirect_from_root<B>(request: &Request<B>) -> Option<Response> {
     if request.method() != Method::GET || request.uri().path() != "/" {
         return None;

@@ -109,18 +109,20 @@ impl ClientMeter {
 pub struct Recording {
     trace: Option<Trace>,
     notes: Option<Notes>,
+    /// The console's requests do not count as load, or they would top the list that it shows. Slow and failed ones are recorded.
+    is_console: bool,
 }
 
 impl Recording {
     /// Begins to record `call`. Without a `meter` it is only traced, for admission control.
-    pub fn begin(meter: Option<&Arc<ClientMeter>>, call: &Call) -> Self {
+    pub fn begin(meter: Option<&Arc<ClientMeter>>, call: &Call, is_console: bool) -> Self {
         let notes = meter.map(|meter| Notes::new(Arc::clone(meter), call.name().1));
-        Self { trace: Some(Trace::new(call.begun())), notes }
+        Self { trace: Some(Trace::new(call.begun())), notes, is_console }
     }
 
     /// Runs a part of the call.
     pub fn enter<T>(&mut self, work: impl FnOnce() -> T) -> T {
-        let Self { trace, notes } = self;
+        let Self { trace, notes, .. } = self;
         if trace.is_none() {
             return work();
         }
@@ -142,7 +144,7 @@ impl Recording {
         if !call.is_load() {
             return;
         }
-        notes.count(&Usage {
+        let usage = Usage {
             requests: 1,
             keys: notes.response.keys,
             further_puts: notes.response.puts.saturating_sub(1),
@@ -152,7 +154,10 @@ impl Recording {
             is_write: notes.is_write,
             is_conflict: notes.is_write && (notes.has_failed_comparison || trace.phases.lock_us > took_us / 2),
             is_watch: false,
-        });
+        };
+        if !self.is_console {
+            notes.count(&usage);
+        }
         let requests = &notes.meter.requests;
         if took_us > requests.slow_us_min {
             let details = || details(&notes, &trace, took_us, code);

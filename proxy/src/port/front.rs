@@ -180,8 +180,9 @@ impl Front {
             backlog: self.budget.backlog(),
             response: None,
         });
+        let is_console = request.headers().contains_key(&console::MARKER);
         let answer = self.services.call(request, counted.received(), !counted.streams());
-        let recording = Recording::begin(self.meter.as_ref(), &counted);
+        let recording = Recording::begin(self.meter.as_ref(), &counted, is_console);
         let call = Some(Call { counted, place: Some(place), slow: shared.config.slow_call });
         FrontFuture { call, recording, origin, answer }
     }
