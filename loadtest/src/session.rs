@@ -119,7 +119,6 @@ impl Session {
 
 /// A request that may be executed twice.
 pub trait Idempotent: Clone + Send + Sync {
-    /// Its reply.
     type Reply: Send;
 
     /// Sends it once.

@@ -41,7 +41,6 @@ pub enum Targets {
 pub struct RunningMember {
     /// Where it listens for clients.
     pub endpoint: Address,
-    /// Its process.
     pid: Pid,
     /// The shell command that starts it again, in the foreground.
     command: Option<String>,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   UserChange ──► AuthStore::apply ──► names of rows that changed ──► placement's data, proxies ──► AuthStore::take
-//!   a request  ──► Needs       ──► AuthStore::may: a binary search in the user's merged ranges
+//!   a request  ──► Needs            ──► AuthStore::may: a binary search in the user's merged ranges
 //! ```
 //!
 //! The placement group applies changes. Proxies receive the changed rows and make the decisions. Both have the whole book in memory. The

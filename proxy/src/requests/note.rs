@@ -68,17 +68,14 @@ pub fn txn(txn: &TxnRequest, bytes: usize) {
     });
 }
 
-/// Its response.
 pub fn range_response(answer: &RangeResponse) {
     with(|notes| notes.response = Size::of(&answer.kvs));
 }
 
-/// Its response.
 pub fn delete_response(answer: &DeleteRangeResponse) {
     with(|notes| notes.response = Size::of_delete(answer));
 }
 
-/// Its response.
 pub fn txn_response(answer: &TxnResponse) {
     with(|notes| (notes.response, notes.has_failed_comparison) = (Size::of_txn(answer), !answer.succeeded));
 }
