@@ -18,7 +18,7 @@ pub mod changes;
 /// See [`Chronicle::record_once`].
 const REPEATS_WITHIN_MS: u64 = 30_000;
 
-/// See the module's documentation. Its locks are taken after all others.
+/// Its locks are taken after all others.
 #[derive(Debug, Default)]
 pub struct Chronicle {
     log: Mutex<EventLog>,
@@ -61,7 +61,7 @@ impl Chronicle {
     /// Records a backup that a proxy reports.
     pub fn record_backup(&self, term: Term, beat: &ProxyHeartbeatRequest) {
         if beat.backup_revision > 0 {
-            let text = format!("a backup of revision {} has begun through {}", beat.backup_revision, beat.name);
+            let text = format!("a backup of revision {} started through {}", beat.backup_revision, beat.name);
             self.record_once(event(term, Kind::Backup), text);
         }
     }

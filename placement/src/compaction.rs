@@ -104,7 +104,7 @@ pub async fn compact(shared: &Shared, term: Term, revision: Revision) -> Result<
         Ok(Ok(Err(error @ ProposeError::Unknown))) => Err(Failed::Unknown(error.to_string())),
         Ok(Err(_)) => Err(Failed::Unknown("the member is stopping".to_owned())),
         Err(_) => Err(Failed::Unknown(
-            "placement's group has not responded in time; is a majority of its members up?".to_owned(),
+            "the placement group has not responded in time; is a majority of its members up?".to_owned(),
         )),
     }
 }
@@ -168,11 +168,9 @@ pub async fn by_itself(shared: &Shared, mode: AutoCompaction, tick: Duration) {
             Ok(_) | Err(Failed::Judged { error: error::COMPACTED, .. }) => {
                 compactor.compacted(boundary, begin.elapsed());
             }
-            Err(failed) => tracing::warn!(
-                ?failed,
-                boundary,
-                "automatic compaction has failed; it is repeated with the next sample"
-            ),
+            Err(failed) => {
+                tracing::warn!(?failed, boundary, "automatic compaction failed; retrying with the next sample")
+            }
         }
     }
 }

@@ -112,7 +112,6 @@ impl Extend<Order> for Queue {
     }
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub struct Dispatch {
     planner: Planner,
@@ -181,7 +180,9 @@ impl Dispatch {
             return Ok(());
         }
         let since = self.began.elapsed().as_secs();
-        Err(format!("this member has led placement for {since} s and is still waiting for reports; {TOO_EARLY}"))
+        Err(format!(
+            "this member has been placement leader for {since} s and is still waiting for reports; {TOO_EARLY}"
+        ))
     }
 
     /// The limit that stores apply to copies; `None` while the stored settings may not have been read.
@@ -303,10 +304,7 @@ impl Dispatch {
         }
         let (mut settings, unused) = defaults.with_kept(pairs(&kept.settings));
         for why in unused {
-            tracing::warn!(
-                why,
-                "a stored scheduling setting cannot be used as it is; the nearest possible value or the default applies"
-            );
+            tracing::warn!(why, "invalid stored scheduler setting; using the nearest valid value or the default");
         }
         for kind in Kind::ALL {
             match kept.paused.contains(kind.name()) {
@@ -317,7 +315,7 @@ impl Dispatch {
         self.planner.map_mut().set_location_labels(settings.location_labels.clone());
         if let Some(copies) = copies {
             if Some(copies) != self.copies {
-                tracing::info!(copies, "the number of replicas of each region has changed with the number of servers");
+                tracing::info!(copies, "replication factor changed with the number of servers");
             }
             settings.config.replicas = copies;
         }
@@ -329,7 +327,7 @@ impl Dispatch {
     /// Applies the settings to the planner, together with the stores that replace others of the same name.
     fn configure(&mut self, namesakes: Namesakes) {
         let configured = self.planner.configure(Config { namesakes, ..self.settings.config.clone() });
-        configured.unwrap_or_else(|error| panic!("settings that were checked cannot be used: {error}"));
+        configured.unwrap_or_else(|error| panic!("validated settings cannot be used: {error}"));
     }
 
     /// Does what depends on time.

@@ -10,7 +10,7 @@ pub enum PlacementError {
     #[error(transparent)]
     Host(#[from] OpenError),
     /// The group could not be created.
-    #[error("placement's group cannot be created: {0}")]
+    #[error("the placement group cannot be created: {0}")]
     Create(String),
     /// The configuration contradicts itself, or the folder.
     #[error("{0}")]

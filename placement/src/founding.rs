@@ -84,7 +84,7 @@ pub fn waiting_for(shared: &Shared, term: Term) -> String {
         (_, true) => String::new(),
         (regions, false) => match leaderless(shared, term).len() {
             0 => String::new(),
-            leaderless => format!("{leaderless} of {regions} first regions have no leader yet"),
+            leaderless => format!("{leaderless} of {regions} initial regions have no leader yet"),
         },
     }
 }
@@ -100,7 +100,12 @@ async fn begin_regions(shared: &Shared, term: Term, waited: Duration) -> Result<
     let own = stores.iter().find(|store| store.peer_addr == shared.plan.own_addr).map(|store| StoreId(store.id));
     let (view, config) = seen(shared, term, &stores);
     let regions = bootstrap::first_regions(&plan, view, &config, own, first_id);
-    tracing::info!(regions = regions.len(), stores = stores.len(), replicas = plan.replicas, "the cluster starts");
+    tracing::info!(
+        regions = regions.len(),
+        stores = stores.len(),
+        replicas = plan.replicas,
+        "bootstrapping the cluster"
+    );
     shared.commit(term, Op::FirstRegions(FirstRegions { regions: regions.clone() })).await?;
     let mut memory = shared.memory(term);
     for region in regions {
@@ -156,7 +161,7 @@ fn seen(shared: &Shared, term: Term, stores: &[Store]) -> (RegionMap, Config) {
 async fn start_regions(shared: &Shared, term: Term) -> Result<Step, CommitError> {
     let leaderless = leaderless(shared, term);
     if leaderless.is_empty() {
-        tracing::info!("every first region has a leader");
+        tracing::info!("all initial regions have a leader");
         return shared.commit(term, Op::RegionsStarted(RegionsStarted {})).await.map(|_| Step::Next);
     }
     for leads in [false, true] {
@@ -198,8 +203,8 @@ async fn create(shared: &Shared, id: StoreId, regions: Vec<Region>) {
     let request = CreateRegionsRequest { cluster_id: shared.cluster_id.0, regions };
     match shared.orders.create_regions(&store, request, CREATE_TIMEOUT).await {
         Ok(answer) if answer.failed.is_empty() => {}
-        Ok(answer) => tracing::warn!(store = %id, why = answer.failed, "a store has not created its first regions"),
+        Ok(answer) => tracing::warn!(store = %id, why = answer.failed, "store failed to create its initial regions"),
         // Usually the store is still starting.
-        Err(error) => tracing::debug!(store = %id, %error, "a store has not created its first regions"),
+        Err(error) => tracing::debug!(store = %id, %error, "store failed to create its initial regions"),
     }
 }

@@ -26,7 +26,6 @@ const SHARES: u64 = 64;
 /// Longer keys are truncated to this length.
 const KEY_BYTES_MAX: usize = 64;
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct Heat {
     recent: VecDeque<Sample>,

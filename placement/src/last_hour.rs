@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 
 use crate::planning::Planning;
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct LastHour {
     thread: OnceLock<Planning>,

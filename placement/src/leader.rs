@@ -449,7 +449,7 @@ impl Shared {
     /// The previous change takes too long.
     pub async fn turn(&self) -> Result<OwnedMutexGuard<()>, String> {
         timeout(TURN_WAIT_MAX, Arc::clone(&self.changing).lock_owned()).await.map_err(|_| {
-            "placement's group has not committed the previous change yet; is a majority of its members up?".to_owned()
+            "the placement group has not committed the previous change yet; is a majority of its members up?".to_owned()
         })
     }
 

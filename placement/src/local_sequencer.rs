@@ -134,17 +134,17 @@ impl LocalSequencer {
         tokio::spawn(async move {
             let this = this.ok_or("this member is stopping")?;
             let _one_at_a_time = this.giving.lock().await;
-            let handle = this.replica.handle().ok_or("placement's group has not begun")?;
+            let handle = this.replica.handle().ok_or("the placement group is not bootstrapped")?;
             let deadline = Instant::now() + wait_max;
             // No revisions are assigned while the sequencer is stopped. So it runs on if the other member cannot take over now.
             while lags(&handle, heir) {
                 if Instant::now() >= deadline {
-                    return Err("the chosen member does not respond, or lacks much of the log".to_owned());
+                    return Err("the target member is unresponsive, or its log is far behind".to_owned());
                 }
                 tokio::time::sleep(TRANSFER_PAUSE).await;
             }
             if *this.replica.role().borrow() != Role::Leads(term) {
-                return Err("placement's leader has changed meanwhile".to_owned());
+                return Err("the placement leader has changed".to_owned());
             }
             let closed = this.sequencer.lock().stop(this.now());
             let term_closed = closed.as_ref().map(|closed| closed.term);
@@ -168,7 +168,7 @@ impl LocalSequencer {
         if let Some(closed) = closed {
             timeout(RECORD_TIMEOUT, self.record(closed))
                 .await
-                .map_err(|_| "placement's group did not commit the last revision in time")?;
+                .map_err(|_| "the placement group did not commit the last revision in time")?;
         }
         loop {
             let (sender, receiver) = oneshot::channel();
@@ -201,9 +201,9 @@ impl LocalSequencer {
             match given.await.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(()) => {
                     *this.offers.lock() = Offers::default();
-                    tracing::info!("a member that is faster or preferred has taken over as placement's leader");
+                    tracing::info!("transferred placement leadership to a faster or preferred member");
                 }
-                Err(why) => tracing::debug!(why, "placement's leadership was not handed over"),
+                Err(why) => tracing::debug!(why, "failed to transfer placement leadership"),
             }
         });
     }
@@ -293,7 +293,7 @@ impl LocalSequencer {
         }
         match result {
             Ok(Applied::Done) => self.pump(),
-            Ok(other) => tracing::warn!(?other, ?window, "a sequencer window was refused"),
+            Ok(other) => tracing::warn!(?other, ?window, "sequencer window rejected"),
             Err(error) => tracing::debug!(%error, ?window, "a sequencer window was not committed"),
         }
     }
@@ -314,9 +314,9 @@ impl LocalSequencer {
     fn say_started(&self, started: &Started) {
         self.meters.holes.increment(started.holes);
         if let Some(why) = &started.raised {
-            tracing::error!(why, "the sequencer starts above placement's record");
+            tracing::error!(why, "starting the sequencer above the revision recorded by placement");
         }
-        tracing::info!(epoch = %started.epoch, base = %started.base, holes = started.holes, "this member assigns revisions from now on");
+        tracing::info!(epoch = %started.epoch, base = %started.base, holes = started.holes, "started assigning revisions");
     }
 
     fn say_behind(&self, why: &str) {
@@ -325,7 +325,7 @@ impl LocalSequencer {
             *logged = Some(Instant::now());
             tracing::error!(
                 why,
-                "the sequencer has stopped: no revision is assigned until an administrator has solved this"
+                "the sequencer has stopped: no revision is assigned until an administrator resolves this"
             );
         }
     }

@@ -55,13 +55,13 @@ impl Role {
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum ProposeError {
     /// This member does not lead, or another one took over: the operation has certainly not happened.
-    #[error("this placement member does not lead")]
+    #[error("this placement member is not the leader")]
     NotLeader,
     /// The operation may have happened.
-    #[error("the leader changed during the operation; it may have happened")]
+    #[error("the leader changed during the operation; it may have taken effect")]
     Unknown,
     /// Too many operations are waiting.
-    #[error("too many operations are waiting for placement's log")]
+    #[error("too many operations are waiting for the placement log")]
     Overloaded,
 }
 
@@ -194,11 +194,11 @@ impl Replica {
     fn load(&self, db: &DB) {
         let cf = db.cf_handle(CF_PLACEMENT).expect("the column family is opened with the database");
         let rows = db.iterator_cf(cf, IteratorMode::Start).map(|row| {
-            row.unwrap_or_else(|error| panic!("placement's data in {} cannot be read: {error}", db.path().display()))
+            row.unwrap_or_else(|error| panic!("the placement data in {} cannot be read: {error}", db.path().display()))
         });
         let loaded = State::load(rows).map(Arc::new);
         *self.state.write() = loaded
-            .unwrap_or_else(|error| panic!("placement's data in {} cannot be used: {error}", db.path().display()));
+            .unwrap_or_else(|error| panic!("the placement data in {} cannot be used: {error}", db.path().display()));
         self.tell_roll();
     }
 }
@@ -218,7 +218,7 @@ impl StateMachine for Machine {
     fn opened(&self, db: &Arc<DB>) -> Result<(), String> {
         let cf = db.cf_handle(CF_PLACEMENT).expect("the column family is opened with the database");
         let read = db.iterator_cf(cf, IteratorMode::Start).try_for_each(|row| row.map(drop));
-        read.map_err(|error| format!("placement's rows cannot be read: {error}"))
+        read.map_err(|error| format!("the placement rows cannot be read: {error}"))
     }
 
     fn open_region(&self, db: Arc<DB>, peer: PeerHandle) -> Arc<dyn RegionMachine> {
@@ -249,7 +249,7 @@ impl RegionMachine for Member {
                 let command = decode(entry);
                 let Some(op) = command.op else {
                     panic!(
-                        "placement index {}: this version does not know the operation; start the newer one",
+                        "placement index {}: operation unknown to this version; start the newer version",
                         entry.index
                     )
                 };
@@ -265,7 +265,7 @@ impl RegionMachine for Member {
         }
         if let Err(error) = self.db.write(batch) {
             end_damaged(self.db.path(), error.as_ref());
-            panic!("placement's data in {} cannot be written: {error}", self.db.path().display());
+            panic!("the placement data in {} cannot be written: {error}", self.db.path().display());
         }
         if has_roll {
             self.replica.tell_roll();

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use braid_common::generation::Generation;
 use braid_host::Host;
-use braid_proto::id::RegionId;
+use braid_proto::id::{PeerId, RegionId};
 use braid_proto::pb::{JoinRequest, JoinResponse, MemberFolder, MemberResponse, Region};
 use braid_world::world;
 use futures::future::join_all;
@@ -142,20 +142,20 @@ async fn begin_if_due(
             Next::Begin(company) => match begin(shared, host, company, group).await {
                 Ok(()) => {
                     gate.open(own(host, group.region_id()));
-                    tracing::info!("this member creates placement's group together with the others");
+                    tracing::info!("bootstrapping the placement group with the other members");
                     return go_first(shared, host, group).await;
                 }
-                Err(why) => log.say(format!("placement's group cannot be created: {why}")),
+                Err(why) => log.say(format!("the placement group cannot be created: {why}")),
             },
             Next::Join => return shared.folder.hears_of_group(),
             Next::Wait(silent) if silent.is_empty() => log.say(
-                "no member has placement's data, although --initial-cluster-state or this folder says that the cluster \
-                 exists: put the members' folders back, for example by mounting their disks"
+                "no member has the placement data, although --initial-cluster-state or this data directory indicates that the cluster \
+                 exists: restore the members' data directories, for example by mounting their disks"
                     .to_owned(),
             ),
             Next::Wait(silent) => log.say(format!(
-                "the cluster begins when all members of --initial-cluster are up; a member with an empty folder waits \
-                 for all of them, or for one that has begun it; {}",
+                "the cluster bootstraps when all members of --initial-cluster are up; a member with an empty data directory waits for all \
+                 of them, or for one that has already bootstrapped; {}",
                 named(shared, &silent)
             )),
         }
@@ -224,13 +224,13 @@ async fn join_anew(shared: &Arc<Shared>, host: &Arc<Host>, gate: &Gate, group: R
     let mut peer_id = own(host, group);
     gate.admit_only(peer_id);
     match peer_id {
-        0 => tracing::warn!(
-            "placement's group continues without this folder: the member takes part anew, with a new peer id"
-        ),
-        _ => tracing::info!(peer = peer_id, "this member has no vote in placement's group and asks for one"),
+        0 => {
+            tracing::warn!("this data directory is no longer part of the placement group: rejoining with a new peer id")
+        }
+        _ => tracing::info!(peer = %PeerId(peer_id), "requesting to join the placement group as a voter"),
     }
     while let Err(error) = mark(shared, peer_id).await {
-        log.say(format!("taking part anew waits: the member's folder cannot be written: {error}"));
+        log.say(format!("waiting to rejoin: cannot write to the data directory: {error}"));
         tokio::time::sleep(JOIN_PAUSE).await;
     }
     loop {
@@ -239,18 +239,18 @@ async fn join_anew(shared: &Arc<Shared>, host: &Arc<Host>, gate: &Gate, group: R
             Some(answer) if answer.removed => is_removed(shared).await,
             Some(answer) if answer.joined && own(host, group) == peer_id => break,
             Some(answer) if answer.peer_id != 0 => peer_id = answer.peer_id,
-            Some(answer) if !answer.waits.is_empty() => log.say(format!("taking part anew waits: {}", answer.waits)),
+            Some(answer) if !answer.waits.is_empty() => log.say(format!("waiting to rejoin: {}", answer.waits)),
             Some(_) => {}
             None => log.say(
-                "taking part anew waits for a leader of placement's group; if most members lack placement's data, put their \
-                 folders back, for example by mounting their disks"
+                "waiting to rejoin: the placement group has no leader; if a majority of members lack placement data, restore their data \
+                 directories, for example by mounting their disks"
                     .to_owned(),
             ),
         }
         tokio::time::sleep(JOIN_PAUSE).await;
     }
     shared.removed.send_replace(false);
-    tracing::info!(peer = peer_id, "this member takes part in placement's group anew");
+    tracing::info!(peer = %PeerId(peer_id), "rejoined the placement group");
     gate.open(peer_id);
 }
 
@@ -270,7 +270,7 @@ async fn mark(shared: &Arc<Shared>, peer_id: u64) -> std::io::Result<()> {
 /// Notes that the member is removed, and pauses. It is taken back if placement had only forgotten its store.
 async fn is_removed(shared: &Shared) {
     if !shared.removed.send_replace(true) {
-        tracing::warn!("this member has been removed from the cluster; let its process run until it ends");
+        tracing::warn!("this member has been removed from the cluster; let its process run until it exits");
     }
     tokio::time::sleep(REPEAT).await;
 }

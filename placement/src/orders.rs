@@ -44,8 +44,8 @@ impl NoAnswer {
 impl fmt::Display for NoAnswer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.unknown_order {
-            true => write!(f, "{} runs a version that cannot do this ({})", self.store, self.why),
-            false => write!(f, "{} does not answer: {}", self.store, self.why),
+            true => write!(f, "{} runs a version that does not support this ({})", self.store, self.why),
+            false => write!(f, "{} does not respond: {}", self.store, self.why),
         }
     }
 }
@@ -182,6 +182,6 @@ async fn in_time<T>(
             let unknown_order = status.code() == Code::Unimplemented;
             Err(NoAnswer { unknown_order, ..NoAnswer::new(store, status.message()) })
         }
-        Err(_) => Err(NoAnswer::new(store, format!("no answer within {} s", timeout.as_secs()))),
+        Err(_) => Err(NoAnswer::new(store, format!("no response within {} s", timeout.as_secs()))),
     }
 }

@@ -23,7 +23,6 @@ const STORES_PER_STEP: usize = 32;
 /// A longer list of silent stores goes to one store for each overview. The next leader needs only the newest copy.
 const TIMES_FOR_ALL_MAX: usize = 32;
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct Overview {
     /// Exclusive. `None`: it is outdated.

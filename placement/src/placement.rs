@@ -180,7 +180,7 @@ impl Placement {
         let founded = replica.read(|state| state.cluster_id());
         if founded.is_valid() && founded != config.cluster_id {
             return Err(PlacementError::Config(format!(
-                "{} belongs to cluster {founded}, not to {}: start the member with its own folder, or with an empty one",
+                "{} belongs to cluster {founded}, not to {}: start the member with its own data directory, or with an empty one",
                 config.dir.display(),
                 config.cluster_id
             )));
@@ -291,14 +291,14 @@ impl Placement {
             match tokio::time::timeout(RECORD_TIMEOUT, self.shared.sequencer.hand_over()).await {
                 Ok(()) => self.give_leadership_away(term).await,
                 Err(_) => tracing::warn!(
-                    "placement's group did not record the last revision; the next sequencer will skip some"
+                    "the placement group did not record the last revision; the next sequencer will skip some"
                 ),
             }
         }
         self.end_tasks().await;
         let host = Arc::clone(&self.host);
         if let Err(error) = world::off_thread(move || host.shutdown()).await {
-            tracing::error!(%error, "placement's host did not stop cleanly");
+            tracing::error!(%error, "the placement raft host did not shut down cleanly");
         }
     }
 
@@ -328,7 +328,9 @@ impl Placement {
             );
             match tokio::time::timeout(HAND_OVER_TIMEOUT, receiver).await {
                 Ok(Ok(Ok(()))) => return,
-                ended => tracing::debug!(?ended, peer = other.id, "a member did not take placement's leadership"),
+                ended => {
+                    tracing::debug!(?ended, peer = %PeerId(other.id), "failed to transfer placement leadership to a member")
+                }
             }
         }
     }
@@ -356,18 +358,21 @@ fn check(config: &PlacementConfig) -> Result<Plan, PlacementError> {
     };
     let ids: BTreeSet<u64> = config.members.iter().map(|member| member.id).collect();
     if ids.len() != config.members.len() || ids.contains(&0) {
-        return wrong("members need ids that differ and are not 0".to_owned());
+        return wrong("member ids must be unique and non-zero".to_owned());
     }
     // Builds before 0.1.0 let a running cluster grow further. It has to start, so that members can be removed.
     if config.new && config.members.len() > MEMBERS_MAX {
-        return wrong(format!("there are {} placement members; 1 to {MEMBERS_MAX} are possible", config.members.len()));
+        return wrong(format!(
+            "there are {} placement members; 1 to {MEMBERS_MAX} are supported",
+            config.members.len()
+        ));
     }
     if !(1..=REPLICAS_MAX).contains(&config.replicas) {
-        return wrong(format!("{} replicas of a region; 1 to {REPLICAS_MAX} are possible", config.replicas));
+        return wrong(format!("{} replicas of a region; 1 to {REPLICAS_MAX} are supported", config.replicas));
     }
     if config.split_keys.len() >= FIRST_REGIONS_MAX {
         return wrong(format!(
-            "there are {} split keys; fewer than {FIRST_REGIONS_MAX} are possible",
+            "there are {} split keys; fewer than {FIRST_REGIONS_MAX} are supported",
             config.split_keys.len()
         ));
     }
@@ -425,7 +430,7 @@ async fn begin(
     let alone = config.members.len() == 1;
     if alone && !votes() && !config.new {
         return Err(PlacementError::Config(format!(
-            "{} has never been part of a cluster, and there is no other member to ask for one",
+            "{} has never been part of a cluster, and there is no other member to join",
             config.dir.display()
         )));
     }
@@ -517,7 +522,7 @@ async fn take_roles(shared: &Shared) {
         leads.set(if matches!(role, Role::Leads(_)) { 1.0 } else { 0.0 });
         let changed = match role {
             Role::Leads(term) => {
-                tracing::info!(%term, "this member leads placement");
+                tracing::info!(%term, "became placement leader");
                 tokio::select! {
                     // When its term has ended, a leader must not do anything else.
                     biased;
@@ -529,7 +534,7 @@ async fn take_roles(shared: &Shared) {
                 let fetch =
                     async move { tokio::join!(share::follow(shared, leader), alone::report_loss(shared, leader)) };
                 let leader = leader.map(|leader| format!("{leader:016x}"));
-                tracing::info!(%term, leader, "this member follows in placement's group");
+                tracing::info!(%term, leader, "became placement follower");
                 tokio::select! {
                     biased;
                     changed = roles.changed() => changed,

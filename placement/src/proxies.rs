@@ -181,12 +181,12 @@ pub async fn remove(shared: &Shared, term: Term, id: u64) -> Result<(), EtcdErro
     let name = &proxy.name;
     if shared.members().iter().any(|member| member.id == id) {
         let why = format!(
-            "braid: {name} is a member of placement's group, and this server's version is too old to remove it"
+            "braid: {name} is a member of the placement group, and this server's version is too old to remove it"
         );
         return Err(refused(Code::FailedPrecondition, why));
     }
     if shared.memory(term).presence.proxy_silence(id, Instant::now()) < PROXY_DOWN {
-        let why = format!("braid: {name} has been heard within {} s: stop it first", PROXY_DOWN.as_secs());
+        let why = format!("braid: {name} sent a heartbeat within the last {} s: stop it first", PROXY_DOWN.as_secs());
         return Err(refused(Code::FailedPrecondition, why));
     }
     match list(shared, term, proxy, true).await {
@@ -209,11 +209,11 @@ pub async fn give_way(shared: &Shared, term: Term, member: u64) -> Result<(), Et
     let given = shared.sequencer.give_way(term, heir, HANDOVER_TIMEOUT).await;
     match given.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(()) => {
-            tracing::info!("another member leads placement, as requested by a client");
+            tracing::info!("transferred placement leadership at a client's request");
             Ok(())
         }
         Err(why) => {
-            tracing::warn!(why, "the member that a client chose as placement's leader has not taken over");
+            tracing::warn!(why, "failed to transfer placement leadership at a client's request");
             Err(error::TIMEOUT_LEADER_TRANSFER.into())
         }
     }

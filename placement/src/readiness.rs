@@ -67,7 +67,7 @@ fn judge_by(overview: &Overview, state: &State, memory: &Memory, process: &Proce
         return if awaited { unknown("its store has not reported yet") } else { ready(Duration::ZERO) };
     }
     if stores.own.iter().any(|id| map.store(*id).is_none_or(|store| !store.is_up())) || !overview.all_said {
-        return unknown("placement's leader is still waiting for reports from some stores");
+        return unknown("the placement leader is still waiting for reports from some stores");
     }
     if let Some(why) = lacks(map, memory.dispatch.planner().config(), &stores) {
         return Readiness { known: Known::Lacks.into(), why, from_ms: 0 };
@@ -76,7 +76,7 @@ fn judge_by(overview: &Overview, state: &State, memory: &Memory, process: &Proce
     if let Some(lost) = stores.lost.iter().find(|id| may_be_back(id))
         && let Err(why) = memory.dispatch.whole()
     {
-        return unknown(&format!("{why}; if {lost} is lost for good, run `braid admin store remove {lost}`"));
+        return unknown(&format!("{why}; if {lost} is permanently lost, run `braid admin store remove {lost}`"));
     }
     ready(heard_for(map, overview, &stores, now))
 }
@@ -144,7 +144,7 @@ fn lacks(map: &RegionMap, config: &Config, stores: &Stores) -> Option<String> {
     let behind: Vec<&RegionView> =
         here.filter(|(region, store)| is_behind(map, config, region, *store)).map(|(region, _)| region).collect();
     if !behind.is_empty() {
-        return Some(format!("this server still receives its replicas of {}", named(&behind)));
+        return Some(format!("this server is still receiving its replicas of {}", named(&behind)));
     }
     let due = due(map, config, &stores.own);
     due.first().map(|first| {

@@ -144,7 +144,6 @@ pub struct SequencerStatus {
     pub stalled: Option<(Duration, &'static str)>,
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub struct Sequencer {
     cluster: ClusterId,
@@ -488,10 +487,10 @@ impl Sequencer {
 
     fn stalled(&self) -> Option<(Duration, &'static str)> {
         let why = match &self.phase {
-            Phase::Starting(start) if start.awaits_stores => "placement was recovered, and waits for the stores",
-            Phase::Starting(_) => "placement has not committed the first window of the member that leads now",
+            Phase::Starting(start) if start.awaits_stores => "placement was recovered, and is waiting for the stores",
+            Phase::Starting(_) => "placement has not committed the first window of the new leader",
             Phase::Serving => "placement has not committed the next window",
-            Phase::HandedOver => "the leading member has handed over to another one, which does not lead yet",
+            Phase::HandedOver => "leadership is being transferred to another member",
             Phase::Idle { .. } | Phase::Behind(_) => return None,
         };
         self.stalled_since.map(|since| (self.now.saturating_sub(since), why))
@@ -503,12 +502,12 @@ impl Sequencer {
             return Err(Refusal::Stale(format!("the request is for cluster {theirs}, this is {}", self.cluster)));
         }
         if request.count > COUNT_MAX {
-            let text = format!("a request for {} numbers: at most {COUNT_MAX} are allowed", request.count);
+            let text = format!("a request for {} revisions: at most {COUNT_MAX} are allowed", request.count);
             return Err(Refusal::Stale(text));
         }
         if request.above > ABOVE_MAX {
             return Err(Refusal::Stale(format!(
-                "a request for numbers above {}: at most {ABOVE_MAX} is allowed",
+                "a request for revisions above {}: at most {ABOVE_MAX} is allowed",
                 request.above
             )));
         }
@@ -561,9 +560,9 @@ impl Sequencer {
                 Err(Refusal::Busy("skipping revisions from before a recovery".into()))
             }
             Phase::Serving if epoch > self.epoch || revision > self.counter => Err(Refusal::Behind(format!(
-                "a client has heard {revision} of {epoch}, this sequencer is {} at {}: placement's state was restored \
-                 from an old copy or belongs to another cluster; stop all members and put their newest folders back; if those \
-                 are lost, start only the member that leads now, with --force-new-cluster, and the others once it runs",
+                "a client has seen {revision} of {epoch}, this sequencer is {} at {}: the placement state was restored from an old copy or \
+                 belongs to another cluster; stop all members and restore their latest data directories; if those are lost, start only \
+                 the current leader, with --force-new-cluster, and the others once it runs",
                 self.epoch, self.counter
             ))),
             Phase::Serving => Ok(()),
@@ -585,8 +584,8 @@ fn started(start: &Start) -> Started {
     let (epoch, base) = (start.epoch(), start.base());
     let raised = (start.heard.0 > start.before.0 || start.heard.1 > start.before.1).then(|| {
         format!(
-            "a client has heard {} of {}, but the newest window is {} up to {}: placement's state was restored from an \
-             old copy; numbering goes on above",
+            "a client has seen {} of {}, but the newest window is {} up to {}: the placement state was restored from an old copy; \
+             continuing with higher revisions",
             start.heard.1, start.heard.0, start.before.0, start.before.1
         )
     });

@@ -71,7 +71,6 @@ pub enum Applied {
     Refused(String),
 }
 
-/// See the module's documentation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
     cluster_id: ClusterId,
@@ -212,7 +211,7 @@ impl State {
             return self.list_proxy(listed);
         }
         if self.cluster_id.is_valid() {
-            return refused(format!("this already is cluster {}", self.cluster_id));
+            return refused(format!("already bootstrapped as cluster {}", self.cluster_id));
         }
         self.cluster_id = ClusterId(found.cluster_id);
         self.scheduling.paused = found.paused.into_iter().collect();
@@ -230,7 +229,7 @@ impl State {
 
     fn change_users(&mut self, change: UserChange) -> (Applied, Vec<Row>) {
         let Some(change) = change.change else {
-            panic!("placement's log contains a change of users that this version does not know; start the newer one")
+            panic!("the placement log contains an auth change unknown to this version; start the newer version")
         };
         match self.users.apply(change) {
             Ok(rows) => (Applied::Users(Ok(self.users.version())), rows.into_iter().map(Row::Users).collect()),
@@ -240,7 +239,7 @@ impl State {
 
     fn allocate_ids(&mut self, count: u64) -> (Applied, Vec<Row>) {
         if !(1..=IDS_MAX).contains(&count) {
-            return refused(format!("{count} ids requested at once; 1 to {IDS_MAX} are possible"));
+            return refused(format!("{count} ids requested at once; 1 to {IDS_MAX} are allowed"));
         }
         (Applied::Ids(self.take_ids(count)), vec![Row::Cluster])
     }
@@ -253,7 +252,7 @@ impl State {
 
     fn begin_with(&mut self, first: FirstRegions) -> (Applied, Vec<Row>) {
         if !self.first_regions.is_empty() {
-            return refused("the cluster already has its first regions".into());
+            return refused("the cluster already has its initial regions".into());
         }
         let mut rows = Vec::new();
         for region in first.regions {

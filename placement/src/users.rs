@@ -79,8 +79,8 @@ pub async fn change(shared: &Arc<Shared>, term: Term, change: Change) -> Result<
     committed?;
     match enables.then(|| ignorant(shared, term, version)).flatten() {
         Some(name) => Err(Failed::NotYet(format!(
-            "authentication is on, but {name} does not know that, and serves everyone until it reaches placement: stop it, or \
-             repeat this as root to see whether it knows by now"
+            "authentication is enabled, but {name} has not confirmed it and serves unauthenticated clients until it reaches placement: \
+             stop it, or repeat this command as root to check again"
         ))),
         None => Ok(()),
     }
@@ -97,7 +97,7 @@ async fn commit(shared: &Shared, term: Term, change: Change) -> Result<u64, Fail
         Ok(Err(why @ ProposeError::Unknown)) => Err(Failed::Unknown(why.to_string())),
         Ok(Err(why)) => Err(Failed::NotDone(why.to_string())),
         Err(_) => Err(Failed::Unknown(
-            "placement's group has not responded in time; is a majority of its members up?".to_owned(),
+            "the placement group has not responded in time; is a majority of its members up?".to_owned(),
         )),
     }
 }
@@ -134,7 +134,7 @@ fn stranger(shared: &Shared, term: Term) -> Option<String> {
     let lately = now - HOLD;
     let cut_off = |name: &str| {
         format!(
-            "{name} does not reach placement, and would continue to serve everyone: let it reach placement, or stop it, and try \
+            "{name} cannot reach placement, and would keep serving unauthenticated clients: restore its connection or stop it, and try \
              again {} seconds later",
             PROXY_DOWN.as_secs()
         )
@@ -144,7 +144,7 @@ fn stranger(shared: &Shared, term: Term) -> Option<String> {
         let followers = shared.followers(term);
         match (followers.follows(id), followers.has_asked(id, lately)) {
             (false, _) => Some(format!(
-                "{name} serves clients but does not ask for users and roles: upgrade it, or stop it, and try again"
+                "{name} serves clients but does not enforce authentication: upgrade it, or stop it, and try again"
             )),
             (true, false) => Some(cut_off(name)),
             (true, true) => None,
@@ -214,7 +214,7 @@ pub async fn renew_keys(shared: &Shared, term: Term) {
             state.users().is_enabled() && world::unix_ms().saturating_sub(since) > KEY_LIFE.as_millis() as u64
         });
         if is_due && let Err(why) = commit(shared, term, Change::TokenKey(drawn_key())).await {
-            tracing::warn!(?why, "there is no new key for tokens yet; they are signed with the old one");
+            tracing::warn!(?why, "failed to rotate the token signing key; still using the old one");
         }
     }
 }

@@ -45,10 +45,10 @@ fn a_server_of_another_cluster_is_refused_and_harms_nothing() {
             "n3",
             format!("n1={},n2={},n3={elsewhere}", urls[0], urls[1]),
             "",
-            "a member without its folder is let in only",
+            "a member with an empty data directory can rejoin only at its registered address",
         ),
-        ("n4", format!("n2={},n3={},n4={elsewhere}", urls[1], urls[2]), "", "is of the cluster of n1, n2, n3"),
-        ("n3", all.clone(), "other", "of a cluster with another --initial-cluster-token"),
+        ("n4", format!("n2={},n3={},n4={elsewhere}", urls[1], urls[2]), "", "belongs to the cluster of n1, n2, n3"),
+        ("n3", all.clone(), "other", "belongs to a cluster with a different --initial-cluster-token"),
     ];
     for (name, members, token, expect) in cases {
         let data = cluster.path(&format!("{name}-{token}-other"));
@@ -121,7 +121,7 @@ fn a_copy_of_a_server_ends_and_the_server_goes_on() {
     let bare = [&args[..1], &args[5..]].concat();
     for args in [args, bare] {
         let line = refusal(&output(braid().args(&args), b""), 1);
-        assert!(line.contains(&format!("is running at {old}, so the data folder {copy} is a copy")), "{line}");
+        assert!(line.contains(&format!("is running at {old}, so the data directory {copy} is a copy")), "{line}");
     }
     client.put("k", "2");
     assert_eq!(Etcdctl::at(&cluster.endpoints[2]).get("k"), ["k", "2"]);
@@ -191,7 +191,7 @@ fn member_update_and_a_new_listen_address_move_a_server() {
     }
     spec.args.extend(texts(&["--listen-peer-urls", &moves[0].1]));
     let line = refusal(&output(braid().args(&spec.args), b""), 1);
-    assert!(line.contains(&format!("but it listens at {}", moves[0].1)), "{line}");
+    assert!(line.contains(&format!("but it listens on {}", moves[0].1)), "{line}");
     update(&moves[0]);
     *cluster.process("n1") = Process::start(spec).expect("the program starts");
     cluster.wait_healthy();

@@ -59,7 +59,7 @@ fn servers_that_began_together_restart_without_initial_flags_and_begin_no_second
     let third = cluster.process("n3");
     third.restart().expect("it starts again");
     assert_eq!(third.wait(WAIT_TIMEOUT).expect("it ends").code(), Some(1));
-    assert!(third.log_tail(5).contains("looks for its member n3 here"), "{}", third.log_tail(5));
+    assert!(third.log_tail(5).contains("expects its member n3 here"), "{}", third.log_tail(5));
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn three_members_meet_in_an_etcd_and_a_fourth_is_refused() {
         line
     };
     let line = refused(&cluster, "early");
-    assert!(line.ends_with(&format!("how many members the cluster has: etcdctl put {SIZE} 3")), "{line}");
+    assert!(line.ends_with(&format!("set the cluster size: etcdctl put {SIZE} 3")), "{line}");
 
     registry.put(SIZE, "3");
     for name in ["n1", "n2", "n3"] {
@@ -42,7 +42,7 @@ fn three_members_meet_in_an_etcd_and_a_fourth_is_refused() {
     let listed = client.lines(&["member", "list"]);
     assert!(listed.len() == 3 && ["n1", "n2", "n3"].iter().all(|name| listed.join("\n").contains(name)), "{listed:?}");
     let line = refused(&cluster, "late");
-    assert!(line.contains("this cluster has all of its members: ") && line.contains("etcdctl member add"), "{line}");
+    assert!(line.contains("this cluster is full: ") && line.contains("etcdctl member add"), "{line}");
 
     // One that has lost its folder asks once more, and belongs to those whom it knew.
     cluster.process("n2").kill().expect("it can be killed");
@@ -69,5 +69,5 @@ fn a_server_that_began_alone_does_not_pass_for_one_of_three() {
     Etcdctl::at(&etcd.url).put(SIZE, "3");
     let flags = ["--discovery-endpoints", &etcd.url, "--discovery-token", "new-cluster"];
     let line = refusal(&output(braid().args(&cluster.process("n1").spec().args).args(flags), b""), 1);
-    assert!(line.contains("began alone, but discovery describes one of 3 members"), "{line}");
+    assert!(line.contains("bootstrapped alone, but discovery describes one of 3 members"), "{line}");
 }

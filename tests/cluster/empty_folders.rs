@@ -119,7 +119,7 @@ fn a_server_whose_store_is_missing_in_its_folder_does_not_start() {
     cluster.process("n3").restart().expect("it is started");
     let process = cluster.process("n3");
     assert!(!process.wait(WAIT_TIMEOUT).expect("it ends").success());
-    assert!(process.log_tail(20).contains("nothing is left of its replicas"), "{}", process.log_tail(20));
+    assert!(process.log_tail(20).contains("its replicas are missing"), "{}", process.log_tail(20));
     fs::rename(&away, &part).expect("it is put back");
     cluster.process("n3").restart().expect("it starts again");
     cluster.wait_healthy();

@@ -50,7 +50,7 @@ fn a_server_that_is_restarted_without_the_others_says_what_is_missing() {
     let found = wait_for("the server to say what is wrong", || {
         Some(health(&cluster)).filter(|found| found.contains("placement has no leader"))
     });
-    assert!(found.contains("n2 at") && found.contains("n3 at") && found.contains("start them again"), "{found}");
+    assert!(found.contains("n2 at") && found.contains("n3 at") && found.contains("restart them"), "{found}");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_store_that_moves_is_found_and_one_that_nobody_can_dial_is_named() {
     wait_for("only the three kills to be left", || (kinds(&cluster, "findings") == ["crashing"]).then_some(()));
     let said = health(&cluster);
     assert!(said.contains(") keeps crashing: it has stopped uncleanly 3 times"), "{said}");
-    wait_for("their events", || events(&cluster).contains("after an unclean stop").then_some(()));
+    wait_for("their events", || events(&cluster).contains("after an unclean shutdown").then_some(()));
 
     stop(cluster.process("store-2"));
     cluster.process("store-2").restart().expect("it starts again");

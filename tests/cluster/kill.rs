@@ -216,7 +216,7 @@ async fn every_server_loses_its_folder_once_and_nothing_acknowledged_is_lost() {
         });
         wait_for(&format!("{victim} to say so"), || {
             let log = cluster.process(victim).log_tail(100_000);
-            log.contains("takes part in placement's group anew").then_some(())
+            log.contains("rejoined the placement group").then_some(())
         });
         wait_for(&format!("the replicas of {victim} to be made anew"), || {
             let regions = cluster.admin(&["region", "list"])["regions"].as_array()?.clone();

@@ -106,7 +106,7 @@ fn an_administrator_sees_only_readable_keys_and_no_other_users() {
         (0..10).for_each(|_| put(&client, "secret/a", &bob));
         let output = cluster.admin_output(&["--user", "root:pass", "health"]);
         let text = String::from_utf8(output.stdout).expect("text");
-        (output.status.success() && text.contains("refused") && health(&ann)?["failure"].is_object()).then_some(text)
+        (output.status.success() && text.contains("rejected") && health(&ann)?["failure"].is_object()).then_some(text)
     });
     let named = [" % of ", "PermissionDenied", "client: bob at 127.", r#"prefix: "secret/""#];
     assert!(named.iter().all(|part| text.lines().next().is_some_and(|first| first.contains(part))), "{text}");

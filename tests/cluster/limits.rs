@@ -93,5 +93,5 @@ fn empty_variables_say_nothing() {
     let output = output(&mut command, b"");
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("the data folder /dev/null/x"), "{said}");
+    assert!(said.contains("the data directory /dev/null/x"), "{said}");
 }

@@ -52,7 +52,7 @@ fn put_key(cluster: &Cluster, member: &str) {
 fn neither_a_store_nor_the_only_member_starts_again_without_its_files() {
     let mut cluster = Cluster::split(1, 1, 1, &["--replicas", "1"], &[]);
     put_key(&cluster, "placement-1");
-    assert_refused_without(&mut cluster, "store-1", "store", "nothing is left of its replicas");
+    assert_refused_without(&mut cluster, "store-1", "store", "its replicas are missing");
     assert_refused_without(&mut cluster, "placement-1", "placement", "placement is missing or empty");
     assert_eq!(Etcdctl::of(&cluster).get("key"), ["key", "kept"]);
 }
@@ -61,7 +61,7 @@ fn neither_a_store_nor_the_only_member_starts_again_without_its_files() {
 fn nor_do_they_in_a_dev_cluster() {
     let mut cluster = Cluster::dev(&[]);
     put_key(&cluster, "dev");
-    assert_refused_without(&mut cluster, "dev", "store-1/store", "nothing is left of its replicas");
+    assert_refused_without(&mut cluster, "dev", "store-1/store", "its replicas are missing");
     assert_refused_without(&mut cluster, "dev", "placement", "placement is missing or empty");
     assert_eq!(Etcdctl::of(&cluster).get("key"), ["key", "kept"]);
 }
@@ -80,8 +80,8 @@ fn a_member_with_an_empty_folder_creates_no_second_group_with_those_that_know_of
     names.iter().for_each(|name| cluster.process(name).restart().unwrap());
     wait_for("the member with the empty folder to wait", || {
         let log = cluster.process("placement-3").log_tail(200);
-        assert!(!log.contains("creates placement's group"), "{log}");
-        log.contains("put their folders back").then_some(())
+        assert!(!log.contains("bootstrapping the placement group"), "{log}");
+        log.contains("restore their data directories").then_some(())
     });
 
     names.iter().for_each(|name| cluster.process(name).kill().unwrap());
@@ -111,7 +111,7 @@ fn an_identity_that_is_missing_or_lacks_its_store_can_be_put_right() {
 
     fs::remove_file(&path).unwrap();
     let line = refusal(&mut cluster, "n1");
-    assert!(line.contains("has braid's data, but no identity.toml"), "{line}");
+    assert!(line.contains("contains braid data, but no identity.toml"), "{line}");
 
     let without = identity.replace(id, "");
     fs::write(&path, &without).unwrap();

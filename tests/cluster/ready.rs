@@ -177,7 +177,7 @@ fn a_member_that_cannot_be_spared_holds_up_no_other_and_can_be_kept() {
     let spare = ["n1", "n2", "n3"].into_iter().find(|name| places(&cluster).iter().all(|(_, place)| place != name));
     let spare = spare.expect("one region has one place");
     let why = etcdctl.error(&["member", "remove", &id_of(&etcdctl, &needed), "--command-timeout=15s"], b"");
-    assert!(why.contains("is being removed, and waits: r") && why.contains("cancel-removal"), "{why}");
+    assert!(why.contains("is being removed, and is waiting: r") && why.contains("cancel-removal"), "{why}");
     etcdctl.lines(&["member", "remove", &id_of(&etcdctl, spare), "--command-timeout=30s"]);
 
     cluster.admin(&["member", "cancel-removal", &needed]);

@@ -77,7 +77,7 @@ impl Terminal {
     fn ended(mut self, end: impl FnOnce(&mut Self, Pid)) -> String {
         let before = self.until("pid ");
         let pid = self.until("\r\n").parse().ok().and_then(Pid::from_raw).expect("a process id");
-        self.until("All is well");
+        self.until("Healthy");
         self.press("2");
         self.until("Moving");
         end(&mut self, pid);
@@ -103,7 +103,7 @@ fn a_healthy_cluster_and_then_a_killed_server_are_named() {
         let (code, text) = once(&cluster);
         (code == Some(0)).then_some(text)
     });
-    assert!(text.starts_with("All is well\n") && text.contains("3 of 3"), "{text}");
+    assert!(text.starts_with("Healthy\n") && text.contains("3 of 3"), "{text}");
     assert!(!text.contains('\x1b'), "{text:?}");
 
     assert_eq!(Terminal::start(&cluster).ended(|terminal, _| terminal.press("q")), "0");

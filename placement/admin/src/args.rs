@@ -29,7 +29,6 @@ use types::{Output, Target, seconds};
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Options of every admin command")]
 pub struct AdminArgs {
-    /// The cluster.
     #[command(flatten)]
     pub way: WayArgs,
 
@@ -38,7 +37,6 @@ pub struct AdminArgs {
     #[arg(alias = "write-out", short_alias = 'w')]
     pub output: Output,
 
-    /// The command.
     #[command(subcommand)]
     pub command: AdminCommand,
 }
@@ -50,7 +48,6 @@ pub struct WayArgs {
     #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://127.0.0.1:2379", global = true)]
     pub endpoints: Vec<Target>,
 
-    /// Certificates.
     #[command(flatten)]
     pub security: SecurityArgs,
 
@@ -62,7 +59,7 @@ pub struct WayArgs {
     #[arg(long, value_name = "NAME", global = true)]
     pub user: Option<String>,
 
-    /// The user's password; in BRAID_PASSWORD it does not show up in the process list
+    /// The user's password; set BRAID_PASSWORD instead to keep it out of the process list
     #[arg(long, value_name = "PASSWORD", global = true, hide_env_values = true)]
     pub password: Option<String>,
 }
@@ -82,37 +79,37 @@ impl WayArgs {
 /// The commands of `braid admin`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum AdminCommand {
-    /// Stores: the processes that hold data
+    /// Manages stores, the processes that hold data
     #[command(subcommand)]
     Store(StoreCommand),
-    /// Regions: the ranges that the keys are split into
+    /// Manages regions, the key ranges that data is sharded into
     #[command(subcommand)]
     Region(RegionCommand),
-    /// Members of the placement group, which knows where everything is
+    /// Manages members of the placement driver, which tracks where regions are
     #[command(subcommand)]
     Member(MemberCommand),
-    /// Schedulers, which move, split and merge regions automatically, and their settings
+    /// Manages schedulers, which move, split and merge regions automatically, and their settings
     #[command(subcommand)]
     Scheduler(SchedulerCommand),
-    /// Operators: changes of regions in progress
+    /// Manages operators, the region changes in progress
     #[command(subcommand)]
     Operator(OperatorCommand),
-    /// Shows how far the cluster is from balance, and follows it until it is balanced; exits with 1 if it does not get there
+    /// Shows rebalancing progress until the cluster is balanced; exits with 1 if it does not reach balance
     Rebalance {
         /// Only report the current state; exits with 1 if the cluster is not balanced
         #[arg(long)]
         status: bool,
-        /// Seconds after which to give up [default: no limit while it makes progress]
+        /// Timeout in seconds [default: none while rebalancing makes progress]
         #[arg(long, value_name = "SECONDS", conflicts_with = "status", value_parser = seconds::<{ u64::MAX }>)]
         timeout: Option<u64>,
     },
-    /// Gives up stores that are lost for good, and continues regions that have no majority without them from what is left
+    /// Recovers regions after quorum loss and may lose acknowledged writes; permanently removes the lost stores
     Recover(RecoverArgs),
-    /// Reports what is wrong with the cluster; exits with 0 if nothing is, 1 for warnings, 2 for errors or no response
+    /// Checks cluster health; exits with 0 if healthy, 1 for warnings, 2 for errors or no response
     Health,
-    /// Explains why nothing is moving: what each scheduler says, and what operators wait for
+    /// Explains why nothing is moving: each scheduler's status, and what operators are waiting for
     Why,
-    /// Shows whether the cluster has started, the leader of placement, and the newest revision
+    /// Shows whether the cluster is bootstrapped, the placement leader, and the latest revision
     Status,
     /// The last hour.
     #[command(flatten)]
@@ -135,10 +132,10 @@ pub struct BundleArgs {
 /// Whether to wait until the change has ended.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Wait {
-    /// Follow the change until it has ended; exits with 1 if it fails
+    /// Wait for the change to finish; exits with 1 if it fails
     #[arg(long)]
     pub wait: bool,
-    /// Seconds after which --wait gives up; the change continues [default: after an hour without progress]
+    /// Timeout of --wait in seconds; the change continues [default: an hour without progress]
     #[arg(long, value_name = "SECONDS", requires = "wait", value_parser = seconds::<{ u64::MAX }>)]
     pub timeout: Option<u64>,
 }

@@ -128,8 +128,8 @@ impl Answer for Summary {
         let processes = if count == 1 { "process" } else { "processes" };
         let keys = if self.with_keys { "and keys, but no" } else { "but no keys," };
         let wrote = format!(
-            "Wrote {file} with {count} {processes}.\n\
-             It has addresses and the names of servers and users, {keys} values or passwords.\n"
+            "Wrote {file} with {count} {processes}.\nIt contains addresses and the names of servers and users, {keys} values or \
+             passwords.\n"
         );
         if self.missing.is_empty() {
             return wrote;

@@ -107,7 +107,7 @@ impl Connection {
         self.answered |= asked.is_ok();
         match (asked.or_else(|failures| self.best(failures)), &self.done) {
             (Err(error), Some(done)) => {
-                Err(error.context(format!("the request to {done} was carried out, but its result cannot be shown")))
+                Err(error.context(format!("the request to {done} succeeded, but its result cannot be shown")))
             }
             (answer, _) => answer,
         }
@@ -196,16 +196,16 @@ impl Connection {
             return Err(why.remove(only));
         }
         let why: Vec<String> = why.iter().map(|error| format!("{error:#}")).collect();
-        bail!("every endpoint has failed: {}", why.join("; "))
+        bail!("all endpoints failed: {}", why.join("; "))
     }
 
     fn explain(&self, url: &Url, status: &Status) -> anyhow::Error {
         match status.code() {
             Code::DeadlineExceeded | Code::Cancelled => {
-                anyhow!("{url} did not answer within {} s; see --command-timeout", self.timeout.as_secs())
+                anyhow!("{url} did not respond within {} s; see --command-timeout", self.timeout.as_secs())
             }
             _ if status.source().is_some() && error_text::of_call(status).is_none() => {
-                anyhow!("{url}: {}; give --endpoints the client address of a running cluster", reason(status))
+                anyhow!("{url}: {}; set --endpoints to the client address of a running cluster", reason(status))
             }
             _ => self.client.explain(url, status),
         }
@@ -226,8 +226,8 @@ fn refused(asked: &Url, header: &PlacementHeader) -> anyhow::Error {
     match header.not_leader.as_str() {
         "" => anyhow!("placement has no leader at the moment; try again, or start a majority of its members"),
         leader => anyhow!(
-            "{asked} does not lead placement, {leader} does: try again; if {asked} is one of --listen-peer-urls, give \
-             --endpoints one of --listen-client-urls instead"
+            "{asked} is not the placement leader, {leader} is: try again; if {asked} is one of --listen-peer-urls, set --endpoints to one \
+             of --listen-client-urls instead"
         ),
     }
 }
@@ -245,7 +245,7 @@ fn may_be_done(status: &Status) -> bool {
 }
 
 fn unconfirmed(what: impl fmt::Display) -> String {
-    format!("it is unknown whether the request to {what} was carried out, so check before you repeat it")
+    format!("it is unknown whether the request to {what} took effect; check before retrying")
 }
 
 #[cfg(test)]
@@ -298,7 +298,7 @@ mod tests {
         let error = connection.ask(StatusRequest {}).await.unwrap_err().to_string();
         assert!(begun.elapsed() >= timeout, "{:?}", begun.elapsed());
         let [hung, refused] = urls.map(|url| url.to_string());
-        assert!(error.contains(&format!("{hung} did not answer within 1 s")), "{error}");
+        assert!(error.contains(&format!("{hung} did not respond within 1 s")), "{error}");
         assert!(error.contains(&format!("{refused}: Connection refused")), "{error}");
     }
 
@@ -421,11 +421,8 @@ mod tests {
         let connection = Connection::to(&urls, Duration::from_secs(1));
         let mut connection = Connection { done: Some("remove s3".to_owned()), ..connection };
         let error = format!("{:#}", connection.ask(StatusRequest {}).await.unwrap_err());
-        assert!(
-            error.starts_with("the request to remove s3 was carried out, but its result cannot be shown: "),
-            "{error}"
-        );
-        assert!(error.contains("did not answer within 1 s"), "{error}");
+        assert!(error.starts_with("the request to remove s3 succeeded, but its result cannot be shown: "), "{error}");
+        assert!(error.contains("did not respond within 1 s"), "{error}");
     }
 
     #[tokio::test]

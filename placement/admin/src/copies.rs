@@ -67,13 +67,12 @@ pub fn without_store<'a>(store: StoreId, regions: &[RegionState], state: impl Fn
         let (regions, named) =
             (count(stuck.len() as u64, "region"), listed(&stuck, |region| region.region_id().to_string()));
         said.push(format!(
-            "{regions} ({named}) will lack a majority: their keys cannot be read or written until other stores that \
-             hold them are back."
+            "{regions} ({named}) will lose quorum: their keys cannot be read or written until other stores that hold them are back."
         ));
     }
     if !lost.is_empty() {
         let (regions, named) = (count(lost.len() as u64, "region"), listed(&lost, keys));
-        said.push(format!("{regions} will be lost for good, with all data: {named}."));
+        said.push(format!("{regions} will be permanently lost, with all data: {named}."));
     }
     if said.is_empty() { "It holds no replicas.".to_owned() } else { said.join(" ") }
 }
@@ -83,7 +82,7 @@ fn endures(replicas: usize) -> String {
     match replicas {
         0 | 1 => "With one replica, losing a store loses its data.".to_owned(),
         2 => "With two replicas, a region stops serving as soon as one of its stores is down.".to_owned(),
-        more => format!("With {more} replicas, a region keeps working without {} of its stores.", (more - 1) / 2),
+        more => format!("With {more} replicas, a region tolerates the loss of {} of its stores.", (more - 1) / 2),
     }
 }
 
@@ -148,7 +147,7 @@ mod tests {
         assert!(unknown.is_some(), "it may have more");
         let five = with_fewer(3, &[region(5, &[1, 2, 3, 4, 5])]).unwrap();
         assert!(five.starts_with("1 region will keep 3 replicas each, and 2 replicas"), "{five}");
-        assert!(five.ends_with("With 3 replicas, a region keeps working without 1 of its stores."), "{five}");
+        assert!(five.ends_with("With 3 replicas, a region tolerates the loss of 1 of its stores."), "{five}");
     }
 
     #[test]
@@ -178,17 +177,15 @@ mod tests {
         );
         assert_eq!(
             said(&[region(6, &[1, 3, 5])]),
-            "1 region (r6) will lack a majority: their keys cannot be read or written until other stores that hold them \
-             are back."
+            "1 region (r6) will lose quorum: their keys cannot be read or written until other stores that hold them are back."
         );
         // A replica on a store that was removed earlier does not count.
         assert_eq!(
             said(&[region(7, &[3]), region(8, &[3, 4])]),
-            "2 regions will be lost for good, with all data: r7 (keys from \"7\" to \"8\"), \
-             r8 (keys from \"8\" to \"9\")."
+            "2 regions will be permanently lost, with all data: r7 (keys from \"7\" to \"8\"), r8 (keys from \"8\" to \"9\")."
         );
         let mut behind = whole;
         behind.report.as_mut().unwrap().catching_up = vec![501];
-        assert!(said(&[behind]).starts_with("1 region (r5) will lack a majority"));
+        assert!(said(&[behind]).starts_with("1 region (r5) will lose quorum"));
     }
 }

@@ -61,7 +61,7 @@ pub async fn run(connection: &mut Connection, output: Output, command: MemberCom
 pub async fn list(connection: &mut Connection) -> Result<MemberList> {
     let members = connection.ask(HealthRequest {}).await?.members;
     if members.is_empty() {
-        bail!("placement's leader runs an older version, which does not report the state of its members: upgrade it");
+        bail!("the placement leader runs an older version, which does not report the state of its members: upgrade it");
     }
     Ok(MemberList::from(members))
 }

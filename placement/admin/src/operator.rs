@@ -35,12 +35,12 @@ struct CancelCount {
 async fn cancel(connection: &mut Connection, args: CancelArgs) -> Result<CancelCount> {
     let (region_id, what) = if args.all {
         let what = "cancel all operators".to_owned();
-        let risk = "All running operators stop at their current step. Schedulers that are not paused will start new \
-                    ones for whatever is still needed.";
+        let risk = "All running operators stop at their current step. Schedulers that are not paused will start new ones for any remaining \
+                    work.";
         confirm(args.yes.yes, &what, risk)?;
         (0, what)
     } else {
-        let region = args.region.context("give a region, or --all")?.0;
+        let region = args.region.context("specify a region or --all")?.0;
         (region, format!("cancel the operator of {}", RegionId(region)))
     };
     let answer = connection.order(OperatorCancelRequest { region_id }, what).await?;

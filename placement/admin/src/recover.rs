@@ -103,7 +103,7 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
     if !args.yes.yes && io::stderr().is_terminal() {
         eprint!("{}", recovery.table());
     }
-    confirm(args.yes.yes, &format!("give up {} for good", recovery.stores()), &recovery.risk())?;
+    confirm(args.yes.yes, &format!("permanently remove {}", recovery.stores()), &recovery.risk())?;
     connection.order(order.clone(), WHAT).await?;
     let ended = follow(connection, output, args.timeout, "the recovery", async |connection: &mut Connection| {
         Ok(task_state(connection.order(order.clone(), WHAT).await?))
@@ -120,7 +120,7 @@ fn task_state(answer: RecoverResponse) -> TaskState<RecoverResponse> {
     if back == all {
         return TaskState::Ended(answer);
     }
-    let said = format!("{back} of {} serve again", count(all as u64, "region"));
+    let said = format!("{back} of {} are available again", count(all as u64, "region"));
     TaskState::Running { share: back as f64 / all as f64, said }
 }
 
@@ -186,7 +186,7 @@ impl Region {
     fn row(&self, table: &mut Table) {
         let [start, end] = self.shape.bounds();
         let (from, others) = match &self.copies[..] {
-            [] => ("nothing is left".to_owned(), String::new()),
+            [] => ("no replica left".to_owned(), String::new()),
             [newest, others @ ..] => {
                 let learner = if newest.learner { ", a learner" } else { "" };
                 let damaged = if newest.damaged { ", damaged" } else { "" };
@@ -237,17 +237,17 @@ impl Recovery {
         let mut said = Vec::new();
         if !self.regions.is_empty() {
             said.push(format!(
-                "{} will continue from one copy each. Writes that are newer than these copies will be missing, even if they were acknowledged.",
+                "{} will be recovered from one replica each. Writes newer than these replicas will be lost, even if they were acknowledged.",
                 count(self.regions.len() as u64, "region"),
             ));
         }
         if !self.empty.is_empty() {
             said.push(format!(
-                "All keys of {} without a copy will be missing.",
+                "All keys of {} without a surviving replica will be lost.",
                 count(self.empty.len() as u64, "range")
             ));
         } else if !self.without_copy.is_empty() {
-            said.push(format!("There is no copy of the {}.", self.without_copy));
+            said.push(format!("No replica survives for the {}.", self.without_copy));
         }
         if self.empty.iter().any(|empty| empty.keys.overlaps(&all_leases())) {
             said.push("Leases are lost with them, so their keys will be deleted in all regions.".to_owned());
@@ -255,24 +255,24 @@ impl Recovery {
         if let Some(silent) = self.lost.iter().map(|lost| lost.silent_seconds).min() {
             let heard = self.lost.iter().filter_map(|lost| lost.heard_revision).max();
             let heard = heard.map_or_else(String::new, |revision| format!(", at revision {revision}"));
-            said.push(format!("{} went silent at least {} ago{heard}.", self.stores(), span(silent)));
+            said.push(format!("{} became unresponsive at least {} ago{heard}.", self.stores(), span(silent)));
         }
         if !self.damaged.is_empty() {
             let stores = self.damaged.join(", ");
             said.push(format!(
-                "Damaged replicas of {stores} may be newer; they count after a restart with store/ACCEPT-LOSS."
+                "Damaged replicas of {stores} may be newer; they are considered after a restart with store/ACCEPT-LOSS."
             ));
         }
-        said.push("Stores that are given up can never return: their folders are refused.".to_owned());
+        said.push("Removed stores can never rejoin: their data directories are rejected.".to_owned());
         said.join(" ")
     }
 
     /// What works after the recovery, and what is left to do.
     fn outcome(&self) -> String {
         let mut said = match self.without_copy.as_str() {
-            "" => format!("all of them serve again, without {}", self.stores()),
+            "" => format!("all of them are available again, without {}", self.stores()),
             keys => format!(
-                "those with a copy serve again, without {}; the {keys} have no region yet: run this command again",
+                "those with a replica are available again, without {}; the {keys} have no region yet: run this command again",
                 self.stores()
             ),
         };
@@ -316,10 +316,10 @@ mod tests {
 
     #[test]
     fn what_has_no_region_does_not_serve_again() {
-        assert_eq!(recovery(&[], "").outcome(), "all of them serve again, without n2 (s2)");
+        assert_eq!(recovery(&[], "").outcome(), "all of them are available again, without n2 (s2)");
         assert_eq!(
             recovery(&[], "keys below \"b\"").outcome(),
-            "those with a copy serve again, without n2 (s2); the keys below \"b\" have no region yet: run this command again"
+            "those with a replica are available again, without n2 (s2); the keys below \"b\" have no region yet: run this command again"
         );
     }
 

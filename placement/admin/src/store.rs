@@ -81,7 +81,7 @@ fn changes(labels: Vec<LabelChange>) -> Result<HashMap<String, String>> {
     let mut changes = HashMap::new();
     for LabelChange { name, value } in labels {
         if changes.contains_key(&name) {
-            bail!("label {name} is given twice; give it once");
+            bail!("label {name} is specified more than once");
         }
         changes.insert(name, value);
     }
@@ -92,11 +92,10 @@ fn changes(labels: Vec<LabelChange>) -> Result<HashMap<String, String>> {
 fn risk(store: &StoreView, left: &str) -> String {
     let known = match store.unknown.as_str() {
         "" => left.to_owned(),
-        why => format!("It may hold more than placement knows of: {why}. As far as is known: {left}"),
+        why => format!("It may hold replicas unknown to placement: {why}. Known impact: {left}"),
     };
     format!(
-        "{} is {}, last heard from {} ago. {known} The store can never return: once no region needs it, its folder is \
-         refused.",
+        "{} is {}, last heard from {} ago. {known} The store can never rejoin: once no region needs it, its data directory is rejected.",
         store.title(),
         store.state,
         span(store.seconds_since_heartbeat),
@@ -113,7 +112,7 @@ mod tests {
         let read = |texts: &[&str]| changes(texts.iter().map(|text| text.parse().unwrap()).collect());
         let both = read(&["zone=a", "rack="]).unwrap();
         assert_eq!((both["zone"].as_str(), both["rack"].as_str()), ("a", ""));
-        assert_eq!(read(&["a=1", "a="]).unwrap_err().to_string(), "label a is given twice; give it once");
+        assert_eq!(read(&["a=1", "a="]).unwrap_err().to_string(), "label a is specified more than once");
     }
 
     #[test]
@@ -126,7 +125,7 @@ mod tests {
         let unsure = StoreView { unknown: "no leader has spoken of all keys".to_owned(), ..store(3, "down", None) };
         let said = risk(&unsure, "It holds no replicas.");
         assert!(
-            said.contains("It may hold more than placement knows of: no leader has spoken of all keys. As far"),
+            said.contains("It may hold replicas unknown to placement: no leader has spoken of all keys. Known impact"),
             "{said}"
         );
     }

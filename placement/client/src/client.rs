@@ -37,7 +37,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::detours::Detours;
-use crate::faces::{Faces, Leader};
+use crate::faces::{Leader, MemberIds};
 use crate::members::Members;
 
 /// Time limit for one member's answer before another one is tried, or half of the remaining time if that is longer.
@@ -50,7 +50,7 @@ const DOUBT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FAST_POLLS: u32 = 50;
 /// Time limit for a member to say who leads.
-const WORD: Duration = Duration::from_millis(500);
+const LEADER_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Lists of routes and regions in large clusters exceed gRPC's default limit of 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
@@ -58,7 +58,7 @@ const MESSAGE_BYTES_MAX: usize = 64 << 20;
 #[derive(Debug, Error)]
 pub enum ClientError {
     /// No member answered as the leader before the deadline.
-    #[error("no placement leader among {endpoints} answered in time ({last})")]
+    #[error("no placement leader among {endpoints} responded in time ({last})")]
     Unreachable {
         /// The addresses that were tried.
         endpoints: String,
@@ -97,7 +97,7 @@ pub struct PlacementClient {
 struct State {
     members: Members,
     /// Which member has answered at which address.
-    faces: Faces,
+    faces: MemberIds,
 }
 
 macro_rules! calls {
@@ -132,7 +132,7 @@ impl PlacementClient {
     /// # Panics
     /// If `endpoints` is empty.
     pub fn new(endpoints: Vec<String>) -> Self {
-        let state = State { members: Members::new(endpoints), faces: Faces::default() };
+        let state = State { members: Members::new(endpoints), faces: MemberIds::default() };
         Self {
             state: Mutex::new(state),
             detours: Arc::default(),
@@ -153,7 +153,8 @@ impl PlacementClient {
     /// The clusters of all endpoints that answer now and belong to one.
     pub async fn clusters(&self) -> Vec<ClusterId> {
         let channels = self.endpoints().into_iter().map(|member| self.channel_to(&member));
-        let asked: JoinSet<_> = channels.map(|channel| timeout(plus_round_trips(WORD), header_of(channel))).collect();
+        let asked: JoinSet<_> =
+            channels.map(|channel| timeout(plus_round_trips(LEADER_QUERY_TIMEOUT), header_of(channel))).collect();
         let headers = asked.join_all().await.into_iter().filter_map(|header| header.ok().flatten());
         headers.map(|header| ClusterId(header.cluster_id)).filter(|cluster| cluster.is_valid()).collect()
     }
@@ -343,7 +344,8 @@ impl PlacementClient {
 
     /// Asks the process at `member` who it is. Returns an error message if it belongs to another cluster.
     pub(crate) async fn stranger(&self, member: &str) -> Option<String> {
-        let header = timeout(plus_round_trips(WORD), header_of(self.channel_to(member))).await.ok()??;
+        let header =
+            timeout(plus_round_trips(LEADER_QUERY_TIMEOUT), header_of(self.channel_to(member))).await.ok()??;
         self.see(member, &header).err()
     }
 
@@ -369,7 +371,7 @@ impl PlacementClient {
                         why
                     } else if let Some(refused) = header.filter(|header| header.refused) {
                         self.refused(&member, &refused.not_leader);
-                        format!("{member} does not lead")
+                        format!("{member} is not the leader")
                     } else {
                         self.answers.fetch_add(1, Ordering::Relaxed);
                         return Ok(response);
@@ -410,14 +412,15 @@ impl PlacementClient {
     /// # Errors
     /// It does not lead, or does not say so.
     async fn leads(&self, member: &str, channel: Link) -> Result<(), String> {
-        let asked = timeout(plus_round_trips(WORD), Grpc::new(channel).get_status(StatusRequest {})).await;
+        let asked =
+            timeout(plus_round_trips(LEADER_QUERY_TIMEOUT), Grpc::new(channel).get_status(StatusRequest {})).await;
         let why = match asked {
             Ok(Ok(answer)) => {
                 let header = answer.into_inner().header.unwrap_or_default();
                 match self.see(member, &header) {
                     Ok(()) if header.refused => {
                         self.refused(member, &header.not_leader);
-                        return Err(format!("{member} does not lead"));
+                        return Err(format!("{member} is not the leader"));
                     }
                     Ok(()) => return Ok(()),
                     Err(why) => why,
@@ -425,7 +428,7 @@ impl PlacementClient {
             }
             Ok(Err(status)) if status.code() == Code::Unimplemented => no_member(member),
             Ok(Err(status)) => format!("{member}: {}", explain(&status)),
-            Err(_) => format!("{member} does not say whether it leads"),
+            Err(_) => format!("{member} does not report whether it is the leader"),
         };
         self.failed(member);
         Err(why)
@@ -440,7 +443,7 @@ impl PlacementClient {
         call: impl Future<Output = Result<Response<R>, Status>>,
     ) -> Result<R, Status> {
         if repeat == Repeat::IfNotDone {
-            let late = |_| Err(Status::deadline_exceeded("no answer in time; the request may have been executed"));
+            let late = |_| Err(Status::deadline_exceeded("no response in time; the request may have been executed"));
             return timeout_at(deadline, call).await.unwrap_or_else(late).map(Response::into_inner);
         }
         let left = deadline.saturating_duration_since(Instant::now());
@@ -466,14 +469,14 @@ impl PlacementClient {
             self.detours.doubt(member);
             tokio::select! {
                 biased;
-                leader = self.successor(member) => format!("{leader} leads now"),
-                () = self.detours.bypassed(member, via.as_deref()) => "another member reaches it".to_owned(),
+                leader = self.successor(member) => format!("{leader} is now the leader"),
+                () = self.detours.bypassed(member, via.as_deref()) => "another member can reach it".to_owned(),
             }
         };
         tokio::select! {
             biased;
-            answer = timeout_at(until, call) => answer.map_err(|_| "does not answer".to_owned()),
-            way = other_way => Err(format!("does not answer, and {way}")),
+            answer = timeout_at(until, call) => answer.map_err(|_| "does not respond".to_owned()),
+            way = other_way => Err(format!("does not respond, and {way}")),
         }
     }
 
@@ -489,7 +492,7 @@ impl PlacementClient {
             for member in self.endpoints().into_iter().filter(|member| member != silent) {
                 let channel = self.channel_to(&member);
                 asked.spawn(async move {
-                    (member, timeout(plus_round_trips(WORD), header_of(channel)).await.ok().flatten())
+                    (member, timeout(plus_round_trips(LEADER_QUERY_TIMEOUT), header_of(channel)).await.ok().flatten())
                 });
             }
             while let Some(answer) = asked.join_next().await {
@@ -523,8 +526,8 @@ async fn header_of(channel: Link) -> Option<PlacementHeader> {
 pub(crate) fn no_member(address: &str) -> String {
     Peer::at(address).reconnect();
     format!(
-        "the process at {address} is not a placement member: use the addresses where placement's members listen for other \
-         processes (their --listen-peer-urls), not those for clients"
+        "the process at {address} is not a placement member: use the peer addresses of placement members (their --listen-peer-urls), not \
+         client addresses"
     )
 }
 

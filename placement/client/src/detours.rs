@@ -116,11 +116,11 @@ impl Detours {
         }
         match via {
             Some(via) => {
-                tracing::info!(address, via, "a process is reached only through a placement member");
+                tracing::info!(address, via, "relaying requests through a placement member");
                 self.vias.send_modify(|vias| _ = vias.insert(address.to_owned(), via.to_owned()));
             }
             None => {
-                tracing::info!(address, "a process is called directly again");
+                tracing::info!(address, "direct connection restored");
                 self.vias.send_modify(|vias| _ = vias.remove(address));
             }
         }
@@ -137,7 +137,7 @@ async fn keep_searching(detours: Weak<Detours>, peer: Peer, doubted: Arc<Notify>
         if found == LASTING_SEARCHES {
             tracing::warn!(
                 address = peer.address(),
-                "a process answers only through a placement member: check the network to it"
+                "process is reachable only through a placement member: check the network to it"
             );
         }
         detours.set(peer.address(), via.as_deref());

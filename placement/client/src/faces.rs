@@ -20,7 +20,7 @@ pub(crate) struct Leader {
 
 /// The members that have answered, by address. There are never more than the addresses of one cluster's members.
 #[derive(Debug, Default)]
-pub(crate) struct Faces {
+pub(crate) struct MemberIds {
     /// Only members of this cluster are accepted; invalid: those of any.
     pub(crate) cluster: ClusterId,
     /// The addresses of servers that placement has given up.
@@ -29,7 +29,7 @@ pub(crate) struct Faces {
     strangers: HashMap<String, ClusterId>,
 }
 
-impl Faces {
+impl MemberIds {
     /// Records which member has answered at `address`.
     ///
     /// # Errors
@@ -37,9 +37,10 @@ impl Faces {
     pub(crate) fn see(&mut self, address: &str, header: &PlacementHeader) -> Result<(), String> {
         let found = ClusterId(header.cluster_id);
         if self.cluster.is_valid() && found.is_valid() && found != self.cluster {
-            let why = format!("{address} is of another cluster, {found}; this process belongs to {}", self.cluster);
+            let why =
+                format!("{address} belongs to another cluster, {found}; this process belongs to {}", self.cluster);
             if self.strangers.insert(address.to_owned(), found) != Some(found) {
-                tracing::warn!("{why}: the address is skipped; correct it, or remove the member that had it");
+                tracing::warn!("{why}: skipping the address; correct it, or remove the member that had it");
             }
             return Err(why);
         }
@@ -64,13 +65,13 @@ impl Faces {
     ) -> Result<(), String> {
         let generation = Generation(header.generation);
         if generation > generations.newest() && self.given_up.iter().any(|known| known == address) {
-            return Err(format!("{address} was given up, and has recovered a placement of its own"));
+            return Err(format!("{address} was permanently removed, and has recovered a separate placement group"));
         }
         if self.cluster.is_valid() && ClusterId(header.cluster_id) == self.cluster {
             generations.hear(generation);
         }
         match generations.is_past(generation) {
-            true => Err(format!("{address} has placement's state from before a recovery")),
+            true => Err(format!("{address} has placement state that predates a recovery")),
             false => Ok(()),
         }
     }
@@ -96,8 +97,8 @@ mod tests {
 
     #[test]
     fn a_recovery_counts_only_in_the_own_cluster_and_not_at_a_server_that_was_given_up() {
-        let (mut faces, generations) = (Faces::default(), Generations::default());
-        let see = |faces: &Faces, address, cluster, generation| {
+        let (mut faces, generations) = (MemberIds::default(), Generations::default());
+        let see = |faces: &MemberIds, address, cluster, generation| {
             let seen = faces.see_generation(address, &PlacementHeader { generation, ..of(cluster, 1) }, &generations);
             (seen.is_ok(), generations.newest().0)
         };
@@ -110,10 +111,10 @@ mod tests {
 
     #[test]
     fn a_process_of_another_cluster_is_a_stranger_until_its_address_is_ours_again() {
-        let mut faces = Faces::default();
+        let mut faces = MemberIds::default();
         assert_eq!(faces.see("a:1", &of(8, 1)), Ok(()), "before the own cluster is known, any is accepted");
         faces.cluster = ClusterId(7);
-        assert!(faces.see("a:1", &of(8, 1)).is_err_and(|why| why.starts_with("a:1 is of another cluster")));
+        assert!(faces.see("a:1", &of(8, 1)).is_err_and(|why| why.starts_with("a:1 belongs to another cluster")));
         assert_eq!(faces.see("a:1", &of(7, 2)), Ok(()));
         assert!(faces.strangers.is_empty());
         assert_eq!(faces.see("a:1", &of(0, 0)), Ok(()), "an answer without a cluster is accepted");
@@ -122,7 +123,7 @@ mod tests {
     #[test]
     fn a_member_is_the_same_however_its_address_is_spelt() {
         let leader = |address: &str, id| Leader { address: address.to_owned(), id };
-        let mut faces = Faces::default();
+        let mut faces = MemberIds::default();
         assert_eq!(faces.see("localhost:1", &of(7, 3)), Ok(()));
         assert!(faces.is_at("localhost:1", &leader("127.0.0.1:1", 3)));
         assert!(!faces.is_at("localhost:1", &leader("127.0.0.1:2", 4)));

@@ -390,13 +390,13 @@ impl Numbers {
                     if let Some(stream) = stream.take() {
                         self.placement.refused(&stream.member, &leader);
                     }
-                    ": the member asked does not lead".to_owned()
+                    ": the contacted member is not the leader".to_owned()
                 }
                 Answered::Behind(text) => {
                     tracing::error!(
                         why = text,
-                        "the sequencer is behind a revision that this process has heard of: placement's data is \
-                         older than the cluster's. Restore placement from its newest copy."
+                        "the sequencer is behind a revision that this process has seen: the placement data is stale. Restore placement \
+                         from its latest copy."
                     );
                     format!(": {text}")
                 }
@@ -404,7 +404,7 @@ impl Numbers {
                     if let Some(stream) = stream.take() {
                         self.placement.failed(&stream.member);
                     }
-                    ": the member asked is not the newest sequencer".to_owned()
+                    ": the contacted member is not the current sequencer".to_owned()
                 }
             },
             Err(error) => {
@@ -539,7 +539,7 @@ fn time_out(callers: Vec<Done>, why: &str) {
 /// Runs a callback. If it panics, the driver and the other callbacks still continue.
 fn tell(done: Done, answer: Result<Block, NumberError>) {
     if catch_unwind(AssertUnwindSafe(|| done(answer))).is_err() {
-        tracing::error!("a callback of a numbering request panicked");
+        tracing::error!("revision request callback panicked");
     }
 }
 

@@ -57,7 +57,7 @@ pub struct Block {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum NumberError {
     /// No sequencer answered in time.
-    #[error("no sequencer answered in time{0}")]
+    #[error("no sequencer responded in time{0}")]
     TimedOut(String),
     /// Too many requests are waiting, or this one asks for too many numbers.
     #[error("too many requests are waiting for the sequencer")]

@@ -66,7 +66,7 @@ async fn send(placement: &PlacementClient, journal: &mut Journal) -> bool {
             true
         }
         Err(why) => {
-            tracing::debug!(%why, "placement did not take a report of the last hour");
+            tracing::debug!(%why, "failed to send diagnostics report to placement");
             false
         }
     }

@@ -81,47 +81,45 @@ pub enum MembershipError {
     Address(#[from] braid_proto::address::AddressError),
     #[error(transparent)]
     Source(#[from] SourceError),
-    #[error("--initial-cluster names {0:?} twice; braid takes one URL for each member")]
+    #[error("--initial-cluster lists {0:?} twice; braid supports one URL per member")]
     TwoUrls(String),
-    #[error("--initial-cluster gives {0} to two members")]
+    #[error("--initial-cluster assigns {0} to two members")]
     SameUrl(Url),
-    #[error("--initial-cluster has {0} members; placement works with 1 to {max}", max = MEMBERS_MAX)]
+    #[error("--initial-cluster has {0} members; placement supports 1 to {max}", max = MEMBERS_MAX)]
     Count(usize),
     #[error("--name {name:?} is not in --initial-cluster, which has {known}")]
     NotIn { name: String, known: Names },
-    #[error("--initial-advertise-peer-urls has {0} URLs; braid takes one")]
+    #[error("--initial-advertise-peer-urls has {0} URLs; braid supports one")]
     OneUrl(usize),
     #[error(
-        "--initial-cluster has {name}={listed}, but this member advertises {advertised}; make the two equal \
-         (--initial-advertise-peer-urls)"
+        "--initial-cluster has {name}={listed}, but this member advertises {advertised}; make them match (--initial-advertise-peer-urls)"
     )]
     UrlDiffers { name: String, listed: Url, advertised: Url },
-    #[error("{0} cannot be dialled by other processes; give --initial-advertise-peer-urls http://HOST:PORT")]
+    #[error("{0} cannot be dialled by other processes; specify --initial-advertise-peer-urls http://HOST:PORT")]
     Wildcard(Url),
     #[error(
-        "this member would announce {own}, where {other} cannot reach it from another machine; give \
-         --initial-advertise-peer-urls http://HOST:PORT, and the same in --initial-cluster"
+        "this member would advertise {own}, where {other} cannot reach it from another machine; specify --initial-advertise-peer-urls \
+         http://HOST:PORT, and the same in --initial-cluster"
     )]
     Loopback { own: Url, other: Url },
     #[error(
-        "the cluster knows this member at {known}, but it listens at {listens}; correct --listen-peer-urls, or give the \
-         address at which the others reach it with etcdctl member update or --initial-advertise-peer-urls"
+        "this member is registered at {known}, but it listens on {listens}; correct --listen-peer-urls, or set its advertised address with \
+         etcdctl member update or --initial-advertise-peer-urls"
     )]
     ListensElsewhere { known: Url, listens: Url },
     #[error(
-        "the data directory belongs to a cluster that this member began alone, but discovery describes one of {0} \
-         members; to join that one, use an empty --data-dir; to keep the data, remove the discovery flags, and add the \
-         others with etcdctl member add"
+        "the data directory belongs to a cluster that this member bootstrapped alone, but discovery describes one of {0} members; to join \
+         that one, use an empty --data-dir; to keep the data, remove the discovery flags, and add the others with etcdctl member add"
     )]
     BeganAlone(usize),
     #[error(
-        "the data folder belongs to cluster {cluster:016x} of {known}, but --initial-cluster has {given}; correct \
-         --initial-cluster or --data-dir, or let the cluster know of a new member first: etcdctl member add"
+        "the data directory belongs to cluster {cluster:016x} of {known}, but --initial-cluster has {given}; correct --initial-cluster or \
+         --data-dir, or add the new member first: etcdctl member add"
     )]
     Names { cluster: u64, known: Names, given: Names },
     #[error(
-        "--initial-cluster gives {name} the address {url}, where {other} was, and {other} another one's: the names are \
-         exchanged; where that is meant, move one of them to a new port first"
+        "--initial-cluster assigns {name} the address {url}, previously used by {other}, and assigns {other} another member's: the names \
+         are swapped; if this is intended, move one of them to a new port first"
     )]
     Exchanged { name: String, url: Url, other: String },
 }
@@ -545,7 +543,7 @@ mod tests {
     #[test]
     fn what_contradicts_the_folder_is_refused() {
         let cases = [
-            ("n1=http://127.0.0.1:2,n2=http://127.0.0.1:1,n3=http://127.0.0.1:3", "the names are exchanged"),
+            ("n1=http://127.0.0.1:2,n2=http://127.0.0.1:1,n3=http://127.0.0.1:3", "the names are swapped"),
             ("n1=http://127.0.0.1:2,n2=http://127.0.0.1:3,n3=http://127.0.0.1:1", "n1 the address http://127.0.0.1:2"),
             ("n1=http://127.0.0.1:1,n4=http://127.0.0.1:4", "of n1, n2, n3, but --initial-cluster has n1, n2, n3, n4;"),
         ];
@@ -597,28 +595,28 @@ mod tests {
             ),
             ("--name n1 --initial-cluster n1", "must be NAME=http://HOST:PORT"),
             ("--name n1 --initial-cluster n1=a:1", "must start with http://"),
-            ("--name n1 --initial-cluster n1=http://a:1,n1=http://a:2", "names \"n1\" twice"),
+            ("--name n1 --initial-cluster n1=http://a:1,n1=http://a:2", "lists \"n1\" twice"),
             (
                 "--name n1 --initial-cluster n1=http://a:1,n2=http://a:1,n3=http://a:2",
                 "gives http://a:1 to two members",
             ),
             (
                 "--name n1 --initial-cluster n1=http://a:1 --initial-advertise-peer-urls http://a:2",
-                "advertises http://a:2; make the two equal",
+                "advertises http://a:2; make them match",
             ),
-            ("--name n1 --initial-cluster n1=http://0.0.0.0:1,n2=http://a:1", "give --initial-advertise-peer-urls"),
-            ("--discovery-srv x --listen-peer-urls http://0.0.0.0:2380", "give --initial-advertise-peer-urls"),
+            ("--name n1 --initial-cluster n1=http://0.0.0.0:1,n2=http://a:1", "specify --initial-advertise-peer-urls"),
+            ("--discovery-srv x --listen-peer-urls http://0.0.0.0:2380", "specify --initial-advertise-peer-urls"),
             (
                 "--initial-cluster default=http://a:1 --discovery-srv x",
-                "--initial-cluster and --discovery-srv both say who the members are",
+                "--initial-cluster and --discovery-srv both define the members",
             ),
             (
                 "--discovery-endpoints http://a:1 --discovery-token t --discovery-srv x",
-                "--discovery-endpoints and --discovery-srv both say",
+                "--discovery-endpoints and --discovery-srv both define",
             ),
-            ("--discovery-token t", "--discovery-token says nothing without --discovery-endpoints"),
-            ("--discovery-endpoints http://a:1", "--discovery-endpoints says nothing without --discovery-token"),
-            ("--discovery-srv-name x", "--discovery-srv-name says nothing without --discovery-srv"),
+            ("--discovery-token t", "--discovery-token requires --discovery-endpoints"),
+            ("--discovery-endpoints http://a:1", "--discovery-endpoints requires --discovery-token"),
+            ("--discovery-srv-name x", "--discovery-srv-name requires --discovery-srv"),
         ];
         for (flags, expect) in cases {
             let error = of(flags).unwrap_err().to_string();

@@ -58,7 +58,7 @@ pub async fn complete(
         match tokio::time::timeout(SIZE_TIMEOUT, expected).await {
             Ok(Ok(count @ 2..)) => return Err(MembershipError::BeganAlone(count).into()),
             Ok(Ok(_)) => {}
-            _ => warn!("discovery does not say how many members it expects; this one continues as a cluster of one"),
+            _ => warn!("discovery does not report the expected cluster size; continuing as a single-member cluster"),
         }
     }
     let all = match source {
@@ -80,7 +80,7 @@ fn log_found(found: MemberList) -> MemberList {
     let known = |(name, url): &(String, Url)| if name.is_empty() { url.to_string() } else { format!("{name}={url}") };
     let members: Vec<String> = found.members.iter().map(known).collect();
     let members = Names::of(members.iter().map(String::as_str));
-    info!(%members, "the members of the cluster have been found, and count as if --initial-cluster listed them");
+    info!(%members, "discovered the cluster members; using them as --initial-cluster");
     found
 }
 
@@ -88,10 +88,10 @@ fn log_found(found: MemberList) -> MemberList {
 async fn recall(listed: MemberList, settings: &Settings, source: Source<'_>, roster: Option<Roster>) -> MemberList {
     let (name, own) = listed.me().clone();
     if listed.token != settings.initial_cluster_token {
-        info!("the cluster keeps the token in the data folder; --initial-cluster-token counts only for an empty one");
+        info!("using the token in the data directory; --initial-cluster-token applies only to an empty one");
     }
     if source != Source::Flags {
-        info!("the data folder says who the members of the cluster are; flags for discovery are passed over");
+        info!("using the member list in the data directory; ignoring discovery flags");
     }
     let known = roster.and_then(|roster| roster.members.into_iter().find(|known| known.name == name));
     // DNS may call it otherwise than its flags do, and the others know it by that.
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(members, [("", "localhost:1"), ("", "localhost:3"), ("n2", "localhost:2")]);
 
         let elsewhere = look_up("http://127.0.0.1:9", "one.test").await.expect_err("nobody is there");
-        assert!(elsewhere.contains("this member is at http://127.0.0.1:9, and none of the hosts"), "{elsewhere}");
+        assert!(elsewhere.contains("this member is at http://127.0.0.1:9, which matches no host in"), "{elsewhere}");
         let secret = look_up("https://127.0.0.1:2", "one.test").await.expect_err("these have no TLS");
         assert!(secret.contains("has SRV records _etcd-server._tcp.one.test but none _etcd-server-ssl"), "{secret}");
         let nobody = look_up("http://127.0.0.1:2", "two.test").await.expect_err("no records");

@@ -56,43 +56,42 @@ const HARMLESS: [&str; 8] = [
 /// Why a data folder cannot be used.
 #[derive(Debug, Error)]
 pub enum FolderError {
-    #[error("cannot {what} the data folder {path}: {source}", path = path.display())]
+    #[error("cannot {what} the data directory {path}: {source}", path = path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
     #[error(
-        "there is no data folder {path:?}, and its name {oddity}: correct --data-dir, or the file that sets it; if it is \
-         meant, make the folder first"
+        "there is no data directory {path:?}, and its name {oddity}: correct --data-dir, or the file that sets it; if the name is \
+         intended, create the directory first"
     )]
     Mistyped { path: PathBuf, oddity: &'static str },
-    #[error("the data folder {path} is a file; give --data-dir another name", path = .0.display())]
+    #[error("the data directory {path} is a file; specify another --data-dir", path = .0.display())]
     File(PathBuf),
     #[error(
-        "the data folder {path} is a link to {target}, which does not exist; mount its disk, or correct the link",
+        "the data directory {path} is a link to {target}, which does not exist; mount its disk, or correct the link",
         path = path.display(),
         target = target.display()
     )]
     Dangling { path: PathBuf, target: PathBuf },
     #[error(
-        "the data folder {path} has braid's data, but no {IDENTITY_FILE}; restore that file from a copy; without it, \
-         the folder counts as lost",
+        "the data directory {path} contains braid data, but no {IDENTITY_FILE}; restore that file from a copy, or treat the directory as \
+         lost",
         path = .0.display()
     )]
     Nameless(PathBuf),
     #[error(
-        "the data folder {path} holds {found:?} but was not made by braid; give --data-dir an empty or new folder",
+        "the data directory {path} contains {found:?} but was not created by braid; set --data-dir to an empty or new directory",
         path = path.display()
     )]
     Foreign { path: PathBuf, found: String },
     #[error(
-        "the data folder {path} was made by etcd, whose files braid does not read; give --data-dir a new folder, start etcd \
-         again, and bring its data along with `etcdctl snapshot save` and `braid restore`",
+        "the data directory {path} was created by etcd, whose files braid cannot read; set --data-dir to a new directory, restart etcd, \
+         and import its data with `etcdctl snapshot save` and `braid restore`",
         path = .0.display()
     )]
     Etcds(PathBuf),
-    #[error("another process uses the data folder {path}; stop it or give --data-dir another one", path = .0.display())]
+    #[error("another process is using the data directory {path}; stop it or specify another --data-dir", path = .0.display())]
     InUse(PathBuf),
     #[error(
-        "the disk of the data folder {path} has {free_mib} MiB free and braid needs {need_mib} MiB to start; \
-         free some space",
+        "the disk of the data directory {path} has {free_mib} MiB free and braid needs {need_mib} MiB to start; free some space",
         path = path.display()
     )]
     NoSpace { path: PathBuf, free_mib: u64, need_mib: u64 },
@@ -164,7 +163,7 @@ impl Folder {
         match roster.as_ref().map(|roster| roster.cluster_id) {
             found if found.is_none() || found == identity.cluster_id() => Ok(roster),
             _ => {
-                let what = format!("it belongs to another cluster than {IDENTITY_FILE}");
+                let what = format!("its cluster id does not match {IDENTITY_FILE}");
                 Err(IdentityError::Damaged { path: self.path.join(members::MEMBERS_FILE), what }.into())
             }
         }
@@ -192,7 +191,7 @@ impl Folder {
         };
         if self.identity.as_ref() != Some(&identity) {
             identity.write(&self.path).map_err(|source| self.unwritable(source))?;
-            info!(folder = %self.path.display(), file = IDENTITY_FILE, "wrote the identity of the data folder");
+            info!(folder = %self.path.display(), file = IDENTITY_FILE, "wrote the identity of the data directory");
         }
         Ok(self.identity.insert(identity))
     }

@@ -18,15 +18,15 @@ pub fn record_flag(settings: &Settings, folder: &Folder) -> Result<()> {
     }
     if folder.identity().is_none() || !dir.is_dir() {
         bail!(
-            "--force-new-cluster: {} has never been part of a cluster, so there is nothing to continue from; start a \
-             member that has its data folder",
+            "--force-new-cluster: {} has never been part of a cluster, so there is nothing to recover from; start a member that has its \
+             data directory",
             folder.path().display()
         );
     }
     if !alone::want(&dir).with_context(|| format!("--force-new-cluster: {}", dir.display()))? {
         warn!(
-            "--force-new-cluster has already been carried out and is ignored: remove it from the command line; to do \
-             it again, start once without it"
+            "--force-new-cluster has already been applied and is ignored: remove it from the command line; to apply it again, start once \
+             without it"
         );
     }
     Ok(())

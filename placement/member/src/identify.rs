@@ -16,7 +16,6 @@ use crate::cluster::admission::Reply;
 /// Computes a process's response.
 type Answer = Arc<dyn Fn(&MeetRequest) -> MeetResponse + Send + Sync>;
 
-/// See the module documentation.
 pub struct IdentityService(Answer);
 
 impl IdentityService {
@@ -49,11 +48,11 @@ pub async fn ask(addr: &str, request: MeetRequest, timeout: Duration) -> Reply {
 /// The reply, if it comes within `timeout`.
 pub async fn within(timeout: Duration, asked: impl Future<Output = Reply>) -> Reply {
     let asked = tokio::time::timeout(plus_round_trips(timeout), asked);
-    asked.await.unwrap_or_else(|_| Reply::Unreachable("no answer".to_owned()))
+    asked.await.unwrap_or_else(|_| Reply::Unreachable("no response".to_owned()))
 }
 
 fn unreachable(error: &dyn std::error::Error) -> Reply {
-    Reply::Unreachable(error_text::of_call(error).unwrap_or_else(|| "no answer".to_owned()))
+    Reply::Unreachable(error_text::of_call(error).unwrap_or_else(|| "no response".to_owned()))
 }
 
 /// Like [`ask`], on an existing connection and without a time limit.

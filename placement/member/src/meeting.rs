@@ -71,7 +71,7 @@ pub async fn settle(
     if let Some(ignored) = &settings.ignored_name {
         warn!(
             name = settings.name,
-            ignored, "the member keeps the name in its data folder; --name counts only for an empty one"
+            ignored, "using the member name in the data directory; --name applies only to an empty one"
         );
     }
     let known = match folder.identity() {
@@ -93,7 +93,7 @@ pub async fn settle(
             refuse_copy(settings, &moved, &Membership::new(&moved, &roster)?, &met, folder.path()).await?;
             let own = own?;
             if !settings.initial_advertise_peer_urls.contains(&own) {
-                info!(url = %own, "the member announces this address; --initial-advertise-peer-urls sets another one");
+                info!(url = %own, "advertising this peer address; override it with --initial-advertise-peer-urls");
             }
             meeting = Meeting::new(&moved, settings);
             match majority_is_foreign(&current, roster.cluster_id, &met) {
@@ -158,9 +158,8 @@ async fn refuse_copy(
         let request = MeetRequest { name: name.clone(), ..MeetRequest::default() };
         if is_duplicate(listed, cluster, &identify::ask(addr, request, timeout).await) {
             bail!(
-                "{name} of cluster {cluster} is running at {}, so the data folder {} is a copy of its folder; only one \
-                 process may use a folder or a copy of it. To experiment, start a cluster with empty folders and restore \
-                 a backup",
+                "{name} of cluster {cluster} is running at {}, so the data directory {} is a copy of its directory; only one process may \
+                 use a data directory or a copy of it. To experiment, start a cluster with empty data directories and restore a backup",
                 Url::of_address(addr.clone()),
                 folder.display()
             );
@@ -369,7 +368,7 @@ impl Meeting {
                 return Ok(None);
             }
             if is_open {
-                self.log_wait("a cluster expects a member at this address: waiting for it to say which one");
+                self.log_wait("a cluster expects a member at this address: waiting for it to identify the member");
             }
             tokio::time::sleep(PAUSE).await;
         }

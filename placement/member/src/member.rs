@@ -37,8 +37,8 @@ fn refuse_second_cluster(folder: &Folder, membership: &Membership) -> Result<()>
         // Says so if only the file with its owner is missing.
         braid_host::owner(&dir)?;
         bail!(
-            "{} is missing or empty, and without it the cluster in the data folder cannot be used: put it back, for \
-             example by mounting its disk; if it is lost, restore a backup into an empty data folder",
+            "{} is missing or empty, and without it the cluster in the data directory cannot be used: restore it, for example by mounting \
+             its disk; if it is lost, restore a backup into an empty data directory",
             dir.display()
         );
     }
@@ -106,7 +106,7 @@ impl Member {
         info!(
             cluster = format!("{:016x}", membership.cluster_id.0),
             member = format!("{id:016x}"),
-            "the placement member is open"
+            "placement member opened"
         );
         let marking = tokio::spawn(founded::mark_after(placement.takes_part(), Arc::from(folder.path())));
         Ok(Self { placement, id, fabric: Arc::clone(fabric), member_addresses, marking, _remembering: remembering })
@@ -157,7 +157,7 @@ impl Member {
         self.placement.shutdown().await;
         self.marking.abort();
         self.fabric.registry.unregister(Domain::Placement, self.id);
-        info!("the placement member has stopped");
+        info!("placement member stopped");
     }
 }
 

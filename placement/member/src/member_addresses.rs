@@ -235,12 +235,7 @@ impl Directory {
             match reply {
                 Reply::Member(_) if is_found => {
                     if addr != last {
-                        info!(
-                            member = member.name,
-                            from = last,
-                            to = addr,
-                            "a member of the cluster has a new address"
-                        );
+                        info!(member = member.name, from = last, to = addr, "member address changed");
                         self.book.set(Domain::Placement, member.id, &addr);
                     }
                     return Ok(());
@@ -253,8 +248,7 @@ impl Directory {
                     };
                     let (name, found, url) = (&member.name, &response.name, &member.url);
                     wrong = Some(format!(
-                        "--initial-cluster has {name} at {url}, where {found}{of} answers; {name} was not found \
-                         anywhere else"
+                        "--initial-cluster has {name} at {url}, where {found}{of} responds; {name} was not found anywhere else"
                     ));
                 }
                 _ => {}

@@ -84,8 +84,8 @@ fn refuse_second_id(folder: &Folder) -> Result<()> {
     let dir = folder.path().join(STORE);
     let Some(owner) = braid_host::owner(&dir)? else { return Ok(()) };
     bail!(
-        "{} has the data of store {}, but {IDENTITY_FILE} beside it names no store: add the line `store-id = {owner}` there; \
-         or move that subfolder away, and the store joins as a new one",
+        "{} has the data of store {}, but {IDENTITY_FILE} has no store id: add the line `store-id = {owner}` there; or move that \
+         subdirectory away to join as a new store",
         dir.display(),
         StoreId(owner)
     )
@@ -94,7 +94,7 @@ fn refuse_second_id(folder: &Folder) -> Result<()> {
 /// A client of the placement members at `endpoints`.
 pub fn placement_client(endpoints: &[Url]) -> Result<PlacementClient> {
     if endpoints.is_empty() {
-        bail!("--placement-endpoints is missing; give the --listen-peer-urls of the placement members");
+        bail!("--placement-endpoints is missing; specify the --listen-peer-urls of the placement members");
     }
     Ok(PlacementClient::new(endpoints.iter().map(|url| url.addr.clone()).collect()))
 }
@@ -109,7 +109,7 @@ pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest
                 let cluster_id = ClusterId(answer.header.unwrap_or_default().cluster_id);
                 return Ok(Registered { cluster_id, store_id: StoreId(answer.store_id) });
             }
-            Ok(answer) => bail!("placement refuses this store: {}", answer.failed),
+            Ok(answer) => bail!("placement rejected this store: {}", answer.failed),
             Err(error) => pause_after(&error, begun).await,
         }
     }
@@ -124,11 +124,13 @@ pub async fn refused(placement: &PlacementClient, request: RegisterStoreRequest,
             Ok(now) if now == known => placement.has_forgotten(&request.peer_addr).await,
             Ok(now) => {
                 let (now, known) = (now.store_id, known.store_id);
-                return anyhow!("this store is {now} according to placement, but {known} according to its folder");
+                return anyhow!(
+                    "this store is {now} according to placement, but {known} according to its data directory"
+                );
             }
             Err(error) => return error,
         }
-        info!("placement does not have this store at its address: registering again");
+        info!("placement does not have this store's address: registering again");
     }
 }
 
@@ -136,15 +138,14 @@ pub async fn refused(placement: &PlacementClient, request: RegisterStoreRequest,
 pub async fn copied(placement: &PlacementClient) -> anyhow::Error {
     placement.is_copy().await;
     anyhow!(
-        "another process is running the store of this one, so the data folder of this one is a copy; only one process \
-         may use a folder or a copy of it"
+        "another process is running this store, so this data directory is a copy; only one process may use a data directory or a copy of it"
     )
 }
 
 /// Logs why an attempt that started at `begun` has failed, and returns when it is time for the next one.
 async fn pause_after(error: &ClientError, begun: Instant) {
     let hint = matches!(error, ClientError::Refused(status) if status.code() == Code::Unimplemented)
-        .then_some("no placement member answers there: correct --placement-endpoints");
+        .then_some("no placement member responds at these addresses: correct --placement-endpoints");
     warn!(%error, hint, "waiting for placement");
     tokio::time::sleep_until(begun + PAUSE).await;
 }

@@ -27,7 +27,10 @@ impl Run {
     pub fn begin(folder: &Folder) -> Self {
         let (run, crashes_ms) = Self::begin_at(folder.path(), world::unix_ms());
         if !crashes_ms.is_empty() {
-            warn!(in_a_row = crashes_ms.len(), "the previous process on this data folder has stopped uncleanly");
+            warn!(
+                in_a_row = crashes_ms.len(),
+                "the previous process using this data directory did not shut down cleanly"
+            );
         }
         crashes::set(crashes_ms);
         run
@@ -57,7 +60,7 @@ impl Run {
             world::sync(&file)
         });
         if let Err(error) = written {
-            warn!(%error, file = %self.path.display(), "cannot note a start or stop; crashes may be miscounted");
+            warn!(%error, file = %self.path.display(), "cannot record a start or stop; crashes may be miscounted");
         }
     }
 }

@@ -118,7 +118,9 @@ impl Planner {
                 Answer::Never("the store's disk is full; free some space on it first".to_owned())
             }
             // Orders are never too large.
-            Some(Reason::TooLarge(_)) | None => Answer::Later("the store has refused without a reason".to_owned()),
+            Some(Reason::TooLarge(_)) | None => {
+                Answer::Later("the store rejected the command without a reason".to_owned())
+            }
         }
     }
 }

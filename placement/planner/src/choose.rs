@@ -30,7 +30,7 @@ pub fn accepts(store: &StoreView, bytes: u64, config: &Config) -> Result<(), Str
         return Err(silent(store));
     }
     if store.is_set_aside {
-        return Err(format!("{} keeps its damaged replicas until no region misses them", store.id));
+        return Err(format!("{} keeps its damaged replicas until no region needs them", store.id));
     }
     if store.full {
         return Err(format!("{} is full", store.id));
@@ -59,7 +59,7 @@ pub fn accepts_for_balance(store: &StoreView, bytes: u64, config: &Config) -> Re
 
 /// Says that a store has missed heartbeats.
 pub fn silent(store: &StoreView) -> String {
-    format!("{} has not been heard for {} s", store.id, store.silent_ms / 1_000)
+    format!("{} has sent no heartbeat for {} s", store.id, store.silent_ms / 1_000)
 }
 
 /// The store for a replica of `region`, next to the replicas on the stores in `staying`.
@@ -97,9 +97,9 @@ pub fn check_place(
     let Some(better) = others.find(|store| map.crowding_added(staying, store.id) < crowding) else { return Ok(()) };
     let refusal = accepts(better, region.news.bytes, config).err();
     Err(format!(
-        "the replicas of {} would be closer together with one on {to}, and a better place may come back: {}",
+        "the replicas of {} would be less isolated with one on {to}, and a better location may become available: {}",
         region.id(),
-        refusal.unwrap_or_else(|| format!("{} has a learner of it", better.id))
+        refusal.unwrap_or_else(|| format!("{} already has a learner", better.id))
     ))
 }
 
@@ -117,7 +117,7 @@ fn target_among<'a>(
         let learner_ill =
             region.news.region.peer_on(store.id).is_some_and(|peer| peer.learner && !region.is_well(map, peer));
         if voter || learner_ill || staying.contains(&store.id) {
-            refused.push(format!("{} has a peer of it", store.id));
+            refused.push(format!("{} already has a peer", store.id));
         } else if let Err(why) = accepts(store, region.news.bytes, config) {
             refused.push(why);
         } else {
@@ -125,7 +125,7 @@ fn target_among<'a>(
         }
     }
     best(map, region.id(), staying, open)
-        .ok_or_else(|| format!("no store takes a replica of {}: {}", region.id(), shortened(refused)))
+        .ok_or_else(|| format!("no store can accept a replica of {}: {}", region.id(), shortened(refused)))
 }
 
 /// The store for the next replica of a new region. If no store accepts it, any store will do: a cluster has to start with the stores that
@@ -195,5 +195,5 @@ pub(super) fn shortened(mut reasons: Vec<String>) -> String {
     let left_out = reasons.len().saturating_sub(REASONS_MAX);
     reasons.truncate(REASONS_MAX);
     let listed = reasons.join("; ");
-    if left_out == 0 { listed } else { format!("{listed}; and {left_out} more like these") }
+    if left_out == 0 { listed } else { format!("{listed}; and {left_out} more") }
 }

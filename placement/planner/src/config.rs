@@ -149,13 +149,13 @@ impl Config {
         ] {
             if !at_most_half {
                 return Err(format!(
-                    "{name} must be at most a quarter of what splits a region, or merges and splits undo each other"
+                    "{name} must be at most a quarter of the split threshold, or merges and splits undo each other"
                 ));
             }
         }
         if self.step_ms_max <= self.order_retry_ms {
             return Err(
-                "step-seconds-max must be longer than order-retry-seconds, or no order is ever repeated".to_owned()
+                "step-seconds-max must be longer than order-retry-seconds, or no command is ever retried".to_owned()
             );
         }
         Ok(())

@@ -31,7 +31,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
             0 => format!("{} is empty and can be removed", store.title()),
             left => {
                 let left = counted(left, "replica", "replicas");
-                format!("{} still holds {left}, and operators are under way", store.title())
+                format!("{} still holds {left}, and operators are in progress", store.title())
             }
         });
         states.collect::<Vec<_>>().join("; ")
@@ -45,7 +45,7 @@ fn move_replicas(pass: &Pass, store: &StoreView, found: &mut Findings) -> bool {
         let held = pass.held(region).or_else(|| {
             // One thing after the other: repair goes first, then the leader.
             let surplus = !voters.contains(&store.id) || voters.len() > pass.config.replicas;
-            surplus.then(|| format!("{id} has more peers than it should, which the repair scheduler removes first"))
+            surplus.then(|| format!("{id} has surplus peers, which the repair scheduler removes first"))
         });
         if let Some(why) = held {
             found.take(Err(why), pass.config.plans_per_round);
@@ -64,7 +64,7 @@ fn move_replicas(pass: &Pass, store: &StoreView, found: &mut Findings) -> bool {
                 };
                 choose::check_place(pass.map, pass.config, region, &staying, to, may_return)?;
             }
-            let plan = Plan::replace(region, store.id, to, None).ok_or_else(|| format!("{id} is on {to} already"))?;
+            let plan = Plan::replace(region, store.id, to, None).ok_or_else(|| format!("{id} is already on {to}"))?;
             pass.ready(plan, format!("{} is being drained", store.id))
         });
         if found.take(plan, pass.config.plans_per_round) {

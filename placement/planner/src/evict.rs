@@ -49,7 +49,10 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
             0 => format!("{} {why}", store.title()),
             led => {
                 let led = counted(led, "region", "regions");
-                format!("{} {why}, but still leads {led} that cannot go to a better place now", store.title())
+                format!(
+                    "{} {why}, but still leads {led} that cannot be transferred to a better store now",
+                    store.title()
+                )
             }
         });
         choose::shortened(texts.collect())

@@ -35,7 +35,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
             continue;
         }
         let Some(plan) = Plan::replace(region, from, to, None) else { continue };
-        let why = format!("{from} is closer to its other replicas than {to} would be");
+        let why = format!("{from} is less isolated from the other replicas than {to} would be");
         if found.take(pass.ready(plan, why), config.plans_per_round) {
             break;
         }
@@ -55,23 +55,27 @@ fn idle(pass: &Pass, crowded: &[RegionId]) -> String {
         map.in_service().filter(|store| !store.labels.contains_key(widest)).map(|store| store.id.to_string()).collect();
     let lacking = match lacking.is_empty() {
         true => String::new(),
-        false => format!("; {} without a label {widest} count as one place", lacking.join(", ")),
+        false => format!("; {} without a label {widest} count as one location", lacking.join(", ")),
     };
     if let Some(region) = crowded.iter().filter_map(|id| map.region(*id)).find(|region| region.goal.is_none()) {
         let refused = refused(pass, region).unwrap_or_else(|| "no single move helps".to_owned());
         return format!(
-            "no store takes a replica of {} closer together than need be: {refused}{lacking}",
+            "no store can accept a replica of {} insufficiently isolated: {refused}{lacking}",
             counted(crowded.len(), "region that is", "regions that are")
         );
     }
     let places: BTreeSet<Option<&String>> = map.in_service().map(|store| store.labels.get(widest)).collect();
     let few = match places.len() < pass.config.replicas {
         true => {
-            format!(" ({} by {widest} for {} replicas)", counted(places.len(), "place", "places"), pass.config.replicas)
+            format!(
+                " ({} by {widest} for {} replicas)",
+                counted(places.len(), "location", "locations"),
+                pass.config.replicas
+            )
         }
         false => String::new(),
     };
-    format!("replicas are as far apart by {} as stores allow{few}{lacking}", labels.join(", "))
+    format!("replicas are as isolated by {} as stores allow{few}{lacking}", labels.join(", "))
 }
 
 /// Why a store that would be a better place for one of the region's replicas does not take it.

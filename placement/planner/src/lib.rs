@@ -341,8 +341,8 @@ impl Planner {
         }
         let text = match (waits, started) {
             (None, _) => text,
-            (Some(why), 0) => format!("waits: {why}"),
-            (Some(why), _) => format!("{text}; the first waits: {why}"),
+            (Some(why), 0) => format!("waiting: {why}"),
+            (Some(why), _) => format!("{text}; the first is waiting: {why}"),
         };
         self.say(kind, text, started as u64, now_ms);
         orders

@@ -63,7 +63,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     let (cost, by_work) = (Cost::new(pass), pass.kind == Kind::Hot);
     let stores = cost.stores();
     let [most, .., least] = stores[..] else {
-        return Proposal::nothing("fewer than two stores are in service, have room and are not slow");
+        return Proposal::nothing("fewer than two stores are in service, have free space and are not slow");
     };
     let gathers = cost.gathering().map(cost::gathering_text);
     if let Some(why) = gathers.clone().filter(|_| by_work) {
@@ -78,23 +78,23 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     };
     match (found, gathers) {
         (Some(Ok(plan)), _) => Proposal::one(plan),
-        (Some(Err(why)), gathers) => Proposal::waits(format!("{}; waits: {why}", gathers.unwrap_or(differ))),
+        (Some(Err(why)), gathers) => Proposal::waits(format!("{}; waiting: {why}", gathers.unwrap_or(differ))),
         (None, Some(why)) => Proposal { stays: !strain::is_small(pass.map), ..Proposal::nothing(why) },
         (None, None) if apart <= cost.tolerated() => Proposal::nothing(differ),
         (None, None) if by_work => why_work_stays(pass, most, &differ),
         (None, None) if stores.iter().any(|to| cost.evens_leaders(most, to)) => Proposal::stays(format!(
-            "{differ}, and no transfer can change that: no region led by {} has a replica that could lead on a store that leads \
-             clearly fewer, or it is hot and left to the hot scheduler",
+            "{differ}, and no transfer helps: every region led by {} either has no eligible replica on a store with significantly fewer \
+             leaders, or is left to the hot scheduler",
             most.id
         )),
-        (None, None) => Proposal::nothing(format!("{differ}, but one leader more or less makes them no more even")),
+        (None, None) => Proposal::nothing(format!("{differ}, but a leader transfer would not improve the balance")),
     }
 }
 
 fn why_work_stays(pass: &Pass, most: &StoreView, differ: &str) -> Proposal {
     let usage = format!("{} uses {:.0} % of its CPU or disk", most.id, most.strain.usage);
     if pass.map.is_wide(pass.config.replicas) && most.strain.is_rising(pass.now_ms) {
-        return Proposal::waits(format!("{differ}; {usage}, and is relieved if that lasts"));
+        return Proposal::waits(format!("{differ}; {usage}, and will be offloaded if this persists"));
     }
     let why = format!("{differ}, and no split or move of a hot region helps; {usage}");
     Proposal { stays: pass.map.balance.spreads(), ..Proposal::nothing(why) }
@@ -139,7 +139,7 @@ fn owned_on<'a>(pass: &Pass<'a>, store: &StoreView) -> Vec<&'a RegionView> {
 fn measuring(pass: &Pass, region: &RegionView, since_ms: u64, relieves: bool) -> Option<String> {
     let parts = if relieves && pass.map.balance.spreads() { RELIEF_PARTS } else { 1 };
     let left_ms = (since_ms + pass.config.load_settle_ms / parts).saturating_sub(pass.now_ms);
-    (left_ms > 0).then(|| format!("the load of {} is measured for another {} s", region.id(), left_ms.div_ceil(1_000)))
+    (left_ms > 0).then(|| format!("measuring the load of {} for another {} s", region.id(), left_ms.div_ceil(1_000)))
 }
 
 /// The search for the next move.
@@ -246,7 +246,7 @@ fn plan(pass: &Pass, one: &Move, reason: Reason, relieves: bool) -> Result<Plan,
 /// Two copies at once would take twice as long until the first one relieves their sender.
 fn sender_is_busy(pass: &Pass, one: &Move) -> Option<String> {
     let sender = pass.map.store(one.leader).filter(|sender| one.giver.is_some() && sender.sending > 0)?;
-    sender.strain.is_strained(pass.now_ms).then(|| format!("{} is near its limit, and sends a replica", sender.id))
+    sender.strain.is_strained(pass.now_ms).then(|| format!("{} is near its limit, and is sending a replica", sender.id))
 }
 
 /// Why no leader goes to `to` yet: while replicas move, new stores have yet to get those that they will lead. An old store would only have

@@ -26,7 +26,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     let (regions, enough) = (map.regions().len(), stores * config.regions_per_store_min);
     if regions <= enough {
         return Proposal::nothing(format!(
-            "{} on {} {} few enough; from {} on small ones are merged",
+            "{} on {} {} below the merge threshold; small regions are merged from {} upward",
             counted(regions, "region", "regions"),
             counted(stores, "store", "stores"),
             if regions == 1 { "is" } else { "are" },
@@ -63,7 +63,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     }
     found.proposal("region", || match any_small {
         true if only_empty => {
-            "empty regions are among the first ones, have no small neighbour, or have changed recently".to_owned()
+            "empty regions are initial regions, have no small neighbour, or have changed recently".to_owned()
         }
         false if only_empty => "no region is empty".to_owned(),
         true => "small regions have no small neighbour, or their range has changed recently".to_owned(),

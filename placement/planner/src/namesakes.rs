@@ -80,8 +80,8 @@ impl Namesakes {
         let old: BTreeSet<StoreId> = young.iter().map(|store| self.stand_ins[store]).collect();
         let old: Vec<StoreId> = old.into_iter().collect();
         Err(format!(
-            "{} would depend on {}, which may vanish again if {} come back: it waits until they have proven themselves \
-             (store-proven-seconds-min), or until `braid admin store remove` says which are gone for good",
+            "{} would depend on {}, which may disappear if {} return: waiting until their probation ends (store-proven-seconds-min), or \
+             the lost stores are removed with `braid admin store remove`",
             region.id(),
             listed(&young),
             listed(&old)
@@ -151,7 +151,7 @@ mod tests {
         // One folder is lost, then another: the second replacement waits.
         assert_eq!(check(&[12, 13], &[1, 2, 3], &[1, 12, 3]), Ok(()));
         let why = check(&[12, 13], &[1, 12, 3], &[1, 12, 13]).unwrap_err();
-        assert!(why.starts_with("r7 would depend on s12, s13, which may vanish again if s2, s3 come back"), "{why}");
+        assert!(why.starts_with("r7 would depend on s12, s13, which may disappear if s2, s3 return"), "{why}");
         assert_eq!(check(&[13], &[1, 12, 3], &[1, 12, 13]), Ok(()), "the first is no longer on probation");
         // Without such a majority the last permanent copy stays, and every improvement is allowed.
         assert!(check(&[11, 12, 13], &[1, 12, 13], &[11, 12, 13]).is_err());

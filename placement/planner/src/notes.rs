@@ -83,7 +83,7 @@ impl Planner {
             return None;
         }
         let (by, priority) = kind.map_or((By::Admin, Priority::Admin), |kind| (By::Scheduler(kind), kind.priority()));
-        let why = "resumed after a change of placement's leader".to_owned();
+        let why = "resumed after a placement leader change".to_owned();
         Some(Plan::towards(region, &goal.stores, goal.leader)?.because(by, priority, why))
     }
 }

@@ -182,7 +182,7 @@ impl Operator {
         let progress = self.check_progress(region, map, config, now_ms);
         match &progress {
             Progress::Wait(why) => self.message.clone_from(why),
-            Progress::Order(order) => self.message = format!("ordered {}: {}", order.leader, order.step),
+            Progress::Order(order) => self.message = format!("requested {}: {}", order.leader, order.step),
             Progress::Done | Progress::Failed(_) | Progress::Cancelled(_) => {}
         }
         progress
@@ -247,13 +247,13 @@ impl Operator {
             }
             _ => None,
         };
-        down.map(|store| format!("{store} is down and cannot get a replica"))
+        down.map(|store| format!("{store} is down and cannot receive a replica"))
     }
 
     fn check_progress(&mut self, region: &RegionView, map: &RegionMap, config: &Config, now_ms: u64) -> Progress {
         let epoch = region.news.region.region_epoch();
         if (epoch.version, epoch.conf_ver) < (self.epoch.version, self.epoch.conf_ver) {
-            return Progress::Wait("the last report is older than the last change".to_owned());
+            return Progress::Wait("the latest report predates the last change".to_owned());
         }
         let goes_on = region.news.frozen == Some(false);
         if self.was_frozen && goes_on && epoch.version == self.version + 1 {
@@ -280,11 +280,11 @@ impl Operator {
             };
         }
         if epoch.version != self.version {
-            return Progress::Failed(format!("{} was split or merged meanwhile", self.plan.region));
+            return Progress::Failed(format!("{} was split or merged concurrently", self.plan.region));
         }
         self.epoch = epoch;
         if !self.is_expected(step, region) {
-            return Progress::Failed(format!("something else has changed the peers of {}", self.plan.region));
+            return Progress::Failed(format!("the peers of {} were changed concurrently", self.plan.region));
         }
         if let Some(timeout_ms) = self.stall.exceeded(&self.plan, step, self.bytes, config) {
             let waited = if self.message.is_empty() { String::new() } else { format!(" ({})", self.message) };
@@ -293,7 +293,7 @@ impl Operator {
         let is_lost = |id: &StoreId| map.store(*id).is_none_or(|store| config.gives_up(store, now_ms));
         let lost = self.plan.promoted().find(is_lost).filter(|_| self.left().iter().any(Step::changes_voters));
         let unavailable = self.unavailable_target(step, region, map);
-        if let Some(why) = unavailable.or_else(|| Some(format!("{} is lost, with the new replica", lost?)))
+        if let Some(why) = unavailable.or_else(|| Some(format!("{} was lost, along with the new replica", lost?)))
             && !self.maybe_skip_transfer()
         {
             return if self.plan.by == By::Admin { Progress::Failed(why) } else { Progress::Cancelled(why) };
@@ -310,8 +310,8 @@ impl Operator {
         }
         if self.again_ms.is_some_and(|again| now_ms < again) {
             return Progress::Wait(match &self.refusal {
-                Some(why) => format!("will be repeated: {step}: {why}"),
-                None => format!("ordered: {step}"),
+                Some(why) => format!("will retry: {step}: {why}"),
+                None => format!("requested: {step}"),
             });
         }
         match self.order(step, region, map, config, now_ms) {
@@ -411,13 +411,13 @@ impl Operator {
         match &step {
             Step::AddLearner { store, .. } => {
                 if region.news.region.peer_on(*store).is_some() {
-                    return Err(format!("waits for the peer on {store} to catch up"));
+                    return Err(format!("waiting for the peer on {store} to catch up"));
                 }
             }
             Step::ChangePeers { promote, demote } => {
                 // Also one that an earlier step has promoted: the old replica stays until the new one works.
                 if let Some(store) = self.plan.promoted().find(|store| !has_caught_up(region, map, *store)) {
-                    return Err(format!("waits for the peer on {store} to catch up"));
+                    return Err(format!("waiting for the peer on {store} to catch up"));
                 }
                 check_change(region, (map, config), promote, demote)?;
                 if demote.contains(&leader) {
@@ -426,19 +426,19 @@ impl Operator {
             }
             Step::RemovePeer { store } => {
                 if region.news.region.peer_on(*store).is_some_and(|peer| !peer.learner) {
-                    return Err(format!("waits for the peer on {store} to lose its vote"));
+                    return Err(format!("waiting for the peer on {store} to be demoted"));
                 }
             }
             // If an administrator has chosen the store, it is always asked: the leader knows better than its last report who can lead.
             Step::TransferLeader { .. } if self.plan.by == By::Admin && self.at == 0 => {}
             Step::TransferLeader { store } => {
                 if !region.can_lead(map, *store) {
-                    return Err(format!("waits for the peer on {store} to be able to lead"));
+                    return Err(format!("waiting for the peer on {store} to become eligible as leader"));
                 }
             }
             Step::Split { .. } => {}
             Step::Merge { target: into } => {
-                let into = map.region(*into).ok_or_else(|| format!("waits for a report of {into}"))?;
+                let into = map.region(*into).ok_or_else(|| format!("waiting for a heartbeat from {into}"))?;
                 check_merge(region, into)?;
                 target = Some(into.news.region.clone());
             }
@@ -458,7 +458,7 @@ impl Operator {
         let staying = || region.voter_stores().into_iter().filter(able);
         let wanted = staying().find(|store| self.plan.goal.leader == Some(*store));
         let heir = wanted.or_else(|| choose::least_leader(map, staying())).or_else(|| staying().next());
-        heir.ok_or_else(|| "waits for a voter that stays and can lead".to_owned())
+        heir.ok_or_else(|| "waiting for a remaining voter that can lead".to_owned())
     }
 }
 
@@ -491,14 +491,14 @@ fn check_change(
     demote: &[StoreId],
 ) -> Result<(), String> {
     if region.voters_well(map) < region.quorum() {
-        return Err(format!("waits for a quorum of {}'s voters", region.id()));
+        return Err(format!("waiting for a quorum of {}'s voters", region.id()));
     }
     let stays = |store: &StoreId| !demote.contains(store);
     let staying: Vec<StoreId> = region.voter_stores().into_iter().filter(stays).collect();
     let well = staying.iter().filter(|store| region.can_lead(map, **store)).count() + promote.len();
     let voters = staying.len() + promote.len();
     if well < voters / 2 + 1 {
-        return Err(format!("only {well} of {voters} voters would be healthy, which is no quorum"));
+        return Err(format!("only {well} of {voters} voters would be healthy, which is not a quorum"));
     }
     // Since the plan was made, another store may have disappeared, and come back without its folder.
     config.namesakes.may_vote(region, &[&staying[..], promote].concat())
@@ -511,10 +511,10 @@ fn check_merge(source: &RegionView, target: &RegionView) -> Result<(), String> {
         stores
     };
     if sorted(source) != sorted(target) {
-        return Err(format!("waits until {} and {} have their peers on the same stores", source.id(), target.id()));
+        return Err(format!("waiting until {} and {} have their peers on the same stores", source.id(), target.id()));
     }
     if !target.is_calm() || !source.is_calm() {
-        return Err(format!("waits until all peers of {} and {} are healthy", source.id(), target.id()));
+        return Err(format!("waiting until all peers of {} and {} are healthy", source.id(), target.id()));
     }
     Ok(())
 }

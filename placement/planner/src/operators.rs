@@ -130,7 +130,7 @@ impl Operators {
     pub fn busy(&self, region: RegionId) -> Option<String> {
         let operator = self.on(region).or_else(|| self.active().find(|other| other.plan.with == Some(region)))?;
         Some(format!(
-            "{} is under way on {region} ({}); wait for its end or cancel it with `braid admin operator cancel`",
+            "{} is in progress on {region} ({}); wait for it to finish or cancel it with `braid admin operator cancel`",
             operator.id, operator.plan.why
         ))
     }
@@ -146,7 +146,7 @@ impl Operators {
             return Err(format!("{} is being merged into {}", other.plan.region, plan.region));
         }
         if let Some((id, priority)) = present.filter(|(_, priority)| *priority >= plan.priority) {
-            return Err(format!("{id} is under way on {}, of priority {priority:?}", plan.region));
+            return Err(format!("{id} is in progress on {}, with priority {priority:?}", plan.region));
         }
         plan.may_start(map, config)?;
         if present.is_some() { Ok(()) } else { self.has_place(plan.priority, config.operators_max) }
@@ -163,11 +163,11 @@ impl Operators {
         }
         let kept = match (priority, repairs) {
             (Priority::Admin, _) => "",
-            (_, true) => ", of which a part is reserved for other work",
-            (_, false) => ", of which a part is reserved for repair",
+            (_, true) => ", partly reserved for other work",
+            (_, false) => ", partly reserved for repair",
         };
         Err(format!(
-            "{} operators are under way, as many as allowed (operators-max is {operators_max}{kept})",
+            "{} operators are in progress, which is the limit (operators-max is {operators_max}{kept})",
             self.active.len()
         ))
     }
@@ -199,7 +199,7 @@ impl Operators {
         let (goal, with) = (plan.goal.clone(), plan.with);
         let operator = Operator::new(id, plan, region, now_ms);
         let region = operator.plan.region;
-        let replaced = OperatorOutcome::Replaced(format!("{id} is more urgent and took its place"));
+        let replaced = OperatorOutcome::Replaced(format!("preempted by {id}, which has higher priority"));
         self.end(region, replaced, map, config, now_ms);
         self.active.insert(region, operator);
         map.set_goal(region, Some(goal));
@@ -222,7 +222,7 @@ impl Operators {
                 map.failed(region, operator.plan.priority, config.failed_rest_ms, now_ms);
                 OperatorOutcome::Cancelled(why)
             }
-            None => OperatorOutcome::Failed("the region is gone".to_owned()),
+            None => OperatorOutcome::Failed("the region no longer exists".to_owned()),
         };
         self.end(region, outcome, map, config, now_ms);
         None

@@ -33,7 +33,6 @@ pub struct Plan {
     pub region: RegionId,
     /// The region's epoch when the plan was made. At any other epoch, the plan does not start.
     pub epoch: RegionEpoch,
-    /// Its origin.
     pub by: By,
     pub priority: Priority,
     /// The reason, for administrators.
@@ -178,7 +177,7 @@ impl Plan {
         if let Some(target) = self.with {
             let target = map.region(target).ok_or_else(|| format!("there is no region {target}"))?;
             if target.goal.is_some() {
-                return Err(format!("an operator is under way on {}", target.id()));
+                return Err(format!("an operator is in progress on {}", target.id()));
             }
         }
         if self.steps.iter().any(Step::changes_voters) {
@@ -193,7 +192,7 @@ impl Plan {
         if !urgent && !region.can_send(map, region.news.bytes) {
             let (leader, id) = (region.leader_store(), self.region);
             return Err(format!(
-                "the disk of {leader} has no room to prepare a copy of {id}: free some space, or split {id}"
+                "the disk of {leader} has no space to prepare a raft snapshot of {id}: free some space, or split {id}"
             ));
         }
         let receiving_max = config.snapshots_receiving_max;
@@ -201,7 +200,7 @@ impl Plan {
         let sender = map.store(region.leader_store());
         if let Some(sender) = sender.filter(|sender| sender.sending >= config.snapshots_sending_max) {
             return Err(format!(
-                "{} sends {}, as many as it may (snapshots-sending-max)",
+                "{} is sending {}, which is the limit (snapshots-sending-max)",
                 sender.id,
                 counted(sender.sending, "replica", "replicas")
             ));
@@ -210,7 +209,7 @@ impl Plan {
             let store = map.store(id).ok_or_else(|| format!("there is no store {id}"))?;
             if store.receiving >= receiving_max {
                 return Err(format!(
-                    "{id} receives {}, as many as it may (snapshots-receiving-max)",
+                    "{id} is receiving {}, which is the limit (snapshots-receiving-max)",
                     counted(store.receiving, "replica", "replicas")
                 ));
             }

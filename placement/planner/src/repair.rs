@@ -73,7 +73,7 @@ fn silent(pass: &Pass) -> Option<String> {
     let down_seconds = pass.config.store_down_ms_max / 1_000;
     (!silent.is_empty()).then(|| {
         format!(
-            "{} may still come back: replicas are rebuilt after {down_seconds} s of silence (store-down-seconds-max)",
+            "{} may still recover: replicas are rebuilt after {down_seconds} s without a heartbeat (store-down-seconds-max)",
             silent.join(", ")
         )
     })
@@ -203,12 +203,12 @@ fn plan(pass: &Pass, region: &RegionView) -> Result<(Plan, String), String> {
     }
     let gained = staying.len() > kept;
     if let Some(store) = next_learner(pass, region).filter(|_| !gained && !has_stray_learner(pass, region)) {
-        return Ok((Plan::learn(region, store), format!("the server of {store} is to be promoted")));
+        return Ok((Plan::learn(region, store), format!("the server of {store} is being promoted")));
     }
     if let Some(why) = none.filter(|_| !gained) {
         // Learners that will not be promoted are removed all the same.
         return match has_stray_learner(pass, region) {
-            true => towards(region, &region.voter_stores(), "a learner was left over".to_owned()),
+            true => towards(region, &region.voter_stores(), "leftover learner".to_owned()),
             false => Err(why),
         };
     }
@@ -217,7 +217,7 @@ fn plan(pass: &Pass, region: &RegionView) -> Result<(Plan, String), String> {
         None if region.voters().count() < config.replicas => {
             format!("{} of {} replicas", region.voters().count(), config.replicas)
         }
-        None => "a learner was left over".to_owned(),
+        None => "leftover learner".to_owned(),
     };
     towards(region, &with_lost(&staying), why)
 }
@@ -277,8 +277,8 @@ fn given_up(pass: &Pass, id: StoreId) -> String {
     let removed = pass.map.store(id).is_none_or(|store| store.state == StoreState::Removed);
     match pass.config.namesakes.replaced.get(&id) {
         _ if removed => format!("{id} has been removed"),
-        Some(other) => format!("{id} is silent, and {other} has its name"),
-        None => format!("the replica on {id} has been silent for too long"),
+        Some(other) => format!("{id} is unresponsive, and {other} has the same name"),
+        None => format!("the replica on {id} has been unresponsive for too long"),
     }
 }
 

@@ -46,9 +46,9 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     };
     match found.or_else(|| passing(pass, &stores, tolerated).map(Err)) {
         Some(Ok(plan)) => Proposal::one(plan),
-        Some(Err(why)) => Proposal::waits(format!("{differ}; waits: {why}")),
+        Some(Err(why)) => Proposal::waits(format!("{differ}; waiting: {why}")),
         None if map.teams().exist() => {
-            Proposal::stays(format!("{differ}, and no move that labels, space and teams allow changes that"))
+            Proposal::stays(format!("{differ}, and no move allowed by labels, space and teams helps"))
         }
         None => Proposal::stays(format!("{differ}, and no move can change that: {}", stays(pass, full, empty))),
     }
@@ -106,16 +106,16 @@ fn stays(pass: &Pass, full: &StoreView, empty: &StoreView) -> String {
     for region in pass.sample(&full.replicas).take(CHECKED_MAX) {
         let reason = match bar(pass, region, full, empty) {
             Some(Bar::Held) => format!("with a replica on {} already", empty.id),
-            Some(Bar::Large) => "too large to make it less".to_owned(),
+            Some(Bar::Large) => "too large to reduce the difference".to_owned(),
             Some(Bar::Refused(why)) => format!("without a target, as {why}"),
-            Some(Bar::Crowds) => "whose replicas labels keep apart".to_owned(),
+            Some(Bar::Crowds) => "constrained by location labels".to_owned(),
             Some(Bar::Silent) | None => "that is hot and left to the hot scheduler".to_owned(),
         };
         *reasons.entry(reason).or_default() += 1;
     }
     let all: usize = reasons.values().sum();
     let reasons: Vec<String> = reasons.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-    format!("of {} looked at on {}, {}", counted(all, "region", "regions"), full.id, reasons.join(", "))
+    format!("of {} examined on {}, {}", counted(all, "region", "regions"), full.id, reasons.join(", "))
 }
 
 /// Why a region cannot move from one store to another, whatever state the region is in.

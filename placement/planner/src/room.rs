@@ -92,7 +92,7 @@ fn relieve(pass: &Pass, source: &StoreView) -> Proposal {
     }
     let excess = excess(source);
     if excess == 0 {
-        return Proposal::waits("until the replicas that it gives away are deleted");
+        return Proposal::waits("until its outgoing replicas are deleted");
     }
     let targets = Targets::of(pass, source);
     let regions = around(&source.replicas, pass.seed()).filter_map(|id| pass.map.region(id));
@@ -110,7 +110,7 @@ fn relieve(pass: &Pass, source: &StoreView) -> Proposal {
     });
     match first_ready(moves).or_else(|| split(&targets, &regions)) {
         Some(Ok(plan)) => Proposal::one(plan),
-        Some(Err(why)) => Proposal::waits(format!("and waits: {why}")),
+        Some(Err(why)) => Proposal::waits(format!("and is waiting: {why}")),
         None => Proposal::stays(format!("and nothing can move, because {}", targets.why_none(&regions))),
     }
 }
@@ -183,13 +183,13 @@ impl<'a> Targets<'a> {
     /// Why none of these regions can move, and what to do.
     fn why_none(&self, regions: &[&RegionView]) -> &'static str {
         if regions.iter().any(|region| self.taking(region, region.news.bytes).next().is_some()) {
-            "the disks of its regions' leaders have no room to prepare a copy: free some space"
+            "the disks of its regions' leaders have no space to prepare a raft snapshot: free some space"
         } else if regions.iter().any(|region| self.fitting(region, region.news.bytes).next().is_some()) {
-            "labels keep its replicas off the stores with room: add a store"
+            "location labels exclude the stores with free space: add a store"
         } else if self.stores.is_empty() || regions.iter().any(|region| self.fitting(region, 0).next().is_some()) {
-            "no other store has room: add a store"
+            "no other store has free space: add a store"
         } else {
-            "the stores with room have replicas of its regions already: add a store"
+            "the stores with free space already have replicas of its regions: add a store"
         }
     }
 }

@@ -179,7 +179,7 @@ pub fn wish(map: &mut RegionMap, config: &Config, regions: &[RegionId]) -> Resul
     map.wishes = wishes;
     let mut text = describe(map, config, first, &moving);
     if later > 0 {
-        text += &format!("; {later} more are looked at while these move");
+        text += &format!("; {later} more will be examined while these move");
     }
     Ok(Scattered { moving: moving.len() + later, message: text })
 }
@@ -195,7 +195,7 @@ fn describe(map: &RegionMap, config: &Config, wished: &[RegionId], moving: &[Reg
         ([], _) => return "there is no region in this range".to_owned(),
         ([one], []) => format!("{} stays where it is, {}", one, placed(map, *one)),
         (all, []) => {
-            format!("all {} regions stay where they are: they are spread as scattering would spread them", all.len())
+            format!("all {} regions stay where they are: they are already scattered", all.len())
         }
         (all, _) => format!(
             "of {} regions {} get replicas on other stores, {} only another leader, {} stay where they are",
@@ -220,7 +220,7 @@ fn placed(map: &RegionMap, id: RegionId) -> String {
     let Some(region) = map.region(id) else { return "because it has not been reported".to_owned() };
     let stores = super::step::listed(&region.voter_stores());
     format!(
-        "on {stores}, led by {}: a single region is spread only by its replicas, and no other stores would keep them further apart",
+        "on {stores}, led by {}: a single region is spread only by its replicas, and no other stores would isolate them better",
         region.leader_store()
     )
 }
@@ -243,14 +243,18 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
             continue;
         }
         let Some(plan) = Plan::towards(region, &goal.stores, goal.leader) else { continue };
-        if found.take(pass.ready(plan, "an administrator wants it scattered".to_owned()), pass.config.plans_per_round) {
+        if found.take(pass.ready(plan, "scatter requested by an administrator".to_owned()), pass.config.plans_per_round)
+        {
             break;
         }
     }
     found.proposal("region", || match pass.map.wishes.len() {
         0 => "no regions have to be scattered".to_owned(),
         left => {
-            format!("{} still to be scattered, and operators are under way", counted(left, "region is", "regions are"))
+            format!(
+                "{} still to be scattered, and operators are in progress",
+                counted(left, "region is", "regions are")
+            )
         }
     })
 }

@@ -231,8 +231,8 @@ impl Findings {
         let message = match (self.plans.first(), self.waits) {
             (Some(first), _) if self.plans.len() == 1 => format!("{}: {}", first.region, first.why),
             (Some(first), _) => format!("{} plans, the first for {}: {}", self.plans.len(), first.region, first.why),
-            (None, Some(why)) if self.waiting == 1 => format!("1 {what} waits: {why}"),
-            (None, Some(why)) => format!("{} {what}s wait, the first one: {why}", self.waiting),
+            (None, Some(why)) if self.waiting == 1 => format!("1 {what} is waiting: {why}"),
+            (None, Some(why)) => format!("{} {what}s are waiting, the first: {why}", self.waiting),
             (None, None) => idle(),
         };
         Proposal { plans: self.plans, waits, stays: false, message }

@@ -145,7 +145,7 @@ impl Settings {
         let is_capped = given != "0" && ONCE_UNLIMITED.contains(&name);
         match is_capped || setting.value(self) == given {
             true => Ok(()),
-            false => Err(format!("{name} cannot be {value:?}: {} are possible", (setting.range)())),
+            false => Err(format!("{name} cannot be {value:?}: expected {}", (setting.range)())),
         }
     }
 
@@ -180,20 +180,21 @@ macro_rules! setting {
 pub const TABLE: &[Setting] = &[
     setting!(
         "balance-tolerance",
-        "stores' bytes may differ by this share of the mean before replicas move",
+        "tolerated difference in bytes between stores, relative to the mean, before replicas move",
         balance_tolerance as number, TOLERANCE_MIN to 1.0
     ),
     setting!(
         "failed-rest-seconds",
-        "how long a region is left alone after an operator on it has failed; each further failure doubles it",
+        "backoff for a region after an operator fails; doubles with each further failure",
         failed_rest_ms as seconds, 0 to TIME_MS_MAX
     ),
     setting!(
         "gather-ops",
-        "operations per second from which leaders gather beside placement's, while it has CPU to spare; small clusters need none; 0: never",
+        "operations per second above which leaders are colocated with the placement leader, if it has spare CPU; small clusters need no \
+         load for this; 0: never",
         gather_ops as number, 0 to COUNT_MAX
     ),
-    setting!("history-max", "ended operators that are remembered", history_max as number, 0 to HISTORY_MAX),
+    setting!("history-max", "number of finished operators to keep", history_max as number, 0 to HISTORY_MAX),
     setting!("hot-bytes-min", "bytes written per second below which no region is hot", hot_bytes_min as bytes, 0 to BYTES_MAX),
     setting!(
         "hot-factor",
@@ -203,12 +204,12 @@ pub const TABLE: &[Setting] = &[
     setting!("hot-ops-min", "operations per second below which no region is hot", hot_ops_min as number, 0 to COUNT_MAX),
     setting!(
         "hot-tolerance",
-        "stores' loads may differ by this share of the mean before hot regions move",
+        "tolerated difference in load between stores, relative to the mean, before hot regions move",
         hot_tolerance as number, TOLERANCE_MIN to 1.0
     ),
     Setting {
         name: "leader-members",
-        about: "members that lead placement while one of them is up, for those that run without a store; empty: any",
+        about: "preferred placement leaders, for members that run without a store; empty: any",
         print: |settings| settings.config.leader_members.join(","),
         parse: |settings, text| names(text).map(|names| settings.config.leader_members = names),
         range: String::new,
@@ -216,12 +217,12 @@ pub const TABLE: &[Setting] = &[
     },
     setting!(
         "leader-tolerance",
-        "stores' leaders may differ by this share of the mean before leaders move",
+        "tolerated difference in leaders between stores, relative to the mean, before leaders move",
         leader_tolerance as number, TOLERANCE_MIN to 1.0
     ),
     Setting {
         name: "leader-zones",
-        about: "zones in which leaders are kept while a store there is up, also placement's; empty: any",
+        about: "preferred zones for region and placement leaders, while a store there is up; empty: any",
         print: |settings| settings.config.leader_zones.join(","),
         parse: |settings, text| names(text).map(|names| settings.config.leader_zones = names),
         range: String::new,
@@ -229,12 +230,12 @@ pub const TABLE: &[Setting] = &[
     },
     setting!(
         "load-settle-seconds",
-        "how long load is measured before it counts, after a region was split, merged or first reported",
+        "how long load is measured before it is used, after a region was split, merged or first reported",
         load_settle_ms as seconds, 0 to TIME_MS_MAX
     ),
     Setting {
         name: "location-labels",
-        about: "labels that say where a store is, widest place first; replicas of a region are kept apart by them",
+        about: "topology labels by which replicas are isolated, largest failure domain first",
         print: |settings| settings.location_labels.join(","),
         parse: |settings, text| location_labels(text).map(|labels| settings.location_labels = labels),
         range: String::new,
@@ -242,28 +243,28 @@ pub const TABLE: &[Setting] = &[
     },
     setting!(
         "merge-bytes",
-        "bytes up to which a region is small; at most a quarter of split-bytes",
+        "maximum bytes of a region to merge; at most a quarter of split-bytes",
         merge_bytes as bytes, 0 to BYTES_MAX
     ),
-    setting!("merge-keys", "keys up to which a region is small; at most a quarter of split-keys", merge_keys as number, 0 to COUNT_MAX),
+    setting!("merge-keys", "maximum keys of a region to merge; at most a quarter of split-keys", merge_keys as number, 0 to COUNT_MAX),
     setting!(
         "merge-rest-seconds",
-        "how long a region must have had its range before it is merged",
+        "how long a region's range must be unchanged before it is merged",
         merge_rest_ms as seconds, 0 to TIME_MS_MAX
     ),
     setting!(
         "move-bytes-per-second",
-        "bytes of replicas that each store may send per second, and receive, also for repairs; 0: no limit",
+        "raft snapshot bytes per second that each store may send and receive, including repairs; 0: no limit",
         move_bytes_per_second as bytes, 0 to BYTES_MAX
     ),
     setting!(
         "operators-max",
-        "operators in progress at a time; a quarter is reserved for repair, and a quarter for everything else",
+        "maximum concurrent operators; a quarter is reserved for repair, and a quarter for everything else",
         operators_max as number, 1 to OPERATORS_MAX
     ),
     setting!(
         "order-retry-seconds",
-        "how long an order may have no effect before it is repeated",
+        "how long to wait for a command to take effect before retrying it",
         order_retry_ms as seconds, 0 to TIME_MS_MAX
     ),
     setting!("plans-per-round", "operators that one scheduler may start in one round", plans_per_round as number, 1 to 1_000),
@@ -272,7 +273,7 @@ pub const TABLE: &[Setting] = &[
         "regions per store up to which nothing is merged",
         regions_per_store_min as number, 0 to 1_000_000
     ),
-    setting!("replicas", "voters of each region", replicas as number, 1 to REPLICAS_MAX),
+    setting!("replicas", "voters per region", replicas as number, 1 to REPLICAS_MAX),
     setting!(
         "snapshot-seconds-max",
         "how long a move may wait for a peer that makes no progress, plus a second for each MiB of the region",
@@ -280,12 +281,12 @@ pub const TABLE: &[Setting] = &[
     ),
     setting!(
         "snapshots-receiving-max",
-        "copies to one store that may be running or queued; one of several is reserved for repairs",
+        "raft snapshots to one store that may be running or queued; one of several is reserved for repairs",
         snapshots_receiving_max as number, 1 to OPERATORS_MAX
     ),
     setting!(
         "snapshots-sending-max",
-        "copies from one store that may be running or queued",
+        "raft snapshots from one store that may be running or queued",
         snapshots_sending_max as number, 1 to OPERATORS_MAX
     ),
     setting!(
@@ -293,12 +294,12 @@ pub const TABLE: &[Setting] = &[
         "share of a store's capacity that must stay free when replicas move to it; below half of it, replicas move away",
         space_reserve as number, 0.0 to 0.9
     ),
-    setting!("split-bytes", "bytes from which a region is split", split_bytes as bytes, 1 to BYTES_MAX),
-    setting!("split-keys", "keys from which a region is split", split_keys as number, 1 to COUNT_MAX),
-    setting!("split-ops", "operations per second from which a region is split by load", split_ops as number, 1 to COUNT_MAX),
+    setting!("split-bytes", "bytes at which a region is split", split_bytes as bytes, 1 to BYTES_MAX),
+    setting!("split-keys", "keys at which a region is split", split_keys as number, 1 to COUNT_MAX),
+    setting!("split-ops", "operations per second at which a region is split by load", split_ops as number, 1 to COUNT_MAX),
     setting!(
         "spread-percent",
-        "per cent of its CPU or disk from which a store's busy regions are split and spread over all stores; 0: never",
+        "CPU or disk utilisation, in percent, at which a store's busy regions are split and spread over all stores; 0: never",
         spread_percent as number, 0 to 95
     ),
     setting!(
@@ -308,12 +309,12 @@ pub const TABLE: &[Setting] = &[
     ),
     setting!(
         "store-down-seconds-max",
-        "how long a store may be silent before its replicas are rebuilt elsewhere",
+        "how long a store may be unresponsive before its replicas are rebuilt elsewhere",
         store_down_ms_max as seconds, STORE_DOWN_MS_MIN to TIME_MS_MAX
     ),
     setting!(
         "store-proven-seconds-min",
-        "how long a store that replaces a silent one of the same name is on probation",
+        "probation period of a store that replaces an unresponsive one of the same name",
         store_proven_ms_min as seconds, 0 to TIME_MS_MAX
     ),
 ];
@@ -330,7 +331,7 @@ mod number {
     pub fn parse<T: FromStr + PartialOrd>(text: &str) -> Result<T, String> {
         // `NaN` can be parsed, but not compared, not even with itself.
         let number = text.parse::<T>().ok().filter(|number| number.partial_cmp(number).is_some());
-        number.ok_or_else(|| "a number of at least 0 is wanted".to_owned())
+        number.ok_or_else(|| "expected a number of at least 0".to_owned())
     }
 }
 
@@ -346,7 +347,7 @@ mod bytes {
     }
 
     pub fn parse(text: &str) -> Result<u64, String> {
-        byte_size::parse(text).ok_or_else(|| "a number of bytes is wanted, like 1048576 or 96MiB".to_owned())
+        byte_size::parse(text).ok_or_else(|| "expected a number of bytes, like 1048576 or 96MiB".to_owned())
     }
 }
 
@@ -361,7 +362,7 @@ mod seconds {
 
     pub fn parse(text: &str) -> Result<u64, String> {
         let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..=SECONDS_MAX).contains(seconds));
-        let seconds = seconds.ok_or_else(|| format!("seconds from 0 to {SECONDS_MAX} are wanted"))?;
+        let seconds = seconds.ok_or_else(|| format!("expected seconds from 0 to {SECONDS_MAX}"))?;
         Ok((seconds * 1_000.0).round() as u64)
     }
 }
@@ -374,7 +375,7 @@ fn is_label_name(name: &str) -> bool {
 fn names(text: &str) -> Result<Vec<String>, String> {
     let names: Vec<String> = text.split(',').filter(|_| !text.is_empty()).map(|name| name.trim().to_owned()).collect();
     match names.iter().any(String::is_empty) {
-        true => Err("names with commas between them are wanted, like a,b".to_owned()),
+        true => Err("expected comma-separated names, like a,b".to_owned()),
         false => Ok(names),
     }
 }
@@ -382,18 +383,16 @@ fn names(text: &str) -> Result<Vec<String>, String> {
 fn location_labels(text: &str) -> Result<Vec<String>, String> {
     let labels: Vec<String> = text.split(',').map(|label| label.trim().to_owned()).collect();
     if labels.iter().any(String::is_empty) {
-        return Err("names of labels with commas between them are wanted, like zone,rack,host".to_owned());
+        return Err("expected comma-separated label names, like zone,rack,host".to_owned());
     }
     if let Some(label) = labels.iter().find(|label| !is_label_name(label)) {
-        return Err(format!(
-            "{label:?} is not a label name: names with commas between them are wanted, like zone,rack,host"
-        ));
+        return Err(format!("{label:?} is not a label name: expected comma-separated names, like zone,rack,host"));
     }
     if labels.len() > LOCATION_LABELS_MAX {
-        return Err(format!("{} labels, but at most {LOCATION_LABELS_MAX} can be told apart", labels.len()));
+        return Err(format!("{} labels, but at most {LOCATION_LABELS_MAX} are supported", labels.len()));
     }
     if labels.iter().enumerate().any(|(at, label)| labels[..at].contains(label)) {
-        return Err("a label is named twice".to_owned());
+        return Err("a label is listed twice".to_owned());
     }
     Ok(labels)
 }
@@ -441,7 +440,7 @@ mod tests {
         assert!(wrong("location-labels", "a,b,c,d,e,f,g,h").contains("at most 7"));
         assert!(wrong("location-labels", "a,a").contains("twice"));
         for mistyped in ["zone;rack", "zone|rack", "zone=a", "zone\nrack"] {
-            assert!(wrong("location-labels", mistyped).contains("commas between them"), "{mistyped}");
+            assert!(wrong("location-labels", mistyped).contains("comma-separated"), "{mistyped}");
         }
         for (name, value, range) in [
             ("replicas", "9", "1 to 7"),
@@ -451,7 +450,7 @@ mod tests {
             ("hot-factor", "inf", "1 to 1000"),
             ("store-down-seconds-max", "4.9", "5 to 315360000"),
         ] {
-            assert_eq!(wrong(name, value), format!("{name} cannot be {value:?}: {range} are possible"));
+            assert_eq!(wrong(name, value), format!("{name} cannot be {value:?}: expected {range}"));
             assert!(Setting::named(name).unwrap().about().ends_with(&format!(" ({range})")), "{name}");
         }
         assert!(wrong("hot-factor", "NaN").contains("a number of at least 0"));

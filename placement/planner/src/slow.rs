@@ -86,14 +86,14 @@ impl Slowness {
     /// Describes what takes how long.
     pub fn figure(self) -> String {
         let what = match self.measure {
-            Measure::Disk => "a synced write of its log takes",
-            Measure::Processor => "its raft thread wakes up late, by",
-            Measure::Network => "the answers of other stores take",
+            Measure::Disk => "a raft log sync takes",
+            Measure::Processor => "its raft thread is delayed by",
+            Measure::Network => "round trips to other stores take",
         };
         let why = match self.cause {
             cause if cause == self.measure => "",
-            Measure::Disk => " with waits for the disk",
-            Measure::Processor | Measure::Network => " with waits for a CPU",
+            Measure::Disk => " including disk wait",
+            Measure::Processor | Measure::Network => " including CPU wait",
         };
         let usual = match self.usual_ms {
             _ if !self.stands_out() => String::new(),
@@ -108,7 +108,7 @@ impl fmt::Display for Slowness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cause = match self.cause {
             Measure::Disk => "its disk",
-            Measure::Processor => "what else uses its processors",
+            Measure::Processor => "for CPU contention",
             Measure::Network => "its network",
         };
         let figure = self.figure();

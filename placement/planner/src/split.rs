@@ -48,13 +48,13 @@ fn idle(pass: &Pass) -> String {
     let mut uncut = uncut.filter_map(|(_, id)| pass.map.region(*id));
     if let Some(region) = uncut.find(|region| region.rest_from_cuts.failures() > 0) {
         return format!(
-            "{} is too large, but could not be split: `braid admin operator list --ended` says why; if it holds many versions of \
-             one key, compact",
+            "{} is too large, but could not be split: see `braid admin operator list --ended`; if it holds many versions of one key, \
+             compact",
             region.id()
         );
     }
     if largest >= config.split_bytes || fullest >= config.split_keys || busiest >= config.split_ops {
-        return "the regions that are too large were split recently, or operators are under way on them".to_owned();
+        return "the regions that are too large were split recently, or operators are in progress on them".to_owned();
     }
     format!(
         "no region is too large: the largest has {} of {} MiB, {fullest} of {} keys, {busiest} of {} operations per second",

@@ -40,15 +40,15 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     let shifts =
         strays.filter(|region| !load::owns(map, pass.config, region)).filter_map(|region| nearest(pass, region, price));
     let plans = shifts.map(|shift| {
-        let busy = || shift.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} receives a replica", to.id));
+        let busy = || shift.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} is receiving a replica", to.id));
         let held = pass.held(shift.region).or_else(|| shift.region.ailment(map, pass.config.replicas)).or_else(busy);
-        held.map_or_else(|| shift.plan(pass, format!("its stores are no team ({outside})")), Err)
+        held.map_or_else(|| shift.plan(pass, format!("its stores do not form a team ({outside})")), Err)
     });
     match first_ready(plans) {
         Some(Ok(plan)) => Proposal::one(plan),
-        Some(Err(why)) => Proposal::waits(format!("{outside}; waits: {why}")),
+        Some(Err(why)) => Proposal::waits(format!("{outside}; waiting: {why}")),
         None => {
-            Proposal::stays(format!("{outside}; those looked at are hot, or labels, space or balance keep them there"))
+            Proposal::stays(format!("{outside}; those examined are hot, or labels, space or balance keep them there"))
         }
     }
 }

@@ -14,8 +14,8 @@ impl Aversion {
     /// The text that follows the store's name.
     pub fn text(self) -> &'static str {
         match self {
-            Self::Zone => "is outside of the zones in the setting leader-zones",
-            Self::Evicted => "gives its leaders away (`braid admin store evict-leaders`)",
+            Self::Zone => "is outside the zones in leader-zones",
+            Self::Evicted => "is evicting its leaders (`braid admin store evict-leaders`)",
         }
     }
 }

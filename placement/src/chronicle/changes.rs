@@ -14,7 +14,7 @@ pub fn store_set(chronicle: &Chronicle, term: Term, name: &str, set: &SetStore) 
     let id = StoreId(set.store_id);
     let name = id.called(name);
     let record = |kind, text: String| chronicle.record(store_event(term, kind, id), || text);
-    let how = |has_begun| if has_begun { "has begun" } else { "was stopped" };
+    let how = |has_begun| if has_begun { "has started" } else { "was stopped" };
     if let Some(has_begun) = set.drain {
         record(Kind::StoreDrain, format!("the drain of {name} {}", how(has_begun)));
     }

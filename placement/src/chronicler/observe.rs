@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub fn elected(shared: &Shared, term: Term) {
     let member = shared.members().into_iter().find(|member| member.id == shared.member);
     let name = member.map(|member| member.name).unwrap_or_default();
-    shared.chronicle.record(event(term, Kind::PlacementLeader), || format!("{name} leads placement"));
+    shared.chronicle.record(event(term, Kind::PlacementLeader), || format!("{name} became placement leader"));
 }
 
 /// Records that a store has registered. It does so at each start, and may repeat it.
@@ -33,7 +33,7 @@ pub fn registered(shared: &Shared, term: Term, id: StoreId, request: &RegisterSt
     }
     let (kind, what) =
         if request.store_id == 0 { (Kind::StoreJoined, "joined") } else { (Kind::StoreRestarted, "started") };
-    let how = if request.has_crashed { " after an unclean stop" } else { "" };
+    let how = if request.has_crashed { " after an unclean shutdown" } else { "" };
     let text = || format!("{} has {what}{how}, with version {}", id.called(&request.name), request.version);
     shared.chronicle.record(ClusterEvent { is_warning: request.has_crashed, ..store_event(term, kind, id) }, text);
 }
@@ -109,8 +109,8 @@ impl<'a> Observer<'a> {
             self.chronicle.record(store_event(self.term, kind, id), || match (&record.removed, kind) {
                 (Some(why), _) => format!("{name} was removed: {why}"),
                 (None, Kind::StoreBack) => format!("{name} is back"),
-                (None, Kind::StoreDown) => format!("{name} is down: it has been silent for {silence} s"),
-                (None, _) => format!("{name} has been silent for {silence} s"),
+                (None, Kind::StoreDown) => format!("{name} is down: it has been unresponsive for {silence} s"),
+                (None, _) => format!("{name} has been unresponsive for {silence} s"),
             });
         }
     }
@@ -124,9 +124,9 @@ impl<'a> Observer<'a> {
                 continue;
             }
             let what = match full {
-                Full::NotFull => "has room for puts again",
-                Full::Quota => "refuses puts, because its quota is used up",
-                Full::Disk => "refuses puts, because its disk is full",
+                Full::NotFull => "accepts puts again",
+                Full::Quota => "rejects puts, because its quota is exhausted",
+                Full::Disk => "rejects puts, because its disk is full",
             };
             let event = ClusterEvent { is_warning, ..store_event(self.term, Kind::StoreFull, id) };
             self.chronicle.record(event, || format!("{} {what}", id.called(&record.name)));
@@ -158,7 +158,7 @@ impl<'a> Observer<'a> {
             *recorded = Some(has_stopped);
             let (kind, what) = match has_stopped {
                 false => (Kind::ProxyBack, "is up".to_owned()),
-                true => (Kind::ProxyStopped, format!("has been silent for {} s", silence.as_secs())),
+                true => (Kind::ProxyStopped, format!("has been unresponsive for {} s", silence.as_secs())),
             };
             let event = ClusterEvent { member_id, is_warning: has_stopped, ..event(self.term, kind) };
             self.chronicle.record(event, || format!("proxy {name} {what}"));
@@ -197,8 +197,8 @@ impl<'a> Observer<'a> {
             }
             (_, Some(to), Some(from)) => format!("a replica of {region} has moved from {from} to {to}"),
             (_, Some(to), None) => format!("{region} has a new replica on {to}"),
-            (_, None, Some(from)) => format!("{region} has given up its replica on {from}"),
-            (Change::Merged, None, None) => format!("{region} has absorbed its neighbour"),
+            (_, None, Some(from)) => format!("the replica of {region} on {from} was removed"),
+            (Change::Merged, None, None) => format!("{region} was merged with its neighbour"),
             (_, None, None) => format!("{region} was split"),
         });
     }

@@ -17,7 +17,6 @@ const LATE: &str = "braid_placement_backups_late";
 /// The newest moment that any backup has, in seconds since 1970; 0 if none is known.
 const NEWEST: &str = "braid_placement_last_backup_timestamp_seconds";
 
-/// See the module's documentation.
 pub struct Meters(());
 
 impl Meters {

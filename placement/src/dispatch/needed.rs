@@ -32,9 +32,7 @@ impl Dispatch {
     pub fn whole(&self) -> Result<Whole<'_>, String> {
         self.ready()?;
         self.planner.map().whole().map_err(|gaps| {
-            format!(
-                "no leader has reported the {gaps}: start the stores that are silent, one of them may hold these keys"
-            )
+            format!("no leader has reported the {gaps}: start the unresponsive stores, which may hold these keys")
         })
     }
 

@@ -16,7 +16,7 @@ impl Dispatch {
         let now_ms = self.now_ms();
         for note in stored(&self.kept) {
             if notes::read(self.planner.map_mut(), note, now_ms).is_none() {
-                tracing::info!(note, "a note of an earlier leader is unknown to this version, and is dropped");
+                tracing::info!(note, "dropping unrecognised scheduler state from a previous leader");
             }
         }
     }

@@ -35,7 +35,7 @@ async fn run_checks(shared: &Shared, term: Term) {
         if shared.replica.read(State::regions_started)
             && let Err(error) = spare_ids::refill(shared, term).await
         {
-            tracing::debug!(%error, "no ids for new peers and regions yet");
+            tracing::debug!(%error, "failed to allocate peer and region ids");
         }
         let began = Instant::now();
         let dispensable = schedule(shared, term, &meters);
@@ -44,7 +44,7 @@ async fn run_checks(shared: &Shared, term: Term) {
             remove(shared, term, dispensable).await;
         }
         if let Err(error) = notes::save(shared, term).await {
-            tracing::debug!(%error, "the notes for the next leader are not stored yet");
+            tracing::debug!(%error, "failed to persist scheduler state for the next leader");
         }
         super::hand_over::check(shared, term);
         shared.work.notify_one();
@@ -78,8 +78,8 @@ fn schedule(shared: &Shared, term: Term, meters: &Meters) -> Option<RemoveStore>
 async fn remove(shared: &Shared, term: Term, dispensable: RemoveStore) {
     let (id, why) = (StoreId(dispensable.store_id), dispensable.why.clone());
     match shared.commit(term, Op::RemoveStore(dispensable)).await {
-        Ok(_) => tracing::info!(store = %id, why, "a store is removed"),
-        Err(error) => tracing::debug!(store = %id, %error, "a store that is no longer needed has not been removed yet"),
+        Ok(_) => tracing::info!(store = %id, why, "store removed"),
+        Err(error) => tracing::debug!(store = %id, %error, "failed to remove an obsolete store"),
     }
 }
 

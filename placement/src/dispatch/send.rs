@@ -36,7 +36,7 @@ fn say(dispatch: &Dispatch, order: &Order) {
     let (operator, region, step) = (order.operator, order.region.region_id(), &order.step);
     let operators = dispatch.planner().operators();
     if let Some(under_way) = operators.on(region).filter(|other| other.id == operator) {
-        tracing::debug!(%operator, %region, %step, said = under_way.waits_for(), "an order was answered");
+        tracing::debug!(%operator, %region, %step, said = under_way.waits_for(), "received command response");
     }
 }
 
@@ -118,7 +118,7 @@ fn halves(answer: SplitRegionResponse) -> Answer {
             tracing::info!(left = %left.region_id(), right = %right.region_id(), "region split");
             Answer::Halves(left, right)
         }
-        _ => Answer::Later("the store's answer contains only one half".to_owned()),
+        _ => Answer::Later("the store's response contains only one half".to_owned()),
     }
 }
 
@@ -127,6 +127,6 @@ fn region(refusal: Option<Refusal>, region: Option<Region>, failed: String) -> A
         _ if !failed.is_empty() => Answer::Never(failed),
         (Some(refusal), _) => Answer::Refused(refusal),
         (None, Some(region)) => Answer::Region(region),
-        (None, None) => Answer::Later("the store's answer does not contain the region".to_owned()),
+        (None, None) => Answer::Later("the store's response does not contain the region".to_owned()),
     }
 }

@@ -19,7 +19,7 @@ pub async fn refill(shared: &Shared, term: Term) -> Result<(), CommitError> {
     }
     let used = (newest + 1).saturating_sub(shared.replica.read(State::next_id));
     if used > 0 {
-        tracing::warn!(newest, used, "ids that are in use are skipped: placement's data is older than the regions");
+        tracing::warn!(newest, used, "skipping ids already in use: the placement data is older than the regions");
     }
     let mut left = used + wanted;
     while left > 0 {

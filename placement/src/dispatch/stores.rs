@@ -49,9 +49,9 @@ impl Dispatch {
             found.replaced.iter().filter(|(old, _)| !known.replaced.contains_key(old)).map(|(a, b)| (*a, *b)).collect();
         self.configure(found);
         for (old, new) in replaced {
-            tracing::info!(store = %old, by = %new, "a silent store is replaced at once, because another one has its name");
+            tracing::info!(store = %old, by = %new, "replacing an unresponsive store immediately, because another store has the same name");
             let brings = |operator: &Operator| operator.left().iter().any(|step| step.brings(old));
-            self.end(&format!("{old} is silent, and {new} has its name"), brings);
+            self.end(&format!("{old} is unresponsive, and {new} has the same name"), brings);
         }
     }
 
@@ -79,7 +79,7 @@ impl Dispatch {
         if speaks && !was_up && !removed && !emptied && record.drain.is_none() {
             let repairs = |operator: &Operator| operator.plan.by == By::Scheduler(Kind::Repair);
             let demotes = |operator: &Operator| operator.left().iter().any(|step| step.demotes(id));
-            self.end(&format!("{id} is heard again"), |operator| repairs(operator) && demotes(operator));
+            self.end(&format!("{id} is reachable again"), |operator| repairs(operator) && demotes(operator));
         }
     }
 

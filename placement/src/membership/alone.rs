@@ -149,9 +149,7 @@ pub(crate) async fn fulfil(
     }
     let refused = |why: &str| PlacementError::RecoveryRefused(why.to_owned());
     let handle = host.handle(REGION).ok_or_else(|| {
-        refused(
-            "this member has no data of placement's group; use a member that has, or create a new cluster from a backup",
-        )
+        refused("this member has no placement data; use a member that has it, or create a new cluster from a backup")
     })?;
     if !is_alone(&handle) {
         // The others may still elect it.
@@ -172,8 +170,8 @@ pub(crate) async fn fulfil(
     }
     _ = shared.has_lost.subscribe().wait_for(|has_lost| !has_lost).await;
     tracing::warn!(
-        "this member is now the only one of placement's group; keep all other servers that are left running with their \
-         folders, and they rejoin"
+        "this member is now the only one of the placement group; keep all surviving servers running with their data directories so that \
+         they rejoin"
     );
     let dir = shared.folder.dir();
     write(dir, DONE).map_err(|error| unusable(dir, &error))?;
@@ -209,7 +207,7 @@ fn objection(me: &MemberResponse, voters: &BTreeSet<u64>, answers: &[(MemberResp
     // A follower still names a leader that has been restarted, and does not lead any more.
     let denies = |id: u64| id == own || answers.iter().any(|(says, _)| says.member_id == id && !says.has_leader);
     if let Some((_, name)) = answers.iter().find(|(says, _)| says.has_leader && !denies(says.leader)) {
-        return Some(format!("the cluster has its majority, and {name} knows its leader; start without the flag"));
+        return Some(format!("the cluster has quorum, and {name} knows its leader; start without the flag"));
     }
     if let Some((_, name)) = answers.iter().find(|(says, _)| says.is_forced) {
         return Some(format!("{name} was started with this flag too, and only one member may have it"));
@@ -218,12 +216,12 @@ fn objection(me: &MemberResponse, voters: &BTreeSet<u64>, answers: &[(MemberResp
     let up: Vec<&str> = up.map(|(_, name)| name.as_str()).collect();
     let votes = up.len() + usize::from(voters.contains(&own));
     if votes * 2 > voters.len() {
-        return Some(format!("the cluster has its majority with {}; start without the flag", up.join(", ")));
+        return Some(format!("the cluster has quorum with {}; start without the flag", up.join(", ")));
     }
     sabotage!(G1, return None);
     let copies = || answers.iter().filter(|(says, _)| says.peer_id != 0);
     if let Some((_, name)) = copies().find(|(says, _)| says.generation == 0) {
-        return Some(format!("{name} runs an older version, which does not say how new its log is: upgrade it first"));
+        return Some(format!("{name} runs an older version, which does not report its log position: upgrade it first"));
     }
     let age = |says: &MemberResponse| (says.generation, says.log_term, says.log_index);
     let (_, name) = copies().filter(|(says, _)| age(says) > age(me)).max_by_key(|(says, _)| age(says))?;
@@ -241,13 +239,13 @@ async fn go_on(shared: &Shared, handle: &PeerHandle) -> Result<(), String> {
         handle.force(epoch, Box::new(move |ended| _ = sender.send(ended)));
         match receiver.await {
             Ok(Ok(())) => break,
-            ended => tracing::info!(?ended, "this member is not the only one of its group yet"),
+            ended => tracing::info!(?ended, "--force-new-cluster is pending: the group still has other members"),
         }
         if shared.peer().is_none() {
             return Err(REMOVED.to_owned());
         }
         if !is_alone(handle) && shared.hears_leader() {
-            return Err("the cluster has its majority; start without the flag".to_owned());
+            return Err("the cluster has quorum; start without the flag".to_owned());
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -265,7 +263,7 @@ async fn campaign(handle: &PeerHandle) {
             return;
         }
     }
-    tracing::info!("this member does not lead its group yet; it campaigns again by itself within half a minute");
+    tracing::info!("this member is not the leader yet; it will campaign again within 30 s");
 }
 
 /// If entries are lost, the leader of `term` makes up for them, and only then begins to work. The only member also begins a generation.
@@ -277,7 +275,7 @@ pub(crate) async fn make_up(shared: &Shared, term: Term) {
     }
     shared.sequencer.step_down(term, String::new());
     while let Err(error) = commit_entries(shared, term).await {
-        tracing::warn!(%error, "cannot make up for the entries that placement's log has lost; will try again");
+        tracing::warn!(%error, "failed to recover from lost placement log entries; will retry");
         tokio::time::sleep(PAUSE * 10).await;
     }
     shared.generations.hear(shared.generation());
@@ -434,7 +432,7 @@ mod tests {
             objection(&up(1), &(1..=5).collect(), &named).unwrap_or_default()
         };
         assert_eq!(among_five(&[up(2), up(6), MemberResponse { takes_part: false, ..up(3) }]), "");
-        assert_eq!(among_five(&[up(2), up(3)]), "the cluster has its majority with n2, n3; start without the flag");
+        assert_eq!(among_five(&[up(2), up(3)]), "the cluster has quorum with n2, n3; start without the flag");
         assert!(among_five(&[MemberResponse { has_leader: true, ..up(2) }]).contains("n2 knows its leader"));
         assert_eq!(among_five(&[MemberResponse { has_leader: true, leader: 1, ..up(2) }]), "", "n1 was restarted");
         assert!(

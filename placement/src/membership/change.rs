@@ -109,7 +109,7 @@ pub async fn change(shared: &Shared, term: Term, request: ChangeMembersRequest) 
             })
             .await?;
         }
-        None => return Err(Failed::NotDone("this version does not know the requested change".to_owned())),
+        None => return Err(Failed::NotDone("this version does not support the requested change".to_owned())),
     }
     Ok(0)
 }
@@ -140,7 +140,7 @@ pub async fn edit<T>(
         }
         Ok(Err(error)) => Err(error.into()),
         Err(_) => Err(Failed::Unknown(
-            "placement's group has not responded in time; is a majority of its members up?".to_owned(),
+            "the placement group has not responded in time; is a majority of its members up?".to_owned(),
         )),
     }
 }
@@ -190,7 +190,7 @@ async fn add(shared: &Shared, term: Term, new: AddMember, strict: bool, learners
         }
         if roll.members.len() >= MEMBERS_MAX {
             return Err(refused(format!(
-                "a cluster has {MEMBERS_MAX} members at most; for more space and speed, add `braid store` and `braid proxy`"
+                "a cluster supports at most {MEMBERS_MAX} members; for more capacity and throughput, add `braid store` and `braid proxy`"
             )));
         }
         Ok(roll::add(roll, member, learners_max)?)
@@ -202,7 +202,7 @@ async fn add(shared: &Shared, term: Term, new: AddMember, strict: bool, learners
 
 /// Logs what etcd's error does not say.
 fn say_refused(why: EtcdStatus, active: &[u64]) {
-    tracing::warn!(why = why.message, responding = active.len(), "a change of the members was refused");
+    tracing::warn!(why = why.message, responding = active.len(), "membership change rejected");
 }
 
 async fn remove(shared: &Shared, term: Term, id: u64, strict: bool, deadline: Instant) -> Result<(), Failed> {
@@ -220,8 +220,8 @@ async fn remove(shared: &Shared, term: Term, id: u64, strict: bool, deadline: In
         if let Err(why) =
             leave::refuse_loss(shared, term, member, deadline.min(Instant::now() + REGION_REPORTS_TIMEOUT)).await
         {
-            tracing::warn!(name = member.name, why, "the removal of a member was refused");
-            return Err(refused(format!("{} is not removed: {why}", member.name)));
+            tracing::warn!(name = member.name, why, "member removal rejected");
+            return Err(refused(format!("cannot remove {}: {why}", member.name)));
         }
         if id == shared.member {
             return Err(hand_over(shared, term).await.map_or_else(Failed::from, |()| Failed::NotLeader));
@@ -246,8 +246,8 @@ async fn remove(shared: &Shared, term: Term, id: u64, strict: bool, deadline: In
             |why| {
                 let (name, id) = (&member.name, member.id);
                 let message = format!(
-                    "braid: {name} is being removed, and waits: {why}. It leaves as soon as it is no longer needed; `braid admin member \
-                     cancel-removal {id:016x}` keeps it"
+                    "braid: {name} is being removed, and is waiting: {why}. It leaves as soon as it is no longer needed; `braid admin \
+                     member cancel-removal {id:016x}` keeps it"
                 );
                 Failed::Judged(EtcdError { code: Code::Unavailable.into(), message })
             },
@@ -267,7 +267,7 @@ async fn keep(shared: &Shared, term: Term, id: u64) -> Result<(), Failed> {
     }
     let group = shared.peer().ok_or(error::NO_LEADER)?.region();
     if group.peer_on(StoreId(id)).is_none() {
-        return Err(refused(format!("{} has already left placement's group; add it again", member.name)));
+        return Err(refused(format!("{} has already left the placement group; add it again", member.name)));
     }
     edit(shared, term, |roll| {
         roll::find(roll, id)?.leaves = false;
@@ -325,7 +325,7 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_time
                 None => break peer,
                 Some(why) => why,
             },
-            (Ok(_), _) => "it does not have placement's log yet".to_owned(),
+            (Ok(_), _) => "it does not have the placement log yet".to_owned(),
         };
         if Instant::now() >= deadline {
             tracing::info!(name = member.name, why, "a learner cannot be promoted yet");
@@ -349,7 +349,7 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_time
     };
     let answer = join::join(shared, term, request).await;
     if !answer.joined {
-        return Err(Failed::Unknown(format!("it does not have its vote yet: {}", answer.waits)));
+        return Err(Failed::Unknown(format!("it is not a voter yet: {}", answer.waits)));
     }
     // Its replicas get their votes now. That copies nothing, and continues if the client cannot wait for it.
     while readiness_of(shared, term, member).known() != Known::Ready && Instant::now() + CHECK_INTERVAL < answer_by {

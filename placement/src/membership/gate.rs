@@ -63,7 +63,7 @@ impl Inbound for Gate {
             return self.inner.receive_snapshot(frame, dir);
         }
         if let Err(error) = std::fs::remove_dir_all(&dir) {
-            tracing::warn!(dir = %dir.display(), %error, "files of a refused raft snapshot are left; the next start removes them");
+            tracing::warn!(dir = %dir.display(), %error, "failed to delete the files of a rejected raft snapshot; the next start removes them");
         }
     }
 

@@ -61,7 +61,7 @@ fn objection(request: &JoinRequest, says: &Says) -> Option<String> {
     match says {
         Err(why) => Some(format!("the member does not confirm the request at its address in --initial-cluster: {why}")),
         Ok(says) if says.peer_id != 0 && says.peer_id != request.peer_id => {
-            Some(format!("the member takes part as peer {} and needs no new one", says.peer_id))
+            Some(format!("the member is already peer {} and needs no new peer id", says.peer_id))
         }
         Ok(_) => None,
     }
@@ -75,7 +75,7 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
     }
     dropped::report(shared, term, &request);
     let member = StoreId(request.member_id);
-    let Some(handle) = shared.peer() else { return waits("placement's group has not begun".to_owned()) };
+    let Some(handle) = shared.peer() else { return waits("the placement group is not bootstrapped".to_owned()) };
     let _one_at_a_time = shared.joining.lock().await;
     if let Some(refusal) = check_in(shared, term, &request).await {
         return refusal;
@@ -107,15 +107,15 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
             Ok(()) => {
                 let now = match &change {
                     PeerChange::AddLearner(_) => "is a learner",
-                    PeerChange::Voters { .. } => "has gained or lost its vote",
-                    PeerChange::Remove(_) => "has lost the peer of its old folder",
+                    PeerChange::Voters { .. } => "was promoted or demoted",
+                    PeerChange::Remove(_) => "had the peer of its old data directory removed",
                 };
-                tracing::info!(member = format!("{:016x}", member.0), now, "placement's group has changed");
+                tracing::info!(member = format!("{:016x}", member.0), now, "placement membership changed");
                 if let PeerChange::AddLearner(peer) = change {
                     added = peer.id;
                 }
             }
-            Err(ChangeRefused::NotLeader) => return waits("placement's leader has changed".to_owned()),
+            Err(ChangeRefused::NotLeader) => return waits("the placement leader has changed".to_owned()),
             Err(why) if Instant::now() >= deadline => return waits(why.to_string()),
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
@@ -138,11 +138,7 @@ async fn check_in(shared: &Shared, term: Term, request: &JoinRequest) -> Option<
             if let Err(why) = named.await {
                 return Some(waits(format!("its name cannot be stored: {why:?}")));
             }
-            tracing::info!(
-                name = request.name,
-                member = format!("{id:016x}"),
-                "a member that was added has started for the first time"
-            );
+            tracing::info!(name = request.name, member = format!("{id:016x}"), "new member started for the first time");
             None
         }
         (false, Some(_)) => None,
@@ -157,12 +153,12 @@ async fn readmit(shared: &Shared, term: Term, request: &JoinRequest) -> Option<J
     let Some(member) = found else { return Some(JoinResponse { removed: true, ..Default::default() }) };
     let peer_addr = address(&member.peer_urls[0]).to_owned();
     if let Err(why) = shared.others.ask(&MemberConfig { id: member.id, name: member.name.clone(), peer_addr }).await {
-        return Some(waits(format!("the member does not answer at the address of its store: {why}")));
+        return Some(waits(format!("the member does not respond at the address of its store: {why}")));
     }
     if let Err(why) = change::edit(shared, term, |roll| Ok(roll::add(roll, member, 0)?)).await {
-        return Some(waits(format!("it cannot be made a member again: {why:?}")));
+        return Some(waits(format!("it cannot be readmitted: {why:?}")));
     }
-    tracing::info!(name = request.name, "a server that was left after --force-new-cluster is a member again");
+    tracing::info!(name = request.name, "surviving server rejoined after --force-new-cluster");
     None
 }
 

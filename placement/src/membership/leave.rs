@@ -45,7 +45,7 @@ pub async fn run(shared: &Shared, term: Term) {
             }
         }
         if !waits.is_empty() && logged_at.elapsed() >= REPEAT {
-            tracing::info!(why = waits.join("; "), "members that are being removed are waiting");
+            tracing::info!(why = waits.join("; "), "member removals are pending");
             logged_at = Instant::now();
         }
         match leaving.is_empty() {
@@ -119,8 +119,8 @@ pub async fn refuse_loss(shared: &Shared, term: Term, member: &RollMember, deadl
             Ok(()) => return Ok(()),
             Err(Needed::By(stuck)) => {
                 return Err(format!(
-                    "{}, which has a replica on its store, has no majority of replicas that respond: start the stores that \
-                     are down; if they stay down, `braid admin health` says what is left to do",
+                    "{}, which has a replica on its store, has no quorum of reachable replicas: start the stores that are down; if they \
+                     stay down, `braid admin health` shows the next steps",
                     stuck[0]
                 ));
             }
@@ -140,7 +140,7 @@ async fn end_peer(shared: &Shared, term: Term, member: &RollMember) -> Result<()
     }
     // Again, because other members may have been admitted first, which takes seconds, and stores may have failed meanwhile.
     can_be_spared(shared, term, member)?;
-    let (member, handle) = (StoreId(member.id), shared.peer().ok_or("placement's group has not begun")?);
+    let (member, handle) = (StoreId(member.id), shared.peer().ok_or("the placement group is not bootstrapped")?);
     loop {
         let group = handle.region();
         let change = match group.peer_on(member) {

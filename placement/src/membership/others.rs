@@ -64,11 +64,11 @@ impl Others for GrpcOthers {
         let request = MemberRequest { cluster_id: self.cluster_id.0 };
         Box::pin(async move {
             let answer = tokio::time::timeout(plus_round_trips(REPLY_TIMEOUT), client.get_member(request)).await;
-            let answer = answer.map_err(|_| "no answer".to_owned())?.map_err(message)?.into_inner();
+            let answer = answer.map_err(|_| "no response".to_owned())?.map_err(message)?.into_inner();
             if answer.member_id != id {
                 // A process of 0.2.0 does not refuse calls for others.
                 peer.reconnect();
-                return Err("another member answers at this address".to_owned());
+                return Err("another member responds at this address".to_owned());
             }
             Ok(answer)
         })
@@ -102,8 +102,8 @@ impl Others for GrpcOthers {
 fn message(status: Status) -> String {
     match status.code() {
         Code::FailedPrecondition => status.message().to_owned(),
-        Code::Unimplemented => "its version does not support this question".to_owned(),
-        _ => cause(&status).unwrap_or_else(|| "no answer".to_owned()),
+        Code::Unimplemented => "its version does not support this request".to_owned(),
+        _ => cause(&status).unwrap_or_else(|| "no response".to_owned()),
     }
 }
 

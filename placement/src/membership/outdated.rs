@@ -25,12 +25,12 @@ use crate::machine::REGION;
 use crate::state::StoreRecord;
 
 /// Why the process ends.
-const LEFT_BEHIND: &str = "placement's group was recovered without this member, which cannot rejoin it: start this process \
-    again when the recovered placement runs; if it ends again, export what you need with `braid admin recover --export`, \
-    give up its store, and add it with an empty folder; only if the recovered placement is lost for good, start it with \
+const LEFT_BEHIND: &str = "the placement group was recovered without this member, which cannot rejoin it: restart this process once the \
+    recovered group is running; if it exits again, export what you need with `braid admin recover --export`, remove its store \
+    permanently, and add it with an empty data directory; only if the recovered group is permanently lost, start it with \
     --force-new-cluster";
-const GIVEN_UP: &str = "this server was given up by a placement that still runs, so its own recovery does not count: export what \
-    you need with `braid admin recover --export`, and add it with an empty folder";
+const GIVEN_UP: &str = "this server was permanently removed by a placement group that is still running, so its own recovery is invalid: \
+    export what you need with `braid admin recover --export`, and add it with an empty data directory";
 /// How long it looks for the leader of the recovered placement.
 const FIND_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause between two rounds of questions. It grows while the same ones stay silent.
@@ -114,7 +114,7 @@ fn has_given_up(says: &MemberResponse, shared: &Shared) -> bool {
 
 /// Returns when the member is no longer outdated: its peer has ended, or it has been recovered itself.
 pub(super) async fn give_way(shared: &Shared, host: &Host, gate: &Gate) {
-    tracing::warn!("placement's group was recovered without this member, which no longer takes part with its copy");
+    tracing::warn!("the placement group was recovered without this member, which has stopped using its stale replica");
     gate.admit_only(0);
     let mut answered = Instant::now();
     while let Some(handle) = shared.peer().filter(|_| shared.is_outdated()) {

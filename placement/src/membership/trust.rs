@@ -89,14 +89,14 @@ fn weigh(members: usize, folders: &[FolderTrust], lasting: Duration) -> Option<S
         return None;
     }
     if folders.len() < needed {
-        return Some(format!("{} of {members} members answer, {needed} are needed", folders.len()));
+        return Some(format!("{} of {members} members respond, {needed} are needed", folders.len()));
     }
     young.sort_unstable();
     // The wording must not depend on anything that changes: a new text is logged at once.
     Some(format!(
-        "the group would depend on the new folders of {}, and have no majority if these vanish because the old ones \
-         are back; start this member with its old folder; if that is lost, it continues when the new ones have been \
-         in use for {} s, or when you remove an old store of these servers with `braid admin store remove`",
+        "the group would depend on the new data directories of {}, and lose quorum if the old ones replace them; start this member with \
+         its old data directory; if that is lost, the member rejoins once the new ones have been in use for {} s, or you remove an old \
+         store of these servers with `braid admin store remove`",
         young.join(" and "),
         lasting.as_secs()
     ))
@@ -116,7 +116,7 @@ mod tests {
     fn a_majority_of_folders_stays() {
         assert_eq!(weighed(3, &[("n1", true), ("n2", true), ("n3", false)]), None, "the first lost folder");
         let second = weighed(3, &[("n1", true), ("n3", false), ("n2", false)]).expect("it waits");
-        assert!(second.contains("new folders of n2 and n3, and"), "{second}");
+        assert!(second.contains("new data directories of n2 and n3, and"), "{second}");
         assert_eq!(
             weighed(3, &[("n1", false), ("n2", true), ("n3", true)]),
             None,
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn who_does_not_answer_is_nobody_to_depend_on() {
         let few = weighed(5, &[("n1", true), ("n5", false)]).expect("it waits");
-        assert_eq!(few, "2 of 5 members answer, 3 are needed");
+        assert_eq!(few, "2 of 5 members respond, 3 are needed");
         assert!(weighed(5, &[("n1", true), ("n2", true), ("n5", false)]).is_some());
     }
 }

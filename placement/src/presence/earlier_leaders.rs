@@ -18,7 +18,6 @@ use tokio::time::Instant;
 /// In this time a new leader hears from every store that is up, several times.
 const LISTENS: Duration = Duration::from_secs(10);
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct EarlierLeaders {
     /// When the report arrived, and how old the information in it was.

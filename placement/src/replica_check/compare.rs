@@ -18,7 +18,7 @@ use std::time::Duration;
 use braid_insight::replicas::minority;
 use braid_proto::alarm;
 use braid_proto::elections::plus_round_trips;
-use braid_proto::id::{PeerId, StoreId, Term};
+use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
@@ -48,7 +48,7 @@ const TIMEOUT: Backoff = Backoff::from_millis(15_000, 15_000 << RETRIES_MAX);
 /// How long a replica may take to catch up to the revision.
 const CATCH_UP: Duration = Duration::from_secs(2);
 /// Why a replica has no hash at the deadline.
-const TIME_IS_OVER: &str = "the time is over (--command-timeout)";
+const TIME_IS_OVER: &str = "timed out (--command-timeout)";
 
 /// What a comparison has found.
 #[derive(Debug, Default)]
@@ -59,7 +59,6 @@ pub struct Outcome {
     pub is_partial: bool,
 }
 
-/// See the module's documentation.
 pub struct Comparer<'a> {
     /// The member.
     pub shared: &'a Shared,
@@ -233,7 +232,7 @@ impl<'a> Comparer<'a> {
             let pause = PAUSE.after(retries);
             if is_enough && (!differs || is_confirmed) && self.may_compare() {
                 if has_differed && !differs && !attempt.is_partial() {
-                    tracing::warn!(region = attempt.region.id, "replicas have differed once, and agree now");
+                    tracing::warn!(region = %RegionId(attempt.region.id), "replicas differed once, but now match");
                 }
                 let events = attempt
                     .audits
@@ -247,8 +246,7 @@ impl<'a> Comparer<'a> {
                 if differs && is_filled {
                     attempt.discard("a restore or migration is filling it");
                 } else if !is_confirmed && (differs || has_differed) {
-                    attempt
-                        .discard("hashes have differed once, and there was no time to confirm it (--command-timeout)");
+                    attempt.discard("hashes differed once, and there was no time to confirm it (--command-timeout)");
                 }
                 return attempt;
             }
@@ -346,7 +344,7 @@ impl<'a> Comparer<'a> {
         };
         tokio::select! {
             biased;
-            () = silent => Err(NoPiece::Lasting("the store is silent")),
+            () = silent => Err(NoPiece::Lasting("the store is unresponsive")),
             answer = self.hash(id, attempt, events, retries) => answer,
         }
     }
@@ -422,9 +420,9 @@ impl<'a> Comparer<'a> {
             Ok(Some(region_response::Result::Error(error))) => error.message,
             Ok(Some(region_response::Result::Refusal(Refusal { reason: Some(Reason::TimedOut(late)) }))) => late.what,
             Ok(_) => "the store is busy, or does not have this replica at the moment".to_owned(),
-            Err(error) => format!("the store has not answered ({})", error.why),
+            Err(error) => format!("the store did not respond ({})", error.why),
         };
-        tracing::debug!(store = %id, region, why, "a replica has not hashed a piece");
+        tracing::debug!(store = %id, region = %RegionId(region), why, "replica failed to hash a chunk");
         Err(NoPiece::Temporary(why))
     }
 

@@ -44,7 +44,7 @@ async fn check_regions(
     deadline: Instant,
 ) -> Result<Vec<CheckedRegion>, &'static str> {
     if timeout_at(deadline.min(Instant::now() + READY_TIMEOUT), comparer.newest_window()).await.is_err() {
-        return Err("placement's leader is not ready: `braid admin health` says what it waits for");
+        return Err("the placement leader is not ready: `braid admin health` shows why");
     }
     let mut rest = Some(KeyRange::default());
     if only.is_valid() {
@@ -60,7 +60,7 @@ async fn check_regions(
     let mut regions: Vec<CheckedRegion> = stream::iter(parts).buffered(REGIONS_AT_ONCE).concat().await;
     let id = |checked: &CheckedRegion| checked.region.as_ref().map_or(0, |region| region.id);
     if regions.iter().any(|checked| id(checked) == 0) {
-        return Err("no store has reported some of the keys: `braid admin health` names them");
+        return Err("no store has reported some of the keys: `braid admin health` lists them");
     }
     // A region that has absorbed its neighbour meanwhile was compared for both parts.
     regions.dedup_by(|next, before| next.region == before.region);

@@ -17,7 +17,6 @@ const DOUBLES_AFTER: f64 = 1.0 / 16.0;
 /// How often it doubles at most: to 256 MiB a second.
 const DOUBLINGS_MAX: u32 = 6;
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct StorePaces {
     stores: BTreeMap<u64, Pace>,

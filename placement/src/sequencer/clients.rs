@@ -122,7 +122,7 @@ impl Clients {
         }
         if request.count != known.block.count {
             return Standing::Stale(format!(
-                "request {} was answered with {} numbers and cannot be repeated for {}",
+                "request {} was answered with {} revisions and cannot be repeated for {}",
                 request.seq, known.block.count, request.count
             ));
         }

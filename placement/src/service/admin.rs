@@ -33,7 +33,6 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(8);
 /// Why something was not done, for the administrator.
 type Failed = String;
 
-/// See the module's documentation.
 pub struct AdminService {
     shared: Arc<Shared>,
 }

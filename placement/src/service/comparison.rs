@@ -15,7 +15,6 @@ use crate::replica_check::on_request;
 /// The longest time that a request can ask for.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 
-/// See the module's documentation.
 pub struct ComparisonService {
     shared: Arc<Shared>,
 }

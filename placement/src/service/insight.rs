@@ -15,7 +15,6 @@ use tonic::{Request, Response, Status};
 use crate::leader::Shared;
 use crate::state::State;
 
-/// See the module's documentation.
 pub struct InsightService {
     shared: Arc<Shared>,
 }
@@ -33,7 +32,7 @@ impl Insight for InsightService {
         let (shared, report) = (&self.shared, request.into_inner());
         let (theirs, ours) = (ClusterId(report.cluster_id), shared.cluster_id);
         if theirs != ours {
-            return Err(Status::failed_precondition(format!("the report is of cluster {theirs}, this is {ours}")));
+            return Err(Status::failed_precondition(format!("the report is from cluster {theirs}, this is {ours}")));
         }
         let (header, term) = shared.header();
         let response = term.map(|term| shared.last_hour.with(term, |view, now_ms| view.add(&report, now_ms)));

@@ -14,7 +14,6 @@ use crate::leader::Shared;
 use crate::membership::change::{self, Failed};
 use crate::membership::join;
 
-/// See the module's documentation.
 pub struct MembersService {
     shared: Arc<Shared>,
 }
@@ -32,7 +31,7 @@ impl MembersService {
         }
         Err(Status::failed_precondition(format!(
             "the process at this address belongs to cluster {ours}, not {theirs}: correct the address, remove the member if it is gone, or \
-             make --initial-cluster and its token equal everywhere if the two should be one cluster"
+             make --initial-cluster and its token match on all members if the two should be one cluster"
         )))
     }
 }

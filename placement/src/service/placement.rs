@@ -34,15 +34,14 @@ const ROUTES_MAX: usize = 1_024;
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A store registers with the name of another one. If that one still sends heartbeats after this time, it is alive.
-const STILL_SPEAKS: Duration = Duration::from_millis(1_500);
+const NAME_CONFLICT_GRACE: Duration = Duration::from_millis(1_500);
 /// How often that is checked.
 const NAMESAKE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Why a store has to register again, with another member.
-const LEADER_CHANGED: &str = "placement's leader has changed";
+const LEADER_CHANGED: &str = "the placement leader has changed";
 /// Why a store has to register again, later.
-const NO_MAJORITY: &str = "placement's group has not responded in time; is a majority of its members up?";
+const NO_MAJORITY: &str = "the placement group has not responded in time; is a majority of its members up?";
 
-/// See the module's documentation.
 pub struct PlacementService {
     shared: Arc<Shared>,
 }
@@ -57,13 +56,12 @@ impl PlacementService {
         let ours = self.shared.cluster_id;
         if request.cluster_id != 0 && request.cluster_id != ours.0 {
             return Err(RegisterFailure::Refused(format!(
-                "the store's folder belongs to cluster {}, this is cluster {ours}; point it at its own cluster's \
-                 placement",
+                "the store's data directory belongs to cluster {}, this is cluster {ours}; point it at its own cluster's placement",
                 ClusterId(request.cluster_id)
             )));
         }
         if request.name.is_empty() || request.peer_addr.is_empty() {
-            let what = if request.name.is_empty() { "a name" } else { "an address where others can reach it" };
+            let what = if request.name.is_empty() { "a name" } else { "an advertised address" };
             return Err(RegisterFailure::Refused(format!("the store must have {what}")));
         }
         let id = StoreId(request.store_id);
@@ -146,8 +144,8 @@ impl PlacementService {
             // The store was removed at this very moment. The next attempt finds out whether it is still needed.
             Ok(Applied::Refused(why)) if self.shared.record(id).is_some() => Err(RegisterFailure::Again(why)),
             Ok(Applied::Refused(_)) => Err(RegisterFailure::Refused(format!(
-                "cluster {ours} has no store {id}, although the store's folder belongs to it: placement's data may be \
-                 older than the folder, so keep that, and check whether the placement members have their newest folders"
+                "cluster {ours} has no store {id}, although the store's data directory belongs to it: the placement data may be older than \
+                 the directory, so keep the directory, and check whether the placement members have their newest data directories"
             ))),
             Ok(other) => Err(RegisterFailure::Again(format!("the registration returned {other:?}"))),
             Err(error) => Err(RegisterFailure::Again(error.to_string())),
@@ -168,14 +166,14 @@ impl PlacementService {
         let why = self.shared.record(id)?.removed?;
         if self.shared.replica.read(|state| state.is_given_up(id)) {
             return Some(format!(
-                "{id} was given up, and its regions have continued from other replicas, so it can never come back; stop the \
-                 process, and start it with another --data-dir if it should join as a new store"
+                "{id} was permanently removed and its regions were recovered from other replicas, so it can never rejoin; stop the \
+                 process, and start it with another --data-dir to join as a new store"
             ));
         }
         (!self.shared.memory(term).dispatch.may_need(id)).then(|| {
             format!(
-                "{id} has been removed from the cluster ({why}) and can never come back, because no region depends on \
-                 its data; stop the process, and start it with another --data-dir if it should join as a new store"
+                "{id} has been removed from the cluster ({why}) and can never rejoin, because no region depends on its data; stop the \
+                 process, and start it with another --data-dir to join as a new store"
             )
         })
     }
@@ -193,11 +191,11 @@ impl PlacementService {
         }
         if *addr != request.peer_addr {
             return Err(RegisterFailure::Refused(format!(
-                "{id} has been removed from the cluster, but regions still depend on it: they look for it at {addr}, so \
-                 start it at that address until their replicas are on other stores"
+                "{id} has been removed from the cluster, but regions still depend on it: they expect it at {addr}, so start it at that \
+                 address until their replicas are on other stores"
             )));
         }
-        tracing::warn!(store = %id, "a store that was removed is back: it serves until no region depends on it");
+        tracing::warn!(store = %id, "removed store reconnected: it serves until no region depends on it");
         Ok(id)
     }
 
@@ -243,7 +241,7 @@ impl PlacementService {
         let (came, name) = (Instant::now(), &request.name);
         if request.store_id != 0 {
             return Err(RegisterFailure::Refused(format!(
-                "the name {name} belongs to {old}; start {} with its own --name, or remove {old} if it is gone for good",
+                "the name {name} belongs to {old}; start {} with its own --name, or remove {old} if it is permanently lost",
                 StoreId(request.store_id)
             )));
         }
@@ -254,13 +252,13 @@ impl PlacementService {
                 (memory.presence.heard_at(old), memory.presence.is_up(old, Instant::now()))
             };
             // Heartbeats that were in transit when the new store registered may still arrive.
-            if heard_at.is_some_and(|at| at > came + STILL_SPEAKS) {
+            if heard_at.is_some_and(|at| at > came + NAME_CONFLICT_GRACE) {
                 return Err(RegisterFailure::Refused(format!(
-                    "{old} is up and has the name {name}; two stores need two names: start this one with another --name"
+                    "{old} is up and has the name {name}; store names must be unique: start this one with another --name"
                 )));
             }
             if !up {
-                tracing::info!(%old, name, "a store with an empty folder replaces a silent one of the same name");
+                tracing::info!(store = %old, name, "replacing an unresponsive store with an empty one of the same name");
                 return Ok(());
             }
             if self.shared.leading() != Some(term) {
@@ -290,8 +288,8 @@ impl PlacementService {
     fn copy_of(&self, id: StoreId) -> String {
         let addr = self.shared.record(id).map(|record| record.store.peer_addr).unwrap_or_default();
         format!(
-            "another process speaks for {id}, which others reach at {addr}, so the data folder of this one is a copy; only one \
-             process may use a store's folder or a copy of it"
+            "another process is running {id} at {addr}, so this data directory is a copy; only one process may use a store's data \
+             directory or a copy of it"
         )
     }
 
@@ -304,8 +302,8 @@ impl PlacementService {
             Word::Late => return,
             Word::Replaced(newer) => {
                 answer.failed = format!(
-                    "{id} was started again later ({newer}; this process is {}): two processes must not use one store's \
-                     folder or a copy of it",
+                    "{id} has a newer process ({newer}; this process is {}): two processes must not use one store's data directory or a \
+                     copy of it",
                     Incarnation(beat.incarnation)
                 );
                 return;
@@ -392,14 +390,13 @@ impl Placement for PlacementService {
         if self.is_forgotten(id, beat.cluster_id) {
             answer.is_forgotten = true;
             answer.failed = format!(
-                "{id} joined after the copy was made from which placement has continued; restart its process, so that it \
-                 registers again"
+                "{id} is missing from the older state that placement was recovered from; restart its process, so that it registers again"
             );
             return Ok(Response::new(answer));
         }
         if beat.cluster_id != ours.0 || self.shared.record(id).is_none() {
             let theirs = ClusterId(beat.cluster_id);
-            answer.failed = format!("{id} of cluster {theirs} is no store of this cluster, {ours}");
+            answer.failed = format!("{id} of cluster {theirs} is not a store of this cluster, {ours}");
             return Ok(Response::new(answer));
         }
         // A store has saved an unbound id if it, or the leader at that time, was of version 0.1.0 (508803b). If this fails, the next heartbeat
@@ -427,7 +424,7 @@ impl Placement for PlacementService {
         };
         if beat.cluster_id != 0 && beat.cluster_id != self.shared.cluster_id.0 {
             let (theirs, ours) = (ClusterId(beat.cluster_id), self.shared.cluster_id);
-            return Err(Status::failed_precondition(format!("the proxy is of cluster {theirs}, this is {ours}")));
+            return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));
         }
         let answer = proxies::hear(&self.shared, term, beat).await;
         Ok(Response::new(ProxyHeartbeatResponse {

@@ -16,7 +16,6 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::server::NamedService;
 
-/// See the module's documentation.
 #[derive(Clone)]
 pub struct RelayService {
     is_known: Arc<dyn Fn(&str) -> bool + Send + Sync>,
@@ -30,13 +29,12 @@ impl RelayService {
 
     async fn pass_on(self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
         let target = relay::unwrap(&mut request);
-        let target =
-            target.ok_or_else(|| Status::invalid_argument("a call that is to be passed on names no target"))?;
+        let target = target.ok_or_else(|| Status::invalid_argument("the relayed request has no target"))?;
         if !(self.is_known)(&target) {
             return Err(Status::unavailable(format!("{target:?} is neither a member nor a store of this cluster")));
         }
         let mut channel = Peer::at(&target).link();
-        let failed = |error| format!("a call could not be passed on to {target}: {error}");
+        let failed = |error| format!("failed to relay a request to {target}: {error}");
         poll_fn(|context| channel.poll_ready(context)).await.map_err(|error| Status::unavailable(failed(error)))?;
         // Not "unavailable", which tells the caller that the call was certainly not executed.
         let mut response = channel.call(request).await.map_err(|error| Status::unknown(failed(error)))?;

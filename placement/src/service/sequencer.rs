@@ -11,7 +11,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::local_sequencer::LocalSequencer;
 
-/// See the module's documentation.
 pub struct SequencerService {
     sequencer: Arc<LocalSequencer>,
 }

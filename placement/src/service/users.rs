@@ -10,7 +10,6 @@ use tonic::{Request, Response, Status};
 use crate::leader::Shared;
 use crate::users::{self, Failed};
 
-/// See the module's documentation.
 pub struct UsersService {
     shared: Arc<Shared>,
 }
@@ -30,7 +29,7 @@ impl Users for UsersService {
     ) -> Result<Response<ChangeUsersResponse>, Status> {
         let change = request.into_inner().change.and_then(|change| change.change);
         let change =
-            change.ok_or_else(|| Status::invalid_argument("this version does not know the requested change"))?;
+            change.ok_or_else(|| Status::invalid_argument("this version does not support the requested change"))?;
         let (header, term) = self.shared.header();
         let mut answer = ChangeUsersResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
@@ -52,7 +51,7 @@ impl Users for UsersService {
         let (header, term) = self.shared.header();
         if request.cluster_id != 0 && request.cluster_id != self.shared.cluster_id.0 {
             let (theirs, ours) = (ClusterId(request.cluster_id), self.shared.cluster_id);
-            return Err(Status::failed_precondition(format!("the proxy is of cluster {theirs}, this is {ours}")));
+            return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));
         }
         let answer = match term {
             Some(term) => users::follow(&self.shared, term, &request).await,

@@ -55,13 +55,13 @@ pub enum Row {
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum RowError {
     /// The key is not one of those above.
-    #[error("placement's data has an unknown row {0:02x?}")]
+    #[error("the placement data has an unknown row {0:02x?}")]
     Unknown(Vec<u8>),
     /// The value cannot be decoded, or contradicts its key.
-    #[error("row {0:?} of placement's data is damaged")]
+    #[error("row {0:?} of the placement data is damaged")]
     Damaged(Row),
     /// A newer version wrote it.
-    #[error("placement's data has format {0}, this program knows formats up to {FORMAT}: start the newer version")]
+    #[error("the placement data has format {0}, this version supports formats up to {FORMAT}: start the newer version")]
     Newer(u32),
 }
 

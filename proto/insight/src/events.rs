@@ -23,7 +23,6 @@ const _: () = assert!(BURST + STEPS * STEP_MS / SINGLE_EVERY_MS + STEPS < KEPT a
 /// Texts are cut after this, so that a whole log fits into one message.
 const TEXT_BYTES_MAX: usize = 300;
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct EventLog {
     kinds: BTreeMap<i32, Ring>,
@@ -145,11 +144,11 @@ fn id(event: &ClusterEvent) -> (u64, u64) {
 /// The name for several events of a kind that comes in storms.
 fn plural(kind: Kind) -> Option<&'static str> {
     match kind {
-        Kind::Election => Some("elections of regions' leaders"),
-        Kind::Handover => Some("handovers between regions' leaders"),
+        Kind::Election => Some("region leader elections"),
+        Kind::Handover => Some("region leader transfers"),
         Kind::Split => Some("splits"),
         Kind::Merge => Some("merges"),
-        Kind::Move => Some("moves of replicas"),
+        Kind::Move => Some("replica moves"),
         Kind::Compaction => Some("compactions"),
         _ => None,
     }
@@ -172,7 +171,7 @@ mod tests {
         assert_eq!(log.of_kind(Kind::Election).map(|event| event.count).sum::<u64>(), 10_000);
         let shown = newest(log.changed_after(0), 10);
         assert_eq!((shown.len(), shown[9].kind(), shown[9].text.len()), (10, Kind::StoreDown, TEXT_BYTES_MAX));
-        assert_eq!(shown[0].text, format!("{} elections of regions' leaders", shown[0].count));
+        assert_eq!(shown[0].text, format!("{} region leader elections", shown[0].count));
 
         (10_000..20_000).for_each(|n| record(&mut log, Kind::Election, 1, n * 360));
         assert_eq!(log.changed_after(0).len(), KEPT + 1);

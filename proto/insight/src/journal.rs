@@ -21,7 +21,6 @@ const RECENT_STEPS: usize = 3;
 /// A smaller deviation from the leader's clock is not corrected, so that steps keep their length.
 const DRIFT_MS_MAX: i64 = 200;
 
-/// See the module's documentation.
 pub struct Journal {
     /// A report without steps.
     envelope: InsightReportRequest,

@@ -39,7 +39,6 @@ pub struct Usage {
     pub further_puts: u64,
     /// Bytes in both directions.
     pub bytes: u64,
-    /// Its duration.
     pub took_us: u64,
     /// How long stores scanned for it. A sort reads many more keys than it returns, and so does a list that times out.
     pub scan_us: u64,

@@ -26,7 +26,6 @@ const SLOW_REQUESTS_MAX: usize = 48;
 /// Each reporter adds this to the pause between reports of past steps. So the leader gets 100 of them a second at most.
 const PAUSE_MS_PER_REPORTER: u64 = 10;
 
-/// See the module's documentation.
 pub struct View {
     id: u64,
     begun_ms: u64,

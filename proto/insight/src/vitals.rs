@@ -14,7 +14,6 @@ pub const LISTED_MAX: usize = 16;
 /// A step is out of date this long after it has begun: it is reported after its end, and the next report may be lost.
 const CURRENT_MS: u64 = 4 * STEP_MS;
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct Processes {
     /// By the id of the store and that of the process, of which one is 0.
@@ -138,7 +137,7 @@ impl History {
         let used = step.cpu_percent.saturating_mul(100).checked_div(self.newest.cpu_percent_limit).unwrap_or(0);
         if throttled >= THROTTLED_PERCENT {
             Some(format!(
-                "it uses up its CPU quota in {throttled} % of the periods, and its workers wake up {late_ms} ms late"
+                "it exhausts its CPU quota in {throttled} % of the periods, and its workers wake up {late_ms} ms late"
             ))
         } else if used >= SATURATED_PERCENT {
             Some(format!("its process uses {} % of its cores", used.min(100)))
@@ -152,7 +151,7 @@ impl History {
         let limit = self.newest.memory_bytes_limit;
         let used = step.memory_bytes.saturating_mul(100).checked_div(limit)?;
         (used >= u64::from(SATURATED_PERCENT))
-            .then(|| format!("its process holds {used} % of the {} MiB that it may use", limit >> 20))
+            .then(|| format!("its process uses {used} % of its {} MiB limit", limit >> 20))
     }
 }
 

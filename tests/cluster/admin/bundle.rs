@@ -93,7 +93,7 @@ fn a_bundle_needs_root_but_no_majority_and_has_no_secrets() {
     cluster.process("n3").pause().unwrap();
     let (summary, text) = wait_for("a bundle without a leader", || {
         let made = bundle(&cluster, &first, &[ROOT]);
-        (made.1.contains("no leader of placement answers") && made.1.contains("\"healthy\": false")).then_some(made)
+        (made.1.contains("no placement leader is reachable") && made.1.contains("\"healthy\": false")).then_some(made)
     });
     let missing = summary["missing"].to_string();
     assert!(names(&summary) == ["n1"] && missing.contains("n2 at") && missing.contains("n3 at"), "{summary}");

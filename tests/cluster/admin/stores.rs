@@ -133,10 +133,10 @@ fn a_drain_warns_and_waits_while_the_other_store_of_its_zone_is_silent() {
     });
 
     let (_, warning) = must_end_well(&cluster, &["store", "drain", &drained]);
-    assert!(warning.contains(&format!("The drain waits while {process} ({silent}) is silent")), "{warning}");
+    assert!(warning.contains(&format!("The drain waits while {process} ({silent}) is unresponsive")), "{warning}");
     cluster.admin(&["scheduler", "resume", "drain"]);
     wait_for("the drain to say why it waits", || {
-        let why = format!("a better place may come back: {silent} ");
+        let why = format!("a better location may become available: {silent} ");
         show(&cluster, &drained)["drain"]["waits_for"].as_str()?.contains(&why).then_some(())
     });
     cluster.process(&process).resume().expect("it goes on");

@@ -72,7 +72,7 @@ fn a_copy_from_before_a_split_gives_only_the_keys_of_which_no_store_has_newer_on
 
     kill(&mut cluster, &["store-2", "store-3", "store-4", "placement-1"]);
     start(&mut cluster, &["placement-1", "store-1"]);
-    says(&cluster, &["recover", "--lost", "store-2,store-3", "--yes"], "stores that are silent: store-4");
+    says(&cluster, &["recover", "--lost", "store-2,store-3", "--yes"], "unresponsive stores: store-4");
     start(&mut cluster, &["store-4"]);
     succeeds(&cluster, &["recover", "--lost", "store-2,store-3", "--dry-run"]);
     recover(&cluster, "store-2,store-3");
@@ -97,7 +97,7 @@ fn after_all_have_accepted_a_loss_the_newest_copy_wins_although_it_is_the_last_t
     }
     start(&mut cluster, &["store-1", "store-2"]);
     says(&cluster, &["health"], "after ACCEPT-LOSS: start all other stores");
-    says(&cluster, &["recover", "--dry-run"], "stores that are silent: store-3");
+    says(&cluster, &["recover", "--dry-run"], "unresponsive stores: store-3");
     start(&mut cluster, &["store-3"]);
     assert_eq!(value(&etcdctl, "z"), "new");
     wait_copies(&cluster, 3);
@@ -128,10 +128,10 @@ fn the_commands_of_the_manual_recover_and_bring_back_what_a_damaged_copy_had() {
     start(&mut cluster, &["store-2"]);
     says(&cluster, &["recover", "--lost", "store-3", "--dry-run"], "(damaged, up to revision");
     assert!(next(&cluster).contains("GOES ON FROM"));
-    assert!(next(&cluster).contains("all of them serve again"));
+    assert!(next(&cluster).contains("all of them are available again"));
     assert_eq!(value(&etcdctl, "z"), "old");
 
-    says(&cluster, &["health"], "has set aside copies");
+    says(&cluster, &["health"], "has set aside replicas");
     next(&cluster);
     let exported = fs::read_to_string(cluster.path("keys.jsonl")).expect("it was written");
     next(&cluster);

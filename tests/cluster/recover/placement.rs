@@ -100,7 +100,7 @@ fn a_member_is_not_recovered_beside_one_with_a_newer_log() {
     kill(&mut cluster, &["n4", "n5", "n2"]);
     cluster.process("n2").restart().expect("it starts again");
     wait_for("n2 to answer", || {
-        (cluster.process("n2").log_tail(10_000).matches("the placement member is open").count() == 2).then_some(())
+        (cluster.process("n2").log_tail(10_000).matches("placement member opened").count() == 2).then_some(())
     });
 
     restart_with(&mut cluster, "n1", FLAG);
@@ -198,7 +198,10 @@ fn a_server_that_was_given_up_ends_although_its_recovery_is_the_later_one() {
     cluster.process("n1").resume().expect("it can be resumed");
     let status = cluster.process("n2").wait(WAIT_TIMEOUT).expect("it ends");
     let log = cluster.process("n2").log_tail(10);
-    assert!(!status.success() && log.contains("was given up by a placement that still runs"), "{log}");
+    assert!(
+        !status.success() && log.contains("was permanently removed by a placement group that is still running"),
+        "{log}"
+    );
     assert!(put_at(&cluster.endpoints[0]) > before);
     assert!(members(&cluster.endpoints[0], 1).contains("n1"));
 }

@@ -78,7 +78,7 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     says(
         &cluster,
         &["recover", "--lost", "store-2"],
-        "All keys of 2 ranges without a copy will be missing. Leases are lost",
+        "All keys of 2 ranges without a surviving replica will be lost. Leases are lost",
     );
     let said = run(&cluster, "braid admin recover --lost store-2 --yes");
     assert_eq!(["a", "h", "q"].map(|key| value(&etcdctl, key)), ["", "newer", ""]);
@@ -92,7 +92,7 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     goes(&etcdctl, "gone");
 
     says(&cluster, &["events"], "regions were recovered with 2 key ranges left empty");
-    says(&cluster, &["health"], "a recovery found no copy of keys below \"g\"");
+    says(&cluster, &["health"], "a recovery found no replica of keys below \"g\"");
     let commands: Vec<&str> = said.lines().filter(|line| line.starts_with("braid restore BACKUP")).collect();
     assert_eq!(commands.len(), 2, "{said}");
     for command in commands {
@@ -102,7 +102,7 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     assert!(standing.line().contains(r#""key":"cQ==""#));
     wait_for("the notice to go", || {
         let health = String::from_utf8(cluster.admin_output(&["health"]).stdout).ok()?;
-        (!health.contains("found no copy")).then_some(())
+        (!health.contains("found no replica")).then_some(())
     });
     let all = ["a", "saved", "h", "newer", "q", "saved", "z", "newer"];
     assert_eq!(etcdctl.lines(&["get", "", "--prefix"]), all);

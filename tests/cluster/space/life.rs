@@ -33,7 +33,7 @@ fn a_cluster_that_fills_up_always_has_a_way_out() {
 
     // A refusal does not last while the stores can still drop raft log or rewrite files.
     let mut keys = Vec::new();
-    while !health(&cluster).contains("lack a majority of replicas with room") {
+    while !health(&cluster).contains("lack a majority of replicas with space") {
         wait_for("a put to succeed, or health to say why not", || {
             let round = PREFIXES.map(|prefix| format!("{prefix}/{}", keys.len()));
             let before = keys.len();
@@ -129,7 +129,7 @@ fn wait_agreed(cluster: &mut Cluster, what: &str, is_expected: impl Fn(usize) ->
             let pid = cluster.process(name).pid();
             let disk = rustix::fs::statvfs(format!("/proc/{pid}/root{}", cluster.path(name))).expect("its disk");
             let (size, free) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);
-            let is_full = health.contains(&format!("{name} (s{}) refuses puts", store["id"]));
+            let is_full = health.contains(&format!("{name} (s{}) rejects puts", store["id"]));
             agree &= number(store, "capacity_bytes") == size
                 && number(store, "disk_free_bytes").abs_diff(free) <= DRIFT
                 && is_full == (number(store, "available_bytes") == 0);

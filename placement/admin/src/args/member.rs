@@ -5,11 +5,11 @@ use clap::Subcommand;
 /// `braid admin member`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum MemberCommand {
-    /// Lists the members: which ones respond, lead, vote and lag; works without a leader, too
+    /// Lists the members with their reachability, role and lag; also works without a leader
     List,
-    /// Cancels the removal of a member by `etcdctl member remove`, as long as it has not left
+    /// Cancels a pending `etcdctl member remove`, if the member has not left yet
     CancelRemoval {
-        /// Its name or id, as shown by `member list`
+        /// Member name or id, as shown by `member list`
         #[arg(value_name = "MEMBER")]
         member: String,
     },

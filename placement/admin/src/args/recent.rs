@@ -16,9 +16,8 @@ pub const LIMIT_MAX: u32 = 1_000;
 pub enum RecentCommand {
     /// Shows requests, errors and latency of the last hour, and likely causes of slowness
     Calls(PeriodArgs),
-    /// Lists slow requests, and where their time went
+    /// Lists slow requests with a latency breakdown
     Slow {
-        /// Which of them.
         #[command(flatten)]
         list: ListArgs,
         /// Only calls of this gRPC method, such as Put
@@ -28,20 +27,19 @@ pub enum RecentCommand {
         #[arg(long)]
         slowest: bool,
     },
-    /// Shows who causes the load: the busiest clients, users, prefixes, keys and watches
+    /// Shows the sources of load: the busiest clients, users, prefixes, keys and watches
     Load {
-        /// The period.
         #[command(flatten)]
         period: PeriodArgs,
-        /// Most entries of each list
+        /// Maximum number of entries per list
         #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
     },
-    /// Lists elections, splits, merges, moves, stores that came and went, compactions and backups
+    /// Lists elections, splits, merges, moves, store state changes, compactions and backups
     Events(ListArgs),
     /// Shows CPU, memory, disk and network of all processes, or of one store in detail
     Vitals {
-        /// Its name, or its id as shown by `store list`
+        /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
         store: Option<WhichStore>,
         /// The period of its history.
@@ -64,13 +62,12 @@ pub struct PeriodArgs {
 /// Which entries to list.
 #[derive(Args, Clone, Debug)]
 pub struct ListArgs {
-    /// The period.
     #[command(flatten)]
     pub period: PeriodArgs,
-    /// Only those of this store: its name or id
+    /// Only entries for this store, by name or id
     #[arg(long, value_name = "STORE")]
     pub store: Option<WhichStore>,
-    /// Most entries
+    /// Maximum number of entries
     #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=i64::from(LIMIT_MAX)))]
     pub limit: u32,
 }
@@ -83,11 +80,11 @@ impl From<PeriodArgs> for Period {
 
 fn seconds(text: &str) -> Result<u32, &'static str> {
     let seconds = duration(text).and_then(|time| u32::try_from(time.as_secs()).ok());
-    seconds.filter(|seconds| *seconds > 0).ok_or("give a duration of at least 1s, such as 5m")
+    seconds.filter(|seconds| *seconds > 0).ok_or("specify a duration of at least 1s, such as 5m")
 }
 
 fn unix_ms(text: &str) -> Result<u64, &'static str> {
     let time = OffsetDateTime::parse(text, &Rfc3339).ok();
     let ms = time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok());
-    ms.filter(|ms| *ms > 0).ok_or("give a time such as 2030-01-31T12:00:00Z")
+    ms.filter(|ms| *ms > 0).ok_or("specify a time such as 2030-01-31T12:00:00Z")
 }

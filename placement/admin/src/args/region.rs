@@ -13,14 +13,14 @@ use crate::args::types::{Id, Key};
 pub enum RegionCommand {
     /// Lists the regions, in key order or by size or load
     List(ListFlags),
-    /// Shows a region: its keys, peers, load, and what is in progress
+    /// Shows a region's key range, peers, load and running operator
     Show {
         /// The region, as shown by `region list`
         id: Id<'r'>,
     },
     /// Shows the region that holds a key
     AtKey {
-        /// The key; \xNN for bytes that cannot be typed
+        /// The key; \xNN for non-printable bytes
         key: Key,
     },
     /// Compares the replicas of regions; exits with 1 if some differ or cannot be compared
@@ -29,24 +29,23 @@ pub enum RegionCommand {
         #[arg(long, value_name = "ID")]
         region: Option<Id<'r'>>,
     },
-    /// Splits at one or more keys, with which new regions start, or a region in the middle by size or load
+    /// Splits regions at the specified keys, which start the new regions, or splits one region in half by size or load
     Split(SplitArgs),
-    /// Merges a region into its neighbour
+    /// Merges a region into an adjacent one
     Merge {
-        /// The region that ends, as shown by `region list`
+        /// The source region, which ceases to exist, as shown by `region list`
         id: Id<'r'>,
-        /// The neighbour that takes over its keys
+        /// The adjacent region that takes over its keys
         #[arg(long, value_name = "ID")]
         into: Id<'r'>,
-        /// Whether to wait.
         #[command(flatten)]
         wait: Wait,
     },
-    /// Makes another replica of a region its leader
+    /// Transfers a region's leadership to another replica
     TransferLeader {
         /// The region, as shown by `region list`
         id: Id<'r'>,
-        /// The store whose replica becomes the leader: its name, or its id as shown by `store list`
+        /// Name or id of the target store, as shown by `store list`
         #[arg(long, value_name = "ID")]
         to: WhichStore,
     },
@@ -54,10 +53,9 @@ pub enum RegionCommand {
     AddPeer {
         /// The region, as shown by `region list`
         id: Id<'r'>,
-        /// The store for it, by name or id
+        /// The target store, by name or id
         #[arg(long, value_name = "ID")]
         store: WhichStore,
-        /// Whether to wait.
         #[command(flatten)]
         wait: Wait,
     },
@@ -65,13 +63,11 @@ pub enum RegionCommand {
     RemovePeer {
         /// The region, as shown by `region list`
         id: Id<'r'>,
-        /// The store that holds it, by name or id
+        /// The store that holds the replica, by name or id
         #[arg(long, value_name = "ID")]
         store: WhichStore,
-        /// Whether to wait.
         #[command(flatten)]
         wait: Wait,
-        /// Whether to ask for confirmation.
         #[command(flatten)]
         yes: Yes,
     },
@@ -79,13 +75,12 @@ pub enum RegionCommand {
     MovePeer {
         /// The region, as shown by `region list`
         id: Id<'r'>,
-        /// The store that holds it, by name or id
+        /// The store that holds the replica, by name or id
         #[arg(long, value_name = "ID")]
         from: WhichStore,
-        /// The store to move it to, by name or id
+        /// The target store, by name or id
         #[arg(long, value_name = "ID")]
         to: WhichStore,
-        /// Whether to wait.
         #[command(flatten)]
         wait: Wait,
     },
@@ -105,10 +100,10 @@ pub struct ListFlags {
     /// Only regions with a replica on this store, by name or id
     #[arg(long, value_name = "ID")]
     pub store: Option<WhichStore>,
-    /// List the regions with the most of this first; --limit then keeps the top ones
+    /// Sort by this metric in descending order, before applying --limit
     #[arg(long, value_enum, value_name = "BY")]
     pub sort: Option<Sort>,
-    /// Most regions to list
+    /// Maximum number of regions to list
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub limit: Option<u32>,
 }
@@ -145,19 +140,19 @@ pub enum Sort {
 #[derive(Args, Clone, Debug)]
 #[command(group = ArgGroup::new("where").required(true).args(["at", "key", "keys_from", "region"]))]
 pub struct SplitArgs {
-    /// The keys to split at; \xNN for bytes that cannot be typed
+    /// The keys to split at; \xNN for non-printable bytes
     #[arg(value_name = "KEY")]
     pub at: Vec<Key>,
     /// The same as KEY
     #[arg(long, value_name = "KEY")]
     pub key: Vec<Key>,
-    /// A file with one key to split at in each line; - for standard input
+    /// A file with one split key per line; - for standard input
     #[arg(long, value_name = "FILE")]
     pub keys_from: Option<PathBuf>,
-    /// The region to split in the middle, by size or load
+    /// The region to split in half, by size or load
     #[arg(long, value_name = "ID", requires = "by")]
     pub region: Option<Id<'r'>>,
-    /// What both halves should have about the same amount of
+    /// The metric to divide evenly between the halves
     #[arg(long, value_enum, requires = "region")]
     pub by: Option<By>,
 }

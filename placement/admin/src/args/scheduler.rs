@@ -10,9 +10,9 @@ use crate::args::types::Id;
 /// `braid admin scheduler`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum SchedulerCommand {
-    /// Lists the schedulers and what each is doing, or why it does nothing
+    /// Lists the schedulers and what each is doing, or why it is idle
     List,
-    /// Pauses schedulers: they start nothing new; changes in progress continue
+    /// Pauses schedulers; running operators continue
     Pause {
         /// Schedulers, as shown by `scheduler list`; "all" for all of them
         #[arg(required = true, value_name = "NAME")]
@@ -29,27 +29,26 @@ pub enum SchedulerCommand {
         /// Settings, as shown by `scheduler settings`
         #[arg(required = true, value_name = "NAME=VALUE")]
         settings: Vec<SettingChange>,
-        /// Whether to ask for confirmation.
         #[command(flatten)]
         yes: Yes,
     },
-    /// Lists the settings with their values, defaults and meanings
+    /// Lists the settings with their values, defaults and descriptions
     Settings,
 }
 
 /// `braid admin operator`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum OperatorCommand {
-    /// Lists the operators: changes of regions in progress
+    /// Lists operators, the region changes in progress
     List {
-        /// Also list those that have ended recently
+        /// Also list recently finished operators
         #[arg(long)]
         ended: bool,
-        /// Only those of this region
+        /// Only operators of this region
         #[arg(long, value_name = "ID")]
         region: Option<Id<'r'>>,
     },
-    /// Stops operators at their current step
+    /// Cancels operators at their current step
     Cancel(CancelArgs),
 }
 
@@ -57,13 +56,12 @@ pub enum OperatorCommand {
 #[derive(Args, Clone, Debug)]
 #[command(group = ArgGroup::new("which").required(true).args(["region", "all"]))]
 pub struct CancelArgs {
-    /// The region whose operator to stop
+    /// The region whose operator to cancel
     #[arg(value_name = "REGION")]
     pub region: Option<Id<'r'>>,
     /// All operators
     #[arg(long)]
     pub all: bool,
-    /// Whether to ask for confirmation.
     #[command(flatten)]
     pub yes: Yes,
 }

@@ -6,13 +6,13 @@ use std::ops::RangeInclusive;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SizeError {
     /// It is not a size.
-    #[error("{0:?} is not a size; give a number of bytes, or a number with a unit, such as 512MiB or 500MB")]
+    #[error("{0:?} is not a size; specify a number of bytes, or a number with a unit, such as 512MiB or 500MB")]
     NoSize(String),
     /// It is below the minimum.
-    #[error("{0:?} is too small; give at least {least}", least = with_unit(.1))]
+    #[error("{0:?} is too small; specify at least {least}", least = with_unit(.1))]
     TooSmall(String, i64),
     /// It is above the maximum.
-    #[error("{0:?} is too large; give at most {most}", most = with_unit(.1))]
+    #[error("{0:?} is too large; specify at most {most}", most = with_unit(.1))]
     TooLarge(String, i64),
 }
 
@@ -71,7 +71,7 @@ mod tests {
             assert_eq!(read(text), Err(SizeError::NoSize(text.to_owned())));
         }
         let message = |text: &str| size::<u32>(8 << 20..=1 << 30)(text).expect_err("out of range").to_string();
-        assert_eq!(message("1MiB"), "\"1MiB\" is too small; give at least 8MiB");
-        assert_eq!(message("5000000000"), "\"5000000000\" is too large; give at most 1GiB");
+        assert_eq!(message("1MiB"), "\"1MiB\" is too small; specify at least 8MiB");
+        assert_eq!(message("5000000000"), "\"5000000000\" is too large; specify at most 1GiB");
     }
 }

@@ -14,19 +14,19 @@ use super::{Wait, Yes};
 pub enum StoreCommand {
     /// Lists the stores
     List {
-        /// Also list stores that have been removed for good
+        /// Also list permanently removed stores
         #[arg(long)]
         all: bool,
     },
-    /// Shows everything that is known about a store
+    /// Shows the details of a store
     Show {
-        /// Its name, or its id as shown by `store list`
+        /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
         store: WhichStore,
     },
-    /// Sets labels of a store; they override those that it is started with
+    /// Sets store labels, overriding those specified at startup
     Label {
-        /// Its name, or its id as shown by `store list`
+        /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
         store: WhichStore,
         /// Labels to set; NAME= removes one
@@ -35,51 +35,49 @@ pub enum StoreCommand {
     },
     /// Sets how much data a store should hold relative to the others
     Weight {
-        /// Its name, or its id as shown by `store list`
+        /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
         store: WhichStore,
-        /// With 2 it holds twice as much as a store of median size; 1 restores the default, which follows from its disk or quota
+        /// 2 means twice the data of a median-sized store; 1 restores the default, derived from the disk size or quota
         weight: f64,
     },
-    /// Moves the leaders off a store and keeps them away; its data stays
+    /// Evicts all leaders from a store until --stop; its replicas stay
     EvictLeaders {
-        /// Its name, or its id as shown by `store list`
+        /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
         store: WhichStore,
-        /// Let it lead again
+        /// Allow the store to lead regions again
         #[arg(long, conflicts_with = "wait")]
         stop: bool,
         /// Whether to wait until it leads no region.
         #[command(flatten)]
         wait: Wait,
     },
-    /// Empties a store: first its leaders move away, then its replicas
+    /// Moves all leaders and then all replicas off a store
     Drain {
-        /// Its name, or its id as shown by `store list`
+        /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
         store: WhichStore,
-        /// Stop draining it: it may get replicas again
+        /// Stop the drain, so that the store can receive replicas again
         #[arg(long, conflicts_with_all = ["wait", "yes", "and_higher"])]
         stop: bool,
-        /// Also drain all stores whose names have a higher number: with disk-3 also disk-4. It is no error if there are none at all
+        /// Also drain stores whose names end in a higher number (disk-3 includes disk-4); succeeds even if no store matches
         #[arg(long)]
         and_higher: bool,
         /// Whether to wait until it is empty.
         #[command(flatten)]
         wait: Wait,
-        /// Whether to ask for confirmation.
         #[command(flatten)]
         yes: Yes,
     },
-    /// Gives up a store for good: its replicas are rebuilt elsewhere, and then it is refused
+    /// Removes a store permanently; may lose data with --force. Its replicas are rebuilt elsewhere, and then it cannot rejoin
     Remove {
-        /// Its name, or its id as shown by `store list`
+        /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
         store: WhichStore,
-        /// Remove it even if regions lose their last healthy replicas: data that only this store has is lost
+        /// Lose any data that only this store has: remove it even if it holds the last healthy replicas of regions
         #[arg(long)]
         force: bool,
-        /// Whether to ask for confirmation.
         #[command(flatten)]
         yes: Yes,
     },
@@ -100,10 +98,10 @@ pub enum WhichStore {
 /// Why a string does not identify a store.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WhichStoreError {
-    #[error("give the name of a store, or its id as shown by `braid admin store list`")]
+    #[error("specify a store name or id, as shown by `braid admin store list`")]
     Empty,
     /// `id=` is followed by something else.
-    #[error("{0:?} is not an id: give a number above 0, as in id=3")]
+    #[error("{0:?} is not an id: specify a number above 0, as in id=3")]
     NoId(String),
 }
 

@@ -7,7 +7,6 @@ use super::WayArgs;
 /// `braid top`.
 #[derive(Args, Clone, Debug)]
 pub struct TopArgs {
-    /// The cluster.
     #[command(flatten)]
     pub way: WayArgs,
 

@@ -13,7 +13,7 @@ pub struct Id<const PREFIX: char>(pub u64);
 
 /// Why a string is not an id.
 #[derive(Debug, thiserror::Error)]
-#[error("{text:?} is not an id: give a number above 0, or {prefix}NUMBER as in the lists")]
+#[error("{text:?} is not an id: specify a number above 0, or {prefix}NUMBER as in the lists")]
 pub struct IdError {
     text: String,
     prefix: char,
@@ -34,8 +34,8 @@ impl<const PREFIX: char> FromStr for Id<PREFIX> {
 /// Reads a time limit of up to `MAX` seconds: a number, or a duration as in other flags, which is rounded up.
 pub fn seconds<const MAX: u64>(text: &str) -> Result<u64, String> {
     match text.parse::<u64>().ok().or_else(|| Some(duration(text)?.as_secs_f64().ceil() as u64)) {
-        None | Some(0) => Err("give a number of seconds above 0, or a duration such as 90s or 5m".to_owned()),
-        Some(seconds) if seconds > MAX => Err(format!("give at most {MAX} seconds")),
+        None | Some(0) => Err("specify a number of seconds above 0, or a duration such as 90s or 5m".to_owned()),
+        Some(seconds) if seconds > MAX => Err(format!("specify at most {MAX} seconds")),
         Some(seconds) => Ok(seconds),
     }
 }
@@ -43,9 +43,9 @@ pub fn seconds<const MAX: u64>(text: &str) -> Result<u64, String> {
 /// Output format of admin commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Output {
-    /// For people.
+    /// Human-readable.
     Table,
-    /// For programs.
+    /// Machine-readable.
     Json,
 }
 

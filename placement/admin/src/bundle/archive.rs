@@ -25,7 +25,7 @@ pub struct Archive {
 impl Archive {
     /// Begins an archive at `path`, whose files have the time `unix_seconds`.
     pub fn create(path: PathBuf, folder: String, unix_seconds: u64) -> Result<Self> {
-        ensure!(!path.exists(), "{} exists already; give another name", path.display());
+        ensure!(!path.exists(), "{} already exists; specify another name", path.display());
         let beside = path.parent().unwrap_or(Path::new("."));
         let file = NamedTempFile::with_prefix_in("braid-bundle-unfinished-", beside).with_context(|| failed(&path))?;
         Ok(Self { out: GzEncoder::new(file, Compression::default()), path, folder, unix_seconds })

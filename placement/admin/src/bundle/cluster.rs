@@ -39,7 +39,7 @@ pub(super) async fn add(bundle: &mut Bundle, given: &WayArgs, endpoints: &[Endpo
     // Without a leader, every further question would wait for its timeout.
     let leader = match health.as_ref().is_ok_and(has_leader) {
         true => reach_leader(&way).await,
-        false => Err(anyhow!("no leader of placement answers")),
+        false => Err(anyhow!("no placement leader is reachable")),
     };
     if let Ok(health) = &health {
         bundle.add("members", Ok(MemberList::from(health.members.clone())))?;

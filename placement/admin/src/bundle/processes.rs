@@ -121,14 +121,17 @@ pub(super) async fn add_others(bundle: &mut Bundle, caller: &Caller, endpoints: 
         let answer = async move {
             let (channel, request) = way?;
             let answer = caller.describe(channel, DescribeRequest { log_bytes_max, ..request }).await?;
-            ensure!([0, member_id].contains(&answer.member_id), "another proxy answers there; add it to --endpoints");
+            ensure!(
+                [0, member_id].contains(&answer.member_id),
+                "another proxy responds at this address; add it to --endpoints"
+            );
             anyhow::Ok(answer)
         };
         tokio::spawn(async move { (what, answer.await) })
     });
     let mut answers = stream::iter(asked).buffer_unordered(AT_ONCE);
     while let Some(asked) = answers.next().await {
-        match asked.context("asking a process")? {
+        match asked.context("querying a process")? {
             (_, Ok(answer)) => add(bundle, &answer)?,
             (what, Err(error)) => bundle.note_missing(&what, &error),
         }
@@ -200,10 +203,10 @@ impl Caller {
             _ if is_denied && is_password_withheld => {
                 anyhow!("it requires the password, which is sent only to --endpoints; add it there")
             }
-            _ if is_denied => anyhow!("a bundle requires the role root; give --user and --password"),
+            _ if is_denied => anyhow!("a bundle requires the role root; specify --user and --password"),
             _ if status.message() == error::AUTH_FAILED.message => anyhow!("--user: wrong name or password"),
             Code::Unimplemented => anyhow!("it is not braid 0.2.0 or later"),
-            Code::DeadlineExceeded | Code::Cancelled => anyhow!("no answer within {} s", self.timeout.as_secs()),
+            Code::DeadlineExceeded | Code::Cancelled => anyhow!("no response within {} s", self.timeout.as_secs()),
             _ => anyhow!("{}", reason(&status).trim_start_matches("braid: ")),
         })
     }

@@ -168,13 +168,13 @@ impl Balance {
         if self.balanced {
             return match self.stays.first() {
                 None => "balanced: nothing to move".to_owned(),
-                Some(first) => format!("balanced: nothing to move; left as it is: {first}"),
+                Some(first) => format!("balanced: nothing to move; residual skew: {first}"),
             };
         }
         let state = match self.operators {
             0 if self.waits_for.is_empty() => String::new(),
             0 => format!("; waiting: {}", self.reason()),
-            operators => format!(", {operators} under way"),
+            operators => format!(", {operators} in progress"),
         };
         let time = self.seconds_left.map(|seconds| format!("; about {} to go", span(seconds))).unwrap_or_default();
         format!("{} left{state}{time}", self.left())
@@ -208,18 +208,15 @@ impl Answer for Balance {
         sheet.say("balanced", if self.balanced { "yes" } else { "no" });
         sheet.say("left", self.left());
         sheet.say("to repair", count(self.replicas_to_repair.into(), "replica"));
-        sheet.say("under way", count(self.operators.into(), "operator"));
+        sheet.say("in progress", count(self.operators.into(), "operator"));
         if let Some(seconds) = self.seconds_left {
-            sheet.say("time to go", format_args!("about {}", span(seconds)));
+            sheet.say("time left", format_args!("about {}", span(seconds)));
         }
         let done = count(self.operators_done, "operator");
-        sheet.say(
-            "done so far",
-            format_args!("{done}, {} moved, under this leader of placement", size(self.bytes_moved)),
-        );
+        sheet.say("done so far", format_args!("{done}, {} moved, under this placement leader", size(self.bytes_moved)));
         sheet.say_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
         if !self.stays.is_empty() {
-            sheet.say_lines("left as it is", self.stays.iter().cloned(), "nothing");
+            sheet.say_lines("residual skew", self.stays.iter().cloned(), "nothing");
         }
         sheet.to_string()
     }
@@ -286,7 +283,7 @@ mod tests {
         let stays = Balance { balanced: true, stays: vec!["labels: s4 has no space".to_owned()], ..Balance::default() };
         assert!(stays.verdict().is_ok());
         assert!(
-            stays.text().ends_with("waiting for    nothing\nleft as it is  labels: s4 has no space\n"),
+            stays.text().ends_with("waiting for    nothing\nresidual skew  labels: s4 has no space\n"),
             "{}",
             stays.text()
         );
@@ -294,8 +291,8 @@ mod tests {
         let begun =
             BalanceResponse { moves_left: 14, bytes_left: 3 << 20, operators: 2, waits_for, ..Default::default() };
         let begun = Balance::from(begun);
-        assert_eq!(begun.line(), "14 moves and 3.0 MiB left, 2 under way");
-        assert!(Balance { seconds_left: Some(9), ..begun }.line().ends_with("2 under way; about 9 s to go"));
+        assert_eq!(begun.line(), "14 moves and 3.0 MiB left, 2 in progress");
+        assert!(Balance { seconds_left: Some(9), ..begun }.line().ends_with("2 in progress; about 9 s to go"));
         let json = serde_json::to_value(&waits).unwrap();
         assert_eq!((json["bytes_to_move"].as_u64(), json["waits_for"][1].as_str()), (Some(1536), Some("b")));
     }

@@ -57,13 +57,13 @@ impl Answer for Why {
             "state",
             match (self.balanced, under_way) {
                 (true, _) => "balanced: nothing to move".to_owned(),
-                (false, 0) => "not balanced, and nothing is under way".to_owned(),
-                (false, _) => format!("not balanced, {} under way", count(under_way as u64, "operator")),
+                (false, 0) => "not balanced, and nothing is in progress".to_owned(),
+                (false, _) => format!("not balanced, {} in progress", count(under_way as u64, "operator")),
             },
         );
         table.say_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
         if !self.stays.is_empty() {
-            table.say_lines("left as it is", self.stays.iter().cloned(), "nothing");
+            table.say_lines("residual skew", self.stays.iter().cloned(), "nothing");
         }
         for Drain { title, drain, .. } in &self.drains {
             table.say(&format!("drain of {title}"), drain.shown());

@@ -24,8 +24,7 @@ pub async fn run(
     });
     ended.await?.ok_or_else(|| {
         anyhow!(
-            "placement's leader has changed and {} was lost with it; see `braid admin region show {}` for the \
-             region's state",
+            "the placement leader has changed and {} was lost with it; see `braid admin region show {}` for the region's state",
             operator.name(),
             RegionId(region)
         )

@@ -198,7 +198,7 @@ impl SuspectView {
             Kind::HeavyClient => format!("Client {client} causes much of the load"),
             Kind::UnreadWatches => format!("Client {client} does not read its watches"),
             Kind::ContendedKey => format!("Clients contend for the key {}", keys(key.as_deref(), None, true)),
-            Kind::Unknown => "A cause that this version of braid does not know".to_owned(),
+            Kind::Unknown => "Cause unknown to this version of braid".to_owned(),
         };
         let command = match id {
             0 if suspect.role.is_empty() => "load".to_owned(),

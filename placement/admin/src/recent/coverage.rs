@@ -53,7 +53,7 @@ impl CoverageView {
             gaps.push(format!("Figures before {} UTC may be incomplete.", clock(self.complete_from_ms)));
         }
         if self.redacted {
-            gaps.push("Keys and users that you may not see are hidden.".to_owned());
+            gaps.push("Keys and users that you lack permission to see are hidden.".to_owned());
         }
         gaps
     }

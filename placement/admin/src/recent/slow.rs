@@ -97,7 +97,7 @@ impl SlowView {
     fn cells(&self) -> Vec<String> {
         let call = if self.code == "OK" { self.method.clone() } else { format!("{}: {}", self.method, self.code) };
         let place = [self.region.map(|id| RegionId(id).to_string()), self.store.map(|id| StoreId(id).to_string())];
-        let cut = if self.is_key_cut { " (cut)" } else { "" };
+        let cut = if self.is_key_cut { " (truncated)" } else { "" };
         vec![
             clock(self.unix_ms),
             call,

@@ -148,16 +148,13 @@ impl VitalsView {
             _ => format!("{name}: {cpu_percent} % in {threads} threads, the busiest {busiest_percent} %"),
         };
         sheet.say_lines("CPU by thread", self.threads.iter().filter(|one| one.cpu_percent > 0).map(thread), "all idle");
-        sheet.say(
-            "wait for a CPU",
-            format_args!("workers {}, raft {}", latency(now.wake_micros), latency(now.late_micros)),
-        );
+        sheet.say("CPU wait", format_args!("workers {}, raft {}", latency(now.wake_micros), latency(now.late_micros)));
         if now.throttled_percent > 0 {
-            sheet.say("CPU quota", format_args!("used up in {} % of the periods", now.throttled_percent));
+            sheet.say("CPU quota", format_args!("throttled in {} % of periods", now.throttled_percent));
         }
         sheet.say("memory", format_args!("{} of {}", size(now.memory_bytes), size(self.memory_bytes_limit)));
         let sync = format!("{}, at most {}", latency(now.sync_micros), latency(now.sync_micros_max));
-        sheet.say_lines("sync of the log", (now.sync_micros > 0).then_some(sync), "none");
+        sheet.say_lines("log sync", (now.sync_micros > 0).then_some(sync), "none");
         sheet.say("cache hits", percent(now.cache_hits.into(), now.cache_lookups.into()));
         let trip =
             |trip: &RoundTripView| format!("{}: {}", StoreId(trip.store).called(&trip.name), latency(trip.micros));
@@ -224,7 +221,9 @@ impl Answer for StoreDetail {
         let mut sheet = self.store.sheet();
         match &self.vitals {
             Some(vitals) => vitals.add_to(&mut sheet),
-            None => sheet.say("vitals", "not reported: the store has just started, is silent, or has version 0.1.0"),
+            None => {
+                sheet.say("vitals", "not reported: the store has just started, is unresponsive, or runs version 0.1.0")
+            }
         }
         if self.history.is_empty() {
             return sheet.to_string();

@@ -84,7 +84,7 @@ pub async fn run(connection: &mut Connection, output: Output, region: Option<u64
             let done = count(regions.len() as u64, "region");
             let so_far = RegionCheck { same: false, regions: regions.into_iter().map(RegionVerdict::from).collect() };
             let found = so_far.verdict().err().map(|found| format!(" ({found})")).unwrap_or_default();
-            return Err(error.context(format!("the check has stopped after {done}{found}")));
+            return Err(error.context(format!("the check stopped after {done}{found}")));
         }
         tokio::time::sleep(PAUSE.after(retries)).await;
     }
@@ -113,7 +113,7 @@ async fn check_rest(
     }
     ensure!(
         covered(checked) == [KeyRange::default()],
-        "no store has reported some of the keys: `braid admin health` names them"
+        "no store has reported some of the keys: `braid admin health` lists them"
     );
     Ok(())
 }
@@ -144,7 +144,7 @@ impl RegionCheck {
             bail!("cannot check {what}: {}", answer.failed);
         }
         if answer.regions.is_empty() {
-            bail!("cannot check {region}: it was merged into another region meanwhile");
+            bail!("cannot check {region}: it was merged into another region during the check");
         }
         let regions: Vec<RegionVerdict> = answer.regions.into_iter().map(RegionVerdict::from).collect();
         Ok(Self { same: regions.iter().all(|region| region.verdict == SAME), regions })
@@ -266,7 +266,7 @@ mod tests {
     fn a_region_that_has_ended_meanwhile_is_not_the_same_everywhere() {
         let failed =
             |answer| RegionCheck::of(RegionId(7), answer).map(|check| check.same).map_err(|why| why.to_string());
-        let gone = "cannot check r7: it was merged into another region meanwhile";
+        let gone = "cannot check r7: it was merged into another region during the check";
         assert_eq!(failed(RegionCheckResponse::default()), Err(gone.to_owned()));
         let checked = CheckedRegion { verdict: Verdict::Same.into(), ..CheckedRegion::default() };
         assert_eq!(failed(RegionCheckResponse { regions: vec![checked], ..RegionCheckResponse::default() }), Ok(true));

@@ -25,7 +25,7 @@ pub fn bounds(start: Option<&Key>, end: Option<&Key>) -> Result<(Bytes, Bytes)> 
     if let (Some(start), Some(end)) = (start, end)
         && start.0 >= end.0
     {
-        bail!("--start must be a key below --end");
+        bail!("--start must sort before --end");
     }
     let internal = |key: Option<&Key>| key.map(|key| user_key(&key.0)).unwrap_or_default();
     Ok((internal(start), internal(end)))
@@ -80,7 +80,7 @@ mod tests {
         assert_eq!(bounds(None, None).unwrap(), (Bytes::new(), Bytes::new()));
         for (start, end) in [("b", "a"), ("a", "a")] {
             let error = bounds(Some(&key(start)), Some(&key(end))).unwrap_err().to_string();
-            assert_eq!(error, "--start must be a key below --end");
+            assert_eq!(error, "--start must sort before --end");
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::operator::view::{OperatorOutcome, OperatorView};
 /// Starts `plan`. `what` describes it.
 pub async fn run(connection: &mut Connection, output: Output, plan: Plan, what: &str, wait: Wait) -> Result<()> {
     let answer = connection.order(RegionPlanRequest { plan: Some(plan) }, what).await?;
-    let operator = OperatorView::from(answer.operator.context("the answer has no operator")?);
+    let operator = OperatorView::from(answer.operator.context("the response has no operator")?);
     if !wait.wait {
         return print(output, &OperatorOutcome { operator });
     }

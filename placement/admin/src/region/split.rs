@@ -51,10 +51,9 @@ pub async fn at_all(connection: &mut Connection, args: SplitArgs) -> Result<Regi
     // From the highest key down: the left half keeps its leader, while the right one has to elect one first.
     for key in missing.iter().rev() {
         let (request, what) = order_at(key);
-        let so_far =
-            || format!("{} of {} splits are done, and the same command does the rest", created.len(), missing.len());
+        let so_far = || format!("{} of {} splits are done; rerun the command to finish", created.len(), missing.len());
         let answer = connection.order(request, what).await.with_context(so_far)?;
-        created.push(answer.right.context("the answer lacks a region")?.id);
+        created.push(answer.right.context("the response lacks a region")?.id);
     }
     created.reverse();
     Ok(RegionSplits { created, skipped: (keys.len() - missing.len()) as u64 })
@@ -66,7 +65,7 @@ fn read_keys(path: &Path) -> Result<Vec<Key>> {
     let text = text.with_context(|| format!("cannot read {} as UTF-8 text", path.display()))?;
     ensure!(
         !text.contains('\0'),
-        "{} has zero bytes: save it as UTF-8, and write such a byte as \\x00",
+        "{} contains NUL bytes: save it as UTF-8, and write such a byte as \\x00",
         path.display()
     );
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
@@ -80,10 +79,10 @@ fn read_keys(path: &Path) -> Result<Vec<Key>> {
 
 /// Splits once, as `args` say.
 pub async fn run(connection: &mut Connection, args: SplitArgs) -> Result<RegionSplit> {
-    let (request, what) = order(args).context("give a key, or a region and what to split it by")?;
+    let (request, what) = order(args).context("specify a key, or --region and --by")?;
     connection.extend_timeout(if request.key.is_empty() { SPLIT_TIMEOUT } else { CHANGE_TIMEOUT }).await?;
     let answer = connection.order(request, what).await?;
-    let part = |region: Option<_>| region.as_ref().map(RegionShape::from).context("the answer lacks a region");
+    let part = |region: Option<_>| region.as_ref().map(RegionShape::from).context("the response lacks a region");
     Ok(RegionSplit { left: part(answer.left)?, right: part(answer.right)? })
 }
 
@@ -114,7 +113,7 @@ impl Answer for RegionSplits {
         let created = count(self.created.len() as u64, "new region");
         match self.skipped {
             0 => format!("{created}\n"),
-            skipped => format!("{created}; at {}, a region started already\n", count(skipped, "key")),
+            skipped => format!("{created}; skipped {} already at a region boundary\n", count(skipped, "key")),
         }
     }
 }

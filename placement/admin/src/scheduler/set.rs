@@ -72,7 +72,7 @@ fn changes(settings: Vec<SettingChange>) -> Result<HashMap<String, String>> {
     let mut changes = HashMap::new();
     for SettingChange { name, value } in settings {
         if changes.contains_key(&name) {
-            bail!("{name} is given twice; give it once");
+            bail!("{name} is specified more than once");
         }
         changes.insert(name, value);
     }
@@ -105,7 +105,7 @@ async fn risk(connection: &mut Connection, change: ReplicaChange) -> Result<Opti
     let stores = store::list::run(connection).await?.stores;
     let there = stores.iter().filter(|store| !store.is_removed()).count();
     let few =
-        || format!("There are only {}: until there are more, health warns of that.", count(there as u64, "store"));
+        || format!("There are only {}: health reports a warning until more are added.", count(there as u64, "store"));
     Ok((change.to > there).then(few))
 }
 
@@ -146,7 +146,7 @@ mod tests {
     fn a_setting_is_given_once() {
         let both = read(&["split-bytes=1GiB", "replicas="]).unwrap();
         assert_eq!((both["split-bytes"].as_str(), both["replicas"].as_str()), ("1GiB", ""));
-        assert_eq!(read(&["a=1", "a=2"]).unwrap_err().to_string(), "a is given twice; give it once");
+        assert_eq!(read(&["a=1", "a=2"]).unwrap_err().to_string(), "a is specified more than once");
     }
 
     #[test]

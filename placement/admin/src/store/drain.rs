@@ -92,7 +92,8 @@ fn risk_to_places(stores: &StoreList, ids: &[u64], replicas: usize, location_lab
         let can_spread = |stores| places::can_spread(label, stores, replicas);
         after.len() >= replicas && can_spread(&before) && !can_spread(&after)
     };
-    let outcome = format!("will have most of its replicas in one {label}, and stop if that is lost.");
+    let outcome =
+        format!("will have a majority of its replicas in one {label}, and become unavailable if that is lost.");
     if is_worse_among(&|_| true) {
         return Some(format!("Every region {outcome}"));
     }
@@ -100,7 +101,7 @@ fn risk_to_places(stores: &StoreList, ids: &[u64], replicas: usize, location_lab
     let absent = serving().filter(|store| !ids.contains(&store.id) && !takes(store));
     let absent = absent.map(StoreView::title).collect::<Vec<_>>().join(", ");
     is_worse_among(&takes).then(|| {
-        format!("The drain waits while {absent} is silent or full. If that is given up, every region {outcome}")
+        format!("The drain waits while {absent} is unresponsive or full. After its permanent removal, every region {outcome}")
     })
 }
 
@@ -113,8 +114,7 @@ fn risk(stores: &StoreList, ids: &[u64], replicas: usize) -> Option<String> {
     let (up, silent) = (with(&["up"]), with(&["disconnected"]));
     (up < replicas && up + silent >= replicas).then(|| {
         format!(
-            "Only {up} other stores answer, and each region has {replicas} replicas: the drain cannot finish until \
-             another store is up."
+            "Only {up} other stores respond, and each region has {replicas} replicas: the drain cannot finish until another store is up."
         )
     })
 }
@@ -221,7 +221,7 @@ mod tests {
         };
         assert_eq!(asks(5, |_| {}), None);
         let silent = asks(5, |store| store.seconds_since_heartbeat = 3).unwrap();
-        assert!(silent.starts_with("The drain waits while store-6 (s6) is silent or full."), "{silent}");
+        assert!(silent.starts_with("The drain waits while store-6 (s6) is unresponsive or full."), "{silent}");
         assert!(asks(5, |store| store.is_full = true).is_some());
         assert_eq!(asks(1, |store| store.is_full = true), None, "zone a has other stores");
     }
@@ -234,6 +234,6 @@ mod tests {
         };
         assert_eq!(cluster(&["up", "up", "up", "up"]), None);
         assert_eq!(cluster(&["up", "up", "up"]), None, "placement refuses that");
-        assert!(cluster(&["up", "up", "up", "disconnected"]).unwrap().starts_with("Only 2 other stores answer"));
+        assert!(cluster(&["up", "up", "up", "disconnected"]).unwrap().starts_with("Only 2 other stores respond"));
     }
 }

@@ -49,5 +49,5 @@ async fn label(connection: &mut Connection, store: &StoreView, value: &str, verb
 async fn scheduler(connection: &mut Connection) -> Result<SchedulerState> {
     let schedulers = connection.ask(SchedulerListRequest {}).await?.schedulers;
     let found = schedulers.into_iter().find(|scheduler| scheduler.name == Kind::Zones.name());
-    found.context("placement's leader has a version that cannot evict leaders; upgrade it first")
+    found.context("the placement leader runs a version that cannot evict leaders; upgrade it first")
 }

@@ -84,7 +84,7 @@ impl StoreList {
             several => {
                 let titles: Vec<String> = several.iter().map(|store| store.title()).collect();
                 let ids: Vec<String> = several.iter().map(|store| format!("id={}", store.id)).collect();
-                bail!("{which} may be {}: say which one with {}", titles.join(" or "), ids.join(" or "))
+                bail!("{which} may be {}: select one with {}", titles.join(" or "), ids.join(" or "))
             }
         }
     }
@@ -199,7 +199,7 @@ mod tests {
         {
             assert_eq!(which(text), Ok(id), "{text}");
         }
-        assert_eq!(which("s3").unwrap_err(), "s3 may be n3 (s3) or s3 (s1): say which one with id=3 or id=1");
+        assert_eq!(which("s3").unwrap_err(), "s3 may be n3 (s3) or s3 (s1): select one with id=3 or id=1");
         assert_eq!(which("s9").unwrap_err(), "there is no store s9; `braid admin store list` shows the stores");
         assert!(which("name=x").unwrap_err().starts_with("there is no store with the name x;"));
     }

@@ -13,7 +13,7 @@ pub fn sections(known: &LastState, room: usize) -> Vec<Section> {
     let health = known.health.as_ref().map(|health| &health.what);
     let findings = health.map(|(health, _)| health.shown()).unwrap_or_default();
     let mut sections = match &known.silence {
-        Some(why) => vec![Section::new(Tone::Error, "No endpoint answers").with(Tone::Plain, why, room)],
+        Some(why) => vec![Section::new(Tone::Error, "No endpoint responds").with(Tone::Plain, why, room)],
         None => verdict(&findings, room),
     };
     if let Some(overview) = &known.overview {
@@ -40,12 +40,12 @@ fn verdict(findings: &[&Finding], room: usize) -> Vec<Section> {
     let tone = |finding: &Finding| if finding.is_error() { Tone::Error } else { Tone::Warning };
     let Some((first, others)) = findings.split_first() else {
         let well = "All stores, regions and members are healthy.";
-        return vec![Section::new(Tone::Good, "All is well").with(Tone::Plain, well, room)];
+        return vec![Section::new(Tone::Good, "Healthy").with(Tone::Plain, well, room)];
     };
     let worst = findings.iter().find(|finding| finding.is_error()).unwrap_or(first);
     let title = match first.kind.as_str() {
-        "calls_fail" => "Calls fail",
-        "calls_refused" => "Calls are refused",
+        "calls_fail" => "Calls are failing",
+        "calls_refused" => "Calls are rejected",
         _ if worst.is_error() => "Something is wrong",
         _ => "Something needs attention",
     };
@@ -67,7 +67,7 @@ fn requests(overview: &Overview, room: usize) -> Vec<Section> {
     };
     let mut sections = Vec::new();
     if !calls.suspects.is_empty() {
-        let suspects = Section::new(Tone::Warning, "Why it may be slow");
+        let suspects = Section::new(Tone::Warning, "Likely causes of latency");
         sections.push(calls.suspects.iter().fold(suspects, |all, one| all.with(Tone::Plain, &one.sentence, room)));
     }
     let tones = calls.have_errors().map(|has_errors| if has_errors { Tone::Warning } else { Tone::Plain });
@@ -87,7 +87,7 @@ fn figures(overview: &Overview) -> Table {
         sheet.say("least free", format_args!("{} on {}", size(fullest.available_bytes), fullest.title()));
     }
     sheet.say("newest revision", braid_proto::id::Revision(overview.revision));
-    sheet.say("under way", count(overview.operators.into(), "operator"));
+    sheet.say("in progress", count(overview.operators.into(), "operator"));
     sheet
 }
 

@@ -52,11 +52,11 @@ impl LastState {
     /// The message at `now` for figures that arrived `at` a time: their age and the reason. `None` if they are current.
     pub fn age(&self, at: Option<Instant>, now: Instant) -> Option<String> {
         let why = match (&self.silence, &self.missing) {
-            (Some(_), _) => "no endpoint answers",
+            (Some(_), _) => "no endpoint responds",
             (None, Some(why)) => why,
             // The answer is still on its way.
             (None, None) if at.is_none_or(|at| now.duration_since(at) < STALE_AFTER) => return None,
-            (None, None) => "waiting for an answer",
+            (None, None) => "waiting for a response",
         };
         Some(match at {
             Some(at) => format!("These figures are from {} ago: {why}", span(now.duration_since(at).as_secs())),
@@ -123,11 +123,11 @@ pub mod tests {
         known.take_all(somebody(&[], Ok(overview())), at(0));
         let age = |known: &LastState, seconds| known.age(known.overview.as_ref().map(|known| known.at), at(seconds));
         assert_eq!((known.code(), age(&known, 4)), (0, None));
-        let slow = "These figures are from 9 s ago: waiting for an answer";
+        let slow = "These figures are from 9 s ago: waiting for a response";
         assert_eq!(age(&known, 9).as_deref(), Some(slow));
 
         known.take(QueryResult::Unanswered("http://a:1: Connection refused".to_owned()), at(10));
-        assert_eq!(age(&known, 12).as_deref(), Some("These figures are from 12 s ago: no endpoint answers"));
+        assert_eq!(age(&known, 12).as_deref(), Some("These figures are from 12 s ago: no endpoint responds"));
         assert_eq!(known.code(), 2);
 
         known.take_all(somebody(&[("error", "x")], Err("placement has no leader".to_owned())), at(20));

@@ -22,7 +22,7 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// Shows the cluster until a key or a signal ends the program. After a signal, returns the exit code that shells use for it.
 pub async fn run(connection: Connection, mut known: LastState) -> Result<ExitCode> {
-    let watched = |kind| signal(kind).context("cannot watch for signals");
+    let watched = |kind| signal(kind).context("cannot install signal handlers");
     let mut hangup = watched(SignalKind::hangup())?;
     let mut interrupt = watched(SignalKind::interrupt())?;
     let mut terminate = watched(SignalKind::terminate())?;
@@ -34,7 +34,7 @@ pub async fn run(connection: Connection, mut known: LastState) -> Result<ExitCod
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     let mut terminal = Terminal::take()?;
-    let mut keys = keys::read().context("cannot read keys")?;
+    let mut keys = keys::read().context("cannot read keyboard input")?;
     let mut view = View::default();
     let (queries, wished) = watch::channel(view.query(terminal.size()));
     let (tells, mut told) = mpsc::channel(1);
@@ -50,7 +50,7 @@ pub async fn run(connection: Connection, mut known: LastState) -> Result<ExitCod
             never = &mut feed => match never {},
             Some(seen) = told.recv() => known.take(seen, Instant::now()),
             key = keys.recv() => {
-                if view.press(key.context("the terminal is gone")?, &known, size) {
+                if view.press(key.context("the terminal was closed")?, &known, size) {
                     return Ok(ExitCode::SUCCESS);
                 }
             }

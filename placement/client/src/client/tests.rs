@@ -256,7 +256,7 @@ async fn at_the_deadline_the_error_says_who_was_asked_and_what_was_wrong() {
     let client = PlacementClient::new(vec![address.clone()]);
     let error = client.get_status(Default::default(), within(SHORT)).await.unwrap_err();
     let text = error.to_string();
-    assert!(text.starts_with(&format!("no placement leader among {address} answered in time")), "{text}");
+    assert!(text.starts_with(&format!("no placement leader among {address} responded in time")), "{text}");
     assert!(text.contains("refused"), "{text}");
 
     let client = PlacementClient::new(vec!["not an address".into()]);
@@ -315,7 +315,7 @@ async fn a_leader_of_another_cluster_is_passed_over() {
     let client = PlacementClient::new(vec![stranger.clone()]);
     client.belong_to(ClusterId(7));
     let error = client.get_status(Default::default(), within(SHORT)).await.unwrap_err();
-    assert!(error.to_string().contains(&format!("{stranger} is of another cluster, 0000000000000008")), "{error}");
+    assert!(error.to_string().contains(&format!("{stranger} belongs to another cluster, 0000000000000008")), "{error}");
 }
 
 /// This happens to a proxy whose endpoints are spelt differently from the members' own addresses.

@@ -297,7 +297,7 @@ async fn past_the_deadline_callers_are_told_and_the_next_request_has_its_own_ans
     let started = Instant::now();
     let why = answer_to(ask(&numbers, 4)).await.unwrap_err();
     assert!(started.elapsed() >= Duration::from_millis(300), "it was repeated until the deadline");
-    assert_eq!(why, NumberError::TimedOut(format!(": {} does not answer", member.address)));
+    assert_eq!(why, NumberError::TimedOut(format!(": {} does not respond", member.address)));
     assert_eq!(numbers.heard(), (0, 0), "nothing is heard without an answer");
     mute.store(false, Ordering::Relaxed);
     let block = answer_to(ask(&numbers, 1)).await.unwrap();
@@ -320,12 +320,12 @@ async fn refusals_with_a_reason_reach_the_caller() {
     let stale = |request: &NumberRequest| Some(refusal(request, Refusal::Stale("for another cluster".into())));
     let numbers = client(&["127.0.0.1:1"], Some(Arc::new(stale)), WAIT_TIMEOUT);
     let why = answer_to(ask(&numbers, 1)).await.unwrap_err();
-    assert_eq!(why.to_string(), "no sequencer answered in time: for another cluster");
+    assert_eq!(why.to_string(), "no sequencer responded in time: for another cluster");
 
     let behind = |request: &NumberRequest| Some(refusal(request, Refusal::Behind("restored from a copy".into())));
     let numbers = client(&["127.0.0.1:1"], Some(Arc::new(behind)), Duration::from_millis(200));
     let why = answer_to(ask(&numbers, 1)).await.unwrap_err();
-    assert_eq!(why.to_string(), "no sequencer answered in time: restored from a copy");
+    assert_eq!(why.to_string(), "no sequencer responded in time: restored from a copy");
 }
 
 #[tokio::test]

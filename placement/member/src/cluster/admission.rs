@@ -51,29 +51,29 @@ pub enum Next {
 /// Why a member with a new folder does not belong to those that it was told to belong to.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum JoinError {
-    #[error("{name} at {url} is of a cluster with another --initial-cluster-token; correct it, or --initial-cluster")]
+    #[error(
+        "{name} at {url} belongs to a cluster with a different --initial-cluster-token; correct it, or --initial-cluster"
+    )]
     Token { name: String, url: Url },
     #[error(
-        "{name} at {url} is of the cluster of {known}, and --initial-cluster has {given}; correct it, or let the cluster know \
-         of a new member first: etcdctl member add NAME --peer-urls=URL"
+        "{name} at {url} belongs to the cluster of {known}, but --initial-cluster has {given}; correct it, or add the new member first: \
+         etcdctl member add NAME --peer-urls=URL"
     )]
     Names { name: String, url: Url, known: Names, given: Names },
-    #[error("--initial-cluster has {name} at {url}, and {found} answers there; correct it")]
+    #[error("--initial-cluster has {name} at {url}, but {found} responds there; correct it")]
     Name { name: String, url: Url, found: String },
     #[error(
-        "{name} at {url} knows {me} at {known}, and --initial-cluster has it at {given}; a member without its folder \
-         is let in only where the others know it: correct --initial-cluster, or restart them with the new address \
-         first"
+        "{name} at {url} has {me} registered at {known}, but --initial-cluster has it at {given}; a member with an empty data directory \
+         can rejoin only at its registered address: correct --initial-cluster, or restart the others with the new address first"
     )]
     Elsewhere { name: String, url: Url, me: String, known: String, given: Box<Url> },
     #[error(
-        "{name} at {url} expects nobody at {given}: the cluster must know of a new member first, etcdctl member add {me} \
-         --peer-urls={given}"
+        "{name} at {url} expects no member at {given}; add the new member first: etcdctl member add {me} --peer-urls={given}"
     )]
     NotAdded { name: String, url: Url, me: String, given: Box<Url> },
     #[error(
-        "cluster {cluster} looks for its member {me} here, and the data folder is empty; mount its disk, or rejoin with the \
-         --initial-cluster and --initial-cluster-token of that cluster. To begin another one, give --initial-cluster {me}=URL \
+        "cluster {cluster} expects its member {me} here, but the data directory is empty; mount its disk, or rejoin with the \
+         --initial-cluster and --initial-cluster-token of that cluster. To bootstrap a new cluster, specify --initial-cluster {me}=URL \
          and another token"
     )]
     Expected { cluster: ClusterId, me: String },
@@ -109,8 +109,8 @@ pub fn judge(listed: &MemberList, begins: bool, met: &[Reply]) -> Result<Next, J
         return Ok(match other {
             None => Next::Join(roster.clone()),
             Some((other, _)) => Next::Wait(format!(
-                "{first} and {other} are of two clusters with the same members: one has begun while the folders of the \
-                 other were away; start the servers with the folders that belong together"
+                "{first} and {other} belong to two clusters with the same members: one was bootstrapped while the other's data directories \
+                 were missing; start the servers with the data directories of one cluster"
             )),
         });
     }
@@ -141,8 +141,8 @@ fn among_new(listed: &MemberList, begins: bool, met: &[(&(String, Url), &Reply)]
     let silent: Vec<String> = silent.collect();
     if !silent.is_empty() {
         return Next::Wait(format!(
-            "the cluster begins when all members of --initial-cluster are up; a member with an empty folder waits for \
-             all of them, or for one that has begun it; {}",
+            "the cluster bootstraps when all members of --initial-cluster are up; a member with an empty data directory waits for all of \
+             them, or for one that has already bootstrapped; {}",
             silent.join("; ")
         ));
     }
@@ -154,7 +154,7 @@ fn among_new(listed: &MemberList, begins: bool, met: &[(&(String, Url), &Reply)]
     };
     if let Some((name, _)) = answers().find(|(name, answer)| !has_same_flags(listed, name, answer)) {
         return Next::Wait(format!(
-            "{name} was started with another --initial-cluster or token; make them equal everywhere"
+            "{name} was started with a different --initial-cluster or token; use the same on all members"
         ));
     }
     let me = listed.me().0.as_str();
@@ -163,7 +163,7 @@ fn among_new(listed: &MemberList, begins: bool, met: &[(&(String, Url), &Reply)]
         Some(first) if first == me => Next::Begin,
         Some(_) => Next::Wait(String::new()),
         None => Next::Wait(
-            "no other member of --initial-cluster has begun the cluster, which --initial-cluster-state says exists"
+            "no other member of --initial-cluster has bootstrapped the cluster, although --initial-cluster-state is existing"
                 .to_owned(),
         ),
     }
@@ -239,8 +239,8 @@ pub fn majority_is_foreign(listed: &MemberList, cluster: ClusterId, met: &[Reply
     let others: Vec<&str> = others.map(|((name, _), _)| name.as_str()).collect();
     (others.len() > (listed.members.len() - 1) / 2).then(|| {
         format!(
-            "{} run another cluster than the one in this folder: it has begun while their folders were away; start \
-             them with the folders that belong to cluster {:016x}, and it goes on",
+            "{} run a different cluster from the one in this data directory: it was bootstrapped while their data directories were \
+             missing; start them with the directories of cluster {:016x} to resume it",
             others.join(" and "),
             cluster.0
         )
@@ -306,7 +306,7 @@ mod tests {
         assert_eq!(judge(&second, true, &[waiting, met("n3", 0)]), Ok(Next::Begin));
         assert_eq!(judge(&three(), false, &new), Ok(Next::Wait(String::new())));
         let other = Reply::Member(MeetResponse { token: "u".to_owned(), ..says("n3", 0) });
-        assert!(waits(&[met("n2", 0), other]).starts_with("n3 was started with another --initial-cluster"));
+        assert!(waits(&[met("n2", 0), other]).starts_with("n3 was started with a different --initial-cluster"));
     }
 
     #[test]
@@ -314,7 +314,7 @@ mod tests {
         let Ok(Next::Join(roster)) = judge(&three(), true, &[nobody(), met("n3", 7)]) else { panic!("it is let in") };
         let ids: Vec<u64> = roster.members.iter().map(|member| member.id).collect();
         assert_eq!((roster.cluster_id, ids), (ClusterId(7), vec![10, 11, 12]));
-        assert!(waits(&[met("n2", 8), met("n3", 7)]).starts_with("n2 and n3 are of two clusters"));
+        assert!(waits(&[met("n2", 8), met("n3", 7)]).starts_with("n2 and n3 belong to two clusters"));
     }
 
     #[test]
@@ -323,15 +323,17 @@ mod tests {
         let refused =
             |listed: &MemberList| judge(listed, true, &met).expect_err("it does not belong there").to_string();
         let other_token = MemberList { token: "u".to_owned(), ..three() };
-        assert!(refused(&other_token).contains("another --initial-cluster-token"));
+        assert!(refused(&other_token).contains("a different --initial-cluster-token"));
         let stranger = listed(2, &[("n2", "b:1"), ("n3", "c:1"), ("n4", "d:1")]);
-        assert!(refused(&stranger).contains("cluster of n1, n2, n3, and --initial-cluster has n2, n3, n4"));
+        assert!(refused(&stranger).contains("cluster of n1, n2, n3, but --initial-cluster has n2, n3, n4"));
         let elsewhere = listed(0, &[("n1", "x:1"), ("n2", "b:1"), ("n3", "c:1")]);
-        assert!(refused(&elsewhere).contains("knows n1 at http://a:1, and --initial-cluster has it at http://x:1"));
+        assert!(
+            refused(&elsewhere).contains("has n1 registered at http://a:1, but --initial-cluster has it at http://x:1")
+        );
         let exchanged = listed(0, &[("n1", "a:1"), ("n2", "c:1"), ("n3", "b:1")]);
         let met = [Reply::Member(says("n3", 7)), nobody()];
-        let refused = judge(&exchanged, true, &met).expect_err("the names are exchanged").to_string();
-        assert!(refused.contains("has n2 at http://c:1, and n3 answers there"), "{refused}");
+        let refused = judge(&exchanged, true, &met).expect_err("the names are swapped").to_string();
+        assert!(refused.contains("has n2 at http://c:1, but n3 responds there"), "{refused}");
     }
 
     #[test]
@@ -382,7 +384,8 @@ mod tests {
     fn a_folder_waits_while_a_majority_runs_another_cluster() {
         let alone = |met: &[Reply]| majority_is_foreign(&three(), ClusterId(7), met);
         assert!(
-            alone(&[met("n2", 8), met("n3", 8)]).is_some_and(|why| why.starts_with("n2 and n3 run another cluster"))
+            alone(&[met("n2", 8), met("n3", 8)])
+                .is_some_and(|why| why.starts_with("n2 and n3 run a different cluster"))
         );
         assert_eq!(alone(&[met("n2", 7), met("n3", 8)]), None);
         assert_eq!(alone(&[nobody(), met("n3", 8)]), None, "n2 may have the right folder");

@@ -30,7 +30,7 @@ pub fn names(listed: &MemberList, met: &[Reply]) -> NameLookup {
         let more = of_cluster(listed, answer);
         return match more.members.len() {
             ..=1 => NameLookup::Waits(format!(
-                "a cluster at these hosts has a member called {}: start this one with another --name",
+                "a cluster at these hosts already has a member named {}: start this one with another --name",
                 answer.name
             )),
             _ => NameLookup::More(more),
@@ -50,7 +50,7 @@ pub fn names(listed: &MemberList, met: &[Reply]) -> NameLookup {
     let twins = more.members.windows(2).find(|pair| !pair[0].0.is_empty() && pair[0].0 == pair[1].0);
     if let Some([(name, one), (_, other)]) = twins {
         return NameLookup::Waits(format!(
-            "two members are called {name}, at {one} and {other}: start one of them again with another --name"
+            "two members are named {name}, at {one} and {other}: restart one of them with another --name"
         ));
     }
     if has_more {
@@ -61,8 +61,8 @@ pub fn names(listed: &MemberList, met: &[Reply]) -> NameLookup {
         _ => None,
     });
     NameLookup::Waits(format!(
-        "the cluster begins when all hosts of its SRV records are up; a member with an empty folder waits for all of them, or \
-         for one that has begun it; {}",
+        "the cluster bootstraps when all hosts of its SRV records are up; a member with an empty data directory waits for all of them, or \
+         for one that has already bootstrapped; {}",
         silent.collect::<Vec<_>>().join("; ")
     ))
 }
@@ -153,6 +153,6 @@ mod tests {
         let NameLookup::Waits(why) = names(&found(), &[says("n2", 0), says("n1", 0)]) else {
             panic!("n1 is there twice")
         };
-        assert!(why.starts_with("two members are called n1"), "{why}");
+        assert!(why.starts_with("two members are named n1"), "{why}");
     }
 }

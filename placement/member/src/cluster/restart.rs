@@ -101,7 +101,7 @@ pub(crate) async fn addresses(url: &Url) -> Vec<SocketAddr> {
     match braid_world::world::look_up(&url.addr).await {
         Ok(addresses) => addresses,
         Err(error) => {
-            warn!(%url, %error, "the host cannot be looked up");
+            warn!(%url, %error, "cannot resolve the host");
             Vec::new()
         }
     }

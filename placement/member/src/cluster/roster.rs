@@ -8,7 +8,6 @@ use braid_proto::url::Url;
 
 use super::Names;
 
-/// See the module's page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
     pub cluster_id: ClusterId,

@@ -4,7 +4,6 @@ use thiserror::Error;
 
 use crate::Settings;
 
-/// See the module's page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source<'a> {
     /// `--initial-cluster` lists them, or there are none.
@@ -26,9 +25,9 @@ pub enum Source<'a> {
 /// Flags that do not go together.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SourceError {
-    #[error("{0} and {1} both say who the members are; give one of them")]
+    #[error("{0} and {1} both define the members; specify only one")]
     Both(&'static str, &'static str),
-    #[error("{given} says nothing without {missing}; give both, or neither")]
+    #[error("{given} requires {missing}; specify both or neither")]
     Half { given: &'static str, missing: &'static str },
 }
 

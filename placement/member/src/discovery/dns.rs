@@ -57,13 +57,13 @@ pub enum DnsError {
 /// Why a server has not answered a question.
 #[derive(Debug, Error)]
 pub enum Fault {
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     Silent(Duration),
     #[error("{0}")]
     Unreachable(#[from] io::Error),
     #[error("{0}")]
     Garbled(#[from] SimpleDnsError),
-    #[error("it answers {0:?}")]
+    #[error("the server returned {0:?}")]
     Refused(RCODE),
 }
 
@@ -335,7 +335,7 @@ pub mod tests {
     async fn a_server_that_fails_is_named() {
         let mut resolver = serving([("_a._tcp.x".to_owned(), Vec::new())].into(), "options attempts:1 timeout:1").await;
         let failed = resolver.services("_a._tcp.x").await.expect_err("nobody knows").to_string();
-        assert!(failed.contains(&format!("{}: it answers ServerFailure", resolver.servers[0])), "{failed}");
+        assert!(failed.contains(&format!("{}: the server returned ServerFailure", resolver.servers[0])), "{failed}");
         let silent = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         resolver.servers.insert(0, silent.local_addr().expect("it is bound"));
         assert_eq!(resolver.services("_b._tcp.x").await.expect("the second one is asked"), []);

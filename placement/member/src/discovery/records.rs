@@ -23,23 +23,22 @@ pub struct Host {
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum RecordsError {
     #[error(
-        "--discovery-srv: DNS has no SRV records {name}; make one for each member, or correct --discovery-srv and \
-         --discovery-srv-name"
+        "--discovery-srv: DNS has no SRV records {name}; create one for each member, or correct --discovery-srv and --discovery-srv-name"
     )]
     Nothing { name: String },
     #[error(
-        "--discovery-srv: DNS has SRV records {other} but none {name}, which is where members with addresses such as {own} \
-         are; correct the records, or http:// and https:// in --initial-advertise-peer-urls"
+        "--discovery-srv: DNS has SRV records {other} but none {name}, which addresses such as {own} require; correct the records, or \
+         http:// and https:// in --initial-advertise-peer-urls"
     )]
     OtherScheme { name: String, other: String, own: Url },
-    #[error("--discovery-srv: DNS has {count} SRV records {name}; placement works with 1 to {max} members", max = MEMBERS_MAX)]
+    #[error("--discovery-srv: DNS has {count} SRV records {name}; placement supports 1 to {max} members", max = MEMBERS_MAX)]
     Count { name: String, count: usize },
     #[error(
-        "--discovery-srv: this member is at {own}, and none of the hosts that {name} names is there: {hosts}; correct \
-         --initial-advertise-peer-urls or the records"
+        "--discovery-srv: this member is at {own}, which matches no host in {name}: {hosts}; correct --initial-advertise-peer-urls or the \
+         records"
     )]
     NotThere { name: String, own: Url, hosts: Names },
-    #[error("--discovery-srv: {name} names this member more than once, as {hosts}; leave one of these records")]
+    #[error("--discovery-srv: {name} lists this member more than once, as {hosts}; keep only one of these records")]
     Several { name: String, hosts: Names },
 }
 

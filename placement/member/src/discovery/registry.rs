@@ -34,7 +34,6 @@ pub struct Entry {
     pub key: String,
     /// What it says.
     pub value: String,
-    /// Its create revision.
     pub created: i64,
 }
 
@@ -57,40 +56,38 @@ pub enum Next {
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum RegistryError {
     #[error(
-        "--discovery-token {token}: nobody has set up this cluster; correct the token, or say how many members the cluster \
-         has: etcdctl put {key} 3"
+        "--discovery-token {token}: this cluster is not set up; correct the token, or set the cluster size: etcdctl put {key} 3"
     )]
     NoSize { token: String, key: String },
-    #[error("{key} is {value:?}, but must be the number of members, 1 to {max}; put it right", max = MEMBERS_MAX)]
+    #[error("{key} is {value:?}, but must be the number of members, 1 to {max}; correct it", max = MEMBERS_MAX)]
     Size { key: String, value: String },
     #[error(
-        "--discovery-token {token}: this cluster has all of its members: {members}; to add this one, use etcdctl member add \
-         there and start it with what that prints; another new cluster needs another token"
+        "--discovery-token {token}: this cluster is full: {members}; to add this one, use etcdctl member add there and start it with the \
+         settings printed; a new cluster needs a new token"
     )]
     Full { token: String, members: Names },
     #[error(
-        "{url} is registered as {name}, and the cluster of --discovery-token {token} has all of its members; start this one \
-         with --name {name}, or under another token"
+        "{url} is registered as {name}, and the cluster of --discovery-token {token} is full; start this one with --name {name}, or with \
+         another token"
     )]
     Renamed { token: String, name: String, url: Url },
     #[error(
-        "{name} has registered with {url} as well, which is the address of this member; give each its own with \
-         --initial-advertise-peer-urls"
+        "{name} has also registered {url}, the address of this member; specify a unique --initial-advertise-peer-urls for each"
     )]
     SameUrl { name: String, url: Url },
     #[error(
-        "{name} is registered at {url} already; give this member a --name of its own, or, if nobody is there any more, \
-         remove the entry: etcdctl del {key}"
+        "{name} is already registered at {url}; specify a unique --name for this member, or remove the entry if it is stale: etcdctl del \
+         {key}"
     )]
     SameName { name: String, url: String, key: String },
     #[error("{key} is {value:?}, but must be NAME=http://HOST:PORT with one URL; remove it: etcdctl del {key}")]
     Entry { key: String, value: String },
     #[error(
-        "the processes of a cluster must use TLS with each other everywhere or nowhere, but {name} is registered at {url}, and this \
-         member at {own}; if that entry is old, remove it: etcdctl del {key}"
+        "peer URLs must either all use TLS or all be plaintext, but {name} is registered at {url}, and this member at {own}; if that entry \
+         is stale, remove it: etcdctl del {key}"
     )]
     Mixed { name: String, url: Url, own: Url, key: String },
-    #[error("--name {0:?} must not contain = or , where members find each other by --discovery-token")]
+    #[error("--name {0:?} must not contain = or , when --discovery-token is used")]
     Name(String),
 }
 
@@ -186,14 +183,13 @@ impl Registry {
         if members.len() < size {
             let (found, token) = (members.len(), &self.token);
             return Next::Wait(format!(
-                "the cluster begins when all members are up: {found} of {size} have registered with --discovery-token {token}: \
-                 {names}"
+                "the cluster bootstraps when all members are up: {found} of {size} have registered with --discovery-token {token}: {names}"
             ));
         }
         members.sort();
         match members.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             Some([(name, one), (_, other)]) => Next::Wait(format!(
-                "two members are called {name}, at {one} and {other}: start one of them again with another --name"
+                "two members are named {name}, at {one} and {other}: restart one of them with another --name"
             )),
             _ => Next::Begin(members),
         }
@@ -327,7 +323,7 @@ mod tests {
         }
         assert_eq!(kept.judge(&first, true), Ok(Next::Begin(vec![first.clone()])));
         let late = kept.judge(&second, true).expect_err("it was second").to_string();
-        assert!(late.contains("has all of its members: n1; to add this one, use etcdctl member add"), "{late}");
+        assert!(late.contains("is full: n1; to add this one, use etcdctl member add"), "{late}");
         assert_eq!(kept.refuses("n3", "http://c:1"), late);
     }
 
@@ -359,10 +355,13 @@ mod tests {
         waits(kept.start("n1", "http://localhost:2380"));
         waits(kept.start("n2", "http://localhost:2380"));
         let lost = kept.judge(&first, true).expect_err("another one is there").to_string();
-        assert!(lost.contains("n2 has registered with http://localhost:2380 as well"), "{lost}");
+        assert!(lost.contains("n2 has also registered http://localhost:2380,"), "{lost}");
 
         let namesake = kept.refuses("n2", "http://b:1");
-        assert!(namesake.contains("n2 is registered at http://localhost:2380 already; give this member"), "{namesake}");
+        assert!(
+            namesake.contains("n2 is already registered at http://localhost:2380; specify a unique --name"),
+            "{namesake}"
+        );
         // Both have registered at once: the first one goes on, and whoever sees both waits until one has another name.
         let key = |url: &str| kept.registry.key_of(&url.parse().expect("a URL"));
         let (second, third) = (key("http://b:1"), key("http://c:1"));
@@ -370,7 +369,7 @@ mod tests {
         kept.put(&third, "n3=http://c:1");
         assert!(matches!(kept.judge(&member("n2", "http://b:1"), true), Err(RegistryError::SameName { .. })));
         for (name, url) in [("n2", "http://localhost:2380"), ("n3", "http://c:1")] {
-            assert!(waits(kept.judge(&member(name, url), true)).starts_with("two members are called n2"));
+            assert!(waits(kept.judge(&member(name, url), true)).starts_with("two members are named n2"));
         }
     }
 

@@ -109,50 +109,49 @@ pub enum IdentityError {
     #[error("cannot read {path}: {source}", path = path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error(
-        "{path} is damaged ({what}); restore it from a copy, or move the folder away so that a new one is created; \
-         without other servers, that is an empty cluster, into which you can restore a backup",
+        "{path} is damaged ({what}); restore it from a copy, or move the directory away so that a new one is created; without other \
+         servers, this creates an empty cluster, into which you can restore a backup",
         path = path.display()
     )]
     Damaged { path: PathBuf, what: String },
     #[error(
-        "the data folder {path} has format {found}, this braid knows {FORMAT}; start it with the newer braid that made it",
+        "the data directory {path} has format {found}, this braid supports {FORMAT}; start it with the newer version that created it",
         path = path.display()
     )]
     Newer { path: PathBuf, found: u32 },
     #[error(
-        "the data folder {path} belongs to `braid {found}`, not to `braid {asked}`; start that, or give --data-dir \
-         another folder",
+        "the data directory {path} belongs to `braid {found}`, not to `braid {asked}`; run that command, or specify another --data-dir",
         path = path.display()
     )]
     Role { path: PathBuf, found: &'static str, asked: &'static str },
     #[error(
-        "the data folder {path} belongs to {found:?}, not to {asked:?}; correct --name or --data-dir",
+        "the data directory {path} belongs to {found:?}, not to {asked:?}; correct --name or --data-dir",
         path = path.display()
     )]
     Name { path: PathBuf, found: String, asked: String },
     #[error("--name is {asked:?}, which {oddity}; correct it, or the file that sets it")]
     Mistyped { asked: String, oddity: &'static str },
     #[error(
-        "the data folder {path} belongs to cluster {found:016x}, but this process would join cluster {asked:016x}; \
-         correct {flags} or --data-dir",
+        "the data directory {path} belongs to cluster {found:016x}, but this process would join cluster {asked:016x}; correct {flags} or \
+         --data-dir",
         path = path.display()
     )]
     Cluster { path: PathBuf, found: u64, asked: u64, flags: &'static str },
     #[error(
-        "the data folder {path} belongs to member {found:016x}, but --initial-cluster makes this process member \
-         {asked:016x}; correct --initial-cluster or --data-dir",
+        "the data directory {path} belongs to member {found:016x}, but --initial-cluster makes this process member {asked:016x}; correct \
+         --initial-cluster or --data-dir",
         path = path.display()
     )]
     Member { path: PathBuf, found: u64, asked: u64 },
     #[error(
-        "the data folder {path} belongs to store {found}, but nothing is left of its replicas there: put the store's \
-         subfolder back, for example by mounting its disk; if it is lost, delete the line store-id in {IDENTITY_FILE} \
-         there, and the store joins as a new one; if it was the only store, restore a backup into an empty folder",
+        "the data directory {path} belongs to store {found}, but its replicas are missing: restore the store's subdirectory, for example \
+         by mounting its disk; if it is lost, delete the store-id line from {IDENTITY_FILE} to join as a new store; if it was the only \
+         store, restore a backup into an empty data directory",
         path = path.display()
     )]
     Store { path: PathBuf, found: StoreId },
     #[error(
-        "the data folder {path} was made with --stores {found}; start with that, or give --data-dir another folder",
+        "the data directory {path} was created with --stores {found}; use that value, or specify another --data-dir",
         path = path.display()
     )]
     Stores { path: PathBuf, found: u32 },
@@ -183,7 +182,7 @@ impl Identity {
                 let found = u32::try_from(found).unwrap_or(u32::MAX);
                 return Err(IdentityError::Newer { path: folder.to_owned(), found });
             }
-            _ => return Err(damaged("it has no format".to_owned())),
+            _ => return Err(damaged("the format field is missing".to_owned())),
         }
         table.try_into().map_err(|error: toml::de::Error| damaged(one_line(&error)))
     }
@@ -244,8 +243,8 @@ impl Identity {
             let flags = match self.role {
                 Role::Store => "--placement-endpoints",
                 _ => {
-                    "--initial-cluster (if the folder has no members.toml, copy it from another member, or start once with \
-                     the original value), --initial-cluster-token"
+                    "--initial-cluster (if the data directory has no members.toml, copy it from another member, or start once with the \
+                     original value), --initial-cluster-token"
                 }
             };
             return Err(IdentityError::Cluster { path: path(), found: found.0, asked, flags });

@@ -45,7 +45,7 @@ impl Keeper {
             while stopped.recv_timeout(interval.advance()) == Err(RecvTimeoutError::Timeout) {
                 match adjust(&dir, was_full) {
                     Ok(is_full) => (interval, was_full) = (INTERVAL, is_full),
-                    Err(error) => warn!(%error, file = FILE, "cannot keep a reserve of disk space in the data folder"),
+                    Err(error) => warn!(%error, file = FILE, "cannot reserve disk space in the data directory"),
                 }
             }
         })?;
@@ -78,7 +78,11 @@ fn adjust(dir: &Path, was_full: bool) -> io::Result<bool> {
 }
 
 fn report_full(dir: &Path) {
-    error!(folder = %dir.display(), "the disk is full, and braid uses its last reserve: delete keys and compact, remove other files from the disk, or enlarge it");
+    error!(
+        folder = %dir.display(),
+        "the disk is full, and braid is using its emergency reserve: delete keys and compact, \
+         remove other files from the disk, or enlarge it"
+    );
 }
 
 /// The size that a reserve of `held` bytes should have. It never takes the room that a store keeps for deletes.

@@ -45,7 +45,7 @@ fn a_folder_that_has_lost_its_store_gets_another_one_when_the_id_is_deleted() {
     let dir = tempdir().unwrap();
     let with_store = |id| Claim { store_id: Some(StoreId(id)), ..claim() };
     Folder::open(dir.path(), |_| false).unwrap().claim(with_store(3)).unwrap();
-    assert!(must_refuse(dir.path(), with_store(4)).contains("delete the line store-id in identity.toml there"));
+    assert!(must_refuse(dir.path(), with_store(4)).contains("delete the store-id line from identity.toml"));
     let path = dir.path().join(IDENTITY_FILE);
     let text = fs::read_to_string(&path).unwrap();
     let kept: Vec<&str> = text.lines().filter(|line| !line.starts_with("store-id")).collect();
@@ -67,7 +67,7 @@ fn every_mismatch_is_named_and_changes_nothing() {
             "would join cluster 0000000000000005; correct --initial-cluster",
         ),
         (Claim { member_id: Some(8), ..claim() }, "makes this process member 0000000000000008"),
-        (Claim { stores: Some(1), ..claim() }, "was made with --stores 3"),
+        (Claim { stores: Some(1), ..claim() }, "was created with --stores 3"),
     ];
     for (claim, expect) in cases {
         let error = must_refuse(dir.path(), claim);
@@ -106,7 +106,7 @@ fn a_folder_of_something_else_is_left_alone() {
     let dir = tempdir().unwrap();
     fs::create_dir(dir.path().join("member")).unwrap();
     let error = Folder::open(dir.path(), |_| false).unwrap_err().to_string();
-    assert!(error.contains("holds \"member\" but was not made by braid"), "{error}");
+    assert!(error.contains("contains \"member\" but was not created by braid"), "{error}");
     fs::create_dir(dir.path().join("member/wal")).unwrap();
     assert!(matches!(Folder::open(dir.path(), |_| false), Err(FolderError::Etcds(_))));
     assert!(!dir.path().join(LOCK_FILE).exists());
@@ -150,7 +150,7 @@ fn a_damaged_or_newer_identity_stops_the_start() {
         assert!(error.contains("is damaged") && error.lines().count() == 1, "{error}");
     }
     let error = refuse(format!("format = {}\nwhatever = 1\n", FORMAT + 1).as_bytes());
-    assert!(error.contains("start it with the newer braid"), "{error}");
+    assert!(error.contains("start it with the newer version"), "{error}");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn a_full_disk_is_said_before_anything_is_written() {
     let error = check_space(Path::new("/data"), 3 << 20, free_space::STORE.puts).unwrap_err().to_string();
     assert_eq!(
         error,
-        "the disk of the data folder /data has 3 MiB free and braid needs 256 MiB to start; free some space"
+        "the disk of the data directory /data has 3 MiB free and braid needs 256 MiB to start; free some space"
     );
     assert!(check_space(Path::new("/data"), free_space::RESTART, free_space::RESTART).is_ok());
 }

@@ -18,7 +18,7 @@ impl WriteRetry {
     pub fn is_written(&mut self, file: &str, ended: Result<io::Result<()>, JoinError>) -> bool {
         let ended = ended.map_err(io::Error::other).and_then(|written| written);
         if let Err(error) = &ended {
-            warn!(%error, file, again_in = ?BACKOFF.after(self.0), "a file in the data folder cannot be written now");
+            warn!(%error, file, again_in = ?BACKOFF.after(self.0), "failed to write a file in the data directory");
         }
         self.0 = if ended.is_ok() { 0 } else { self.0 + 1 };
         ended.is_ok()

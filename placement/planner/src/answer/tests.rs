@@ -86,7 +86,7 @@ fn a_cut_at_a_key_goes_on_as_long_as_the_region_has_the_key() {
     let mut planner = self::planner();
     let order = cut(&mut planner);
     assert_eq!(planner.answered(&order, changed(region(2, "a", "c")), 10), []);
-    assert_eq!(last_end(&planner), "failed: r7 was split or merged meanwhile");
+    assert_eq!(last_end(&planner), "failed: r7 was split or merged concurrently");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_cut_in_half_whose_answer_was_lost_is_done_when_both_halves_are_reported() {
     let (mut planner, child) = begun();
     assert_eq!(planner.report(right(child.0 + 500), 20), None);
     assert_eq!(planner.report(led(region(2, "a", "m")), 30), None);
-    assert_eq!(last_end(&planner), "failed: r7 was split or merged meanwhile");
+    assert_eq!(last_end(&planner), "failed: r7 was split or merged concurrently");
 }
 
 #[test]

@@ -73,7 +73,7 @@ impl Reason {
                 format!("{} leads {led}, {} {}", from.id, to.id, to.planned.leaders)
             }
             Self::Near => format!(
-                "{} is in the same process as placement's leader, which writes and linearizable reads have to ask",
+                "{} is in the same process as the placement leader, which writes and linearizable reads must contact",
                 to.id
             ),
         }
@@ -82,7 +82,9 @@ impl Reason {
 
 pub(super) fn gathering_text(at: &StoreView) -> String {
     let (id, busy) = (at.id, at.pace.busy_percent);
-    format!("leaders gather on {id}, beside placement's leader, which uses {busy} % of its CPU (setting gather-ops)")
+    format!(
+        "leaders are colocated on {id} with the placement leader, which uses {busy} % of its CPU (setting gather-ops)"
+    )
 }
 
 /// What a move gains; more is better.

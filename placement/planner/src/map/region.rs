@@ -245,19 +245,18 @@ impl RegionView {
     pub fn held(&self, priority: Priority, now_ms: u64) -> Option<String> {
         let id = self.id();
         if self.goal.is_some() {
-            return Some(format!("an operator is under way on {id}"));
+            return Some(format!("an operator is in progress on {id}"));
         }
         if let Some(left) = self.rest.left(priority, now_ms) {
             let (seconds, failures) = (left.div_ceil(1_000), self.rest.failures());
             return Some(format!(
-                "{id} rests for {seconds} s, because {failures} operators on it did not succeed: `braid admin operator list \
-                 --ended` says how"
+                "{id} is backing off for {seconds} s after {failures} unsuccessful operators: see `braid admin operator list --ended`"
             ));
         }
         if !self.news.leader.is_valid() {
             return Some(format!("no leader of {id} is known"));
         }
-        self.news.joint.then(|| format!("the voters of {id} are being changed"))
+        self.news.joint.then(|| format!("{id} has a membership change in progress"))
     }
 
     /// What has to be repaired before the region may move for better balance; `None`: nothing.
@@ -267,13 +266,13 @@ impl RegionView {
             let (what, store) = (if peer.learner { "learner" } else { "replica" }, StoreId(peer.store_id));
             let how = match self.responds(map, peer) {
                 true => "has not caught up",
-                false => "does not answer",
+                false => "does not respond",
             };
             format!("the {what} of {id} on {store} {how}")
         });
         ill.or_else(|| {
             let learner = self.peers().iter().find(|peer| peer.learner)?;
-            Some(format!("{id} has a learner left over on {}", StoreId(learner.store_id)))
+            Some(format!("{id} has a leftover learner on {}", StoreId(learner.store_id)))
         })
         .or_else(|| (voters != replicas).then(|| format!("{id} has {voters} of {replicas} replicas")))
     }

@@ -26,7 +26,6 @@ const RING_POINTS_MIN: f64 = 96.0;
 /// Regions that are compared with changed teams in one round.
 const CHECKED_MAX: usize = 4_096;
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct Teams {
     replicas: usize,

@@ -27,7 +27,6 @@ pub struct Trend {
 pub struct Forecast {
     /// The time until then.
     pub minutes: u64,
-    /// Its growth.
     pub bytes_per_hour: u64,
 }
 

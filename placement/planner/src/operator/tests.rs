@@ -98,13 +98,13 @@ fn schedule_gives_up_when_somebody_else_changes_the_region_or_time_is_over() {
     let mut bench = Bench::new();
     bench.check(0);
     let foreign = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(5, true)], 1);
-    assert_eq!(ordered(&bench.report(foreign, 1)), "failed: something else has changed the peers of r7");
+    assert_eq!(ordered(&bench.report(foreign, 1)), "failed: the peers of r7 were changed concurrently");
 
     let mut bench = Bench::new();
     bench.check(0);
     let mut split = news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
     split.region.epoch = Some(RegionEpoch { conf_ver: 1, version: 2 });
-    assert_eq!(ordered(&bench.report(split, 1)), "failed: r7 was split or merged meanwhile");
+    assert_eq!(ordered(&bench.report(split, 1)), "failed: r7 was split or merged concurrently");
 
     let mut bench = Bench::new();
     bench.check(0);
@@ -200,7 +200,7 @@ fn schedule_waits_for_a_frozen_region_to_be_merged() {
 
     let mut thawed = bench();
     thawed.check(0);
-    assert_eq!(ordered(&thawed.report(frozen(3), 10)), "failed: r7 was split or merged meanwhile");
+    assert_eq!(ordered(&thawed.report(frozen(3), 10)), "failed: r7 was split or merged concurrently");
     let mut stuck = bench();
     stuck.check(0);
     stuck.report(frozen(2), 10);
@@ -225,7 +225,7 @@ fn schedule_merges_a_region_that_was_thawed_since_it_was_planned() {
     assert_eq!(ordered(&bench.report(report(3, None), 6_000)), "wait", "stores of older versions do not report this");
     assert_eq!(ordered(&bench.report(report(3, Some(false)), 7_000)), "s1: merge into r8");
     assert_eq!(ordered(&bench.report(report(4, Some(true)), 8_000)), "wait", "now it is frozen for this merge");
-    assert_eq!(ordered(&bench.report(report(5, Some(false)), 9_000)), "failed: r7 was split or merged meanwhile");
+    assert_eq!(ordered(&bench.report(report(5, Some(false)), 9_000)), "failed: r7 was split or merged concurrently");
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn schedule_holds_back_a_change_that_would_cost_the_quorum() {
     let mut added = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 2);
     added.down = vec![PeerId(13), PeerId(11)];
     assert_eq!(ordered(&bench.report(added, 10)), "wait");
-    assert_eq!(bench.operator.message, "waits for a quorum of r7's voters");
+    assert_eq!(bench.operator.message, "waiting for a quorum of r7's voters");
 }
 
 #[test]
@@ -250,8 +250,8 @@ fn schedule_moves_a_leader_once_and_to_no_store_that_must_not_lead() {
         bench.check(6_000);
         bench.operator.message
     };
-    assert_eq!(heir(None, 5), "ordered s1: transfer leader to s2");
-    assert_eq!(heir(Some(3), 5), "ordered s1: transfer leader to s3", "it will lead in the end");
-    assert_eq!(heir(None, 2), "ordered s1: transfer leader to s3", "s2 is full");
-    assert_eq!(heir(Some(4), 2), "ordered s1: transfer leader to s3", "s4 has no vote yet");
+    assert_eq!(heir(None, 5), "requested s1: transfer leader to s2");
+    assert_eq!(heir(Some(3), 5), "requested s1: transfer leader to s3", "it will lead in the end");
+    assert_eq!(heir(None, 2), "requested s1: transfer leader to s3", "s2 is full");
+    assert_eq!(heir(Some(4), 2), "requested s1: transfer leader to s3", "s4 has no vote yet");
 }

@@ -41,11 +41,11 @@ fn schedule_keeps_to_one_operator_a_region_and_lets_the_more_urgent_one_go_first
     operators.feed_ids(1_000, operators.ids_wanted(0));
     operators.start(plan.clone(), &mut map, &config, 0).unwrap();
     assert_eq!(operators.ids_wanted(0), 0);
-    assert!(operators.start(plan, &mut map, &config, 0).unwrap_err().contains("o1 is under way on r1"));
+    assert!(operators.start(plan, &mut map, &config, 0).unwrap_err().contains("o1 is in progress on r1"));
     let repair = moving(&map, 1, 5, Priority::Repair);
     operators.start(repair, &mut map, &config, 5).unwrap();
     let ended = operators.history().next().unwrap();
-    assert_eq!(ended.outcome.to_string(), "replaced: o2 is more urgent and took its place");
+    assert_eq!(ended.outcome.to_string(), "replaced: preempted by o2, which has higher priority");
     assert_eq!(map.region(RegionId(1)).unwrap().goal.as_ref().unwrap().stores, [1, 2, 5].map(StoreId));
     assert!(operators.end(RegionId(1), cancelled(), &mut map, &config, 6));
     assert!(!operators.end(RegionId(1), cancelled(), &mut map, &config, 6));
@@ -94,18 +94,18 @@ fn schedule_limits_copies_to_and_from_a_store_and_keeps_one_place_for_repair() {
     start(1, 4, Priority::Balance).unwrap();
     assert_eq!(
         start(2, 4, Priority::Balance).unwrap_err(),
-        "s4 receives 1 replica, as many as it may (snapshots-receiving-max)"
+        "s4 is receiving 1 replica, which is the limit (snapshots-receiving-max)"
     );
     start(2, 4, Priority::Repair).unwrap();
     assert_eq!(
         start(3, 4, Priority::Repair).unwrap_err(),
-        "s4 receives 2 replicas, as many as it may (snapshots-receiving-max)"
+        "s4 is receiving 2 replicas, which is the limit (snapshots-receiving-max)"
     );
     start(3, 5, Priority::Balance).unwrap();
     start(4, 6, Priority::Balance).unwrap();
     assert_eq!(
         start(5, 5, Priority::Repair).unwrap_err(),
-        "s1 sends 4 replicas, as many as it may (snapshots-sending-max)"
+        "s1 is sending 4 replicas, which is the limit (snapshots-sending-max)"
     );
 }
 
@@ -124,7 +124,10 @@ fn copies_without_data_neither_wait_nor_take_the_places_of_others() {
     // Nine without data, and four with nothing but history.
     (1..=13).for_each(|region| _ = start(region).unwrap());
     for with_data in [14, 16] {
-        assert_eq!(start(with_data).unwrap_err(), "s1 sends 4 replicas, as many as it may (snapshots-sending-max)");
+        assert_eq!(
+            start(with_data).unwrap_err(),
+            "s1 is sending 4 replicas, which is the limit (snapshots-sending-max)"
+        );
     }
     start(15).unwrap();
 }
@@ -146,7 +149,7 @@ fn a_region_that_may_have_been_filled_is_paced() {
         operators.drive_all(&mut map, &config, 1_000);
         operators.may_start(&moving(&map, 2, 5, Priority::Balance), &map, &config).err().unwrap_or_default()
     };
-    let sends = "s1 sends 1 replica, as many as it may (snapshots-sending-max)";
+    let sends = "s1 is sending 1 replica, which is the limit (snapshots-sending-max)";
     assert_eq!(waits(&|_| {}), "");
     assert_eq!(waits(&|map| (1..=2).for_each(|id| report(map, id, 1, 0))), sends);
     assert_eq!(waits(&|map| report(map, 1, 0, 2_000)), sends, "clients write to its store");
@@ -227,7 +230,7 @@ fn repair_and_everything_else_leave_each_other_a_place() {
         (1..=6).for_each(|region| _ = start(&mut map, region, first).unwrap());
         let why = start(&mut map, 7, first).unwrap_err();
         assert!(
-            why.starts_with("6 operators are under way, as many as allowed (operators-max is 8, of which"),
+            why.starts_with("6 operators are in progress, which is the limit (operators-max is 8, partly"),
             "{why}"
         );
         (7..=8).for_each(|region| _ = start(&mut map, region, other).unwrap());

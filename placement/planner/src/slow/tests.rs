@@ -62,7 +62,7 @@ fn a_slow_disk_is_found_within_seconds_and_has_to_be_well_for_a_while() {
     assert!(watch.after(2).is_empty());
     assert_eq!(watch.after(1), [2]);
     let slowness = watch.judge.check(&watch.map, watch.now_ms)[&StoreId(2)];
-    let words = "is much slower than the others: a synced write of its log takes 203 ms, and 2 ms on most stores;";
+    let words = "is much slower than the others: a raft log sync takes 203 ms, and 2 ms on most stores;";
     assert!(slowness.to_string().starts_with(words), "{slowness}");
     watch.says(2, WELL);
     assert_eq!(watch.after(60), [2]);
@@ -316,7 +316,7 @@ fn the_only_store_is_a_suspect_while_it_is_slow_and_heard() {
     let mut watch = Watch::new(1);
     watch.says(1, disk(300));
     assert!(watch.after(10).is_empty());
-    assert_eq!(suspects(&watch.map)[0].1.figure(), "a synced write of its log takes 300 ms");
+    assert_eq!(suspects(&watch.map)[0].1.figure(), "a raft log sync takes 300 ms");
     watch.map.store_mut(StoreId(1)).silent_ms = 4_000;
     assert!(suspects(&watch.map).is_empty());
 }

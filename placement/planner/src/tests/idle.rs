@@ -37,12 +37,17 @@ fn stays(proposal: &Proposal, why: &str) {
 #[test]
 fn schedule_says_which_bytes_nothing_can_move() {
     let sim = lopsided(2, 1, 90);
-    stays(&proposal(&sim, Kind::Replicas), "of 1 region looked at on s1, 1 too large to make it less");
+    stays(&proposal(&sim, Kind::Replicas), "of 1 region examined on s1, 1 too large to reduce the difference");
     let leaders = proposal(&sim, Kind::Leaders);
-    assert!(!leaders.wants() && !leaders.stays && leaders.message.contains("one leader more or less"), "{leaders:?}");
+    assert!(
+        !leaders.wants()
+            && !leaders.stays
+            && leaders.message.contains("a leader transfer would not improve the balance"),
+        "{leaders:?}"
+    );
 
     let mut sim = lopsided(2, 8, 10);
-    stays(&proposal(&sim, Kind::Leaders), "no region led by s1 has a replica that could lead");
+    stays(&proposal(&sim, Kind::Leaders), "every region led by s1 either has no eligible replica");
     assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
     sim.planner.map_mut().set_space(StoreId(2), 1 << 40, 50 * MIB);
     stays(&proposal(&sim, Kind::Replicas), "8 without a target, as s2 has no space above its reserve of 10 %");
@@ -55,11 +60,11 @@ fn schedule_says_what_passes_that_keeps_regions_where_they_are() {
     for id in 1..=4 {
         sim.planner.map_mut().failed(RegionId(id), Priority::Balance, 7_000, now_ms);
     }
-    waits(&proposal(&sim, Kind::Replicas), "rests for 7 s, because 1 operators on it did not succeed");
+    waits(&proposal(&sim, Kind::Replicas), "is backing off for 7 s after 1 unsuccessful operators");
     sim.now_ms += 7_000;
     assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
     sim.planner.map_mut().store_mut(StoreId(2)).silent_ms = 3_100;
-    waits(&proposal(&sim, Kind::Replicas), "s2 has not been heard for 3 s");
+    waits(&proposal(&sim, Kind::Replicas), "s2 has sent no heartbeat for 3 s");
     sim.planner.map_mut().store_mut(StoreId(2)).silent_ms = 900;
     assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
     for id in 1..=4 {
@@ -78,10 +83,7 @@ fn schedule_names_the_limit_at_which_plans_wait() {
     sim.planner.start(plans[0].clone(), sim.now_ms).unwrap();
     let plans = proposal(&sim, Kind::Replicas).plans;
     let why = sim.planner.refuses(&plans).expect("one of the two places is reserved for repair");
-    assert_eq!(
-        why,
-        "1 operators are under way, as many as allowed (operators-max is 2, of which a part is reserved for repair)"
-    );
+    assert_eq!(why, "1 operators are in progress, which is the limit (operators-max is 2, partly reserved for repair)");
 }
 
 #[test]
@@ -95,7 +97,7 @@ fn schedule_says_what_it_starts_though_the_first_plan_waits() {
     assert!(sim.planner.operators().on(RegionId(2)).is_some());
     let message = sim.status(Kind::Repair);
     assert!(
-        message.starts_with("2 plans, the first for r1: 2 of 3 replicas; the first waits: ids for new peers"),
+        message.starts_with("2 plans, the first for r1: 2 of 3 replicas; the first is waiting: ids for new peers"),
         "{message}"
     );
 }
@@ -119,16 +121,16 @@ fn schedule_says_which_labels_and_which_space_are_missing() {
     let sim = three(6, &["a", "a", "b"]);
     let labels = proposal(&sim, Kind::Labels);
     assert!(
-        !labels.wants() && !labels.stays && labels.message.contains("(2 places by zone for 3 replicas)"),
+        !labels.wants() && !labels.stays && labels.message.contains("(2 locations by zone for 3 replicas)"),
         "{labels:?}"
     );
     let sim = three(6, &["a", "b", ""]);
     let message = proposal(&sim, Kind::Labels).message;
-    assert!(message.ends_with("; s3 without a label zone count as one place"), "{message}");
+    assert!(message.ends_with("; s3 without a label zone count as one location"), "{message}");
     let mut sim = three(6, &["a", "a", "b", "c"]);
     assert!(!proposal(&sim, Kind::Labels).plans.is_empty());
     sim.planner.map_mut().set_space(StoreId(4), 100 * MIB, 5 * MIB);
-    stays(&proposal(&sim, Kind::Labels), "closer together than need be: s4 has no space above its reserve of 10 %");
+    stays(&proposal(&sim, Kind::Labels), "insufficiently isolated: s4 has no space above its reserve of 10 %");
 }
 
 #[test]
@@ -136,18 +138,18 @@ fn schedule_says_for_which_silent_stores_and_resting_regions_repair_and_drains_w
     let mut sim = three(3, &["", "", "", ""]);
     let now_ms = sim.now_ms;
     sim.planner.map_mut().store_mut(StoreId(2)).state = StoreState::Down { since_ms: now_ms };
-    waits(&proposal(&sim, Kind::Repair), "s2 may still come back: replicas are rebuilt after 30 s of silence");
+    waits(&proposal(&sim, Kind::Repair), "s2 may still recover: replicas are rebuilt after 30 s without a heartbeat");
     sim.now_ms += 31_000;
     assert!(!proposal(&sim, Kind::Repair).plans.is_empty());
     let now_ms = sim.now_ms;
     for id in 1..=3 {
         sim.planner.map_mut().failed(RegionId(id), Priority::Repair, 9_000, now_ms);
     }
-    waits(&proposal(&sim, Kind::Repair), "3 regions wait, the first one: r1 rests for 9 s");
+    waits(&proposal(&sim, Kind::Repair), "3 regions are waiting, the first: r1 is backing off for 9 s");
     sim.planner.map_mut().store_mut(StoreId(2)).state = StoreState::Up;
     assert_eq!(proposal(&sim, Kind::Repair).message, "every region has its 3 replicas");
     sim.planner.map_mut().store_mut(StoreId(3)).draining = true;
-    waits(&proposal(&sim, Kind::Drain), "rests for 9 s");
+    waits(&proposal(&sim, Kind::Drain), "is backing off for 9 s");
 }
 
 #[test]

@@ -120,7 +120,7 @@ fn schedule_splits_no_region_because_the_stores_that_could_lead_it_missed_a_hear
         sim.planner.propose(Kind::Hot, sim.now_ms)
     };
     let waits = hear(&mut sim, 3_000);
-    assert!(waits.plans.is_empty() && waits.message.contains("has not been heard for 3 s"), "{waits:?}");
+    assert!(waits.plans.is_empty() && waits.message.contains("has sent no heartbeat for 3 s"), "{waits:?}");
     let moves = hear(&mut sim, 0).plans;
     assert!(matches!(moves[0].steps[..], [Step::TransferLeader { .. }]), "{moves:?}");
 }
@@ -263,7 +263,7 @@ fn schedule_works_through_many_wishes_in_parts() {
     let all: Vec<RegionId> = (1..=5_000).map(RegionId).collect();
     let lookups = |sim: &Sim| sim.planner.map().lookups.load(Relaxed);
     let scattered = sim.planner.scatter(&all).unwrap();
-    assert!(scattered.moving > 4_500 && scattered.message.ends_with("; 4000 more are looked at while these move"));
+    assert!(scattered.moving > 4_500 && scattered.message.ends_with("; 4000 more will be examined while these move"));
     let count_lookups = |sim: &mut Sim| {
         let before = lookups(sim);
         sim.tick();

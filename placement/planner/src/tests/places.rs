@@ -43,14 +43,17 @@ type Absence = fn(&mut Sim, bool);
 #[test]
 fn a_drain_waits_for_the_other_store_of_its_zone_and_says_so() {
     let absences: [(Absence, &str); 3] =
-        [(silent, "s4 has not been heard for 3 s"), (down, "s4 is not up"), (full, "s4 is full")];
+        [(silent, "s4 has sent no heartbeat for 3 s"), (down, "s4 is not up"), (full, "s4 is full")];
     for (absent, why) in absences {
         let mut sim = cluster(Kind::Drain, &[1, 2, 3]);
         absent(&mut sim, true);
         drain(&mut sim, 3);
         (0..20).for_each(|_| sim.tick());
         let said = sim.status(Kind::Drain);
-        assert!(said.ends_with(&format!("with one on s5, and a better place may come back: {why}")), "{said}");
+        assert!(
+            said.ends_with(&format!("with one on s5, and a better location may become available: {why}")),
+            "{said}"
+        );
         absent(&mut sim, false);
         sim.run_to_rest(100);
         assert_eq!(held(&sim), [0, REGIONS, 0]);

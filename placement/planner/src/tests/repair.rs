@@ -35,7 +35,7 @@ fn schedule_rebuilds_the_replicas_of_a_dead_store_and_uses_it_again() {
     assert_eq!(sim.counts.copies, 0, "it may still come back");
     assert_eq!(
         sim.status(Kind::Repair),
-        "s2 may still come back: replicas are rebuilt after 30 s of silence (store-down-seconds-max)"
+        "s2 may still recover: replicas are rebuilt after 30 s without a heartbeat (store-down-seconds-max)"
     );
     sim.run_to_rest(800);
     sim.check_replicas(3);
@@ -70,7 +70,7 @@ fn schedule_replaces_a_wiped_store_by_the_new_one_that_it_is() {
     sim.planner.map_mut().store_mut(StoreId(1)).state = StoreState::Removed;
     (0..10).for_each(|_| sim.tick());
     assert_eq!(sim.counts.copies, 0, "no store takes the third replica");
-    assert!(sim.status(Kind::Repair).contains("no store takes a replica"), "{}", sim.status(Kind::Repair));
+    assert!(sim.status(Kind::Repair).contains("no store can accept a replica"), "{}", sim.status(Kind::Repair));
     sim.add_store(4, labels(&[("zone", "z1".into())]), 1.0);
     sim.run_to_rest(400);
     sim.check_replicas(3);
@@ -97,7 +97,7 @@ fn schedule_does_not_wait_for_a_silent_store_whose_name_another_one_has() {
     let repaired =
         sim.planner.operators().history().filter(|ended| ended.operator.plan.by == By::Scheduler(Kind::Repair));
     let why: BTreeSet<&str> = repaired.map(|ended| ended.operator.plan.why.as_str()).collect();
-    assert_eq!(why, BTreeSet::from(["s2 is silent, and s4 has its name"]));
+    assert_eq!(why, BTreeSet::from(["s2 is unresponsive, and s4 has the same name"]));
     sim.run_to_rest(100);
     sim.check_replicas(3);
 }
@@ -262,7 +262,7 @@ fn schedule_says_why_a_drain_cannot_end() {
     sim.planner.map_mut().store_mut(StoreId(2)).draining = true;
     sim.run_to_rest(200);
     assert!(sim.planner.map().store(StoreId(2)).unwrap().leaders.is_empty());
-    assert!(sim.status(Kind::Drain).contains("no store takes a replica of"), "{}", sim.status(Kind::Drain));
+    assert!(sim.status(Kind::Drain).contains("no store can accept a replica of"), "{}", sim.status(Kind::Drain));
     assert_eq!(sim.counts.copies, 0);
 }
 

@@ -182,7 +182,11 @@ fn schedule_says_why_it_does_nothing() {
     assert_eq!(sim.status(Kind::Repair), "every region has its 3 replicas");
     assert_eq!(sim.status(Kind::Drain), "no store is being drained");
     assert_eq!(sim.status(Kind::Labels), "no store has a label zone or rack or host");
-    assert!(sim.status(Kind::Merge).starts_with("9 regions on 3 stores are few enough"), "{}", sim.status(Kind::Merge));
+    assert!(
+        sim.status(Kind::Merge).starts_with("9 regions on 3 stores are below the merge threshold"),
+        "{}",
+        sim.status(Kind::Merge)
+    );
     for (kind, status) in sim.planner.statuses() {
         assert!(!status.text.is_empty(), "{kind} says nothing");
     }

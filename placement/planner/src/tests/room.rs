@@ -142,7 +142,9 @@ fn one_new_store_relieves_three_full_ones_however_few_the_regions_are() {
         let mut cluster = Cluster::new(&[480; 3], regions, 480 / regions as u64);
         cluster.settle();
         assert_eq!(cluster.full(), 3);
-        cluster.check_stays("s1 is short of space, and nothing can move, because no other store has room: add a store");
+        cluster.check_stays(
+            "s1 is short of space, and nothing can move, because no other store has free space: add a store",
+        );
         cluster.add_store(4_000);
         cluster.settle();
         assert_eq!(cluster.sim.status(Kind::Room), "no store is short of space", "{regions} regions");
@@ -173,7 +175,7 @@ fn a_region_that_its_leader_cannot_send_is_split_first() {
     let mut cluster = Cluster::new(&[400, 400, 400, 4_000], 1, 400);
     cluster.disks.iter_mut().for_each(|disk| disk.free_mib = 40);
     cluster.settle();
-    cluster.check_stays("no room to prepare a copy: free some space");
+    cluster.check_stays("no space to prepare a raft snapshot: free some space");
     assert_eq!((cluster.sim.counts.copies, cluster.sim.counts.splits), (0, 0));
     cluster.disks.iter_mut().for_each(|disk| disk.free_mib = 120);
     cluster.settle();
@@ -190,7 +192,7 @@ fn a_full_zone_is_not_relieved_by_another_one() {
     };
     (1..).zip(["a", "b", "c", "c"]).for_each(|(id, zone)| label(&mut cluster, id, zone));
     cluster.settle();
-    cluster.check_stays("labels keep its replicas off the stores with room");
+    cluster.check_stays("location labels exclude the stores with free space");
     cluster.add_store(400);
     label(&mut cluster, 5, "a");
     cluster.settle();

@@ -39,8 +39,7 @@ async fn a_server_that_is_down_is_one_finding_which_also_names_a_full_disk() {
     let down = end_server(&mut world).await;
     world.beat_all().await;
     let health = world.health().await;
-    let begins =
-        format!("warning: n{down} is down. Start it again; the other 2 serve everything until then. It has been");
+    let begins = format!("warning: n{down} is down. Restart it; the other 2 serve everything until then. It has been");
     assert!(health.starts_with(&begins), "{health}");
     assert_eq!(health.matches(" is down").count(), 1, "{health}");
 
@@ -50,10 +49,10 @@ async fn a_server_that_is_down_is_one_finding_which_also_names_a_full_disk() {
     world.group.beat(StoreHeartbeatRequest { stats, ..world.group.stores.full_beat(id) }).await;
     let (health, name) = (world.health().await, StoreId(id).called(&name));
     let begins =
-        format!("error: n{down} is down. Start it again, and free some space on {name}: puts may fail until then.");
+        format!("error: n{down} is down. Restart it, and free some space on {name}: puts may fail until then.");
     assert!(health.starts_with(&begins), "{health}");
-    assert!(health.contains(&format!("\nerror: {name} refuses puts, because its disk is full")), "{health}");
-    assert!(health.contains("lack a majority of replicas with room"), "{health}");
+    assert!(health.contains(&format!("\nerror: {name} rejects puts, because its disk is full")), "{health}");
+    assert!(health.contains("lack a majority of replicas with space"), "{health}");
     world.group.stop_all().await;
 }
 
@@ -62,16 +61,16 @@ async fn a_cluster_that_refuses_changes_is_not_healthy() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
     for (alarm, why) in [
-        (UNFINISHED_RESTORE, "error: every change is refused, because a restore into this cluster was not completed"),
+        (UNFINISHED_RESTORE, "error: all writes are rejected, because a restore into this cluster was not completed"),
         (
             RaisedAlarm { member_id: 1, kind: AlarmType::Corrupt.into() },
-            "error: every change is refused as \"corrupt cluster\"",
+            "error: all writes are rejected as \"corrupt cluster\"",
         ),
     ] {
         world.change_alarm(Change::Raise(alarm)).await;
         let health = world.health().await;
         assert!(health.contains(why), "{health}");
-        assert!(!health.contains("empty folders"), "the proxy of a restore has yet to report: {health}");
+        assert!(!health.contains("empty data directories"), "the proxy of a restore has yet to report: {health}");
     }
     world.group.stop_all().await;
 }
@@ -108,12 +107,15 @@ async fn stores_without_which_keys_cannot_be_read_come_before_a_drain_that_waits
     let health = world.health().await;
     let name = |at: usize| StoreId(world.ids[at]).called(&format!("n{}", at + 1));
     let begins =
-        format!("error: {} is down. Start it again; some keys cannot be read or written until then. It has", name(0));
+        format!("error: {} is down. Restart it; some keys cannot be read or written until then. It has", name(0));
     assert!(health.starts_with(&begins), "{health}");
     let missing = format!("their keys cannot be read or written; bring {}, {} back", name(0), name(1));
     assert!(health.contains(&missing), "{health}");
     assert!(!health.contains("admin recover"), "they may only be restarting: {health}");
-    assert!(health.contains(&format!("\nwarning: the drain of {} waits, so keep it running: ", name(2))), "{health}");
+    assert!(
+        health.contains(&format!("\nwarning: the drain of {} is waiting, so keep it running: ", name(2))),
+        "{health}"
+    );
     world.group.stop_all().await;
 }
 
@@ -127,7 +129,7 @@ async fn a_new_leader_does_not_call_silent_stores_empty() {
     world.group.open(1).await;
     let name = StoreId(world.ids[0]).called("n1");
     let begins =
-        format!("error: {name} is down. Start it again; some keys cannot be read or written until then. It has been");
+        format!("error: {name} is down. Restart it; some keys cannot be read or written until then. It has been");
     let told = async |world: &World| Some(world.health().await).filter(|health| health.contains(&begins));
     let health = world.until("health tells of the silent stores", told).await;
     assert!(!health.contains("holds no replicas"), "{health}");
@@ -178,7 +180,10 @@ async fn a_new_leader_concludes_nothing_from_reports_that_could_not_have_arrived
     world.group.beat(world.group.stores.full_beat(first)).await;
     let health = world.health().await;
     assert!(health.contains("nothing is scheduled yet"), "{health}");
-    assert!(["no quorum", "do not answer", "no known leader"].iter().all(|it| !health.contains(it)), "{health}");
+    assert!(
+        ["no quorum", "unresponsive replicas", "no known leader"].iter().all(|it| !health.contains(it)),
+        "{health}"
+    );
     assert!(!health.contains("admin recover"), "{health}");
     world.group.stop_all().await;
 }
@@ -198,7 +203,7 @@ async fn a_zone_with_a_majority_is_reported_until_the_advice_is_followed() {
     assert!(!world.health().await.contains("zone"), "nobody expects one zone to survive its loss");
     set_zone(&world, world.ids[0], "b").await;
     let health = world.health().await;
-    assert!(health.contains("warning: the loss of zone a would stop 12 regions"), "{health}");
+    assert!(health.contains("warning: the loss of zone a would cause quorum loss in 12 regions"), "{health}");
     assert!(health.contains("add a store in a zone that has none in service"), "{health}");
     let new = world.join("n4").await;
     set_zone(&world, new, "c").await;
@@ -216,7 +221,7 @@ async fn regions_are_named_once_most_of_their_stores_are_full() {
         world.group.beat(StoreHeartbeatRequest { stats, ..world.group.stores.full_beat(*id) }).await;
         let health = world.health().await;
         assert!(health.contains("add a store, start it with a larger --quota-backend-bytes, or delete"), "{health}");
-        assert_eq!(health.contains("lack a majority of replicas with room"), is_majority, "{health}");
+        assert_eq!(health.contains("lack a majority of replicas with space"), is_majority, "{health}");
     }
     world.group.stop_all().await;
 }
@@ -240,9 +245,9 @@ async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
         world.change_alarm(change).await;
     }
     for text in [
-        format!("the drain of {name} has begun"),
+        format!("the drain of {name} has started"),
         format!("the drain of {name} was stopped"),
-        format!("the eviction of the leaders of {name} has begun"),
+        format!("the eviction of the leaders of {name} has started"),
         format!("the label zone of {name} was set to a"),
         "schedulers were resumed: split".to_owned(),
         "the setting gather-ops was set to 0".to_owned(),
@@ -251,8 +256,7 @@ async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
     ] {
         assert_eq!(count(&text), 1, "{text}: {:#?}", shared.chronicle.events(0));
     }
-    for (full, what) in
-        [(Full::Disk, "refuses puts, because its disk is full"), (Full::NotFull, "has room for puts again")]
+    for (full, what) in [(Full::Disk, "rejects puts, because its disk is full"), (Full::NotFull, "accepts puts again")]
     {
         let stats = Some(StoreStats { full: full.into(), ..StoreStats::default() });
         world.group.beat(StoreHeartbeatRequest { stats, ..world.group.stores.full_beat(id) }).await;

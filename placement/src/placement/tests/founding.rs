@@ -232,7 +232,7 @@ async fn who_may_join_and_under_which_id() {
 
     let failed = async |request| leader.register(request).await.failed;
     let unknown = RegisterStoreRequest { store_id: 9, ..newcomer("n9") };
-    assert!(failed(unknown).await.contains("no store s9, although the store's folder belongs to it"));
+    assert!(failed(unknown).await.contains("no store s9, although the store's data directory belongs to it"));
     let foreign = RegisterStoreRequest { store_id: 1, cluster_id: 5, ..newcomer("n1") };
     assert!(failed(foreign).await.contains("belongs to cluster 0000000000000005, this is cluster 000000000000004d"));
     let nameless = RegisterStoreRequest { name: String::new(), ..newcomer("n9") };
@@ -248,10 +248,10 @@ async fn who_may_join_and_under_which_id() {
     assert_eq!(leader.beat(beat(1, 4, CLUSTER.0)).await.failed, "");
     // Two processes use one folder, and both continue to count from its incarnation.
     let copy = leader.beat(StoreHeartbeatRequest { life: 9, ..beat(1, 4, CLUSTER.0) }).await;
-    assert!(copy.failed.contains("the data folder of this one is a copy"), "{}", copy.failed);
+    assert!(copy.failed.contains("this data directory is a copy"), "{}", copy.failed);
     assert!(copy.header.is_some_and(|header| header.copy));
     let moved = RegisterStoreRequest { store_id: 1, peer_addr: "copy:1".into(), life: 9, ..newcomer("n1") };
-    assert!(failed(moved).await.contains("which others reach at elsewhere:1"));
+    assert!(failed(moved).await.contains("at elsewhere:1, so"));
     group.stop_all().await;
 }
 

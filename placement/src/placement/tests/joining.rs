@@ -207,7 +207,7 @@ async fn a_member_that_takes_part_cannot_be_replaced() {
     let request = JoinRequest { cluster_id: CLUSTER.0, member_id: follower, peer_id: 0, ..Default::default() };
     let answer =
         group.leader().await.members().join(Request::new(request.clone())).await.expect("answered").into_inner();
-    assert!(answer.waits.contains("takes part as peer"), "{answer:?}");
+    assert!(answer.waits.contains("is already peer"), "{answer:?}");
     assert_eq!(group.peers().await, before);
     let stranger = JoinRequest { cluster_id: 1, ..request };
     assert!(group.leader().await.members().join(Request::new(stranger)).await.is_err());

@@ -27,7 +27,7 @@ async fn health_names_a_lack_of_cpu_before_the_network() {
     world.until_ready().await;
     let (first, second) = (world.ids[0], world.ids[1]);
     let starved = format!(
-        "{} waits 400 ms for a CPU, so give it more first; if that does not help, ",
+        "{} waits 400 ms for a CPU, so add CPU capacity first; if that does not help, ",
         StoreId(second).called("n2")
     );
     for (wake_ms, cpu) in [(1, ""), (400, starved.as_str())] {

@@ -147,7 +147,7 @@ async fn of_two_members_that_are_added_at_once_the_eighth_is_refused() {
     }
     let (one, other) = tokio::join!(add(7), add(8));
     let refused = [refusal(&one), refusal(&other)].into_iter().flatten().collect::<Vec<_>>();
-    assert!(refused.len() == 1 && refused[0].contains("has 7 members at most"), "{refused:?}");
+    assert!(refused.len() == 1 && refused[0].contains("supports at most 7 members"), "{refused:?}");
     assert_eq!(group.leader().await.roll().borrow().members.len(), 7);
     group.stop_all().await;
 }

@@ -110,7 +110,7 @@ pub struct Company {
 
 impl Others for Company {
     fn ask(&self, member: &MemberConfig) -> BoxFuture<Says> {
-        let service = self.net.service(self.from, member.id).ok_or("no answer".to_owned());
+        let service = self.net.service(self.from, member.id).ok_or("no response".to_owned());
         let request = MemberRequest { cluster_id: CLUSTER.0 };
         Box::pin(async move {
             let answer = service?.get_member(Request::new(request)).await.map(Response::into_inner);

@@ -67,10 +67,10 @@ async fn a_split_makes_both_halves_known_at_once() {
     assert_eq!(regions(&admin).await.len(), 4);
 
     let same = split(&admin, b"\x20k").await.failed;
-    assert!(same.contains("starts at that key already; there is nothing to split"), "{same}");
+    assert!(same.contains("already starts at that key; there is nothing to split"), "{same}");
     for outside in [&b""[..], b"\x20", b"\x10abc"] {
         let outside = split(&admin, outside).await.failed;
-        assert!(outside.contains("key of user data"), "{outside}");
+        assert!(outside.contains("only be split at a user key"), "{outside}");
     }
     group.stop_all().await;
 }

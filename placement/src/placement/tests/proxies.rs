@@ -112,7 +112,7 @@ async fn a_silent_proxy_is_removed_and_nobody_else() {
     assert!(why(60).await.contains("stop it first"));
     group.silence(60).await;
     group.silence(1).await;
-    assert!(why(1).await.contains("x1 is a member of placement's group"));
+    assert!(why(1).await.contains("x1 is a member of the placement group"));
     let answer = remove(60).await;
     assert_eq!((answer.not_removed, ids(&answer.members)), (None, vec![1, 50]));
     // To be in the list again, it just has to come back.
@@ -186,7 +186,10 @@ async fn health_knows_broken_invariants_and_watches_that_wait() {
     group.proxy_beat(ProxyHeartbeatRequest { bounds_reached: crowded, ..proxy(51) }).await;
     let found = findings().await;
     assert_eq!(
-        (about(&found, "x51 turns clients away"), about(&found, "a client of x51 is refused")),
+        (
+            about(&found, "x51 rejects requests, because it has reached its limit"),
+            about(&found, "x51 rejects watches, keep-alives and locks from a client")
+        ),
         (1, 1),
         "{found:?}"
     );
@@ -194,15 +197,15 @@ async fn health_knows_broken_invariants_and_watches_that_wait() {
     assert!(error("n1 (s1) has found 2 broken invariants"), "{found:?}");
     assert!(error("proxy x50 has found 1 broken invariant"), "{found:?}");
     assert!(error("watches at x50 have waited 42 s for region r7"), "{found:?}");
-    assert!(error("x52 gets no answers from n1 (s1), which is up"), "{found:?}");
-    assert_eq!(about(&found, "gets no answers"), 1, "{found:?}");
+    assert!(error("x52 gets no responses from n1 (s1), which is up"), "{found:?}");
+    assert_eq!(about(&found, "gets no responses"), 1, "{found:?}");
 
     let backup = |place: &str, behind_ms| FollowingBackup { place: place.to_owned(), behind_ms, ..Default::default() };
     let failing = FollowingBackup { announced_ms: 420_000, ..announced("/three", Duration::ZERO) };
     let backups = vec![backup("s3://one", 420_000), backup("/two", 20_000), failing];
     group.proxy_beat(ProxyHeartbeatRequest { backups, ..proxy(50) }).await;
     let found = findings().await;
-    assert_eq!((about(&found, "\"s3://one\" lacks the last 7 minutes"), about(&found, "/two")), (1, 0), "{found:?}");
+    assert_eq!((about(&found, "\"s3://one\" is 7 minutes behind"), about(&found, "/two")), (1, 0), "{found:?}");
     assert_eq!(about(&found, "no backup in \"/three\" has been completed in the last 7 minutes"), 1, "{found:?}");
     let places: Vec<String> = group.proxy_beat(proxy(51)).await.backups.into_iter().map(|it| it.place).collect();
     assert_eq!(places, ["/three", "/two", "s3://one"], "other proxies learn of them");
@@ -233,8 +236,8 @@ async fn health_misses_members_that_are_gone_though_nothing_is_written_and_nobod
     let victim = group.members.keys().copied().find(|id| *id != leader).expect("a follower");
     group.kill(victim).await;
     let found = about_members(&group.health().await);
-    let begins = format!("warning: n{victim} is down. Start it again; ");
-    let named = format!("placement member n{victim} does not answer at n{victim}:1 (no answer), 2 of 3 do");
+    let begins = format!("warning: n{victim} is down. Restart it; ");
+    let named = format!("placement member n{victim} does not respond at n{victim}:1 (no response), 2 of 3 do");
     assert!(found.len() == 1 && found[0].starts_with(&begins) && found[0].contains(&named), "{found:?}");
 
     group.kill(leader).await;
@@ -245,7 +248,7 @@ async fn health_misses_members_that_are_gone_though_nothing_is_written_and_nobod
     };
     let answer = eventually("it says that nobody leads", nobody_leads).await;
     let found = about_members(&answer);
-    let named = format!("placement has no leader: 1 of 3 members answer n{}, 2 are needed", last.id());
+    let named = format!("placement has no leader: 1 of 3 members respond to n{}, 2 are needed", last.id());
     assert!(found.len() == 1 && found[0].starts_with("error: ") && found[0].contains(&named), "{found:?}");
     assert_eq!(answer.members.iter().filter(|member| !member.silent.is_empty()).count(), 2);
     group.stop_all().await;

@@ -73,7 +73,7 @@ async fn a_server_is_ready_once_its_replicas_are_made_anew_and_the_others_all_th
     world.join("n2").await;
     let waits = async |world: &World| {
         let (known, why) = world.readiness_of("n2").await;
-        (known == Known::Lacks && why.contains("which may vanish again")).then_some(why)
+        (known == Known::Lacks && why.contains("which may disappear")).then_some(why)
     };
     let why = world.until("n2 is told what it is waiting for", waits).await;
     assert!(why.contains("braid admin store remove"), "{why}");

@@ -122,11 +122,11 @@ async fn folders_of_others_and_wrong_configurations_are_refused() {
         }
     };
     let text = refused(&|config| config.cluster_id = ClusterId(78)).await;
-    assert!(text.contains("point the process at its own folder"), "{text}");
+    assert!(text.contains("point the process at its own data directory"), "{text}");
     let text = refused(&|config| config.member_id = 2).await;
     assert!(text.contains("not in the list of members"), "{text}");
     let text = refused(&|config| config.members.push(config.members[0].clone())).await;
-    assert!(text.contains("ids that differ"), "{text}");
+    assert!(text.contains("ids must be unique"), "{text}");
     let text = refused(&|config| {
         let member = |id| MemberConfig { id, ..config.members[0].clone() };
         config.members = (1..=MEMBERS_MAX as u64 + 1).map(member).collect();
@@ -183,7 +183,7 @@ async fn a_damaged_row_is_named_and_nothing_is_started() {
         Ok(_) => panic!("must be refused"),
         Err(error) => error.to_string(),
     };
-    assert!(text.contains("row Store(s1) of placement's data is damaged"), "{text}");
+    assert!(text.contains("row Store(s1) of the placement data is damaged"), "{text}");
 }
 
 /// Damages every file with placement's rows in a stopped member's database.
@@ -218,7 +218,7 @@ async fn a_member_whose_disk_has_damaged_its_rows_takes_part_anew() {
             Ok(_) => panic!("must be refused"),
             Err(error) => error.to_string(),
         };
-        assert!(text.contains("placement's rows cannot be read"), "{text}");
+        assert!(text.contains("the placement rows cannot be read"), "{text}");
     };
     // Accepting the loss does not help. A real process ends then, and does not restart itself again and again.
     let accept = dir.join("ACCEPT-LOSS");

@@ -78,7 +78,7 @@ async fn a_removed_store_is_rebuilt_at_once_and_refused_for_ever() {
     assert!(failed.contains("has been removed from the cluster") && failed.contains("another --data-dir"), "{failed}");
     let register = RegisterStoreRequest { store_id: store, cluster_id: CLUSTER.0, ..newcomer("n1") };
     let register = world.group.register(register).await;
-    assert!(register.failed.contains("can never come back"), "{}", register.failed);
+    assert!(register.failed.contains("can never rejoin"), "{}", register.failed);
     // Other stores no longer learn about it, and its name is free.
     let other = world.group.beat(world.group.stores.full_beat(world.ids[1])).await;
     assert!(other.stores.iter().all(|known| known.id != store));
@@ -153,7 +153,7 @@ async fn a_store_that_lost_its_folder_takes_the_place_of_its_old_self_but_not_of
         }
     };
     drop(ask);
-    assert!(refused.contains("is up and has the name n1; two stores need two names"), "{refused}");
+    assert!(refused.contains("is up and has the name n1; store names must be unique"), "{refused}");
     let known = RegisterStoreRequest { store_id: world.ids[1], cluster_id: CLUSTER.0, ..newcomer("n1") };
     let renamed = world.group.register(known).await.failed;
     assert!(renamed.contains("the name n1 belongs to"), "{renamed}");

@@ -229,8 +229,7 @@ async fn replicas_of_a_store_that_is_down_for_long_are_rebuilt_and_health_says_s
     let lost = world.ids[0];
     assert!(world.group.stores.held(lost) > 0);
     world.group.stores.take_down(lost);
-    let reported =
-        async |world: &World| world.health().await.contains("have replicas that do not answer").then_some(());
+    let reported = async |world: &World| world.health().await.contains("have unresponsive replicas").then_some(());
     world.until("health tells of the replicas", reported).await;
     let rebuilt =
         async |world: &World| (world.group.stores.held(lost) == 0 && world.group.stores.all_have(3)).then_some(());
@@ -326,7 +325,7 @@ async fn what_administrators_set_outlives_a_leader() {
     let state = world.store(store).await;
     assert_eq!(state.weight, 2.0);
     assert_eq!(state.store.expect("a store").labels["zone"], "z4");
-    let missing = format!("placement member n{first} does not answer at n{first}:1 (no answer), 2 of 3 do");
+    let missing = format!("placement member n{first} does not respond at n{first}:1 (no response), 2 of 3 do");
     let reported = async |world: &World| world.health().await.contains(&missing).then_some(());
     world.until("health misses the member", reported).await;
     world.group.stop_all().await;
@@ -509,7 +508,7 @@ async fn operators_split_merge_and_move_what_an_administrator_names() {
     let operator = world.plan(Wanted::Merge(MergeInto { region_id: one, target_id: other })).await.expect("begun");
     let ended = world.until_ended(operator.id).await;
     assert_eq!(ended.state, "failed");
-    assert!(ended.said.contains("runs a version that cannot do this"), "{}", ended.said);
+    assert!(ended.said.contains("runs a version that does not support this"), "{}", ended.said);
     world.group.stop_all().await;
 }
 
@@ -560,12 +559,12 @@ async fn scattered_regions_spread_over_all_stores_and_operators_can_be_cancelled
     assert_eq!(here.len(), world.group.stores.held(to));
     assert_eq!(list(RegionListRequest { store_id: to, limit: 2, ..Default::default() }).await.len(), 2);
     let busy = world.plan_without_reports(wanted).await.expect_err("busy");
-    assert!(busy.contains(&format!("o{} is under way", operator.id)), "{busy}");
+    assert!(busy.contains(&format!("o{} is in progress", operator.id)), "{busy}");
     let admin = world.admin().await;
     let cancelled = admin.operator_cancel(Request::new(OperatorCancelRequest { region_id: region.id })).await.unwrap();
     assert_eq!(cancelled.into_inner().cancelled, 1);
     let none = admin.operator_cancel(Request::new(OperatorCancelRequest { region_id: region.id })).await.unwrap();
-    assert!(none.into_inner().failed.contains("no operator is under way"));
+    assert!(none.into_inner().failed.contains("no operator is in progress"));
     assert_eq!(world.until_ended(operator.id).await.state, "cancelled");
     world.group.stop_all().await;
 }
@@ -590,7 +589,7 @@ async fn a_merge_by_hand_takes_along_what_an_earlier_plan_left() {
     };
     world.until("placement has heard of the learner", heard).await;
     let why = world.plan(Wanted::Merge(back)).await.expect_err("a learner is in the way");
-    assert!(why.contains(&format!("r{} has a learner left over on s{}", source.id, free(&source))), "{why}");
+    assert!(why.contains(&format!("r{} has a leftover learner on s{}", source.id, free(&source))), "{why}");
     let operator = world.plan(Wanted::Merge(merge)).await.expect("begun");
     let ended = world.until_ended(operator.id).await;
     assert_eq!(ended.state, "done", "{ended:?}");
@@ -615,8 +614,8 @@ async fn wrong_orders_are_refused_with_what_would_do() {
         (Wanted::RemovePeer(RemovePeer { region_id: id, store_id: free }), "holds no peer of"),
         (Wanted::MovePeer(MovePeer { region_id: id, from_store: free, to_store: free }), "holds no peer of"),
         (Wanted::MovePeer(MovePeer { region_id: id, from_store: held, to_store: held }), "holds a peer of"),
-        (Wanted::Merge(MergeInto { region_id: id, target_id: far }), "is not a neighbour of"),
-        (Wanted::Merge(MergeInto { region_id: id, target_id: id }), "is not a neighbour of"),
+        (Wanted::Merge(MergeInto { region_id: id, target_id: far }), "is not adjacent to"),
+        (Wanted::Merge(MergeInto { region_id: id, target_id: id }), "is not adjacent to"),
     ];
     for (plan, text) in cases {
         let failed = world.plan(plan).await.expect_err("refused");
@@ -625,13 +624,13 @@ async fn wrong_orders_are_refused_with_what_would_do() {
     // Refused while the repair scheduler would undo it at once.
     assert_eq!(world.schedule(&[], &["repair"], &[]).await, "");
     let more = world.plan(Wanted::AddPeer(AddPeer { region_id: id, store_id: free })).await.expect_err("refused");
-    assert!(more.contains("the repair scheduler would take another one away again"), "{more}");
+    assert!(more.contains("the repair scheduler would remove an extra one"), "{more}");
     let fewer =
         world.plan(Wanted::RemovePeer(RemovePeer { region_id: id, store_id: held })).await.expect_err("refused");
     assert!(fewer.contains("would have 2 of 3 replicas"), "{fewer}");
 
     let wrong = world.schedule(&["reparr"], &[], &[]).await;
-    assert!(wrong.contains("there is no scheduler reparr; there are repair, evict-slow-store"), "{wrong}");
+    assert!(wrong.contains("there is no scheduler reparr; choose from repair, evict-slow-store"), "{wrong}");
     let wrong = world.schedule(&["hot"], &["hot"], &[]).await;
     assert!(wrong.contains("paused and resumed at once"), "{wrong}");
     let wrong = world.schedule(&[], &[], &[("merge-bytes", "180MiB")]).await;
@@ -648,14 +647,14 @@ async fn wrong_orders_are_refused_with_what_would_do() {
         ..Default::default()
     };
     let wrong = world.set_store(set(Some(0.0), None)).await;
-    assert!(wrong.contains("a weight of 0 is not possible"), "{wrong}");
+    assert!(wrong.contains("invalid weight 0:"), "{wrong}");
     let wrong = world.set_store(set(Some(f64::NAN), None)).await;
-    assert!(wrong.contains("is not possible"), "{wrong}");
+    assert!(wrong.contains("invalid"), "{wrong}");
     let wrong = world.set_store(set(None, Some(("", "x")))).await;
     assert!(wrong.contains("a label needs a name"), "{wrong}");
     for wrong in [("zone", "a,b"), ("zone,rack", "a")] {
         let wrong = world.set_store(set(None, Some(wrong))).await;
-        assert!(wrong.contains("is not possible"), "{wrong}");
+        assert!(wrong.contains("invalid"), "{wrong}");
     }
     // These names are of no use for spreading replicas, but have always been accepted.
     for name in ["zone;rack", "zone|rack"] {
@@ -713,7 +712,7 @@ async fn operators_under_way_and_paused_schedulers_are_what_is_waited_for() {
     let wanted = Wanted::MovePeer(MovePeer { region_id: region.id, from_store: from, to_store: to });
     let operator = world.plan(wanted).await.expect("begun");
     let balance = world.balance().await;
-    let line = format!("o{} on r{} by admin, under way for ", operator.id, region.id);
+    let line = format!("o{} on r{} by admin, in progress for ", operator.id, region.id);
     let named = balance.waits_for.iter().find(|why| why.starts_with(&line)).expect("it is waited for");
     assert!(named.contains(" s, is at step 1 of 3 for ") && named.contains(": add learner "), "{named}");
     world.group.stop_all().await;
@@ -744,7 +743,7 @@ async fn a_store_that_has_just_died_is_given_nothing_though_it_counts_as_up() {
     let wanted =
         Wanted::MovePeer(MovePeer { region_id: region.id, from_store: region.peers[1].store_id, to_store: dead });
     let refused = world.plan_without_reports(wanted).await.expect_err("refused");
-    assert!(refused.starts_with(&format!("s{dead} has not been heard for 2 s")), "{refused}");
+    assert!(refused.starts_with(&format!("s{dead} has sent no heartbeat for 2 s")), "{refused}");
     world.group.stop_all().await;
 }
 

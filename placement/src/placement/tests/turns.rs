@@ -32,7 +32,7 @@ async fn of_two_settings_that_contradict_each_other_the_second_is_refused() {
         ..Default::default()
     };
     let (one, other) = tokio::join!(world.set_store(labels('a')), world.set_store(labels('b')));
-    one_is_refused([one, other], "would have 80 labels; 64 are possible");
+    one_is_refused([one, other], "would have 80 labels; the maximum is 64");
     world.group.stop_all().await;
 }
 
@@ -67,7 +67,7 @@ async fn of_two_new_stores_with_one_name_the_second_is_refused() {
         }
     };
     drop(both);
-    one_is_refused([one.failed, other.failed], "is up and has the name n1; two stores need two names");
+    one_is_refused([one.failed, other.failed], "is up and has the name n1; store names must be unique");
     group.stop_all().await;
 }
 

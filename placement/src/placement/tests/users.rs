@@ -103,7 +103,7 @@ async fn a_proxy_that_does_not_ask_for_users_is_named_before_authentication_is_e
     let beat = ProxyHeartbeatRequest { member_id: 9, name: "x9".into(), ..Default::default() };
     leader.shared.memory(term).presence.proxy_beat(&beat, tokio::time::Instant::now());
     let refused = change(leader, Change::Enable(AuthEnableRequest {})).await.expect_err("refused");
-    assert!(refused.message().contains("x9 serves clients but does not ask"), "{refused}");
+    assert!(refused.message().contains("x9 serves clients but does not enforce authentication"), "{refused}");
     group.stop_all().await;
 }
 
@@ -127,7 +127,7 @@ async fn a_proxy_that_does_not_hear_of_authentication_is_named() {
     is_up();
     follow(leader, None).await;
     let named = enable().await.expect_err("it does not know the change");
-    assert!(named.message().contains("authentication is on, but x1 does not know that"), "{named}");
+    assert!(named.message().contains("authentication is enabled, but x1 has not confirmed it"), "{named}");
     assert!(enabled());
     let known = leader.shared.replica.read(|state| state.users().version());
     let (again, _) = tokio::join!(enable(), follow(leader, Some(known)));
@@ -136,7 +136,7 @@ async fn a_proxy_that_does_not_hear_of_authentication_is_named() {
     assert_eq!(change(leader, Change::Disable(AuthDisableRequest {})).await.expect("answered").error, None);
     is_up();
     let refused = enable().await.expect_err("it is cut off");
-    assert!(refused.message().contains("x1 does not reach placement"), "{refused}");
+    assert!(refused.message().contains("x1 cannot reach placement"), "{refused}");
     assert!(!enabled());
     group.stop_all().await;
 }
@@ -161,7 +161,7 @@ async fn a_proxy_that_a_new_leader_has_not_heard_is_named() {
     let enable = || change(leader, Change::Enable(AuthEnableRequest {}));
     leader.shared.memory(term).presence = Presence::new(Instant::now());
     let refused = enable().await.expect_err("it may serve everyone");
-    assert!(refused.message().contains("x8 does not reach placement"), "{refused}");
+    assert!(refused.message().contains("x8 cannot reach placement"), "{refused}");
     assert!(!leader.shared.replica.read(|state| state.users().is_enabled()));
     tokio::time::sleep(PROXY_DOWN).await;
     assert_eq!(enable().await.expect("it has been silent for long enough").error, None);

@@ -49,7 +49,7 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
         } else if proposal.plans.is_empty() {
             waits_for.push(format!("{kind}: {}", proposal.message));
         } else if let Some(why) = planner.refuses(&proposal.plans) {
-            waits_for.push(format!("{kind}: {}, waits: {why}", proposal.message));
+            waits_for.push(format!("{kind}: {}, waiting: {why}", proposal.message));
         }
         wanted.insert(kind);
         moves |= !planner.is_paused(kind) && !proposal.plans.is_empty();

@@ -132,9 +132,8 @@ fn leaderless(me: &str, members: &[MemberState]) -> String {
     let (all, needed, left) = (voters.len(), quorum(voters.len()), voters.len() - silent.len());
     if left >= needed {
         return format!(
-            "nothing can be written, because placement has no leader that {me} knows, although {left} of {all} members \
-             answer it: see their logs for what they are waiting for; until there is a leader, the state of the stores is \
-             unknown"
+            "writes are unavailable, because placement has no leader known to {me}, although {left} of {all} members respond: see their \
+             logs for the reason; until there is a leader, the state of the stores is unknown"
         );
     }
     let names: Vec<&str> = silent.iter().map(|member| member.name.as_str()).collect();
@@ -142,8 +141,8 @@ fn leaderless(me: &str, members: &[MemberState]) -> String {
     let places: Vec<String> =
         silent.iter().map(|member| format!("{} at {}: {}", member.name, member.peer_addr, member.silent)).collect();
     format!(
-        "{} {are} down: start {them} again; until then nothing can be written, because placement has no leader: {left} of \
-         {all} members answer {me}, {needed} are needed ({}). If they are running, check their CPUs, then the network",
+        "{} {are} down: restart {them}; until then writes are unavailable, because placement has no leader: {left} of {all} members \
+         respond to {me}, {needed} are needed ({}). If they are running, check their CPUs, then the network",
         listed(&names),
         places.join("; ")
     )
@@ -193,21 +192,21 @@ mod tests {
         };
         let two_gone = leaderless("n1", &[state(1, ""), state(2, "no answer"), state(3, "no answer")]);
         assert!(
-            two_gone.starts_with("n2 and n3 are down: start them again; until then nothing can be written"),
+            two_gone.starts_with("n2 and n3 are down: restart them; until then writes are unavailable"),
             "{two_gone}"
         );
-        let said = "placement has no leader: 1 of 3 members answer n1, 2 are needed (n2 at n2:1: no answer; n3 at";
+        let said = "placement has no leader: 1 of 3 members respond to n1, 2 are needed (n2 at n2:1: no answer; n3 at";
         assert!(two_gone.contains(said), "{two_gone}");
         let torn = leaderless("n1", &[state(1, ""), state(2, ""), state(3, "no answer")]);
         assert!(
-            torn.starts_with("nothing can be written, because placement has no leader that n1 knows, although 2 of 3")
+            torn.starts_with("writes are unavailable, because placement has no leader known to n1, although 2 of 3")
         );
         let learner = MemberState { learns: true, ..state(3, "") };
         let half = leaderless("n1", &[state(1, ""), state(2, "no answer"), learner]);
-        assert!(half.starts_with("n2 is down: start it again; "), "two of two votes are needed: {half}");
+        assert!(half.starts_with("n2 is down: restart it; "), "two of two votes are needed: {half}");
         let most = ["", "no answer", "no answer", "no answer", ""];
         let most: Vec<MemberState> = (1..).zip(most).map(|(id, silent)| state(id, silent)).collect();
         let most = leaderless("n1", &most);
-        assert!(most.starts_with("n2, n3 and n4 are down: start them again; "), "{most}");
+        assert!(most.starts_with("n2, n3 and n4 are down: restart them; "), "{most}");
     }
 }

@@ -86,10 +86,10 @@ pub async fn tend(shared: &Shared, term: Term) {
     loop {
         shared.recovering.notified().await;
         if let Err(why) = decide(shared, term, None).await {
-            tracing::debug!(why, "the recovery waits");
+            tracing::debug!(why, "recovery is pending");
         }
         if let Err(why) = create_empty(shared, term).await {
-            tracing::warn!(why, "the empty regions of a recovery are not created yet");
+            tracing::warn!(why, "failed to create empty regions for recovery");
         }
         sleep(TEND_PAUSE).await;
     }
@@ -124,23 +124,23 @@ async fn decide(shared: &Shared, term: Term, request: Option<&RecoverRequest>) -
     let (answer, recovery) = check(shared, term, request, &mut next_id)?;
     let Some(recovery) = recovery else { return Ok(answer) };
     if next_id > first_id + ids {
-        return Err("what the stores hold has just changed; try again".to_owned());
+        return Err("the replicas on the stores have just changed; try again".to_owned());
     }
     let given_up = titles(shared, recovery.lost.iter().copied().map(StoreId));
     let (regions, empty) = (recovery.copies.len(), recovery.copies.iter().filter(|chosen| chosen.region_id == 0));
     let empty: Vec<KeyRange> = empty.flat_map(|chosen| &chosen.pieces).map(Region::range).collect();
     shared.commit_in_turn(turn, term, Op::Recover(recovery)).await.map_err(not_committed)?;
     if regions > 0 || !given_up.is_empty() {
-        tracing::warn!(given_up, regions, "regions continue from the newest copies that are left");
+        tracing::warn!(given_up, regions, "recovering regions from the newest surviving replicas");
         let how = match empty.len() {
-            0 => "from the newest copies that were left".to_owned(),
+            0 => "from the newest surviving replicas".to_owned(),
             ranges => format!("with {} left empty", counted(ranges, "key range", "key ranges")),
         };
         let without = if given_up.is_empty() { String::new() } else { format!(", without {given_up}") };
         shared.chronicle.record(event(term, Kind::Recovery), || format!("regions were recovered {how}{without}"));
     }
     for keys in empty {
-        tracing::warn!(keys = in_words(&[keys]), "no copy is left, so these keys get an empty region");
+        tracing::warn!(keys = in_words(&[keys]), "no replica survives; creating an empty region for these keys");
     }
     shared.resync(term);
     Ok(answer)
@@ -173,8 +173,8 @@ fn requested(
     let mut plan = Plan::new(&census, &silent.collect());
     if !plan.doubtful.is_empty() {
         return Err(format!(
-            "keys without a majority may have newer copies on stores that are silent: {}: start them, or give them up as \
-             well with --lost",
+            "keys without a quorum may have newer replicas on unresponsive stores: {}: start them, or add them to --lost to remove them \
+             permanently",
             titles(shared, plan.doubtful.iter().copied())
         ));
     }
@@ -321,7 +321,7 @@ fn census<'a>(shared: &Shared, memory: &'a Memory) -> Result<Census<'a>, Failed>
 }
 
 fn unsaid(shared: &Shared, stores: impl Iterator<Item = StoreId>) -> Failed {
-    format!("{} has not said yet what it holds of regions without a leader; {TOO_EARLY}", titles(shared, stores))
+    format!("{} has not reported its replicas of leaderless regions yet; {TOO_EARLY}", titles(shared, stores))
 }
 
 /// The stores to give up: those in the request, or all that are down; and removed ones as soon as they are silent.
@@ -340,7 +340,7 @@ fn given_up(shared: &Shared, memory: &Memory, request: &RecoverRequest) -> Resul
         }
         if presence.is_up(store, now) && !is_gone(store) {
             return Err(format!(
-                "{} was heard {} s ago: what is heard is not lost; stop its process first if it is to be given up",
+                "{} sent a heartbeat {} s ago, so it is not lost; to remove it permanently, stop its process first",
                 title(shared, store),
                 presence.silence(store, now).as_secs()
             ));
@@ -356,23 +356,23 @@ fn needless(shared: &Shared, memory: &Memory, lost: &BTreeSet<StoreId>, plan: &P
         let regions: BTreeSet<RegionId> = plan.waiting.values().flatten().copied().collect();
         let (count, names) = (regions.len(), listed(regions.into_iter()));
         let stores = titles(shared, plan.waiting.keys().copied());
-        return format!("{count} regions ({names}) have their quorum as soon as these are back: {stores}: start them");
+        return format!("{count} regions ({names}) regain quorum as soon as these are back: {stores}: start them");
     }
     if !plan.gaps.is_empty() {
         let help = match titles(shared, damaged(shared, memory).into_iter()).as_str() {
-            "" => "start a store with an empty folder, which can take empty regions for them".to_owned(),
+            "" => "start a store with an empty data directory to host empty regions for them".to_owned(),
             stores => format!(
-                "restart {stores} with the file store/ACCEPT-LOSS, so that their damaged copies count; or stop them, and \
-                 give them up with --lost"
+                "restart {stores} with the file store/ACCEPT-LOSS, so that their damaged replicas can be used; or stop them, and remove \
+                 them permanently with --lost"
             ),
         };
-        return format!("no store that is up has a copy of {}: {help}", in_words(&plan.gaps));
+        return format!("no store that is up has a replica of {}: {help}", in_words(&plan.gaps));
     }
     let stores = titles(shared, lost.iter().copied());
     match lost.is_empty() {
-        true => "no store is lost, as far as is known: none is removed or has been silent for a minute".to_owned(),
+        true => "no store is known to be lost: none is removed or has been unresponsive for a minute".to_owned(),
         false => format!(
-            "every region has its quorum without {stores}: `braid admin store remove` gives them up, and their replicas are \
+            "every region has its quorum without {stores}: `braid admin store remove` removes them permanently, and their replicas are \
              rebuilt"
         ),
     }

@@ -61,7 +61,7 @@ pub fn list(shared: &Shared, term: Term, request: &RegionListRequest) -> Vec<Reg
 
 /// Starts an operator.
 pub async fn plan(shared: &Shared, term: Term, request: RegionPlanRequest) -> Result<OperatorState, Failed> {
-    let wanted = request.plan.ok_or("the request does not say what to do with the region")?;
+    let wanted = request.plan.ok_or("the request specifies no region operation")?;
     shared.memory(term).dispatch.ready()?;
     let (Wanted::AddPeer(AddPeer { region_id, .. })
     | Wanted::RemovePeer(RemovePeer { region_id, .. })
@@ -103,7 +103,7 @@ fn begin(shared: &Shared, memory: &mut Memory, plan: Plan) -> Result<OperatorSta
     let (operators, now_ms) = (memory.dispatch.planner().operators(), memory.dispatch.now_ms());
     let running = operators.under_way(id).map(|operator| texts::running(operator, now_ms));
     let state = running.or_else(|| operators.ended(id).map(texts::ended));
-    state.ok_or_else(|| "the operator ended at once".to_owned())
+    state.ok_or_else(|| "the operator ended immediately".to_owned())
 }
 
 /// Starts an operator for an administrator's plan, if there is no other one on the region.
@@ -120,7 +120,7 @@ fn start(shared: &Shared, memory: &mut Memory, plan: Plan) -> Result<OperatorId,
 fn region(memory: &Memory, id: RegionId) -> Result<&RegionView, Failed> {
     let map = memory.map();
     map.region(id).ok_or_else(|| match map.get(id) {
-        Some(_) => format!("no leader of {id} has reported yet; `braid admin health` says what is missing"),
+        Some(_) => format!("no leader of {id} has reported yet; `braid admin health` shows what is missing"),
         None => format!("no region {id}; `braid admin region list` shows the regions"),
     })
 }
@@ -145,7 +145,7 @@ fn takes(shared: &Shared, memory: &Memory, region: &RegionView, id: StoreId) -> 
         return Err(format!("{id} has been removed: {why}"));
     }
     if region.news.region.peer_on(id).is_some() {
-        return Err(format!("{id} holds a peer of {} already", region.id()));
+        return Err(format!("{id} already holds a peer of {}", region.id()));
     }
     let planner = memory.dispatch.planner();
     let store = planner.map().store(id).ok_or_else(|| format!("{id} has only just joined; {TOO_EARLY}"))?;
@@ -159,12 +159,12 @@ fn add(shared: &Shared, memory: &Memory, id: RegionId, store: StoreId) -> Result
     let replicas = planner.config().replicas;
     if region.voters().count() >= replicas && !planner.is_paused(Kind::Repair) {
         return Err(format!(
-            "{id} has its {replicas} replicas, and the repair scheduler would take another one away again: move a peer \
-             instead, set `replicas` higher, or pause repair"
+            "{id} has its {replicas} replicas, and the repair scheduler would remove an extra one: move a peer instead, set `replicas` \
+             higher, or pause repair"
         ));
     }
     let stores: Vec<StoreId> = region.voter_stores().into_iter().chain([store]).collect();
-    Plan::towards(region, &stores, None).ok_or_else(|| format!("{id} is on {store} already"))
+    Plan::towards(region, &stores, None).ok_or_else(|| format!("{id} is already on {store}"))
 }
 
 fn move_peer(shared: &Shared, memory: &Memory, wanted: &MovePeer) -> Result<Plan, Failed> {
@@ -176,7 +176,7 @@ fn move_peer(shared: &Shared, memory: &Memory, wanted: &MovePeer) -> Result<Plan
         return Err(format!("the peer of {} on {from} is a learner: remove it instead", region.id()));
     }
     let leads = region.leader_store() == from;
-    Plan::replace(region, from, to, leads.then_some(to)).ok_or_else(|| format!("{} is on {to} already", region.id()))
+    Plan::replace(region, from, to, leads.then_some(to)).ok_or_else(|| format!("{} is already on {to}", region.id()))
 }
 
 fn drop_peer(memory: &Memory, id: RegionId, store: StoreId) -> Result<Plan, Failed> {
@@ -200,8 +200,8 @@ fn drop_peer(memory: &Memory, id: RegionId, store: StoreId) -> Result<Plan, Fail
     if votes && well < staying.len() / 2 + 1 {
         let ailment = region.ailment(planner.map(), region.voters().count()).unwrap_or_default();
         return Err(format!(
-            "{id} would have {well} healthy voters of {}, which is no quorum: bring their stores back first, or let \
-             them catch up ({ailment})",
+            "{id} would have {well} healthy voters of {}, which is not a quorum: bring their stores back first, or let them catch up \
+             ({ailment})",
             staying.len()
         ));
     }
@@ -213,9 +213,7 @@ fn merge(memory: &Memory, id: RegionId, target: RegionId) -> Result<Plan, Failed
     let (one, other) = (&source.news.region, &into.news.region);
     let adjoin = |left: &Region, right: &Region| !left.end.is_empty() && left.end == right.start;
     if id == target || !(adjoin(one, other) || adjoin(other, one)) {
-        return Err(format!(
-            "{target} is not a neighbour of {id}: regions can be merged only if one begins where the other ends"
-        ));
+        return Err(format!("{target} is not adjacent to {id}: only adjacent regions can be merged"));
     }
     if let Some(busy) = memory.dispatch.planner().operators().busy(target) {
         return Err(busy);
@@ -226,8 +224,8 @@ fn merge(memory: &Memory, id: RegionId, target: RegionId) -> Result<Plan, Failed
     if let Some((region, _)) = unwell {
         let ailment = region.ailment(map, region.voters().count());
         let ailment =
-            ailment.unwrap_or_else(|| format!("{} has no leader, or its voters are being changed", region.id()));
-        return Err(format!("{id} cannot be merged into {target} as they are: {ailment}"));
+            ailment.unwrap_or_else(|| format!("{} has no leader, or a membership change is in progress", region.id()));
+        return Err(format!("{id} cannot be merged into {target} in their current state: {ailment}"));
     }
     Ok(Plan::merge(source, into))
 }

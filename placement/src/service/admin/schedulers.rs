@@ -46,7 +46,7 @@ pub fn list(shared: &Shared, term: Term) -> (Vec<SchedulerState>, Vec<SettingSta
 
 /// Says that a scheduler is paused, and what it would do otherwise.
 fn would(planner: &Planner, kind: Kind, defaults_paused: &[String], now_ms: u64) -> String {
-    format!("{}; it would say: {}", texts::paused(kind, defaults_paused), planner.propose(kind, now_ms).message)
+    format!("{}; if resumed: {}", texts::paused(kind, defaults_paused), planner.propose(kind, now_ms).message)
 }
 
 /// Pauses and resumes schedulers, and changes settings.
@@ -120,7 +120,7 @@ fn check_leaders(shared: &Shared, term: Term, request: &SchedulerSetRequest, the
         ),
     ] {
         if let Some(name) = wanted.iter().find(|name| request.settings.contains_key(setting) && !known.contains(name)) {
-            return Err(format!("{setting} cannot have {name:?}: {hint}"));
+            return Err(format!("{setting} cannot include {name:?}: {hint}"));
         }
     }
     Ok(())
@@ -144,20 +144,19 @@ fn check_replicas(change: &Replicas) -> Result<(), Failed> {
     if wanted.is_multiple_of(2) && wanted != now && wanted != founded {
         let (fewer, more) = (wanted - 1, wanted + 1);
         return Err(match wanted {
-            2 => "replicas cannot be 2: a region with two stops as soon as one of its stores does, which is worse \
-                  than with one; choose 1 or 3"
+            2 => "replicas cannot be 2: a region with two is unavailable if either store fails, which is worse than with one; choose 1 or 3"
                 .to_owned(),
             _ => format!(
-                "replicas cannot be {wanted}: a region with {wanted} survives the loss of no more stores than one \
-                 with {fewer}, and writes wait for one replica more; choose {fewer} or {more}"
+                "replicas cannot be {wanted}: a region with {wanted} tolerates no more store failures than one with {fewer}, and writes \
+                 wait for one more replica; choose {fewer} or {more}"
             ),
         });
     }
     if wanted == 1 && now > 1 && deletes {
         return Err(format!(
-            "replicas=1 deletes {} of the {now} replicas of every region within seconds, and then the loss of any \
-             store loses data: if that is meant, pause the repair scheduler, set it, and resume repair; \
-             `braid admin scheduler set replicas=1` does so after it has asked",
+            "replicas=1 deletes {} of the {now} replicas of every region within seconds, and then the loss of any store loses data: if \
+             that is intended, pause the repair scheduler, set it, and resume repair; `braid admin scheduler set replicas=1` does so \
+             after confirmation",
             now - 1
         ));
     }
@@ -172,7 +171,7 @@ fn named(names: &[String]) -> Result<Vec<String>, Failed> {
             None if name == ALL => kinds.extend(Kind::ALL),
             None => {
                 let known = Kind::ALL.map(Kind::name).join(", ");
-                return Err(format!("there is no scheduler {name}; there are {known}, and {ALL} for all of them"));
+                return Err(format!("there is no scheduler {name}; choose from {known}, or {ALL} for all of them"));
             }
         }
     }
@@ -196,7 +195,7 @@ pub fn cancel(shared: &Shared, term: Term, region: RegionId) -> Result<usize, Fa
     if region.is_valid() {
         return match memory.dispatch.cancel(region, WHY) {
             true => Ok(1),
-            false => Err(format!("no operator is under way on {region}; `braid admin operator list` shows them")),
+            false => Err(format!("no operator is in progress on {region}; `braid admin operator list` shows them")),
         };
     }
     let all: Vec<RegionId> =
@@ -216,7 +215,7 @@ mod tests {
         }
         assert!(change(3, 2, 3).unwrap_err().ends_with("choose 1 or 3"));
         let four = change(3, 4, 3).unwrap_err();
-        assert!(four.contains("no more stores than one with 3") && four.ends_with("choose 3 or 5"), "{four}");
+        assert!(four.contains("no more store failures than one with 3") && four.ends_with("choose 3 or 5"), "{four}");
         assert!(change(2, 4, 2).is_err(), "two servers do not make four right");
     }
 

@@ -80,7 +80,7 @@ pub async fn set(shared: &Shared, term: Term, request: StoreSetRequest) -> Resul
         && !(WEIGHT_MIN..=WEIGHT_MAX).contains(&weight)
     {
         return Err(format!(
-            "a weight of {weight} is not possible, {WEIGHT_MIN} to {WEIGHT_MAX} are; drain a store to empty it"
+            "invalid weight {weight}: expected {WEIGHT_MIN} to {WEIGHT_MAX}; drain a store to empty it"
         ));
     }
     shared.resync(term);
@@ -121,14 +121,13 @@ fn check_labels(record: &StoreRecord, request: &StoreSetRequest) -> Result<(), F
     };
     if let Some((name, value)) = request.labels.iter().find(|label| !is_possible(label)) {
         return Err(format!(
-            "label {name}={value} is not possible: no '=', ',' or line break in names and values, and at most \
-             {LABEL_BYTES_MAX} bytes for each"
+            "label {name}={value} is invalid: no '=', ',' or line break in names and values, and at most {LABEL_BYTES_MAX} bytes for each"
         ));
     }
     let mut names: std::collections::BTreeSet<&String> = record.set_labels.keys().collect();
     names.extend(request.labels.keys());
     match names.len() > LABELS_MAX {
-        true => Err(format!("the store would have {} labels; {LABELS_MAX} are possible", names.len())),
+        true => Err(format!("the store would have {} labels; the maximum is {LABELS_MAX}", names.len())),
         false => Ok(()),
     }
 }
@@ -159,7 +158,7 @@ pub async fn remove(shared: &Shared, term: Term, request: StoreRemoveRequest) ->
     let why = "an administrator removed it".to_owned();
     let remove = Op::RemoveStore(RemoveStore { store_id: id.0, why });
     shared.commit_in_turn(turn, term, remove).await.map_err(not_committed)?;
-    tracing::warn!(store = %id, force = request.force, "a store is removed for good");
+    tracing::warn!(store = %id, force = request.force, "store removed permanently");
     shared.resync(term);
     Ok(())
 }
@@ -172,8 +171,7 @@ fn may_be_removed(shared: &Shared, term: Term, id: StoreId, force: bool) -> Resu
     let held = store.counted_on();
     if memory.presence.is_up(id, Instant::now()) && held > 0 {
         return Err(format!(
-            "{id} is up and holds {}: empty it first with `braid admin store drain {id}`, or stop its process \
-             if it is to be given up",
+            "{id} is up and holds {}: empty it first with `braid admin store drain {id}`, or stop its process to remove it without draining",
             counted(held, "replica", "replicas")
         ));
     }
@@ -181,13 +179,12 @@ fn may_be_removed(shared: &Shared, term: Term, id: StoreId, force: bool) -> Resu
         Ok(()) => Ok(()),
         Err(_) if force => Ok(()),
         Err(Needed::By(lost)) => Err(format!(
-            "{} would have no quorum of healthy voters without {id}: start their other stores again, or \
-             wait until their replicas have caught up and have moved off stores that are removed or leaving; --force \
-             gives up what only {id} holds",
+            "{} would have no quorum of healthy voters without {id}: restart their other stores, or wait until their replicas have caught \
+             up and have moved off stores that are removed or leaving; --force loses any data that only {id} holds",
             texts::regions_named(lost.iter().copied())
         )),
         Err(Needed::Unknown(why)) => {
-            Err(format!("{why}; {id} may be the last that holds them, and --force gives up what only {id} holds"))
+            Err(format!("{why}; {id} may be the last that holds them, and --force loses any data that only {id} holds"))
         }
     }
 }

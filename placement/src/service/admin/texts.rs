@@ -31,7 +31,7 @@ pub fn line(operator: &Operator, now_ms: u64) -> String {
     let step = steps.get(at).map_or_else(|| "ends".to_owned(), ToString::to_string);
     let said = if operator.message.is_empty() { String::new() } else { format!(" ({})", operator.message) };
     format!(
-        "{} on {} by {}, under way for {} s, is at step {} of {} for {} s: {step}{said}",
+        "{} on {} by {}, in progress for {} s, is at step {} of {} for {} s: {step}{said}",
         operator.id,
         operator.plan.region,
         operator.plan.by,

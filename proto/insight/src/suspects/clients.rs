@@ -101,7 +101,7 @@ pub(super) fn contended(slow: &[&SlowRequest], load: &LoadSources, seconds: u64)
                 name,
                 (
                     *conflicts,
-                    format!("{conflicts} of {writes} writes in {seconds} s failed a comparison or met a lock"),
+                    format!("{conflicts} of {writes} writes in {seconds} s failed a comparison or hit a lock conflict"),
                 ),
             );
         }

@@ -119,7 +119,7 @@ fn a_cluster_that_is_well_says_so_first() {
         viewer.lines(),
         [
             "braid top  [1 Health]  2 Regions    ? help, q quit",
-            "All is well",
+            "Healthy",
             "All stores, regions and members are healthy.",
             "",
             "The last 30 s",
@@ -133,7 +133,7 @@ fn a_cluster_that_is_well_says_so_first() {
             "data, all copies  9.0 GiB",
             "least free        40.0 GiB on n1 (s1)",
             "newest revision   @1042",
-            "under way         1 operator",
+            "in progress       1 operator",
             "",
             "Placement members",
             "MEMBER            NAME  ADDRESS        ROLE    STATE",
@@ -172,7 +172,7 @@ fn the_one_reason_and_the_cure_stand_on_top() {
             "data, all copies  9.0 GiB",
             "least free        40.0 GiB on n1 (s1)",
             "newest revision   @1042",
-            "under way         1 operator",
+            "in progress       1 operator",
             "",
             "Waiting to move",
             "repair: s3 may still come back",
@@ -291,13 +291,13 @@ fn silence_is_told_with_its_reason_and_the_age_of_what_is_shown() {
     assert_eq!(
         text(&viewer),
         [
-            "These figures are from 35 s ago: no endpoint answers",
-            "No endpoint answers",
+            "These figures are from 35 s ago: no endpoint responds",
+            "No endpoint responds",
             "http://127.0.0.1:2379: Connection refused"
         ]
     );
     viewer.view.press(Key::Tab, &viewer.known, SIZE);
-    assert_eq!(text(&viewer), ["There are no figures yet: no endpoint answers"]);
+    assert_eq!(text(&viewer), ["There are no figures yet: no endpoint responds"]);
 }
 
 #[test]
@@ -321,8 +321,7 @@ fn one_picture_has_both_screens() {
     let query = Query::Places { from: Bytes::new(), limit: REGIONS_ONCE };
     known.take_all(somebody(&[], Ok(places(&query, REGIONS))), now);
     let text = both(&known, now, usize::MAX);
-    let titles =
-        ["All is well\n", "\nStores\n", "\nRegions\n", "\nr20 ", "`braid admin region list` shows all regions.\n"];
+    let titles = ["Healthy\n", "\nStores\n", "\nRegions\n", "\nr20 ", "`braid admin region list` shows all regions.\n"];
     let at: Vec<Option<usize>> = titles.iter().map(|title| text.find(title)).collect();
     assert!(at.is_sorted() && at[0] == Some(0), "{at:?}\n{text}");
 

@@ -48,7 +48,7 @@ async fn two_of_three_stores_start_with_empty_folders_for_a_while_and_nothing_is
     let waits = async |world: &World| {
         let list = world.schedulers().await.schedulers;
         let message = list.into_iter().find(|one| one.name == "repair").expect("listed").said;
-        message.contains("may vanish again").then_some(message)
+        message.contains("may disappear").then_some(message)
     };
     let message = world.until("repair waits", waits).await;
     assert!(message.contains(&format!("s{second}")) && message.contains(&format!("s{third}")), "{message}");
@@ -106,19 +106,20 @@ async fn what_was_begun_in_place_of_a_store_gives_way_when_it_is_heard_again() {
     let new = world.join("n2").await;
     let begun = async |world: &World| {
         let operators = world.operators(false).await;
-        operators.iter().any(|one| one.by == "repair" && one.why.contains("has its name")).then_some(())
+        operators.iter().any(|one| one.by == "repair" && one.why.contains("has the same name")).then_some(())
     };
     world.until("replicas are about to be rebuilt", begun).await;
-    let silent = format!("s{old} is silent, and s{new} has its name: the replicas of 12 regions are being rebuilt");
+    let silent =
+        format!("s{old} is unresponsive, and s{new} has the same name: the replicas of 12 regions are being rebuilt");
     assert!(warnings(&world).await.contains(&silent), "{}", warnings(&world).await);
     comes_back(&world, old, "n2").await;
     let given_way = async |world: &World| world.operators(false).await.is_empty().then_some(());
     world.until("no operator is in progress", given_way).await;
     let ended = world.operators(true).await;
-    let cancelled = |one: &braid_proto::pb::OperatorState| one.said == format!("cancelled: s{old} is heard again");
+    let cancelled = |one: &braid_proto::pb::OperatorState| one.said == format!("cancelled: s{old} is reachable again");
     assert!(ended.iter().any(cancelled), "{ended:#?}");
     assert_eq!((world.group.stores.held(old), world.group.stores.held(new)), (12, 0));
-    assert!(warnings(&world).await.starts_with(&format!("s{old} and s{new} are both up under one name")));
+    assert!(warnings(&world).await.starts_with(&format!("s{old} and s{new} are both up with the same name")));
     world.group.stop_all().await;
 }
 
@@ -138,7 +139,7 @@ async fn a_removed_store_that_comes_back_serves_until_its_replicas_are_elsewhere
     let beat = world.group.beat(world.group.stores.full_beat(old)).await;
     assert_eq!(beat.failed, "");
     assert!(beat.stores.iter().any(|store| store.id == old), "others get its address");
-    assert!(warnings(&world).await.starts_with(&format!("s{old} has been removed and is back: it serves until")));
+    assert!(warnings(&world).await.starts_with(&format!("s{old} was removed but is running again: it serves until")));
     // Its replicas count, so another store may fail.
     let other = world.ids[1];
     world.group.stores.take_down(other);
@@ -153,7 +154,7 @@ async fn a_removed_store_that_comes_back_serves_until_its_replicas_are_elsewhere
     assert!(world.group.stores.all_have(3));
     assert!(world.group.stores.regions().iter().all(|region| region.peer_on(StoreId(old)).is_none()));
     let refused = world.until_refused(old).await;
-    assert!(refused.contains("can never come back, because no region depends on its data"), "{refused}");
+    assert!(refused.contains("can never rejoin, because no region depends on its data"), "{refused}");
     world.group.stop_all().await;
 }
 

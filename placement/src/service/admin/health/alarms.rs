@@ -15,12 +15,11 @@ fn judge(alarms: &[RaisedAlarm]) -> Option<&'static str> {
     let is_raised = |kind: AlarmType| alarms.iter().any(|alarm| alarm.kind == i32::from(kind));
     if is_raised(AlarmType::Corrupt) {
         Some(
-            "every change is refused as \"corrupt cluster\", because the alarm CORRUPT was raised. `braid migrate` raises it \
-             in the cluster that clients are not to use: then connect them to the other one. Otherwise run \
-             `etcdctl alarm disarm`",
+            "all writes are rejected as \"corrupt cluster\", because the alarm CORRUPT was raised. If `braid migrate` raised it to fence \
+             this cluster, connect clients to the other one. Otherwise run `etcdctl alarm disarm`",
         )
     } else if is_raised(AlarmType::Nospace) {
-        Some("puts are refused, because the alarm NOSPACE was raised by hand: run `etcdctl alarm disarm`")
+        Some("puts are rejected, because the alarm NOSPACE was raised manually: run `etcdctl alarm disarm`")
     } else {
         None
     }
@@ -37,10 +36,10 @@ mod tests {
             judge(&alarms.collect::<Vec<_>>()).unwrap_or("nothing")
         };
         assert_eq!(said(&[]), "nothing");
-        assert!(said(&[AlarmType::Nospace]).starts_with("puts are refused, because the alarm NOSPACE"));
+        assert!(said(&[AlarmType::Nospace]).starts_with("puts are rejected, because the alarm NOSPACE"));
         let closed = said(&[AlarmType::Nospace, AlarmType::Corrupt]);
         assert!(
-            closed.starts_with("every change is refused as \"corrupt cluster\"") && closed.contains("alarm disarm")
+            closed.starts_with("all writes are rejected as \"corrupt cluster\"") && closed.contains("alarm disarm")
         );
     }
 }

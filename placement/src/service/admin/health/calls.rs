@@ -41,17 +41,20 @@ fn judge(failing: &Failing, store: Option<String>) -> (Kind, Rank, String) {
     let reason = if most.reason.is_empty() { String::new() } else { format!(" ({})", most.reason) };
     let figures = format!("in the last {seconds} s ({failed} of {requests}), most often with {}{reason}", most.code);
     if most.is_mistake {
-        let text =
-            format!("{share} were refused or given up {figures}: check the client's requests, rights and deadlines");
+        let text = format!(
+            "{share} were rejected or cancelled {figures}: check the client's requests, permissions and deadlines"
+        );
         return (Kind::CallsRefused, Rank::Notice, text);
     }
     let is_overload = most.code == "ResourceExhausted" && !NO_SPACE.message.ends_with(&most.reason);
     // Under overload, the clients that send little are still served.
     let (rank, advice) = match is_overload {
-        true => (Rank::Warning, "slow down the clients that `braid admin load` names, or add servers"),
-        false => (Rank::Error, "`braid admin calls` has all reasons, and `braid admin slow` shows what calls wait for"),
+        true => (Rank::Warning, "throttle the clients listed by `braid admin load`, or add servers"),
+        false => {
+            (Rank::Error, "`braid admin calls` lists all reasons, and `braid admin slow` shows what calls wait for")
+        }
     };
-    let store = store.map(|store| format!(" after asking {store}")).unwrap_or_default();
+    let store = store.map(|store| format!(" after contacting {store}")).unwrap_or_default();
     let text = format!("{share} failed {figures}{store}: {advice}");
     (Kind::CallsFail, if *has_lasted { rank } else { Rank::Notice }, text)
 }
@@ -72,8 +75,8 @@ mod tests {
             judge(&failing, Some("n2 (s2)".to_owned()))
         };
         let (_, rank, text) = judged("request timed out", false, true);
-        let begins = "80 % of put calls failed in the last 30 s (400 of 500), most often with Code (request timed out) \
-                      after asking n2 (s2): ";
+        let begins = "80 % of put calls failed in the last 30 s (400 of 500), most often with Code (request timed out) after contacting n2 \
+                      (s2): ";
         assert!(rank == Rank::Error && text.starts_with(begins), "{text}");
         assert_eq!(judged("request timed out", false, false).1, Rank::Notice);
         assert_eq!(judged("too many requests", false, true).1, Rank::Warning);

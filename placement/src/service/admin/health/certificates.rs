@@ -34,14 +34,14 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
 fn misses(CertificateEnd { unnamed_host, unnamed_in, .. }: &CertificateEnd) -> Option<String> {
     (!unnamed_host.is_empty()).then(|| {
         format!(
-            "the certificate of {unnamed_in} does not name {unnamed_host}, the address that is announced, so others may \
-             refuse to connect: put a new one in its place that names it, which needs no restart"
+            "the certificate of {unnamed_in} is not valid for the advertised address {unnamed_host}, so connections may fail: replace it \
+             with one that is; no restart is needed"
         )
     })
 }
 
 fn judge(CertificateEnd { file, ends, .. }: &CertificateEnd, now: i64) -> Option<Judged> {
-    const CURE: &str = "put a new one in its place, which needs no restart";
+    const CURE: &str = "replace it; no restart is needed";
     let days = |seconds: i64| match seconds / DAY_SECONDS {
         0 => "less than a day".to_owned(),
         1 => "1 day".to_owned(),
@@ -50,7 +50,7 @@ fn judge(CertificateEnd { file, ends, .. }: &CertificateEnd, now: i64) -> Option
     match ends.saturating_sub(now) {
         left if left <= 0 => {
             let since = days(left.saturating_neg());
-            Some(Judged::Ended(format!("the certificate of {file} has expired, {since} ago: {CURE}")))
+            Some(Judged::Ended(format!("the certificate of {file} expired {since} ago: {CURE}")))
         }
         left if left <= SOON_SECONDS => {
             Some(Judged::Soon(format!("the certificate of {file} expires in {}: {CURE}", days(left))))
@@ -77,8 +77,8 @@ mod tests {
             (31, "well"),
             (30, "warning: the certificate of --cert-file a.pem expires in 30 days: put"),
             (1, "warning: the certificate of --cert-file a.pem expires in 1 day: put"),
-            (0, "error: the certificate of --cert-file a.pem has expired, less than a day ago: put"),
-            (-2, "error: the certificate of --cert-file a.pem has expired, 2 days ago: put"),
+            (0, "error: the certificate of --cert-file a.pem expired less than a day ago: replace"),
+            (-2, "error: the certificate of --cert-file a.pem expired 2 days ago: replace"),
         ] {
             let said = text(judged(1_000_000_000 + days * DAY_SECONDS));
             assert!(said.starts_with(expect), "{days}: {said}");
@@ -91,6 +91,9 @@ mod tests {
         assert_eq!(misses(&certificate), None);
         certificate.unnamed_host = "n1.example".to_owned();
         let said = misses(&certificate).expect("something is wrong");
-        assert!(said.starts_with("the certificate of --cert-file a.pem does not name n1.example"), "{said}");
+        assert!(
+            said.starts_with("the certificate of --cert-file a.pem is not valid for the advertised address n1.example"),
+            "{said}"
+        );
     }
 }

@@ -17,8 +17,8 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     for (who, crashes) in stores.map(of_store).chain(members).filter(|(_, crashes)| *crashes >= CRASHES_MIN) {
         let minutes = RECENT.as_secs() / 60;
         let text = format!(
-            "{who} keeps crashing: it has stopped uncleanly {crashes} times in the last {minutes} minutes; look for the \
-             reason in its log, and in the system's (out of memory, a failed probe)"
+            "{who} keeps crashing: it has stopped uncleanly {crashes} times in the last {minutes} minutes; check its log and the system \
+             log (out of memory, a failed probe)"
         );
         found.warning(Kind::Crashing, text);
     }

@@ -18,16 +18,16 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             found.error(
                 Kind::StoreDamaged,
                 format!(
-                    "{} has {} after ACCEPT-LOSS: start all other stores, damaged ones with that \
-                     file too; if this lasts, `braid admin recover` shows what can be done",
+                    "{} has {} after ACCEPT-LOSS: start all other stores, damaged ones with that file too; if this persists, `braid admin \
+                     recover` shows the options",
                     scene.name(store.id),
-                    counted(fenced, "replica that waits", "replicas that wait")
+                    counted(fenced, "pending replica", "pending replicas")
                 ),
             );
         } else if damaged > 0 {
             found.error(Kind::StoreDamaged, format!(
-                "{} has damaged or lost {damaged} of its replicas, which are rebuilt if the other replicas are enough: its \
-                 log says what was found; check its disk",
+                "{} has lost or found damage in {damaged} of its replicas, which are rebuilt if enough other replicas remain: see its log, \
+                 and check its disk",
                 scene.name(store.id)
             ));
         }
@@ -46,8 +46,8 @@ fn newer_aside(scene: &Scene<'_>, store: StoreId, found: &mut Findings) {
     let newer: Vec<RegionId> = report.aside.iter().filter(is_newer).map(|copy| RegionId(copy.region_id)).collect();
     if !newer.is_empty() {
         found.warning(Kind::CopiesSetAside, format!(
-            "{} has set aside copies of {} that are newer than those from which a recovery continued: their keys are \
-             in store/aside/ of its data folder for a week; delete the files when you have what you need",
+            "{} has set aside replicas of {} that are newer than those used by a recovery: their keys are kept in store/aside/ of its data \
+             directory for a week; delete the files when you have what you need",
             scene.name(store),
             listed(newer.into_iter())
         ));

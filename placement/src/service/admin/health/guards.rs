@@ -110,8 +110,8 @@ fn compare_members(lists: &[MemberGuard<'_>], found: &mut Findings) {
                 // Flags may allow different names on purpose. Any other difference is an outdated list.
                 let rank = if guard.has_names() && !guard.is_inherited { Rank::Notice } else { Rank::Warning };
                 let text = format!(
-                    "{owner} and {name} have different lists for {}, so one may accept a certificate that the other \
-                     refuses: give them the same",
+                    "{owner} and {name} have different lists for {}, so one may accept a certificate that the other rejects: configure the \
+                     same list on both",
                     guard.flag()
                 );
                 found.add(Kind::CertificateListsDiffer, rank, text);
@@ -142,16 +142,15 @@ fn judge(Process { who, guards, is_proxy }: &Process<'_>, lists: &[MemberGuard<'
         match guards {
             Some(guards) if guards.lacking.contains(&guard.kind) => {
                 let text = format!(
-                    "{who} accepts certificates that {owner} refuses by {flag}: restart it with that flag and \
-                     {authorities}"
+                    "{who} accepts certificates that {owner} rejects by {flag}: restart it with that flag and {authorities}"
                 );
                 found.error(Kind::CertificateList, text);
             }
             // A proxy has no peer port, so only its client port is in doubt.
             None if !is_proxy || guard.is_for_clients() => {
                 let text = format!(
-                    "{who} may accept certificates that {owner} refuses by {flag}, because it does not say whether it \
-                     has that flag: upgrade it if it runs an older version, or else ask again"
+                    "{who} may accept certificates that {owner} rejects by {flag}, because it does not report whether it has that flag: \
+                     upgrade it if it runs an older version, or else check again"
                 );
                 found.add(Kind::CertificateList, Rank::Notice, text);
             }
@@ -172,7 +171,7 @@ fn judge(Process { who, guards, is_proxy }: &Process<'_>, lists: &[MemberGuard<'
         found.warning(Kind::TlsOptional, text);
     }
     for refusal in &guards.refusals {
-        let text = format!("{who} has recently refused a TLS handshake at its {refusal}");
+        let text = format!("{who} recently rejected a TLS handshake at its {refusal}");
         found.add(Kind::HandshakeRefused, Rank::Notice, text);
     }
 }

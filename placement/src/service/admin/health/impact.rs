@@ -63,17 +63,17 @@ impl Impact {
     /// What to do, and what works until then. `others`: the processes that are up.
     pub fn cure(&self, others: &str) -> String {
         match (self.stops, self.full.as_str(), self.others_stop) {
-            (true, "", _) => "Start it again; some keys cannot be read or written until then".to_owned(),
+            (true, "", _) => "Restart it; some keys cannot be read or written until then".to_owned(),
             (true, full, _) => {
-                format!("Start it again, and free some space on {full}: some keys cannot be read or written until then")
+                format!("Restart it, and free some space on {full}: some keys cannot be read or written until then")
             }
-            (false, "", _) if self.is_unknown => format!("Start it again; it is not known yet what {others} can serve"),
+            (false, "", _) if self.is_unknown => format!("Restart it; it is not known yet what {others} can serve"),
             (false, "", _) if self.lacks_leaders => {
-                "Start it again; some keys cannot be read or written until their regions have new leaders".to_owned()
+                "Restart it; some keys cannot be read or written until their regions have new leaders".to_owned()
             }
-            (false, "", true) => format!("Start it again; {others} serve its keys until then"),
-            (false, "", false) => format!("Start it again; {others} serve everything until then"),
-            (false, full, _) => format!("Start it again, and free some space on {full}: puts may fail until then"),
+            (false, "", true) => format!("Restart it; {others} serve its keys until then"),
+            (false, "", false) => format!("Restart it; {others} serve everything until then"),
+            (false, full, _) => format!("Restart it, and free some space on {full}: puts may fail until then"),
         }
     }
 }
@@ -82,9 +82,10 @@ fn since(scene: &Scene<'_>, silent: &[&StoreView], held: usize) -> String {
     let (now_ms, down_ms_max) = (scene.dispatch().now_ms(), scene.settings().config.store_down_ms_max);
     let seconds = silent.iter().map(|store| scene.memory.presence.silence_in_all(store.id, scene.now).as_secs()).min();
     let Some(seconds) = seconds else { return String::new() };
-    let begins = format!("It has been silent for {seconds} s");
+    let begins = format!("It has been unresponsive for {seconds} s");
     let regions = counted(held, "region", "regions");
-    let rebuilt = format!("the replicas of its {regions} are rebuilt if they have a quorum and a store can take them");
+    let rebuilt =
+        format!("the replicas of its {regions} are rebuilt if they have a quorum and a store can accept them");
     if held == 0 {
         begins
     } else if silent.iter().any(|store| store.is_lost(now_ms, down_ms_max)) {
@@ -102,33 +103,33 @@ mod tests {
     fn what_has_to_be_done_comes_first_and_is_as_urgent_as_what_fails() {
         let of = |stops, full: &str, is_long| Impact { stops, full: full.to_owned(), is_long, ..Impact::default() };
         for (impact, rank, cure) in [
-            (of(false, "", false), Rank::Warning, "Start it again; the other 2 serve everything until then"),
+            (of(false, "", false), Rank::Warning, "Restart it; the other 2 serve everything until then"),
             (
                 Impact { lacks_leaders: true, ..Impact::default() },
                 Rank::Warning,
-                "Start it again; some keys cannot be read or written until their regions have new leaders",
+                "Restart it; some keys cannot be read or written until their regions have new leaders",
             ),
-            (of(false, "", true), Rank::Error, "Start it again; the other 2 serve everything until then"),
+            (of(false, "", true), Rank::Error, "Restart it; the other 2 serve everything until then"),
             (
                 of(false, "n2 (s1)", false),
                 Rank::Error,
-                "Start it again, and free some space on n2 (s1): puts may fail until then",
+                "Restart it, and free some space on n2 (s1): puts may fail until then",
             ),
-            (of(true, "", true), Rank::Outage, "Start it again; some keys cannot be read or written until then"),
+            (of(true, "", true), Rank::Outage, "Restart it; some keys cannot be read or written until then"),
             (
                 of(true, "n2 (s1)", true),
                 Rank::Outage,
-                "Start it again, and free some space on n2 (s1): some keys cannot be read or written until then",
+                "Restart it, and free some space on n2 (s1): some keys cannot be read or written until then",
             ),
             (
                 Impact { others_stop: true, ..Impact::default() },
                 Rank::Warning,
-                "Start it again; the other 2 serve its keys until then",
+                "Restart it; the other 2 serve its keys until then",
             ),
             (
                 Impact { is_unknown: true, ..Impact::default() },
                 Rank::Warning,
-                "Start it again; it is not known yet what the other 2 can serve",
+                "Restart it; it is not known yet what the other 2 can serve",
             ),
         ] {
             assert_eq!((impact.rank(), impact.cure("the other 2").as_str()), (rank, cure), "{impact:?}");

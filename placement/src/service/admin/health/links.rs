@@ -39,16 +39,16 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
                 let addr = scene.shared.store(*store).map(|store| store.peer_addr).unwrap_or_default();
                 (
                     format!(
-                        "cannot be reached by {names} at {addr}, although it reaches them: its replicas miss what is written;"
+                        "cannot be reached by {names} at {addr}, although it can reach them: its replicas are missing writes;"
                     ),
-                    "whether it listens at that address, and the network between them (a firewall?)",
+                    "that it listens on that address, and the network and firewalls between them",
                 )
             }
             Cut::Mute(..) => (
-                format!("does not reach {names}, although they reach it:"),
+                format!("cannot reach {names}, although they can reach it:"),
                 "the network between them, and whether it can resolve their names",
             ),
-            Cut::Apart(..) => (format!("is cut off from {names}, in both directions:"), "its network"),
+            Cut::Apart(..) => (format!("is partitioned from {names}, in both directions:"), "its network"),
         };
         let cpu = cpu_first(scene, others.iter().chain([store]).copied());
         let text = format!("{} {what} {cpu}check {check}", scene.name(*store));
@@ -63,7 +63,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
 pub(super) fn cpu_first(scene: &Scene<'_>, stores: impl IntoIterator<Item = StoreId>) -> String {
     let waits = stores.into_iter().map(|id| (scene.memory.presence.pace(id).cpu_wait_ms(), id));
     let Some((ms, id)) = waits.max().filter(|(ms, _)| *ms >= LATE_WORKERS_MS) else { return String::new() };
-    format!("{} waits {ms} ms for a CPU, so give it more first; if that does not help, ", scene.name(id))
+    format!("{} waits {ms} ms for a CPU, so add CPU capacity first; if that does not help, ", scene.name(id))
 }
 
 /// The links between stores that are up which both ends report as broken.

@@ -6,8 +6,7 @@ use super::impact::Impact;
 use super::{Findings, Kind, Rank, Scene};
 
 /// What to do about a server that cannot be started as it was.
-const GIVEN_UP: &str =
-    "Its store was given up: remove it with `etcdctl member remove`, or start it with an empty folder";
+const GIVEN_UP: &str = "Its store was permanently removed: remove the member with `etcdctl member remove`, or start it with an empty data directory";
 
 pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let impact = |member: &MemberState| {
@@ -32,15 +31,14 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
             // The heartbeats of its store may come through another member.
             let is_heard =
                 impact.as_ref().is_some_and(|impact| impact.since.is_empty() && !impact.is_given_up) && left > all / 2;
-            let state = if is_heard { "is cut off from placement's leader, or has just stopped" } else { "is down" };
+            let state =
+                if is_heard { "is partitioned from the placement leader, or has just stopped" } else { "is down" };
             let (rank, cure) = match impact {
-                _ if left <= all / 2 => {
-                    (Rank::Outage, "Start it again; without a majority nothing can be written".to_owned())
-                }
-                None => (Rank::Warning, format!("Start it again; the other {left} are enough until then")),
+                _ if left <= all / 2 => (Rank::Outage, "Restart it; writes fail without a quorum".to_owned()),
+                None => (Rank::Warning, format!("Restart it; the other {left} maintain quorum until then")),
                 Some(impact) if impact.is_given_up => (Rank::Warning, GIVEN_UP.to_owned()),
                 Some(impact) if is_heard => {
-                    (impact.rank(), "Its store still reports: check its CPU, then the network".to_owned())
+                    (impact.rank(), "Its store still sends heartbeats: check its CPU, then the network".to_owned())
                 }
                 Some(impact) => {
                     (impact.rank(), format!("{}. {}", impact.cure(&format!("the other {left}")), impact.since))
@@ -51,20 +49,20 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
                 Kind::MemberDown,
                 rank,
                 format!(
-                    "{name} {state}. {cure}. If it is running, see why: placement member {name} does not answer at \
-                     {peer_addr} ({silent}), {left} of {all} do"
+                    "{name} {state}. {cure}. If it is running, investigate: placement member {name} does not respond at {peer_addr} \
+                     ({silent}), {left} of {all} do"
                 ),
             );
         } else if !member.votes && !member.learns {
             found.warning(Kind::MemberBehind, format!(
-                "placement member {name} answers, but does not take part in placement's group yet: its log says what \
-                 it is waiting for; until then it counts as missing"
+                "placement member {name} responds, but has not joined the placement group yet and counts as unavailable: see its log for \
+                 the reason"
             ));
         } else if member.lags {
             found.warning(
                 Kind::MemberBehind,
                 format!(
-                    "placement member {name} lacks much of the group's log: check whether its CPU, disk and network keep up"
+                    "placement member {name} lags far behind the leader's log: check whether its CPU, disk and network keep up"
                 ),
             );
         }
@@ -106,7 +104,7 @@ mod tests {
         assert_eq!(judged("+-"), [of(Rank::Outage, "n2 is down. Start")]);
         assert_eq!(
             judged("+wl"),
-            [of(Rank::Warning, "placement member n2 answers,"), of(Rank::Warning, "placement member n3 lacks")]
+            [of(Rank::Warning, "placement member n2 responds,"), of(Rank::Warning, "placement member n3 lags")]
         );
     }
 
@@ -124,15 +122,21 @@ mod tests {
             found.0.remove(0).2
         };
         let begins = |text: String, with: &str| assert!(text.starts_with(with), "{text}");
-        let since = "It has been silent for 8 s".to_owned();
+        let since = "It has been unresponsive for 8 s".to_owned();
         begins(
             said(&members, Some(Impact { since, ..Impact::default() })),
-            "n3 is down. Start it again; the other 2 serve everything until then. It has been silent for 8 s. If it is",
+            "n3 is down. Restart it; the other 2 serve everything until then. It has been unresponsive for 8 s. If it is",
         );
-        begins(said(&members, Some(Impact::default())), "n3 is cut off from placement's leader, or has just stopped. ");
+        begins(
+            said(&members, Some(Impact::default())),
+            "n3 is partitioned from the placement leader, or has just stopped. ",
+        );
         let given_up = Impact { is_given_up: true, ..Impact::default() };
-        begins(said(&members, Some(given_up)), "n3 is down. Its store was given up: remove it");
-        begins(said(&members, None), "n3 is down. Start it again; the other 2 are enough until then. If it is running");
-        begins(said(&members[1..], None), "n3 is down. Start it again; without a majority nothing can be written. ");
+        begins(said(&members, Some(given_up)), "n3 is down. Its store was permanently removed: remove the member");
+        begins(
+            said(&members, None),
+            "n3 is down. Restart it; the other 2 maintain quorum until then. If it is running",
+        );
+        begins(said(&members[1..], None), "n3 is down. Restart it; writes fail without a quorum. ");
     }
 }

@@ -12,8 +12,8 @@ pub fn findings(shared: &Shared, memory: &Memory, name: impl Fn(StoreId) -> Stri
     let held = |id: StoreId| map.store(id).map_or(0, |store| store.replicas.len());
     let replaced = config.namesakes.replaced.iter().filter(|(old, _)| held(**old) > 0).map(|(old, new)| {
         format!(
-            "{} is silent, and {} has its name: the replicas of {} are being rebuilt; if its folder is not \
-             lost, start it with that folder, and it continues",
+            "{} is unresponsive, and {} has the same name: the replicas of {} are being rebuilt; if its data directory still exists, \
+             restart the store with it",
             name(*old),
             name(*new),
             counted(held(*old), "region", "regions")
@@ -21,8 +21,8 @@ pub fn findings(shared: &Shared, memory: &Memory, name: impl Fn(StoreId) -> Stri
     });
     let twins = config.namesakes.twins.iter().map(|(new, old)| {
         format!(
-            "{} and {} are both up under one name: both serve, but every store needs a name of its own; drain the \
-             one that you do not need with `braid admin store drain`, and remove it",
+            "{} and {} are both up with the same name: both serve, but store names must be unique; drain the one that you do not need with \
+             `braid admin store drain`, and remove it",
             name(*old),
             name(*new)
         )
@@ -33,8 +33,7 @@ pub fn findings(shared: &Shared, memory: &Memory, name: impl Fn(StoreId) -> Stri
     });
     let back = removed.into_iter().filter(|id| held(*id) > 0 && memory.presence.speaks(*id, now)).map(|id| {
         format!(
-            "{} has been removed and is back: it serves until the replicas of its {} are on other stores; add \
-             one if there are too few",
+            "{} was removed but is running again: it serves until the replicas of its {} are on other stores; add one if there are too few",
             name(id),
             counted(held(id), "region", "regions")
         )

@@ -69,8 +69,8 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         for store in proxy.unanswering.iter().filter(speaks) {
             let (who, cpu, store) = (&proxy.member.name, cpu_first(scene, [*store]), scene.name(*store));
             found.error(Kind::LinkBroken, format!(
-                "{who} gets no answers from {store}, which is up: its clients cannot use the keys that this store leads; {cpu}check the \
-                 network between them and both logs, and if there is no reason, restart {store}"
+                "{who} gets no responses from {store}, which is up: its clients cannot use the keys that this store leads; {cpu}check the \
+                 network between them and both logs, and if you find no cause, restart {store}"
             ));
         }
         for bound in &proxy.bounds_reached {
@@ -82,8 +82,8 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         found.error(
             Kind::BrokenInvariant,
             format!(
-                "{who} has found {times} broken {invariants} since it started, which is a bug in braid: keep its log, \
-                 where \"{}\" says what happened, report it, and restart the process",
+                "{who} has found {times} broken {invariants} since it started, which is a bug in braid: keep its log, where \"{}\" marks \
+                 the details, report it, and restart the process",
                 invariant::MARK
             ),
         );
@@ -96,33 +96,33 @@ fn turned_away(who: &str, bound: ClientBound, found: &mut Findings) {
     let log = format!("the log of {who} has its address");
     match bound {
         ClientBound::Requests => found.error(Kind::LimitReached, format!(
-            "{who} turns clients away, because it has as many requests in progress as it allows: spread clients over more \
-             servers, or add proxies"
+            "{who} rejects requests, because it has reached its limit of concurrent requests: spread clients over more servers, or add \
+             proxies"
         )),
         ClientBound::Resting => found.error(Kind::LimitReached, format!(
-            "{who} refuses watches, keep-alives and locks, because it has as many open as it allows: check whether programs \
-             forget to end theirs, spread clients over more servers, or add proxies"
+            "{who} rejects watches, keep-alives and locks, because it has reached its limit of open streams: check whether clients leak \
+             them, spread clients over more servers, or add proxies"
         )),
         ClientBound::Handshakes => found.error(Kind::LimitReached, format!(
-            "{who} turns clients away that start a TLS connection, because too many do so at once: its log has their addresses"
+            "{who} rejects new TLS connections, because too many handshakes are in progress: its log has the client addresses"
         )),
         ClientBound::Memory => found.warning(Kind::LimitReached, format!(
-            "{who} refuses large requests, because they need more memory than it has for requests: let clients read in pages and \
-             send fewer large writes at once, or give it more memory"
+            "{who} rejects large requests, because they exceed its request memory budget: paginate reads and send fewer large writes at \
+             once, or add memory"
         )),
         ClientBound::Time => found.warning(Kind::LimitReached, format!(
-            "{who} refuses requests that it cannot answer in time, from the clients that send most: `braid admin load` \
-             names them; slow them down, or add stores or proxies"
+            "{who} is overloaded and rejects requests from the busiest clients: `braid admin load` lists them; throttle them, or add \
+             stores or proxies"
         )),
         ClientBound::TimeAtStore => found.warning(Kind::LimitReached, format!(
-            "{who} refuses requests that one of the stores cannot answer in time: `braid admin top` shows which is busy, \
-             and `braid admin load` with what; slow those clients down, or add stores"
+            "{who} rejects requests for an overloaded store: `braid admin top` shows the store, and `braid admin load` the clients; \
+             throttle them, or add stores"
         )),
         ClientBound::RequestsOfOne => {
-            found.warning(Kind::LimitReached, format!("a client of {who} is refused requests, because it has too many in progress: {log}"));
+            found.warning(Kind::LimitReached, format!("{who} rejects requests from a client that has too many in progress: {log}"));
         }
         ClientBound::RestingOfOne => found.warning(Kind::LimitReached, format!(
-            "a client of {who} is refused watches, keep-alives and locks, because it has too many open and ends none: {log}"
+            "{who} rejects watches, keep-alives and locks from a client that has too many open and closes none: {log}"
         )),
     }
 }
@@ -131,9 +131,8 @@ fn waiting_watches(who: &str, region: RegionId, waited: Duration) -> String {
     let waited = waited.as_secs();
     match region.is_valid() {
         true => format!(
-            "watches at {who} have waited {waited} s for region {region}, and receive nothing new until its leader reports \
-             its progress: `braid admin region show {region}` says who that is; restart that store, or give the \
-             region another leader"
+            "watches at {who} have waited {waited} s for region {region}, and receive no events until its leader reports its progress: \
+             `braid admin region show {region}` shows the leader; restart that store, or transfer leadership"
         ),
         false => format!(
             "watches at {who} have waited {waited} s for keys whose region is not known: check whether all stores \

@@ -35,15 +35,15 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     }
     if !awaited.is_empty() {
         let text = format!(
-            "it is not known yet what the clients of {} get: placement's leader is new, and waits for reports",
+            "the status of calls to {} is not known yet: the placement leader is new, and is waiting for reports",
             listed(awaited.iter())
         );
         found.warning(Kind::NotKnownYet, text);
     }
     if !silent.is_empty() {
         let text = format!(
-            "{} stopped reporting, so clients need other endpoints: start it again, or take it \
-             off their list with `etcdctl member remove`",
+            "{} stopped reporting, so clients need other endpoints: restart it, or remove it from the member list with `etcdctl member \
+             remove`",
             named(&silent)
         );
         found.warning(Kind::ProxyStopped, text);

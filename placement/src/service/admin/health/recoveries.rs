@@ -31,7 +31,7 @@ fn dropped_changes(scene: &Scene<'_>, found: &mut Findings) {
             found.add(
                 Kind::ChangesDropped,
                 rank,
-                format!("{}: check these, and repeat the changes that are missing", event.text),
+                format!("{}: check these, and reapply any missing changes", event.text),
             );
         }
     }
@@ -53,8 +53,7 @@ fn empty_ranges(scene: &Scene<'_>, found: &mut Findings) {
     if !empty.is_empty() {
         let ranges = listed(empty.iter());
         found.add(Kind::RangesEmpty, Rank::Notice, format!(
-            "a recovery found no copy of {ranges}, and there are none now: `braid restore --from --to` restores them \
-             from a backup"
+            "a recovery found no replica of {ranges}, and no keys exist there now: `braid restore --from --to` restores them from a backup"
         ));
     }
 }

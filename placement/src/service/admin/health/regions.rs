@@ -22,7 +22,7 @@ const FROZEN: Duration = Duration::from_secs(30);
 /// A leader that takes over as ordered reports itself within this time. Until then, its region seems to have none.
 const HANDOVER: Duration = Duration::from_secs(1);
 /// Advice for keys that have been out of reach for long. A restart takes less time, and a recovery cannot be undone.
-const RECOVER: &str = "; if these are lost for good, `braid admin recover` continues with what is left";
+const RECOVER: &str = "; if these are permanently lost, `braid admin recover` recovers from the surviving replicas";
 
 pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let (stopped, leaderless) = (without_quorum(scene), leaderless(scene));
@@ -34,7 +34,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     if let Some(gaps) = gaps(scene, |id| ill.contains(&id)) {
         let advice = if is_lasting(scene, scene.dispatch().unknown_for()) { RECOVER } else { "" };
         // A store that has just started may hold replicas of them: it reports those without a leader only after some seconds.
-        let text = format!("no store has reported a leader for {gaps}: start the stores that are silent{advice}");
+        let text = format!("no store has reported a leader for {gaps}: start the unresponsive stores{advice}");
         found.outage(Kind::NoQuorum, text);
     }
 }
@@ -92,7 +92,10 @@ fn no_leader(scene: &Scene<'_>, ids: &BTreeSet<RegionId>, found: &mut Findings) 
     }
     if !awaited.is_empty() {
         let regions = regions_named(awaited.iter());
-        found.warning(Kind::NotKnownYet, format!("it is not known yet who leads {regions} now: ask again in a second"));
+        found.warning(
+            Kind::NotKnownYet,
+            format!("the current leaders of {regions} are not known yet: check again in a second"),
+        );
     }
 }
 
@@ -114,8 +117,7 @@ fn restless(scene: &Scene<'_>, found: &mut Findings) {
     found.outage(
         Kind::LeadersUnstable,
         format!(
-            "the leaders of {regions} change every few seconds: requests for their keys fail or wait; look for the \
-             reason in the logs of {stores}"
+            "the leaders of {regions} change every few seconds: requests for their keys fail or wait; check the logs of {stores}"
         ),
     );
 }
@@ -131,12 +133,14 @@ fn frozen(scene: &Scene<'_>, ill: &BTreeSet<RegionId>, found: &mut Findings) {
     let leaders: BTreeSet<StoreId> = frozen.iter().map(|region| region.leader_store()).collect();
     let help = match ill.is_empty() {
         true => format!("restart {}, so that other stores lead them", scene.names(leaders)),
-        false => "first bring the regions back that have no quorum or leader, because they may be the other halves"
-            .to_owned(),
+        false => {
+            "first restore the regions that have no quorum or leader, because they may be the other side of the merge"
+                .to_owned()
+        }
     };
     found.outage(
         Kind::MergeStuck,
-        format!("a merge that does not end has stopped {regions}: their keys cannot be read or written; {help}"),
+        format!("a stuck merge is blocking {regions}: their keys cannot be read or written; {help}"),
     );
 }
 

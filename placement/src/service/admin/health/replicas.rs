@@ -35,13 +35,9 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         (
             &ill,
             Kind::ReplicasSilent,
-            "replicas that do not answer: one more loss may stop them; see the findings about their stores",
+            "unresponsive replicas: one more failure may make them unavailable; see the findings about their stores",
         ),
-        (
-            &few,
-            Kind::ReplicaCount,
-            "too few replicas: the repair scheduler adds them if there are stores that can take them",
-        ),
+        (&few, Kind::ReplicaCount, "too few replicas: the repair scheduler adds them if any store can accept them"),
         (&many, Kind::ReplicaCount, "too many replicas: the repair scheduler removes them"),
     ];
     for (holds, kind, what) in classes {
@@ -87,7 +83,7 @@ fn stuck(scene: &Scene<'_>, found: &mut Findings) {
         let (name, regions) = (scene.name(store), regions_named(regions.iter()));
         found.warning(
             Kind::StoreLags,
-            format!("{name} lacks the data of {regions}, and sending it has failed: {why}; this is repeated"),
+            format!("{name} lacks the data of {regions}, and sending it has failed: {why}; retrying"),
         );
     }
 }
@@ -107,8 +103,8 @@ fn lagging(scene: &Scene<'_>, found: &mut Findings) {
         found.warning(
             Kind::StoreLags,
             format!(
-                "{} lags: its replicas of {} have lacked much of what was written for {} s; if they do not \
-                 catch up, {}check whether its disk and network keep up",
+                "{} lags: its replicas of {} have been far behind for {} s; if they do not catch up, {}check whether its disk and network \
+                 keep up",
                 scene.name(store),
                 regions_named(regions.iter()),
                 longest_ms / 1_000,

@@ -28,7 +28,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         let (name, id, now_ms) = (scene.name(store.id), store.id, scene.dispatch().now_ms());
         if !why.is_empty() && store.state != StoreState::Removed {
             let advice = if store.is_up() { ", so keep it running" } else { "" };
-            found.warning(Kind::Drain, format!("the drain of {name} waits{advice}: {why}"));
+            found.warning(Kind::Drain, format!("the drain of {name} is waiting{advice}: {why}"));
         } else if scene.shared.record(id).is_some_and(|record| is_forgotten(store, &record, now_ms)) {
             found.warning(Kind::Drain, format!(
                 "{name} is up, but empty, because it was drained: use it again with `braid admin store drain {id} --stop`, \

@@ -16,14 +16,14 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     } else if let Some((time, why)) = status.stalled.filter(|(time, _)| *time >= elections::plus_elections(STALLED)) {
         found.outage(
             Kind::SequencerStopped,
-            format!("nothing can be written: no revision has been assigned for {} s: {why}", time.as_secs()),
+            format!("writes are unavailable: no revision has been assigned for {} s: {why}", time.as_secs()),
         );
     }
     let waiting_for = &scene.waiting_for;
     if !waiting_for.is_empty() {
         found.outage(
             Kind::NotStarted,
-            format!("the cluster has not begun: {waiting_for}; start the stores that are missing"),
+            format!("the cluster is not bootstrapped: {waiting_for}; start the missing stores"),
         );
         return;
     }
@@ -32,8 +32,8 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         found.error(
             Kind::NotKnownYet,
             format!(
-                "it is not known yet whether all keys can be read and written: placement's leader is new, and has no \
-                 report on some ({gaps}); ask again in a few seconds"
+                "it is not known yet whether all keys can be read and written: the placement leader is new, and has no report on some \
+                 ({gaps}); check again in a few seconds"
             ),
         );
     }

@@ -48,7 +48,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         found.error(
             Kind::RegionsFull,
             format!(
-                "{} {} a majority of replicas with room for puts: `braid admin why` says whether replicas can move",
+                "{} {} a majority of replicas with space for puts: `braid admin why` shows whether replicas can move",
                 regions_named(refusing.iter()),
                 if refusing.len() == 1 { "lacks" } else { "lack" }
             ),
@@ -64,22 +64,25 @@ fn judge(stats: &StoreStats, reserve: f64, forecast: Option<Forecast>) -> Option
         Full::NotFull => {}
         Full::Quota => {
             let disk = if disk_free > 0 { format!("; its disk has {} free", bytes(disk_free)) } else { String::new() };
-            return Some((Rank::Error, format!("refuses puts, because its quota is used up ({used} of {of}{disk})")));
+            return Some((Rank::Error, format!("rejects puts, because its quota is exhausted ({used} of {of}{disk})")));
         }
         Full::Disk => {
             let left = bytes(if disk_free > 0 { disk_free } else { available });
-            return Some((Rank::Error, format!("refuses puts, because its disk is full ({left} free)")));
+            return Some((Rank::Error, format!("rejects puts, because its disk is full ({left} free)")));
         }
     }
     // A store that has not reported its size counts as having space.
     let share = if capacity == 0 { 1.0 } else { available as f64 / capacity as f64 };
     let has = format!("has {left} of {of} left ({:.1} % of its {})", share * 100.0, limited_by(stats));
     if share < NEARLY_FULL || stats.refuses_leaders {
-        return Some((Rank::Error, format!("{has} and is about to refuse puts")));
+        return Some((Rank::Error, format!("{has} and is about to reject puts")));
     }
     if let Some(Forecast { minutes, bytes_per_hour }) = forecast {
         let (rate, time) = (bytes(bytes_per_hour), time(minutes));
-        return Some((Rank::Warning, format!("{has}, grows by {rate} an hour, and is at this rate full in {time}")));
+        return Some((
+            Rank::Warning,
+            format!("{has}, grows by {rate} an hour, and at this rate will be full in {time}"),
+        ));
     }
     (share < reserve).then_some((Rank::Warning, has))
 }
@@ -138,13 +141,13 @@ mod tests {
     fn growth_is_reported_while_there_is_still_room() {
         let stats = StoreStats { capacity_bytes: 200 * MIB, available_bytes: 80 * MIB, ..StoreStats::default() };
         let forecast = Forecast { minutes: 80 * 60, bytes_per_hour: MIB };
-        let text = "has 80.0 MiB of 200.0 MiB left (40.0 % of its disk), grows by 1.0 MiB an hour, and is at this rate full in 3 days";
+        let text = "has 80.0 MiB of 200.0 MiB left (40.0 % of its disk), grows by 1.0 MiB an hour, and at this rate will be full in 3 days";
         assert_eq!(judge(&stats, 0.1, Some(forecast)), Some((Rank::Warning, text.to_owned())));
     }
 
     #[test]
     fn what_is_used_up_is_named_with_its_figures() {
-        let quota = "refuses puts, because its quota is used up (41.0 MiB of 40.0 MiB";
+        let quota = "rejects puts, because its quota is exhausted (41.0 MiB of 40.0 MiB";
         for (full, [capacity, available, used, disk_free], expect) in [
             (Full::NotFull, [0, 0, 0, 0], "has room".to_owned()),
             (Full::NotFull, [1_000, 100, 900, 100], "has room".to_owned()),
@@ -153,13 +156,13 @@ mod tests {
             (
                 Full::Disk,
                 [1_000, 90, 3, 90],
-                "error: refuses puts, because its disk is full (90.0 MiB free)".to_owned(),
+                "error: rejects puts, because its disk is full (90.0 MiB free)".to_owned(),
             ),
-            (Full::Disk, [100, 5, 95, 90], "error: refuses puts, because its disk is full (90.0 MiB free)".to_owned()),
+            (Full::Disk, [100, 5, 95, 90], "error: rejects puts, because its disk is full (90.0 MiB free)".to_owned()),
             (
                 Full::NotFull,
                 [1_000, 49, 951, 5_000],
-                "error: has 49.0 MiB of 1000.0 MiB left (4.9 % of its quota) and is about to refuse puts".to_owned(),
+                "error: has 49.0 MiB of 1000.0 MiB left (4.9 % of its quota) and is about to reject puts".to_owned(),
             ),
             (
                 Full::NotFull,

@@ -37,8 +37,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         let seconds = scene.memory.presence.pace(store.id).apply_lag_ms / 1_000;
         if seconds >= APPLY_LAG_SECONDS {
             found.warning(Kind::StoreLags, format!(
-                "{} lags {seconds} s in applying writes, and a failover to it would take as long: check its disk and processors, or \
-                 give it more memory",
+                "{} lags {seconds} s in applying writes, and a failover to it would take as long: check its disk and CPU, or add memory",
                 scene.name(store.id)
             ));
         }
@@ -65,7 +64,7 @@ fn silent(scene: &Scene<'_>, store: &StoreView, found: &mut Findings) {
         _ if !scene.dispatch().may_need(id) => {
             let remove = format!(", or remove it with `braid admin store remove {id}`");
             let remove = if scene.is_long_silent(id) { remove.as_str() } else { "" };
-            found.warning(Kind::StoreDown, format!("{name} is down, and holds no replicas: start it again{remove}"));
+            found.warning(Kind::StoreDown, format!("{name} is down, and holds no replicas: restart it{remove}"));
         }
         _ => {
             let impact = Impact::of(scene, &[store]);

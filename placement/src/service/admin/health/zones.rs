@@ -21,7 +21,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         }
     }
     for (place, regions) in exposed {
-        let stop = format!("would stop {}", regions_named(regions.iter()));
+        let stop = format!("would cause quorum loss in {}", regions_named(regions.iter()));
         found.warning(Kind::ZoneRisk, match place {
             "" => {
                 let lacking = present(scene).filter(|store| !store.labels.contains_key(label));
@@ -46,7 +46,7 @@ pub fn widest<'a>(scene: &'a Scene<'_>) -> Option<&'a String> {
 fn advice(scene: &Scene<'_>, label: &str) -> String {
     let replicas = scene.settings().config.replicas;
     if places::can_spread(label, &labels(scene.map().in_service()), replicas) {
-        format!("they move once another {label} has room, which `braid admin rebalance` shows")
+        format!("they move once another {label} has free space; see `braid admin rebalance`")
     } else {
         format!("add a store in a {label} that has none in service (`--labels {label}=NAME`)")
     }

@@ -32,7 +32,7 @@ pub async fn split(shared: &Shared, term: Term, request: AdminSplitRequest) -> R
         return fulfil(shared, term, &InHalf { region: RegionId(request.region_id), at }).await;
     }
     if request.key.first() != Some(&TAG_USER) || request.key.len() < 2 {
-        return Err("a region is split at a key of user data; name one with --key".to_owned());
+        return Err("a region can only be split at a user key; specify one with --key".to_owned());
     }
     fulfil(shared, term, &AtKey(request.key)).await
 }
@@ -53,7 +53,7 @@ impl Wish for AtKey {
             return Ok(map.region(known.id()).map_or_else(unknown, plan));
         }
         if last.and_then(child) != Some(known.id()) {
-            return Err(format!("{} starts at that key already; there is nothing to split", known.id()));
+            return Err(format!("{} already starts at that key; there is nothing to split", known.id()));
         }
         let halves = map.previous(known).map(|left| (left.news.region.clone(), known.news.region.clone()));
         Ok(halves.map_or_else(unheard, Next::Done))

@@ -23,7 +23,7 @@ pub async fn transfer_leader(shared: &Shared, term: Term, region: RegionId, to: 
     // It may have led already, and then no operator has noted the choice.
     shared.memory(term).dispatch.choose_leader(region, to);
     notes::save(shared, term).await.map_err(|error| {
-        format!("{to} leads {region}, but the choice is not stored, so leadership may move again: {error}")
+        format!("{to} leads {region}, but the choice was not persisted, so leadership may move again: {error}")
     })
 }
 
@@ -49,7 +49,7 @@ impl Wish for LedBy {
         }
         let aversion = |store| map.store(store)?.aversion;
         if let Some(reason) = aversion(self.to).filter(|reason| Some(*reason) > aversion(known.leader_store())) {
-            return Err(format!("{} {}, so the leader would move back at once", self.to, reason.text()));
+            return Err(format!("{} {}, so the leader would move back immediately", self.to, reason.text()));
         }
         let unknown = || Next::Wait(format!("no leader of {id} is known"));
         Ok(map.region(id).map_or_else(unknown, |known| Next::Begin(Plan::transfer(known, self.to))))
@@ -66,7 +66,7 @@ fn led_by(map: &RegionMap, region: &RegionView, to: StoreId) -> Option<Next<()>>
     let is_up = map.store(to).is_some_and(StoreView::is_up);
     (region.leader_store() == to).then(|| match is_up {
         true => Next::Done(()),
-        false => Next::Wait(format!("{to} does not answer")),
+        false => Next::Wait(format!("{to} does not respond")),
     })
 }
 

@@ -19,7 +19,6 @@ use crate::leader::{Memory, Shared};
 /// The state is checked at least this often.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// See the module's documentation.
 pub trait Wish {
     /// The result.
     type Done;
@@ -68,7 +67,7 @@ pub async fn fulfil<W: Wish>(shared: &Shared, term: Term, wish: &W) -> Result<W:
             },
         };
         if !shared.leads(term) {
-            return Err("placement's leader has changed; check the current state, and try again".to_owned());
+            return Err("the placement leader has changed; check the current state, and try again".to_owned());
         }
         if Instant::now() + PAUSE >= deadline {
             give_up(&mut shared.memory(term), begun);
@@ -106,6 +105,6 @@ async fn begin(shared: &Shared, term: Term, plan: Plan) -> Result<Result<Operato
 fn give_up(memory: &mut Memory, begun: Option<OperatorId>) {
     let under_way = begun.and_then(|id| memory.dispatch.planner().operators().under_way(id));
     if let Some(region) = under_way.map(|operator| operator.plan.region) {
-        memory.dispatch.cancel(region, "it took longer than its administrator waits");
+        memory.dispatch.cancel(region, "the admin request timed out");
     }
 }
