@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use braid_proto::id::PeerId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Peer, Region};
 use braid_rows::{DB, WriteBatch, WriteOptions};
@@ -88,7 +89,7 @@ impl Delegate {
             assert!(table.reserve(region.id, region.range()), "no other region was in the range of r{}", region.id);
         }
         core.refresh_neighbours();
-        tracing::info!(region = region.id, peer = shared.peer.id, epoch = %region.region_epoch(), "peer destroyed");
+        tracing::info!(region = %region.region_id(), peer = %PeerId(shared.peer.id), epoch = %region.region_epoch(), "peer destroyed");
         metrics::counter!("braid_raft_peers_destroyed_total").increment(1);
         self.machine.on_destroyed();
         let data = Some(Box::new((*region).clone()));
@@ -123,9 +124,9 @@ pub(crate) fn clear_away(core: &Core, region: &Region) {
         && let Err(why) = core.machine.set_aside(&core.db, region, own)
     {
         tracing::error!(
-            region = region.id,
+            region = %region.region_id(),
             why,
-            "a copy cannot be set aside: its keys get no replica here before a restart"
+            "failed to quarantine a replica; its key range cannot be hosted here until a restart"
         );
         return;
     }
@@ -156,12 +157,13 @@ pub(crate) fn clear_data(
     for piece in uncovered(&region.range(), live) {
         let piece = Region { start: piece.start, end: piece.end, ..region.clone() };
         if let Err(why) = machine.before_clear(db, &piece) {
-            tracing::warn!(region = region.id, why, "data derived from damaged data was not deleted");
+            tracing::warn!(region = %region.region_id(), why, "failed to delete data derived from corrupt data");
         }
         for range in machine.data_ranges(&piece) {
-            if let Some(cf) = db.cf_handle(range.cf).filter(|_| is_unread) {
-                // If this fails, compactions free the space.
-                _ = db.delete_files_cf(cf, &range.start, range.upper_bound());
+            if let Some(cf) = db.cf_handle(range.cf).filter(|_| is_unread)
+                && let Err(error) = db.delete_files_cf(cf, &range.start, range.upper_bound())
+            {
+                tracing::warn!(region = %braid_proto::id::RegionId(region.id), %error, "failed to delete SST files; compactions will reclaim the space");
             }
             clear(db, &range)?;
         }
@@ -296,6 +298,8 @@ mod tests {
         let config = HostConfig::new(dir.path().to_owned(), Domain::Store, ClusterId(1), 1);
         let db = crate::database::open_db(&config, dir.path(), &kv).unwrap();
         let data = db.cf_handle(CF).unwrap();
+        // RocksDB keeps a file that is being compacted.
+        db.set_options_cf(data, &[("disable_auto_compactions", "true")]).unwrap();
         for key in ["a", "b", "c"] {
             db.put_cf(data, key, "v").unwrap();
             db.compact_range_cf(data, Some(key), Some(key));
