@@ -26,6 +26,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use braid_proto::id::RegionId;
 use braid_proto::pb::{Peer, Region, RegionEpoch, SnapshotManifest};
 use raft::eraftpb::Entry;
 
@@ -75,7 +76,7 @@ impl Core {
             let frozen = self.table.lock().get(region).cloned();
             if frozen.is_some_and(|handle| self.is_kept(&handle)) {
                 // The target's log has to decide first.
-                command.refuse("the region is frozen for one that may still absorb it");
+                command.refuse("the region is frozen for a merge that may still commit");
                 return None;
             }
             return Some(command);
@@ -89,7 +90,7 @@ impl Core {
         match judged {
             Ok(()) => Some(Command::Reshape { term, reshape, done }),
             Err(why) => {
-                tracing::info!(region, why, "step of a merge refused");
+                tracing::info!(region = %RegionId(region), why, "rejected a merge step");
                 done(Err(ChangeRefused::NotNow(why.to_owned())));
                 None
             }
@@ -104,8 +105,8 @@ impl Core {
         let frozen = source.frozen().ok_or("the region is not frozen")?;
         match self.region_here(&table, frozen.target.0) {
             Some(region) if is_past(region.region_epoch(), frozen.epoch) => Ok(region),
-            Some(_) => Err("the target's peer here has not left the epoch of the freeze"),
-            None => Err("the target has no peer here that could prove that the region was not absorbed"),
+            Some(_) => Err("the local replica of the target is still at the epoch of the freeze"),
+            None => Err("the target has no local replica to prove that the merge did not commit"),
         }
     }
 
@@ -132,10 +133,10 @@ impl Core {
     fn may_merge(&self, target: u64, source: &Region) -> Result<(), &'static str> {
         let table = self.table.lock();
         let target = table.get(target).ok_or("the region is not open here")?;
-        let here = table.get(source.id).ok_or("the source has no peer here")?;
+        let here = table.get(source.id).ok_or("the source has no local replica")?;
         let wanted = Frozen { target: target.region().region_id(), epoch: target.region().region_epoch() };
         if here.frozen() != Some(wanted) || *here.region() != *source {
-            return Err("the source's peer here is not frozen for the target at its current epoch");
+            return Err("the local replica of the source is not frozen for the target's current epoch");
         }
         Ok(())
     }
@@ -173,7 +174,7 @@ impl Core {
             if let Some(rest) = &rest {
                 assert!(table.reserve(*id, rest.range()), "no other region was in the range of r{id}");
             }
-            tracing::info!(region = id, target = target.id, "this peer's region was absorbed before the raft snapshot");
+            tracing::info!(region = %RegionId(id), target = %target.region_id(), "the replica's region was merged before the raft snapshot");
             ended.push(Absorbed { region, own: handle.0.peer, rest });
         }
         ended

@@ -301,6 +301,7 @@ impl Delegate {
         if let Some(term) = lead.filter(|term| self.handle.is_leader(Term(*term))) {
             self.machine.on_leader(Term(term));
         }
+        host.results.is_urgent = true;
         self.note_applied(core, bytes, changed.effect, host.results);
         false
     }

@@ -55,10 +55,10 @@ pub enum ChangeRefused {
 impl fmt::Display for ChangeRefused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotLeader => f.write_str("this peer does not lead"),
-            Self::Epoch => f.write_str("the region has changed meanwhile"),
+            Self::NotLeader => f.write_str("this peer is not the leader"),
+            Self::Epoch => f.write_str("the region changed concurrently"),
             Self::Invalid(why) | Self::NotNow(why) => f.write_str(why),
-            Self::Unknown => f.write_str("the outcome is not known"),
+            Self::Unknown => f.write_str("the outcome is unknown"),
         }
     }
 }
@@ -128,9 +128,12 @@ pub fn changed(region: &Region, change: &Change) -> Result<Region, String> {
         return Err(format!("proposed under e{}.{}, the region is at {epoch}", change.conf_ver, change.version));
     }
     if region.is_joint() != change.leave {
-        return Err(
-            if change.leave { "no change of voters is under way" } else { "a change of voters is under way" }.into()
-        );
+        return Err(if change.leave {
+            "the region is not in a joint configuration"
+        } else {
+            "a voter change is in progress"
+        }
+        .into());
     }
     let mut peers = region.peers.clone();
     let voters = change.promote.len() + change.demote.len();
@@ -143,7 +146,7 @@ pub fn changed(region: &Region, change: &Change) -> Result<Region, String> {
             return Err("the new peer needs an id and a store".to_owned());
         }
         if region.peer(PeerId(new.id)).is_some() || region.peer_on(StoreId(new.store_id)).is_some() {
-            return Err(format!("store {} has a peer already, or peer id {} is in use", new.store_id, new.id));
+            return Err(format!("store {} already has a peer, or peer id {} is in use", new.store_id, new.id));
         }
         peers.push(Peer::learner(new.id, new.store_id));
     }
@@ -159,7 +162,7 @@ pub fn changed(region: &Region, change: &Change) -> Result<Region, String> {
             let peer = peers.iter_mut().find(|peer| peer.id == *id).ok_or("there is no such peer")?;
             if peer.learner == becomes_learner || peer.changing {
                 let is = if becomes_learner { "a learner" } else { "a voter" };
-                return Err(format!("peer {id} is {is} already, or is named twice"));
+                return Err(format!("peer p{id} is already {is}, or is listed twice"));
             }
             peer.learner = becomes_learner;
             peer.changing = voters > 1;
@@ -199,11 +202,11 @@ pub fn encode(change: &Change) -> (bytes::Bytes, bytes::Bytes) {
 
 /// Reads [`encode`]'s bytes.
 pub fn decode(context: &[u8], data: &bytes::Bytes) -> Result<Change, String> {
-    let wrong = |error: protobuf::ProtobufError| format!("change of peers: {error}");
+    let wrong = |error: protobuf::ProtobufError| format!("configuration change: {error}");
     let conf_change = crate::parse::bounded::<ConfChangeV2>(data).map_err(wrong)?;
     match Admin::decode(context, &conf_change.context)? {
         Some(Admin::Change(change)) => Ok(change),
-        other => Err(format!("change of peers: holds {other:?}")),
+        other => Err(format!("configuration change: unexpected {other:?}")),
     }
 }
 

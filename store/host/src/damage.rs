@@ -38,9 +38,9 @@ pub fn note_damage(kv: &Path, what: &str) {
     }
     let path = kv.with_file_name(DAMAGED);
     let note = path.display();
-    tracing::error!(%what, %note, "data is damaged: the next start of this host rebuilds its replicas from others");
+    tracing::error!(%what, %note, "data is corrupt; local replicas will be rebuilt from other replicas at the next start");
     if let Err(error) = fs::write(&path, what) {
-        tracing::error!(%error, %note, "the damage cannot be recorded");
+        tracing::error!(%error, %note, "failed to record the corruption");
     }
 }
 

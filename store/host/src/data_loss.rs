@@ -83,7 +83,7 @@ pub(crate) fn noted(config: &HostConfig, states: &[(u64, RegionState)]) -> io::R
     };
     let Some(why) = hindrance(config, states) else { return Ok(Some(what)) };
     let dir = config.dir.display();
-    tracing::error!(what, why, %dir, "data is damaged and cannot be rebuilt: requests that need it fail");
+    tracing::error!(what, why, %dir, "data is corrupt and cannot be rebuilt; requests that need it will fail");
     // Another start would only find the same damage.
     again::in_vain();
     fs::remove_file(&path)?;
@@ -118,9 +118,9 @@ pub(crate) fn hindrance(config: &HostConfig, states: &[(u64, RegionState)]) -> O
     let (host, lost) = (StoreId(config.host_id), config.dir.join(LOST));
     let mut live = states.iter().filter_map(|(_, state)| live_region(state));
     match live.find(|region| !goes_on_without(&region.peers, host)) {
-        Some(region) => Some(format!("no other replicas of {} make up for it", region.region_id())),
+        Some(region) => Some(format!("{} cannot be rebuilt from other replicas", region.region_id())),
         None if lost.exists() && states.iter().any(|(_, state)| missed(state).is_some()) => {
-            Some(format!("{} still holds what was set aside before", lost.display()))
+            Some(format!("{} still contains previously quarantined data", lost.display()))
         }
         None => None,
     }
@@ -169,8 +169,7 @@ pub(crate) fn begin(config: &HostConfig, machine: &dyn StateMachine, loss: &Loss
         what = loss.what,
         replicas = loss.states.iter().filter(|(_, state)| live_region(state).is_some()).count(),
         lost = %dir.join(LOST).display(),
-        "this host has lost data that it had acknowledged, or cannot read its data: its replicas no longer take \
-         part, and are rebuilt from the others"
+        "acknowledged data is lost or unreadable; local replicas are offline and will be rebuilt from other replicas"
     );
     Ok(())
 }
@@ -225,8 +224,8 @@ pub(crate) fn clear(dir: &Path) {
         false => discard(&lost),
     };
     match cleared {
-        Ok(()) => tracing::info!(lost = %lost.display(), "every region continues without the replicas lost here"),
-        Err(error) => tracing::warn!(lost = %lost.display(), %error, "what was set aside cannot be removed"),
+        Ok(()) => tracing::info!(lost = %lost.display(), "all regions have removed the replicas lost on this host"),
+        Err(error) => tracing::warn!(lost = %lost.display(), %error, "failed to remove quarantined data"),
     }
 }
 
@@ -235,7 +234,7 @@ pub(crate) fn keep(dir: &Path) {
     if is_set_aside(dir)
         && let Err(error) = fs::write(dir.join(LOST).join(KEEP), "")
     {
-        tracing::warn!(dir = %dir.display(), %error, "the damaged replicas cannot be marked to be kept");
+        tracing::warn!(dir = %dir.display(), %error, "failed to mark the corrupt replicas for retention");
     }
 }
 

@@ -9,21 +9,22 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// The folder was made by another cluster, or by another store or member of it.
-    #[error("{dir} belongs to {found}, not to {wanted}: point the process at its own folder, or at an empty one")]
+    #[error(
+        "{dir} belongs to {found}, not to {wanted}: point the process at its own data directory, or at an empty one"
+    )]
     Foreign {
         dir: PathBuf,
-        /// Its owner.
         found: String,
         /// The host that wants to use it.
         wanted: String,
     },
     /// A running process has it open.
-    #[error("{dir} is in use by another running process: stop that one first, or choose another folder")]
+    #[error("{dir} is in use by another running process: stop that one first, or choose another data directory")]
     Locked { dir: PathBuf },
     /// The data in it is inconsistent or cannot be read.
     #[error(
-        "{dir} is damaged ({what}): do not delete single files; put an undamaged copy of the folder in its place or, if \
-         other servers have its data, start with an empty folder"
+        "{dir} is damaged ({what}): do not delete individual files; replace the directory with an intact copy \
+         or, if other servers have its data, start with an empty data directory"
     )]
     Damaged {
         dir: PathBuf,
@@ -32,8 +33,8 @@ pub enum OpenError {
     },
     /// Acknowledged data is missing or cannot be read, and other replicas do not make up for it.
     #[error(
-        "{dir} is damaged ({what}), and {why}. Nothing in it was changed: put an undamaged copy in its place; or, to \
-         continue with what is left, create the file {dir}/ACCEPT-LOSS and start again"
+        "{dir} is damaged ({what}), and {why}. It was not modified: replace it with an intact copy; or, to \
+         accept the data loss, create the file {dir}/ACCEPT-LOSS and restart"
     )]
     Lost {
         dir: PathBuf,
@@ -43,7 +44,7 @@ pub enum OpenError {
         why: String,
     },
     /// Written by a newer version of the program.
-    #[error("{dir} was written by a newer version (format {found}, this program knows {known}): start that version")]
+    #[error("{dir} was written by a newer version (format {found}, this program supports {known}): start that version")]
     Format {
         dir: PathBuf,
         /// Format found.
@@ -53,8 +54,8 @@ pub enum OpenError {
     },
     /// Written by an older version of the program, whose data this one cannot read.
     #[error(
-        "{dir} was written by an older version (format {found}, this program needs {known}) and cannot be converted: \
-         start that version, or start this one on an empty folder"
+        "{dir} was written by an older version (format {found}, this program needs {known}) and cannot be \
+         converted: start that version, or start this one with an empty data directory"
     )]
     OldFormat {
         dir: PathBuf,
@@ -63,7 +64,7 @@ pub enum OpenError {
         /// The format this program reads and writes.
         known: u32,
     },
-    #[error("no space left on the disk of {dir}: free some, then start again")]
+    #[error("no space left on the disk of {dir}: free some space and restart")]
     DiskFull { dir: PathBuf },
     /// The configuration is inconsistent.
     #[error("{0}")]
@@ -120,7 +121,7 @@ pub(crate) struct AbortOnPanic(pub &'static str);
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!(thread = self.0, "a thread of the raft host panicked; the process stops");
+            tracing::error!(thread = self.0, "a raft host thread panicked; exiting");
             std::process::abort();
         }
     }

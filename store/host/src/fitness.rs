@@ -27,7 +27,7 @@ const DOUBT: Duration = Duration::from_millis(400);
 const PROBATION: Duration = Duration::from_millis(1_500);
 /// A process whose workers have not woken up for this long has stood still as a whole. Their samples are much closer together.
 const PAUSE: Duration = Duration::from_secs(1);
-const WAS_PAUSED: &str = "this store's process was paused, or got no CPU: check its machine and its CPU limit";
+const WAS_PAUSED: &str = "this store's process was paused or starved of CPU: check its machine and its CPU limit";
 
 /// Something that a leader needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,8 @@ impl Part {
             Self::Log(_) => "this store cannot write its raft log: check its disk",
             Self::Apply(_) => "this store cannot write its database: check its disk",
             Self::Sequencer => {
-                "this store gets no revisions: check that placement is up, and that the store reaches it"
+                "this store cannot obtain revisions: check that the placement driver is up and reachable from \
+                 the store"
             }
         }
     }

@@ -47,7 +47,7 @@ pub fn forced(region: &Region, force: &Force) -> Result<(Region, Vec<Change>), S
         return Err("there is no such peer".to_owned());
     }
     if region.region_epoch().conf_ver >= epoch.conf_ver || region.peers.len() == 1 {
-        return Err(format!("the region has gone on: it is at {}", region.region_epoch()));
+        return Err(format!("the region has advanced to {}", region.region_epoch()));
     }
     let (mut now, mut changes) = (region.clone(), Vec::new());
     while let Some(change) = next(&now, own) {

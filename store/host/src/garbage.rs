@@ -120,7 +120,7 @@ impl Garbage {
         if now >= self.next_purge {
             self.next_purge = now.plus(purge);
             if let Err(error) = self.purge() {
-                tracing::warn!(%error, "old log files were not removed, trying again later");
+                tracing::warn!(%error, "failed to purge old raft log files; will retry");
             }
         }
         Some(self.rest())

@@ -61,10 +61,10 @@ impl<'a> Source<'a> {
     fn open(core: &'a Core, region: u64, is_repair: bool) -> Result<(Snapshot, Self), String> {
         let engine = core.db.snapshot();
         let read = |key: Key| engine.get_cf(core.cf_host(), key.encode()).map_err(|error| error.to_string());
-        let state = read(Key::RegionState(region))?.ok_or("the region is gone")?;
+        let state = read(Key::RegionState(region))?.ok_or("the region no longer exists")?;
         let state = RegionState::decode(&*state).map_err(|error| error.to_string())?;
         if state.state() != PeerState::Normal {
-            return Err("the region's own data is not complete".to_owned());
+            return Err("the local replica is incomplete".to_owned());
         }
         if state.frozen.is_some() {
             return Err("the region is frozen".to_owned());

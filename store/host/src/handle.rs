@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use braid_proto::id::{PeerId, Term};
+use braid_proto::id::{PeerId, RegionId, Term};
 use braid_proto::pb::{FailedSnapshot, LeaderCause, Peer, Region, RegionEpoch, RegionReport};
 use bytes::Bytes;
 
@@ -246,9 +246,9 @@ impl PeerHandle {
     pub fn propose(&self, term: Term, data: Bytes, done: Done) {
         if data.is_empty() || data.len() > PROPOSAL_BYTES_MAX {
             tracing::error!(
-                region = self.0.region_id,
+                region = %RegionId(self.0.region_id),
                 bytes = data.len(),
-                "refused a proposal that is empty or too large"
+                "rejected a proposal that is empty or too large"
             );
             return self.refuse(term, done);
         }
@@ -420,7 +420,7 @@ impl PeerHandle {
 
     fn command(&self, command: Command) {
         if self.gone() {
-            return command.refuse("the peer is gone");
+            return command.refuse("the peer was removed");
         }
         if let Err(mail) = self.0.post.mail.post(Mail::Command { region: self.0.region_id, command }) {
             mail.refuse();

@@ -195,7 +195,7 @@ impl Host {
         };
         let inbound = Arc::new(Inbox { core: Arc::downgrade(&core), snap_dir, snapshot_pace });
         let host = crate::transport::name(config.domain, config.host_id);
-        tracing::info!(host, incarnation, dir = %config.dir.display(), "raft host open");
+        tracing::info!(host, incarnation, dir = %config.dir.display(), "opened raft host");
         Ok(Host { core, inbound, executor: Mutex::new(Some(executor)), stopped })
     }
 
@@ -539,13 +539,15 @@ impl Core {
             let own = region.peer_on(StoreId(self.env.host_id)).expect("checked").id;
             if self.missed.lock().get(&region.id).is_some_and(|(_, lost)| lost.id >= own) {
                 let id = region.region_id();
-                return Err(format!("{id} had a peer here that has lost data and was given up; it cannot come back"));
+                return Err(format!(
+                    "the local replica of {id} lost data and was permanently removed; it cannot rejoin"
+                ));
             }
             if self.buried(region.id).is_some_and(|buried| buried >= own) {
                 tracing::info!(
-                    region = region.id,
-                    peer = own,
-                    "region not created again, because this peer was removed from it"
+                    region = %region.region_id(),
+                    peer = %PeerId(own),
+                    "not recreating the region: this replica was removed from it"
                 );
                 continue;
             }

@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
+use braid_proto::id::RegionId;
 use braid_proto::pb::{RaftFrame, RaftMessage, Region, SnapshotManifest};
 use braid_world::pace::Pace;
 use prost::Message as _;
@@ -15,6 +16,7 @@ use raft::eraftpb::{Message, MessageType};
 use crate::mail::{Letter, Mail, Parcel, SnapshotDir};
 use crate::shared::Core;
 use crate::support::Now;
+use crate::transport::name;
 use crate::{Claim, Inbound, parse};
 
 /// The receiver for a host's transport. It can outlive the host, and then drops everything.
@@ -39,8 +41,8 @@ impl Inbox {
         };
         metrics::counter!("braid_raft_frames_misdirected_total").increment(1);
         tracing::warn!(
-            from = frame.from_host,
-            to = frame.to_host,
+            from = name(frame.domain(), frame.from_host),
+            to = name(frame.domain(), frame.to_host),
             "received a raft frame for {wrong}; check the addresses"
         );
         None
@@ -89,12 +91,12 @@ impl Inbound for Inbox {
         let (host, incarnation) = (frame.from_host, frame.from_incarnation);
         let letter = frame.messages.into_iter().next().and_then(open);
         let Some(letter) = letter.filter(|letter| letter.message.get_msg_type() == MessageType::MsgSnapshot) else {
-            tracing::warn!(from = host, "a raft snapshot without its message was refused");
+            tracing::warn!(from = name(core.domain, host), "rejected a raft snapshot without a raft message");
             return;
         };
         let data: bytes::Bytes = letter.message.get_snapshot().data.clone();
         let Ok(manifest) = SnapshotManifest::decode(data) else {
-            tracing::warn!(from = host, "a raft snapshot with an unreadable manifest was refused");
+            tracing::warn!(from = name(core.domain, host), "rejected a raft snapshot with an unreadable manifest");
             return;
         };
         let parcel = Parcel { host, incarnation, letter, manifest, dir };
@@ -125,7 +127,7 @@ fn open(message: RaftMessage) -> Option<Letter> {
             Some(Letter { region: message.region_id, to, from, shape, gone: message.gone, message: decoded })
         }
         Err(error) => {
-            tracing::warn!(region = message.region_id, %error, "an unreadable raft message was dropped");
+            tracing::warn!(region = %RegionId(message.region_id), %error, "dropped an undecodable raft message");
             None
         }
     }

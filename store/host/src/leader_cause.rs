@@ -5,15 +5,15 @@ use braid_proto::pb::LeaderCause;
 /// The words for `cause`.
 pub fn explain_leader(cause: LeaderCause) -> &'static str {
     match cause {
-        LeaderCause::Unknown => "its store does not say why",
-        LeaderCause::Elected => "elected, because no leader was heard",
+        LeaderCause::Unknown => "no reason reported by its store",
+        LeaderCause::Elected => "elected after an election timeout",
         LeaderCause::First => "the region is new",
-        LeaderCause::HandedOver => "handed over",
-        LeaderCause::Ordered => "handed over, as ordered",
-        LeaderCause::Stopping => "handed over by a leader that is stopping",
-        LeaderCause::Unfit => "handed over by a leader that cannot finish requests",
-        LeaderCause::Demoted => "handed over by a leader that is being demoted",
-        LeaderCause::Damaged => "handed over by a leader whose replica is damaged",
-        LeaderCause::HandoverFailed => "it begins a new term, because a handover has failed",
+        LeaderCause::HandedOver => "leadership transferred",
+        LeaderCause::Ordered => "transferred on request",
+        LeaderCause::Stopping => "transferred by a leader that is shutting down",
+        LeaderCause::Unfit => "transferred by a leader that cannot finish requests",
+        LeaderCause::Demoted => "transferred by a leader that is being demoted",
+        LeaderCause::Damaged => "transferred by a leader whose replica is damaged",
+        LeaderCause::HandoverFailed => "started a new term after a failed leader transfer",
     }
 }

@@ -307,7 +307,7 @@ impl LogStore for EngineLog {
     }
 
     fn keep_marks(&self) -> Result<(), LogError> {
-        self.disk.keep_marks().map_err(|error| LogError(format!("cannot record how far it was synced: {error}")))
+        self.disk.keep_marks().map_err(|error| LogError(format!("cannot record the synced offset: {error}")))
     }
 }
 

@@ -65,10 +65,10 @@ pub fn thawed(region: &Region, now: Option<Frozen>, thaw: &Thaw) -> Result<Regio
         return Err(format!("the region is frozen for {}, not for {}", now.target, proof.region_id()));
     }
     if !is_past(proof.region_epoch(), now.epoch) {
-        return Err(format!("the target may still absorb it: it is at {}", proof.region_epoch()));
+        return Err(format!("the merge may still commit: the target is at {}", proof.region_epoch()));
     }
     if proof.range().overlaps(&region.range()) {
-        return Err("the target has absorbed it".to_owned());
+        return Err("the merge has already committed".to_owned());
     }
     Ok(raised(region))
 }
@@ -107,7 +107,7 @@ pub fn refuse_frozen(now: Option<Frozen>) -> Result<(), String> {
 fn check_epoch(region: &Region, now: Option<Frozen>, wanted: RegionEpoch) -> Result<(), String> {
     let epoch = region.region_epoch();
     if epoch != wanted {
-        return Err(format!("meant for {wanted}, the region is at {epoch}"));
+        return Err(format!("expected {wanted}, but the region is at {epoch}"));
     }
     refuse_frozen(now)
 }
@@ -119,13 +119,13 @@ fn check_pair(target: &Region, source: &Region) -> Result<(), String> {
     }
     for region in [target, source] {
         if region.is_joint() || region.peers.iter().any(|peer| peer.learner) {
-            return Err(format!("{} has learners, or a change of its voters under way", region.region_id()));
+            return Err(format!("{} has learners, or a voter change in progress", region.region_id()));
         }
     }
     let left = !target.end.is_empty() && target.end == source.start;
     let right = !source.end.is_empty() && source.end == target.start;
     if !(left || right) {
-        return Err("the regions are not neighbours".to_owned());
+        return Err("the regions are not adjacent".to_owned());
     }
     let stores = |region: &Region| {
         let mut stores: Vec<u64> = region.peers.iter().map(|peer| peer.store_id).collect();

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use braid_proto::pb::Domain;
-use metrics::{Counter, Gauge, counter, gauge, histogram};
+use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 use crate::{Done, Outcome};
 
@@ -14,6 +14,14 @@ const PENDING: &str = "etcd_server_proposals_pending";
 const FAILED: &str = "etcd_server_proposals_failed_total";
 const COMMITTED: &str = "etcd_server_proposals_committed_total";
 const APPLIED: &str = "etcd_server_proposals_applied_total";
+
+/// Looks a metric up once: a lookup costs a good part of what raft does with an entry.
+macro_rules! cached {
+    ($kind:ty, $metric:expr) => {{
+        static METRIC: LazyLock<$kind> = LazyLock::new(|| $metric);
+        &*METRIC
+    }};
+}
 
 /// Called when a host starts.
 pub fn begin() {
@@ -23,11 +31,8 @@ pub fn begin() {
 
 /// Called for each proposal. It counts as pending until the returned callback is called.
 pub fn proposed(done: Done) -> Done {
-    // To look a metric up costs a good part of what raft does with an entry.
-    static METERS: LazyLock<(Counter, Gauge)> =
-        LazyLock::new(|| (counter!("braid_raft_proposals_total"), gauge!(PENDING)));
-    let (proposals, pending) = &*METERS;
-    proposals.increment(1);
+    cached!(Counter, counter!("braid_raft_proposals_total")).increment(1);
+    let pending = cached!(Gauge, gauge!(PENDING));
     pending.increment(1.0);
     Box::new(move |outcome| {
         pending.decrement(1.0);
@@ -40,14 +45,14 @@ pub fn proposed(done: Done) -> Done {
 
 /// Called when `entries` more entries have been committed.
 pub fn committed(entries: usize) {
-    counter!(COMMITTED).increment(entries as u64);
+    cached!(Counter, counter!(COMMITTED)).increment(entries as u64);
 }
 
 /// Called when `entries` more entries have been applied.
 pub fn applied(entries: u64, took: Duration) {
-    counter!(APPLIED).increment(entries);
-    counter!("braid_raft_applied_entries_total").increment(entries);
-    histogram!("etcd_disk_backend_commit_duration_seconds").record(took.as_secs_f64());
+    cached!(Counter, counter!(APPLIED)).increment(entries);
+    cached!(Counter, counter!("braid_raft_applied_entries_total")).increment(entries);
+    cached!(Histogram, histogram!("etcd_disk_backend_commit_duration_seconds")).record(took.as_secs_f64());
 }
 
 /// Called when the write buffer has been spilled.
@@ -55,9 +60,18 @@ pub fn spilled(took: Duration) {
     histogram!("braid_store_spill_seconds").record(took.as_secs_f64());
 }
 
-/// Called when a write of the raft log has been synced.
-pub fn synced(took: Duration) {
-    histogram!("etcd_disk_wal_fsync_duration_seconds").record(took.as_secs_f64());
+/// Called after a write of the raft log.
+pub fn logged(entries: u64, is_synced: bool, took: Duration) {
+    cached!(Histogram, histogram!("braid_raft_log_batch_entries")).record(entries as f64);
+    cached!(Histogram, histogram!("braid_raft_log_write_seconds")).record(took.as_secs_f64());
+    if is_synced {
+        cached!(Histogram, histogram!("etcd_disk_wal_fsync_duration_seconds")).record(took.as_secs_f64());
+    }
+}
+
+/// Called when raft messages are passed to the transport.
+pub fn sent(messages: usize) {
+    cached!(Counter, counter!("braid_raft_messages_sent_total")).increment(messages as u64);
 }
 
 /// Called when another host has responded.

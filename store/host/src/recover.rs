@@ -12,7 +12,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use braid_proto::id::StoreId;
+use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Domain, Peer, Region};
 use braid_rows::{DB, IteratorMode, WriteBatch, WriteOptions};
@@ -200,7 +200,7 @@ fn open_and_check(
     if let Err(Unopened::Lost(what)) = &data
         && accepts
     {
-        tracing::error!(dir = %dir.display(), what, "rebuilding the database from what can be read of it");
+        tracing::error!(dir = %dir.display(), what, "rebuilding the database from its readable files");
         data_loss::note_salvage(dir, what).map_err(|error| OpenError::io(dir, error))?;
         DB::salvage(&dir.join("kv")).map_err(|error| OpenError::engine(dir, error))?;
         data = database(config, machine, fresh);
@@ -278,8 +278,8 @@ fn take_back(config: &HostConfig, machine: &dyn StateMachine) -> Result<(), Open
     }
     if states.iter().any(|(_, state)| data_loss::live_region(state).is_some()) {
         return Err(OpenError::Config(format!(
-            "{} has replicas that were created after its data was lost, so what is left of the old ones cannot \
-             come back: remove the file ACCEPT-LOSS there and start again; if they are the last copies of some keys, first save \
+            "{} has replicas that were created after its data was lost, so the old replicas cannot be restored: \
+             remove its ACCEPT-LOSS file and restart; if they hold the last copies of some keys, first save \
              those with `braid admin recover --export`",
             dir.display()
         )));
@@ -302,7 +302,7 @@ fn check_strangers(dir: &Path, log: &dyn LogStore, states: &[(u64, RegionState)]
     match log.regions().into_iter().find(|id| !known(id) && log.span(*id).is_some()) {
         None => Ok(()),
         Some(id) => {
-            let what = format!("the log has entries of r{id}, which the kv folder does not know");
+            let what = format!("the raft log has entries of r{id}, which is missing from the kv directory");
             Err(OpenError::damaged(dir, what))
         }
     }
@@ -408,7 +408,7 @@ fn states(dir: &Path, db: &DB) -> Result<Vec<(u64, RegionState)>, OpenError> {
                 states.push((id, state.map_err(damaged)?));
             }
             Some(_) => {}
-            None => return Err(OpenError::damaged(dir, format!("unknown key {key:?} in the kv folder"))),
+            None => return Err(OpenError::damaged(dir, format!("unknown key {key:?} in the kv directory"))),
         }
     }
     Ok(states)
@@ -475,7 +475,7 @@ impl Recovery<'_> {
             let mut options = WriteOptions::default();
             options.set_sync(true);
             self.db.write_opt(batch, &options).map_err(|error| OpenError::engine(self.dir, error))?;
-            tracing::warn!(region = id, what, "continues from what is applied here; the loss of its log was accepted");
+            tracing::warn!(region = %RegionId(*id), what, "raft log loss accepted; resuming from the applied state");
         }
         Ok(())
     }
@@ -513,7 +513,7 @@ impl Recovery<'_> {
             None => replace_data(self.db, self.machine, state.replaced.as_ref(), region, &manifest, &dir),
             // If the other voters can decide, their data counts: this peer would claim to have the snapshot's, and could replace theirs.
             Some(what) if self.accepts && !data_loss::goes_on_without(&region.peers, host) => {
-                tracing::warn!(region = id, what, "continues with the data that is here; the loss was accepted");
+                tracing::warn!(region = %RegionId(id), what, "data loss accepted; resuming with the remaining data");
                 // The new range may be smaller.
                 let old = state.replaced.as_ref();
                 old.map_or(Ok(()), |old| clear_data(self.db, self.machine, old, &[region.range()]))
@@ -524,7 +524,7 @@ impl Recovery<'_> {
         }
         .map_err(|why| OpenError::engine(self.dir, why))?;
         write_normal(self.db, region, &manifest.absorbed).map_err(|error| OpenError::engine(self.dir, error))?;
-        tracing::info!(region = id, "finished the installation of a raft snapshot");
+        tracing::info!(region = %RegionId(id), "finished installing a raft snapshot");
         Ok(())
     }
 
@@ -551,7 +551,7 @@ impl Recovery<'_> {
             }
             clear_data(self.db, self.machine, region, live).map_err(|why| OpenError::engine(self.dir, why))?;
             put_cleared(self.db, id, state);
-            tracing::info!(region = id, peer = own.id, "finished the destruction of a peer");
+            tracing::info!(region = %RegionId(id), peer = %PeerId(own.id), "finished destroying a peer");
         }
         Ok(())
     }

@@ -77,7 +77,7 @@ impl Room {
         let free = state.allowance.snapshot_bytes.saturating_sub(state.claimed).saturating_sub(state.ended);
         if bytes > free {
             let mib = |bytes: u64| bytes.div_ceil(1 << 20);
-            return Err(format!("the disk has room for {} MiB more, not for {} MiB", free >> 20, mib(bytes)));
+            return Err(format!("insufficient disk space: {} MiB available, {} MiB needed", free >> 20, mib(bytes)));
         }
         state.claimed += bytes;
         Ok(Claim(Some((Arc::clone(self), bytes))))
@@ -111,7 +111,7 @@ mod tests {
         room.set(measured);
         let first = room.claim(60 << 20).expect("it fits");
         let why = room.claim(60 << 20).err().expect("it does not fit together with the first one");
-        assert_eq!(why, "the disk has room for 40 MiB more, not for 60 MiB");
+        assert_eq!(why, "insufficient disk space: 40 MiB available, 60 MiB needed");
         drop(first);
         assert!(room.claim(60 << 20).is_err(), "the first one may be on the disk, which has not been measured since");
         room.set(measured);

@@ -52,7 +52,7 @@ pub(crate) fn run(core: &Arc<Core>, tasks: &Receiver<HelperTask>) {
                 generate(core, task, CHUNKS_AHEAD);
             });
             if let Err(error) = begun {
-                let result = Err(format!("no thread can be started: {error}"));
+                let result = Err(format!("cannot start a thread: {error}"));
                 core.note(region, Note::Generated { region, peer, to, result });
             }
         }
@@ -139,7 +139,7 @@ fn take_in(core: &Arc<Core>, install: Install) {
         fatal_for_data(core.db.path(), what, error.as_ref());
     }
     if let Err(error) = fs::remove_dir_all(dir) {
-        tracing::warn!(dir = %dir.display(), %error, "cannot remove an installed snapshot; the next start will");
+        tracing::warn!(dir = %dir.display(), %error, "cannot remove an installed snapshot; will retry at the next start");
     }
     core.keep_missed_if_outdone(id, region.region_epoch().conf_ver);
     let machine = reopen(core, &handle, region, manifest.absorbed, apply);

@@ -25,7 +25,7 @@ pub fn halves(region: &Region, split: &Split) -> Result<(Region, Region), String
         return Err(format!("proposed under version {}, the region is at {epoch}", split.version));
     }
     if region.is_joint() {
-        return Err("a change of voters is under way".to_owned());
+        return Err("a voter change is in progress".to_owned());
     }
     if split.key == region.start || !region.range().contains(&split.key) {
         return Err("the key is outside the region, or is its first key".to_owned());
@@ -41,7 +41,7 @@ pub fn halves(region: &Region, split: &Split) -> Result<(Region, Region), String
         return Err("the child's peer ids are not new and distinct".to_owned());
     }
     if !RegionId(split.child_id).is_valid() || split.child_id == region.id {
-        return Err("the child needs an id of its own".to_owned());
+        return Err("the child needs a distinct id".to_owned());
     }
     let epoch = Some(RegionEpoch { version: epoch.version + 1, ..epoch });
     let peers = region.peers.iter().zip(&split.child_peer_ids);
@@ -90,7 +90,7 @@ mod tests {
     fn a_region_between_two_sets_of_voters_is_not_split() {
         let mut joint = region();
         joint.peers[2].changing = true;
-        assert!(halves(&joint, &split("m")).unwrap_err().contains("change of voters"));
+        assert!(halves(&joint, &split("m")).unwrap_err().contains("voter change"));
     }
 
     #[test]

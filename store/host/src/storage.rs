@@ -11,6 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use braid_proto::id::RegionId;
 use raft::eraftpb::{ConfState, Entry, Snapshot};
 use raft::{GetEntriesContext, RaftState as InitialState, Storage, StorageError};
 
@@ -229,7 +230,7 @@ impl PeerStorage {
         if !self.complained.replace(true) {
             metrics::counter!("braid_raft_log_unreadable_total").increment(1);
             let region = self.region_id;
-            tracing::error!(region, %error, "old entries cannot be read: followers that need them get a raft snapshot");
+            tracing::error!(region = %RegionId(region), %error, "old entries cannot be read: followers that need them get a raft snapshot");
         }
         StorageError::Compacted.into()
     }

@@ -76,8 +76,6 @@ pub(crate) struct Committed {
     pub bytes: usize,
     /// Nothing is known to wait for these entries: the region is led elsewhere, and they only change its data.
     pub can_wait: bool,
-    /// This peer leads, and its followers do not know yet that the entries are committed.
-    pub is_untold: bool,
 }
 
 impl Committed {

@@ -66,11 +66,16 @@ impl Wakeup {
 
     /// Sleeps until it is notified, or for `rest`. Returns at once if it was notified since the last wait, even if the reason has already
     /// been dealt with.
-    #[allow(clippy::disallowed_methods, reason = "only real threads wait here")]
     pub fn wait(&self, rest: Option<Duration>) {
+        self.sleep(rest, true);
+    }
+
+    /// Like [`Self::wait`]. Without `may_doze`, [`Self::nudge`] wakes it even if there is a time limit.
+    #[allow(clippy::disallowed_methods, reason = "only real threads wait here")]
+    pub fn sleep(&self, rest: Option<Duration>, may_doze: bool) {
         let until = rest.map(|rest| Instant::now() + rest);
         let mut state = self.state.lock();
-        state.dozes = until.is_some();
+        state.dozes = may_doze && until.is_some();
         while !state.notified {
             match until {
                 Some(until) if self.heard.wait_until(&mut state, until).timed_out() => break,
@@ -109,7 +114,12 @@ impl<T> WakingSender<T> {
 
     /// Like [`Self::send`], for an item that may wait until the thread wakes by itself, if it will.
     pub fn leave(&self, item: T) {
-        if self.sender.send(item).is_ok() {
+        self.leave_all(std::iter::once(item));
+    }
+
+    /// Like [`Self::leave`], for several items.
+    pub fn leave_all(&self, items: impl Iterator<Item = T>) {
+        if items.filter_map(|item| self.sender.send(item).ok()).count() > 0 {
             self.wakeup.nudge();
         }
     }

@@ -1,7 +1,7 @@
 //! The raft worker: one thread that owns the raft groups of its regions.
 //!
 //! ```text
-//!  mail, notes, tick ──► step ──► collect ──► leaders' messages out ─────────┐
+//!  mail, notes, tick ──► step ──► collect ──► leaders' messages out, apply ──┐
 //!        ▲                                                                   ▼
 //!        └── while something is ready ◄── acks out ◄── finish ◄── one log write, one fsync for all regions
 //! ```
@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_proto::id::StoreId;
+use braid_proto::pb::Domain;
 use crossbeam_channel::Receiver;
 use raft::Ready;
 
@@ -42,12 +43,10 @@ mod election_clocks;
 mod outbox;
 mod ticks;
 mod unfit;
-mod untold;
 
 use births::EarlyVotes;
 use election_clocks::ElectionClocks;
 use ticks::keep_awake;
-use untold::Untold;
 
 /// How many notes, and how many pieces of mail, are taken before raft processes them.
 const DRAIN_MAX: usize = 1024;
@@ -85,7 +84,8 @@ pub(crate) struct Worker {
     early_votes: EarlyVotes,
     /// Regions whose peer here is destroyed, but whose data is not deleted yet.
     dying: BTreeSet<u64>,
-    untold: Untold,
+    /// Since the last tick, a peer has waited for its entries to be applied. Otherwise applied data does not wake the worker.
+    awaits_apply: bool,
     /// Truncations to include in the next log write.
     compactions: Vec<(u64, u64)>,
     next_gc: Now,
@@ -116,7 +116,7 @@ impl Worker {
             last_write: (now, now),
             early_votes: EarlyVotes::default(),
             dying: BTreeSet::new(),
-            untold: Untold::default(),
+            awaits_apply: false,
             compactions: Vec::new(),
             next_gc,
             stopping: false,
@@ -127,7 +127,7 @@ impl Worker {
     pub fn run(mut self) {
         while let Some(rest) = self.turn() {
             if !rest.is_zero() && !self.drain() {
-                self.mail.wakeup().wait(Some(rest));
+                self.mail.wakeup().sleep(Some(rest), !self.awaits_apply);
             }
         }
     }
@@ -147,6 +147,7 @@ impl Worker {
             self.core.waits.note(Queue::Raft(self.index), now.since(self.next_tick).saturating_sub(on_disk), now);
             // After a stall there is one tick, not many: time that this worker has missed must not start elections.
             self.next_tick = now.plus(self.core.env.timing.tick);
+            self.awaits_apply = false;
             self.tick(now);
         }
         self.work();
@@ -155,23 +156,8 @@ impl Worker {
             return None;
         }
         // If work is left over because a tick is due, the next step follows at once. It takes new mail first.
-        let next = if self.dirty.is_empty() { self.next_call() } else { Now(0) };
+        let next = if self.dirty.is_empty() { self.next_tick } else { Now(0) };
         Some(next.since(Now::monotonic()))
-    }
-
-    /// The next time at which there is something to do even if nothing arrives.
-    fn next_call(&self) -> Now {
-        self.untold.due().map_or(self.next_tick, |tell| self.next_tick.min(tell))
-    }
-
-    /// Has leaders tell their followers what is committed, if commits have paused.
-    fn tell(&mut self, now: Now) {
-        for region in self.untold.take_due(now) {
-            if let Some(peer) = self.peers.get_mut(&region) {
-                peer.tell();
-                self.dirty.insert(region);
-            }
-        }
     }
 
     /// Takes waiting notes and mail. Returns false if there were none.
@@ -378,7 +364,6 @@ impl Worker {
     fn work(&mut self) {
         loop {
             let now = Now::monotonic();
-            self.tell(now);
             if self.dirty.is_empty() && self.compactions.is_empty() {
                 return;
             }
@@ -392,11 +377,20 @@ impl Worker {
                     taken.push((region, ready));
                 }
             }
+            self.awaits_apply |= effects.awaits_apply;
             self.send(&mut effects);
+            // Committed entries are on this disk already, so they need not wait for the sync of later ones.
+            if !effects.has_admin {
+                self.apply(&mut effects);
+            }
             self.write(&mut effects);
             for (region, ready) in taken {
                 let peer = self.peers.get_mut(&region).expect("taken from here");
                 peer.finish(ready, now, &self.core.env, &mut effects);
+                // Placement commits rarely, and its followers act on their own state.
+                if self.core.domain == Domain::Placement {
+                    peer.tell();
+                }
                 if peer.is_busy() {
                     self.dirty.insert(region);
                 }
@@ -424,7 +418,6 @@ impl Worker {
         if log.is_empty() {
             return;
         }
-        metrics::histogram!("braid_raft_log_batch_entries").record(std::mem::take(&mut effects.appended) as f64);
         let tempo = self.core.env.support.tempo();
         let start = Now::monotonic();
         let is_measured = effects.sync && tempo.write_begins(start);
@@ -439,20 +432,20 @@ impl Worker {
         if is_measured {
             tempo.write_ends(end);
         }
-        if effects.sync {
-            meters::synced(end.since(start));
+        meters::logged(std::mem::take(&mut effects.appended), effects.sync, end.since(start));
+    }
+
+    fn apply(&self, effects: &mut Effects) {
+        let committed = std::mem::take(&mut effects.committed);
+        if !committed.is_empty() {
+            meters::committed(committed.iter().map(|committed| committed.entries.len()).sum());
+            self.core.apply_later(ApplyTask::Committed(committed, Now::monotonic()));
         }
-        metrics::histogram!("braid_raft_log_write_seconds").record(end.since(start).as_secs_f64());
     }
 
     /// Passes on everything that other threads do.
-    fn hand_over(&mut self, effects: Effects) {
-        if !effects.committed.is_empty() {
-            let (now, all) = (Now::monotonic(), || effects.committed.iter());
-            all().filter(|committed| committed.is_untold).for_each(|committed| self.untold.add(committed.region, now));
-            meters::committed(all().map(|committed| committed.entries.len()).sum());
-            self.core.apply_later(ApplyTask::Committed(effects.committed, now));
-        }
+    fn hand_over(&mut self, mut effects: Effects) {
+        self.apply(&mut effects);
         effects.installs.into_iter().for_each(|task| self.core.help(task));
         for (region, peer, to, is_repair) in effects.generate {
             // Only a few snapshots are made or sent at once. The others remain wanted, and are tried again.

@@ -81,7 +81,7 @@ mod tests {
         let entry = |index| Entry { index, data: vec![0; PIECE_BYTES / 2].into(), ..Entry::default() };
         let entries: Vec<_> = indexes.map(entry).collect();
         let bytes = entries.iter().map(entry_bytes).sum();
-        Committed { region, peer: 1, entries, done: Vec::new(), lead: None, bytes, can_wait: true, is_untold: false }
+        Committed { region, peer: 1, entries, done: Vec::new(), lead: None, bytes, can_wait: true }
     }
 
     #[test]

@@ -84,7 +84,7 @@ mod tests {
 
     fn committed(region: u64, index: u64, bytes: usize) -> Committed {
         let entries = vec![Entry { index, ..Entry::default() }];
-        Committed { region, peer: 1, entries, done: Vec::new(), lead: None, bytes, can_wait: true, is_untold: false }
+        Committed { region, peer: 1, entries, done: Vec::new(), lead: None, bytes, can_wait: true }
     }
 
     fn indexes(committed: Option<Committed>) -> Option<(u64, Vec<u64>)> {

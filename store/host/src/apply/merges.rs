@@ -37,7 +37,7 @@ impl Delegate {
             Admin::Merge(merge) => merged(&region, state, merge).and_then(|whole| {
                 let source = merge.source.as_ref().expect("judged");
                 if core.is_void(region.id, source) {
-                    return Err(format!("{} has gone on without it", source.region_id()));
+                    return Err(format!("{} has advanced without this replica", source.region_id()));
                 }
                 self.merge(core, merge, whole, host);
                 Ok(Some(()))
@@ -51,7 +51,7 @@ impl Delegate {
             Ok(None) => None,
             Err(why) => {
                 let index = self.state.applied_index;
-                tracing::info!(region = region.id, index, why, "step of a merge refused at apply");
+                tracing::info!(region = %region.region_id(), index, why, "rejected a merge step at apply");
                 self.write_state(core);
                 Some(Outcome::Dropped)
             }
@@ -88,8 +88,8 @@ impl Delegate {
             shared.frozen.store(frozen.map(Arc::new));
             table.put(region.clone(), self.handle.clone());
         }
-        let into = frozen.map(|frozen| frozen.target.0);
-        tracing::info!(region = region.id, epoch = %region.region_epoch(), into, "region reshaped");
+        let into = frozen.map(|frozen| tracing::field::display(frozen.target));
+        tracing::info!(region = %region.region_id(), epoch = %region.region_epoch(), into, "applied a merge step");
         self.publish_applied();
         self.machine.on_region(&region);
         true
@@ -133,7 +133,7 @@ impl Delegate {
             table.put(whole.clone(), self.handle.clone());
         }
         self.publish_applied();
-        tracing::info!(target = whole.id, source = source.id, epoch = %whole.region_epoch(), "regions merged");
+        tracing::info!(target = %whole.region_id(), source = %source.region_id(), epoch = %whole.region_epoch(), "regions merged");
         metrics::counter!("braid_raft_merges_total").increment(1);
         self.machine.on_region(&whole);
         self.machine.on_merged(source, &whole);

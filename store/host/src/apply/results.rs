@@ -15,6 +15,8 @@ pub(super) struct Results {
     pub proposers: Vec<Done>,
     /// For the workers of these regions.
     pub notes: Vec<(u64, Note)>,
+    /// More than data has changed, so the notes wake the workers.
+    pub is_urgent: bool,
     pub entries: u64,
     pub bytes: usize,
     /// When the first of them was taken up.
@@ -29,8 +31,10 @@ impl Results {
         (self.entries, self.bytes) = (0, 0);
         self.proposers.drain(..).for_each(|done| done(Outcome::Applied));
         for (worker, post) in core.posts.iter().enumerate() {
-            let notes = self.notes.extract_if(.., |(region, _)| core.worker_of(*region) == worker);
-            post.notes.send_all(notes.map(|(_, note)| note));
+            let notes =
+                self.notes.extract_if(.., |(region, _)| core.worker_of(*region) == worker).map(|(_, note)| note);
+            if self.is_urgent { post.notes.send_all(notes) } else { post.notes.leave_all(notes) }
         }
+        self.is_urgent = false;
     }
 }

@@ -28,10 +28,10 @@ pub fn may_start_again() -> bool {
 pub fn start_again() {
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_default();
-    tracing::warn!("the process restarts itself");
+    tracing::warn!("restarting the process");
     // By the program's path, which gives the process its name. If that file has been removed, by the running program itself.
     let running = Path::new("/proc/self/exe");
     let program = fs::read_link(running).ok().filter(|path| path.exists());
     let error = Command::new(program.as_deref().unwrap_or(running)).arg0(name).args(words).exec();
-    tracing::error!(%error, "the process cannot restart itself; restart it");
+    tracing::error!(%error, "automatic restart failed; restart the process manually");
 }

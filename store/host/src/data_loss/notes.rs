@@ -51,7 +51,7 @@ pub(crate) fn read(log: &dyn LogStore, region: u64) -> Option<RegionState> {
 /// A region has no note, so it is unknown which peers it counts on. Or the host has none: this is not its log.
 pub(crate) fn loss(log: &dyn LogStore, what: String) -> Result<Loss, String> {
     let Some(last) = log.note(HOST).and_then(|note| note.try_into().ok()).map(u64::from_be_bytes) else {
-        return Err(format!("{what}, and the raft log does not tell which regions were here"));
+        return Err(format!("{what}, and this host's regions cannot be determined from the raft log"));
     };
     let mut states = BTreeMap::new();
     for region in log.regions().into_iter().filter(|region| *region != HOST) {
@@ -60,7 +60,7 @@ pub(crate) fn loss(log: &dyn LogStore, what: String) -> Result<Loss, String> {
             Some(note) => _ = states.insert(region, note),
             // This peer has voted at most.
             None if log.span(region).is_none() && state.is_none_or(|state| state.commit == 0) => {}
-            None => return Err(format!("{what}, and nothing tells which other servers have r{region}")),
+            None => return Err(format!("{what}, and the other replicas of r{region} are unknown")),
         }
     }
     let states: Vec<(u64, RegionState)> = states.into_iter().collect();

@@ -8,6 +8,7 @@
 
 use std::sync::atomic::Ordering;
 
+use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::Region;
 use braid_rows::WriteBatch;
@@ -65,7 +66,7 @@ impl Core {
         drop(table);
         self.apply_later(ApplyTask::Absorbed { region: old.id, own, rest: None });
         for handle in handles {
-            tracing::warn!(from = old.id, region = handle.id(), "a new region continues with keys of an old copy");
+            tracing::warn!(from = %old.region_id(), region = %RegionId(handle.id()), "created a region from the keys of a stale replica");
             self.give_birth(handle, ApplyState::INITIAL, Origin::Created);
         }
         self.refresh_neighbours();

@@ -70,7 +70,7 @@ impl Marks {
             let mut bytes = [0; BYTES];
             store.read_exact_at(&mut bytes, place(queue))?;
             let mark = decode(&bytes).unwrap_or_else(|| {
-                tracing::warn!(dir = %dir.display(), ?queue, "cannot read how far the raft log was synced");
+                tracing::warn!(dir = %dir.display(), ?queue, "cannot read the raft log's synced offset");
                 Mark::default()
             });
             Ok(Mutex::new(mark))

@@ -144,7 +144,7 @@ fn only_a_target_that_has_moved_on_without_it_thaws_a_region() {
     assert_eq!(after, Region { epoch: Some(epoch(3, 9)), ..left() });
     assert!(thawed(&source, None, &proof(epoch(5, 5))).is_err());
     let whole = Region { start: "".into(), epoch: Some(epoch(5, 9)), ..right() };
-    assert!(thawed(&source, Some(state), &Thaw { proof: Some(whole) }).unwrap_err().contains("absorbed it"));
+    assert!(thawed(&source, Some(state), &Thaw { proof: Some(whole) }).unwrap_err().contains("already committed"));
     let other = Region { id: 7, epoch: Some(epoch(9, 9)), ..right() };
     assert!(thawed(&source, Some(state), &Thaw { proof: Some(other) }).is_err());
     assert!(thawed(&source, Some(state), &Thaw { proof: None }).is_err());

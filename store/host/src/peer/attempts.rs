@@ -45,7 +45,7 @@ impl Attempts {
         let before = self.0.iter().position(|attempt| attempt.to == to).map(|at| self.0.swap_remove(at));
         let before = before.filter(|last| matched <= last.matched);
         let discarded =
-            |index: u64| (index > 0).then(|| "the receiver has not installed it; its log says why".to_owned());
+            |index: u64| (index > 0).then(|| "the receiver did not install it; see the receiver's log".to_owned());
         let (tries, why) = before.map_or((0, None), |last| (last.tries, last.why.or_else(|| discarded(last.index))));
         self.0.push(Attempt { to, matched, tries: tries + 1, next: now, why, sent: None, index: 0 });
         self.end(to, now, tick);

@@ -3,7 +3,7 @@
 //! raft counts votes by a new configuration as soon as `apply_conf_change` is called. So the worker calls it for every change that the
 //! apply thread has accepted, in order, before it tells raft how far entries are applied.
 
-use braid_proto::id::StoreId;
+use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Region, RegionEpoch};
 use raft::eraftpb::{Entry, EntryType};
 
@@ -20,7 +20,9 @@ pub(super) fn answer_to(done: Changed) -> Done {
     Box::new(move |outcome| {
         done(match outcome {
             Outcome::Applied => Ok(()),
-            Outcome::Dropped => Err(ChangeRefused::NotNow("another leader or another change was faster".to_owned())),
+            Outcome::Dropped => {
+                Err(ChangeRefused::NotNow("superseded by another leader or configuration change".to_owned()))
+            }
             Outcome::Unknown => Err(ChangeRefused::Unknown),
         });
     })
@@ -38,12 +40,12 @@ impl Peer {
         let entry = match self.judge(term, epoch, change, now, env) {
             Ok(entry) => entry,
             Err(refused) => {
-                tracing::info!(region = self.region_id(), %refused, "change of peers refused");
+                tracing::info!(region = %RegionId(self.region_id()), %refused, "rejected a configuration change");
                 return done(Err(refused));
             }
         };
         if !self.append_change(&entry) {
-            return done(Err(ChangeRefused::NotNow("raft accepts no change of peers right now".to_owned())));
+            return done(Err(ChangeRefused::NotNow("raft cannot accept a configuration change now".to_owned())));
         }
         self.answer_last(answer_to(done));
     }
@@ -66,10 +68,10 @@ impl Peer {
             return Err(ChangeRefused::Epoch);
         }
         if !self.settled() || self.raw.raft.has_pending_conf() || region.is_joint() {
-            return not_now("another change of peers, or the first entry of the term, is not applied yet");
+            return not_now("another configuration change, or the first entry of the term, is not applied yet");
         }
         if self.is_engaged() || self.transfer.is_some() {
-            return not_now("a split or a transfer is under way, or proposals wait");
+            return not_now("a split or leader transfer is in progress, or proposals are pending");
         }
         refuse_frozen(self.handle.frozen()).map_err(ChangeRefused::NotNow)?;
         let own = StoreId(env.host_id);
@@ -77,12 +79,16 @@ impl Peer {
         match change {
             PeerChange::AddLearner(_) => {}
             PeerChange::Remove(store) if *store == own => {
-                return Err(ChangeRefused::Invalid("the leader cannot be removed; hand over first".to_owned()));
+                return Err(ChangeRefused::Invalid(
+                    "the leader cannot be removed; transfer leadership first".to_owned(),
+                ));
             }
             PeerChange::Remove(_) => {}
             PeerChange::Voters { demote, .. } => {
                 if demote.contains(&own) {
-                    return Err(ChangeRefused::Invalid("the leader cannot be demoted; hand over first".to_owned()));
+                    return Err(ChangeRefused::Invalid(
+                        "the leader cannot be demoted; transfer leadership first".to_owned(),
+                    ));
                 }
                 self.check_voters(&region, &entry, now, env).map_err(ChangeRefused::NotNow)?;
             }
@@ -101,7 +107,7 @@ impl Peer {
             }
         }
         match entry.promote.iter().find(|id| !self.is_caught_up(**id) || self.is_silent(**id, now, env)) {
-            Some(id) => Err(format!("peer {id} has not caught up, or does not respond")),
+            Some(id) => Err(format!("peer p{id} has not caught up, or is unresponsive")),
             None => Ok(()),
         }
     }
@@ -148,7 +154,7 @@ impl Peer {
             return self.hand_over(&region, env);
         }
         if !self.append_change(&change::leave(&region)) {
-            tracing::debug!(region = region.id, "cannot leave the joint configuration yet");
+            tracing::debug!(region = %region.region_id(), "cannot leave the joint configuration yet");
         }
     }
 

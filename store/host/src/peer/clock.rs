@@ -1,6 +1,8 @@
 //! The ticks of a peer that is awake. A follower counts them against its silent leader; a leader sends heartbeats, less often when there is
 //! less to say.
 
+use raft::eraftpb::{Message, MessageType};
+
 use super::{Env, Peer};
 use crate::support::Now;
 
@@ -35,6 +37,8 @@ pub(super) struct Clock {
     deferred: usize,
     /// The last index of the log at the previous tick as leader, and the tick at which it was new.
     logged: (u64, u64),
+    /// The last tick at which no store was unresponsive, or such stores got a heartbeat.
+    probed: u64,
 }
 
 impl Clock {
@@ -131,6 +135,31 @@ impl Peer {
         if greets {
             self.raw.ping();
         }
+        self.thin_out_heartbeats(now, env);
+    }
+
+    /// An idle leader sends a store whose support has lapsed only two heartbeats per election timeout. That is enough for the quorum check
+    /// on a link that is too slow for support. When support returns, all leaders greet the store anyway.
+    fn thin_out_heartbeats(&mut self, now: Now, env: &Env) {
+        let log = &self.raw.raft.raft_log;
+        let is_idle = log.committed == log.last_index() && self.transfer.is_none();
+        if !is_idle || !self.members.peers.iter().any(|peer| self.is_silent(peer.id, now, env)) {
+            self.clock.probed = self.clock.ticks;
+            return;
+        }
+        let mut messages = std::mem::take(&mut self.raw.raft.msgs);
+        // Heartbeats with a context confirm leadership for reads.
+        let is_probe = |message: &Message| {
+            message.get_msg_type() == MessageType::MsgHeartbeat
+                && message.context.is_empty()
+                && self.is_silent(message.to, now, env)
+        };
+        if self.clock.ticks < self.clock.probed + env.timing.election_ticks as u64 / 2 {
+            messages.retain(|message| !is_probe(message));
+        } else if messages.iter().any(is_probe) {
+            self.clock.probed = self.clock.ticks;
+        }
+        self.raw.raft.msgs = messages;
     }
 
     /// Whether entries are written and arrive, and nothing else needs a heartbeat. Called once for each tick.

@@ -1,5 +1,6 @@
 //! Requests of this process to a peer.
 
+use braid_proto::id::RegionId;
 use braid_world::sabotage;
 use raft::StateRole;
 
@@ -48,7 +49,7 @@ impl Peer {
             return;
         }
         if let Err(error) = self.raw.campaign() {
-            tracing::debug!(region = self.region_id(), %error, "raft did not campaign");
+            tracing::debug!(region = %RegionId(self.region_id()), %error, "failed to campaign");
         }
     }
 
@@ -57,14 +58,14 @@ impl Peer {
         let version = region.region_epoch().version;
         let split = Split { key: spec.key, child_id: spec.child_id.0, child_peer_ids: spec.child_peer_ids, version };
         let refusal = if !self.leads(term) || !self.settled() {
-            Some("this peer does not lead, or has not applied its first entry".to_owned())
+            Some("this peer is not the leader, or has not applied its first entry".to_owned())
         } else if self.is_engaged() || self.is_changing() {
-            Some("a split or a change of peers is under way, or proposals wait".to_owned())
+            Some("a split or configuration change is in progress, or proposals are pending".to_owned())
         } else {
             refuse_frozen(self.handle.frozen()).and_then(|()| halves(&region, &split)).err()
         };
         if let Some(why) = refusal {
-            tracing::warn!(region = region.id, why, "split refused");
+            tracing::warn!(region = %region.region_id(), why, "rejected a split");
             return done(Outcome::Dropped);
         }
         if !self.append_admin(&Admin::Split(split)) {

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use braid_proto::id::{PeerId, RegionId};
 use raft::GetEntriesContext;
 use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -16,10 +17,10 @@ impl Peer {
     /// Takes this copy as the region's only one.
     pub(super) fn force(&mut self, force: Force, done: Changed, now: Now, env: &Env) {
         if let Err(why) = self.may_be_forced(&force, now, env).and_then(|()| self.append_as_led(&force)) {
-            tracing::info!(region = self.region_id(), why, "the region does not continue from this copy alone");
+            tracing::info!(region = %RegionId(self.region_id()), why, "rejected forced recovery from this replica");
             return done(Err(ChangeRefused::NotNow(why)));
         }
-        tracing::warn!(region = self.region_id(), peer = self.peer_id(), "the region continues from this copy alone");
+        tracing::warn!(region = %RegionId(self.region_id()), peer = %PeerId(self.peer_id()), "forcing recovery of the region from this replica");
         metrics::counter!("braid_raft_forced_total").increment(1);
         self.guard.stand_alone(now.plus(GATHERING).0);
         self.answer_last(answer_to(done));
@@ -27,7 +28,7 @@ impl Peer {
 
     fn may_be_forced(&self, force: &Force, now: Now, env: &Env) -> Result<(), String> {
         if !self.is_initialised() || self.awaits_data() {
-            return Err("there is no complete copy here".to_owned());
+            return Err("this host has no complete replica".to_owned());
         }
         let alone = Now(self.handle.0.alone_since.load(Ordering::Acquire));
         if self.is_leader() || alone == Now(0) || now.since(alone) < env.timing.election() {
@@ -36,7 +37,7 @@ impl Peer {
         let epoch = self.handle.region().region_epoch();
         match epoch.conf_ver < force.epoch.unwrap_or_default().conf_ver {
             true => Ok(()),
-            false => Err(format!("the region has moved on: it is at {epoch}")),
+            false => Err(format!("the region has advanced to {epoch}")),
         }
     }
 

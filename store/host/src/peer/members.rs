@@ -4,6 +4,7 @@
 //! while, and every member that gets a message from the removed peer answers with it. The message counts only if it comes from a newer
 //! configuration than any that is known to contain the peer.
 
+use braid_proto::id::{PeerId, RegionId};
 use braid_proto::pb::{Peer as PeerMeta, Region};
 
 use super::Peer;
@@ -179,7 +180,7 @@ impl Peer {
             self.members.fate = Fate::Doomed(self.doom().max(conf_ver));
             return false;
         }
-        tracing::info!(region = self.region_id(), peer = self.peer_id(), conf_ver, "this peer was removed");
+        tracing::info!(region = %RegionId(self.region_id()), peer = %PeerId(self.peer_id()), conf_ver, "replica removed from its region");
         self.members.fate = Fate::Condemned;
         self.void_lease();
         true

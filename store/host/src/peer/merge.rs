@@ -1,6 +1,8 @@
 //! The steps of a merge, as requested from a leader (see [`crate::merge`]). The worker has already checked what they require of other peers
 //! on this host (`absorb`).
 
+use braid_proto::id::RegionId;
+
 use super::Peer;
 use super::change::answer_to;
 use crate::Outcome;
@@ -15,7 +17,7 @@ impl Peer {
         let entry = match self.judge_reshape(term, reshape) {
             Ok(entry) => entry,
             Err(refused) => {
-                tracing::info!(region = self.region_id(), %refused, "step of a merge refused");
+                tracing::info!(region = %RegionId(self.region_id()), %refused, "rejected a merge step");
                 return done(Err(refused));
             }
         };
@@ -45,7 +47,9 @@ impl Peer {
         let busy = self.is_engaged() || self.transfer.is_some() || changes;
         let begins = matches!(reshape, Reshape::Freeze(_) | Reshape::Merge(_));
         if begins && busy {
-            return Err(not_now("a split, a change of peers or a transfer is under way, or proposals wait".to_owned()));
+            return Err(not_now(
+                "a split, configuration change or leader transfer is in progress, or proposals are pending".to_owned(),
+            ));
         }
         match reshape {
             Reshape::Freeze(target) => {

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use braid_proto::id::{RegionId, Term};
 use braid_world::sabotage;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -21,8 +22,8 @@ impl Peer {
         if self.is_freezing() {
             // Nothing that was evaluated after it may be accepted later (rule O3).
             tracing::warn!(
-                region = self.region_id(),
-                "refused data for a frozen region, which its proposer should have drained"
+                region = %RegionId(self.region_id()),
+                "rejected a proposal for a frozen region; the proposer should have drained first"
             );
             done(Outcome::Dropped);
             return self.give_up(term);
@@ -67,7 +68,7 @@ impl Peer {
         if !self.leads(term) {
             return;
         }
-        tracing::warn!(region = self.region_id(), term, "a proposal of this term was refused; the leader steps down");
+        tracing::warn!(region = %RegionId(self.region_id()), term = %Term(term), "a proposal of this term was rejected; stepping down");
         metrics::counter!("braid_raft_gave_up_total").increment(1);
         self.handle.0.refused_term.fetch_max(term, Ordering::AcqRel);
         if let Some(reign) = self.reign_mut() {

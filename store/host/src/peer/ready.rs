@@ -28,6 +28,10 @@ pub(crate) struct Effects {
     /// Steps in the installation of raft snapshots, which begin after `log` is written.
     pub installs: Vec<HelperTask>,
     pub committed: Vec<Committed>,
+    /// `committed` has entries other than data, and is applied only after `log` is written.
+    pub has_admin: bool,
+    /// A peer has reads or further entries that wait for the apply thread.
+    pub awaits_apply: bool,
     /// Raft snapshots to make: (region, peer, receiving peer, whether it is a repair).
     pub generate: Vec<(u64, u64, u64, bool)>,
     pub snapshots: Vec<OutgoingSnapshot>,
@@ -55,10 +59,9 @@ impl Peer {
         self.post_dismissals(effects);
         self.want_snapshot(now, env, effects);
         self.note_region(effects);
-        if self.awaits_data()
-            || (!room && self.apply_bytes > 0)
-            || (self.apply_bytes >= BACKLOG_BYTES_MAX && !self.is_leader())
-        {
+        let is_held = (!room && self.apply_bytes > 0) || (self.apply_bytes >= BACKLOG_BYTES_MAX && !self.is_leader());
+        effects.awaits_apply |= is_held || self.reign().is_some_and(|reign| !reign.reads.is_empty());
+        if is_held || self.awaits_data() {
             return None;
         }
         if let Some(Arrival::Installed(withheld)) = self.arrival.take_if(|it| matches!(it, Arrival::Installed(_))) {
@@ -197,11 +200,13 @@ impl Peer {
         let bytes = entries.iter().map(entry_bytes).sum();
         self.apply_bytes += bytes;
         let (region, peer) = (self.region_id(), self.peer_id());
-        let is_data = entries.iter().all(|entry| entry.context.is_empty());
+        let is_data =
+            entries.iter().all(|entry| entry.context.is_empty() && entry.get_entry_type() == EntryType::EntryNormal);
         if let Some(reign) = &mut self.reign {
             reign.told.is_urgent |= !is_data || lead.is_some();
         }
-        let (can_wait, is_untold) = (!self.is_leader() && done.is_empty() && is_data, self.has_untold());
-        effects.committed.push(Committed { region, peer, entries, done, lead, bytes, can_wait, is_untold });
+        effects.has_admin |= !is_data;
+        let can_wait = !self.is_leader() && done.is_empty() && is_data;
+        effects.committed.push(Committed { region, peer, entries, done, lead, bytes, can_wait });
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use braid_proto::id::Term;
+use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::{LeaderCause, Peer as PeerMeta};
 use braid_world::sabotage;
 use raft::{Raft, StateRole};
@@ -52,7 +52,7 @@ impl Peer {
         };
         self.handle.0.view.store(Arc::new(View { term: role.term, leading: leads, leader, cause }));
         if leads && self.reign.is_none() {
-            tracing::info!(region = self.region_id(), term = role.term, why = explain_leader(cause), "this peer leads");
+            tracing::info!(region = %RegionId(self.region_id()), term = %Term(role.term), why = explain_leader(cause), "became leader");
             self.inaugurate(now, env);
         } else if matches!(role.state, StateRole::Follower | StateRole::PreCandidate)
             && let Some(machine) = self.machine()

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use braid_proto::id::PeerId;
+use braid_proto::id::{PeerId, RegionId};
 use braid_proto::pb::SnapshotManifest;
 use raft::SnapshotStatus;
 use raft::eraftpb::{Entry, Message, Snapshot};
@@ -79,10 +79,10 @@ impl Peer {
         metrics::counter!("braid_raft_snapshots_failed_total").increment(1);
         let Some(reign) = self.reign_mut() else { return };
         let is_news = reign.attempts.fail(to, why);
-        let region = self.region_id();
+        let (region, to) = (RegionId(self.region_id()), PeerId(to));
         match is_news {
-            true => tracing::warn!(region, to, why, "a raft snapshot failed; the next one follows after a pause"),
-            false => tracing::debug!(region, to, why, "a raft snapshot failed again"),
+            true => tracing::warn!(%region, %to, why, "a raft snapshot failed; retrying with backoff"),
+            false => tracing::debug!(%region, %to, why, "a raft snapshot failed again"),
         }
         self.publish_failed_snapshots();
     }

@@ -1,5 +1,6 @@
 //! How a peer handles messages from other hosts.
 
+use braid_proto::id::RegionId;
 use braid_proto::pb::Peer as PeerMeta;
 use raft::eraftpb::{Message, MessageType};
 
@@ -64,7 +65,7 @@ impl Peer {
         // Servers of version 0.1.0 may send such entries.
         let Some(message) = self.within_room(without_stray_entries(message), now, env) else { return };
         if let Err(error) = self.raw.step(message) {
-            tracing::debug!(region = self.region_id(), %error, "raft refused a message");
+            tracing::debug!(region = %RegionId(self.region_id()), %error, "raft rejected a message");
         }
         self.await_target(env);
         let raft = &self.raw.raft;
@@ -85,7 +86,7 @@ impl Peer {
         if is_heartbeat && message.commit > raft.raft_log.last_index() {
             let (region, last, commit) = (self.region_id(), raft.raft_log.last_index(), message.commit);
             let why = format!("Corruption: the log of r{region} ends at {last}, but entry {commit} was acknowledged");
-            fatal_for_data(&env.kv, format_args!("the folder has fallen back to an earlier state"), &why);
+            fatal_for_data(&env.kv, format_args!("the data directory was rolled back to an earlier state"), &why);
         }
     }
 

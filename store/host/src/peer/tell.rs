@@ -2,7 +2,7 @@
 //!
 //! raft would send a message as soon as anything is committed, and every follower would answer it. That doubles the number of messages that
 //! the entries themselves need. Here the commit index rides with the region's next entries, or with its next heartbeat (`clock`). It is
-//! sent by itself only when the whole store's writes pause (`worker::untold`).
+//! sent by itself only after entries that change the region, and in the placement group.
 //!
 //! No request waits for that: the leader answers, and a follower whose readers need more asks for it.
 
@@ -25,7 +25,7 @@ impl ToldCommit {
 
 impl Peer {
     /// Whether this peer leads, and has committed more than it has sent word of.
-    pub fn has_untold(&self) -> bool {
+    fn has_untold(&self) -> bool {
         let somebody_hears = self.members.peers.len() > 1 && !self.members.is_condemned();
         somebody_hears && self.reign().is_some_and(|reign| reign.told.index < self.raw.raft.raft_log.committed)
     }

@@ -255,7 +255,7 @@ fn an_heir_is_ready_when_it_applies_in_a_short_time_what_is_committed() {
     let election = leader.env.timing.election_ticks;
     let ended = leader.transfer(None);
     leader.wait(2 * election, behind);
-    assert!(ended.try_recv().unwrap().unwrap_err().contains("behind with applying"));
+    assert!(ended.try_recv().unwrap().unwrap_err().contains("apply backlog"));
     let ended = leader.transfer(None);
     leader.wait(election, behind);
     leader.wait(1, Leader::COMMITTED);
@@ -438,4 +438,27 @@ fn a_learner_has_caught_up_only_when_it_says_that_it_has_applied_nearly_everythi
     let reports = [1, 100, last - 10].map(|applied| report_after(MessageType::MsgHeartbeatResponse, applied));
     assert_eq!(reports.each_ref().map(|report| report.catching_up.len()), [1, 1, 0]);
     assert_ne!(reports[0].catch_up_progress, reports[1].catch_up_progress);
+}
+
+#[test]
+fn an_idle_leader_sends_few_heartbeats_to_stores_without_support() {
+    let Leader { env, mut peer, log } = Leader::new();
+    pass(&mut peer, &log, Now(1), &env);
+    (1..env.timing.election_ticks).for_each(|_| peer.tick(Now(1), &env, true));
+    let heartbeats = peer.raw.raft.msgs.iter().filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat);
+    assert_eq!(heartbeats.count(), 2, "one for each follower");
+}
+
+#[test]
+fn applied_data_wakes_the_worker_only_if_reads_or_entries_wait_for_it() {
+    let awaits_apply = |room, is_read| {
+        let (Leader { env, mut peer, .. }, mut effects) = (Leader::new(), Effects::default());
+        if is_read {
+            peer.command(Command::Confirm { term: peer.raw.raft.term, done: Box::new(drop) }, Now(1), &env);
+        }
+        peer.apply_bytes = 1;
+        peer.collect(Now(1), &env, room, &mut effects);
+        effects.awaits_apply
+    };
+    assert_eq!([awaits_apply(true, false), awaits_apply(false, false), awaits_apply(true, true)], [false, true, true]);
 }

@@ -5,7 +5,7 @@
 //! for its target, while proposals go on: always until that has caught up and applied every change of peers, and on request until
 //! it applies in a short time what is committed.
 
-use braid_proto::id::PeerId;
+use braid_proto::id::{PeerId, RegionId, Term};
 use braid_proto::pb::{LeaderCause, Region};
 use raft::eraftpb::{Message, MessageType};
 
@@ -16,7 +16,8 @@ use crate::leader_cause::explain_leader;
 use crate::support::Now;
 
 /// Why a transfer to a silent peer is refused.
-pub(super) const SILENT_TARGET: &str = "the target has not answered its leader lately: if its store is up, try again";
+pub(super) const SILENT_TARGET: &str =
+    "the target has not responded to the leader recently: if its store is up, try again";
 
 /// A handover under way.
 pub(super) struct Transfer {
@@ -63,25 +64,25 @@ impl Peer {
 
     fn judge_transfer(&self, term: u64, to: u64, now: Now, env: &Env) -> Result<(), String> {
         if !self.leads(term) {
-            return Err("this peer does not lead".to_owned());
+            return Err("this peer is not the leader".to_owned());
         }
         if self.transfer.as_ref().is_some_and(|transfer| transfer.cause.is_some()) {
-            return Err("another transfer is under way".to_owned());
+            return Err("another leader transfer is in progress".to_owned());
         }
         if self.is_changing() {
-            return Err("a change of peers is under way".to_owned());
+            return Err("a configuration change is in progress".to_owned());
         }
         let region = self.handle.region();
         if to == self.peer_id() {
-            return Err("the target leads already".to_owned());
+            return Err("the target is already the leader".to_owned());
         }
         let target =
-            region.peer(PeerId(to)).filter(|peer| !peer.learner).ok_or("the target is no voter of the region")?;
+            region.peer(PeerId(to)).filter(|peer| !peer.learner).ok_or("the target is not a voter of the region")?;
         if self.raw.raft.prs().get(to).is_none_or(|progress| !progress.recent_active) {
             return Err(SILENT_TARGET.to_owned());
         }
         if self.lacks_log(to) {
-            return Err("the target lacks many entries: try again when it has caught up".to_owned());
+            return Err("the target is too far behind: try again when it has caught up".to_owned());
         }
         self.judge_fitness(target, now, env)
     }
@@ -101,14 +102,14 @@ impl Peer {
     pub(super) fn transfer_unasked(&mut self, to: u64, cause: LeaderCause, env: &Env) {
         let region = self.region_id();
         let done = Box::new(move |ended: Result<(), String>| {
-            tracing::info!(region, to, failed = ended.err(), "{}", explain_leader(cause));
+            tracing::info!(region = %RegionId(region), to = %PeerId(to), failed = ended.err(), "{}", explain_leader(cause));
         });
         self.begin_transfer(to, Some(cause), done, env);
     }
 
     fn begin_transfer(&mut self, to: u64, cause: Option<LeaderCause>, done: Transferred, env: &Env) {
         // A mere wait must not keep a leader from stopping, for example.
-        self.end_transfer(Err("another transfer has begun".to_owned()));
+        self.end_transfer(Err("superseded by another leader transfer".to_owned()));
         let (term, deadline, lap) = (self.raw.raft.term, self.transfer_deadline(env), Some(self.next_lap()));
         self.transfer = Some(Box::new(Transfer { to, term, cause, lap, deadline, done }));
         self.await_target(env);
@@ -131,7 +132,7 @@ impl Peer {
             return;
         };
         let Some(heard) = self.reign().filter(|reign| reign.term == term).map(|reign| reign.heard(to)) else {
-            return self.end_transfer(Err("this peer does not lead any more".to_owned()));
+            return self.end_transfer(Err("this peer is no longer the leader".to_owned()));
         };
         // Otherwise raft would not let it campaign, and accept no proposal here until the transfer is given up.
         let knows_peers = heard.conf_ver >= self.members.conf_ver;
@@ -146,9 +147,7 @@ impl Peer {
         } else if is_ready && has_lapped && was_quick {
             self.end_transfer(Ok(()));
         } else if self.clock.ticks >= deadline {
-            self.end_transfer(Err(
-                "the target is behind with applying its log: try again when it has caught up".to_owned()
-            ));
+            self.end_transfer(Err("the target has an apply backlog: try again when it has caught up".to_owned()));
         } else if has_lapped {
             transfer.lap = Some(next_lap);
         }
@@ -177,9 +176,9 @@ impl Peer {
         let ended = if term > transfer.term && leader == transfer.to {
             Ok(())
         } else if term > transfer.term && leader != raft::INVALID_ID {
-            Err("another peer took over".to_owned())
+            Err("another peer became leader".to_owned())
         } else if tick && self.leads(transfer.term) {
-            Err("the target did not take over in time; leadership stays".to_owned())
+            Err("the leader transfer timed out; the leader is unchanged".to_owned())
         } else if tick && self.clock.ticks >= transfer.deadline {
             Err("no leader is known after the transfer".to_owned())
         } else {
@@ -201,7 +200,7 @@ impl Peer {
             return;
         }
         let (own, term) = (self.peer_id(), reign.term);
-        tracing::info!(region = self.region_id(), term, "a transfer has failed; the leader begins a new term");
+        tracing::info!(region = %RegionId(self.region_id()), term = %Term(term), "leader transfer failed; starting a new term");
         metrics::counter!("braid_raft_reigned_anew_total").increment(1);
         self.raw.raft.become_follower(term, raft::INVALID_ID);
         self.observe_role(now, env);
@@ -209,7 +208,7 @@ impl Peer {
         let mut word = Message { from: own, to: own, term, ..Message::default() };
         word.set_msg_type(MessageType::MsgTimeoutNow);
         if let Err(error) = self.raw.step(word) {
-            tracing::debug!(region = self.region_id(), %error, "raft did not campaign");
+            tracing::debug!(region = %RegionId(self.region_id()), %error, "failed to campaign");
         }
     }
 }

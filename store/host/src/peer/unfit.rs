@@ -39,7 +39,7 @@ impl Peer {
             // A host that has shared no region with this one until just now has had no reason to say anything.
             None if env.support.heard_incarnation(target.store_id) != 0 => Err(SILENT_TARGET.to_owned()),
             Some(Fitness::Unfit) if env.support.vitals().fitness(now) == Fitness::Fit => {
-                Err("the target cannot finish requests, and its /readyz says why: try again when that is mended"
+                Err("the target cannot finish requests; see its /readyz, and try again when it has recovered"
                     .to_owned())
             }
             _ => Ok(()),

@@ -72,7 +72,7 @@ impl StoppedFolder {
     /// Some may be missing. All that can be read have been visited.
     pub fn unapplied(&self, mut visit: impl FnMut(Entry)) -> Result<(), String> {
         let copy = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
-        let copy = copy.map_err(|error| format!("the raft log is read in a folder below TMPDIR: {error}"))?;
+        let copy = copy.map_err(|error| format!("reading the raft log requires a directory under TMPDIR: {error}"))?;
         let copied = mirror(&self.dir.join("log"), copy.path());
         let mut whole = copied.map_err(|error| format!("the raft log cannot be read, or copied to TMPDIR: {error}"));
         let open = |lenient| {

@@ -130,7 +130,7 @@ fn a_wait_for_one_peer_does_not_prevent_a_handover_to_another() {
         handle.hand_over(term, PeerId(10 + (host + 1) % 3 + 1), LeaderCause::Stopping, done);
         match receiver.recv().unwrap() {
             Ok(()) => Some(None),
-            Err(why) => why.contains("another transfer").then_some(Some(why)),
+            Err(why) => why.contains("another leader transfer").then_some(Some(why)),
         }
     });
     assert_eq!(why, None);
@@ -278,7 +278,7 @@ fn nothing_else_changes_in_the_middle_of_a_change() {
     assert!(matches!(refused, Err(ChangeRefused::NotNow(_))), "{refused:?}");
     let (sender, receiver) = mpsc::channel();
     handle.transfer_leader(term, PeerId(12), Box::new(move |ended| _ = sender.send(ended)));
-    assert!(receiver.recv().unwrap().unwrap_err().contains("change of peers"));
+    assert!(receiver.recv().unwrap().unwrap_err().contains("configuration change"));
     // The leader keeps trying. The change ends as soon as its messages are delivered again.
     cluster.net.heal();
     assert_replaced(&cluster, &[1, 2, 3, 4]);
@@ -485,7 +485,7 @@ fn a_change_that_a_full_log_has_refused_does_not_block_the_next_one() {
         // Waits for the worker, whose queue is shorter than the log.
         assert_eq!(add(Term(0)), Err(ChangeRefused::NotLeader));
     }
-    assert_eq!(add(term), Err(ChangeRefused::NotNow("raft accepts no change of peers right now".to_owned())));
+    assert_eq!(add(term), Err(ChangeRefused::NotNow("raft cannot accept a configuration change now".to_owned())));
     cluster.net.deliver_late();
     assert!(filling.iter().all(|outcome| outcome.recv() == Ok(Outcome::Applied)));
     eventually("the change is made in the same term, without another write", || add(term).ok());

@@ -53,7 +53,7 @@ fn an_acknowledged_write_outlives_the_damage_of_its_record_on_one_of_two_logs() 
     let missed = cluster.nodes[&3].host.missed();
     assert_eq!(missed.iter().map(|(region, peer)| (region.id, *peer)).collect::<Vec<_>>(), [(1, PeerId(13))]);
     let again = cluster.nodes[&3].host.create_regions(vec![region(1, "", "", &[1, 2, 3])]);
-    assert!(again.unwrap_err().contains("lost data and was given up"));
+    assert!(again.unwrap_err().contains("lost data and was permanently removed"));
     let asked = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&asked);
     cluster.net.after(Box::new(move |_, to, message| {
@@ -98,7 +98,7 @@ fn the_only_copy_is_refused_unchanged_until_somebody_accepts_the_loss() {
         let refused = cluster.try_start(1).expect_err("it must be refused");
         let text = refused.to_string();
         assert!(
-            matches!(refused, OpenError::Lost { .. }) && text.contains("no other replicas of r1 make up for it"),
+            matches!(refused, OpenError::Lost { .. }) && text.contains("r1 cannot be rebuilt from other replicas"),
             "{text}"
         );
         assert!(text.contains("ACCEPT-LOSS") && !text.contains('\n'), "{text}");
@@ -227,7 +227,7 @@ fn peers_that_were_given_up_do_not_return_when_the_new_database_is_lost() {
     fs::remove_dir_all(cluster.folder(3).join("kv")).unwrap();
     for _ in 0..2 {
         let refused = cluster.try_start(3).unwrap_err().to_string();
-        assert!(refused.contains("still holds what was set aside before"), "{refused}");
+        assert!(refused.contains("still contains previously quarantined data"), "{refused}");
         assert!(cluster.folder(3).join("lost/log").exists());
     }
 }
@@ -245,7 +245,7 @@ fn a_host_that_has_lost_its_database_and_its_log_does_not_come_back_without_a_pa
     fs::remove_dir_all(cluster.folder(3).join("log")).unwrap();
     for _ in 0..2 {
         let refused = cluster.try_start(3).unwrap_err().to_string();
-        assert!(refused.contains("does not tell which regions were here"), "{refused}");
+        assert!(refused.contains("regions cannot be determined from the raft log"), "{refused}");
     }
 }
 
@@ -258,7 +258,7 @@ fn the_only_copy_of_a_database_that_does_not_open_stays_as_it_is() {
     fs::rename(cluster.folder(1).join("kv/CURRENT"), cluster.folder(1).join("CURRENT")).unwrap();
     for _ in 0..2 {
         let refused = cluster.try_start(1).unwrap_err().to_string();
-        assert!(refused.contains("no other replicas of r1 make up for it"), "{refused}");
+        assert!(refused.contains("r1 cannot be rebuilt from other replicas"), "{refused}");
     }
     fs::rename(cluster.folder(1).join("CURRENT"), cluster.folder(1).join("kv/CURRENT")).unwrap();
     cluster.start(1);

@@ -125,12 +125,12 @@ fn a_folder_of_another_format_is_refused() {
         set_format(&cluster, older);
         let text = refusal(&cluster, cluster.config(1));
         assert!(text.contains(&format!("by an older version (format {older}, this program needs {FORMAT})")), "{text}");
-        assert!(text.ends_with("start that version, or start this one on an empty folder"), "{text}");
+        assert!(text.ends_with("start that version, or start this one with an empty data directory"), "{text}");
     }
     set_format(&cluster, FORMAT + 1);
     let text = refusal(&cluster, cluster.config(1));
     assert!(
-        text.contains(&format!("by a newer version (format {}, this program knows {FORMAT})", FORMAT + 1)),
+        text.contains(&format!("by a newer version (format {}, this program supports {FORMAT})", FORMAT + 1)),
         "{text}"
     );
     // Nothing was changed by any of this.
@@ -145,7 +145,7 @@ fn a_lost_half_is_refused() {
     let kept = cluster.folder(1).join("kept");
     fs::rename(cluster.folder(1).join("kv"), &kept).unwrap();
     let text = refusal(&cluster, cluster.config(1));
-    assert!(text.contains("kv is missing") && text.contains("no other replicas of r1 make up for it"), "{text}");
+    assert!(text.contains("kv is missing") && text.contains("r1 cannot be rebuilt from other replicas"), "{text}");
     fs::rename(&kept, cluster.folder(1).join("kv")).unwrap();
     fs::remove_dir_all(cluster.folder(1).join("log")).unwrap();
     let text = refusal(&cluster, cluster.config(1));

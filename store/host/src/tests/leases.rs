@@ -119,7 +119,7 @@ fn no_transfer_begins_to_a_host_that_has_fallen_silent_beside_a_resting_leader()
     eventually("silence", || (!is_heard(&cluster)).then_some(()));
     let (sender, receiver) = mpsc::channel();
     handle.transfer_leader(term, braid_proto::id::PeerId(10 + to), Box::new(move |ended| _ = sender.send(ended)));
-    assert!(receiver.recv().unwrap().unwrap_err().contains("has not answered"));
+    assert!(receiver.recv().unwrap().unwrap_err().contains("has not responded"));
     eventually("the lease of the same term", || handle.lease(term).then_some(()));
 }
 
@@ -146,7 +146,7 @@ fn a_failed_transfer_ends_the_lease_of_the_term_and_the_leader_begins_a_new_one(
         true
     }));
     let ended = transfer(&handle, term, 10 + to);
-    assert!(ended.unwrap_err().contains("leadership stays"));
+    assert!(ended.unwrap_err().contains("the leader is unchanged"));
     assert!(told_now.load(Ordering::Acquire) && !leased_when_told.load(Ordering::Acquire));
     // The message could still arrive, so there must never be a lease in this term again. But the leader must not stay without one either.
     eventually("a lease in a later term", || {

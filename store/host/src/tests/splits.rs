@@ -233,14 +233,14 @@ fn a_transfer_moves_leadership_and_refuses_what_cannot_work() {
     let (leader, handle, term) = cluster.leader(1);
     let to = leader % 3 + 1;
     let transfer = |to: u64| transfer(&handle, term, to);
-    assert!(transfer(99).unwrap_err().contains("no voter"));
-    assert!(transfer(10 + leader).unwrap_err().contains("leads already"));
+    assert!(transfer(99).unwrap_err().contains("not a voter"));
+    assert!(transfer(10 + leader).unwrap_err().contains("already the leader"));
     cluster.await_value(to, "k", "v");
     assert_eq!(transfer(10 + to), Ok(()));
     let machine = Arc::clone(&cluster.nodes[&to].kv.regions.get(&1).unwrap());
     let leads = |event: &Event| matches!(event, Event::Leader(later) if *later > term.0);
     eventually("the target leads", || machine.events.lock().iter().any(leads).then_some(()));
-    assert!(transfer(10 + to).unwrap_err().contains("does not lead"));
+    assert!(transfer(10 + to).unwrap_err().contains("is not the leader"));
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn a_lagging_target_is_refused() {
         cluster.put(1, &format!("k{n}"), "v");
     }
     let why = transfer(&handle, term, 10 + behind).unwrap_err();
-    assert!(why.contains("lacks"), "{why}");
+    assert!(why.contains("too far behind"), "{why}");
     assert!(handle.is_leader(term));
     cluster.net.heal();
     cluster.await_value(behind, "k299", "v");

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::Peer;
 use parking_lot::RwLock;
+use raft::eraftpb::MessageType;
 
-use super::cluster::{Cluster, eventually, mpsc, region};
+use super::cluster::{Cluster, eventually, mpsc, propose, region};
+use super::net::is;
 use crate::memory::MemoryDisk;
 use crate::{Outcome, PeerChange, SplitSpec};
 
@@ -71,4 +73,32 @@ fn no_region_waits_for_the_sync_of_another() {
     eventually("the freeze is confirmed", || source.frozen_durably());
     eventually("the peer's data is deleted", || cluster.get(1, "k").is_none().then_some(()));
     cluster.await_value(1, "p", "v");
+}
+
+#[test]
+fn committed_data_is_applied_while_the_next_entry_is_synced() {
+    let mut cluster = Cluster::steady(0);
+    let disks = [1, 2].map(|host| {
+        let disk = MemoryDisk::default();
+        disk.mount(&cluster.folder(host));
+        cluster.start(host);
+        disk
+    });
+    cluster.create(&[region(1, "", "", &[1, 2])]);
+    cluster.put(1, "a", "v");
+    let (leader, handle, term) = cluster.leader(1);
+    let follower = 3 - leader;
+    // Only the next entry can tell the follower what is committed.
+    cluster.net.filter(Box::new(|_, _, message| !is(message, MessageType::MsgHeartbeat)));
+    cluster.put(1, "b", "v");
+
+    let gate = Arc::new(RwLock::new(()));
+    let (passage, _held) = (Arc::clone(&gate), gate.write());
+    disks[follower as usize - 1].log.watch(Arc::new(move |is_synced| {
+        if is_synced {
+            drop(passage.read());
+        }
+    }));
+    propose(&handle, term, "c", "v");
+    cluster.await_value(follower, "b", "v");
 }

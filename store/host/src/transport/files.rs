@@ -96,7 +96,7 @@ impl<'a> SnapshotFiles<'a> {
             }
             if sum != crc32 {
                 return Err(Status::data_loss(format!(
-                    "file {index} has sum {sum:08x}, the manifest says {crc32:08x}"
+                    "file {index} has checksum {sum:08x}, but the manifest has {crc32:08x}"
                 )));
             }
         }
@@ -143,7 +143,7 @@ fn raft_message(frame: &RaftFrame) -> Result<Message, Status> {
         .map_err(|error| Status::invalid_argument(format!("the snapshot's raft message is damaged: {error}")))?;
     match raft.get_msg_type() {
         MessageType::MsgSnapshot => Ok(raft),
-        other => Err(Status::invalid_argument(format!("{other:?} is no snapshot"))),
+        other => Err(Status::invalid_argument(format!("{other:?} is not a snapshot"))),
     }
 }
 

@@ -83,7 +83,8 @@ impl Lane {
     fn queue(&self, frame: RaftFrame) -> bool {
         let size = frame.messages.iter().map(size).sum::<usize>();
         if frame.messages.iter().any(size_exceeds) {
-            warn!(from = self.key.from, to = self.key.to, size, "a raft message is too large to send; dropped");
+            let [from, to] = [self.key.from, self.key.to].map(|host| name(self.key.domain, host));
+            warn!(from, to, size, "a raft message is too large to send; dropped");
             return false;
         }
         let mut queue = self.queue.lock();
@@ -135,7 +136,7 @@ impl Lane {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         match client.stream(body).await {
-            Ok(_) => "the other side ended the call".into(),
+            Ok(_) => "the remote side closed the stream".into(),
             Err(status) => format!("{:?}: {}", status.code(), explain(&status)),
         }
     }

@@ -49,10 +49,10 @@ impl Intake {
         let write = async move {
             let receiver = name(frame.domain(), frame.to_host);
             let claim = |bytes| {
-                inbound.room_for_snapshot(bytes).map_err(|why| format!("{receiver} refuses the raft snapshot: {why}"))
+                inbound.room_for_snapshot(bytes).map_err(|why| format!("{receiver} rejected the raft snapshot: {why}"))
             };
             let mut files = SnapshotFiles::new(frame, inbound.snapshot_dir(), &claim)?;
-            let gone = || Status::aborted("the sender went away in the middle of the snapshot");
+            let gone = || Status::aborted("the sender disconnected during the snapshot");
             while let Some(chunk) = waiting.recv().await.ok_or_else(gone)? {
                 files.write(chunk, !waiting.is_empty())?;
             }

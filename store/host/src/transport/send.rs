@@ -100,7 +100,7 @@ impl SendSnapshot {
 async fn over_the_network(address: &str, mut frame: RaftFrame, mut chunks: Chunks) -> Result<u64, String> {
     let channel = Peer::at(address).connect().await.map_err(|error| explain(&error))?;
     let mut client = RaftClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let stalled = || format!("{address} has stopped taking the snapshot");
+    let stalled = || format!("the snapshot transfer to {address} stalled");
     match timeout(STALL_TIMEOUT, client.accepts_streamed_snapshots(RaftDone {})).await.map_err(|_| stalled())? {
         Ok(_) => {}
         Err(status) if status.code() == Code::Unimplemented => {

@@ -60,9 +60,9 @@ impl RaftService {
         }
         let domain = Domain::try_from(frame.domain)
             .map_err(|_| Status::invalid_argument(format!("there is no raft domain {}", frame.domain)))?;
-        self.hosts.get(domain, frame.to_host).ok_or_else(|| {
-            Status::not_found(format!("{} does not run here (any more, or yet)", name(domain, frame.to_host)))
-        })
+        self.hosts
+            .get(domain, frame.to_host)
+            .ok_or_else(|| Status::not_found(format!("{} is not running at this address", name(domain, frame.to_host))))
     }
 
     async fn until_stopped(&self) -> Status {
@@ -86,17 +86,16 @@ impl RaftService {
 
     async fn chunks(&self, mut chunks: Streaming<SnapshotChunk>) -> Result<Response<RaftDone>, Status> {
         let head = next(&mut chunks).await?.and_then(|chunk| chunk.head);
-        let head = head.ok_or_else(|| Status::invalid_argument("a snapshot begins with its frame"))?;
+        let head = head.ok_or_else(|| Status::invalid_argument("a snapshot must begin with its frame"))?;
         let inbound = self.host(&head)?;
         let received = received_from(&head);
         let place = timeout(PLACE_TIMEOUT, self.places.acquire()).await;
-        let _place = place.map_err(|_| {
-            Status::resource_exhausted(format!("{SNAPSHOTS_AT_ONCE} snapshots are being received already"))
-        })?;
+        let _place = place
+            .map_err(|_| Status::resource_exhausted(format!("already receiving {SNAPSHOTS_AT_ONCE} snapshots")))?;
         let mut intake = Intake::start(head, inbound)?;
         while let Some(chunk) = next(&mut chunks).await? {
             if chunk.head.is_some() {
-                return Err(Status::invalid_argument("a snapshot has one frame"));
+                return Err(Status::invalid_argument("a snapshot must have exactly one frame"));
             }
             received.increment(chunk.data.len() as u64);
             if !intake.take(chunk).await {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use braid_proto::pb::{RaftFrame, RaftMessage};
 
 use super::{Effects, Note, Worker};
+use crate::meters;
 use crate::peer::OutgoingSnapshot;
 use crate::wakeup::WakingSender;
 
@@ -15,7 +16,7 @@ impl Worker {
     /// Sends what the pass has collected so far.
     pub(super) fn send(&mut self, effects: &mut Effects) {
         if !effects.messages.is_empty() {
-            metrics::counter!("braid_raft_messages_sent_total").increment(effects.messages.len() as u64);
+            meters::sent(effects.messages.len());
         }
         let mut frames: BTreeMap<u64, Vec<RaftMessage>> = BTreeMap::new();
         let count = effects.messages.len();
@@ -63,7 +64,7 @@ impl Worker {
     fn send_snapshot(&self, snapshot: OutgoingSnapshot) {
         let OutgoingSnapshot { region, peer, to, host, message, stream } = snapshot;
         let frame = RaftFrame { messages: vec![message], ..self.core.frame(host) };
-        let forgotten = Err("the transport has dropped it".to_owned());
+        let forgotten = Err("dropped by the transport".to_owned());
         let sent = SnapshotReport { notes: self.core.post(region).notes.clone(), region, peer, to, result: forgotten };
         let done = move |result: Result<(), String>| {
             let mut sent = sent;

@@ -65,11 +65,11 @@ async fn frames_of_another_cluster_or_for_another_host_are_refused() {
             Code::FailedPrecondition,
             "cluster c1, the sender to cluster c2",
         ),
-        (RaftFrame { cluster_id: CLUSTER.0, ..frame(3, 0) }, Code::NotFound, "store s3 does not run here"),
+        (RaftFrame { cluster_id: CLUSTER.0, ..frame(3, 0) }, Code::NotFound, "store s3 is not running at this address"),
         (
             RaftFrame { cluster_id: CLUSTER.0, domain: Domain::Placement as i32, ..frame(2, 0) },
             Code::NotFound,
-            "placement member 2 does not run here",
+            "placement member 2 is not running at this address",
         ),
         (RaftFrame { cluster_id: CLUSTER.0, domain: 9, ..frame(2, 0) }, Code::InvalidArgument, "no raft domain 9"),
     ];

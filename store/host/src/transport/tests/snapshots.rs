@@ -130,7 +130,7 @@ async fn files_arrive_intact_inside_a_process() {
     let mut manifest = files.manifest();
     manifest.files[0].crc32 ^= 1;
     let why = send(&transport, estimate(), files.ending(Ok(manifest))).await.unwrap_err();
-    assert!(why.starts_with("file 0 has sum"), "{why}");
+    assert!(why.starts_with("file 0 has checksum"), "{why}");
     assert_eq!(received.folders(), 1);
 }
 
@@ -142,7 +142,7 @@ async fn what_does_not_match_the_manifest_is_refused_and_removed() {
     let files = Files::of(&[1000, 2000]);
     type Damage = fn(&mut SnapshotManifest);
     let cases: [(Damage, &str); 5] = [
-        (|manifest| manifest.files[1].crc32 ^= 1, "file 1 has sum"),
+        (|manifest| manifest.files[1].crc32 ^= 1, "file 1 has checksum"),
         (|manifest| manifest.files[0].bytes = 999, "file 0 has 1000 of 999 bytes"),
         (|manifest| manifest.files[0].bytes = 1001, "file 0 has 1000 of 1001 bytes"),
         (|manifest| manifest.files.truncate(1), "the manifest has 1 files"),
@@ -172,11 +172,11 @@ async fn a_snapshot_that_does_not_fit_is_refused_before_its_first_byte() {
     let files = Files::of(&[2 << 20, (1 << 20) + 1]);
     for transport in [&transport, &beside] {
         let why = send(transport, snapshot_frame(2, &files.manifest()), files.stream()).await.unwrap_err();
-        assert_eq!(why, "store s2 refuses the raft snapshot: the disk has room for 3 MiB more, not for 4 MiB");
+        assert_eq!(why, "store s2 rejected the raft snapshot: insufficient disk space: 3 MiB available, 4 MiB needed");
         assert_eq!(received.folders(), 0);
     }
     let why = send(&transport, estimate(), files.stream()).await.unwrap_err();
-    assert!(why.contains("the disk has room for 0 MiB more"), "beyond its estimate: {why}");
+    assert!(why.contains("insufficient disk space: 0 MiB available"), "beyond its estimate: {why}");
     received.mirror.room.set(Allowance { snapshot_bytes: 4 << 20, ..Allowance::default() });
     assert_eq!(send(&transport, snapshot_frame(2, &files.manifest()), files.stream()).await, Ok(()));
     assert_intact(&files, &received.snapshot().await.1);
@@ -194,16 +194,20 @@ async fn a_head_that_is_no_snapshot_is_refused() {
         SnapshotChunk { head: Some(frame), ..Default::default() }
     };
     let cases = [
-        (SnapshotChunk::default(), Code::InvalidArgument, "begins with its frame"),
+        (SnapshotChunk::default(), Code::InvalidArgument, "must begin with its frame"),
         (with(|frame| frame.cluster_id = 1), Code::FailedPrecondition, "the sender to cluster 1"),
-        (with(|frame| frame.to_host = 4), Code::NotFound, "store s4 does not run here"),
+        (with(|frame| frame.to_host = 4), Code::NotFound, "store s4 is not running at this address"),
         (with(|frame| frame.messages.clear()), Code::InvalidArgument, "one message, not 0"),
         (
             with(|frame| frame.messages[0].message = vec![0xff; 9].into()),
             Code::InvalidArgument,
             "raft message is damaged",
         ),
-        (with(|frame| frame.messages[0].message = Default::default()), Code::InvalidArgument, "MsgHup is no snapshot"),
+        (
+            with(|frame| frame.messages[0].message = Default::default()),
+            Code::InvalidArgument,
+            "MsgHup is not a snapshot",
+        ),
     ];
     for (head, code, expect) in cases {
         let status = client.snapshot(tokio_stream::iter([head])).await.unwrap_err();
