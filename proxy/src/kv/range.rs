@@ -13,6 +13,7 @@
 //! handled differently (`replicas`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use braid_common::budget;
 use braid_proto::alarm::UNFINISHED_RESTORE;
@@ -26,7 +27,7 @@ use braid_proto::range::{ends_early, for_each_region, has_filters, merge};
 use braid_world::sabotage;
 use futures::future::{BoxFuture, try_join};
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tonic::Status;
 
 use super::replicas;
@@ -42,6 +43,8 @@ use braid_store_client::route::Route;
 
 /// Regions that one request asks in parallel.
 const FANOUT: usize = 64;
+/// After this time a get leaves its bound to the store, which may reach the sequencer when the proxy does not.
+const SHARED_BOUND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A part of a range, with the region that has it.
 type Piece = (Arc<Route>, KeyRange);
@@ -70,7 +73,21 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeout
         let header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
         return Ok(RangeResponse { header, ..Default::default() });
     }
-    if shared.in_flight.count() >= shared.config.follower_reads_from
+    let is_busy = shared.in_flight.count() >= shared.config.follower_reads_from;
+    // One request to the sequencer serves all gets of a busy proxy. Otherwise every store would send its own.
+    if is_busy
+        && request.range_end.is_empty()
+        && request.revision <= 0
+        && !shared.regions.has_local()
+        && let Ok(Ok(bound)) = timeout(SHARED_BOUND_TIMEOUT, bound::request(&shared.numbers)).await
+    {
+        match ask_one(shared, &span, request, At { read_at: bound.revision, floor: 0 }, timeouts).await {
+            Ok(answer) => return Ok(answer),
+            Err((NoAnswer::Failed(status), _)) if !overtaken(&status, 0) => return Err(status),
+            Err((_, unanswered)) => request = unanswered,
+        }
+    }
+    if is_busy
         && let Some(answer) = shared.regions.try_follower_read(&span, &request, timeouts)
         && let Ok(answer) = timeout_at(timeouts.deadline, answer).await
     {

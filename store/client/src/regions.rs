@@ -40,7 +40,7 @@ use crate::bound::no_leader;
 use crate::deadline::Timeouts;
 use crate::lost::lost;
 use crate::operation::{Rule, rule};
-use crate::retry::{self, Kind, Lesson, Step};
+use crate::retry::{self, Kind, RouteUpdate, Step};
 use crate::route::Route;
 use crate::router::{NoRoute, Router};
 use crate::stores::{Answering, Stores};
@@ -201,15 +201,15 @@ impl RegionClient {
             match retry::decide(kind, refusal, attempts.count) {
                 Step::TooLarge => return Err(NoAnswer::TooLarge),
                 Step::Fail(status) => return Err(NoAnswer::Failed(status.into())),
-                Step::Again { lesson, refresh, pause, reason } => {
+                Step::Again { update, refresh, pause, reason } => {
                     let _wait = trace::wait(Phase::Retry);
                     metrics::counter!("braid_proxy_retries_total", "reason" => reason).increment(1);
                     attempts.count += 1;
-                    let leaderless = matches!(lesson, Lesson::NotThisStore | Lesson::Leader(_));
+                    let leaderless = matches!(update, RouteUpdate::NotThisStore | RouteUpdate::Leader(_));
                     let lasts = leaderless.then(|| attempts.refused_by(&route, any_replica)).flatten();
                     let led = route.leader();
-                    let (turns, is_rerouted) = (attempts.turns, matches!(lesson, Lesson::Regions(_)));
-                    self.take_in(lesson, &route, store, ask.anchor, &mut attempts);
+                    let (turns, is_rerouted) = (attempts.turns, matches!(update, RouteUpdate::Regions(_)));
+                    self.take_in(update, &route, store, ask.anchor, &mut attempts);
                     // Whatever keeps this replica from answering, the next one may be free of it.
                     if any_replica && !is_rerouted && attempts.turns == turns {
                         attempts.turn(&route.peers);
@@ -348,6 +348,11 @@ impl RegionClient {
         self.stores.learn(stores);
     }
 
+    /// Whether any store runs in this process.
+    pub fn has_local(&self) -> bool {
+        self.stores.has_local()
+    }
+
     /// `store`, if it runs in this process.
     pub fn local(&self, store: StoreId) -> Option<Arc<dyn RegionService>> {
         self.stores.local(store)
@@ -383,9 +388,9 @@ impl RegionClient {
         let lost = Refusal { reason: Some(refusal::Reason::NotLeader(NotLeader { leader: None })) };
         let unknown_address = self.address(store).is_none();
         let step = retry::decide(Kind::Read, refusal.unwrap_or(lost), attempt);
-        let Step::Again { lesson, refresh, pause, .. } = step else { return };
+        let Step::Again { update, refresh, pause, .. } = step else { return };
         let Ok(route) = self.find(key, timeouts).await else { return };
-        self.take_in(lesson, &route, store, key, &mut Attempts::default());
+        self.take_in(update, &route, store, key, &mut Attempts::default());
         if refresh || unknown_address {
             self.refresh(&route, key, timeouts).await;
         }
@@ -474,17 +479,24 @@ impl RegionClient {
         self.ask_replica(&Route::new(region.clone(), StoreId::INVALID), store, op, timeouts).await
     }
 
-    fn take_in(&self, lesson: Lesson, route: &Arc<Route>, store: StoreId, anchor: &[u8], attempts: &mut Attempts<'_>) {
-        let not_this_store = match lesson {
-            Lesson::Nothing => false,
-            Lesson::NotThisStore => true,
-            Lesson::Leader(leader) => {
+    fn take_in(
+        &self,
+        update: RouteUpdate,
+        route: &Arc<Route>,
+        store: StoreId,
+        anchor: &[u8],
+        attempts: &mut Attempts<'_>,
+    ) {
+        let not_this_store = match update {
+            RouteUpdate::Nothing => false,
+            RouteUpdate::NotThisStore => true,
+            RouteUpdate::Leader(leader) => {
                 if attempts.shunned == Some(leader) || !route.believe(leader) {
                     attempts.turn(&route.peers);
                 }
                 false
             }
-            Lesson::Regions(regions) => {
+            RouteUpdate::Regions(regions) => {
                 self.router.learn(regions);
                 // If this is still the newest route, the store's regions are older: its replica lags behind a split.
                 self.router.is_current(route, anchor)

@@ -61,6 +61,11 @@ impl Stores {
         self.local.read().contains_key(&store)
     }
 
+    /// Whether any store runs in this process.
+    pub fn has_local(&self) -> bool {
+        !self.local.read().is_empty()
+    }
+
     /// `store`, if it runs in this process.
     pub fn local(&self, store: StoreId) -> Option<Arc<dyn RegionService>> {
         self.local.read().get(&store).map(Arc::clone)
@@ -113,7 +118,7 @@ impl Stores {
             }
             let mut remotes = self.remote.write();
             if !is_known(&remotes) {
-                tracing::debug!(store = %id, address, "learned where a store is");
+                tracing::debug!(store = %id, address, "resolved store address");
                 remotes
                     .insert(id, Remote::new(self.cluster_id, id, address, &self.detours, self.streams, &self.budget));
             }
