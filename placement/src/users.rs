@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_auth::Book;
+use braid_auth::AuthStore;
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::Term;
 use braid_proto::pb::placement_command::Op;
@@ -195,7 +195,7 @@ fn nothing() -> FollowUsersResponse {
 }
 
 /// What a proxy with `version` lacks; `None`: nothing.
-fn news(book: &Book, version: Option<u64>) -> Option<FollowUsersResponse> {
+fn news(book: &AuthStore, version: Option<u64>) -> Option<FollowUsersResponse> {
     if version == Some(book.version()) {
         return None;
     }
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn who_follows_is_told_what_it_lacks() {
-        let mut book = Book::default();
+        let mut book = AuthStore::default();
         assert!(news(&book, None).is_some_and(|news| news.whole), "an empty state has to be sent, too");
         assert_eq!(news(&book, Some(0)), None);
         book.apply(Change::TokenKey(drawn_key())).expect("done");
