@@ -68,4 +68,4 @@ pub use membership::alone;
 pub use membership::roll::{MEMBERS_MAX, MemberConfig};
 pub use placement::{Placement, PlacementConfig};
 pub use planning::STORE_HEARTBEAT;
-pub use service::{AdminService, MembersService, PlacementService, SequencerService, UsersService};
+pub use service::{AdminService, MembersService, PlacementService, SequencerService};

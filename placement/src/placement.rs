@@ -46,10 +46,7 @@ use crate::membership::{self, Gate, outdated};
 use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
 use crate::planning::Planning;
 use crate::replica_check;
-use crate::service::{
-    AdminService, ComparisonService, InsightService, MembersService, PlacementService, RelayService, SequencerService,
-    UsersService,
-};
+use crate::service::{AdminService, MembersService, PlacementService, RelayService, SequencerService};
 use crate::users;
 
 #[cfg(test)]
@@ -218,10 +215,10 @@ impl Placement {
                 // Stores before 0.1.0 report all their regions in one message.
                 placement.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX),
             ))
-            .add_service(self.shared.last_hour.thread().serve(InsightServer::new(InsightService::new(shared()))))
-            .add_service(self.planning.serve(ComparisonServer::new(ComparisonService::new(shared()))))
+            .add_service(self.shared.last_hour.thread().serve(InsightServer::new(PlacementService::new(shared()))))
+            .add_service(self.planning.serve(ComparisonServer::new(PlacementService::new(shared()))))
             .add_service(SequencerServer::new(SequencerService::new(Arc::clone(&self.shared.sequencer))))
-            .add_service(self.planning.serve(UsersServer::new(UsersService::new(shared()))))
+            .add_service(self.planning.serve(UsersServer::new(PlacementService::new(shared()))))
             .add_service(self.planning.serve(admin.max_encoding_message_size(MESSAGE_BYTES_MAX)))
     }
 

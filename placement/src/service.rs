@@ -11,10 +11,7 @@ mod sequencer;
 mod users;
 
 pub use admin::AdminService;
-pub use comparison::ComparisonService;
-pub use insight::InsightService;
 pub use members::MembersService;
 pub use placement::PlacementService;
 pub use relay::RelayService;
 pub use sequencer::SequencerService;
-pub use users::UsersService;

@@ -1,6 +1,5 @@
 //! Compares replicas when a proxy asks for it on behalf of an administrator.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::id::RegionId;
@@ -9,25 +8,14 @@ use braid_proto::pb::{CompareReplicasRequest, CompareReplicasResponse};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::leader::Shared;
+use super::PlacementService;
 use crate::replica_check::on_request;
 
 /// The longest time that a request can ask for.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 
-pub struct ComparisonService {
-    shared: Arc<Shared>,
-}
-
-impl ComparisonService {
-    /// Creates the service of a member.
-    pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
-    }
-}
-
 #[tonic::async_trait]
-impl Comparison for ComparisonService {
+impl Comparison for PlacementService {
     async fn compare_replicas(
         &self,
         request: Request<CompareReplicasRequest>,

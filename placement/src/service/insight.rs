@@ -12,22 +12,12 @@ use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{InsightReportRequest, InsightReportResponse, Reporter};
 use tonic::{Request, Response, Status};
 
+use super::PlacementService;
 use crate::leader::Shared;
 use crate::state::State;
 
-pub struct InsightService {
-    shared: Arc<Shared>,
-}
-
-impl InsightService {
-    /// Creates the service of a member.
-    pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
-    }
-}
-
 #[tonic::async_trait]
-impl Insight for InsightService {
+impl Insight for PlacementService {
     async fn report(&self, request: Request<InsightReportRequest>) -> Result<Response<InsightReportResponse>, Status> {
         let (shared, report) = (&self.shared, request.into_inner());
         let (theirs, ours) = (ClusterId(report.cluster_id), shared.cluster_id);

@@ -42,8 +42,9 @@ const LEADER_CHANGED: &str = "the placement leader has changed";
 /// Why a store has to register again, later.
 const NO_MAJORITY: &str = "the placement group has not responded in time; is a majority of its members up?";
 
+/// Also implements the `Users`, `Comparison` and `Insight` services.
 pub struct PlacementService {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
 }
 
 impl PlacementService {

@@ -1,28 +1,15 @@
 //! Lets proxies change users and roles, and follow the changes.
 
-use std::sync::Arc;
-
 use braid_proto::id::ClusterId;
 use braid_proto::pb::users_server::Users;
 use braid_proto::pb::{ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse};
 use tonic::{Request, Response, Status};
 
-use crate::leader::Shared;
+use super::PlacementService;
 use crate::users::{self, Failed};
 
-pub struct UsersService {
-    shared: Arc<Shared>,
-}
-
-impl UsersService {
-    /// Creates the service of a member.
-    pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
-    }
-}
-
 #[tonic::async_trait]
-impl Users for UsersService {
+impl Users for PlacementService {
     async fn change_users(
         &self,
         request: Request<ChangeUsersRequest>,

@@ -17,16 +17,16 @@ use tonic::{Response, Status};
 
 use super::*;
 use crate::presence::{PROXY_DOWN, Presence};
-use crate::service::UsersService;
+use crate::service::PlacementService;
 
 async fn change(leader: &Placement, change: Change) -> Result<ChangeUsersResponse, Status> {
-    let service = UsersService::new(Arc::clone(&leader.shared));
+    let service = PlacementService::new(Arc::clone(&leader.shared));
     let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
     service.change_users(Request::new(request)).await.map(Response::into_inner)
 }
 
 async fn follow(leader: &Placement, version: Option<u64>) -> FollowUsersResponse {
-    let service = UsersService::new(Arc::clone(&leader.shared));
+    let service = PlacementService::new(Arc::clone(&leader.shared));
     let request = FollowUsersRequest { cluster_id: CLUSTER.0, member_id: 1, life: 7, version, at_once: false };
     service.follow_users(Request::new(request)).await.expect("answered").into_inner()
 }
