@@ -31,6 +31,14 @@ pub fn whole(bytes: u64) -> Option<String> {
     Some(format!("{}{name}", bytes / unit))
 }
 
+/// Formats a size as `1.5 GiB`.
+pub fn rounded(bytes: u64) -> String {
+    match UNITS.into_iter().take(4).find(|(_, unit)| bytes >= *unit) {
+        Some((name, unit)) => format!("{:.1} {name}", bytes as f64 / unit as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

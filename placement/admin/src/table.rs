@@ -10,6 +10,7 @@ mod fit;
 mod plain;
 
 pub use braid_command::screen::{size_of, wrap};
+pub use braid_proto::byte_size::rounded as size;
 pub use plain::{is_interpreted, plain};
 
 use fit::{Column, GAP, fit};
@@ -106,14 +107,6 @@ fn row(cells: &[impl AsRef<str>], columns: &[Column], room: usize) -> Vec<String
         parts.collect::<Vec<_>>().join(&" ".repeat(GAP)).trim_end().to_owned()
     };
     (0..height).map(line).collect()
-}
-
-/// A number of bytes for people.
-pub fn size(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let unit = (0..UNITS.len() - 1).find(|unit| bytes >> (10 * (unit + 1)) == 0).unwrap_or(UNITS.len() - 1);
-    let value = bytes as f64 / (1u64 << (10 * unit)) as f64;
-    if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", UNITS[unit]) }
 }
 
 /// A span of time for people.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use braid_planner::map::Forecast;
 use braid_planner::{RegionView, StoreState};
+use braid_proto::byte_size::rounded as bytes;
 use braid_proto::id::StoreId;
 use braid_proto::pb::StoreStats;
 use braid_proto::pb::store_stats::Full;
@@ -105,14 +106,6 @@ fn time(minutes: u64) -> String {
         120..2_880 => format!("{} hours", minutes / 60),
         _ => format!("{} days", minutes / (24 * 60)),
     }
-}
-
-/// A number of bytes in a readable unit.
-fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let unit = (0..UNITS.len() - 1).find(|unit| bytes >> (10 * (unit + 1)) == 0).unwrap_or(UNITS.len() - 1);
-    let value = bytes as f64 / (1u64 << (10 * unit)) as f64;
-    if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", UNITS[unit]) }
 }
 
 #[cfg(test)]
