@@ -160,16 +160,7 @@ pub enum IdentityError {
 impl Identity {
     /// Reads the identity from `folder`; `None` if the folder is new.
     pub fn read(folder: &Path) -> Result<Option<Self>, IdentityError> {
-        let path = folder.join(IDENTITY_FILE);
-        let text = match fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                return Err(IdentityError::Damaged { path, what: "not valid UTF-8".to_owned() });
-            }
-            Err(source) => return Err(IdentityError::Read { path, source }),
-        };
-        Self::parse(&text, folder).map(Some)
+        read_text(&folder.join(IDENTITY_FILE))?.map(|text| Self::parse(&text, folder)).transpose()
     }
 
     fn parse(text: &str, folder: &Path) -> Result<Self, IdentityError> {
@@ -278,6 +269,18 @@ impl Identity {
     pub fn write(&self, folder: &Path) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
         durable::replace(folder, IDENTITY_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
+    }
+}
+
+/// The text of a file; `None` if it does not exist.
+pub(super) fn read_text(path: &Path) -> Result<Option<String>, IdentityError> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            Err(IdentityError::Damaged { path: path.to_owned(), what: "not valid UTF-8".to_owned() })
+        }
+        Err(source) => Err(IdentityError::Read { path: path.to_owned(), source }),
     }
 }
 

@@ -5,7 +5,6 @@
 //! elsewhere.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use braid_world::{durable, world};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::identity::{Hex, IdentityError, one_line};
+use super::identity::{Hex, IdentityError, one_line, read_text};
 use super::write_retry::WriteRetry;
 use crate::cluster::roster::{AddressUpdate, KnownMember, Roster};
 
@@ -56,14 +55,7 @@ struct StoredMember {
 /// What `folder` remembers; nothing in a folder that an older braid has made, and in a new one.
 pub fn recall(folder: &Path) -> Result<Option<Roster>, IdentityError> {
     let path = folder.join(MEMBERS_FILE);
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            return Err(IdentityError::Damaged { path, what: "not valid UTF-8".to_owned() });
-        }
-        Err(source) => return Err(IdentityError::Read { path, source }),
-    };
+    let Some(text) = read_text(&path)? else { return Ok(None) };
     parse(&text).map(Some).map_err(|what| IdentityError::Damaged { path, what })
 }
 
@@ -143,6 +135,8 @@ pub async fn remember(folder: Arc<Path>, mut roster: Roster, mut rosters: watch:
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn roster() -> Roster {
