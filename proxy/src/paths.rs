@@ -167,7 +167,7 @@ mod tests {
         for Row { path, ports, pages, right } in ROWS {
             let port = |port: &Port| match port {
                 Clients => "client",
-                Cluster => "cluster",
+                Cluster => "peer",
                 Metrics => "metrics",
             };
             let pages = match pages {
