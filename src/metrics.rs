@@ -30,7 +30,7 @@ const FOLD_EVERY: Duration = Duration::from_secs(5);
 /// The series about another store are left out once none of them has changed for this long.
 const STORE_IDLE_MAX: Duration = Duration::from_secs(600);
 
-/// The manual, whose table says what braid's own metrics mean.
+/// The manual, whose tables provide the help texts.
 const MANUAL: &str = include_str!("../docs/operations/metrics.md");
 
 /// The process's metrics.
@@ -104,17 +104,14 @@ impl Metrics {
     }
 }
 
-/// The names of metrics in the manual, with what it says about them.
+/// The name and help text of each metric in the manual, which has one row per metric.
 fn described() -> Vec<(&'static str, String)> {
-    let mut all = Vec::new();
-    for line in MANUAL.lines().filter(|line| line.starts_with("| `braid_")) {
-        let cells: Vec<&str> = line.trim_matches(['|', ' ']).split(" | ").collect();
-        let [names, _, text] = cells[..] else { continue };
-        // Names are in backticks, some with their labels.
-        let names = names.split('`').skip(1).step_by(2).map(|name| name.split('{').next().unwrap_or(name));
-        all.extend(names.filter(|name| name.starts_with("braid_")).map(|name| (name, plain(text))));
-    }
-    all
+    let rows = MANUAL.split("\n\n").filter(|table| table.starts_with("| Metric |")).flat_map(str::lines);
+    let describe = |row: &'static str| {
+        let (name, rest) = row.strip_prefix("| `")?.split_once(['`', '{'])?;
+        Some((name, plain(rest.strip_suffix(" |")?.rsplit_once(" | ")?.1)))
+    };
+    rows.filter_map(describe).collect()
 }
 
 /// Markdown without its marks and without the targets of links.
@@ -172,13 +169,19 @@ mod tests {
     }
 
     #[test]
-    fn metrics_are_described_as_in_the_manual() {
+    fn each_metric_has_its_own_row_and_help_text() {
         let all = described();
         let text = |name: &str| all.iter().find(|(known, _)| *known == name).map(|(_, text)| text.as_str());
-        assert_eq!(text("braid_store_writable"), Some("0: the quota or the disk is used up, and puts are refused"));
-        let holes = "An upper bound for the revisions that no write has, by cause";
-        assert_eq!(text("braid_revision_holes_total"), Some(holes));
-        assert!(text("braid_store_leaders").is_some() && text("braid_store_leaders") == text("braid_store_regions"));
+        assert_eq!(text("braid_store_writable"), Some("0 if puts are rejected: quota or disk exhausted"));
+        assert_eq!(text("braid_revision_holes_total"), Some("Upper bound on skipped revisions"));
+        assert_eq!(text("etcd_server_id"), Some("Member ID"));
+        let mut owners = BTreeMap::new();
+        for (name, text) in &all {
+            assert_eq!(owners.insert(text, name), None, "{name} needs its own help text");
+        }
+        for names in MANUAL.lines().filter_map(|row| row.split('|').nth(1)) {
+            assert!(names.matches('`').count() <= 2, "{names} share a row");
+        }
         assert!(all.iter().all(|(_, text)| !text.is_empty() && !text.contains(['`', ']'])), "{all:?}");
     }
 
