@@ -52,11 +52,10 @@ use crate::version;
 /// Commands that start a process.
 const ROLES: [&str; 5] = ["dev", "server", "placement", "store", "proxy"];
 
-/// etcd's API on as many raft groups as the data needs.
+/// A sharded, multi-raft key-value store with etcd's v3 API.
 #[derive(Parser, Debug)]
 #[command(name = "braid", version = version())]
 pub struct Cli {
-    /// The command.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -65,37 +64,37 @@ pub struct Cli {
 #[derive(Subcommand, Debug)]
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Command {
-    /// Runs a whole cluster in one process, for development: keeps its data in a folder, serves etcd v3 on 127.0.0.1:2379
+    /// Runs a single-process development cluster that serves etcd v3 on 127.0.0.1:2379 and stores its data in a directory
     Dev(roles::DevArgs),
-    /// Runs placement, store and proxy in one process: start three of these instead of three etcd members
+    /// Runs a placement member, a store and a proxy in one process; each server replaces one etcd member
     Server(roles::ServerArgs),
-    /// Runs a placement member: knows which store holds which data, and assigns revisions
+    /// Runs a member of the placement driver, which tracks the location of regions and assigns revisions
     Placement(roles::PlacementArgs),
-    /// Runs a store: holds regions of the data
+    /// Runs a store, which holds region replicas
     Store(roles::StoreArgs),
-    /// Runs a proxy: serves etcd v3 to clients, stores no data
+    /// Runs a stateless proxy, which serves etcd v3 to clients
     Proxy(roles::ProxyArgs),
-    /// Inspects and changes a running cluster
+    /// Inspects and manages a running cluster
     Admin(AdminArgs),
-    /// Shows live in a terminal whether the cluster is healthy and where everything is
+    /// Shows cluster health and data distribution live in the terminal
     Top(TopArgs),
-    /// Backs up a running cluster to a folder or a bucket, and lists, checks and deletes backups
+    /// Backs up a running cluster to a directory or bucket; lists, verifies and deletes backups
     Backup(backup::BackupArgs),
-    /// Fills a new cluster from a backup of braid or etcd: run it once, after starting the servers with empty folders
+    /// Restores a braid or etcd backup into a new cluster; run it once, after starting the servers with empty data directories
     Restore(restore::RestoreArgs),
-    /// Moves all data with its revisions from a running etcd to a new cluster
+    /// Migrates all data from a running etcd to a new cluster, preserving revisions
     Migrate(migrate::MigrateArgs),
-    /// Creates certificates for a cluster's processes and clients, signed by an authority of its own
+    /// Generates a CA and signs server, peer and client certificates with it
     Certificates(roles::CertificatesArgs),
-    /// Prints the completion script of a shell: source <(braid completion bash)
+    /// Prints a shell completion script: source <(braid completion bash)
     Completion {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Writes a manual page for each command, for man
+    /// Generates a man page for each command
     #[command(hide = true)]
     Manual {
-        /// The folder for them
+        /// Output directory
         #[arg(value_name = "FOLDER")]
         folder: PathBuf,
     },

@@ -5,17 +5,21 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_command::duration::duration;
 use braid_proto::typed::{bare, without_gaps};
 use braid_proxy::auth::config::TokenKind;
 use braid_proxy::auth::jwt::{Jwt, TTL};
+
+use super::types::Time;
+
+/// A JWT expires at a whole second.
+const TTL_MIN: Duration = Duration::from_secs(1);
 
 /// `simple`, or `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m`.
 #[derive(Clone, Debug)]
 pub struct Tokens {
     pub kind: TokenKind,
-    /// Names of options that this kind does not have. etcd starts with them too.
-    pub ignored: Vec<String>,
+    /// Options that etcd starts with, and that are ignored or adjusted here.
+    pub warnings: Vec<String>,
 }
 
 /// Why `--auth-token` is invalid.
@@ -30,7 +34,7 @@ impl FromStr for Tokens {
         let wrong = |why: String| Err(TokensError(why));
         let list = without_gaps(text);
         let mut parts = list.split(',').map(bare);
-        let (kind, mut ignored) = (parts.next().unwrap_or_default(), Vec::new());
+        let (kind, mut warnings) = (parts.next().unwrap_or_default(), Vec::new());
         if !["simple", "jwt"].contains(&kind) {
             return wrong(format!("{text:?} must be simple, or jwt,sign-method=METHOD,priv-key=FILE"));
         }
@@ -43,25 +47,24 @@ impl FromStr for Tokens {
                 ("jwt", "sign-method") => method = value,
                 ("jwt", "pub-key") => public = Some(file(value)?),
                 ("jwt", "priv-key") => private = Some(file(value)?),
-                ("jwt", "ttl") => ttl = seconds(value)?,
-                _ => ignored.push(name.to_owned()),
+                ("jwt", "ttl") => ttl = value.parse::<Time>().map_err(|why| TokensError(format!("ttl: {why}")))?.0,
+                _ => warnings.push(format!("ignoring the unknown option {name:?}")),
             }
         }
         if kind == "simple" {
-            return Ok(Self { kind: TokenKind::Simple, ignored });
+            return Ok(Self { kind: TokenKind::Simple, warnings });
+        }
+        if ttl < TTL_MIN {
+            ttl = TTL_MIN;
+            warnings.push(format!("ttl is outside the supported range; using {ttl:?}"));
         }
         let jwt = Jwt::new(method, public.as_deref(), private.as_deref(), ttl).map_err(TokensError)?;
-        Ok(Self { kind: TokenKind::Jwt(Arc::new(jwt)), ignored })
+        Ok(Self { kind: TokenKind::Jwt(Arc::new(jwt)), warnings })
     }
 }
 
 fn file(path: &str) -> Result<Vec<u8>, TokensError> {
     std::fs::read(path).map_err(|error| TokensError(format!("cannot read {path}: {error}")))
-}
-
-fn seconds(text: &str) -> Result<Duration, TokensError> {
-    let wrong = || TokensError(format!("ttl is {text:?}, but must be a duration of at least a second, such as 5m"));
-    duration(text).filter(|ttl| ttl.as_secs() > 0).ok_or_else(wrong)
 }
 
 #[cfg(test)]
@@ -81,8 +84,13 @@ mod tests {
         }
         let refused = |text: &str| read(text).expect_err("refused");
         assert!(refused("other").contains("must be simple, or jwt"));
-        assert_eq!(read(&format!("{jwt},color=red")).unwrap().ignored, ["color"]);
-        assert!(refused(&format!("{jwt},ttl=0s")).contains("at least a second"));
+        assert_eq!(read(&format!("{jwt},color=red")).unwrap().warnings, ["ignoring the unknown option \"color\""]);
+        for ttl in ["0", "500ms", "-5s"] {
+            let tokens = read(&format!("{jwt},ttl={ttl}")).unwrap();
+            assert_eq!(tokens.warnings, ["ttl is outside the supported range; using 1s"]);
+            assert!(format!("{tokens:?}").contains("ttl: 1s"), "{tokens:?}");
+        }
+        assert!(refused(&format!("{jwt},ttl=soon")).contains("is not a duration"));
         assert!(refused("jwt,sign-method=HS256,priv-key=/nowhere").starts_with("cannot read /nowhere"));
         assert!(refused("jwt").starts_with("sign-method is missing"));
     }

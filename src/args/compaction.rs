@@ -24,7 +24,7 @@ pub struct CompactionArgs {
     #[arg(long, value_name = "MODE", default_value = "periodic")]
     pub auto_compaction_mode: Mode,
 
-    /// History to keep: a duration such as 10m or a number of hours, or a number of revisions; 0 keeps everything
+    /// History to retain: a duration such as 10m, a number of hours, or a number of revisions; 0 disables automatic compaction
     #[arg(long, value_name = "RETENTION", default_value = "0")]
     pub auto_compaction_retention: Retention,
 }
@@ -33,9 +33,8 @@ impl CompactionArgs {
     /// The meaning of both flags together.
     pub fn mode(&self) -> AutoCompaction {
         match (self.auto_compaction_mode, self.auto_compaction_retention) {
-            (_, Retention::Number(0) | Retention::Time(Duration::ZERO)) | (Mode::Revision, Retention::Time(_)) => {
-                AutoCompaction::Off
-            }
+            (_, Retention::Number(0) | Retention::Time(Duration::ZERO) | Retention::Negative)
+            | (Mode::Revision, Retention::Time(_)) => AutoCompaction::Off,
             (Mode::Periodic, Retention::Number(hours)) => {
                 AutoCompaction::Periodic(HOUR * u32::try_from(hours).unwrap_or(u32::MAX))
             }
@@ -44,8 +43,12 @@ impl CompactionArgs {
         }
     }
 
-    /// Warns of a duration in the mode `revision`. etcd keeps a revision for each of its nanoseconds, so in effect it never compacts.
+    /// Warns of a retention that etcd accepts and that disables compaction here: a negative duration, or a duration in the mode `revision`.
+    /// For the latter, etcd keeps a revision for each nanosecond, so in effect it never compacts.
     pub fn remark(&self) -> Option<Remark> {
+        if self.auto_compaction_retention == Retention::Negative {
+            return Some(Remark::warning("automatic compaction is off: --auto-compaction-retention is negative"));
+        }
         let is_time = matches!(self.auto_compaction_retention, Retention::Time(time) if !time.is_zero());
         let text = "automatic compaction is off: --auto-compaction-mode revision needs a number as its retention, not a duration";
         (self.auto_compaction_mode == Mode::Revision && is_time).then(|| Remark::warning(text))
@@ -67,10 +70,10 @@ pub enum Mode {
 #[derive(Debug, PartialEq, Eq, Error)]
 pub enum ModeError {
     /// It is empty.
-    #[error("undefined auto-compaction-mode; give periodic or revision")]
+    #[error("undefined auto-compaction-mode; specify periodic or revision")]
     Undefined,
     /// It is something else.
-    #[error("unknown auto-compaction-mode {0:?}; give periodic or revision")]
+    #[error("unknown auto-compaction-mode {0:?}; specify periodic or revision")]
     Unknown(String),
 }
 
@@ -93,13 +96,13 @@ pub enum Retention {
     /// Hours or revisions, depending on the mode.
     Number(i64),
     Time(Duration),
+    /// A negative duration. etcd accepts it, unlike a negative number.
+    Negative,
 }
 
 /// The error for a string that is not a retention.
 #[derive(Debug, PartialEq, Eq, Error)]
-#[error(
-    "error parsing CompactionRetention: {0:?} is neither a whole number of at least 0 nor a duration such as 1h30m"
-)]
+#[error("error parsing CompactionRetention: {0:?} is neither a non-negative integer nor a duration such as 1h30m")]
 pub struct RetentionError(String);
 
 impl FromStr for Retention {
@@ -109,7 +112,9 @@ impl FromStr for Retention {
         if let Some(Ok(number @ 0..)) = whole_number(text).map(i64::try_from) {
             return Ok(Self::Number(number));
         }
-        duration(text).map(Self::Time).ok_or_else(|| RetentionError(text.to_owned()))
+        let time =
+            duration(text.strip_prefix(['-', '+']).unwrap_or(text)).ok_or_else(|| RetentionError(text.to_owned()))?;
+        Ok(if text.starts_with('-') { Self::Negative } else { Self::Time(time) })
     }
 }
 
@@ -139,6 +144,7 @@ mod tests {
             ("2h45m10s", periodic(9_910)),
             ("300ms", Ok(AutoCompaction::Periodic(Duration::from_millis(300)))),
             ("0", Ok(AutoCompaction::Off)),
+            ("-1h", Ok(AutoCompaction::Off)),
             ("0s", Ok(AutoCompaction::Off)),
         ] {
             assert_eq!(mode("periodic", retention), expected, "{retention}");
@@ -150,7 +156,7 @@ mod tests {
 
     #[test]
     fn what_means_nothing_is_refused_in_etcds_words() {
-        for retention in ["", "h", "1x", "-1", "-1h", "1h30", "1.2.3h", ".h", "1 h", "99999999999h", "ten"] {
+        for retention in ["", "h", "1x", "-1", "1h30", "1.2.3h", ".h", "1 h", "99999999999h", "ten"] {
             let why = mode("periodic", retention).expect_err(retention);
             assert!(why.starts_with("error parsing CompactionRetention: "), "{why}");
         }

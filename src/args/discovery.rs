@@ -12,31 +12,31 @@ use super::types::{Target, Time};
 /// Where to find the other members.
 #[derive(Args, Clone, Debug)]
 pub struct DiscoveryArgs {
-    /// Client addresses of a running etcd or braid in which the members of a new cluster find each other, instead of --initial-cluster
+    /// Client URLs of the discovery service (a running etcd or braid) that bootstraps a new cluster, instead of --initial-cluster
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     pub discovery_endpoints: Vec<Target>,
 
-    /// Name of the new cluster there. /_etcd/registry/TOKEN/_config/size must contain its number of members
+    /// Name of the new cluster in the discovery service. /_etcd/registry/TOKEN/_config/size must contain its member count
     #[arg(long, value_name = "TOKEN")]
     pub discovery_token: Option<String>,
 
-    /// How long connecting to one of --discovery-endpoints may take; 0: no limit
+    /// Dial timeout for each discovery endpoint; 0: no timeout
     #[arg(long, value_name = "DURATION", default_value = "2s")]
     pub discovery_dial_timeout: Time,
 
-    /// How long a request to one of them may take; 0: no limit
+    /// Timeout for discovery requests; 0: no timeout
     #[arg(long, value_name = "DURATION", default_value = "5s")]
     pub discovery_request_timeout: Time,
 
-    /// How often the connection is checked while this member waits for others; 0: never
+    /// Keepalive interval of the discovery connection while waiting for other members; 0: disabled
     #[arg(long, value_name = "DURATION", default_value = "2s")]
     pub discovery_keepalive_time: Time,
 
-    /// How long the response to such a check may take; 0: 20s
+    /// Keepalive timeout of the discovery connection; 0: 20s
     #[arg(long, value_name = "DURATION", default_value = "6s")]
     pub discovery_keepalive_timeout: Time,
 
-    /// If false, --discovery-endpoints without http:// or https:// use TLS, as they also do if a certificate is given
+    /// If false, use TLS for --discovery-endpoints without a scheme; specifying a certificate has the same effect
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub discovery_insecure_transport: bool,
 
@@ -52,24 +52,24 @@ pub struct DiscoveryArgs {
     #[arg(long, value_name = "FILE")]
     pub discovery_key: Option<PathBuf>,
 
-    /// Authorities that sign the certificates of --discovery-endpoints; the default is the machine's own list
+    /// CA bundle for verifying --discovery-endpoints; defaults to the system's CAs
     #[arg(long, value_name = "FILE")]
     pub discovery_cacert: Option<PathBuf>,
 
-    /// User there, if authentication is enabled; may be NAME:PASSWORD
+    /// User for the discovery service, if it requires authentication: NAME or NAME:PASSWORD
     #[arg(long, value_name = "NAME", hide_env_values = true)]
     pub discovery_user: Option<String>,
 
-    /// The user's password
+    /// Password for --discovery-user
     #[arg(long, value_name = "PASSWORD", hide_env_values = true)]
     pub discovery_password: Option<String>,
 
-    /// Domain whose SRV records name the members, instead of --initial-cluster: _etcd-server-ssl._tcp.DOMAIN if they use TLS with each
-    /// other, otherwise _etcd-server._tcp.DOMAIN
+    /// Domain whose SRV records list the members, instead of --initial-cluster: _etcd-server-ssl._tcp.DOMAIN with peer TLS, otherwise
+    /// _etcd-server._tcp.DOMAIN
     #[arg(long, value_name = "DOMAIN")]
     pub discovery_srv: Option<String>,
 
-    /// For several clusters in one domain: the records are _etcd-server-ssl-NAME._tcp.DOMAIN and so on
+    /// SRV name suffix that distinguishes clusters in one domain, as in _etcd-server-ssl-NAME._tcp.DOMAIN
     #[arg(long, value_name = "NAME")]
     pub discovery_srv_name: Option<String>,
 }

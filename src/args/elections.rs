@@ -18,11 +18,11 @@ const ROUND_TRIP_MAX_MS: u64 = 450;
 /// When servers replace a leader that they do not hear.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ElectionArgs {
-    /// Milliseconds between a leader's heartbeats: the longest round trip between two servers
+    /// Heartbeat interval in milliseconds; set it to the highest round-trip time between servers
     #[arg(long, value_name = "MS", default_value_t = HEARTBEAT.as_millis() as u64, allow_hyphen_values = true, value_parser = milliseconds)]
     pub heartbeat_interval: u64,
 
-    /// Milliseconds without a heartbeat after which others take over: ten times the longest round trip, and the same on all servers
+    /// Election timeout in milliseconds; set it to ten times the highest round-trip time, identically on all servers
     #[arg(long, value_name = "MS", default_value_t = TIMEOUT.as_millis() as u64, allow_hyphen_values = true, value_parser = milliseconds)]
     pub election_timeout: u64,
 }
@@ -46,14 +46,15 @@ impl ElectionArgs {
         let [heartbeat, timeout] = [used.heartbeat(), used.timeout()].map(|time| time.as_millis() as u64);
         let remark = || {
             Remark::note(format!(
-                "used instead: --heartbeat-interval={heartbeat} and --election-timeout={timeout}. The timeout must be at least 1000, at \
-                 least five heartbeat intervals, and at most 50000; the interval must be at least 100"
+                "adjusted to --heartbeat-interval={heartbeat} and --election-timeout={timeout}. The timeout \
+                 must be at least 1000, at least five heartbeat intervals, and at most 50000; the interval must \
+                 be at least 100"
             ))
         };
         let far = || {
             Remark::warning(format!(
-                "--heartbeat-interval={heartbeat} suggests very distant servers. braid accepts no writes unless a majority of placement's \
-                 members is within a round trip of {ROUND_TRIP_MAX_MS} ms"
+                "--heartbeat-interval={heartbeat} suggests high network latency. Writes require a quorum of \
+                 placement members within a round trip of {ROUND_TRIP_MAX_MS} ms"
             ))
         };
         let remarks = [(given != [heartbeat, timeout]).then(remark), (heartbeat > ROUND_TRIP_MAX_MS).then(far)];
@@ -120,7 +121,7 @@ mod tests {
             let (times, remarks) = read(flags);
             assert_eq!(times, used, "{flags}");
             let text = &remarks.first().expect(flags).text;
-            let start = format!("used instead: --heartbeat-interval={} and --election-timeout={}", used[0], used[1]);
+            let start = format!("adjusted to --heartbeat-interval={} and --election-timeout={}", used[0], used[1]);
             assert!(text.starts_with(&start), "{text}");
         }
     }

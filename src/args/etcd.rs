@@ -96,10 +96,10 @@ impl Remark {
 impl fmt::Display for Flag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.fate {
-            Fate::Needless => write!(f, "without effect: {}", self.why),
+            Fate::Needless => write!(f, "ignored: {}", self.why),
             Fate::Missing => write!(f, "not available: {}", self.why),
-            Fate::Refused([]) => write!(f, "refused: {}", self.why),
-            Fate::Refused(good) => write!(f, "refused unless it is {}: {}", good.join(" or "), self.why),
+            Fate::Refused([]) => write!(f, "rejected: {}", self.why),
+            Fate::Refused(good) => write!(f, "rejected unless set to {}: {}", good.join(" or "), self.why),
         }
     }
 }
@@ -117,7 +117,7 @@ impl Flag {
             .long(*name)
             .aliases(older)
             .help(self.to_string())
-            .help_heading("Flags of etcd for which braid has no setting")
+            .help_heading("etcd flags without a braid equivalent")
             .hide_short_help(true)
             .allow_hyphen_values(true)
             .value_parser(move |text: &str| kind.read(text));
@@ -170,7 +170,7 @@ impl Kind {
         };
         let wanted = match self {
             Self::Switch => "true or false",
-            Self::Number => "a whole number",
+            Self::Number => "an integer",
             Self::Time => "a duration, such as 5s or 1m30s",
             Self::Text => "a text",
         };
@@ -220,7 +220,7 @@ pub fn remarks(matches: &ArgMatches) -> Result<Vec<Remark>, String> {
         }
     }
     let remark = |(flag, names): (&Flag, Vec<String>)| match (flag.fate, names.join(", ")) {
-        (Fate::Needless, names) => Remark::note(format!("without effect: {names}: {}", flag.why)),
+        (Fate::Needless, names) => Remark::note(format!("ignored: {names}: {}", flag.why)),
         (_, names) => Remark::warning(format!("{names}: {}", flag.why)),
     };
     Ok(by_reason.into_iter().map(remark).chain(super::replica_check::remark(matches)).collect())

@@ -47,7 +47,7 @@ pub enum FileError {
     #[error("{path}: `braid {role}` has no setting {key:?}{hint}", path = path.display())]
     UnknownKey { path: PathBuf, role: String, key: String, hint: String },
     /// A value has a type that no flag accepts.
-    #[error("{path}: {key} must be a string, a whole number, true or false, or a list of those", path = path.display())]
+    #[error("{path}: {key} must be a string, an integer, true or false, or a list of those", path = path.display())]
     Shape { path: PathBuf, key: String },
 }
 
@@ -111,7 +111,7 @@ impl File {
                     hint: hint(flag, role),
                 };
                 match self.is_etcds {
-                    true => remarks.push(Remark::warning(format!("{unknown}; it is ignored"))),
+                    true => remarks.push(Remark::warning(format!("ignoring a key in {unknown}"))),
                     false => return Err(unknown),
                 }
                 continue;
@@ -156,10 +156,10 @@ fn looks_like_etcds(path: &Path, text: &str) -> bool {
 /// A hint for an unknown key: the setting that is probably meant.
 fn hint(key: &str, role: &Command) -> String {
     if key == "config-file" {
-        return ": a config file cannot name another one".to_owned();
+        return ": a config file cannot include another config file".to_owned();
     }
     let known = role.get_arguments().flat_map(names);
     let nearest =
         known.map(|flag| (strsim::jaro_winkler(flag, &key.replace('_', "-")), flag)).max_by(|a, b| a.0.total_cmp(&b.0));
-    nearest.map(|(_, flag)| format!("; the nearest is {flag:?}")).unwrap_or_default()
+    nearest.map(|(_, flag)| format!("; did you mean {flag:?}?")).unwrap_or_default()
 }

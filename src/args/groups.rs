@@ -24,7 +24,7 @@ const TOKEN_TTL_SECONDS_MAX: u32 = 604_800;
 /// The settings of every server process.
 #[derive(Args, Clone, Debug)]
 pub struct ProcessArgs {
-    /// File with any of these settings: in TOML, with the flags' names without dashes as keys, or in etcd's own format (YAML or JSON)
+    /// Configuration file: TOML, keyed by flag name without the leading dashes, or etcd's format (YAML or JSON)
     #[arg(long, value_name = "FILE")]
     pub config_file: Option<PathBuf>,
 
@@ -36,23 +36,21 @@ pub struct ProcessArgs {
     #[arg(long, alias = "log-formats", value_enum, default_value_t = LogFormat::Text)]
     pub log_format: LogFormat,
 
-    /// Where log lines go: stderr, stdout, or files to append to
+    /// Log destinations: stderr, stdout, or files to append to
     #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "stderr")]
     pub log_outputs: Vec<LogOutput>,
 
-    /// Addresses that serve /metrics and /health, in addition to the client address
+    /// URLs that serve /metrics and /health, in addition to the client URLs
     #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
     pub listen_metrics_urls: Vec<Url>,
 
-    /// Let other processes listen on the same ports, if they allow it too
+    /// Set SO_REUSEPORT, so that other processes that also set it can bind the same ports
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub socket_reuse_port: bool,
 
-    /// TLS on all ports.
     #[command(flatten)]
     pub protocol: ProtocolArgs,
 
-    /// When leaders are replaced.
     #[command(flatten)]
     pub elections: ElectionArgs,
 
@@ -61,20 +59,19 @@ pub struct ProcessArgs {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub worker_threads: Option<u16>,
 
-    /// Connections for requests to each store in another process; one can keep one core of that store busy [default: one for every 4
-    /// cores, 1 to 4]
+    /// Request connections to each remote store; each can saturate one core of that store [default: one for every 4 cores, 1 to 4]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]
     pub store_streams: Option<u16>,
 
-    /// Memory that all requests of the process may hold together [default: 1/4 of its memory]
+    /// Memory limit for all in-flight requests [default: 1/4 of the process's memory]
     #[arg(long, value_name = "BYTES", value_parser = size::<u64>(16 << 20..=i64::MAX))]
     pub request_memory_bytes: Option<u64>,
 
-    /// For tests of braid: reduces the number of keys that a region changes or reads at once
+    /// For testing only: reduces the number of keys that a region changes or reads at once
     #[arg(long, hide = true, value_name = "KEYS")]
     pub keys_at_once: Option<usize>,
 
-    /// For tests of braid: shrinks RocksDB's memtables, files and levels, so that a few megabytes fill every level
+    /// For testing only: shrinks RocksDB's memtables, files and levels, so that a few megabytes fill every level
     #[arg(long, hide = true)]
     pub tiny_levels: bool,
 
@@ -90,27 +87,27 @@ pub struct ProcessArgs {
 /// How clients reach the process, and what they may do.
 #[derive(Args, Clone, Debug)]
 pub struct ClientArgs {
-    /// Addresses for clients: http:// or https://, or a socket file with unix:// or unixs://
+    /// URLs to listen on for client traffic: http://, https://, or a Unix socket with unix:// or unixs://
     #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://localhost:2379", value_parser = Url::or_socket)]
     pub listen_client_urls: Vec<Url>,
 
-    /// More addresses for clients. In etcd, these serve only HTTP and the others only gRPC; here, all serve both
+    /// Additional client URLs. Unlike in etcd, all client URLs serve both HTTP and gRPC
     #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
     pub listen_client_http_urls: Vec<Url>,
 
-    /// Addresses that the member list gives to clients; the default is --listen-client-urls
+    /// Client URLs to advertise in the member list; defaults to --listen-client-urls
     #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
     pub advertise_client_urls: Vec<Url>,
 
-    /// Largest write of a client, encoded, with all its keys and values; values above 50MiB count as 50MiB
+    /// Maximum encoded size of a write request, including all keys and values; capped at 50MiB
     #[arg(long, value_name = "BYTES", default_value_t = 1_572_864, value_parser = size::<usize>(0..=i64::MAX))]
     pub max_request_bytes: usize,
 
-    /// Most operations in one transaction
+    /// Maximum number of operations in a transaction
     #[arg(long, value_name = "COUNT", default_value_t = 128, value_parser = count)]
     pub max_txn_ops: u32,
 
-    /// How often an idle watch gets a progress notification, if it wants them; up to a tenth is added at random
+    /// Interval of progress notifications for idle watches that request them, plus up to 10% jitter
     #[arg(
         long,
         alias = "experimental-watch-progress-notify-interval",
@@ -120,51 +117,49 @@ pub struct ClientArgs {
     )]
     pub watch_progress_notify_interval: NoticeInterval,
 
-    /// Parts among which watches are divided, each of which can use a core; the default is one for every four cores, at most 8
+    /// Number of watch shards, each of which can use one core; defaults to one for every four cores, at most 8
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub watch_shards: Option<u16>,
 
-    /// Refuse to add or remove members if too few running ones would remain; regions keep their majority either way
+    /// Reject membership changes that would cause quorum loss; regions keep their quorum regardless
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub strict_reconfig_check: bool,
 
-    /// Most members without a vote at a time
+    /// Maximum number of learner members
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = count)]
     pub max_learners: u32,
 
-    /// Most concurrent requests on one client connection; 0: no limit
+    /// Maximum concurrent requests per client connection; 0: no limit
     #[arg(long, value_name = "COUNT", default_value_t = u32::MAX, value_parser = count)]
     pub max_concurrent_streams: u32,
 
-    /// How often an idle client is pinged; 0: never
+    /// Interval of keepalive pings to idle clients; 0: disabled
     #[arg(long, value_name = "DURATION", default_value = "1m")]
     pub grpc_keepalive_interval: Time,
 
-    /// How long its response may take; 0: 20s
+    /// Timeout for the response to a keepalive ping; 0: 20s
     #[arg(long, value_name = "DURATION", default_value = "20s")]
     pub grpc_keepalive_timeout: Time,
 
-    /// Log calls that take longer than this; 0: none
+    /// Log requests that take longer than this; 0: disabled
     #[arg(long, alias = "experimental-warning-unary-request-duration", value_name = "DURATION", default_value = "0")]
     pub warning_unary_request_duration: Time,
 
-    /// Calls that take longer than this are listed as slow requests
+    /// Latency above which a request is listed as slow
     #[arg(long, value_name = "DURATION", default_value = "100ms")]
     pub slow_request_threshold: Time,
 
-    /// Record the last hour of calls, slow requests, and which clients cause the load
+    /// Record the last hour of request statistics, slow requests and per-client load
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub record_requests: bool,
 
-    /// Settings for HTTP.
     #[command(flatten)]
     pub http: HttpArgs,
 
-    /// Certificates.
     #[command(flatten)]
     pub tls: ClientTlsArgs,
 
-    /// Kind of users' tokens: simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m
+    /// Auth token type: simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m
     #[arg(long, value_name = "KIND", default_value = "simple")]
     pub auth_token: Tokens,
 
@@ -172,7 +167,7 @@ pub struct ClientArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = count)]
     pub auth_token_ttl: u32,
 
-    /// Cost of hashing a new password; each step doubles it
+    /// bcrypt cost for new passwords; each increment doubles the hashing time
     #[arg(long, value_name = "COST", default_value_t = 10, value_parser = count)]
     pub bcrypt_cost: u32,
 }
@@ -187,9 +182,10 @@ impl ClientArgs {
             Remark::replacing("max-request-bytes", &mut self.max_request_bytes, bytes),
             Remark::replacing("auth-token-ttl", &mut self.auth_token_ttl, ttl.min(TOKEN_TTL_SECONDS_MAX)),
             Remark::replacing("bcrypt-cost", &mut self.bcrypt_cost, cost),
+            self.http.remark(),
         ];
-        let ignored = |option| Remark::warning(format!("--auth-token: ignoring the unknown option {option:?}"));
-        remarks.into_iter().flatten().chain(self.auth_token.ignored.iter().map(ignored)).collect()
+        let warning = |text| Remark::warning(format!("--auth-token: {text}"));
+        remarks.into_iter().flatten().chain(self.auth_token.warnings.iter().map(warning)).collect()
     }
 
     /// All addresses for clients.
@@ -201,7 +197,7 @@ impl ClientArgs {
 /// How a store keeps its data.
 #[derive(Args, Clone, Debug)]
 pub struct StorageArgs {
-    /// Bytes that a store may hold before it refuses writes with etcd's "database space exceeded"; 0: as much as the disk has
+    /// Storage quota per store, above which writes fail with "database space exceeded"; 0: limited only by the disk
     #[arg(
         long,
         value_name = "BYTES",
@@ -211,16 +207,15 @@ pub struct StorageArgs {
     )]
     pub quota_backend_bytes: i64,
 
-    /// Memory for blocks read from disk, for each store [default: 3/16 of its memory]
+    /// Block cache size per store [default: 3/16 of its memory]
     #[arg(long, value_name = "BYTES", value_parser = size::<u64>(8 << 20..=i64::MAX))]
     pub block_cache_bytes: Option<u64>,
 
-    /// Memory for the most recently written records, for each store [default: 1/16 of its memory, at most 256MiB]
+    /// Cache size for recently written records, per store [default: 1/16 of its memory, at most 256MiB]
     #[arg(long, value_name = "BYTES", value_parser = size::<u64>(0..=1 << 40))]
     pub record_cache_bytes: Option<u64>,
 
-    /// Memory for recent writes of one kind of data before they are flushed to disk; a store has several of these [default: 1/32 of
-    /// its memory, 4MiB to 32MiB; up to 128MiB with large data]
+    /// Memtable size per column family; a store has several [default: 1/32 of its memory, 4MiB to 32MiB; up to 128MiB for large data sets]
     #[arg(long, value_name = "BYTES", value_parser = size::<u64>(1 << 20..=1 << 30))]
     pub memtable_bytes: Option<u64>,
 
@@ -232,16 +227,16 @@ pub struct StorageArgs {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=THREADS_MAX as i64))]
     pub apply_threads: Option<u16>,
 
-    /// Entries of its raft log that a region keeps for replicas that lag; one that needs more gets a snapshot
+    /// Raft log entries retained per region for lagging replicas; a replica further behind receives a raft snapshot
     #[arg(long, value_name = "COUNT", default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub raft_log_keep_entries: u64,
 
-    /// Bytes of its raft log that a region keeps for them
+    /// Raft log bytes retained per region for lagging replicas
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = size::<u64>(4096..=i64::MAX))]
     pub raft_log_keep_bytes: u64,
 
-    /// Limits the replica data that this store sends, and that it receives, to less than the cluster's move-bytes-per-second;
-    /// 0: no limit of its own [default: 0]
+    /// Rate limit for this store's raft snapshots in each direction, if lower than the cluster's move-bytes-per-second; 0: no per-store
+    /// limit [default: 0]
     #[arg(
         long,
         value_name = "BYTES",
@@ -260,7 +255,7 @@ impl StorageArgs {
 /// Where a store runs, so that replicas can be spread.
 #[derive(Args, Clone, Debug)]
 pub struct LabelArgs {
-    /// Where the store runs, so that replicas can be spread: zone=a,rack=7
+    /// Topology labels, used to spread replicas across failure domains: zone=a,rack=7
     #[arg(long, value_name = "NAME=VALUE", value_delimiter = ',')]
     pub labels: Vec<Label>,
 }
@@ -277,31 +272,30 @@ impl LabelArgs {
 /// How a placement member reaches the others, and how the cluster starts.
 #[derive(Args, Clone, Debug)]
 pub struct MemberArgs {
-    /// This member's name in --initial-cluster; a data folder keeps its first name
+    /// This member's name in --initial-cluster; an existing data directory keeps its original name
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub name: String,
 
-    /// Folder for everything that this process stores; the default is NAME.braid
+    /// Path to the data directory; defaults to NAME.braid
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 
-    /// Addresses for other processes of the cluster
+    /// URLs to listen on for peer traffic
     #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://localhost:2380")]
     pub listen_peer_urls: Vec<Url>,
 
-    /// Address at which other processes of the cluster reach this one; the default is its URL in --initial-cluster, or in its data folder
+    /// Peer URL to advertise to the cluster; defaults to this member's URL in --initial-cluster or in its data directory
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     pub initial_advertise_peer_urls: Vec<Url>,
 
-    /// All members that start the cluster: NAME=URL,NAME=URL,...; the default is those in the data folder, or this member alone
+    /// Initial members: NAME=URL,NAME=URL,...; defaults to the members in the data directory, or this member alone
     #[arg(long, value_name = "NAME=URL,...")]
     pub initial_cluster: Option<String>,
 
-    /// Other ways to find the members.
     #[command(flatten)]
     pub discovery: DiscoveryArgs,
 
-    /// "new" if this start may create the cluster, "existing" if it already exists
+    /// "new" to allow bootstrapping a cluster, "existing" to join one
     #[arg(long, value_enum, default_value_t = ClusterState::New)]
     pub initial_cluster_state: ClusterState,
 
@@ -309,16 +303,14 @@ pub struct MemberArgs {
     #[arg(long, value_name = "TOKEN", default_value = "braid-cluster")]
     pub initial_cluster_token: String,
 
-    /// The other members are lost for good: continue with this one alone, and with the data it has. Refused while there is a majority, and
-    /// ignored if it was already carried out, until the member has been started once without it
+    /// May lose acknowledged writes: force a one-member cluster from this member's data after the others are permanently lost. Rejected
+    /// while a quorum exists. Once applied, it is ignored until the member has been started without it
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub force_new_cluster: bool,
 
-    /// The first regions.
     #[command(flatten)]
     pub bootstrap: BootstrapArgs,
 
-    /// Certificates.
     #[command(flatten)]
     pub tls: PeerTlsArgs,
 }
@@ -346,15 +338,15 @@ impl MemberArgs {
 /// Replicas and regions of a new cluster.
 #[derive(Args, Clone, Debug)]
 pub struct BootstrapArgs {
-    /// Replicas of every region: 1 to 7; the default is 3, with fewer servers one on each, and 5 in a new cluster of five or more
+    /// Replicas per region, 1 to 7; defaults to 3, to one per server with fewer servers, and to 5 in a new cluster of five or more
     #[arg(long, value_name = "COUNT")]
     pub replicas: Option<u32>,
 
-    /// Number of regions in an empty cluster, split evenly over keys of printable ASCII
+    /// Number of regions in a new cluster, split evenly over printable ASCII keys
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=20_000))]
     pub initial_regions: Option<u32>,
 
-    /// Keys at which an empty cluster is split into regions, instead of --initial-regions; \xNN for other bytes
+    /// Keys at which to pre-split a new cluster, instead of --initial-regions; escape bytes as \xNN
     #[arg(long, value_name = "KEYS", value_delimiter = ',', value_parser = Key::entry)]
     pub initial_split_keys: Vec<Key>,
 

@@ -5,6 +5,10 @@ use braid_proxy::config::origin_policy::OriginPolicy;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
+use super::etcd::Remark;
+
+const ORIGIN_ADVICE: &str = "specify http://HOST:PORT as the browser shows it, without a path, or *";
+
 /// What is served over HTTP, and to which pages and hosts.
 #[derive(Args, Clone, Debug)]
 pub struct HttpArgs {
@@ -12,16 +16,28 @@ pub struct HttpArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub enable_grpc_gateway: bool,
 
-    /// Origins (http://HOST:PORT) of web pages that may read responses over HTTP; *: all
+    /// Origins (http://HOST:PORT) allowed to make cross-origin HTTP requests; *: all
     #[arg(long, value_name = "ORIGINS", value_delimiter = ',', default_value = "*", value_parser = origin)]
     pub cors: Vec<String>,
 
-    /// Hosts that HTTP requests without TLS may be addressed to; *: any
+    /// Host names accepted in HTTP requests without TLS; *: any
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', default_value = "*", value_parser = entry)]
     pub host_whitelist: Vec<String>,
 }
 
 impl HttpArgs {
+    /// Warns of origins that no browser sends. They stay in the list, because an empty list would allow every origin.
+    pub fn remark(&self) -> Option<Remark> {
+        let never_matches = |origin: &&String| {
+            let parts = origin.split_once("://");
+            parts.is_some_and(|(scheme, host)| {
+                !scheme.starts_with("http") || host.contains(['/', '?', '#', '@', ' ', '*'])
+            })
+        };
+        let origins: Vec<&String> = self.cors.iter().filter(never_matches).collect();
+        (!origins.is_empty()).then(|| Remark::warning(format!("--cors: {origins:?} can never match; {ORIGIN_ADVICE}")))
+    }
+
     /// These settings as the proxy's type.
     pub fn origin_policy(&self) -> OriginPolicy {
         // An empty list allows everything, as in etcd.
@@ -34,17 +50,14 @@ impl HttpArgs {
     }
 }
 
-/// Parses an origin as browsers send it: without a path, in lower case.
+/// Parses a URL with one of etcd's schemes, normalised as browsers send origins: in lower case, without a trailing slash.
 fn origin(text: &str) -> Result<String, String> {
     let given = bare(text).trim_end_matches('/').to_lowercase();
-    let host = given.strip_prefix("http://").or(given.strip_prefix("https://"));
-    match host {
-        _ if given.is_empty() || given == "*" => Ok(given),
-        Some(host) if !host.is_empty() && !host.contains(['/', '?', '#', '@', ' ', '*']) => Ok(given),
-        _ => Err(format!(
-            "{text:?} is not an origin; give http://HOST:PORT as the browser shows it, without a path, or *"
-        )),
+    let has_scheme = matches!(given.split_once("://"), Some(("http" | "https" | "unix" | "unixs", _)));
+    if has_scheme || given.is_empty() || given == "*" {
+        return Ok(given);
     }
+    Err(format!("{text:?} is not an origin; {ORIGIN_ADVICE}"))
 }
 
 #[cfg(test)]
@@ -58,8 +71,8 @@ mod tests {
         {
             assert_eq!(origin(given).as_deref(), Ok(read));
         }
-        for wrong in ["a.example", "http://", "http://a/b", "ftp://a", "http://*.example"] {
-            assert!(origin(wrong).expect_err(wrong).contains("give http://HOST:PORT"));
+        for wrong in ["a.example", "http://", "ftp://a"] {
+            assert!(origin(wrong).expect_err(wrong).contains("specify http://HOST:PORT"));
         }
     }
 }

@@ -15,23 +15,24 @@ const AFTER_COMPACTION: &str = "CompactHashCheck";
 /// Comparing replicas in the background.
 #[derive(Args, Clone, Debug)]
 pub struct ReplicaCheckArgs {
-    /// Pause between two comparisons of all replicas, which run slowly in the background; 0: no regular ones
+    /// Interval between throttled background consistency checks of all replicas; 0 disables periodic checks
     #[arg(long, alias = "experimental-corrupt-check-time", value_name = "DURATION", default_value = "24h", allow_hyphen_values = true, value_parser = pause)]
     pub corrupt_check_time: Duration,
 
-    /// Also compare replicas after a store has started again
+    /// Also check replica consistency after a store restarts
     #[arg(long, hide_short_help = true, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub experimental_initial_corrupt_check: bool,
 
-    /// Also compare replicas after a compaction
+    /// Also check replica consistency after a compaction
     #[arg(long, hide_short_help = true, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub experimental_compact_hash_check_enabled: bool,
 
-    /// Shortest pause before a comparison that follows a compaction
+    /// Minimum interval before a consistency check triggered by a compaction
     #[arg(long, hide_short_help = true, alias = "experimental-compact-hash-check-time", value_name = "DURATION", default_value = "1m", allow_hyphen_values = true, value_parser = pause)]
     pub compact_hash_check_time: Duration,
 
-    /// InitialCorruptCheck=true and CompactHashCheck=true compare replicas after a start and after a compaction; others have no effect
+    /// InitialCorruptCheck=true and CompactHashCheck=true check replica consistency after a restart and after a compaction; other gates are
+    /// ignored
     #[arg(long, hide_short_help = true, value_name = "GATES", allow_hyphen_values = true)]
     pub feature_gates: Option<String>,
 }
@@ -56,8 +57,8 @@ impl ReplicaCheckArgs {
 pub fn remark(matches: &ArgMatches) -> Option<Remark> {
     let gates = matches.try_get_one::<String>("feature_gates").ok()??;
     let others: Vec<&str> = gates.split(',').filter(|gate| !gate.is_empty() && known_gate(gate).is_none()).collect();
-    let why = format!("braid has only {AFTER_START} and {AFTER_COMPACTION}, each true or false");
-    (!others.is_empty()).then(|| Remark::note(format!("without effect: --feature-gates {}: {why}", others.join(","))))
+    let why = format!("braid supports only {AFTER_START} and {AFTER_COMPACTION}, each true or false");
+    (!others.is_empty()).then(|| Remark::note(format!("ignored: --feature-gates {}: {why}", others.join(","))))
 }
 
 /// Reads `Name=true`, if braid has that gate.

@@ -13,25 +13,18 @@ use super::types::{Key, Url, host};
 /// `braid server`.
 #[derive(Args, Clone, Debug)]
 pub struct ServerArgs {
-    /// The settings of every process.
     #[command(flatten)]
     pub process: ProcessArgs,
-    /// The placement member, and the name and address of the store.
     #[command(flatten)]
     pub member: MemberArgs,
-    /// Automatic compaction.
     #[command(flatten)]
     pub compaction: CompactionArgs,
-    /// Comparing replicas.
     #[command(flatten)]
     pub replica_check: ReplicaCheckArgs,
-    /// The proxy.
     #[command(flatten)]
     pub client: ClientArgs,
-    /// The store.
     #[command(flatten)]
     pub storage: StorageArgs,
-    /// Where the store is.
     #[command(flatten)]
     pub labels: LabelArgs,
 }
@@ -39,16 +32,12 @@ pub struct ServerArgs {
 /// `braid placement`.
 #[derive(Args, Clone, Debug)]
 pub struct PlacementArgs {
-    /// The settings of every process.
     #[command(flatten)]
     pub process: ProcessArgs,
-    /// The placement member.
     #[command(flatten)]
     pub member: MemberArgs,
-    /// Automatic compaction.
     #[command(flatten)]
     pub compaction: CompactionArgs,
-    /// Comparing replicas.
     #[command(flatten)]
     pub replica_check: ReplicaCheckArgs,
 }
@@ -56,7 +45,6 @@ pub struct PlacementArgs {
 /// `braid store`.
 #[derive(Args, Clone, Debug)]
 pub struct StoreArgs {
-    /// The settings of every process.
     #[command(flatten)]
     pub process: ProcessArgs,
 
@@ -64,7 +52,7 @@ pub struct StoreArgs {
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub name: String,
 
-    /// Folder for everything that this process stores; the default is NAME.braid
+    /// Path to the data directory; defaults to NAME.braid
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 
@@ -72,22 +60,19 @@ pub struct StoreArgs {
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     pub placement_endpoints: Vec<Url>,
 
-    /// Addresses for other processes of the cluster; the default is this machine's address towards placement, with the
-    /// first free port of 2380, 2390, ...
+    /// URLs to listen on for peer traffic; defaults to the local address that routes to the placement driver, with the first free port of
+    /// 2380, 2390, ...
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     pub listen_peer_urls: Vec<Url>,
 
-    /// Address at which other processes of the cluster reach this one; the default is --listen-peer-urls
+    /// Peer URL to advertise to the cluster; defaults to --listen-peer-urls
     #[arg(long, alias = "initial-advertise-peer-urls", value_name = "URL", value_delimiter = ',')]
     pub advertise_peer_urls: Vec<Url>,
 
-    /// Certificates.
     #[command(flatten)]
     pub tls: PeerTlsArgs,
-    /// The data.
     #[command(flatten)]
     pub storage: StorageArgs,
-    /// Where the store is.
     #[command(flatten)]
     pub labels: LabelArgs,
 }
@@ -95,7 +80,6 @@ pub struct StoreArgs {
 /// `braid proxy`.
 #[derive(Args, Clone, Debug)]
 pub struct ProxyArgs {
-    /// The settings of every process.
     #[command(flatten)]
     pub process: ProcessArgs,
 
@@ -107,10 +91,8 @@ pub struct ProxyArgs {
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     pub placement_endpoints: Vec<Url>,
 
-    /// Certificates for connections to the other processes.
     #[command(flatten)]
     pub tls: PeerTlsArgs,
-    /// The clients.
     #[command(flatten)]
     pub client: ClientArgs,
 }
@@ -118,19 +100,19 @@ pub struct ProxyArgs {
 /// `braid certificates`.
 #[derive(Args, Clone, Debug)]
 pub struct CertificatesArgs {
-    /// Folder for the authority (ca.pem) and the certificates that it signs
+    /// Directory for the CA (ca.pem) and the certificates that it signs
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
 
-    /// Common name of the certificate, and name of its files; for a client, its user
+    /// Common name and file name of the certificate; for a client, its user name
     #[arg(long, value_name = "NAME")]
     pub name: String,
 
-    /// Host names and addresses of the server; the default is those of the certificate that is replaced. Clients need none
+    /// Host names and IP addresses of the server; defaults to those of the certificate being replaced. Not needed for clients
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', value_parser = host)]
     pub hosts: Vec<String>,
 
-    /// Days for which it is valid
+    /// Validity period in days
     #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = clap::value_parser!(u16).range(1..=3650))]
     pub days: u16,
 }
@@ -138,36 +120,31 @@ pub struct CertificatesArgs {
 /// `braid dev`. Its defaults for logs and the client address are set in [`super::command`].
 #[derive(Args, Clone, Debug)]
 pub struct DevArgs {
-    /// The settings of every process.
     #[command(flatten)]
     pub process: ProcessArgs,
 
-    /// Folder for everything that the cluster stores
+    /// Path to the cluster's data directory
     #[arg(long, value_name = "DIR", default_value = "braid-dev-data")]
     pub data_dir: PathBuf,
 
-    /// Stores in the process; with three or more, every region has three replicas
+    /// Number of stores; with three or more, every region has three replicas
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub stores: Option<u32>,
 
-    /// Number of regions in an empty folder, split evenly over keys of printable ASCII
+    /// Number of regions in a new cluster, split evenly over printable ASCII keys
     #[arg(long, alias = "initial-regions", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=20_000))]
     pub regions: Option<u32>,
 
-    /// Keys at which an empty folder is split into regions, instead of --regions; \xNN for other bytes
+    /// Keys at which to pre-split a new cluster, instead of --regions; escape bytes as \xNN
     #[arg(long, alias = "initial-split-keys", value_name = "KEYS", value_delimiter = ',', value_parser = Key::entry)]
     pub split_keys: Vec<Key>,
 
-    /// Automatic compaction.
     #[command(flatten)]
     pub compaction: CompactionArgs,
-    /// Comparing replicas.
     #[command(flatten)]
     pub replica_check: ReplicaCheckArgs,
-    /// The proxy.
     #[command(flatten)]
     pub client: ClientArgs,
-    /// The stores.
     #[command(flatten)]
     pub storage: StorageArgs,
 }

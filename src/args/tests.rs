@@ -205,7 +205,7 @@ fn etcds_variables_count_after_flags_and_before_files() {
     assert_eq!((args.client.max_txn_ops, args.client.max_request_bytes), (5, 9));
     assert_eq!(args.member.data_dir, None, "an empty variable counts as not set");
     let remarks = texts(&args);
-    assert!(remarks.contains("settings are taken from these variables: ETCD_NAME\n"), "{remarks}");
+    assert!(remarks.contains("using environment variables: ETCD_NAME\n"), "{remarks}");
     assert!(remarks.contains("override these variables: ETCD_MAX_TXN_OPS\n"), "{remarks}");
 }
 
@@ -224,7 +224,7 @@ fn a_variable_that_is_nearly_a_setting_is_named() {
     let variables =
         [("BRAID_DATADIR", "/data"), ("BRAID_DATA_DIR", "/data"), ("BRAID_PASSWORD", "x"), ("BRAID_OFF", "")];
     let remarks = texts(&with_variables("server", &variables).unwrap());
-    assert!(remarks.contains("not settings of braid, and are ignored: BRAID_DATADIR\n"), "{remarks}");
+    assert!(remarks.contains("unrecognized braid environment variables: BRAID_DATADIR\n"), "{remarks}");
     assert_eq!(texts(&with_variables("server", &variables[1..]).unwrap()), "");
 }
 
@@ -233,7 +233,7 @@ fn a_wrong_variable_is_named_as_one() {
     let why = with_variables("server", &[("ETCD_MAX_TXN_OPS", "many")]).unwrap_err();
     assert!(why.starts_with("ETCD_ variables: --max-txn-ops: "), "{why}");
     let why = with_variables("server", &[("ETCD_UNSAFE_NO_FSYNC", "true")]).unwrap_err();
-    assert!(why.starts_with("--unsafe-no-fsync: braid acknowledges nothing before it is synced"), "{why}");
+    assert!(why.starts_with("--unsafe-no-fsync: braid always syncs writes before acknowledging them"), "{why}");
     assert!(with_variables("server", &[("ETCD_FORCE_NEW_CLUSTER", "true")]).unwrap().member.force_new_cluster);
 }
 
@@ -248,11 +248,12 @@ fn a_file_of_etcds_rules_over_its_variables_and_passes_over_what_is_no_setting()
     assert_eq!((args.member.name.as_str(), args.client.max_txn_ops), ("from-file", 5));
     let remarks = texts(&args);
     for expect in [
-        "no setting \"data_dir\"; the nearest is \"data-dir\"; it is ignored",
-        "in etcd's format, these variables are ignored: ETCD_NAME",
-        "taken from these variables: ETCD_CONFIG_FILE",
+        "no setting \"data_dir\"; did you mean \"data-dir\"?",
+        "ignoring a key in ",
+        "because the config file is in etcd's format: ETCD_NAME",
+        "using environment variables: ETCD_CONFIG_FILE",
         "unlike in etcd: max-txn-ops",
-        "without effect: --snapshot-count",
+        "ignored: --snapshot-count",
     ] {
         assert!(remarks.contains(expect), "{expect}: {remarks}");
     }
@@ -278,7 +279,7 @@ fn old_cipher_suites_are_left_out_unless_there_are_no_others() {
     let (old, new) = ("TLS_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256");
     let both = server(&format!("server --cipher-suites {old},{new}"));
     assert_eq!(both.process.protocol.cipher_suites, [new]);
-    assert!(texts(&both).contains(&format!("does not have these old suites, and ignores them: {old}")));
+    assert!(texts(&both).contains(&format!("ignoring unsupported legacy suites: {old}")));
     assert_eq!(server(&format!("server --cipher-suites {old}")).process.protocol.cipher_suites, [old]);
 }
 
@@ -291,7 +292,7 @@ fn a_flag_that_is_given_twice_is_what_it_was_last() {
 fn an_unknown_key_names_the_nearest_setting() {
     let (_dir, path) = file("data_dir = \"x\"\n");
     let error = must_refuse(&format!("server --config-file {}", path.display()));
-    assert!(error.contains("no setting \"data_dir\"; the nearest is \"data-dir\""), "{error}");
+    assert!(error.contains("no setting \"data_dir\"; did you mean \"data-dir\"?"), "{error}");
 
     let (_dir, path) = file("wal-dir = \"x\"\n");
     let remarks = texts(&server(&format!("server --config-file {}", path.display())));
@@ -299,7 +300,7 @@ fn an_unknown_key_names_the_nearest_setting() {
 
     let (_dir, path) = file("config-file = \"x\"\n");
     let error = must_refuse(&format!("server --config-file {}", path.display()));
-    assert!(error.contains("cannot name another one"), "{error}");
+    assert!(error.contains("cannot include another config file"), "{error}");
 }
 
 #[test]
@@ -339,19 +340,19 @@ fn wrong_flags_say_what_to_do() {
     let cases = [
         (
             "server --listen-client-url http://a:1",
-            "unknown flag --listen-client-url; the nearest is --listen-client-urls",
+            "unknown flag --listen-client-url; did you mean --listen-client-urls?",
         ),
-        ("server --unsafe-no-fsync", "--unsafe-no-fsync: braid acknowledges nothing before it is synced"),
-        ("server -data-dri x", "unknown flag --data-dri; the nearest is --data-dir"),
+        ("server --unsafe-no-fsync", "--unsafe-no-fsync: braid always syncs writes before acknowledging them"),
+        ("server -data-dri x", "unknown flag --data-dri; did you mean --data-dir?"),
         ("admin -output json status", "unknown flag -output; flags have two dashes: --output"),
         ("admin -output=json status", "unknown flag -output; flags have two dashes: --output"),
         ("admin -o yaml status", "--output is \"yaml\", but must be one of table, json"),
-        ("server --quota-backend-bytes 2G", "--quota-backend-bytes: \"2G\" is not a size; give a number of bytes"),
+        ("server --quota-backend-bytes 2G", "--quota-backend-bytes: \"2G\" is not a size; specify a number of bytes"),
         ("server --listen-peer-urls http://::1:2380", "an IPv6 address needs brackets"),
-        ("server --tls-min-version=TLS1.0", "--tls-min-version: \"TLS1.0\" is not a version of TLS"),
+        ("server --tls-min-version=TLS1.0", "--tls-min-version: unsupported TLS version \"TLS1.0\""),
         ("server --client-cert-auth=maybe", "--client-cert-auth: \"maybe\": "),
         ("server --max-txn-ops many", "--max-txn-ops: \"many\": "),
-        ("server --listen-client-urls http://a:1;http://b:2", "is more than one address: put a comma between them"),
+        ("server --listen-client-urls http://a:1;http://b:2", "is more than one address: separate them with commas"),
         (
             "server --listen-client-urls 127.0.0.1:2379",
             "--listen-client-urls: \"127.0.0.1:2379\" must start with http:// or https://",
@@ -361,35 +362,35 @@ fn wrong_flags_say_what_to_do() {
             "--initial-cluster-state is \"fresh\", but must be one of new, existing",
         ),
         ("dev --stores 0", "--stores: 0 is not in 1..=64"),
-        ("dev extra", "\"extra\" is not expected here"),
+        ("dev extra", "unexpected argument \"extra\""),
         ("server --name", "--name needs a value"),
-        ("servr", "unknown command \"servr\"; the nearest is \"server\""),
-        ("admin region transfer-leader 7", "give --to <ID>"),
+        ("servr", "unknown command \"servr\"; did you mean \"server\"?"),
+        ("admin region transfer-leader 7", "missing --to <ID>"),
         ("admin region split --key \\q", "--key: "),
         ("admin region transfer-leader s1 --to 2", "\"s1\" is not an id"),
         ("admin status --cert a --key b", "--key: the key for --cert goes before the command"),
-        ("admin region split", "give <KEY|--key <KEY>|--keys-from <FILE>|--region <ID>>"),
-        ("admin region split --region 7", "give --by <BY>"),
+        ("admin region split", "missing <KEY|--key <KEY>|--keys-from <FILE>|--region <ID>>"),
+        ("admin region split --region 7", "missing --by <BY>"),
         ("admin region split a --region 7 --by size", "cannot be used with"),
         ("admin region split --region 7 --by age", "--by is \"age\", but must be one of size, load"),
-        ("admin region merge 7", "give --into <ID>"),
-        ("admin region move-peer 7 --from s1", "give --to <ID>"),
-        ("admin region move-peer 7 --from s1 --to s2 --timeout 5", "give --wait"),
+        ("admin region merge 7", "missing --into <ID>"),
+        ("admin region move-peer 7 --from s1", "missing --to <ID>"),
+        ("admin region move-peer 7 --from s1 --to s2 --timeout 5", "missing --wait"),
         ("admin region show s3", "\"s3\" is not an id"),
         ("admin region list --limit 0", "--limit: 0 is not in 1.."),
-        ("admin region scatter", "give <ID|--all|--start <KEY>|--end <KEY>>"),
+        ("admin region scatter", "missing <ID|--all|--start <KEY>|--end <KEY>>"),
         ("admin region scatter 7 --all", "cannot be used with"),
-        ("admin store label s1", "give <NAME=VALUE>"),
+        ("admin store label s1", "missing <NAME=VALUE>"),
         ("admin store label s1 zone", "\"zone\" must be NAME=VALUE, for example zone=a, or NAME= to remove a label"),
         ("admin store weight s1 heavy", "invalid float"),
         ("admin store drain s1 --stop --wait", "cannot be used with"),
-        ("admin store lable s1", "unknown command \"lable\"; the nearest is \"label\""),
-        ("admin scheduler pause", "give <NAME>"),
+        ("admin store lable s1", "unknown command \"lable\"; did you mean \"label\"?"),
+        ("admin scheduler pause", "missing <NAME>"),
         ("admin scheduler set replicas", "\"replicas\" must be NAME=VALUE, for example replicas=5"),
-        ("admin operator cancel", "give <REGION|--all>"),
+        ("admin operator cancel", "missing <REGION|--all>"),
         ("admin operator cancel 7 --all", "cannot be used with"),
         ("admin rebalance --status --timeout 5", "cannot be used with"),
-        ("admin rebalance --timeout 0", "--timeout: give a number of seconds above 0"),
+        ("admin rebalance --timeout 0", "--timeout: specify a number of seconds above 0"),
     ];
     for (text, expect) in cases {
         let error = must_refuse(text);
@@ -421,6 +422,10 @@ fn values_that_etcd_starts_with_are_used_or_replaced_with_one_warning() {
         ("--auth-token-ttl 315360000", "using 604800"),
         ("--auth-token-ttl 0", "using 300"),
         ("--auth-token simple,ttl=1m", "option \"ttl\""),
+        ("--auto-compaction-retention -1h", "compaction is off"),
+        ("--auto-compaction-mode revision --auto-compaction-retention -1h", "is negative"),
+        ("--cors http://a:1,*", ""),
+        ("--cors http://*.a:1,http://a:1,unix://a:1", r#"["http://*.a:1", "unix://a:1"] can never match"#),
         ("--bcrypt-cost 99", "using 10"),
         ("--self-signed-cert-validity 1000", "using 100"),
     ] {
@@ -429,4 +434,5 @@ fn values_that_etcd_starts_with_are_used_or_replaced_with_one_warning() {
     }
     let client = server("server --max-txn-ops 999999 --max-request-bytes 104857600").client;
     assert_eq!((client.max_txn_ops, client.max_request_bytes), (999_999, 50 << 20));
+    assert_eq!(server("server --cors http://*.a:1").client.http.origin_policy().origins, ["http://*.a:1"]);
 }

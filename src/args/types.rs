@@ -18,7 +18,7 @@ const NOTICE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Parses a count. It saturates, because people give huge numbers to mean "no limit".
 pub fn count(text: &str) -> Result<u32, String> {
     let number = whole_number(text).filter(|number| *number >= 0);
-    let number = number.ok_or_else(|| format!("{text:?}: give a whole number of at least 0"))?;
+    let number = number.ok_or_else(|| format!("{text:?} must be a non-negative integer"))?;
     Ok(u32::try_from(number).unwrap_or(u32::MAX))
 }
 
@@ -113,7 +113,7 @@ impl FromStr for LogOutput {
 /// Format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[value(alias = "console")]
     Text,
     /// One JSON object per line.
@@ -123,9 +123,9 @@ pub enum LogFormat {
 /// Values of `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ClusterState {
-    /// The members of `--initial-cluster` start a cluster if none of them has one.
+    /// Bootstrap a cluster unless a member of `--initial-cluster` already belongs to one.
     New,
-    /// Some of them already have one.
+    /// Join an existing cluster.
     Existing,
 }
 

@@ -94,8 +94,8 @@ pub fn as_etcdutl(error: &clap::Error, argv: &[OsString]) -> Option<String> {
     let restores = argv.get(1).is_some_and(|command| command == "restore");
     (restores && OF_MEMBERS.contains(&flag.as_str())).then(|| {
         format!(
-            "restore has no {flag}: it fills a running cluster, once for all its servers; start them with empty folders, \
-             then run braid restore FILE --endpoints URL"
+            "restore has no {flag}: it runs once against a running cluster; start all servers with empty data \
+             directories, then run braid restore FILE --endpoints URL"
         )
     })
 }
@@ -126,9 +126,9 @@ fn unknown(error: &clap::Error, flag: &str) -> String {
             .to_owned();
     }
     match text(error, ContextKind::SuggestedArg) {
-        Some(nearest) => format!("unknown flag {flag}; the nearest is {nearest}"),
+        Some(nearest) => format!("unknown flag {flag}; did you mean {nearest}?"),
         None if flag.starts_with('-') => format!("unknown flag {flag}; --help lists the flags"),
-        None => format!("{flag:?} is not expected here; --help lists what is"),
+        None => format!("unexpected argument {flag:?}; see --help"),
     }
 }
 
@@ -140,14 +140,14 @@ fn unknown_command(error: &clap::Error) -> String {
         _ => None,
     };
     match nearest {
-        Some(nearest) => format!("unknown command {command:?}; the nearest is {nearest:?}"),
+        Some(nearest) => format!("unknown command {command:?}; did you mean {nearest:?}?"),
         None => format!("unknown command {command:?}; --help lists the commands"),
     }
 }
 
 fn missing(error: &clap::Error) -> String {
     match error.get(ContextKind::InvalidArg) {
-        Some(ContextValue::Strings(flags)) => format!("give {}", flags.join(" and ")),
+        Some(ContextValue::Strings(flags)) => format!("missing {}", flags.join(" and ")),
         _ => first_line(error),
     }
 }

@@ -58,7 +58,7 @@ impl Variables {
     pub fn strays(&self, command: &Command) -> Option<Remark> {
         let strays: Vec<&str> =
             self.own.iter().map(String::as_str).filter(|name| !has_variable(command, name)).collect();
-        let what = "these variables are not settings of braid, and are ignored";
+        let what = "ignoring unrecognized braid environment variables";
         (!strays.is_empty()).then(|| Remark::note(format!("{what}: {}", strays.join(", "))))
     }
 
@@ -95,13 +95,13 @@ impl Variables {
             }
         }
         let beaten = match file_rules {
-            true => "with a config file in etcd's format, these variables are ignored",
+            true => "ignoring environment variables because the config file is in etcd's format",
             false => "flags and BRAID_ variables override these variables",
         };
         let lines = [
-            (fates.taken, "settings are taken from these variables", false),
+            (fates.taken, "using environment variables", false),
             (fates.beaten, beaten, true),
-            (fates.unknown, "these variables are not settings of etcd, and are ignored", false),
+            (fates.unknown, "ignoring unrecognized etcd environment variables", false),
         ];
         let line = |(names, what, warns): (Vec<&str>, &str, bool)| {
             (!names.is_empty()).then(|| Remark { warns, text: format!("{what}: {}", names.join(", ")) })

@@ -59,7 +59,7 @@ fn lines_of_etcd_start_a_server_that_clients_reach_through_a_file() {
     init.hears("READY=1");
     must_run(&mut server);
     let log = server.log_tail(100);
-    for expect in ["taken from these variables: ETCD_", "ignored: ETCD_PORT", "without effect: --snapshot-count"] {
+    for expect in ["using environment variables: ETCD_", "ignored: ETCD_PORT", "ignored: --snapshot-count"] {
         assert!(log.contains(expect), "{expect}: {log}");
     }
     // It serves from the moment on that systemd is told.
@@ -87,7 +87,7 @@ fn lines_of_etcd_start_a_server_that_clients_reach_through_a_file() {
     init.hears("READY=1");
     assert_eq!(Etcdctl::at(&file).lines(&["get", "a"]), ["a", "1"]);
     let log = fs::read_to_string(path("second.log")).unwrap();
-    assert!(log.contains("these variables are ignored: ETCD_NAME"), "{log}");
+    assert!(log.contains("because the config file is in etcd's format: ETCD_NAME"), "{log}");
 
     // Somebody else does not get the file while it is served.
     let other = path("other");

@@ -4,19 +4,18 @@ use super::Fate::{Missing, Needless, Refused};
 use super::Flag;
 use super::Kind::{Number, Switch, Text, Time};
 
-const V2_DISCOVERY: &str =
-    "HTTP discovery was part of etcd's v2 API; give --discovery-endpoints and --discovery-token, or --initial-cluster";
-const NO_V2_DISCOVERY: &str = "it belongs to --discovery, which braid does not have";
-const FIRST_ELECTION: &str =
-    "a server that has just started always waits for a whole election timeout before it asks for votes";
-const CHECKS: &str = "only `braid server` and `braid placement` decide when replicas are compared";
-const V2: &str = "braid speaks only etcd's v3 API, so clients of the v2 API are not served";
-const V2_PROXY: &str = "it belongs to the proxy for the v2 API, which braid does not have";
-const BBOLT: &str = "it belongs to bbolt, a database that braid does not use";
-const PROBES: &str = "connections between members are checked automatically";
-const TRACES: &str = "braid sends no traces";
-const NO_TRACES: &str = "it belongs to traces, which braid does not send";
-const MEMBERS_ONLY: &str = "only `braid server` and `braid placement` look for members";
+const V2_DISCOVERY: &str = "HTTP discovery was part of etcd's v2 API; specify --discovery-endpoints and --discovery-token, or \
+     --initial-cluster";
+const NO_V2_DISCOVERY: &str = "applies only to --discovery, which braid does not support";
+const FIRST_ELECTION: &str = "a newly started server always waits a full election timeout before campaigning";
+const CHECKS: &str = "only `braid server` and `braid placement` schedule consistency checks";
+const V2: &str = "braid serves only etcd's v3 API; v2 clients are not supported";
+const V2_PROXY: &str = "applies only to the v2 proxy, which braid does not have";
+const BBOLT: &str = "applies only to bbolt, which braid does not use";
+const PROBES: &str = "peer connections are monitored automatically";
+const TRACES: &str = "braid does not support distributed tracing";
+const NO_TRACES: &str = "applies only to distributed tracing, which braid does not support";
+const MEMBERS_ONLY: &str = "only `braid server` and `braid placement` use discovery";
 const CLIENT_PORT: &str = "the client port makes no outgoing connections";
 
 const fn flag(names: &'static [&'static str], kind: super::Kind, fate: super::Fate, why: &'static str) -> Flag {
@@ -30,7 +29,7 @@ pub const MEMBERS: &[Flag] = &[
         &["force-new-cluster"],
         Switch,
         Refused(&["false"]),
-        "only `braid server` and `braid placement` can continue without the other members",
+        "only `braid server` and `braid placement` can force a new cluster",
     ),
     flag(&["discovery-token"], Text, Refused(&[]), MEMBERS_ONLY),
     flag(&["discovery-endpoints"], Text, Refused(&[]), MEMBERS_ONLY),
@@ -160,7 +159,7 @@ pub const TIMES: &[&str] = &[
 
 /// Flags for which braid has no setting, in the order of etcd's own help.
 pub const FLAGS: &[Flag] = &[
-    flag(&["wal-dir"], Text, Missing, "the raft log is in the data folder; put --data-dir on the fast disk"),
+    flag(&["wal-dir"], Text, Missing, "the raft log is in the data directory; put --data-dir on the fast disk"),
     flag(
         &["snapshot-count"],
         Number,
@@ -176,7 +175,7 @@ pub const FLAGS: &[Flag] = &[
         ],
         Number,
         Needless,
-        "--raft-log-keep-entries sets how much is kept for replicas that lag",
+        "--raft-log-keep-entries sets how much raft log is retained for lagging replicas",
     ),
     flag(&["initial-election-tick-advance"], Switch, Needless, FIRST_ELECTION),
     flag(&["max-snapshots"], Number, Needless, "snapshots are deleted as soon as no replica needs them"),
@@ -190,15 +189,15 @@ pub const FLAGS: &[Flag] = &[
     flag(&["backend-bbolt-freelist-type"], Text, Needless, BBOLT),
     flag(&["backend-batch-interval"], Time, Needless, BBOLT),
     flag(&["backend-batch-limit"], Number, Needless, BBOLT),
-    flag(&["grpc-keepalive-min-time"], Time, Needless, "clients may ping the server as often as they like"),
-    flag(&["socket-reuse-address"], Switch, Needless, "ports are always bound in this way"),
+    flag(&["grpc-keepalive-min-time"], Time, Needless, "client pings are not rate-limited"),
+    flag(&["socket-reuse-address"], Switch, Needless, "SO_REUSEADDR is always set"),
     flag(&["raft-read-timeout"], Time, Needless, PROBES),
     flag(&["raft-write-timeout"], Time, Needless, PROBES),
     flag(&["discovery"], Text, Refused(&[]), V2_DISCOVERY),
     flag(&["discovery-fallback"], Text, Needless, NO_V2_DISCOVERY),
     flag(&["discovery-proxy"], Text, Needless, NO_V2_DISCOVERY),
-    flag(&["pre-vote"], Switch, Needless, "members always hold a pre-vote before an election"),
-    flag(&["v2-deprecation"], Text, Needless, "there is no v2 store to keep or drop"),
+    flag(&["pre-vote"], Switch, Needless, "pre-vote is always enabled"),
+    flag(&["v2-deprecation"], Text, Needless, "braid has no v2 store"),
     flag(&["enable-v2"], Switch, Missing, V2),
     flag(&["experimental-enable-v2v3"], Text, Missing, V2),
     flag(
@@ -215,7 +214,7 @@ pub const FLAGS: &[Flag] = &[
     flag(&["client-cert-file"], Text, Needless, CLIENT_PORT),
     flag(&["client-key-file"], Text, Needless, CLIENT_PORT),
     flag(&["enable-pprof"], Switch, Missing, "braid does not serve profiles; profile the process with perf"),
-    flag(&["metrics"], Text, Needless, "/metrics always has all metrics"),
+    flag(&["metrics"], Text, Needless, "/metrics always includes all metrics"),
     flag(&["logger"], Text, Needless, "--log-format sets the format of log lines"),
     flag(
         &["enable-log-rotation"],
@@ -260,7 +259,7 @@ pub const FLAGS: &[Flag] = &[
         &["peer-skip-client-san-verification", "experimental-peer-skip-client-san-verification"],
         Switch,
         Needless,
-        "the address from which a member connects is never compared with its certificate",
+        "a peer's source address is never verified against its certificate",
     ),
     flag(
         &["warning-apply-duration", "experimental-warning-apply-duration"],
@@ -278,25 +277,26 @@ pub const FLAGS: &[Flag] = &[
         &["downgrade-check-time", "experimental-downgrade-check-time"],
         Time,
         Needless,
-        "there are no downgrades to check for",
+        "braid needs no downgrade check",
     ),
     flag(
         &["experimental-enable-lease-checkpoint", "experimental-enable-lease-checkpoint-persist"],
         Switch,
         Needless,
-        "the remaining time of leases is always stored every five minutes",
+        "remaining lease TTLs are always checkpointed every five minutes",
     ),
     flag(
         &["experimental-txn-mode-write-with-shared-buffer"],
         Switch,
         Needless,
-        "it belongs to a buffer that braid does not have",
+        "applies only to a buffer that braid does not have",
     ),
     flag(&["experimental-stop-grpc-service-on-defrag"], Switch, Needless, "defragmentation never blocks requests"),
     flag(
         &["unsafe-no-fsync"],
         Switch,
         Refused(&["false"]),
-        "braid acknowledges nothing before it is synced; remove the flag, and for tests put --data-dir on a tmpfs",
+        "braid always syncs writes before acknowledging them; remove the flag, and for tests put --data-dir on \
+         a tmpfs",
     ),
 ];

@@ -63,7 +63,7 @@ fn flags_with_one_reason_share_a_line() {
     let cli = parse_with(line, &Default::default()).unwrap();
     let texts: Vec<&str> = cli.command.process().unwrap().remarks.iter().map(|remark| remark.text.as_str()).collect();
     assert_eq!(texts.len(), 2);
-    let shared = "without effect: --raft-read-timeout, --raft-write-timeout: ";
+    let shared = "ignored: --raft-read-timeout, --raft-write-timeout: ";
     assert!(texts.iter().any(|text| text.starts_with(shared)), "{texts:?}");
 }
 

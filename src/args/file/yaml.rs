@@ -52,9 +52,7 @@ pub fn read(text: &str) -> Result<Vec<Setting>, Fault> {
                 return match reader.value(event, line, 0)? {
                     Value::Section(entries) => Ok(settings(entries)),
                     Value::Nothing => Ok(Vec::new()),
-                    Value::Text(_) | Value::List(_) => {
-                        Err(Fault { line, what: "settings are written `name: value`".to_owned() })
-                    }
+                    Value::Text(_) | Value::List(_) => Err(Fault { line, what: "expected `name: value`".to_owned() }),
                 };
             }
         }
@@ -81,7 +79,7 @@ impl<'a> Reader<'a> {
         match event {
             Event::Scalar(text, ScalarStyle::Plain, _, None) if is_nothing(&text) => Ok(Value::Nothing),
             Event::Scalar(text, ..) => Ok(Value::Text(text.into_owned())),
-            _ if depth == DEPTH_MAX => fault("no setting is nested this deep"),
+            _ if depth == DEPTH_MAX => fault("settings are nested too deeply"),
             Event::SequenceStart(..) => {
                 let mut list = Vec::new();
                 loop {
@@ -103,7 +101,7 @@ impl<'a> Reader<'a> {
                     entries.push((key, self.value(event, line, depth + 1)?));
                 }
             }
-            Event::Alias(_) => fault("braid does not follow aliases (*name); write the value itself"),
+            Event::Alias(_) => fault("YAML aliases (*name) are not supported; specify the value directly"),
             _ => fault("a value is missing"),
         }
     }
@@ -251,6 +249,6 @@ mod tests {
         assert_eq!(line("- a\n"), 1);
         assert_eq!(line("a: &x 1\nb: *x\n"), 2);
         let deep = format!("a: {}1{}", "[".repeat(100), "]".repeat(100));
-        assert!(read(&deep).expect_err("deep").what.contains("this deep"));
+        assert!(read(&deep).expect_err("deep").what.contains("nested too deeply"));
     }
 }

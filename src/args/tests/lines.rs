@@ -36,7 +36,7 @@ fn a_static_pod_of_kubeadm() {
     assert_eq!(args.client.watch_progress_notify_interval.0.as_secs(), 5);
     let remarks = texts(&args);
     assert!(args.replica_check.schedule().after_start && !remarks.contains("corrupt"), "{remarks}");
-    assert!(remarks.contains("without effect: --snapshot-count"), "{remarks}");
+    assert!(remarks.contains("ignored: --snapshot-count"), "{remarks}");
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn compose_files_of_milvus_and_apisix() {
             ("ETCD_LISTEN_CLIENT_URLS", "http://0.0.0.0:2379"),
         ],
     );
-    assert!(texts(&apisix).contains("--enable-v2: braid speaks only etcd's v3 API"));
+    assert!(texts(&apisix).contains("--enable-v2: braid serves only etcd's v3 API"));
 }
 
 #[test]
