@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_auth::Book;
+use braid_auth::AuthStore;
 use braid_common::generation::Generation;
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
@@ -86,7 +86,7 @@ pub struct State {
     compacted_before: Option<i64>,
     scheduling: Scheduling,
     proxies: BTreeMap<u64, ProxyMember>,
-    users: Book,
+    users: AuthStore,
     roll: Roll,
     recovery: Recovery,
 }
@@ -104,7 +104,7 @@ impl Default for State {
             compacted_before: None,
             scheduling: Scheduling::default(),
             proxies: BTreeMap::new(),
-            users: Book::default(),
+            users: AuthStore::default(),
             roll: Roll::default(),
             recovery: Recovery::default(),
         }
@@ -177,7 +177,7 @@ impl State {
     }
 
     /// Users and roles.
-    pub fn users(&self) -> &Book {
+    pub fn users(&self) -> &AuthStore {
         &self.users
     }
 
