@@ -19,11 +19,11 @@ const REPLICAS_OF_FIVE: usize = 5;
 /// Errors in the flags for a new cluster.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum BootstrapError {
-    #[error("--{regions} and --{keys} both say how to split the keys; give one of them")]
+    #[error("--{regions} and --{keys} are mutually exclusive; specify only one")]
     Both { regions: &'static str, keys: &'static str },
-    #[error("--{flag} names the key {key:?} twice")]
+    #[error("--{flag} lists the key {key:?} twice")]
     Twice { flag: &'static str, key: String },
-    #[error("--replicas is {0}; give 1 to {max}", max = REPLICAS_MAX)]
+    #[error("--replicas is {0}; specify 1 to {max}", max = REPLICAS_MAX)]
     Replicas(u32),
     #[error("--replicas is {replicas}, but the cluster starts with {}; list more members or lower it", counted(*.stores, "store", "stores"))]
     TooMany { replicas: u32, stores: usize },

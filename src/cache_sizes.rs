@@ -49,7 +49,7 @@ pub fn request_memory() -> u64 {
 
 fn memory_here() -> u64 {
     memory(Path::new("/")).unwrap_or_else(|| {
-        warn!("the size of the memory is unknown, so default sizes are those for 1 GiB");
+        warn!("cannot determine the available memory; assuming 1 GiB for default sizes");
         ASSUMED_BYTES
     })
 }

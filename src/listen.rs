@@ -52,18 +52,18 @@ pub enum ListenError {
     InUse { flag: &'static str, url: Url },
     #[error("{flag}: {url} is not an address of this machine")]
     NotHere { flag: &'static str, url: Url },
-    #[error("{flag}: this user may not listen on {url}; choose a port above 1023")]
+    #[error("{flag}: no permission to listen on {url}; choose a port above 1023")]
     Denied { flag: &'static str, url: Url },
     #[error("{flag}: {url} exists and is not a socket; move it away or choose another name")]
     NoSocket { flag: &'static str, url: Url },
     #[error("{flag}: cannot listen on {url}: {source}")]
     Other { flag: &'static str, url: Url, source: io::Error },
     #[error(
-        "{flag}: {url} uses TLS, which needs a certificate: give --cert-file and --key-file, or those of \
-         --peer-cert-file"
+        "{flag}: {url} uses TLS, which needs a certificate: specify --cert-file and --key-file, or \
+         --peer-cert-file and --peer-key-file"
     )]
     NoCertificate { flag: &'static str, url: Url },
-    #[error("serving {url} ended: {source}")]
+    #[error("stopped serving {url}: {source}")]
     Ended { url: Url, source: tonic::transport::Error },
 }
 
@@ -258,7 +258,7 @@ async fn serve(
     tokio::select! {
         result = served => result.map_err(|source| ListenError::Ended { url, source }),
         () = overdue => {
-            debug!(%url, "some requests did not finish in time and are cut off");
+            debug!(%url, "aborting requests that did not finish before the shutdown timeout");
             Ok(())
         }
     }

@@ -44,7 +44,7 @@ pub enum LogError {
     #[error("--log-outputs: cannot write to {path}: {source}", path = path.display())]
     File { path: PathBuf, source: io::Error },
     /// No thread could be started.
-    #[error("cannot start the log's thread: {0}")]
+    #[error("cannot start the logging thread: {0}")]
     Thread(#[from] io::Error),
 }
 
@@ -208,7 +208,7 @@ mod tests {
         let file = LogError::File { path: "/x".into(), source: source() };
         assert_eq!(with_causes(&file.into()), "--log-outputs: cannot write to /x: the disk is gone");
         let wrapped = anyhow::Error::from(LogError::Thread(source())).context("braid cannot start");
-        assert_eq!(with_causes(&wrapped), "braid cannot start: cannot start the log's thread: the disk is gone");
+        assert_eq!(with_causes(&wrapped), "braid cannot start: cannot start the logging thread: the disk is gone");
     }
 
     #[test]

@@ -36,9 +36,9 @@ pub fn share_out() {
 fn lacks(limit: u64, clients: u64) -> Option<String> {
     (limit < FEW).then(|| {
         format!(
-            "the limit of open files is low, so clients are turned away from about {clients} connections on, and reads \
-             get slower once the data takes a few gigabytes, because databases cannot keep all of their files open: raise \
-             the limit (LimitNOFILE= of the service, ulimit -n of a shell)"
+            "the open file limit is low: clients are rejected above about {clients} connections, and reads slow \
+             down beyond a few gigabytes of data because RocksDB cannot keep all files open; raise the limit \
+             (LimitNOFILE= for a service, ulimit -n in a shell)"
         )
     })
 }
@@ -59,7 +59,7 @@ fn raise() -> u64 {
     if current != maximum
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
     {
-        warn!(%error, "cannot raise the limit of open files");
+        warn!(%error, "cannot raise the open file limit");
     }
     limit()
 }
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn a_low_limit_is_named_with_what_suffers_from_it() {
         let what = lacks(1_024, 512).expect("it is low");
-        assert!(what.contains("512 connections") && what.contains("reads get slower"), "{what}");
+        assert!(what.contains("512 connections") && what.contains("reads slow down"), "{what}");
         assert_eq!(lacks(FEW, 2_048), None);
     }
 

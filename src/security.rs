@@ -42,16 +42,13 @@ const YEAR_DAYS: i64 = 365;
 /// Flags about certificates that contradict each other.
 #[derive(Debug, thiserror::Error)]
 pub enum SecurityError {
-    #[error("{url} uses TLS, which needs a certificate: give {certificate} and {key}, or {own}")]
+    #[error("{url} uses TLS, which needs a certificate: specify {certificate} and {key}, or {own}")]
     NoCertificate { url: Url, certificate: &'static str, key: &'static str, own: &'static str },
     #[error("{given} needs {missing}")]
     Half { given: &'static str, missing: &'static str },
-    #[error("{one} and {other} cannot be used together; drop one of them")]
+    #[error("{one} and {other} cannot be used together; remove one of them")]
     Both { one: &'static str, other: &'static str },
-    #[error(
-        "the processes of a cluster must use TLS with each other everywhere or nowhere, but {tls} uses it and {plain} \
-         does not"
-    )]
+    #[error("peer URLs must either all use TLS or all be plaintext, but {tls} uses TLS and {plain} does not")]
     Mixed { tls: Url, plain: Url },
     #[error(transparent)]
     Protocol(#[from] ProtocolError),

@@ -18,11 +18,11 @@ pub fn on_signals() -> io::Result<Stop> {
     let (sender, stop) = Stop::by_hand();
     tokio::spawn(async move {
         let first = either(&mut terminate, &mut interrupt).await;
-        info!(signal = first, "stopping; a second signal ends the process at once");
+        info!(signal = first, "shutting down; a second signal forces an immediate exit");
         notify::tell(notify::State::Stopping);
         sender.send_replace(true);
         let second = either(&mut terminate, &mut interrupt).await;
-        info!(signal = second, "ending at once");
+        info!(signal = second, "exiting immediately");
         logging::finish();
         std::process::exit(EXIT_AT_ONCE);
     });

@@ -19,7 +19,7 @@ pub enum AddressError {
     #[error("{0:?} must be unix://PATH or unixs://PATH, for example unix:///run/braid.sock")]
     File(String),
     /// Several addresses without a comma between them.
-    #[error("{0:?} is more than one address: put a comma between them")]
+    #[error("{0:?} is more than one address: separate them with commas")]
     Several(String),
     /// An IPv6 address without brackets: its end cannot be told from the port.
     #[error("{0:?}: an IPv6 address needs brackets, for example http://[::1]:2379")]

@@ -35,7 +35,7 @@ pub fn reached(bound: ClientBound) -> bool {
 /// Records that `bound`, a limit for all clients together, has turned one away. The first time in a minute is logged.
 pub fn turned_away(bound: ClientBound) {
     if reached(bound) {
-        tracing::warn!(bound = bound.as_str_name(), "turning clients away: they send more than can be served");
+        tracing::warn!(bound = bound.as_str_name(), "rejecting client requests: a limit was reached");
     }
 }
 

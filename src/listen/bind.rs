@@ -64,7 +64,7 @@ async fn port(addr: &str, held: &[SocketAddr]) -> io::Result<Vec<Listener>> {
 /// Listens on those of `addresses` that this machine has. A name may also lead to other machines, and IPv6 may be disabled.
 fn all_here(addresses: &[SocketAddr], held: &[SocketAddr]) -> io::Result<Vec<Listener>> {
     let (mut listeners, mut is_here) = (Vec::new(), false);
-    let mut missing = io::Error::new(ErrorKind::AddrNotAvailable, "the name has no address");
+    let mut missing = io::Error::new(ErrorKind::AddrNotAvailable, "the host name does not resolve to an address");
     for address in addresses {
         if held.iter().any(|held| covers(*held, *address)) {
             is_here = true;
@@ -95,7 +95,7 @@ fn all_of_ipv6(port: u16) -> Option<TcpListener> {
         listen(socket, (Ipv6Addr::UNSPECIFIED, port).into())
     });
     if let Some(error) = bound.as_ref().err().filter(|error| !is_elsewhere(error)) {
-        warn!(port, %error, "0.0.0.0 is served only with IPv4, because this port cannot be bound with IPv6");
+        warn!(port, %error, "cannot bind this port with IPv6; serving 0.0.0.0 on IPv4 only");
     }
     bound.ok()
 }

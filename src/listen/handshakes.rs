@@ -12,7 +12,7 @@ use tonic::transport::server::Connected;
 
 use super::Incoming;
 
-/// See the module documentation. Dropping this frees the port.
+/// Dropping this frees the port.
 pub struct Handshakes {
     incoming: Incoming,
     tls: Acceptor,

@@ -27,7 +27,6 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// A line, and where in the code it comes from if its repetitions are to be suppressed.
 type Said = (Option<&'static str>, Vec<u8>);
 
-/// See the module documentation.
 pub struct Outlet {
     state: Mutex<State>,
     /// There are lines to write.
@@ -104,7 +103,7 @@ impl Outlet {
                 }
             }
             for out in &mut *outs {
-                out.lose(crowded_out, "it accepts lines too slowly");
+                out.lose(crowded_out, "the output is too slow");
                 out.write(&text);
             }
             self.written();
@@ -177,7 +176,12 @@ impl<W: Write> Out<W> {
         }
         let lost = mem::take(&mut self.lost);
         if lost > 0 {
-            tracing::warn!(lines = lost, why = self.why, "{} has not accepted all lines of this log", self.name);
+            tracing::warn!(
+                lines = lost,
+                why = self.why,
+                "dropped log lines that could not be written to {}",
+                self.name
+            );
         }
     }
 
@@ -265,7 +269,7 @@ mod tests {
         stderr.out.room = 100;
         let line = logged(|| stderr.write(b"five\n"));
         assert_eq!(stderr.out.taken, b"one\ntw\nfive\n");
-        assert!(line.contains("stderr has not accepted all lines of this log lines=3"), "{line}");
+        assert!(line.contains("dropped log lines that could not be written to stderr lines=3"), "{line}");
         assert_eq!(logged(|| stderr.write(b"six\n")), "", "once");
     }
 

@@ -21,7 +21,7 @@ const PLACE_MAX: u32 = 500;
 /// Maximum number of different texts that are counted in an interval. Further ones count only towards their place.
 const TEXTS_MAX: usize = 256;
 
-/// See the module documentation. Stores one line for each suppressed text, so its memory is bounded.
+/// Stores one line for each suppressed text, so its memory is bounded.
 #[derive(Default)]
 pub struct Repeats {
     /// End of the current interval. `None` if nothing was logged since the last one.

@@ -43,7 +43,7 @@ fn samples(page: &str) -> String {
     let mut samples = String::new();
     for line in page.split_inclusive('\n').filter(|line| !line.starts_with(['#', '\n'])) {
         if samples.len() + line.len() > METRICS_BYTES_MAX {
-            return samples + "# There are more metrics than a bundle takes.\n";
+            return samples + "# Truncated: the metrics exceed the bundle's size limit.\n";
         }
         samples.push_str(line);
     }
@@ -73,7 +73,7 @@ impl Bundle for OwnDescription {
     async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
         let request = request.into_inner();
         if !request.peer_addr.is_empty() {
-            return Err(Status::invalid_argument("braid: a cluster port describes only its own process"));
+            return Err(Status::invalid_argument("braid: a peer port describes only its own process"));
         }
         if request.only_guards {
             let guards = Some(self.security.guards(request.with_revoked));

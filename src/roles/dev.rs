@@ -67,7 +67,7 @@ pub async fn run(args: DevArgs) -> Result<()> {
     folder.claim(claim(Role::Dev, NAME, cluster_id, Some(stores)))?;
     let run = braid_member::Run::begin(&folder);
     if known && (args.regions.is_some() || !args.split_keys.is_empty()) {
-        tracing::warn!("the folder already has regions: --regions and --split-keys have no effect");
+        tracing::warn!("the data directory already has regions: --regions and --split-keys have no effect");
     }
 
     let replicas = bootstrap::replicas(None, Some(stores as usize))?;

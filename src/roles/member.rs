@@ -30,7 +30,6 @@ const GRACE: Duration = Duration::from_millis(50);
 
 /// A member that has determined its cluster. Its folder has been updated.
 pub struct Settled {
-    /// Its cluster.
     pub membership: Membership,
     /// Its cluster ports, which are not being served yet.
     pub ports: Ports,
@@ -130,7 +129,7 @@ pub async fn settle(
             () = process.stop.wanted() => Ok(()),
             ended = task => {
                 ended??;
-                Err(anyhow!("the cluster port is no longer served"))
+                Err(anyhow!("the peer listener has stopped"))
             }
         }
     };
@@ -162,9 +161,6 @@ const REMOVED: u8 = 3;
 
 /// Logs that the member was removed, as the last line. Returns the exit code.
 pub fn say_removed() -> ExitCode {
-    warn!(
-        "the member has been permanently removed from the cluster, and its process ends; its data folder is no longer \
-         needed"
-    );
+    warn!("the member has been permanently removed from the cluster; exiting. Its data directory is no longer needed");
     ExitCode::from(REMOVED)
 }

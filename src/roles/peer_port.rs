@@ -84,8 +84,8 @@ impl PeerPort {
     pub async fn failed(&mut self) -> anyhow::Error {
         match (&mut self.serving).await {
             Ok(Err(error)) => error.into(),
-            Ok(Ok(())) => anyhow!("the cluster port is no longer served"),
-            Err(error) => anyhow!("serving the cluster port failed: {error}"),
+            Ok(Ok(())) => anyhow!("the peer listener has stopped"),
+            Err(error) => anyhow!("the peer listener failed: {error}"),
         }
     }
 
@@ -113,7 +113,7 @@ mod tests {
         let (stop, _wish) = Stop::by_hand();
         let raft = RaftService::new(ClusterId(1), LocalRegistry::default());
         let mut port = PeerPort { stop, raft, serving: tokio::spawn(async { Ok(()) }) };
-        assert_eq!(port.failed().await.to_string(), "the cluster port is no longer served");
+        assert_eq!(port.failed().await.to_string(), "the peer listener has stopped");
         port.stop().await;
     }
 }

@@ -80,7 +80,7 @@ impl Process {
         let metrics = Metrics::install().context("cannot start metrics")?;
         metrics.keep_folded();
         security.begin();
-        let stop = stop::on_signals().context("cannot watch for signals")?;
+        let stop = stop::on_signals().context("cannot install signal handlers")?;
         // The flags, the environment and the data folder have everything that a restart needs.
         braid_host::let_start_again();
         let describe = description::describer(&args.effective, metrics.clone(), log);
@@ -175,7 +175,7 @@ impl Process {
         let (routes, stop) = (Routes::from(self.pages()), self.stop.clone());
         tokio::spawn(async move {
             if let Err(error) = ports.serve(routes, stop, PAGES_GRACE).await {
-                tracing::error!(%error, "metrics are no longer served");
+                tracing::error!(%error, "the metrics listener has stopped");
             }
         });
     }

@@ -49,8 +49,7 @@ pub async fn takes_part(services: Router, cluster_id: u64) -> Result<(), String>
     match MembersClient::new(services).get_member(MemberRequest { cluster_id }).await {
         Ok(says) if says.get_ref().takes_part => Ok(()),
         Ok(_) => {
-            Err("this member does not take part in the placement group yet; its log says what it is waiting for"
-                .to_owned())
+            Err("this member has not joined the placement group yet; its log says what it is waiting for".to_owned())
         }
         Err(status) if status.code() == Code::Unimplemented => Ok(()),
         Err(status) => Err(format!("placement: {}", status.message())),
@@ -70,7 +69,7 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
     let leader = match refusal(SequencerClient::new(services).number(question(cluster_id))).await? {
         None => return Ok(()),
         Some(Refusal::NotLeader(leader)) if !leader.is_empty() => leader,
-        Some(Refusal::NotLeader(_)) => return Err("this member knows of no leader of the placement group".to_owned()),
+        Some(Refusal::NotLeader(_)) => return Err("no placement leader is known to this member".to_owned()),
         Some(Refusal::Busy(why) | Refusal::Behind(why) | Refusal::Stale(why)) => {
             return Err(format!("placement: {why}"));
         }
@@ -80,7 +79,7 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
     let asked = refusal(sequencer.number(question(cluster_id)));
     match tokio::time::timeout(LEADER_TIMEOUT, asked).await {
         Ok(Ok(None)) => Ok(()),
-        _ => Err(format!("placement's leader at {leader} does not answer")),
+        _ => Err(format!("the placement leader at {leader} is unreachable")),
     }
 }
 
@@ -98,7 +97,7 @@ async fn refusal(
 ) -> Result<Option<Refusal>, String> {
     let answer = async { call.await?.into_inner().message().await };
     let said = |status: Status| format!("placement: {}", status.message());
-    let answer = answer.await.map_err(said)?.ok_or("placement's sequencer does not answer")?;
+    let answer = answer.await.map_err(said)?.ok_or("the sequencer is not responding")?;
     Ok(answer.refusal)
 }
 
@@ -183,7 +182,7 @@ mod tests {
         assert!(page.0.set((StoreId(77), Box::new(condition))).is_ok());
         assert_eq!(of_parts(services.clone(), false).await, Ok(()));
         let why = of_parts(services.clone(), true).await.expect_err("placement has not said that it has its data");
-        assert!(why.contains("has not answered yet"), "{why}");
+        assert!(why.contains("has not responded yet"), "{why}");
         damaged_regions.store(2, Ordering::Relaxed);
         let why = of_parts(services, false).await.expect_err("damaged");
         assert!(why.starts_with("2 regions of this store are damaged"), "{why}");

@@ -67,8 +67,8 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
     let result = tokio::select! {
         () = process.stop.wanted() => Ok(()),
         () = links.placement.is_left_behind() => Err(anyhow!(
-            "placement's group was recovered without the members that this proxy reaches: give --placement-endpoints the \
-             addresses of the recovered placement"
+            "the placement driver was recovered without the members that this proxy connects to: set \
+             --placement-endpoints to the recovered members"
         )),
     };
     proxy.stop().await;
@@ -76,7 +76,7 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
         && let Err(error) =
             links.placement.proxy_heartbeat(last_heartbeat, Instant::now() + LAST_HEARTBEAT_TIMEOUT).await
     {
-        tracing::info!(%error, "placement was not told that this proxy has stopped");
+        tracing::info!(%error, "failed to notify the placement driver of this proxy's shutdown");
     }
     links.numbers.stop();
     result

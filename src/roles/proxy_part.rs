@@ -91,7 +91,7 @@ impl ProxyPart {
         process: &Process,
     ) -> Self {
         if let Some(url) = identity.client_urls.iter().find(|url| url.is_wildcard()) {
-            warn!(%url, "only clients on this machine can dial the addresses in the member list; see --advertise-client-urls");
+            warn!(%url, "the advertised client URLs are reachable only from this machine; see --advertise-client-urls");
         }
         let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
         let Colocated { stores, members, folder } = colocated;
@@ -176,7 +176,7 @@ pub fn console_url(client_urls: &[Url]) -> Option<String> {
 /// Logs the address of the console.
 pub fn announce_console(client_urls: &[Url]) {
     if let Some(url) = console_url(client_urls) {
-        info!(%url, "the console shows the cluster in a browser");
+        info!(%url, "serving the web console");
     }
 }
 
@@ -187,7 +187,7 @@ pub fn advertised(client: &ClientArgs) -> Result<Vec<Url>> {
     }
     let served = client.served();
     match served.iter().find(|url| url.is_wildcard()) {
-        Some(url) => bail!("clients cannot dial {url}; give --advertise-client-urls http://HOST:PORT"),
+        Some(url) => bail!("clients cannot dial {url}; specify --advertise-client-urls http://HOST:PORT"),
         None => Ok(served),
     }
 }
@@ -224,7 +224,7 @@ mod tests {
         let given = client("--listen-client-urls http://0.0.0.0:1 --advertise-client-urls http://0.0.0.0:2");
         assert_eq!(advertised(&given).unwrap(), ["http://0.0.0.0:2".parse().unwrap()]);
         let refused = advertised(&client("--listen-client-urls http://0.0.0.0:1")).unwrap_err().to_string();
-        assert!(refused.contains("give --advertise-client-urls"), "{refused}");
+        assert!(refused.contains("specify --advertise-client-urls"), "{refused}");
         assert_eq!(client("--max-request-bytes 100").max_request_bytes, 100, "as in etcd, however small");
     }
 }

@@ -45,7 +45,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let process = Process::begin(&args.process, &security)?;
     let (ports, chosen_port) = if chooses_address {
         let (ports, port) = address::bind_free(&mut peer, saved.port, &security).await?;
-        tracing::info!(url = %peer, "this store has chosen its address; --listen-peer-urls sets another one");
+        tracing::info!(url = %peer, "selected a peer URL automatically; override it with --listen-peer-urls");
         (ports, Some(port))
     } else {
         (Ports::bind("--listen-peer-urls", &args.listen_peer_urls, security.peer_port()).await?, None)
@@ -56,7 +56,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let claim = Claim::new(Role::Store, &args.name);
     folder.admit(claim.clone())?;
     if let Err(error) = recalled {
-        tracing::warn!(%error, "cannot read the file `contacts`; only the flags say where placement is");
+        tracing::warn!(%error, "cannot read the file `contacts`; using only the placement endpoints from flags");
     }
 
     // The port is served once the store is open. Before a store has registered, nothing is sent to it.
@@ -91,7 +91,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         () = process.stop.wanted() => Ok(()),
         error = peers.failed() => Err(error),
         error = refused(&placement, request, registered) => Err(error),
-        why = store.refused() => Err(anyhow!("placement refuses this store: {why}")),
+        why = store.refused() => Err(anyhow!("the placement driver rejected this store: {why}")),
     };
     store.shutdown().await;
     links.numbers.stop();
@@ -106,10 +106,10 @@ fn advertised(args: &StoreArgs) -> Result<Url> {
     let url = match &args.advertise_peer_urls[..] {
         [] => args.listen_peer_urls[0].clone(),
         [url] => url.clone(),
-        urls => bail!("--advertise-peer-urls has {} URLs; braid takes one", urls.len()),
+        urls => bail!("--advertise-peer-urls has {} URLs; specify only one", urls.len()),
     };
     if url.is_wildcard() {
-        bail!("other processes cannot dial {url}; give --advertise-peer-urls http://HOST:PORT");
+        bail!("other processes cannot dial {url}; specify --advertise-peer-urls http://HOST:PORT");
     }
     Ok(url)
 }

@@ -40,7 +40,6 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), INTERVAL);
 /// Time limit for answers that a start can do without: members that are gone must not delay it.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// See the module documentation.
 pub struct Inheritance {
     security: Security,
     /// The kinds that the flags lack.
@@ -103,7 +102,7 @@ impl Inheritance {
         };
         recall().with_context(|| {
             format!(
-                "cannot use {}; delete it, and give the process its lists of names and revocations as flags",
+                "cannot use {}; delete it, and specify the allowed names and revocation lists with flags",
                 file.display()
             )
         })?;
@@ -133,7 +132,7 @@ impl Inheritance {
         }
         let mut backoff = BACKOFF;
         while let Some(error) = self.round(members.clone(), &[], Duration::MAX).await? {
-            warn!(error, "waiting for a placement member to say which certificates the cluster refuses");
+            warn!(error, "waiting for a placement member to provide the cluster's certificate restrictions");
             sleep(backoff.advance()).await;
         }
         Ok(())
@@ -154,7 +153,10 @@ impl Inheritance {
 
     async fn try_round(&mut self, members: Vec<String>, all: &[String], limit: Duration) {
         if let Err(error) = self.round(members, all, limit).await {
-            warn!(error = format!("{error:#}"), "cannot inherit the guards of the members now");
+            warn!(
+                error = format!("{error:#}"),
+                "failed to inherit certificate restrictions from the placement members"
+            );
         }
     }
 
@@ -208,7 +210,7 @@ impl Inheritance {
             }
             async move {
                 let answer = timeout(limit, guards::ask(Peer::at(member).link(), question)).await;
-                match answer.map_err(|_| "no answer".to_owned())? {
+                match answer.map_err(|_| "no response".to_owned())? {
                     Ok(guards) => Ok(guards.unwrap_or_default()),
                     Err(status) => Err(error_text::of_call(&status).unwrap_or_else(|| status.message().to_owned())),
                 }
@@ -231,7 +233,7 @@ impl Inheritance {
         self.security.inherit(&guards, self.is_unconfirmed)?;
         for guard in guards.iter().filter(|guard| !self.held.contains(guard)) {
             let names = guard.has_names().then(|| [&guard.common_names[..], &guard.hosts].concat().join(","));
-            info!(flag = guard.flag(), names, "this process lacks a flag, and applies an inherited list instead");
+            info!(flag = guard.flag(), names, "flag not set; applying the inherited list");
         }
         for guard in self.held.iter().filter(|held| guards.iter().all(|guard| guard.kind != held.kind)) {
             info!(flag = guard.flag(), "dropped an inherited list");

@@ -44,7 +44,7 @@ pub fn keep(db: &DB, region: &Region, own: Peer) -> Result<(), String> {
         durable::create_private_dir(&dir)?;
         let file = dir.join(format!("{name}{}.jsonl", write(db, region, &unfinished)?));
         fs::rename(&unfinished, &file)?;
-        tracing::warn!(region = region.id, file = %file.display(), "a copy that does not continue is kept for a week");
+        tracing::warn!(region = %region.region_id(), file = %file.display(), "quarantined a discarded replica for one week");
         durable::sync_dir(&dir)
     };
     kept().map_err(|error| {
@@ -64,7 +64,9 @@ fn write(db: &DB, region: &Region, path: &Path) -> io::Result<i64> {
         if bytes >= BYTES_BETWEEN_CHECKS {
             bytes = 0;
             if free_bytes(db.path()).is_some_and(|free| free < free_space::ASIDE_LEAVES) {
-                written = Err(io::Error::other("there is no room for another copy; move some files from there"));
+                written = Err(io::Error::other(
+                    "not enough disk space to quarantine another replica; move some files elsewhere",
+                ));
             }
         }
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -74,7 +76,7 @@ fn write(db: &DB, region: &Region, path: &Path) -> io::Result<i64> {
         if damage.0.contains("IO error") && !is_damage(&damage.0) {
             return Err(io::Error::other(damage.0));
         }
-        tracing::error!(region = region.id, why = damage.0, "only a part of a damaged copy is set aside");
+        tracing::error!(region = %region.region_id(), why = damage.0, "a corrupt replica was only partially quarantined");
     }
     out.flush()?;
     world::sync(&out.get_ref().file)?;
@@ -88,8 +90,8 @@ pub fn sweep(kv: &Path, now_ms: u64) -> Vec<CopyRevision> {
         let written = fs::metadata(&path).and_then(|file| file.modified());
         if written.is_ok_and(|written| written + KEPT < UNIX_EPOCH + Duration::from_millis(now_ms)) {
             match if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) } {
-                Ok(()) => tracing::info!(name, "a copy has been aside for a week, and is removed"),
-                Err(error) => tracing::warn!(name, %error, "a copy that was set aside cannot be removed"),
+                Ok(()) => tracing::info!(name, "removed a quarantined replica after one week"),
+                Err(error) => tracing::warn!(name, %error, "failed to remove a quarantined replica"),
             }
         } else {
             copies.extend(parse(&name));
@@ -108,7 +110,7 @@ pub fn sweep(kv: &Path, now_ms: u64) -> Vec<CopyRevision> {
 pub fn export(dir: &Path, out: &mut dyn Write) -> Result<(), String> {
     let is_store = |dir: &PathBuf| ["kv", "log", LOST, ASIDE].iter().any(|part| dir.join(part).is_dir());
     let dir = [dir.join("store"), dir.to_owned()].into_iter().find(is_store);
-    let dir = dir.ok_or("this is not the data folder of a store")?;
+    let dir = dir.ok_or("this is not a store's data directory")?;
     let _lock = StoppedFolder::lock(&dir).map_err(|error| error.to_string())?;
     let (mut copies, mut missing) = (Vec::new(), Vec::new());
     let listed = fs::read_dir(dir.join(ASIDE))
@@ -128,9 +130,10 @@ pub fn export(dir: &Path, out: &mut dyn Write) -> Result<(), String> {
     }
     match missing.is_empty() {
         true => Ok(()),
-        false => {
-            Err(format!("the export may lack keys or their latest writes, so keep the folder: {}", missing.join("; ")))
-        }
+        false => Err(format!(
+            "the export may lack keys or their latest writes, so keep the directory: {}",
+            missing.join("; ")
+        )),
     }
 }
 
@@ -139,7 +142,9 @@ fn export_folder(dir: &Path, out: &mut dyn Write) -> Result<(), String> {
     let folder = StoppedFolder::open(dir, LATEST)?;
     let (mut logged, mut decoded) = (BTreeMap::<Bytes, Option<Record>>::new(), Ok(()));
     let log = folder.unapplied(|entry| match RegionEntry::decode(entry.data.clone()) {
-        _ if has_loaded(&entry.data) => decoded = Err("a restore was under way; its backup has the rest".to_owned()),
+        _ if has_loaded(&entry.data) => {
+            decoded = Err("a restore was in progress; the remaining keys are in its backup".to_owned())
+        }
         Ok(found) if found.term == entry.term.0 => {
             for txn in found.txns {
                 for Change { key, delete, create_revision, version, lease, value, .. } in txn.changes {
@@ -149,7 +154,7 @@ fn export_folder(dir: &Path, out: &mut dyn Write) -> Result<(), String> {
             }
         }
         Ok(_) => {}
-        Err(error) => decoded = Err(format!("entry {} of the raft log makes no sense: {error}", entry.index)),
+        Err(error) => decoded = Err(format!("raft log entry {} is invalid: {error}", entry.index)),
     });
     for (key, record) in &logged {
         record.iter().try_for_each(|record| line(out, key, record)).map_err(|error| error.to_string())?;

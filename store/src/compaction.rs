@@ -162,7 +162,7 @@ impl Compaction {
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that drops history has panicked");
+            tracing::error!("the history garbage collection thread panicked");
         }
     }
 }
@@ -264,7 +264,7 @@ impl Inner {
                 let_go(free)?;
                 break;
             }
-            tracing::debug!(boundary, waited = ?(now - since), "events below the boundary may go");
+            tracing::debug!(boundary, waited = ?(now - since), "events below the compaction boundary can now be dropped");
             let_go(boundary)?;
             waiting.pop_front();
         }
@@ -301,7 +301,7 @@ impl Inner {
 }
 
 fn failed(why: &Failure) {
-    tracing::error!(%why, "history could not be dropped; will try again");
+    tracing::error!(%why, "failed to drop compacted history; will retry");
 }
 
 /// Whether somebody waits for a pass that is possible now.

@@ -56,7 +56,7 @@ fn pass(regions: &Regions, goes_on: &dyn Fn() -> bool) -> bool {
             && let Err(damage) = renew()
         {
             // Requests that need the same data find the damage too, and have the replica replaced.
-            tracing::warn!(region = %region.id(), %damage, "the counts of a region are not stored any more");
+            tracing::warn!(region = %region.id(), %damage, "stopped persisting the region's key counts");
             data.stop_upkeep();
         }
         is_done &= data.forget_old_changes();

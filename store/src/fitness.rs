@@ -40,7 +40,9 @@ pub async fn run(
         let before = std::mem::replace(&mut complaint, host.vitals().complaint(now));
         match complaint {
             _ if complaint == before => {}
-            Some(why) => tracing::warn!(why, "this store cannot finish requests; others lead if they can"),
+            Some(why) => {
+                tracing::warn!(why, "this store cannot finish requests; transferring leadership where possible")
+            }
             None => tracing::info!("this store can finish requests again"),
         }
         let hangs = matches!(host.vitals().stalled(now), Some(Part::Log(_)));

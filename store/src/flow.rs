@@ -111,13 +111,7 @@ pub async fn run(host: Arc<Host>, flow: Arc<Flow>, mut stop: watch::Receiver<boo
         flow.pace.set(limit);
         if limit > 0 && free >= FREE_CHECKS {
             let Debt { level0_files, pending_bytes, buffer_percent } = debt;
-            tracing::warn!(
-                limit,
-                level0_files,
-                pending_bytes,
-                buffer_percent,
-                "compaction is behind: puts are slowed down"
-            );
+            tracing::warn!(limit, level0_files, pending_bytes, buffer_percent, "compaction is behind: throttling puts");
         }
         free = if limit > 0 { 0 } else { free.saturating_add(1) };
         metrics::gauge!("braid_store_put_limit_bytes_per_second").set(limit as f64);

@@ -40,7 +40,7 @@ pub fn obey(host: &Host, decided: &[ForcedReplica]) {
     for ForcedReplica { region_id, peer_id, epoch, leads, pieces } in decided {
         let region = RegionId(*region_id);
         let Some(handle) = host.handle(region).filter(|handle| handle.peer().id == *peer_id) else {
-            tracing::warn!(%region, peer = peer_id, "the replica from which its region should continue is not here");
+            tracing::warn!(%region, peer = %PeerId(*peer_id), "the source replica for forced recovery is not on this store");
             continue;
         };
         match leads {

@@ -343,7 +343,7 @@ pub async fn serve(
         None if wanted > 0 => match wait_for(&region, wanted, Timeouts::within(timeout)).await {
             true => answer(here(&region), 0),
             false if region.is_gone() => refusal(region.ended()),
-            false => refusal(timed_out("this replica does not have everything up to the revision yet")),
+            false => refusal(timed_out("this replica has not caught up to the revision yet")),
         },
         None => {
             let heard = region.shared().numbers.heard().1;

@@ -62,7 +62,7 @@ pub async fn serve(
     match hash.await {
         Ok(Ok(hash)) => RegionResponse { result: Some(hash), phases: None },
         Ok(Err(Unhashed::Compacted)) => etcd_error(error::COMPACTED),
-        Ok(Err(Unhashed::GivenUp)) => refusal(timed_out("the range was not hashed in time")),
+        Ok(Err(Unhashed::GivenUp)) => refusal(timed_out("hashing the range timed out")),
         Ok(Err(Unhashed::Damaged(damage))) => {
             region.poison(&damage.0);
             etcd_error(error::CORRUPT)

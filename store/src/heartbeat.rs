@@ -182,7 +182,7 @@ impl Heartbeat {
             match self.placement.store_heartbeat(part, Instant::now() + HEARTBEAT_TIMEOUT).await {
                 Ok(answer) => want_full |= self.take_in(answer),
                 Err(error) => {
-                    tracing::warn!(store = %self.store_id, %error, "placement did not accept the heartbeat");
+                    tracing::warn!(store = %self.store_id, %error, "heartbeat to the placement driver failed");
                     self.notify_compaction(0, 0);
                     return true;
                 }
@@ -218,7 +218,7 @@ impl Heartbeat {
         if answer.is_forgotten {
             self.placement.note_listed(None);
         } else if !answer.failed.is_empty() {
-            tracing::error!(store = %self.store_id, why = answer.failed, "placement refuses this store");
+            tracing::error!(store = %self.store_id, why = answer.failed, "the placement driver rejected this store");
             self.refused.send_replace(answer.failed);
         }
         answer.want_full || answer.is_forgotten
@@ -305,7 +305,7 @@ impl Heartbeat {
         let found = search.await;
         self.unled.search = None;
         let (mut unled, holdings) = found.unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot look for regions without a leader; will try again");
+            tracing::error!(%error, "failed to scan for leaderless regions; will retry");
             Default::default()
         });
         self.unled.holdings = holdings;
@@ -329,14 +329,14 @@ impl Heartbeat {
         for peer in gone {
             let (region, id) = (RegionId(peer.region_id), PeerId(peer.peer_id));
             if !peer.is_proven_gone() {
-                tracing::warn!(%region, peer = %id, "not destroyed: placement does not say which replica knows the region without it");
+                tracing::warn!(%region, peer = %id, "keeping the replica: the placement driver named no replica that confirms its removal");
                 continue;
             }
             self.host.keep_if_outdone(region, id, peer.now.as_ref().map_or(0, |now| now.region_epoch().conf_ver));
             if self.host.destroy_peer(region, id, peer.epoch.unwrap_or_default()) {
                 let now = peer.now.as_ref().map(|now| now.region_epoch().to_string());
-                let into = peer.taken_in_by;
-                tracing::info!(%region, peer = %id, now, into, "destroyed: the region continues without this peer, or has ended");
+                let into = (peer.taken_in_by != 0).then(|| RegionId(peer.taken_in_by).to_string());
+                tracing::info!(%region, peer = %id, now, into, "destroyed a stale replica: it was removed, or its region no longer exists");
             }
         }
     }

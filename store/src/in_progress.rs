@@ -19,7 +19,6 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Time between two checks for such requests.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
 pub struct InProgress {
     requests: FuturesUnordered<Request>,
     checked_at: Instant,
@@ -89,7 +88,7 @@ impl Future for Request {
         let response = match self.answer.as_mut().poll(context) {
             Poll::Ready(response) => response,
             // Its outcome is not known here, and nobody waits for it.
-            Poll::Pending if self.over => refusal(unknown("the request's caller has given up")),
+            Poll::Pending if self.over => refusal(unknown("the caller cancelled the request")),
             Poll::Pending => {
                 // The waker stays the same as long as the request is in progress.
                 self.waker.get_or_insert_with(|| context.waker().clone());

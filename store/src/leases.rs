@@ -189,7 +189,7 @@ pub async fn register(region: Weak<RegionPeer>, question: u64, id: i64, range: K
         Ok(region_response::Result::RegisterLease(answer)) if answer.found => Registered::Found,
         Ok(region_response::Result::RegisterLease(_)) => Registered::Missing,
         other => {
-            tracing::debug!(?other, lease = id, "the region of a lease has not said whether there is one");
+            tracing::debug!(?other, lease = id, "the lease's region did not confirm whether the lease exists");
             Registered::Unanswered
         }
     };

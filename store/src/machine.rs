@@ -17,7 +17,6 @@ use crate::regions::Regions;
 
 mod region;
 
-/// See the module documentation.
 pub struct Machine {
     regions: Arc<Regions>,
     engine: EngineOptions,

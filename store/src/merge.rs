@@ -64,11 +64,11 @@ pub fn check(source: &Region, target: &Region) -> Result<(), String> {
     }
     let after = |left: &Region, right: &Region| !left.end.is_empty() && left.end == right.start;
     if !after(source, target) && !after(target, source) {
-        return Err(format!("{id} and {into} are not neighbours"));
+        return Err(format!("{id} and {into} are not adjacent"));
     }
     for region in [source, target] {
         if region.is_joint() || region.peers.iter().any(|peer| peer.learner) {
-            return Err(format!("{} has a learner, or a change of its voters is in progress", region.region_id()));
+            return Err(format!("{} has a learner, or a voter change is in progress", region.region_id()));
         }
     }
     let stores = |region: &Region| {

@@ -65,7 +65,7 @@ pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, rev
                 return region.with(|pipeline, _| pipeline.delivered(token, under));
             }
             other => {
-                tracing::warn!(?other, region = %region.id(), revision, "a share of a transaction is not done yet")
+                tracing::warn!(?other, region = %region.id(), revision, "a transaction participant has not finished yet")
             }
         }
         drop(region);
@@ -92,7 +92,7 @@ pub async fn ask(region: &RegionPeer, question: Question) -> bool {
     let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
     let answer = region.shared().cluster.ask(ask, Timeouts::within(ASK_TIMEOUT)).await;
     let Ok(region_response::Result::Outcome(answer)) = answer else {
-        tracing::debug!(region = %region.id(), ?answer, "a primary does not answer");
+        tracing::debug!(region = %region.id(), ?answer, "the transaction's primary region is not responding");
         return false;
     };
     let outcome = match answer.outcome() {

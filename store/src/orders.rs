@@ -96,7 +96,7 @@ impl Orders {
             Ok(Ok(Err(ChangeRefused::NotNow(why)))) => refused(busy(&why)),
             Ok(Ok(Err(ChangeRefused::Invalid(failed)))) => ChangePeersResponse { failed, ..Default::default() },
             Ok(Ok(Err(ChangeRefused::Unknown)) | Err(_)) | Err(_) => {
-                refused(unknown("the change was proposed, and may still happen"))
+                refused(unknown("the change was proposed, and may still commit"))
             }
         }
     }
@@ -137,7 +137,7 @@ impl Orders {
         if let Some((term, heir_wait)) = leading.filter(|_| request.epoch == current.epoch).zip(heir_wait) {
             let (sender, receiver) = oneshot::channel();
             region.handle().await_heir(term, to, Box::new(move |ended| _ = sender.send(ended)));
-            let late = || Err("the target has not caught up in time; leadership stays where it is".to_owned());
+            let late = || Err("the target did not catch up in time; the leader is unchanged".to_owned());
             let ready = timeout(heir_wait, receiver).await.ok().and_then(Result::ok).unwrap_or_else(late);
             if let Some(failed) = ready.err().filter(|_| region.handle().is_leader(term)) {
                 return TransferLeaderResponse { failed, ..Default::default() };
@@ -152,7 +152,7 @@ impl Orders {
         let failed = match region.outcome(barrier, receiver, STEP_TIMEOUT).await {
             Some(Ok(())) => String::new(),
             Some(Err(why)) => why,
-            None => "the target did not take over in time; leadership stays where it is".to_owned(),
+            None => "the leader transfer timed out; the leader is unchanged".to_owned(),
         };
         TransferLeaderResponse { failed, ..Default::default() }
     }
@@ -166,7 +166,7 @@ impl Orders {
         let handed = led.into_iter().map(|region| self.hand_over(region, wait_max / HEIR_WAIT_PARTS));
         let handed = handed.collect::<FuturesUnordered<_>>().collect::<Vec<()>>();
         if timeout(wait_max, handed).await.is_err() {
-            tracing::warn!("some regions were not handed over before the stop; their next leaders are elected");
+            tracing::warn!("some leaders were not transferred before shutdown; their regions will hold elections");
         }
     }
 
@@ -194,6 +194,6 @@ fn peer_change(request: &ChangePeersRequest) -> Result<PeerChange, String> {
             Ok(PeerChange::Voters { promote: stores(&change.promote), demote: stores(&change.demote) })
         }
         Some(Change::RemoveStore(store)) => Ok(PeerChange::Remove(StoreId(*store))),
-        None => Err("the request names no change of peers that this version knows".to_owned()),
+        None => Err("this version does not support the requested configuration change".to_owned()),
     }
 }

@@ -249,7 +249,8 @@ impl Reclaimer {
             Outcome::NoRoom if frees && self.backoff.pause() >= RETRY.longest() / 2 => {
                 if !std::mem::replace(&mut self.lacks_room, true) {
                     tracing::warn!(
-                        "the disk has no room to rewrite files with dead data: remove other files, or enlarge it"
+                        "not enough disk space to rewrite files with obsolete data: remove other files, or \
+                         enlarge the disk"
                     );
                 }
                 if want == Want::Stuck {

@@ -147,7 +147,6 @@ impl RegionPeer {
         &self.handle
     }
 
-    /// Its data.
     pub fn data(&self) -> &RegionData {
         &self.data
     }
@@ -359,7 +358,7 @@ fn without_room(work: &Work, shortage: Shortage) -> Option<RegionResponse> {
         return Some(etcd_error(error::NO_SPACE));
     }
     (shortage == Shortage::Deletes && matches!(work, Work::Evaluate(_) | Work::Lock(_))).then(|| {
-        let what = "deletes wait for disk space: compact the newest revision".to_owned();
+        let what = "deletes are waiting for disk space: compact to the latest revision".to_owned();
         refusal(pb::Refusal { reason: Some(pb::refusal::Reason::Busy(pb::Busy { what, retry_after_ms: 1_000 })) })
     })
 }

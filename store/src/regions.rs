@@ -9,7 +9,6 @@ use braid_rows::DB;
 
 use crate::region::{Peers, RegionPeer, Shared};
 
-/// See the module documentation.
 pub struct Regions {
     shared: Arc<Shared>,
     peers: Arc<Peers>,

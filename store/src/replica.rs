@@ -86,7 +86,7 @@ async fn caught_up(
     loop {
         let is_here = frontier::wait_for(&region, params.revision, params.catch_up).await;
         if !region.is_gone() {
-            let behind = "this replica does not have everything up to the revision yet";
+            let behind = "this replica has not caught up to the revision yet";
             return if is_here { Ok(region) } else { Err(Box::new(refusal(timed_out(behind)))) };
         }
         region = regions.get(id).ok_or_else(|| Box::new(refusal(regions.missing(id))))?;

@@ -96,10 +96,10 @@ fn holds_all(region: &RegionPeer, request: &RestoreRequest) -> bool {
 /// The refusal if changes from `first` on can no longer be accepted: `is_late` says that there are newer ones already.
 fn refused(region: &RegionPeer, first: i64, is_late: bool) -> Option<BoxFuture<RegionResponse>> {
     let why = if is_late {
-        "An earlier restore was not completed, or clients are using the cluster: start again with empty folders, and \
-         let clients in only when the restore is complete"
+        "An earlier restore was not completed, or clients are using the cluster: restart with empty data \
+         directories, and admit clients only after the restore completes"
     } else if region.live().any() {
-        "A client watches it: stop that client, and let clients in only when the restore is complete"
+        "A client is watching it: stop that client, and admit clients only after the restore completes"
     } else {
         return None;
     };

@@ -160,7 +160,7 @@ impl RegionService for LocalRegions {
             Some(region_request::Op::DetachLease(detach)) => {
                 work(&region, epoch, LeaseWork::Detach(detach.lease).into(), true)
             }
-            None => ready(refusal(busy("the request names no operation this version knows"))),
+            None => ready(refusal(busy("this version does not support the requested operation"))),
         }
     }
 
@@ -311,7 +311,7 @@ pub fn in_turn(
             answered.await
         })),
         Turn::Later(wait) => {
-            let what = "this store waits for its compaction".to_owned();
+            let what = "this store is waiting for RocksDB compaction".to_owned();
             ready(refusal(Refusal {
                 reason: Some(Reason::Busy(Busy { what, retry_after_ms: wait.as_millis() as u32 })),
             }))
@@ -336,7 +336,7 @@ fn holds(region: &RegionPeer, key: &[u8]) -> bool {
 
 /// The caller has stopped waiting, so nobody reads this.
 fn unheard() -> Refusal {
-    braid_store_core::pipeline::unknown("the request's time is up")
+    braid_store_core::pipeline::unknown("the request's deadline has expired")
 }
 
 /// The region's peer was removed while it had the request, so the outcome is unknown.
@@ -488,7 +488,7 @@ impl RegionStore for RegionStoreService {
 /// caller goes away.
 async fn carried_out<T>(order: JoinHandle<T>) -> Result<Response<T>, Status> {
     let ended = order.await.map(Response::new);
-    ended.map_err(|error| Status::internal(format!("braid: an order failed: {error}")))
+    ended.map_err(|error| Status::internal(format!("braid: an admin command failed: {error}")))
 }
 
 #[cfg(test)]

@@ -195,7 +195,7 @@ impl Space {
         let disk = match Disk::at(&self.dir) {
             Ok(disk) => disk,
             Err(error) => {
-                tracing::warn!(dir = %self.dir.display(), %error, "cannot read the free space of the data folder's disk");
+                tracing::warn!(dir = %self.dir.display(), %error, "cannot read the free space of the data directory's disk");
                 return;
             }
         };
@@ -217,19 +217,19 @@ impl Space {
         if admission.host.shortage == Shortage::Deletes && before.host.shortage != Shortage::Deletes {
             tracing::warn!(
                 free = disk.available,
-                "deletes wait for room: compact the newest revision, or free some space on the disk"
+                "deletes are waiting for disk space: compact to the latest revision, or free some space"
             );
         }
         let takes_puts = admission.full == Full::NotFull;
         if self.takes_puts.swap(takes_puts, Ordering::Relaxed) != takes_puts {
             match takes_puts {
-                true => tracing::info!(used, available, "there is room again: puts are accepted"),
+                true => tracing::info!(used, available, "space is available again; accepting puts"),
                 false => tracing::error!(
                     used,
                     available,
                     quota = self.limits.quota_bytes,
                     free_min = self.limits.free_bytes_min + size.headroom,
-                    "no room: puts are refused until keys are deleted, the quota is raised or the disk gets free space"
+                    "out of space: rejecting puts until keys are deleted, the quota is raised or disk space is freed"
                 ),
             }
         }

@@ -74,7 +74,7 @@ pub struct Publisher {
 #[derive(Debug, Error)]
 pub enum BadOrder {
     /// The order is empty, or of a kind that this version does not know.
-    #[error("this version does not know the order")]
+    #[error("this version does not support the watch command")]
     Unknown,
     /// The id was already used for a follow on this stream.
     #[error("follow {0} was already used on this stream")]
@@ -277,7 +277,11 @@ fn join(feed: &Arc<Feed>, region: &Arc<RegionPeer>, follow: &Arc<Follow>) -> Res
         return Err(BadOrder::Named(follow.id));
     }
     if follows.by_id.len() >= FOLLOWS_MAX {
-        feed.push_left(Left { id: follow.id, refusal: Some(busy("the proxy follows too much")), compacted: 0 });
+        feed.push_left(Left {
+            id: follow.id,
+            refusal: Some(busy("the proxy has too many watch subscriptions")),
+            compacted: 0,
+        });
         return Ok(false);
     }
     follows.add(follow);

@@ -389,7 +389,7 @@ async fn a_store_that_has_just_fallen_silent_prevents_a_freeze() {
     let before = world.leader(&anchor('n')).await.0.epoch;
     let refused = cluster.order_merge('n', 'a').await.refusal.and_then(|refusal| refusal.reason);
     let Some(refusal::Reason::Busy(busy)) = refused else { panic!("{refused:?}") };
-    assert_eq!(busy.what, "s3 has a peer of r2, and does not answer");
+    assert_eq!(busy.what, "s3 has a peer of r2, and is unresponsive");
     assert_eq!(world.leader(&anchor('n')).await.0.epoch, before, "it was not frozen");
     cluster.heal().await;
     assert_eq!(merge(&cluster, 'n', 'a').await.id, 1);

@@ -213,7 +213,7 @@ async fn a_region_is_split_at_half_its_size() {
     }
     // The keys were written in order. Such a load cannot be spread.
     let moving = split(&cluster, By::Load, 2).await;
-    assert!(moving.invalid.contains("moves on"), "{moving:?}");
+    assert!(moving.invalid.contains("is sequential"), "{moving:?}");
 
     let by_size = split(&cluster, By::Size, 2).await;
     let (left, right) = (by_size.left.expect("a left half"), by_size.right.expect("a right half"));

@@ -97,7 +97,7 @@ fn transfer_leader(cluster: &Cluster, region: &str, store: &str) {
     wait_for("leadership to be handed over", || {
         let output = cluster.admin_output(&["region", "transfer-leader", region, "--to", store]);
         let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() || said.contains("has not answered its leader"), "{said}");
+        assert!(output.status.success() || said.contains("has not responded to the leader"), "{said}");
         output.status.success().then_some(())
     });
 }

@@ -74,13 +74,13 @@ fn rights_hold_at_every_server_at_once_also_after_one_is_killed() {
     assert_eq!(three.lines(&by("root:secret", &["role", "list"])), ["app"]);
 
     // braid's own services are for administrators.
-    assert!(cluster.admin_refuses(&["status"]).contains("give --user and --password"));
+    assert!(cluster.admin_refuses(&["status"]).contains("specify --user and --password"));
     assert!(
         cluster.admin_refuses(&["--user", "ann:pass", "status"]).contains("requires a user with the role braid-admin")
     );
     assert!(cluster.admin_refuses(&["--user", "root", "--password", "x", "status"]).contains("wrong name or password"));
     let both = cluster.admin_refuses(&["--user", "root:secret", "--password", "x", "status"]);
-    assert!(both.contains("all of it is taken as the name"), "{both}");
+    assert!(both.contains("the entire value is used as the name"), "{both}");
     let stores = |user: &str| cluster.admin(&["--user", user, "store", "list"])["stores"].as_array().map(Vec::len);
     assert_eq!(stores("root:secret"), Some(3));
     one.lines(&by("root:secret", &["role", "add", "braid-admin"]));

@@ -14,7 +14,7 @@ use crate::partial_folders::copy;
 
 const REGIONS: usize = 2;
 /// What a server says that makes its replicas anew.
-const BEGINS_ANEW: &str = "its replicas no longer take part";
+const BEGINS_ANEW: &str = "local replicas are offline";
 /// Found again in the files of the database.
 const VALUE: &str = "a-value-that-is-nowhere-else";
 

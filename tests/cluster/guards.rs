@@ -23,7 +23,7 @@ use crate::tls::{Files, curl};
 const SECURITY: &str = include_str!("../../docs/operations/security.md");
 const GROWING: &str = include_str!("../../docs/operations/growing.md");
 
-const NOT_ALLOWED: &str = "which has none of the names that it allows";
+const NOT_ALLOWED: &str = "which has none of the allowed names";
 const REVOKED: &str = "which has been revoked";
 
 /// The manual's commands, with this test's folder and ports.
@@ -112,7 +112,7 @@ fn the_manual_adds_a_store_and_a_proxy_and_no_cluster_port_takes_a_client() {
         let as_peer = format!("{admin} --cert $P/n1.pem --key $P/n1-key.pem bundle peer{process}.tar.gz");
         wait_for("the port to serve a process", || manual.run(&as_peer).0.then_some(()));
         let (is_served, said) = manual.run(&format!("{admin} bundle alice.tar.gz"));
-        assert!(!is_served && said.contains("it refuses this process's certificate"), "{admin}: {said}");
+        assert!(!is_served && said.contains("the remote side rejected this process's certificate"), "{admin}: {said}");
     }
 }
 
@@ -245,7 +245,7 @@ async fn a_process_without_lists_refuses_what_the_members_refuse() {
         let errors = health["findings"].as_array()?.iter().filter(|finding| finding["severity"] == "error");
         let errors: Vec<&str> = errors.filter_map(|finding| finding["text"].as_str()).collect();
         let names =
-            |text: &str, flag: &str| text.starts_with("open (s") && text.contains(&format!("refuses by {flag}:"));
+            |text: &str, flag: &str| text.starts_with("open (s") && text.contains(&format!("rejects by {flag}:"));
         matches!(errors[..], [one, other] if names(one, "--peer-cert-allowed-cn") && names(other, "--peer-crl-file"))
             .then_some(())
     });

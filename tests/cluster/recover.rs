@@ -62,7 +62,13 @@ fn recover(cluster: &Cluster, lost: &str) -> Value {
     wait_for("the stores to be given up", || {
         let output = cluster.admin_output(&["recover", "--lost", lost, "--yes", "--output", "json"]);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        let early = ["heard", "not said yet", "waiting for reports", "no leader", "try again"];
+        let early = [
+            "sent a heartbeat",
+            "not reported its replicas of leaderless regions yet",
+            "waiting for reports",
+            "no leader",
+            "try again",
+        ];
         assert!(output.status.success() || early.iter().any(|text| said.contains(text)), "{said}");
         output.status.success().then(|| serde_json::from_slice(&output.stdout).expect("the answer is JSON"))
     })
@@ -93,7 +99,7 @@ fn one_of_three_servers_brings_everything_back() {
     cluster.process("n1").restart().expect("it starts again");
     cluster.wait_healthy();
     assert!(
-        cluster.process("n1").log_tail(200).contains("--force-new-cluster has already been carried out and is ignored")
+        cluster.process("n1").log_tail(200).contains("--force-new-cluster has already been applied and is ignored")
     );
     check(&left);
 
@@ -102,7 +108,7 @@ fn one_of_three_servers_brings_everything_back() {
     for process in &mut lost {
         process.wait(WAIT_TIMEOUT).expect("it ends");
         let log = process.log_tail(40);
-        assert!(log.contains("removed from the cluster") || log.contains("was given up"), "{log}");
+        assert!(log.contains("removed from the cluster") || log.contains("was permanently removed"), "{log}");
     }
     check(&left);
 
@@ -125,7 +131,7 @@ fn a_server_does_not_continue_alone_while_it_has_a_majority() {
     restart_with(&mut cluster, "n1", "--force-new-cluster");
     let status = cluster.process("n1").wait(WAIT_TIMEOUT).expect("it ends");
     let log = cluster.process("n1").log_tail(10);
-    assert!(!status.success() && log.contains("--force-new-cluster: the cluster has its majority"), "{log}");
+    assert!(!status.success() && log.contains("--force-new-cluster: the cluster has quorum"), "{log}");
     assert_eq!(status.code(), Some(4));
     assert!(include_str!("../../docs/deploy/systemd/braid.service").contains("\nRestartPreventExitStatus=3 4\n"));
 
@@ -147,7 +153,7 @@ fn a_server_that_is_stopped_in_time_does_not_continue_alone() {
     spec.args.extend(["--force-new-cluster", "--election-timeout=30000"].map(str::to_owned));
     spec.log.set_extension("forced");
     let mut process = Process::start(spec).expect("it starts");
-    wait_for("n1 to ask the others", || process.log_tail(100).contains("the placement member is open").then_some(()));
+    wait_for("n1 to ask the others", || process.log_tail(100).contains("placement member opened").then_some(()));
     assert!(stop(&mut process).success());
     assert!(!process.log_tail(100).contains("the only one"), "{}", process.log_tail(100));
 }
@@ -182,30 +188,30 @@ fn placement_has_regions_go_on_without_two_of_three_stores() {
     fill(&cluster, &proxy);
     wait_for("placement to have heard every store", || {
         let said = cluster.admin_refuses(&["recover", "--yes"]);
-        assert!(
-            said.contains("no store is lost, as far as is known") || said.contains("try again in a moment"),
-            "{said}"
-        );
-        said.contains("no store is lost").then_some(())
+        assert!(said.contains("no store is known to be lost") || said.contains("try again in a moment"), "{said}");
+        said.contains("no store is known to be lost").then_some(())
     });
     let up = cluster.admin_refuses(&["recover", "--lost", "store-2", "--yes"]);
-    assert!(up.contains("store-2 (s") && up.contains(") was heard") && up.contains("stop its process first"), "{up}");
+    assert!(
+        up.contains("store-2 (s") && up.contains(") sent a heartbeat") && up.contains("stop its process first"),
+        "{up}"
+    );
 
     for name in ["store-2", "store-3"] {
         cluster.process(name).kill().expect("it can be killed");
     }
     let helps = wait_for("the other one to be named", || {
         let said = cluster.admin_refuses(&["recover", "--lost", "store-2", "--yes"]);
-        said.contains("have their quorum as soon as these are back").then_some(said)
+        said.contains("regain quorum as soon as these are back").then_some(said)
     });
     assert!(helps.contains("back: store-3 (s") && helps.contains("): start them"), "{helps}");
     let plan = wait_for("what is left", || {
         let output = cluster.admin_output(&["recover", "--lost", "store-2,store-3", "--dry-run"]);
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     });
-    assert!(plan.contains("8 regions will continue from one copy each"), "{plan}");
+    assert!(plan.contains("8 regions will be recovered from one replica each"), "{plan}");
     let asks = cluster.admin_refuses(&["recover", "--lost", "store-2,store-3"]);
-    assert!(asks.contains("needs --yes when there is no terminal"), "{asks}");
+    assert!(asks.contains("needs --yes when not run from a terminal"), "{asks}");
 
     recover(&cluster, "store-2,store-3");
     check(&proxy);
@@ -216,7 +222,7 @@ fn placement_has_regions_go_on_without_two_of_three_stores() {
     for name in ["store-2", "store-3"] {
         let process = cluster.process(name);
         assert!(!process.wait(WAIT_TIMEOUT).expect("it ends").success());
-        assert!(process.log_tail(20).contains("was given up"), "{}", process.log_tail(20));
+        assert!(process.log_tail(20).contains("was permanently removed"), "{}", process.log_tail(20));
         // With an empty folder it is another store.
         fs::remove_dir_all(cluster.path(name)).expect("its folder is of no use");
         cluster.process(name).restart().expect("it starts again");

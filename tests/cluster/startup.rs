@@ -23,7 +23,7 @@ pub fn refusal(output: &Output, code: i32) -> String {
 #[test]
 fn wrong_flags_are_named() {
     let cases: [(&[&str], &str); 5] = [
-        (&["server", "--data-dri", "x"], "unknown flag --data-dri; the nearest is --data-dir"),
+        (&["server", "--data-dri", "x"], "unknown flag --data-dri; did you mean --data-dir?"),
         (&["dev", "--listen-client-urls", "localhost:2379"], "must start with http://"),
         (&["store", "--config-file", "/nonexistent"], "cannot read the config file /nonexistent"),
         (&["dev", "--regions", "zero"], "--regions: "),
@@ -43,7 +43,7 @@ fn a_new_folder_is_no_cluster_that_could_go_on_alone() {
     let args = ["server", "--force-new-cluster", "--data-dir", &data, "--listen-peer-urls", &peers];
     let output = output(braid().args(args).args(["--listen-client-urls", &clients]), b"");
     let line = refusal(&output, 1);
-    assert!(line.contains("has never been part of a cluster, so there is nothing to continue from"), "{line}");
+    assert!(line.contains("has never been part of a cluster, so there is nothing to recover from"), "{line}");
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn contradictory_flags_are_named() {
         (&["server", "--replicas", "3"], "starts with 1 store;"),
         (&["server", "--initial-cluster-state", "existing"], "names no other member to join"),
         (&["store"], "--placement-endpoints"),
-        (&["dev", "--regions", "2", "--split-keys", "m"], "give one of them"),
+        (&["dev", "--regions", "2", "--split-keys", "m"], "specify only one"),
     ];
     for (args, expect) in cases {
         let output = output(braid().args(args).args(["--data-dir", &data]), b"");
@@ -99,7 +99,7 @@ fn a_folder_that_is_not_braids_is_left_alone() {
     fs::write(dir.path().join("photos.tar"), "precious").unwrap();
     let output = run(&["dev", "--listen-client-urls", &free_url(), "--data-dir", &dir.path().display().to_string()]);
     let line = refusal(&output, 1);
-    assert!(line.contains("holds \"photos.tar\" but was not made by braid"), "{line}");
+    assert!(line.contains("holds \"photos.tar\" but was not created by braid"), "{line}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
@@ -111,7 +111,7 @@ fn a_folder_of_another_role_cluster_or_process_is_refused() {
     let before = fs::read_to_string(&identity).unwrap();
 
     let in_use = refusal(&run(&["dev", "--listen-client-urls", &free_url(), "--data-dir", &data]), 1);
-    assert!(in_use.contains("another process uses the data folder"), "{in_use}");
+    assert!(in_use.contains("another process is using the data directory"), "{in_use}");
 
     assert!(stop(cluster.process("dev")).success());
     let (peer, client) = (free_url(), free_url());
@@ -119,7 +119,7 @@ fn a_folder_of_another_role_cluster_or_process_is_refused() {
     let role = refusal(&run(&[&["server"], &ports[..]].concat()), 1);
     assert!(role.contains("belongs to `braid dev`, not to `braid server`"), "{role}");
     let stores = refusal(&run(&["dev", "--listen-client-urls", &client, "--data-dir", &data, "--stores", "3"]), 1);
-    assert!(stores.contains("was made with --stores 1"), "{stores}");
+    assert!(stores.contains("was created with --stores 1"), "{stores}");
 
     assert_eq!(fs::read_to_string(&identity).unwrap(), before, "nothing is overwritten");
     cluster.process("dev").restart().unwrap();

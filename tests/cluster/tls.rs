@@ -183,24 +183,24 @@ async fn only_good_certificates_are_served_and_new_ones_are_taken_at_once() {
     let peer = cluster.peers[0].as_str();
     let ca = &alice[..1];
     for (what, url, flags, expect) in [
-        ("none", url, ca.to_vec(), "it asks for a certificate"),
+        ("none", url, ca.to_vec(), "the server requires a client certificate"),
         ("expired", url, files.client("late").to_vec(), "which has expired"),
         ("revoked", url, files.client("lost").to_vec(), "which has been revoked"),
         (
             "another authority's",
             url,
             files.client("stranger").to_vec(),
-            "which is signed by no authority that it trusts",
+            "which is signed by a CA that it does not trust",
         ),
-        ("a client's, between processes", peer, alice.to_vec(), "which has none of the names that it allows"),
-        ("none, between processes", peer, ca.to_vec(), "it asks for a certificate"),
+        ("a client's, between processes", peer, alice.to_vec(), "which has none of the allowed names"),
+        ("none, between processes", peer, ca.to_vec(), "the server requires a client certificate"),
         (
             "the wrong authority",
             url,
             vec![format!("--cacert={}", files.path("strangers-ca"))],
-            "its certificate is signed by no authority that is trusted here",
+            "its certificate is signed by an unknown CA",
         ),
-        ("no TLS", &url.replace("https", "http"), Vec::new(), "it speaks TLS, but this process does not"),
+        ("no TLS", &url.replace("https", "http"), Vec::new(), "the server uses TLS, but this process does not"),
     ] {
         let said = files.refusal(url, &flags);
         assert!(said.contains(expect), "{what}: {said}");
@@ -209,7 +209,7 @@ async fn only_good_certificates_are_served_and_new_ones_are_taken_at_once() {
 
     // A broken certificate changes nothing, and a new one holds for those who come next.
     fs::write(files.path("n1"), "nothing").unwrap();
-    wait_for("the log to say it", || cluster.log(0).contains("changed certificates cannot be used").then_some(()));
+    wait_for("the log to say it", || cluster.log(0).contains("failed to reload certificates").then_some(()));
     assert!(web("--http1.1").contains("true"), "the old one is in force");
     files.sign("n1", 12);
     wait_for("the end of the certificate to be told", || {
@@ -272,5 +272,5 @@ fn a_certificate_of_its_own_is_enough_to_try() {
     assert_eq!(put.stdout, b"OK\n", "{}", String::from_utf8_lossy(&put.stderr));
     let said = output(braid().args(["admin", "--endpoints", &url, "status"]), b"").stderr;
     let said = String::from_utf8_lossy(&said);
-    assert!(said.contains("its certificate is signed by no authority that is trusted here"), "{said}");
+    assert!(said.contains("its certificate is signed by an unknown CA"), "{said}");
 }

@@ -193,7 +193,7 @@ impl Client {
             if !self.may_help(&status) || heard.elapsed() > time_limit && tries >= self.servers.len() {
                 return Err(self.explain(&server.url, &status));
             }
-            tracing::debug!(url = %server.url, %status, "asked again");
+            tracing::debug!(url = %server.url, %status, "retrying the request");
             *server.token.lock().await = None;
             match turn {
                 0 => self.pass_over(),
@@ -260,18 +260,22 @@ impl Client {
         let (user, password) = (format!("--{flag_prefix}user"), format!("--{flag_prefix}password"));
         match status.code() {
             _ if status.message() == error::USER_EMPTY.message && login.is_none() => {
-                Denied(format!("{url} requires a user; give {user} and {password} of one with {rights}")).into()
+                Denied(format!("{url} requires authentication; specify {user} and {password} for a user with {rights}"))
+                    .into()
             }
             _ if status.message() == error::AUTH_FAILED.message => {
                 let has_both = login.as_ref().is_some_and(|(name, _)| name.contains(':'));
-                let all =
-                    if has_both { "; all of it is taken as the name, because a password is set as well" } else { "" };
+                let all = if has_both {
+                    "; the entire value is used as the name, because a password is also set"
+                } else {
+                    ""
+                };
                 Denied(format!("{user}: wrong name or password{all}")).into()
             }
             Code::PermissionDenied => Denied(format!("{url}: this requires a user with {rights}")).into(),
             Code::Unimplemented => anyhow!(
-                "{url} is not a client address of a braid that supports this: check the address, or whether it or \
-                 placement's leader runs an older version"
+                "{url} is not the client URL of a braid server that supports this request: check the address, and \
+                 whether it or the placement leader runs an older version"
             ),
             _ if self.may_help(status) => Unanswered(format!("{url}: {}", reason(status))).into(),
             _ => anyhow!("{url}: {}", reason(status)),
@@ -309,7 +313,7 @@ impl Server {
         };
         timeout_at(deadline, called)
             .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time").into()))
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out waiting for a response").into()))
     }
 
     async fn session(&self, user: &User, is_diagnosis: bool) -> Result<Session, Status> {

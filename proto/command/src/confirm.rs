@@ -9,7 +9,7 @@ use crate::screen::{columns, wrap};
 /// Returns if `what` is confirmed, by `--yes` or by the administrator's answer. `risk` is a sentence about the consequences.
 pub fn confirm(yes: bool, what: &str, risk: &str) -> Result<()> {
     if !yes && !is_at_terminal() {
-        bail!("{what} needs --yes when there is no terminal to ask on: {risk}");
+        bail!("{what} needs --yes when not run from a terminal: {risk}");
     }
     confirm_or_warn(yes, what, risk)
 }
@@ -35,10 +35,10 @@ fn put_to(answers: &mut impl BufRead, questions: &mut impl Write, what: &str, ri
     let risk = wrap(risk, columns(io::stderr()).unwrap_or(usize::MAX)).join("\n");
     write!(questions, "{risk}\n{what}? (y/N) ").and_then(|()| questions.flush()).context("asking")?;
     let mut answer = String::new();
-    answers.read_line(&mut answer).context("reading the answer")?;
+    answers.read_line(&mut answer).context("reading the confirmation")?;
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => bail!("nothing was done: it was not confirmed"),
+        _ => bail!("not confirmed; nothing was changed"),
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
             assert_eq!(ask(yes), Ok(()), "{yes:?}");
         }
         for no in ["", "\n", "n\n", "yess\n", "no\n"] {
-            assert_eq!(ask(no), Err("nothing was done: it was not confirmed".to_owned()), "{no:?}");
+            assert_eq!(ask(no), Err("not confirmed; nothing was changed".to_owned()), "{no:?}");
         }
     }
 }

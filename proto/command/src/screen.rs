@@ -30,7 +30,7 @@ pub fn write(text: &str) -> Result<()> {
     match io::stdout().write_all(text.as_bytes()) {
         // The reader (`head`, `grep -q`) has what it needs.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        other => other.context("writing the answer"),
+        other => other.context("writing the output"),
     }
 }
 

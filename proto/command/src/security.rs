@@ -29,7 +29,7 @@ impl Default for CertificateFlags {
 /// Certificates, with etcdctl's flags.
 #[derive(Args, Clone, Debug, Default)]
 pub struct SecurityArgs {
-    /// Authorities that sign the endpoints' certificates; the default is the machine's own list
+    /// CA bundle for verifying the endpoints; defaults to the system's CAs
     #[arg(long, value_name = "FILE", global = true)]
     pub cacert: Option<PathBuf>,
 
@@ -37,7 +37,7 @@ pub struct SecurityArgs {
     #[arg(long, value_name = "FILE", global = true)]
     pub cert: Option<PathBuf>,
 
-    /// Key for --cert; goes before the command, because some commands have another --key
+    /// Key for --cert; must precede the subcommand, because some subcommands have their own --key
     #[arg(long = "key", value_name = "FILE")]
     pub cert_key: Option<PathBuf>,
 
@@ -45,7 +45,7 @@ pub struct SecurityArgs {
     #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub insecure_skip_tls_verify: bool,
 
-    /// If false, endpoints without http:// or https:// use TLS, as they also do if a certificate is given
+    /// If false, use TLS for endpoints without a scheme; specifying a certificate has the same effect
     #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub insecure_transport: bool,
 
@@ -94,7 +94,7 @@ impl Dial {
     pub fn channel(&self, url: &Url, configure: impl Fn(Endpoint) -> Endpoint) -> Result<Channel> {
         // tonic needs a host name, even for a connection through a Unix socket.
         let address = if url.socket().is_some() { "http://localhost".to_owned() } else { url.to_string() };
-        let endpoint = Endpoint::from_shared(address).with_context(|| format!("{url} is no endpoint"))?;
+        let endpoint = Endpoint::from_shared(address).with_context(|| format!("{url} is not a valid endpoint"))?;
         Ok(self.to(url).connect_lazily(&configure(endpoint)))
     }
 

@@ -44,7 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How every refusal begins.
 const NO_MEMORY: &str = "braid: not enough memory for this request";
 
-/// See the module documentation. Clones share it.
+/// Clones share it.
 #[derive(Clone, Debug)]
 pub struct Budget(Arc<Account>);
 
@@ -88,7 +88,6 @@ impl Budget {
         Self(Arc::new(Account { limit, held: AtomicUsize::new(0), turn: Mutex::new(()), writes: Default::default() }))
     }
 
-    /// Its size.
     pub fn limit(&self) -> usize {
         self.0.limit
     }
@@ -197,8 +196,8 @@ impl Budget {
     /// The same error, but not counted: the proxy may still repeat the read.
     pub fn shortage(&self) -> EtcdError {
         let message = format!(
-            "{NO_MEMORY}: all requests of a server may hold {} MiB together. Read with a limit, in pages or with RangeStream; \
-             send fewer large requests at once; or give the server more memory",
+            "{NO_MEMORY}: the server's limit for all requests is {} MiB. Read with a limit, in pages or with \
+             RangeStream; send fewer large requests at once; or give the server more memory",
             self.limit() >> 20
         );
         EtcdError { code: Code::ResourceExhausted as i32, message }

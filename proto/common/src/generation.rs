@@ -109,7 +109,7 @@ impl Generations {
     /// A member's answer to a call with these headers, if the caller follows a recovery that this process has not heard of.
     pub fn refusal_of_newer<B: Default>(&self, headers: &HeaderMap) -> Option<Response<B>> {
         let minimum = Generation(headers.get(MINIMUM_HEADER)?.to_str().ok()?.parse().ok()?);
-        let why = "the caller follows a placement that was recovered without this member";
+        let why = "the caller uses a placement driver that was recovered without this member";
         (minimum > self.newest()).then(|| Status::unavailable(why).into_http())
     }
 
@@ -120,7 +120,7 @@ impl Generations {
             return None;
         }
         let who = if theirs < ours { "the caller" } else { "this store" };
-        let why = format!("placement's group was recovered, and {who} follows a placement from before that");
+        let why = format!("the placement driver was recovered, and {who} still uses the one from before the recovery");
         let mut response = Status::unavailable(why).into_http();
         response.headers_mut().insert(HEADER, ours.0.into());
         Some(response)

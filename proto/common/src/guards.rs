@@ -29,7 +29,7 @@ pub async fn ask(link: Link, question: Request<DescribeRequest>) -> Result<Optio
     let limit = if question.get_ref().with_revoked { TIMEOUT_WITH_REVOKED } else { plus_round_trips(TIMEOUT) };
     let mut client = BundleClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX);
     let answer = tokio::time::timeout(limit, Box::pin(client.describe(question))).await;
-    match answer.map_err(|_| Status::deadline_exceeded("no answer"))? {
+    match answer.map_err(|_| Status::deadline_exceeded("no response"))? {
         Ok(answer) => {
             let answer = answer.into_inner();
             Ok(Some(answer.guards.unwrap_or_else(|| of_settings(&answer.settings))))

@@ -26,7 +26,7 @@ pub enum Standing {
 
 impl Default for Standing {
     fn default() -> Self {
-        Self::Unknown("placement's leader has not answered yet".to_owned())
+        Self::Unknown("the placement leader has not responded yet".to_owned())
     }
 }
 
@@ -40,7 +40,9 @@ impl Standing {
         match (self, word.known()) {
             (Self::Ready, _) => Self::Ready,
             (_, Known::Ready) if now >= Duration::from_millis(word.from_ms.into()) => Self::Ready,
-            (_, Known::Ready) => Self::Unknown("placement may not know yet what it has missed".to_owned()),
+            (_, Known::Ready) => {
+                Self::Unknown("the placement driver may not know yet what this server has missed".to_owned())
+            }
             (_, Known::Lacks) => Self::Lacks(word.why.clone(), now),
             (Self::Unknown(_), Known::Unknown) => Self::Unknown(word.why.clone()),
             (known, Known::Unknown) => known.clone(),
@@ -56,10 +58,7 @@ impl Standing {
             Self::Ready | Self::Unsaid => Ok(()),
             Self::Unknown(why) => Err(format!("it is not known whether this server has its data: {why}")),
             Self::Lacks(what, at) if now.saturating_sub(*at) <= FRESH => Err(what.clone()),
-            Self::Lacks(what, at) => Err(format!(
-                "{what}; this was {} s ago, and there is no newer answer",
-                now.saturating_sub(*at).as_secs()
-            )),
+            Self::Lacks(what, at) => Err(format!("{what}; last updated {} s ago", now.saturating_sub(*at).as_secs())),
         }
     }
 }
@@ -99,6 +98,6 @@ mod tests {
     fn an_old_word_says_how_old_it_is() {
         let standing = Standing::default().after(Some(&word(Known::Lacks, 0)), Duration::from_secs(1));
         let result = standing.judge(Duration::from_secs(8));
-        assert_eq!(result, Err("r7 is missing; this was 7 s ago, and there is no newer answer".to_owned()));
+        assert_eq!(result, Err("r7 is missing; last updated 7 s ago".to_owned()));
     }
 }

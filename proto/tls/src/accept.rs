@@ -55,7 +55,7 @@ pub enum Caller {
 #[derive(Debug, Error)]
 enum NotAccepted {
     /// It has sent no handshake, or only half of one.
-    #[error("it did not finish the TLS handshake within {} s", HANDSHAKE_TIME.as_secs())]
+    #[error("the TLS handshake timed out after {} s", HANDSHAKE_TIME.as_secs())]
     Slow,
     /// There are too many other handshakes.
     #[error(
@@ -64,13 +64,13 @@ enum NotAccepted {
     )]
     Crowded,
     /// It speaks plain HTTP, or anything else.
-    #[error("it does not speak TLS, but this port does: use https://")]
+    #[error("the client sent plaintext to a TLS port: use https://")]
     Plain,
     /// One side does not accept the other's certificate, or they have no cipher in common.
     #[error("{0}")]
     Refused(String),
     /// It has disconnected. Programs that only check whether the port is open do this.
-    #[error("it disconnected during the TLS handshake")]
+    #[error("the client disconnected during the TLS handshake")]
     Gone,
 }
 
@@ -118,7 +118,7 @@ impl Acceptor {
         match self.shake_hands(stream).await {
             Ok(accepted) => Some(accepted),
             Err(NotAccepted::Gone) => {
-                tracing::debug!(from, "a connection ended during its TLS handshake");
+                tracing::debug!(from, "connection closed during the TLS handshake");
                 None
             }
             Err(why) => {
@@ -127,7 +127,7 @@ impl Acceptor {
                     NotAccepted::Refused(why) => self.credentials.record_refusal(&from, why),
                     _ => {}
                 }
-                tracing::warn!(from, %why, "a connection was refused");
+                tracing::warn!(from, %why, "rejected a connection");
                 None
             }
         }
@@ -138,7 +138,7 @@ impl Acceptor {
         let Some([own, others @ ..]) = accepted.stream.get_ref().1.peer_certificates() else { return true };
         let Err(error) = self.credentials.check(own, others) else { return true };
         let why = error_text::of_caller(&std::io::Error::other(error)).unwrap_or_default();
-        tracing::warn!(from, %why, "a connection was refused");
+        tracing::warn!(from, %why, "rejected a connection");
         false
     }
 

@@ -105,7 +105,7 @@ struct Key(Arc<SigningKey>);
 
 impl std::fmt::Debug for Key {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("a key on P-521")
+        f.write_str("a P-521 key")
     }
 }
 
@@ -127,7 +127,7 @@ impl sign::SigningKey for Key {
 impl Signer for Key {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         let signature: Result<Signature, _> = self.0.try_sign(message);
-        let signature = signature.map_err(|_| Error::General("a key on P-521 failed to sign".to_owned()))?;
+        let signature = signature.map_err(|_| Error::General("signing with a P-521 key failed".to_owned()))?;
         Ok(signature.to_der().as_bytes().to_vec())
     }
 

@@ -74,7 +74,7 @@ impl Dialler {
             let connecting = dialler.clone().look_up_and_dial(uri, limit);
             async move {
                 let Some(limit) = limit else { return connecting.await };
-                let late = || io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {limit:?}"));
+                let late = || io::Error::new(io::ErrorKind::TimedOut, format!("connection timed out after {limit:?}"));
                 timeout(limit, connecting).await.unwrap_or_else(|_| Err(late()))
             }
         })
@@ -158,9 +158,10 @@ async fn shake_hands(
 /// Why a handshake has failed.
 fn explained(error: io::Error) -> io::Error {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => {
-            io::Error::new(error.kind(), "it hung up during the TLS handshake: check its log, and that it speaks TLS")
-        }
+        io::ErrorKind::UnexpectedEof => io::Error::new(
+            error.kind(),
+            "the server closed the connection during the TLS handshake: check its log, and that it uses TLS",
+        ),
         _ => in_words(error),
     }
 }
@@ -202,8 +203,8 @@ impl AsyncRead for Dialled {
                 Poll::Ready(match first.is_some_and(is_foreign) {
                     true => Err(io::Error::new(
                         io::ErrorKind::InvalidData,
-                        "it speaks TLS, but this process does not: give both sides certificates, or none (https:// or \
-                         http://)",
+                        "the server uses TLS, but this process does not: configure certificates on both sides \
+                         or neither (https:// or http://)",
                     )),
                     false => Ok(()),
                 })

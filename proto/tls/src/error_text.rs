@@ -10,7 +10,8 @@ use crate::certificate::date;
 pub fn of_dialled(error: &io::Error) -> Option<String> {
     Some(match tls(error)? {
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            "it does not speak TLS, but this process does: give both sides certificates, or none (https:// or http://)"
+            "the remote side does not use TLS, but this process does: configure certificates on both sides or \
+             neither (https:// or http://)"
                 .to_owned()
         }
         Error::InvalidCertificate(why) => format!("its certificate {}", of_certificate(why)),
@@ -34,7 +35,7 @@ pub fn speaks_none(error: &io::Error) -> bool {
 pub fn of_caller(error: &io::Error) -> Option<String> {
     Some(match tls(error)? {
         Error::NoCertificatesPresented => {
-            "it has sent no certificate, but this port requires one (etcdctl --cert and --key)".to_owned()
+            "the client sent no certificate, but this port requires one (etcdctl --cert and --key)".to_owned()
         }
         Error::InvalidCertificate(why) => format!("its certificate {}", of_certificate(why)),
         Error::AlertReceived(alert) => of_alert(*alert, "this server's certificate"),
@@ -57,10 +58,10 @@ fn tls(error: &io::Error) -> Option<&Error> {
 
 fn of_other(error: &Error) -> String {
     match error {
-        Error::InvalidMessage(_) => "it sends something that is not valid TLS".to_owned(),
+        Error::InvalidMessage(_) => "received invalid TLS data".to_owned(),
         Error::PeerIncompatible(why) => format!(
-            "both sides have no version of TLS or no cipher in common ({why:?}): see --tls-min-version, \
-             --tls-max-version and --cipher-suites"
+            "no TLS version or cipher suite in common ({why:?}): see --tls-min-version, --tls-max-version and \
+             --cipher-suites"
         ),
         other => format!("TLS: {other}"),
     }
@@ -78,12 +79,11 @@ pub fn of_certificate(error: &CertificateError) -> String {
         CertificateError::NotValidYet => "is not valid yet: check both clocks".to_owned(),
         CertificateError::Revoked => "has been revoked".to_owned(),
         CertificateError::UnknownIssuer => {
-            "is signed by no authority that is trusted here: use one that is, or add its \
-                                            authority to the trusted ones"
+            "is signed by an unknown CA: use a certificate from a trusted CA, or add its CA to the trusted CA file"
                 .to_owned()
         }
         CertificateError::BadSignature => {
-            "is not signed by the authority that it names: another one has the same name".to_owned()
+            "has an invalid signature: its issuer and a different trusted CA have the same name".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
             let presented: Vec<&str> = presented.iter().map(|name| bare(name)).collect();
@@ -92,15 +92,15 @@ pub fn of_certificate(error: &CertificateError) -> String {
             } else {
                 format!("is for {}", presented.join(", "))
             };
-            format!("{holds}, but {} was dialled: make one that includes that name (subjectAltName)", expected.to_str())
+            format!("{holds}, not {}: issue a certificate that includes that name (subjectAltName)", expected.to_str())
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "is not meant for this: servers need the extended key usage serverAuth, clients need clientAuth".to_owned()
+            "has the wrong extended key usage: servers need serverAuth, clients need clientAuth".to_owned()
         }
         CertificateError::ApplicationVerificationFailure => {
-            "has none of the names that are allowed here (--peer-cert-allowed-cn, --peer-cert-allowed-hostname, \
-             --client-cert-allowed-cn, --client-cert-allowed-hostname; without these flags, a list that was inherited \
-             from the members or is saved in the file `guards` of the data directory)"
+            "has none of the allowed names (--peer-cert-allowed-cn, --peer-cert-allowed-hostname, \
+             --client-cert-allowed-cn, --client-cert-allowed-hostname; without these flags, a list that was \
+             inherited from the members or is saved in the file `guards` of the data directory)"
                 .to_owned()
         }
         other => format!("cannot be used: {other}"),
@@ -117,22 +117,22 @@ fn bare(name: &str) -> &str {
 fn of_alert(alert: AlertDescription, mine: &str) -> String {
     let why = match alert {
         AlertDescription::CertificateRequired => {
-            return "it asks for a certificate, but got none: set one and its key (--peer-cert-file, and for `braid \
-                    admin` --cert)"
+            return "the server requires a client certificate: specify one and its key (--peer-cert-file, or --cert for \
+                 `braid admin`)"
                 .to_owned();
         }
         AlertDescription::CertificateExpired => "has expired, or is not valid yet",
         AlertDescription::CertificateRevoked => "has been revoked",
-        AlertDescription::UnknownCA => "is signed by no authority that it trusts",
-        AlertDescription::AccessDenied => "has none of the names that it allows",
-        AlertDescription::UnsupportedCertificate => "is not meant for this (extended key usage)",
+        AlertDescription::UnknownCA => "is signed by a CA that it does not trust",
+        AlertDescription::AccessDenied => "has none of the allowed names",
+        AlertDescription::UnsupportedCertificate => "has the wrong extended key usage",
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
-            "is not one that it accepts: wrong host, or an authority that it does not trust"
+            "is for the wrong host, or from an untrusted CA"
         }
         AlertDescription::ProtocolVersion | AlertDescription::HandshakeFailure => {
-            return "both sides have no version of TLS or no cipher in common, or it requires a certificate".to_owned();
+            return "no TLS version or cipher suite in common, or a client certificate is required".to_owned();
         }
-        other => return format!("it ended the TLS handshake with {other:?}"),
+        other => return format!("the remote side aborted the TLS handshake with {other:?}"),
     };
-    format!("it refuses {mine}, which {why}")
+    format!("the remote side rejected {mine}, which {why}")
 }

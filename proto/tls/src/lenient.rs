@@ -22,8 +22,8 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 use crate::certificate::{parse, seconds};
 
 /// The purpose that a client's certificate must have, and a server's.
-pub const DIALS: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
-pub const IS_DIALLED: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
+pub const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
+pub const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
 /// A certificate with this purpose is good for all of them.
 const ANYTHING: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0");
 

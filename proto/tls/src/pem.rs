@@ -20,16 +20,16 @@ const LABEL_MAX: usize = 40;
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum PemError {
     /// There is nothing of the kind.
-    #[error("it holds no {wanted}{found}")]
+    #[error("it contains no {wanted}{found}")]
     Missing { wanted: &'static str, found: &'static str },
     /// The key is encrypted.
-    #[error("its key is protected by a passphrase; remove that: openssl pkey -in FILE -out OPEN-FILE")]
+    #[error("its key is protected by a passphrase; decrypt it: openssl pkey -in FILE -out OPEN-FILE")]
     Locked,
     /// The format in which Windows and Java store certificates and keys.
-    #[error("it has the format PKCS #12; convert it to PEM: openssl pkcs12 -in FILE -nodes -out PEM-FILE")]
+    #[error("it is in PKCS #12 format; convert it to PEM: openssl pkcs12 -in FILE -nodes -out PEM-FILE")]
     Pkcs12,
     /// A block that is cut short or damaged.
-    #[error("a block in it is damaged ({0}); copy the file again, from its first BEGIN to its last END line")]
+    #[error("a PEM block is damaged ({0}); copy the file again, from its first BEGIN to its last END line")]
     Damaged(&'static str),
 }
 
@@ -179,14 +179,14 @@ fn missing(wanted: &'static str, blocks: &[Block<'_>]) -> PemError {
         Some("PUBLIC KEY" | "RSA PUBLIC KEY") => ", only a public key",
         Some("X509 CRL") => ", only a revocation list",
         Some("CERTIFICATE REQUEST" | "NEW CERTIFICATE REQUEST") => {
-            ", only a request for a certificate, which an authority must sign"
+            ", only a certificate signing request, which a CA must sign"
         }
         Some("PKCS7") => ", only PKCS #7; convert it: openssl pkcs7 -in FILE -print_certs -out PEM-FILE",
         Some("TRUSTED CERTIFICATE") => {
             ", only a certificate with OpenSSL's trust settings; remove those: openssl x509 -in FILE -out PEM-FILE"
         }
         Some("OPENSSH PRIVATE KEY") => ", only a key in OpenSSH's format; convert it: ssh-keygen -p -m PEM -f FILE",
-        Some(_) => ", only something else",
+        Some(_) => ", only other PEM blocks",
     };
     PemError::Missing { wanted, found }
 }
@@ -237,10 +237,13 @@ mod tests {
         let message = |error: PemError| error.to_string();
         assert_eq!(
             message(certificates(pair.key.as_bytes()).unwrap_err()),
-            "it holds no certificate, only a private key"
+            "it contains no certificate, only a private key"
         );
         assert!(message(key(pair.certificate.as_bytes()).unwrap_err()).ends_with("no private key, only a certificate"));
-        assert_eq!(message(public_key(pair.key.as_bytes()).unwrap_err()), "it holds no public key, only a private key");
+        assert_eq!(
+            message(public_key(pair.key.as_bytes()).unwrap_err()),
+            "it contains no public key, only a private key"
+        );
         assert!(message(certificates(b"").unwrap_err()).contains("-----BEGIN"));
         let cut = &pair.certificate[..pair.certificate.len() / 2];
         assert!(matches!(certificates(cut.as_bytes()), Err(PemError::Damaged(_))));

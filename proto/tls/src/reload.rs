@@ -42,22 +42,22 @@ pub enum LoadError {
     #[error("{file}: cannot read it: {error}")]
     Read { file: File, error: io::Error },
     /// It is too large.
-    #[error("{file}: it has {bytes} bytes, which is too much for certificates; check whether it is the right file")]
+    #[error("{file}: too large for a certificate file ({bytes} bytes); check the path")]
     Size { file: File, bytes: u64 },
     /// It does not have the expected contents.
     #[error("{file}: {error}")]
     Content { file: File, error: PemError },
     /// braid does not support this kind of key.
-    #[error("{file}: braid cannot use this kind of key; it takes RSA, ECDSA on P-256, P-384 or P-521, and Ed25519")]
+    #[error("{file}: unsupported key type; use RSA, ECDSA on P-256, P-384 or P-521, or Ed25519")]
     Key { file: File },
     /// Certificate and key do not belong together.
-    #[error("{key}: this is not the key to {certificate}, whose first certificate must be the process's own")]
+    #[error("{key}: the key does not match {certificate}, whose first certificate must be the process's own")]
     Apart { certificate: File, key: File },
     /// None of the certificates in a file is an authority's.
-    #[error("{file}: none of its certificates can be used as an authority's")]
+    #[error("{file}: contains no usable CA certificate")]
     NoAuthority { file: File },
     /// The machine has no list of authorities.
-    #[error("no file with trusted authorities is set, and this machine has no list of them")]
+    #[error("no trusted CA file is set, and no system CAs were found")]
     NoList,
     /// A revocation list cannot be used.
     #[error("{file}: cannot use this revocation list: {why}")]
@@ -293,10 +293,10 @@ impl Credentials {
             Ok((new, built)) => {
                 // The machine's own list always has some that expire soon, and its updates replace them.
                 if has_expired && let Some(file) = &self.settings.authorities {
-                    tracing::warn!(%file, "a certificate in this file has expired: it no longer counts if there are others");
+                    tracing::warn!(%file, "a certificate in this file has expired; it is ignored if the file contains others");
                 }
                 if new != *contents {
-                    tracing::info!(files = self.names(), "certificates have changed: new connections use the new ones");
+                    tracing::info!(files = self.names(), "reloaded certificates for new connections");
                 }
                 if let Some(built) = built {
                     self.built.store(Arc::new(built));
@@ -308,7 +308,7 @@ impl Credentials {
                 let again = trouble.take().filter(|trouble| trouble.why == why);
                 let is_logged = again.as_ref().is_some_and(|trouble| trouble.logged);
                 if again.is_some() && !is_logged {
-                    tracing::error!(%error, "changed certificates cannot be used: the previous ones stay in use");
+                    tracing::error!(%error, "failed to reload certificates; keeping the previous ones");
                 }
                 *trouble = Some(Trouble { logged: again.is_some(), why });
             }
@@ -440,10 +440,10 @@ mod tests {
         assert!(refusal().starts_with(&format!("--cert-file {}/me: cannot read it", dir.path().display())));
         let pair = |name| authority.certificate(name, &[], 1).unwrap();
         write(&dir, &Pair { key: pair("other").key, ..pair("me") });
-        assert!(refusal().contains("this is not the key to --cert-file"), "{}", refusal());
+        assert!(refusal().contains("the key does not match --cert-file"), "{}", refusal());
         write(&dir, &pair("me"));
         fs::write(dir.path().join("ca"), "words").unwrap();
-        assert!(refusal().contains("ca: it holds no certificate"), "{}", refusal());
+        assert!(refusal().contains("ca: it contains no certificate"), "{}", refusal());
     }
 
     #[test]

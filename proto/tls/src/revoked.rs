@@ -31,9 +31,7 @@ impl Revoked {
         for list in lists {
             let List { issuer, serials, is_complete } = list_of(list).ok_or("it is damaged")?;
             if !is_complete {
-                return Err(
-                    "it has only changes, or certificates of other issuers; give the authority's complete list",
-                );
+                return Err("delta and indirect CRLs are not supported; specify the CA's complete list");
             }
             revoked.0.entry(issuer.to_vec()).or_default().extend(serials);
         }

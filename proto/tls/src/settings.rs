@@ -111,13 +111,13 @@ impl FromStr for Version {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ProtocolError {
     /// No such version.
-    #[error("{0:?} is not a version of TLS that braid supports; use TLS1.2 or TLS1.3")]
+    #[error("unsupported TLS version {0:?}; use TLS1.2 or TLS1.3")]
     Version(String),
     /// The lowest version is above the highest.
     #[error("--tls-min-version is above --tls-max-version; use TLS1.2 and TLS1.3, or the same version for both")]
     Order,
     /// No such cipher suite.
-    #[error("{name:?} is not a cipher suite that braid supports; it supports {known}")]
+    #[error("unsupported cipher suite {name:?}; supported suites: {known}")]
     Suite { name: String, known: String },
     /// Cipher suites are set, but only TLS 1.3 is allowed, which has its own.
     #[error("--cipher-suites is only for TLS 1.2, but --tls-min-version allows only TLS 1.3; remove one of the flags")]

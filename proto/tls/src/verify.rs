@@ -82,7 +82,7 @@ impl ClientCertVerifier for Callers {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let judged = trusted_itself(&self.trusted, end_entity, now);
-        match judged.or_else(|| Some(self.lenient.judge(end_entity, lenient::DIALS, now)?.map_err(Error::from))) {
+        match judged.or_else(|| Some(self.lenient.judge(end_entity, lenient::CLIENT_AUTH, now)?.map_err(Error::from))) {
             Some(judged) => judged?,
             None => _ = self.verifier.verify_client_cert(end_entity, intermediates, now)?,
         }
@@ -150,7 +150,7 @@ impl ServerCertVerifier for Dialled {
             return Ok(ServerCertVerified::assertion());
         }
         let judged = trusted_itself(&self.trusted, end_entity, now);
-        match judged.or_else(|| Some(self.lenient.judge(end_entity, lenient::IS_DIALLED, now)?.map_err(Error::from))) {
+        match judged.or_else(|| Some(self.lenient.judge(end_entity, lenient::SERVER_AUTH, now)?.map_err(Error::from))) {
             Some(judged) => {
                 judged?;
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;

@@ -60,7 +60,7 @@ pub fn sync_dir_if_readable(dir: &Path) -> io::Result<()> {
     match sync_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let folder = dir.display();
-            tracing::warn!(%folder, "cannot sync a folder that may not be read; a power failure may undo its last change");
+            tracing::warn!(%folder, "cannot sync a directory without read permission; a power failure may undo its last change");
             Ok(())
         }
         synced => synced,

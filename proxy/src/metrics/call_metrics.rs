@@ -553,7 +553,7 @@ mod tests {
     async fn a_failure_says_who_is_at_fault() {
         let calls = Arc::new(CallMetrics::new());
         let of = |error: error::EtcdStatus| (error.code, error.message);
-        let no_memory = "braid: not enough memory for this request: all requests of a server may hold 16 MiB together";
+        let no_memory = "braid: not enough memory for this request: the server's limit for all requests is 16 MiB";
         for (method, (code, message), took_ms, expected) in [
             ("KV/Put", (Code::Ok, ""), 0, None),
             ("Watch/Watch", (Code::Cancelled, ""), 5_000, None),

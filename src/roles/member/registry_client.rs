@@ -75,7 +75,7 @@ fn open(args: &DiscoveryArgs, folder: &str) -> Result<Client> {
             None => endpoint,
         }
     };
-    let rights = format!("a role that has this: etcdctl role grant-permission ROLE readwrite --prefix {folder}");
+    let rights = format!("a role with this permission: etcdctl role grant-permission ROLE readwrite --prefix {folder}");
     Client::open(&args.discovery_endpoints, &args.security(), args.user(&rights), configure)
 }
 
@@ -91,7 +91,7 @@ async fn ask<T>(
         let answer = match limit {
             Some(limit) => tokio::time::timeout(limit, asked)
                 .await
-                .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no answer within {limit:?}")))),
+                .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {limit:?}")))),
             None => asked.await,
         };
         let (url, status) = match answer {
@@ -99,12 +99,12 @@ async fn ask<T>(
             Err(status) => (client.url(), status),
         };
         if status.code() == Code::Unimplemented {
-            bail!("--discovery-endpoints: {url} is no client address of an etcd or a braid");
+            bail!("--discovery-endpoints: {url} is not an etcd or braid client URL");
         }
         if let Some(denied) = client.must_end(&status).filter(|error| error.is::<Denied>()) {
             return Err(denied);
         }
-        warn!(%url, why = reason(&status), again_in = ?backoff.pause(), "--discovery-endpoints: a call has failed");
+        warn!(%url, why = reason(&status), again_in = ?backoff.pause(), "--discovery-endpoints: request failed");
         client.pass_over();
         tokio::time::sleep(backoff.advance()).await;
     }

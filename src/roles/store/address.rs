@@ -28,8 +28,8 @@ pub async fn host_towards(members: &[String]) -> Result<String> {
         }
     }
     bail!(
-        "cannot choose an address for this store, because there is no route to {}; correct --placement-endpoints, or give \
-         --listen-peer-urls",
+        "cannot choose an address for this store, because there is no route to {}; correct \
+         --placement-endpoints, or specify --listen-peer-urls",
         members.join(", ")
     )
 }

@@ -388,7 +388,7 @@ async fn tell(regions: &RegionClient, txn: TxnId, token: Option<LockToken>, key:
     let op = region_request::Op::Release(ReleaseRequest { txn: Some(txn), token });
     let ask = Ask { anchor: key, within: |_: &_| true, op: &op };
     if let Err(why) = regions.ask(ask, timeouts).await {
-        tracing::debug!(?why, "a region could not be asked to release a transaction's locks");
+        tracing::debug!(?why, "failed to release a transaction's locks in a region");
     }
 }
 

@@ -49,7 +49,7 @@ pub enum Kind {
 
 /// What a refusal says about the route.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Lesson {
+pub enum RouteUpdate {
     /// Nothing. The same store may accept the next attempt.
     Nothing,
     /// This store leads.
@@ -66,7 +66,7 @@ pub enum Step {
     /// Try again.
     Again {
         /// Update the route with this first.
-        lesson: Lesson,
+        update: RouteUpdate,
         /// Ask placement for the route.
         refresh: bool,
         /// Then wait this long, or until the route changes.
@@ -82,30 +82,30 @@ pub enum Step {
 
 /// The next step after `refusal`, the answer to attempt number `attempt`, counted from 0.
 pub fn decide(kind: Kind, refusal: Refusal, attempt: u32) -> Step {
-    let again = |reason, lesson| Step::Again {
-        lesson,
+    let again = |reason, update| Step::Again {
+        update,
         refresh: attempt % REFRESH_EVERY == REFRESH_EVERY - 1,
         pause: pause(attempt),
         reason,
     };
-    let refreshed = |reason, lesson| Step::Again { lesson, refresh: true, pause: pause(attempt), reason };
+    let refreshed = |reason, update| Step::Again { update, refresh: true, pause: pause(attempt), reason };
     match (refusal.reason, kind) {
         (Some(Reason::NotLeader(not_leader)), _) => match not_leader.leader {
-            Some(leader) => again("not_leader", Lesson::Leader(StoreId(leader.store_id))),
-            None => again("no_leader", Lesson::NotThisStore),
+            Some(leader) => again("not_leader", RouteUpdate::Leader(StoreId(leader.store_id))),
+            None => again("no_leader", RouteUpdate::NotThisStore),
         },
         (Some(Reason::EpochMismatch(mismatch)), _) if mismatch.current.is_empty() => {
-            refreshed("epoch", Lesson::Nothing)
+            refreshed("epoch", RouteUpdate::Nothing)
         }
-        (Some(Reason::EpochMismatch(mismatch)), _) => again("epoch", Lesson::Regions(mismatch.current)),
-        (Some(Reason::RegionNotFound(_)), _) => refreshed("region_not_found", Lesson::NotThisStore),
+        (Some(Reason::EpochMismatch(mismatch)), _) => again("epoch", RouteUpdate::Regions(mismatch.current)),
+        (Some(Reason::RegionNotFound(_)), _) => refreshed("region_not_found", RouteUpdate::NotThisStore),
         (Some(Reason::Busy(busy)), _) => Step::Again {
-            lesson: Lesson::Nothing,
+            update: RouteUpdate::Nothing,
             refresh: false,
             pause: pause(attempt).max(Duration::from_millis(busy.retry_after_ms.into()).min(BACKOFF.longest())),
             reason: "busy",
         },
-        (Some(Reason::TimedOut(_)), _) => again("timed_out", Lesson::Nothing),
+        (Some(Reason::TimedOut(_)), _) => again("timed_out", RouteUpdate::Nothing),
         (Some(Reason::DiskFull(_)), Kind::Write) => Step::Fail(error::NO_SPACE),
         (Some(Reason::Unknown(unknown)), Kind::Write) if unknown.why == CONNECTION_LOST => {
             Step::Fail(error::TIMEOUT_CONNECTION_LOST)
@@ -114,7 +114,7 @@ pub fn decide(kind: Kind, refusal: Refusal, attempt: u32) -> Step {
         // A reason that this version does not know may mean that the write was executed.
         (Some(Reason::Unknown(_)) | None, Kind::Write) => Step::Fail(error::TIMEOUT_LEADER_FAIL),
         (Some(Reason::DiskFull(_) | Reason::Unknown(_)) | None, Kind::Read) => {
-            again("unanswered", Lesson::NotThisStore)
+            again("unanswered", RouteUpdate::NotThisStore)
         }
     }
 }

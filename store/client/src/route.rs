@@ -34,7 +34,6 @@ pub struct Route {
     pub epoch: RegionEpoch,
     /// Its internal keys.
     pub range: KeyRange,
-    /// Its replicas.
     pub peers: Vec<Peer>,
     /// How long it has not answered anyone in this process.
     pub trouble: Trouble,

@@ -33,10 +33,10 @@ pub enum NoRoute {
     #[error("the cluster is not ready: {0}")]
     NotReady(String),
     /// Placement knows no region for the key, because the outcome of a split has not been reported yet.
-    #[error("placement knows no region for the key")]
+    #[error("the placement driver has no region for the key")]
     Gap,
     /// Other requests were served first, until the deadline.
-    #[error("too many requests are waiting for placement")]
+    #[error("too many requests are waiting for the placement driver")]
     Queue,
 }
 

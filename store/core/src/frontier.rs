@@ -7,7 +7,6 @@
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LockRange, LockToken};
 
-/// See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Frontier {
     /// For keys that are not listed in `held`. Inclusive.

@@ -50,7 +50,7 @@ struct Item {
     keys: SmallVec<[Bytes; 1]>,
 }
 
-/// Writes in flight. See the module documentation.
+/// Writes in flight.
 #[derive(Debug, Default)]
 pub struct Overlay {
     keys: BTreeMap<Bytes, SmallVec<[Version; 1]>>,

@@ -97,7 +97,7 @@ pub const BATCH_ITEMS_MAX: usize = 4_096;
 /// The maximum size of the changes in one entry, in bytes, unless a single request has more.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// The write path of one region peer. See the module documentation.
+/// The write path of one region peer.
 pub struct Pipeline<R, W> {
     state: State<R, W>,
     lasting: Lasting<R>,

@@ -174,7 +174,7 @@ impl Core {
             if let Some(rest) = &rest {
                 assert!(table.reserve(*id, rest.range()), "no other region was in the range of r{id}");
             }
-            tracing::info!(region = %RegionId(id), target = %target.region_id(), "the replica's region was merged before the raft snapshot");
+            tracing::info!(region = %RegionId(*id), target = %target.region_id(), "the replica's region was merged before the raft snapshot");
             ended.push(Absorbed { region, own: handle.0.peer, rest });
         }
         ended

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use braid_proto::id::{PeerId, StoreId, Term};
+use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::Region;
 use braid_rows::{WriteBatch, WriteOptions};
 use crossbeam_channel::Receiver;
@@ -365,7 +365,7 @@ impl Delegate {
         // of the freeze yet.
         let refused = !entries.is_empty() && self.handle.frozen().is_some();
         if refused {
-            tracing::warn!(region = self.handle.id(), "data for a frozen region is not applied");
+            tracing::warn!(region = %RegionId(self.handle.id()), "skipped a write to a frozen region");
         }
         if entries.is_empty() || refused {
             core.write_host(batch, false);
@@ -423,7 +423,7 @@ impl Delegate {
                         Outcome::Applied
                     }
                     Err(why) => {
-                        tracing::warn!(region, index, why, "split refused at apply");
+                        tracing::warn!(region = %RegionId(region), index, why, "rejected a split at apply");
                         self.skip(core)
                     }
                 }
@@ -442,7 +442,7 @@ impl Delegate {
                     return;
                 }
                 Err(why) => {
-                    tracing::error!(region, index, why, "no keys continue from this copy yet");
+                    tracing::error!(region = %RegionId(region), index, why, "forced recovery not applied yet");
                     self.skip(core)
                 }
             },
@@ -453,7 +453,7 @@ impl Delegate {
                     Outcome::Applied
                 }
                 Err(why) => {
-                    tracing::info!(region, index, why, "forced recovery of the region was refused");
+                    tracing::info!(region = %RegionId(region), index, why, "rejected forced recovery of the region");
                     self.skip(core)
                 }
             },
@@ -470,7 +470,7 @@ impl Delegate {
         match self.change(&change) {
             // The stored region stays as it was, because the tombstone is made from it.
             Ok(region) if region.peer(PeerId(self.handle.0.peer.id)).is_none() => {
-                tracing::info!(region = region.id, epoch = %region.region_epoch(), "this peer was removed");
+                tracing::info!(region = %region.region_id(), epoch = %region.region_epoch(), "replica removed from its region");
                 changed.removed = true;
                 None
             }
@@ -482,7 +482,7 @@ impl Delegate {
             }
             Err(why) => {
                 let (region, index) = (self.handle.id(), self.state.applied_index);
-                tracing::warn!(region, index, why, "change of peers refused at apply");
+                tracing::warn!(region = %RegionId(region), index, why, "rejected a configuration change at apply");
                 Some(self.skip(core))
             }
         }
@@ -509,7 +509,7 @@ impl Delegate {
         self.put_state(core, &mut batch);
         core.write_host(batch, sync);
         let peers: Vec<String> = region.peers.iter().map(ToString::to_string).collect();
-        tracing::info!(region = region.id, epoch = %region.region_epoch(), peers = peers.join(", "), "peers changed");
+        tracing::info!(region = %region.region_id(), epoch = %region.region_epoch(), peers = peers.join(", "), "applied a configuration change");
         metrics::counter!("braid_raft_peer_changes_total").increment(1);
         {
             let mut table = core.table.lock();
@@ -547,7 +547,7 @@ impl Delegate {
         self.publish_applied();
         self.machine.on_region(&parent);
         let machine = core.machine.open_region(Arc::clone(&core.db), handle.clone());
-        tracing::info!(parent = parent.id, child = child.id, "region split");
+        tracing::info!(parent = %parent.region_id(), child = %child.region_id(), "region split");
         metrics::counter!("braid_raft_splits_total").increment(1);
         let origin = if leads { Origin::SplitLeader } else { Origin::SplitFollower };
         let birth = Birth { handle: handle.clone(), machine: Arc::clone(&machine), apply: ApplyState::INITIAL, origin };

@@ -198,7 +198,7 @@ impl Drop for SnapshotDir {
         if self.goes
             && let Err(error) = std::fs::remove_dir_all(&self.path)
         {
-            tracing::warn!(dir = %self.path.display(), %error, "cannot remove a refused snapshot");
+            tracing::warn!(dir = %self.path.display(), %error, "cannot remove a rejected snapshot");
         }
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use braid_proto::id::StoreId;
+use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::Domain;
 use crossbeam_channel::Receiver;
 use raft::Ready;
@@ -254,9 +254,9 @@ impl Worker {
             Leftovers::Frozen(ending) => ending,
             Leftovers::Stale(stale) => {
                 tracing::info!(
-                    region = id,
+                    region = %RegionId(id),
                     left = stale.len(),
-                    "raft snapshot refused: peers of regions that it has absorbed are still here"
+                    "rejected a raft snapshot: replicas of merged regions still exist on this host"
                 );
                 for (region, peer) in stale {
                     self.core.note(region, Note::Destroy { region, peer, conf_ver: u64::MAX });
@@ -274,7 +274,7 @@ impl Worker {
             // The region is in the table, but this peer has no region state: it is about to be replaced by the peer that was created.
             let created = !peer.is_initialised() && table.get(id).is_some();
             if created || peer.is_installing() || !table.reserve_over(id, region.range(), &ending) {
-                tracing::info!(region = id, "raft snapshot refused: its range or region is in use right now");
+                tracing::info!(region = %RegionId(id), "rejected a raft snapshot: its range or region is in use");
                 return;
             }
         }

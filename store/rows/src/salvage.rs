@@ -110,7 +110,7 @@ fn prepare(dir: &Path, options: &Options) -> Result<Vec<String>, Box<dyn Error>>
 /// Writes the rows of an ingested `file` to `log`, up to the first damaged one.
 fn rewrite(twin: &rocksdb::DB, file: &Path, ingestion: &Ingestion, log: &Path) -> Result<(), Box<dyn Error>> {
     let (from, to) =
-        twin.cf_handle(PASSING).zip(twin.cf_handle(&ingestion.family)).ok_or("the journal lacks a family")?;
+        twin.cf_handle(PASSING).zip(twin.cf_handle(&ingestion.family)).ok_or("the journal lacks a column family")?;
     let unless_damaged = |read: Result<(), rocksdb::Error>| match read {
         Err(error) if error.kind() != rocksdb::ErrorKind::Corruption => Err(error),
         _ => Ok(()),

@@ -124,7 +124,7 @@ impl RegionData {
                 cuts_of(&bucket, snapshot.range(), snapshot.reader(), snapshot.published().sound_upto)?;
             if walked != bucket.keys {
                 // No broken invariant: a raft snapshot may be replacing the data.
-                tracing::warn!(region = %self.region, ?bucket, walked, "a bucket has other keys than were counted");
+                tracing::warn!(region = %self.region, ?bucket, walked, "key count mismatch in a bucket");
                 return Ok(None);
             }
             cuts.into_iter().for_each(|cut| counts.split(cut, bucket.piece()));
@@ -142,7 +142,7 @@ impl RegionData {
             return Ok(keys);
         }
         self.drop_counts(format_args!(
-            "region {} has other keys at revision {revision} than its counts and changes say",
+            "the keys of region {} at revision {revision} do not match its counts and changes",
             self.region
         ));
         snapshot.reader().count_versions(range, revision)

@@ -406,7 +406,7 @@ fn version(reader: Reader<'_>, key: &[u8], revision: i64, sub: u32) -> Result<Op
     let Some(value) = found.map_err(|error| unreadable(HISTORY, &error))? else { return Ok(None) };
     let mut record = &value[..];
     superseded_by(&mut record)
-        .ok_or_else(|| Damaged(format!("the version of {key:02x?} at @{revision} does not say when it ended")))?;
+        .ok_or_else(|| Damaged(format!("the version of {key:02x?} at @{revision} has no end revision")))?;
     Record::decode(record).map(Some)
 }
 

@@ -34,7 +34,7 @@ pub enum Unhashed {
     #[error("the revision has been compacted")]
     Compacted,
     /// Nobody is waiting for it any more.
-    #[error("nobody is waiting for the hash any more")]
+    #[error("the hash request was cancelled")]
     GivenUp,
     /// The data cannot be read.
     #[error(transparent)]
@@ -162,7 +162,7 @@ impl Snapshot {
                 (None, Some((made, mut record))) => {
                     let superseded = superseded_by(&mut record).filter(|(revision, _)| *revision > 0);
                     let superseded = superseded.ok_or_else(|| {
-                        Damaged(format!("the version of {old_key:02x?} at @{} does not say when it ended", made.0))
+                        Damaged(format!("the version of {old_key:02x?} at @{} has no end revision", made.0))
                     })?;
                     let stop = visit(Version { key: &old_key, made, superseded, record })?;
                     old.next();

@@ -80,9 +80,9 @@ impl Pressure {
             return debt;
         }
         match brake {
-            Brake::Off => tracing::info!(level0_files, pending_bytes, "RocksDB no longer holds up writes"),
+            Brake::Off => tracing::info!(level0_files, pending_bytes, "RocksDB write stall ended"),
             Brake::Slows => {
-                tracing::warn!(rate, level0_files, pending_bytes, "compaction is behind: RocksDB slows writes down");
+                tracing::warn!(rate, level0_files, pending_bytes, "compaction is behind: RocksDB is throttling writes");
             }
             Brake::Stops => {
                 tracing::warn!(level0_files, pending_bytes, "compaction is behind: RocksDB has stopped writes")

@@ -90,7 +90,7 @@ impl Shape {
         let next = self.next(memory, Sizes { latest, history, free });
         // Settings take effect even if they cannot be stored.
         for error in next.set(self, db, memory) {
-            tracing::warn!(error, ?next, "cannot store the settings of RocksDB that follow the size of the data");
+            tracing::warn!(error, ?next, "failed to persist size-dependent RocksDB options");
         }
         next
     }

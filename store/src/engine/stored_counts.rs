@@ -177,7 +177,7 @@ impl RegionData {
         }
         let counts = tally.and_then(Tally::into_buckets);
         if counts.is_none() {
-            tracing::warn!(region = %self.region, "the stored counts make no sense; the keys are counted again");
+            tracing::warn!(region = %self.region, "the stored key counts are invalid; recounting");
         }
         Ok(counts)
     }

@@ -60,7 +60,7 @@ impl LeaseCheck {
         let (host, regions, done) = (Arc::clone(host), Arc::clone(regions), Arc::clone(&self.done));
         let check = async move {
             if let Err(Damaged(why)) = check_all(&host, &regions).await {
-                tracing::error!(why, "the leases of the keys here cannot be read; only other replicas check them");
+                tracing::error!(why, "cannot read the leases of local keys; only other replicas will verify them");
             }
             done.store(recovery, Ordering::Release);
         };
@@ -131,7 +131,7 @@ async fn check(cluster: &RegionClient, id: i64, range: KeyRange) {
         }
         match answer {
             Some(region_response::Result::RegisterLease(_) | region_response::Result::GrantLease(_)) => return,
-            other => tracing::debug!(?other, lease = id, "a lease is not checked yet"),
+            other => tracing::debug!(?other, lease = id, "lease verification is pending"),
         }
         sleep(BACKOFF.after(attempt)).await;
     }

@@ -72,7 +72,6 @@ enum Stage {
     },
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct LeaderQuery {
     stage: Stage,

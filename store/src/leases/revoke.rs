@@ -175,7 +175,7 @@ pub async fn carry_out(
             Err(Failed::Lost(why)) => ("lost", why),
             Err(Failed::TooLarge) if !wide => {
                 wide = true;
-                ("too_large", Status::resource_exhausted("braid: the lease has more than can be listed"))
+                ("too_large", Status::resource_exhausted("braid: the lease has too many keys to list"))
             }
             Err(Failed::TooLarge) => {
                 let why = Status::resource_exhausted("braid: a region does not accept a range with the lease's keys");
@@ -184,7 +184,7 @@ pub async fn carry_out(
             Err(Failed::With(why)) => return Err(not_done(attempts + 1, why)),
         };
         metrics::counter!("braid_store_lease_revocation_retries_total", "reason" => reason).increment(1);
-        tracing::debug!(lease, attempts, reason, %why, "the revocation of a lease begins again");
+        tracing::debug!(lease, attempts, reason, %why, "retrying a lease revocation");
         let pause = retry::pause(attempts);
         attempts += 1;
         // A later call would have to find these out again, and might never get further.
@@ -379,8 +379,8 @@ impl From<NotLocked> for Failed {
             NotLocked::Answer(answer) => Self::With(unexpected(answer)),
             NotLocked::Failed(why) => Self::NotLocked(why),
             NotLocked::Unattached(leases) => {
-                tracing::error!(?leases, "a region asks for leases that a revocation has not named");
-                Self::With(Status::internal("braid: a region asks for leases that a revocation has not named"))
+                tracing::error!(?leases, "a region requires leases that the revocation did not list");
+                Self::With(Status::internal("braid: a region requires leases that the revocation did not list"))
             }
         }
     }
@@ -505,7 +505,7 @@ fn unexpected(answer: region_response::Result) -> Status {
     match answer {
         region_response::Result::Error(error) => error.into(),
         other => {
-            tracing::error!(?other, "a region sent a revocation a response of the wrong type");
+            tracing::error!(?other, "unexpected response type during a lease revocation");
             Status::internal("braid: a region sent a response of the wrong type")
         }
     }

@@ -47,7 +47,7 @@ pub async fn is_ready(regions: &Regions, target: &Region) -> Result<(), Undraine
     match asked.await {
         Ok(region_response::Result::Frozen(response)) if response.held.is_empty() => Ok(()),
         Ok(region_response::Result::Frozen(response)) => Err((response.held, response.lasts).into()),
-        _ => unanswered("has a leader that does not answer"),
+        _ => unanswered("has an unresponsive leader"),
     }
 }
 
@@ -122,11 +122,11 @@ async fn step(
                     return;
                 }
                 Ok(region_response::Result::Absorb(_)) => {}
-                other => tracing::warn!(?other, source = %id, target = %into, "a region is not absorbed yet"),
+                other => tracing::warn!(?other, source = %id, target = %into, "merge not committed yet"),
             }
         }
         // The target may have been merged itself, or it is about to get a peer here.
-        None => tracing::warn!(source = %id, target = %into, "no neighbour is the region that should absorb this one"),
+        None => tracing::warn!(source = %id, target = %into, "the merge target is not among the adjacent regions"),
     }
     let Some(peer) = source.upgrade() else { return };
     let (sender, receiver) = oneshot::channel();
@@ -134,17 +134,17 @@ async fn step(
     drop(peer);
     match timeout(PROPOSAL_TIMEOUT, receiver).await {
         Ok(Ok(Ok(()))) => {
-            tracing::info!(source = %id, target = %into, "the merge is cancelled: the region continues as before");
+            tracing::info!(source = %id, target = %into, "merge rolled back; the region is serving again");
             metrics::counter!("braid_merges_total", "outcome" => "thawed").increment(1);
         }
-        ended => tracing::info!(?ended, source = %id, "a frozen region is not thawed yet"),
+        ended => tracing::info!(?ended, source = %id, "merge rollback is pending"),
     }
 }
 
 /// Stops leading a region that was absorbed, on a store that lags behind. Requests that are refused as busy would return here until the
 /// store has caught up; those that find no leader ask the other stores.
 fn step_aside(source: &RegionPeer, term: Term) {
-    tracing::info!(source = %source.id(), "a region is absorbed, but not yet on this store");
+    tracing::info!(source = %source.id(), "merge committed, but not yet applied on this store");
     source.with(|pipeline, effects| {
         if pipeline.frozen_term() == Some(term) {
             pipeline.abandon_term(effects);

@@ -60,7 +60,7 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
         Ok(drained) => drained,
         Err(Undrained::Held(why)) => return give_up(&region, &source, (term, epoch), &why, answer).await,
         Err(Undrained::Refused(refused)) if refused.reason.as_ref().is_some_and(is_slow) => {
-            return give_up(&region, &source, (term, epoch), "the target does not drain in time", answer).await;
+            return give_up(&region, &source, (term, epoch), "timed out draining the target", answer).await;
         }
         Err(Undrained::Refused(refused)) if region.handle().region().region_epoch() == epoch => {
             return refusal(refused);
@@ -78,7 +78,7 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
         Some(Err(ChangeRefused::NotLeader)) => region.refuse_not_leader(),
         Some(Err(ChangeRefused::NotNow(why))) => refusal(busy(&why)),
         Some(Err(ChangeRefused::Invalid(why))) => give_up(&region, &source, (term, epoch), &why, answer).await,
-        Some(Err(ChangeRefused::Unknown)) | None => refusal(unknown("the merge was proposed, and may still happen")),
+        Some(Err(ChangeRefused::Unknown)) | None => refusal(unknown("the merge was proposed, and may still commit")),
     }
 }
 
@@ -89,7 +89,7 @@ async fn ready_to_absorb(region: &RegionPeer, source: &Region, current: &Region)
     let stores = source.peers.iter().map(|peer| frozen_on(region, source, StoreId(peer.store_id), wanted));
     let frozen = join_all(stores).await.into_iter().zip(&source.peers);
     let missing: Vec<u64> = frozen.filter(|(frozen, _)| !frozen).map(|(_, peer)| peer.store_id).collect();
-    if missing.is_empty() { Ok(()) } else { Err(format!("not frozen in time on stores {missing:?}")) }
+    if missing.is_empty() { Ok(()) } else { Err(format!("timed out freezing the source on stores {missing:?}")) }
 }
 
 /// Whether there was not enough time for the barrier.
@@ -105,7 +105,7 @@ async fn give_up(
     why: &str,
     answer: impl Fn() -> RegionResponse,
 ) -> RegionResponse {
-    tracing::warn!(source = %source.region_id(), target = %region.id(), why, "a merge is cancelled");
+    tracing::warn!(source = %source.region_id(), target = %region.id(), why, "merge cancelled");
     let (sender, receiver) = oneshot::channel();
     region.handle().propose_bump(term, epoch, Box::new(move |ended| _ = sender.send(ended)));
     match timeout(PROPOSAL_TIMEOUT, receiver).await {
@@ -113,7 +113,7 @@ async fn give_up(
         Ok(Ok(Err(ChangeRefused::NotLeader))) => region.refuse_not_leader(),
         Ok(Ok(Err(ChangeRefused::NotNow(why) | ChangeRefused::Invalid(why)))) => refusal(busy(&why)),
         Ok(Ok(Err(ChangeRefused::Unknown)) | Err(_)) | Err(_) => {
-            refusal(unknown("the merge is being cancelled, but that is not certain yet"))
+            refusal(unknown("the merge is being cancelled, but the outcome is not known yet"))
         }
     }
 }

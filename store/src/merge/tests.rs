@@ -34,12 +34,12 @@ fn only_neighbours_on_the_same_voters_are_merged() {
         check(&left, &other).unwrap_err()
     };
     assert!(wrong(&|other| other.id = 1).contains("with itself"));
-    assert!(wrong(&|other| other.start = "n".into()).contains("not neighbours"));
+    assert!(wrong(&|other| other.start = "n".into()).contains("not adjacent"));
     assert!(wrong(&|other| other.peers[2].learner = true).contains("learner"));
-    assert!(wrong(&|other| other.peers[2].changing = true).contains("change of its voters"));
+    assert!(wrong(&|other| other.peers[2].changing = true).contains("voter change"));
     assert!(wrong(&|other| other.peers[2].store_id = 4).contains("different stores"));
     // Both reach to the end of the key space: an empty end and an empty start are no common border.
-    assert!(check(&region(1, "", "", (1, 2)), &region(2, "", "", (1, 2))).unwrap_err().contains("not neighbours"));
+    assert!(check(&region(1, "", "", (1, 2)), &region(2, "", "", (1, 2))).unwrap_err().contains("not adjacent"));
 }
 
 #[test]

@@ -52,7 +52,7 @@ impl Orders {
                 .handle()
                 .report()
                 .filter(|report| !report.down_peers.is_empty())
-                .map(|report| format!("{} has peers that do not answer: {:?}", region.id(), report.down_peers)),
+                .map(|report| format!("{} has unresponsive peers: {:?}", region.id(), report.down_peers)),
         };
         if let Some(wrong) = wrong {
             return failed(wrong);
@@ -84,7 +84,7 @@ impl Orders {
             Some(Err(ChangeRefused::Epoch)) => refused(region.epoch_mismatch()),
             Some(Err(ChangeRefused::NotNow(why))) => refused(busy(&why)),
             Some(Err(ChangeRefused::Invalid(why))) => failed(why),
-            Some(Err(ChangeRefused::Unknown)) | None => refused(unknown("the merge was begun, and may still happen")),
+            Some(Err(ChangeRefused::Unknown)) | None => refused(unknown("the merge has started, and may still commit")),
         }
     }
 
@@ -93,21 +93,21 @@ impl Orders {
     fn silent_store(&self, region: &Region) -> Option<Refusal> {
         let mut stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
         let silent = stores.find(|store| *store != self.store_id && !self.host.hears(store.0))?;
-        Some(busy(&format!("{silent} has a peer of {}, and does not answer", region.region_id())))
+        Some(busy(&format!("{silent} has a peer of {}, and is unresponsive", region.region_id())))
     }
 
     /// Waits for the outcome for a region that is frozen to be merged into `target`.
     async fn merged(&self, source: &RegionPeer, target: &Region) -> MergeRegionResponse {
         let into = target.region_id();
         if timeout(MERGE_TIMEOUT, source.settled()).await.is_err() {
-            let refusal = Some(unknown("the region is frozen: it will be merged, or continue as before"));
+            let refusal = Some(unknown("the region is frozen until the merge commits or is rolled back"));
             return MergeRegionResponse { refusal, ..Default::default() };
         }
         let region = self.regions.get(into).map(|peer| (*peer.handle().region()).clone());
         match source.is_gone() {
             true => MergeRegionResponse { region, ..Default::default() },
             false => {
-                let failed = format!("{into} has not absorbed the region, which continues as before");
+                let failed = format!("the merge into {into} was rolled back; the region is unchanged");
                 MergeRegionResponse { failed, ..Default::default() }
             }
         }

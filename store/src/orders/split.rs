@@ -18,8 +18,8 @@ use crate::region::{LOCKS_BLOCKED_MAX, RegionPeer, Undrained};
 use braid_world::world;
 
 /// The reason if no key halves the region.
-const TOO_SMALL: &str = "the region is too small to split: no key of user data divides its data in two; \
-    if it is large because one key has many versions, compact";
+const TOO_SMALL: &str = "the region is too small to split: no user key divides its data; if it is large because one key has many \
+     versions, compact the history";
 
 impl Orders {
     /// Splits `region` at the key in `request`. If there is none, this looks for one.
@@ -58,7 +58,7 @@ impl Orders {
                 SplitRegionResponse { refusal, ..Default::default() }
             }
             Some(Outcome::Unknown) | None => {
-                let refusal = Some(timed_out("the split was proposed, and may still happen"));
+                let refusal = Some(timed_out("the split was proposed, and may still commit"));
                 SplitRegionResponse { refusal, ..Default::default() }
             }
         }
@@ -85,11 +85,11 @@ impl Orders {
                 let range = region.handle().region().range();
                 let found = region.load().middle(&range, region.shared().now());
                 found.map_err(|why| match why {
-                    Unsplit::Idle => invalid("there is too little load to tell where half of it lies"),
+                    Unsplit::Idle => invalid("there is too little load to choose a split key"),
                     Unsplit::OneKey => invalid("all load is on one key: a split would not spread it"),
-                    Unsplit::Moving => invalid(
-                        "the load moves on through the keys in order: a split would leave all of it on one side",
-                    ),
+                    Unsplit::Moving => {
+                        invalid("the access pattern is sequential: a split would leave all load on one side")
+                    }
                 })
             }
             Ok(By::Size) => {
@@ -105,7 +105,7 @@ impl Orders {
                     Err(error) => Err(refused(timed_out(&format!("the search for a key failed: {error}")))),
                 }
             }
-            Err(_) => Err(invalid("the request asks for a kind of split that this version does not know")),
+            Err(_) => Err(invalid("this version does not support the requested split type")),
         }
     }
 }
@@ -115,14 +115,14 @@ fn check_split(region: &Region, request: &SplitRegionRequest) -> Result<(), Stri
     // It can also be split between two records of leases. Each record is at one key, and goes to the leader of its half.
     let of_user = key.first() == Some(&TAG_USER) && key.len() >= 2;
     if !of_user && lease_of(key).is_none() {
-        return Err("a region is split at a key of user data or of a lease; name one with --key".to_owned());
+        return Err("the split key must be a user key or a lease key; specify one with --key".to_owned());
     }
     if !region.range().contains(key) || *key == region.start {
         return Err(format!("the key is not inside {} (or is its first key)", region.region_id()));
     }
     if request.child_peer_ids.len() != region.peers.len() {
         return Err(format!(
-            "{} has {} peers but {} ids were given for the new region's",
+            "{} has {} peers but {} ids were specified for the new region",
             region.region_id(),
             region.peers.len(),
             request.child_peer_ids.len()

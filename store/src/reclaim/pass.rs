@@ -105,7 +105,7 @@ impl Passes {
         metrics::counter!("braid_history_passes_total").increment(1);
         metrics::histogram!("braid_history_pass_seconds").record(spent.as_secs_f64());
         metrics::gauge!("braid_store_dropped_below").set(boundary as f64);
-        tracing::info!(boundary, before, after, ?spent, "history below the boundary is dropped");
+        tracing::info!(boundary, before, after, ?spent, "dropped history below the compaction boundary");
         (self.young, self.current) = (Some((last_file, pass.newest)), None);
         Ok(true)
     }

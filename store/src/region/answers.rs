@@ -63,7 +63,7 @@ impl RegionPeer {
             let response = match (leads, me.upgrade()) {
                 (true, _) => response,
                 (false, Some(region)) => region.refuse_not_leader(),
-                (false, None) => refusal(timed_out("the region's peer is gone")),
+                (false, None) => refusal(timed_out("the region's peer was removed")),
             };
             _ = to.send(response);
         });

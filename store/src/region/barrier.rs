@@ -86,7 +86,7 @@ impl RegionPeer {
             *self.drained.lock() = Some(sender);
             Ok(barrier)
         });
-        let otherwise = "another split, merge or transfer of this region is under way, or its leader changed";
+        let otherwise = "another split, merge or transfer of this region is in progress, or its leader changed";
         let barrier = match begun {
             Ok(barrier) => barrier,
             Err(Some(held)) => return Err(self.held_by(&held).into()),
@@ -137,10 +137,10 @@ impl RegionPeer {
         };
         let why = match other.filter(|other| *other != id) {
             Some(other) => format!(
-                "a transaction over {id} and {other} has had keys locked for some seconds; it ends once {other} answers, and {id} can be \
-                 changed then"
+                "a transaction across {id} and {other} has held locks for several seconds; {id} can be changed \
+                 once {other} responds and the transaction ends"
             ),
-            None => format!("a transaction has had keys of {id} locked for some seconds; try again once it has ended"),
+            None => format!("a transaction has held locks in {id} for several seconds; try again once it has ended"),
         };
         (why, true)
     }

@@ -86,11 +86,11 @@ impl RegionPeer {
     /// from other replicas.
     pub fn poison(&self, why: &str) {
         if self.without_data().is_some() {
-            tracing::debug!(region = %self.id(), why, "data was read while it was deleted");
+            tracing::debug!(region = %self.id(), why, "a read raced with the deletion of its data");
             return;
         }
         if why.contains("IO error") && !is_damage(why) {
-            tracing::warn!(region = %self.id(), why, "data of a region cannot be read at the moment");
+            tracing::warn!(region = %self.id(), why, "region data is temporarily unreadable");
             return;
         }
         if !self.damage() {
@@ -101,18 +101,18 @@ impl RegionPeer {
         let region = self.id();
         match Remedy::of(why, self.has_others()) {
             Remedy::Replace => {
-                tracing::error!(%region, why, "this disk has damaged data of a region: its peer here stops leading and is replaced");
+                tracing::error!(%region, why, "region data is corrupt on this disk; the replica steps down and will be replaced");
                 note_damage(self.data.folder(), why);
                 self.shared.runtime.spawn(renew::replace(self.weak(), self.handle.term()));
             }
             Remedy::HandOver => {
-                tracing::error!(%region, why, "data of a region cannot be used: its peer here stops leading and refuses all \
-                    requests. Restart this process; if that does not help, start it with an empty folder. Please report this.");
+                tracing::error!(%region, why, "region data is unusable; the replica steps down and rejects all requests. Restart this \
+                     process; if that does not help, start it with an empty data directory. Please report this.");
                 self.shared.runtime.spawn(renew::hand_over(self.weak(), self.handle.term(), 0));
             }
             Remedy::Missing => {
-                tracing::error!(%region, why, "data of a region cannot be read, and no other replica makes up for it: the \
-                    peer refuses all requests. Put an undamaged copy of this store's folder in its place.");
+                tracing::error!(%region, why, "region data is unreadable and cannot be rebuilt from other replicas; the replica rejects all \
+                     requests. Replace this store's data directory with an intact copy.");
             }
         }
     }
@@ -154,7 +154,7 @@ impl RegionPeer {
         if !self.has_others() {
             return match self.is_damaged() {
                 true => etcd_error(error::CORRUPT),
-                false => refusal(busy("data of this region cannot be read at the moment")),
+                false => refusal(busy("the region's data is temporarily unreadable")),
             };
         }
         let own = self.handle.peer().id;

@@ -40,7 +40,7 @@ use super::{RegionPeer, Shared};
 /// Limits how many regions are asked to remove a peer at the same time.
 static TURNS: Semaphore = Semaphore::const_new(4);
 /// Attempts for one region before others have their turn.
-const QUESTIONS: u32 = 8;
+const ATTEMPTS_MAX: u32 = 8;
 /// Time between two rounds of attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time between two attempts to give leadership away. It stays short, because nobody serves the region until another voter takes over.
@@ -116,7 +116,9 @@ async fn offer(handle: &PeerHandle, term: Term, turn: u32) -> bool {
         handle.hand_over(term, PeerId(other.id), LeaderCause::Damaged, Box::new(move |ended| _ = sender.send(ended)));
         match timeout(CHANGE_TIMEOUT, receiver).await {
             Ok(Ok(Ok(()))) => return true,
-            ended => tracing::debug!(region = current.id, to = other.id, ?ended, "leadership was not taken over"),
+            ended => {
+                tracing::debug!(region = %RegionId(current.id), to = %PeerId(other.id), ?ended, "leader transfer failed")
+            }
         }
     }
     alone
@@ -188,7 +190,7 @@ impl Unfit {
         }
         // The epoch in the request makes sure that nobody else takes another vote away meanwhile.
         if !goes_on_without(peers, self.store) {
-            return Err("no other replicas make up for it".to_owned());
+            return Err("it cannot be rebuilt from other replicas".to_owned());
         }
         Ok(Some(Change::Voters(ChangeVoters { promote: Vec::new(), demote: vec![self.store.0] })))
     }
@@ -199,12 +201,12 @@ async fn remove(cluster: &RegionClient, unfit: &Unfit) -> bool {
     // Never closed.
     let _turn = TURNS.acquire().await;
     let (region, peer) = (unfit.region(), unfit.peer);
-    for attempt in 0..QUESTIONS {
+    for attempt in 0..ATTEMPTS_MAX {
         let timeouts = Timeouts::within(CHANGE_TIMEOUT);
         let route = match route_of(cluster, &unfit.known, timeouts).await {
             Ok(route) => route,
             Err(why) => {
-                tracing::debug!(%region, %peer, why, "the region of the peer is not found");
+                tracing::debug!(%region, %peer, why, "cannot find the replica's region");
                 return false;
             }
         };
@@ -214,7 +216,7 @@ async fn remove(cluster: &RegionClient, unfit: &Unfit) -> bool {
                 return true;
             }
             Ok(false) => {}
-            Err(why) => tracing::debug!(%region, %peer, why, "the region keeps the peer"),
+            Err(why) => tracing::debug!(%region, %peer, why, "failed to remove the replica from its region"),
         }
     }
     false
@@ -283,7 +285,7 @@ async fn ask(address: Option<String>, request: ChangePeersRequest) -> Result<Cha
     let address = address.ok_or("its address is not known")?;
     let link = pool::Peer::at(&address).link().until(Instant::now() + CHANGE_TIMEOUT);
     let answer = timeout(CHANGE_TIMEOUT, RegionStoreClient::new(link).change_peers(request)).await;
-    let answer = answer.map_err(|_| "no answer in time".to_owned())?;
+    let answer = answer.map_err(|_| "timed out waiting for a response".to_owned())?;
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
 }
 

@@ -100,7 +100,7 @@ async fn answer(
                         let timeout_ms = request.timeout_ms.saturating_sub(age_ms);
                         request.timeout_ms = timeout_ms;
                         let answer = match reserve.admit(&request, in_progress.len()) {
-                            _ if age_ms > 0 && timeout_ms == 0 => ready(refusal(timed_out("it has arrived too late"))),
+                            _ if age_ms > 0 && timeout_ms == 0 => ready(refusal(timed_out("the request arrived after its deadline"))),
                             Ok(None) => call(&*local, &budget, request),
                             Ok(Some(place)) => call(&*local, &budget, request).inspect(move |_| drop(place)).boxed(),
                             Err(Full) => ready(refusal(busy("too many requests of this connection are in progress"))),

@@ -50,6 +50,6 @@ async fn one(regions: &Regions, part: RegionRequest, read_at: i64, timeout: Dura
         Some(region_request::Op::Txn(txn)) if read_at > 0 && !txn_writes(&txn) => {
             txn_at(region, txn, part.epoch.unwrap_or_default(), read_at, timeout).await
         }
-        _ => refusal(busy("only read-only transactions at a bound are served together")),
+        _ => refusal(busy("only read-only transactions at a bound can be batched")),
     }
 }

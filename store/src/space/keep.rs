@@ -59,7 +59,9 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
                 Ok(Ok(())) => compacts = Some(may),
                 // The setting takes effect although it cannot be stored.
                 Ok(Err(error)) if braid_rows::is_no_space(&error) => compacts = Some(may),
-                Ok(Err(error)) => tracing::warn!(%error, may, "cannot tell RocksDB whether to compact; will try again"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, may, "failed to pause or resume RocksDB compactions; will retry")
+                }
                 // The runtime ends.
                 Err(_) => return,
             }

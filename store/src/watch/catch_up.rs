@@ -107,8 +107,8 @@ async fn page_by_page<P: Send + 'static>(
             Ok((rest, Next::Later)) => (past, turn) = (rest, None),
             Ok((_, Next::Never)) => return,
             Err(error) => {
-                tracing::error!(%error, "reading the past of a watch has failed");
-                return follow.end_with(Some(busy("reading the past has failed")), 0);
+                tracing::error!(%error, "watch catch-up failed");
+                return follow.end_with(Some(busy("failed to read the watch history")), 0);
             }
         }
     }

@@ -37,7 +37,7 @@ impl RegionWatch for RegionWatchService {
     ) -> Result<Response<Self::FollowStream>, Status> {
         let mut orders = request.into_inner();
         let Some(first) = orders.message().await? else {
-            return Err(Status::invalid_argument("the stream ended before the first order"));
+            return Err(Status::invalid_argument("the stream ended before the first command"));
         };
         if first.cluster_id != self.cluster_id.0 || first.to_store != self.store_id.0 {
             return Err(Status::failed_precondition(format!(

@@ -41,7 +41,6 @@ pub struct Log {
     tried: HashSet<(String, String)>,
 }
 
-/// See the module documentation.
 pub struct Clients {
     world: Arc<World>,
     stop: Arc<AtomicBool>,

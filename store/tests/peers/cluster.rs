@@ -30,7 +30,6 @@ pub const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
 /// Stores of the cluster.
 pub const STORES: u64 = 4;
 
-/// See the module documentation.
 pub struct Cluster {
     stores: Vec<Store>,
     /// How each store reaches the regions of the others.

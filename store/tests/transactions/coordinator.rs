@@ -66,7 +66,6 @@ pub enum DecisionResult {
     Over,
 }
 
-/// See the module documentation.
 pub struct Coordinator {
     /// Where its regions are.
     pub world: Arc<World>,

@@ -60,7 +60,6 @@ enum Stopping {
     Stopped(u64, u64),
 }
 
-/// See the module documentation.
 pub struct Faults {
     state: Mutex<State>,
     changed: watch::Sender<()>,

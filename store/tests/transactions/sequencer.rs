@@ -11,7 +11,6 @@ use tokio::sync::watch;
 /// Revisions that a new sequencer skips: the rest of the previous one's window.
 const WINDOW: i64 = 1_000;
 
-/// See the module documentation.
 pub struct Sequencer {
     state: Mutex<State>,
     running: watch::Sender<bool>,

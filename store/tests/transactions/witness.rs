@@ -85,7 +85,6 @@ pub enum Expect {
     AsTold,
 }
 
-/// See the module documentation.
 pub struct Witness {
     name: Arc<str>,
     world: Arc<World>,

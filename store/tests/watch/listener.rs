@@ -30,7 +30,6 @@ pub struct FollowState {
     pub left: Option<Left>,
 }
 
-/// See the module documentation.
 pub struct Listener {
     following: Following,
     next_id: u64,

@@ -103,7 +103,7 @@ async fn splits_moves_merges_and_compactions_under_load_are_events_and_no_differ
         let (region, follower, _) = last();
         format!("region transfer-leader {region} --to s{follower}")
     });
-    assert!(handover["text"].as_str().is_some_and(|text| text.ends_with("handed over, as ordered")), "{handover}");
+    assert!(handover["text"].as_str().is_some_and(|text| text.ends_with("transferred on request")), "{handover}");
     order_until("move", &|| {
         let (region, follower, free) = last();
         format!("region move-peer {region} --from s{follower} --to s{free} --wait --timeout 30")

@@ -26,17 +26,17 @@ pub const RARE: [(Situation, &[&str]); 5] = [
             "the load of a strained store is spread",
         ],
     ),
-    (interrupted, &["finished the installation of a raft snapshot", "finished the destruction of a peer"]),
+    (interrupted, &["finished installing a raft snapshot", "finished destroying a peer"]),
     (slow_snapshots, &["entries have waited behind a raft snapshot"]),
     (
         lost_server,
-        &["placement lists a store as down", "a store is removed for good", "the store of this server is refused"],
+        &["placement lists a store as down", "store removed permanently", "the store of this server is refused"],
     ),
     (
         lost_folder,
         &[
-            "a store with an empty folder replaces a silent one of the same name",
-            "a silent store is replaced at once, because another one has its name",
+            "replacing an unresponsive store with an empty one of the same name",
+            "replacing an unresponsive store immediately, because another store has the same name",
         ],
     ),
 ];

@@ -10,19 +10,19 @@ const SEEDS: u64 = 100;
 
 /// Log messages of situations that this many seeds reach many times. If one is missing, the simulation no longer tests that code.
 const SITUATIONS: [&str; 13] = [
-    "a store has fallen silent: requests go to others",
+    "store is unresponsive; routing requests to other stores",
     "a transaction over regions",
-    "change of peers refused",
+    "rejected a configuration change",
     "compacted",
-    "events below the boundary may go",
-    "history below the boundary is dropped",
-    "lost a store's connection",
+    "events below the compaction boundary can now be dropped",
+    "dropped history below the compaction boundary",
+    "lost the connection to a store",
     "peer destroyed",
-    "peers changed",
-    "region reshaped",
+    "applied a configuration change",
+    "applied a merge step",
     "region split",
     "regions merged",
-    "this peer was removed",
+    "replica removed from its region",
 ];
 
 /// The most seeds that are tried for a rare situation. The search stops at the first that reaches it, usually one of the first five.

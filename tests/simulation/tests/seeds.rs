@@ -120,10 +120,10 @@ fn a_server_that_is_alive_but_cannot_work_keeps_nobody_waiting() {
         let report = run(Setup { orders: None, ..handicapped(handicap, Setup::of(seed)) });
         assert!(report.is_well(), "{report}");
         let reaction = match handicap {
-            Handicap::BrokenLink => "a process is reached only through a placement member",
-            Handicap::HangingDisk => "this store cannot finish requests; others lead if they can",
-            Handicap::StuckRows | Handicap::NoPlacement => "handed over by a leader that cannot finish requests",
-            Handicap::NoStores | Handicap::Frozen => "a store has fallen silent: requests go to others",
+            Handicap::BrokenLink => "relaying requests through a placement member",
+            Handicap::HangingDisk => "this store cannot finish requests; transferring leadership where possible",
+            Handicap::StuckRows | Handicap::NoPlacement => "transferred by a leader that cannot finish requests",
+            Handicap::NoStores | Handicap::Frozen => "store is unresponsive; routing requests to other stores",
         };
         assert!(seen.has(reaction), "{handicap:?} with seed {seed} never came to: {reaction}");
     });
@@ -254,7 +254,7 @@ fn a_flood_leaves_most_of_the_goodput_and_a_light_client_alone() {
         let seen = Seen::listen();
         let report = run(flooded(Setup::of(seed)));
         assert!(report.is_well(), "{report}");
-        assert!(seen.has("turning clients away: they send more than can be served"));
+        assert!(seen.has("rejecting client requests: a limit was reached"));
     });
 }
 

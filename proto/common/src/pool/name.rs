@@ -37,7 +37,7 @@ struct Known {
 
 impl Name {
     pub(super) fn new(address: &str) -> Self {
-        let answer = address.parse().map(|at| vec![at]).map_err(|_| format!("DNS has not answered for {address}"));
+        let answer = address.parse().map(|at| vec![at]).map_err(|_| format!("DNS lookup for {address} timed out"));
         let known = Known { is_fixed: answer.is_ok(), answer, asked: None };
         Self { address: address.to_owned(), known: watch::Sender::new(known) }
     }
@@ -50,7 +50,7 @@ impl Name {
     /// Connects. The connection breaks when bytes stay `undelivered` for so long.
     pub(super) async fn dial(self: Arc<Self>, uri: Uri, undelivered: Duration) -> io::Result<Box<dyn world::Wire>> {
         let limit = plus_round_trips(CONNECT_TIMEOUT);
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {limit:?}"));
+        let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("connection timed out after {limit:?}"));
         let addresses = self.addresses().boxed();
         sabotage!(P3, let addresses = timeout(limit, world::look_up(&self.address)).map(|found| found?).boxed());
         let (host, addresses) = (uri.host().unwrap_or_default().to_owned(), addresses.await?);

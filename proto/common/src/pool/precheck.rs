@@ -50,7 +50,7 @@ pub fn refusal<A, B: Default>(
         Some(response)
     };
     if let Some(theirs) = header(CLUSTER_KEY).filter(|theirs| *theirs != ours.to_string()) {
-        tracing::warn!(theirs, %ours, "refused a process that expects a member of another cluster here");
+        tracing::warn!(theirs, %ours, "rejected a peer request: cluster ID mismatch");
         let why = format!("this process belongs to cluster {ours}, the caller to {theirs}");
         return stranger(Status::unavailable(why));
     }
@@ -64,13 +64,14 @@ pub fn refusal<A, B: Default>(
             _ => false,
         };
         if !is_here || cluster != ours.to_string() {
-            let why = format!("{whom} of cluster {cluster} is not open at this address, which is of cluster {ours}");
+            let why =
+                format!("{whom} of cluster {cluster} is not running at this address, which belongs to cluster {ours}");
             return stranger(Status::failed_precondition(why));
         }
     }
     sabotage!(P4, return None);
     let is_late = Now::monotonic() > Now(header(UNTIL)?.parse().ok()?);
-    is_late.then(|| stamped(Status::unavailable("the call has arrived after its time limit").into_http()))
+    is_late.then(|| stamped(Status::unavailable("the request arrived after its deadline").into_http()))
 }
 
 /// Adds the time to an answer, unless that was passed on from another process.

@@ -26,7 +26,7 @@ fn der(text: &str) -> CertificateDer<'static> {
 fn judged(trusted: &str, certificate: &str, year: u64) -> Option<Result<(), CertificateError>> {
     let lenient = Lenient::new(&[der(trusted)], crate::provider().signature_verification_algorithms);
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs((year - 1970) * 31_557_600));
-    lenient.judge(&der(certificate), DIALS, now)
+    lenient.judge(&der(certificate), CLIENT_AUTH, now)
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn an_authority_may_be_trusted_under_its_expired_certificate_too() {
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_900_000_000));
     let judged = |trusted: &[CertificateDer<'_>]| {
         let lenient = Lenient::new(trusted, crate::provider().signature_verification_algorithms);
-        lenient.judge(&der(&read("old.pem")), DIALS, now)
+        lenient.judge(&der(&read("old.pem")), CLIENT_AUTH, now)
     };
     assert_eq!(judged(std::slice::from_ref(&expired)), Some(Err(CertificateError::Expired)));
     assert_eq!(judged(&[expired.clone(), renewed.clone()]), Some(Ok(())));
@@ -75,7 +75,7 @@ fn a_byte_that_the_authority_has_not_signed_is_noticed() {
     for at in 0..old.len() {
         let mut changed = old.to_vec();
         changed[at] ^= 1;
-        assert_ne!(lenient.judge(&changed, DIALS, now), Some(Ok(())), "byte {at}");
+        assert_ne!(lenient.judge(&changed, CLIENT_AUTH, now), Some(Ok(())), "byte {at}");
     }
 }
 
@@ -141,5 +141,8 @@ fn both_places_must_name_the_same_algorithm() {
     certificate.tbs_certificate.signature.oid = ObjectIdentifier::new_unwrap("1.2.840.10045.4.3.3");
     let lenient = Lenient::new(&[der(&read("ca.pem"))], crate::provider().signature_verification_algorithms);
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_900_000_000));
-    assert_eq!(lenient.judge(&certificate.to_der().unwrap(), DIALS, now), Some(Err(CertificateError::BadEncoding)));
+    assert_eq!(
+        lenient.judge(&certificate.to_der().unwrap(), CLIENT_AUTH, now),
+        Some(Err(CertificateError::BadEncoding))
+    );
 }

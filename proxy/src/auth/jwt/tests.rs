@@ -101,9 +101,9 @@ fn what_is_missing_is_named() {
     assert!(refused("ES512", None).contains("must be one of HS256"));
     assert!(refused("RS256", None).starts_with("a key is missing"));
     assert!(refused("HS256", Some(b"")).contains("is empty"));
-    assert!(refused("RS256", Some(b"no key")).contains("it holds no private key"));
+    assert!(refused("RS256", Some(b"no key")).contains("it contains no private key"));
     let locked = pem_of("ENCRYPTED PRIVATE KEY", &[0]);
-    assert!(refused("RS256", Some(&locked)).contains("remove that: openssl pkey"));
+    assert!(refused("RS256", Some(&locked)).contains("decrypt it: openssl pkey"));
     assert!(refused("ES256", Some(RSA)).starts_with("priv-key cannot be used"));
 }
 

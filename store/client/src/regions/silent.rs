@@ -118,7 +118,7 @@ impl RegionClient {
 
 /// The result if a store has fallen silent: nobody can tell whether it has executed the request.
 fn silence() -> region_response::Result {
-    refusal_for(refusal::Reason::Unknown(Unknown { why: "the store has fallen silent".to_owned() }))
+    refusal_for(refusal::Reason::Unknown(Unknown { why: "the store is unresponsive".to_owned() }))
 }
 
 #[cfg(test)]

@@ -22,19 +22,19 @@ pub enum Down {
     #[error("cannot connect: {}", explain(.0))]
     Connect(#[from] tonic::transport::Error),
     /// It does not answer.
-    #[error("no answer in time")]
+    #[error("timed out waiting for a response")]
     Silent(#[from] Elapsed),
     /// It owes answers, and sends nothing.
-    #[error("it owes answers and is silent")]
+    #[error("the store is unresponsive with requests pending")]
     Mute,
     /// It refuses, or the connection broke.
     #[error("{}", explain(.0))]
     Refused(#[from] Status),
     /// It has closed the stream.
-    #[error("the store has closed it")]
+    #[error("closed by the store")]
     Closed,
     /// A detour to it has begun or ended.
-    #[error("the way to it has changed")]
+    #[error("the route to the store changed")]
     Rerouted,
 }
 

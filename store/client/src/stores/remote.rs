@@ -181,8 +181,8 @@ pub async fn whole(mut answer: Result<Answer, RecvError>) -> RegionResponse {
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
     };
-    tracing::error!(why, "the pieces of a store's answer cannot be joined");
-    refusal_of(refusal::Reason::Unknown(Unknown { why: format!("an answer's pieces cannot be joined: {why}") }))
+    tracing::error!(why, "cannot reassemble a store's chunked response");
+    refusal_of(refusal::Reason::Unknown(Unknown { why: format!("cannot reassemble a chunked response: {why}") }))
 }
 
 impl Shared {
@@ -215,7 +215,7 @@ impl Shared {
                         end = self.monitor(&peer) => end,
                         () = self.leave(via) => Down::Rerouted,
                     };
-                    tracing::info!(store = %self.store_id, address = self.address, why = %end, "lost a store's connection");
+                    tracing::info!(store = %self.store_id, address = self.address, why = %end, "lost the connection to a store");
                     (stood, idle, is_needed) = (begun.elapsed(), CONNECT_WAIT_MAX, true);
                 }
                 Err(why) => {
@@ -265,7 +265,7 @@ impl Shared {
                 self.outbox.refuse();
                 self.detours.doubt(&self.address);
                 metrics::counter!("braid_proxy_store_silences_total").increment(1);
-                tracing::info!(store = %self.store_id, address = self.address, "a store has fallen silent: requests go to others");
+                tracing::info!(store = %self.store_id, address = self.address, "store is unresponsive; routing requests to other stores");
                 std::future::pending::<()>().await;
             };
             tokio::select! {

@@ -15,7 +15,6 @@ struct Step {
     sum: i64,
 }
 
-/// See the module documentation.
 #[derive(Default)]
 pub struct Growth {
     runs: Vec<Vec<Step>>,

@@ -111,7 +111,6 @@ pub enum Elsewhere {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BarrierId(pub(super) u64);
 
-/// See the module documentation.
 #[derive(Debug)]
 pub struct Barrier {
     id: BarrierId,

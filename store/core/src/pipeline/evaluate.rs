@@ -147,7 +147,7 @@ impl<R, W> Evaluator<'_, R, W> {
     /// it. So the queue keeps room for requests that need not wait.
     pub fn park(&mut self, head: Queued<R>, accesses: Vec<(KeyRange, bool)>) {
         match !head.was_parked && head.work.room() == Room::Usual && self.reign.queue.parked().len() >= PARKED_MAX {
-            true => self.refuse(head.to, busy("too many requests wait for locks")),
+            true => self.refuse(head.to, busy("too many requests are waiting for locks")),
             false => self.reign.queue.park(head, accesses),
         }
     }

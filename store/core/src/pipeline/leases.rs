@@ -89,7 +89,6 @@ pub enum LeaseWork {
 /// The state of a lease, for clients that ask for it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LeaseState {
-    /// Its record.
     pub row: StoredLease,
     /// The remaining time in milliseconds. Negative if it is over.
     pub left_ms: i64,
@@ -171,7 +170,7 @@ impl<R, W> Pipeline<R, W> {
         if registered != Registered::Unanswered {
             return reign.queue.put_first(work);
         }
-        let why = "the region of a lease does not respond";
+        let why = "the lease's region is not responding";
         effects.extend(work.into_iter().filter_map(|queued| queued.to).map(|to| refuse(to, busy(why))));
     }
 

@@ -55,7 +55,7 @@ impl<R, W> Pipeline<R, W> {
             effects.push(match end {
                 EntryEnd::Applied => reply(to, answer),
                 EntryEnd::Dropped => refuse(to, self.not_leader()),
-                EntryEnd::Unknown => refuse(to, unknown("the replica that proposed it cannot learn its outcome")),
+                EntryEnd::Unknown => refuse(to, unknown("the proposing replica cannot determine the outcome")),
             });
         }
         match (end, self.state.reign_mut()) {

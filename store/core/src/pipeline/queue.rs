@@ -69,7 +69,6 @@ pub enum Awaited {
     Applied(u64),
 }
 
-/// See the module documentation.
 pub struct Queue<R> {
     /// In order of evaluation.
     line: VecDeque<Queued<R>>,

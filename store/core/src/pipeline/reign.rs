@@ -34,10 +34,8 @@ pub struct Led {
     pub denied: Denied,
 }
 
-/// See the module documentation.
 pub struct Reign<R, W> {
     pub id: ReignId,
-    /// Its term.
     pub led: Led,
     /// Everything up to this seq is applied, or was never part of this reign. Inclusive.
     pub applied: u64,

@@ -114,7 +114,6 @@ struct AwaitedBatch<R> {
     heard: i64,
 }
 
-/// See the module documentation.
 pub struct Unproposed<R> {
     ready: VecDeque<Item<R>>,
     ready_bytes: usize,

@@ -9,7 +9,6 @@ use super::answers::{judge, refuse, timed_out};
 use super::multi::LockTable;
 use super::{Effect, Woken};
 
-/// See the module documentation.
 pub struct Waiters<R, W> {
     /// Responses that depend on a write, by its seq (rule O4).
     answers: BTreeMap<u64, Vec<(R, region_response::Result)>>,

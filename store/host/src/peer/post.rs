@@ -1,5 +1,6 @@
 //! Outgoing messages of a peer.
 
+use braid_proto::id::PeerId;
 use braid_proto::pb::{Peer as PeerMeta, RaftMessage, RegionEpoch};
 use braid_world::invariant::{self, Invariant};
 use protobuf::Message as _;
@@ -105,7 +106,7 @@ fn is_in_order(message: &Message) -> bool {
 /// raft sends the entries again like any that were lost.
 pub(super) fn without_stray_entries(mut message: Message) -> Message {
     if !is_in_order(&message) {
-        tracing::debug!(from = message.from, to = message.to, index = message.index, "stray entries were dropped");
+        tracing::debug!(from = %PeerId(message.from), to = %PeerId(message.to), index = message.index, "stray entries were dropped");
         message.entries.clear();
     }
     message

@@ -33,7 +33,6 @@ struct Question<R> {
     is_void: bool,
 }
 
-/// See the module documentation.
 pub struct Attached<R> {
     known: HashSet<i64>,
     questions: BTreeMap<i64, Question<R>>,

@@ -77,7 +77,7 @@ impl<R, W> Reign<R, W> {
                 self.revoke_elsewhere(id, effects);
                 continue;
             }
-            let why = "the revocation of a lease got no number";
+            let why = "no revision was assigned to the lease revocation";
             effects.extend(self.until_gone.revokers(id).into_iter().map(|to| refuse(to, timed_out(why))));
             self.settle_lease(id, effects);
         }

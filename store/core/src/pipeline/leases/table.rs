@@ -68,7 +68,6 @@ struct InFlight {
     became: Became,
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct LeaseTable {
     leases: HashMap<i64, Lease>,

@@ -20,7 +20,6 @@ fn turn_keys() -> usize {
     world::limit(TURN_KEYS)
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Turns {
     /// The keys that were read in this turn.

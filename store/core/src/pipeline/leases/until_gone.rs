@@ -10,10 +10,9 @@ use crate::pipeline::{Effect, Woken};
 
 /// Refusal of a revocation that is certain to be completed, but by another leader.
 pub fn revocation_continues() -> Refusal {
-    unknown("another leader completes the revocation of the lease")
+    unknown("another leader is completing the lease revocation")
 }
 
-/// See the module documentation.
 pub struct UntilGone<R, W> {
     work: BTreeMap<i64, Vec<Queued<R>>>,
     revokers: BTreeMap<i64, Vec<R>>,

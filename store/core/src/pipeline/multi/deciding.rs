@@ -80,7 +80,7 @@ impl<R, W> Evaluator<'_, R, W> {
             return self.judge(to, done);
         };
         if !lock.is_undecided() {
-            return self.refuse(to, busy("the share is being done"));
+            return self.refuse(to, busy("this region's part of the transaction is being applied"));
         }
         let seq = self.lasting.next_seq();
         let revision = request.revision;
@@ -101,7 +101,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let row = StoredLock { revision, wipes, attaches: Vec::new(), ..lock.row.clone() };
         lock.next = Some((seq, row.clone()));
         let locks = vec![LockRow { key, token, lock: Some(row) }];
-        self.refuse(to, busy("the share is being done"));
+        self.refuse(to, busy("this region's part of the transaction is being applied"));
         self.reign.push(Item {
             numbering: Numbering::Known(revision),
             changes,
@@ -114,7 +114,7 @@ impl<R, W> Evaluator<'_, R, W> {
     /// Releases everything that a transaction has locked here, and withdraws its waiting requests.
     pub fn release(&mut self, to: Option<R>, txn: TxnId) {
         for queued in self.reign.queue.withdraw(txn) {
-            self.refuse(queued.to, busy("the transaction was given up"));
+            self.refuse(queued.to, busy("the transaction was aborted"));
         }
         let is_held = |lock: &Lock| lock.row.txn == Some(txn);
         match self.reign.locks.any(|lock| is_held(lock) && lock.is_undecided()) {

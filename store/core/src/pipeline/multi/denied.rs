@@ -16,7 +16,6 @@ use braid_proto::pb::TxnId;
 /// The maximum number of transactions that are remembered.
 const DENIED_MAX: usize = 65_536;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Denied {
     txns: HashSet<TxnId>,

@@ -13,7 +13,6 @@ const ROOM_KEPT: usize = 16;
 /// The locks of one key, each with whether it is exclusive.
 type OfKey = SmallVec<[(LockToken, bool); 1]>;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Holders(HashMap<Bytes, OfKey>);
 

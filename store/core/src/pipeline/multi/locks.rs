@@ -23,7 +23,6 @@ pub const LOCKS_MAX: usize = 4_096;
 /// So many of the oldest locks are compared with a request directly. Often there are no more, or one of them is in the way.
 const COMPARED_LOCKS: usize = 2;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct LockTable {
     locks: Vec<Lock>,

@@ -3,7 +3,6 @@
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
 
-/// See the module documentation.
 pub struct Wants {
     all: KeySet,
     written: KeySet,

@@ -4,7 +4,6 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Alarms(BinaryHeap<Reverse<(u64, i64)>>);
 
