@@ -579,9 +579,7 @@ fn split_batch(core: &Core, (parent, absorbed): (&Region, &[u64]), child: &Regio
 impl Core {
     /// Writes a batch of the host's own data. Ends the process if that fails.
     pub fn write_host(&self, batch: WriteBatch, sync: bool) {
-        let mut options = WriteOptions::default();
-        options.set_sync(sync);
-        if let Err(error) = self.db.write_opt(batch, &options) {
+        if let Err(error) = self.db.write_opt(batch, &WriteOptions { sync }) {
             let kv = self.db.path();
             fatal_for_data(kv, format_args!("{} cannot be written", kv.display()), error.as_ref());
         }

@@ -154,9 +154,7 @@ pub(crate) fn begin(config: &HostConfig, machine: &dyn StateMachine, loss: &Loss
             batch.put_cf(cf, key, RegionState::tombstone(region, own, false).encode_to_vec());
         }
         batch.put_cf(cf, Key::Incarnation.encode(), loss.incarnation.to_be_bytes());
-        let mut options = WriteOptions::default();
-        options.set_sync(true);
-        db.write_opt(batch, &options).map_err(|error| OpenError::engine(dir, error))?;
+        db.write_opt(batch, &WriteOptions { sync: true }).map_err(|error| OpenError::engine(dir, error))?;
     }
     let moved = || -> io::Result<()> {
         sync_dir(&unfinished)?;

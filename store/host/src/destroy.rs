@@ -192,9 +192,7 @@ pub(crate) fn put_cleared(db: &DB, region: u64, grave: &RegionState) {
 fn write(db: &DB, sync: bool, fill: impl FnOnce(&mut WriteBatch, braid_rows::Family<'_>)) {
     let mut batch = WriteBatch::new();
     fill(&mut batch, db.cf_handle(CF_HOST).expect("opened with the database"));
-    let mut options = WriteOptions::default();
-    options.set_sync(sync);
-    if let Err(error) = db.write_opt(batch, &options) {
+    if let Err(error) = db.write_opt(batch, &WriteOptions { sync }) {
         damage::fatal_for_data(db.path(), format_args!("{} cannot be written", db.path().display()), error.as_ref());
     }
 }

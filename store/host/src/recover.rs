@@ -386,9 +386,7 @@ fn next_incarnation(dir: &Path, db: &DB, first: u64, leap: u64) -> Result<u64, O
     let cf = db.cf_handle(CF_HOST).expect("opened with the database");
     let mut batch = WriteBatch::new();
     batch.put_cf(cf, Key::Incarnation.encode(), next.to_be_bytes());
-    let mut options = WriteOptions::default();
-    options.set_sync(true);
-    db.write_opt(batch, &options).map_err(|error| OpenError::engine(dir, error))?;
+    db.write_opt(batch, &WriteOptions { sync: true }).map_err(|error| OpenError::engine(dir, error))?;
     Ok(next)
 }
 
@@ -472,9 +470,9 @@ impl Recovery<'_> {
             let mut batch = WriteBatch::new();
             let cf = self.db.cf_handle(CF_HOST).expect("opened with the database");
             batch.put_cf(cf, Key::ApplyState(*id).encode(), apply.encode());
-            let mut options = WriteOptions::default();
-            options.set_sync(true);
-            self.db.write_opt(batch, &options).map_err(|error| OpenError::engine(self.dir, error))?;
+            self.db
+                .write_opt(batch, &WriteOptions { sync: true })
+                .map_err(|error| OpenError::engine(self.dir, error))?;
             tracing::warn!(region = %RegionId(*id), what, "raft log loss accepted; resuming from the applied state");
         }
         Ok(())

@@ -113,13 +113,7 @@ pub(crate) fn put_intent(db: &DB, install: &Install, name: &str, ended: &[Absorb
     batch.put_cf(cf, Key::RegionState(id).encode(), state.encode_to_vec());
     batch.put_cf(cf, Key::ApplyState(id).encode(), install.apply.encode());
     batch.put_cf(cf, Key::SnapshotRaftState(id).encode(), install.raft_state.encode());
-    write_synced(db, batch)
-}
-
-fn write_synced(db: &DB, batch: WriteBatch) -> Result<(), braid_rows::Error> {
-    let mut options = WriteOptions::default();
-    options.set_sync(true);
-    db.write_opt(batch, &options)
+    db.write_opt(batch, &WriteOptions { sync: true })
 }
 
 /// Steps 3 and 4; then the peer continues.
@@ -227,7 +221,7 @@ pub(crate) fn write_normal(db: &DB, region: &Region, absorbed: &[u64]) -> Result
     let state = RegionState::normal(region.clone(), absorbed);
     batch.put_cf(cf, Key::RegionState(region.id).encode(), state.encode_to_vec());
     batch.delete_cf(cf, Key::SnapshotRaftState(region.id).encode());
-    write_synced(db, batch)
+    db.write_opt(batch, &WriteOptions { sync: true })
 }
 
 /// Opens the machine on the installed data. The apply thread is told before the worker, and so before the worker hands over any entry of

@@ -11,14 +11,8 @@ const DELETE_RANGE: u8 = 2;
 /// Options for a write.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteOptions {
-    pub(crate) sync: bool,
-}
-
-impl WriteOptions {
-    /// Sets whether it is synced, so that it survives a power failure.
-    pub fn set_sync(&mut self, sync: bool) {
-        self.sync = sync;
-    }
+    /// Whether it is synced, so that it survives a power failure.
+    pub sync: bool,
 }
 
 /// One change of the column family with the number `family`.

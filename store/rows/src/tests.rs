@@ -114,9 +114,7 @@ fn a_power_failure_takes_the_newest_of_what_was_not_synced() {
     let disk = memory::Disk::default();
     let db = DB::open_memory(&disk, "memory");
     let one = db.cf_handle("one").unwrap();
-    let mut sync = WriteOptions::default();
-    sync.set_sync(true);
-    db.put_cf_opt(one, "a", "1", &sync).unwrap();
+    db.put_cf_opt(one, "a", "1", &WriteOptions { sync: true }).unwrap();
     db.put_cf(one, "b", "1").unwrap();
     db.put_cf(one, "a", "2").unwrap();
     db.delete_cf(one, "b").unwrap();

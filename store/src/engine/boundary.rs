@@ -176,11 +176,9 @@ impl Boundary {
 
     fn write(&self, floor: i64, dropped: i64, sync: bool) -> Result<(), Damaged> {
         let db = self.db.get().expect("the database is opened before the boundary is written");
-        let mut options = WriteOptions::default();
-        options.set_sync(sync);
         let row = [floor.to_be_bytes(), dropped.to_be_bytes()].concat();
         let family = super::scan::Reader::now(db).family(EVENTS);
-        db.put_cf_opt(family, StoredKey::Boundary.encode(), row, &options)
+        db.put_cf_opt(family, StoredKey::Boundary.encode(), row, &WriteOptions { sync })
             .map_err(|error| Damaged(format!("the compaction boundary cannot be written: {error}")))
     }
 
