@@ -99,7 +99,6 @@ impl TestStore {
             log_hangs: false.into(),
             reads_stumble: false.into(),
             readers: Readers::default(),
-            cache_misses: 0.into(),
             is_asked: false.into(),
             hooks: PerStore { publisher, revocations: Arc::default() },
         });

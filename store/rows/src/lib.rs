@@ -19,6 +19,8 @@ mod many;
 pub mod memory;
 mod merged;
 mod no_space;
+#[cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]
+mod nowait;
 #[cfg(target_os = "linux")]
 mod pages;
 mod read;
@@ -48,7 +50,7 @@ use read::PinnedKind;
 pub use read::{OwnedSnapshot, Pinned, ReadOptions, Snapshot};
 pub use rocksdb::{ColumnFamilyDescriptor, Error, LiveFile, Options};
 pub use scratch::Scratch;
-pub use waits::{DiskWaits, Hindrance, briefly, from_caches};
+pub use waits::{DiskWaits, Hindrance, briefly, disable_nowait_reads, from_caches};
 
 /// With blocks of this size, memtables are in huge pages, if the kernel has them.
 pub const MEMTABLE_BLOCK_BYTES: usize = 2 << 20;
@@ -100,7 +102,7 @@ impl DB {
     }
 
     fn over(base: Base) -> Self {
-        let waits = DiskWaits::new(matches!(base, Base::Disk(_)));
+        let waits = DiskWaits::default();
         Self { base, buffer: Buffer::default(), waits, hits: HitSampler::default(), writes: AtomicU64::new(1) }
     }
 
@@ -127,7 +129,7 @@ impl DB {
         self.files().map(|files| (&files.db, files.family(family.index())))
     }
 
-    /// Whether its reads wait for the disk.
+    /// Whether applying entries waits for the disk.
     pub fn waits(&self) -> &DiskWaits {
         &self.waits
     }
@@ -190,7 +192,7 @@ impl DB {
         };
         self.hits.observe(|| match buffered {
             Some(value) => Ok(value.map(Pinned)),
-            None => self.base.get(family, key, options, &self.waits),
+            None => self.base.get(family, key, options),
         })
     }
 

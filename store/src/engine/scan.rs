@@ -312,7 +312,7 @@ impl<'a> Reader<'a> {
 
     /// The rows of `family`.
     pub fn rows(&self, family: &'static str, options: ReadOptions<'_>) -> StoredRows<'a> {
-        StoredRows::new(self.db.raw_iterator_cf_opt(self.family(family), options), family, self.db.waits())
+        StoredRows::new(self.db.raw_iterator_cf_opt(self.family(family), options), family)
     }
 
     /// The rows of `range` in `latest`.
