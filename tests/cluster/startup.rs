@@ -99,7 +99,7 @@ fn a_folder_that_is_not_braids_is_left_alone() {
     fs::write(dir.path().join("photos.tar"), "precious").unwrap();
     let output = run(&["dev", "--listen-client-urls", &free_url(), "--data-dir", &dir.path().display().to_string()]);
     let line = refusal(&output, 1);
-    assert!(line.contains("holds \"photos.tar\" but was not created by braid"), "{line}");
+    assert!(line.contains("contains \"photos.tar\" but was not created by braid"), "{line}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
