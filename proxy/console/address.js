@@ -34,6 +34,12 @@ export function choice(name, options) {
 export const filter = (text, ...names) => el("a",
   { class: "filter", title: "Remove this filter", href: changed(Object.fromEntries(names.map((name) => [name, null]))) }, text, " ×");
 
+/** A column heading that toggles sorting by that column. @param {string} name */
+export function sortLink(name) {
+  const isSorted = address().query.sort === name;
+  return el("a", { href: changed({ sort: isSorted ? null : name, page: null }), title: "Sort in descending order" }, name, isSorted && " ↓");
+}
+
 /** The chosen time. @returns {Period} */
 export function period() {
   const { seconds, until } = address().query;
@@ -44,7 +50,7 @@ export function period() {
 export function periodChoice(options = [["300", "5 min"], ["900", "15 min"], ["", "1 h"]]) {
   const { seconds, until } = address().query;
   if (!until) return [choice("seconds", options)];
-  const others = [["slow", "Slow requests then"], ["load", "Load then"], ["events", "Events then"]].filter(([screen]) => screen !== address().screen);
+  const others = [["slow", "Slow requests at that time"], ["load", "Load at that time"], ["events", "Events at that time"]].filter(([screen]) => screen !== address().screen);
   return [filter(`${seconds ? `${clock(Number(until) - 1000 * Number(seconds))} to` : "until"} ${clock(until)}`, "seconds", "until"),
     ...others.map(([screen, text]) => el("a", { href: link(screen, { seconds, until }) }, text))];
 }

@@ -30,23 +30,23 @@ export function callCharts(calls, events) {
       { title: "Requests/s", format: rate,
         lines: (kind ? [chosen] : kinds).map((one) => ({ name: one.kind, values: rates(one.requests), colour: colourOf(one.kind) })) },
       { title: "Failures/s", format: rate, low: true, lines: [
-        { name: "errors", values: rates(chosen.errors), colour: "bad" }, { name: "refused", values: rates(chosen.refused), colour: "soft" }] },
+        { name: "errors", values: rates(chosen.errors), colour: "bad" }, { name: "rejected", values: rates(chosen.refused), colour: "soft" }] },
     ], lanes(axis, events)),
-    el("p", { class: "note" }, "Click on a chart for the slow requests of that minute, or on a kind of call for its charts."),
+    el("p", { class: "note" }, "Click a chart to see the slow requests of that minute, or a request type to filter the charts."),
     gaps({ coverage }),
     table([
-      ["Call", (one) => el("a", { href: changed({ kind: one === all ? null : one.kind }) }, one.kind)],
+      ["Type", (one) => el("a", { href: changed({ kind: one === all ? null : one.kind }) }, one.kind)],
       ["Requests", ({ total }) => count(total?.requests), "number"],
       ["Errors", ({ total }) => (total?.errors ? tag(count(total.errors), "error") : "0"), "number"],
-      ["Refused", ({ total }) => (total?.refused ? tag(count(total.refused), "warning") : "0"), "number"],
+      ["Rejected", ({ total }) => (total?.refused ? tag(count(total.refused), "warning") : "0"), "number"],
       ["p50", ({ total }) => duration(total?.p50_micros), "number"],
       ["p99", ({ total }) => duration(total?.p99_micros), "number"],
-    ], kinds.length ? series : [], "There were no requests in this time."),
-    chosen.failures && section("Why calls failed", table([
+    ], kinds.length ? series : [], "No requests in this period."),
+    chosen.failures && section("Failures by reason", table([
       ["Failed", (failure) => count(failure.calls), "number"],
       ["Code", (failure) => tag(failure.code, failure.is_mistake ? "warning" : "error")],
       ["Reason", (failure) => failure.reason, "wide"],
-      ["Mostly from", (failure) => clientLink(failure)],
+      ["Top client", (failure) => clientLink(failure)],
       ["Prefix", (failure) => prefixLink(failure.prefix)],
     ], chosen.failures, "", "cards")));
 }

@@ -15,13 +15,13 @@ const EVENTS_MAX = 1000;
 // Events that would overlap in a lane share a mark.
 const MARKS_MAX = 180;
 const TEXTS_PER_MARK = 5;
-const LANES = ["Leaders", "Regions", "Stores", "Upkeep"];
+const LANES = ["Leaders", "Regions", "Stores", "Other"];
 
 /** @param {ClusterEvent} event */
 function laneOf({ kind }) {
   if (kind === "ELECTION" || kind === "HANDOVER" || kind === "PLACEMENT_LEADER") return "Leaders";
   if (kind === "SPLIT" || kind === "MERGE" || kind === "MOVE") return "Regions";
-  return /^(STORE|PROXY)_/.test(kind) ? "Stores" : "Upkeep";
+  return /^(STORE|PROXY)_/.test(kind) ? "Stores" : "Other";
 }
 
 /** The events of the chosen time. @param {string} [store_id] */
@@ -41,12 +41,12 @@ export async function show() {
 
 /** @param {ClusterEvent[]} events @param {StoreState[]} stores */
 export const eventTable = (events, stores) => table([
-  ["Time", (event) => el("a", { href: link("slow", minuteAround(Number(event.at_ms))), title: "Slow requests then" }, clock(event.at_ms))],
+  ["Time", (event) => el("a", { href: link("slow", minuteAround(Number(event.at_ms))), title: "Slow requests at that time" }, clock(event.at_ms))],
   ["Event", (event) => tag(String(event.kind || "other").toLowerCase().replaceAll("_", " "), event.is_warning ? "warning" : "")],
   ["", (event) => visible(event.text), "wide"],
   ["Region", (event) => regionLink(event.region_id)],
   ["Store", (event) => storeLink(event.store_id, stores)],
-], events, "Nothing happened in this time.", "cards");
+], events, "No events in this period.", "cards");
 
 /** Marks for a timeline. @param {import("./chart.js").Axis} axis @param {EventsResponse} answer */
 export function lanes(axis, answer) {

@@ -1,4 +1,4 @@
-// Shows what grows: prefixes with their number of keys, their approximate size, and how often their keys are written.
+// The Prefixes screen: prefixes with their number of keys, their approximate size, and how often their keys are written.
 
 import { el, table } from "./page.js";
 import { countKeys, firstKeys } from "./scan.js";
@@ -23,9 +23,9 @@ export async function show(path, { redraw, isShown }) {
   draw("Counting ...");
   // The page appears immediately and is filled while it is shown.
   countAll(prefix, found, () => isShown() && draw("", "Counting ..."), isShown).then(
-    (all) => isShown() && draw("There are no keys here.", !all && `Only the first ${PREFIXES} prefixes. Open one to see more.`),
+    (all) => isShown() && draw("No keys found.", !all && `Showing the first ${PREFIXES} prefixes. Open one to see more.`),
     (error) => isShown() && list.replaceChildren(el("p", { class: "tag error" }, error.message), el("button", { onclick: redraw }, "Retry")));
-  return [el("h1", {}, "Growth"),
+  return [el("h1", {}, "Prefixes"),
     el("p", { class: "soft" }, `Sizes and writes are estimated from ${SAMPLE} keys of each prefix. `, up), path && el("p", { class: "key" }, path), list];
 }
 

@@ -20,7 +20,7 @@ export async function show(_, { redraw }) {
   const { looks = [] } = await admin("Heat");
   if (!looks.at(-1)?.spans) return el("p", {}, "No measurements yet. Try again in a minute.");
   const starts = axis(looks);
-  const place = el("p", { class: "soft", "aria-live": "polite" }, "Point at the picture to see the keys.");
+  const place = el("p", { class: "soft", "aria-live": "polite" }, "Hover over the heat map to see key ranges.");
   const canvas = el("canvas", { width: looks.length, height: starts.length, role: "img",
     "aria-label": `${MEASURES[measure]} by key and time; the table below lists the hottest keys` });
   const most = Math.max(HOT_MIN[measure], ...looks.map((look) => Math.max(...look.spans.map(heat))));
@@ -32,7 +32,7 @@ export async function show(_, { redraw }) {
     const at = spansOfRows(look, starts)[row];
     place.textContent = `${ago(look.seconds_ago)} ago, ${range(look, at)}: ${told(look.spans[at])}`;
   });
-  const choice = el("select", { "aria-label": "Measure", onchange: (event) => { measure = event.target.value; event.target.blur(); redraw(); } },
+  const choice = el("select", { "aria-label": "Metric", onchange: (event) => { measure = event.target.value; event.target.blur(); redraw(); } },
     Object.entries(MEASURES).map(([value, text]) => el("option", { value, selected: value === measure }, text)));
   const newest = looks[looks.length - 1];
   const hottest = newest.spans.map((span, at) => ({ span, at })).filter(({ span }) => heat(span) > 0)
@@ -46,7 +46,7 @@ export async function show(_, { redraw }) {
       ["Regions", ({ span }) => count(span.regions), "number"],
       ["Operations/s", ({ span }) => count(span.ops_per_second), "number"],
       ["Written/s", ({ span }) => size(span.written_per_second), "number"],
-      ["Since", ({ span }) => since(looks, span)],
+      ["Hot for", ({ span }) => since(looks, span)],
     ], hottest, "There is no load at the moment.", "cards"),
   ];
 }

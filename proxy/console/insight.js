@@ -17,7 +17,7 @@ const SUSPECTS = {
   SHORT_OF_MEMORY: "Short of memory",
   HEAVY_CLIENT: "Heavy client",
   CONTENDED_KEY: "Contended key",
-  UNREAD_WATCHES: "Does not read its watches",
+  UNREAD_WATCHES: "Unread watches",
 };
 
 /** Each suspect links to the screen with its figures. @param {Suspect[]} suspects @param {StoreState[]} stores */
@@ -66,9 +66,9 @@ export function gaps({ coverage = {}, redacted }) {
   const names = missing.map(({ store_id, name }) => (store_id ? `store ${visible(name)} (s${store_id})` : `proxy ${visible(name)}`)).join(", ");
   const more = missing_count > missing.length ? ` and ${count(missing_count - missing.length)} more` : "";
   const notes = [
-    missing_count > 0 && `No reports from ${names}${more}: down, cut off, or version 0.1.0.`,
-    Number(complete_from_ms) > Number(from_ms) && `Figures before ${clock(complete_from_ms)} may be incomplete.`,
-    redacted && "Keys and users that your roles do not allow are hidden.",
+    missing_count > 0 && `No reports from ${names}${more}: down, unreachable, or running version 0.1.0.`,
+    Number(complete_from_ms) > Number(from_ms) && `Metrics before ${clock(complete_from_ms)} may be incomplete.`,
+    redacted && "Keys and users that you are not permitted to read are hidden.",
   ].filter(Boolean);
   return notes.length > 0 && el("p", { class: "note" }, notes.join(" "));
 }

@@ -18,7 +18,7 @@ export async function show(path, page) {
   const first = keyBytes(from || prefix || "\\x00");
   const end = to ? keyBytes(to) : prefix ? behind(keyBytes(prefix)) : Uint8Array.of(0);
   const { kvs, count: left, isCounted } = await firstKeys(first, end, { limit: PAGE + 1, keys_only: true }, page.isShown);
-  const total = (keys) => `${counted(keys, "key")}${from ? " from here on" : ""}`;
+  const total = (keys) => `${counted(keys, "key")}${from ? " from this page onward" : ""}`;
   const countAll = () => note.replaceChildren(later(countKeys(first, end, page.isShown).then(total)).place);
   const note = el("div", { class: "row soft" }, isCounted ? total(left) : [`At least ${total(left)}`, el("button", { onclick: countAll }, "Count")]);
   return [
@@ -26,10 +26,10 @@ export async function show(path, page) {
     note,
     table([
       ["Key", (kv) => el("a", { class: "key", href: link(`=${keyText(fromBase64(kv.key))}`) }, keyText(fromBase64(kv.key))), "wide"],
-      ["Writes", (kv) => count(kv.version), "number"],
-      ["Last revision", (kv) => count(kv.mod_revision), "number"],
+      ["Version", (kv) => count(kv.version), "number"],
+      ["Mod revision", (kv) => count(kv.mod_revision), "number"],
       ["Lease", (kv) => (kv.lease && kv.lease !== "0" ? BigInt(kv.lease).toString(16) : "")],
-    ], kvs.slice(0, PAGE), "No keys start with this."),
+    ], kvs.slice(0, PAGE), "No keys have this prefix."),
     kvs.length > PAGE && el("p", {}, el("a", { href: link([prefix, keyText(fromBase64(kvs[PAGE].key)), to || ""].join("\n")) }, "Next keys")),
   ];
 }
@@ -42,16 +42,16 @@ function search(prefix) {
     location.hash = link(event.target.elements.prefix.value.replace(/^=/, "\\x3d"));
   };
   return el("form", { class: "row", onsubmit: find },
-    el("input", { name: "prefix", value: prefix, placeholder: "Keys that start with ...", "aria-label": "Keys that start with" }), el("button", {}, "Show"));
+    el("input", { name: "prefix", value: prefix, placeholder: "Key prefix", "aria-label": "Key prefix" }), el("button", {}, "Show"));
 }
 
 // Users who may not read everything first see the ranges that they may use.
 function own(allowed) {
-  return [search(""), el("p", {}, "Your roles allow these keys:"), table([
+  return [search(""), el("p", {}, "Your roles grant access to these keys:"), table([
     ["Keys", ({ key, end }) => {
       const [first, last] = [key, end].map((bound) => keyText(fromBase64(bound)));
       return el("a", { class: "key", href: link(end ? `\n${first}\n${last}` : `=${first}`) }, end ? `${first} to ${last}` : first);
     }, "wide"],
     ["", ({ reads, writes }) => [reads && "read", writes && "write"].filter(Boolean).join(", ")],
-  ], allowed, "Your roles allow no keys.")];
+  ], allowed, "Your roles do not grant access to any keys.")];
 }

@@ -28,15 +28,15 @@ export async function show(_, { awaitBriefly }) {
   const held = meters("braid_proxy_watch_held_back_seconds");
   return [
     el("h1", {}, "Replicas"),
-    table([["Region", (row) => regionLink(row.region)], ["On", (row) => storeLink(row.store, [])],
-      ["", (row) => (row.down ? tag("does not answer", "error") : tag("catching up", "warning"))]], lagging,
+    table([["Region", (row) => regionLink(row.region)], ["Store", (row) => storeLink(row.store, [])],
+      ["", (row) => (row.down ? tag("unreachable", "error") : tag("catching up", "warning"))]], lagging,
     next || address().query.start ? "The replicas of these regions are up to date." : "All replicas are up to date."),
     next && el("p", {}, el("a", { href: changed({ start: next }) }, "Next regions")),
     el("h2", {}, "Watches on this proxy"),
     facts([
       ["watches", count(meters("braid_proxy_watches"))],
       ["delayed", held ? ago(held) : "none"],
-      ["events waiting for slow clients", size(meters("braid_proxy_watch_queued_bytes"))],
+      ["events queued for slow clients", size(meters("braid_proxy_watch_queued_bytes"))],
     ]),
     suspectList(suspects.filter((suspect) => suspect.kind === "UNREAD_WATCHES"), []),
     leases.place,

@@ -25,8 +25,9 @@ export async function show() {
   const { client, user, key, prefix } = address().query;
   if (client || key || prefix) return showOne({ client, user, key, prefix });
   const answer = await admin("Load", { period: period() });
-  return [heading("Who causes the load"), gaps(answer), figures(answer, answer.sources?.total), lists(answer, answer.sources || {}),
-    el("p", { class: "note" }, "Estimated from a sample. The share is that of the work, so a long list counts more than a get.")];
+  return [heading("Load by source"), gaps(answer), figures(answer, answer.sources?.total), lists(answer, answer.sources || {}),
+    el("p", { class: "note" }, "Estimated from a sample. Shares are weighted by cost, so a large range read counts more than a get. "
+      + "The console's own requests are excluded.")];
 }
 
 /** @param {{client?: string, user?: string, key?: string, prefix?: string}} subject A client with its user, a key, or a prefix. */
@@ -45,12 +46,12 @@ async function showOne({ client, user, key, prefix }) {
     heading(client ? "Client " : key ? "Key " : "Prefix ", el("span", { class: "key" }, client ? clientName({ client, user }) : visible(key || prefixTitle(prefix)))),
     suspectList(suspects.filter(isAbout), stores),
     gaps(answer),
-    source ? figures(answer, source) : el("p", {}, "It was not among the busiest in this time."),
-    el("div", { class: "row links" }, keysPath && el("a", { href: `#/keys/${encodeURIComponent(keysPath)}` }, key ? "Its value" : "Its keys"),
+    source ? figures(answer, source) : el("p", {}, "Not among the top sources of load in this period."),
+    el("div", { class: "row links" }, keysPath && el("a", { href: `#/keys/${encodeURIComponent(keysPath)}` }, key ? "Show value" : "Show keys"),
       el("a", { href: link("load", chosenTime()) }, "All sources of load")),
     client ? lists(answer, { users: users.filter(isAbout), prefixes: prefixes.filter(isAbout), keys: keys.filter(isAbout), watches: watches.filter(isAbout) })
       : lists(answer, { clients: clients.filter((one) => (source?.conflicts && one.conflicts) || (one.client === source?.client && one.user === source?.user)) }, "Likely clients"),
-    section(period().seconds ? "Its slow requests" : "Its slow requests of the last hour",
+    section(period().seconds ? "Slow requests" : "Slow requests in the last hour",
       omitted > 0 && el("p", { class: "note" }, `Only the cluster's slow requests since ${clock(requests.at(-1).unix_ms)} were searched.`),
       paged(requests.filter(isAbout), (page) => slowTable(page, stores), { length: ROWS })),
   ];
@@ -66,7 +67,7 @@ function chosenTime() {
 
 /** @param {LoadResponse} answer @param {LoadSource} source */
 const figures = (answer, source = {}) => facts([
-  source.name && ["of all load", percent(loadPercent(answer, source))],
+  source.name && ["of total load", percent(loadPercent(answer, source))],
   ["requests per second", rate(perSecond(answer, source.requests))],
   ["writes per second", rate(perSecond(answer, source.writes))],
   ["conflicts per second", rate(perSecond(answer, source.conflicts))],
@@ -92,6 +93,6 @@ function lists(answer, { clients, users, prefixes, keys, watches }, clientsTitle
     ["Conflicts/s", (source) => source.conflicts && rate(perSecond(answer, source.conflicts)), "number"],
     [rows === watches ? "Events/s" : "Keys/s", (source) => source.keys && rate(perSecond(answer, source.keys)), "number"],
     ["Bytes/s", (source) => size(perSecond(answer, source.bytes)), "number"],
-    ["Typically", (source) => [source.method, " ", rows !== clients && clientLink(source, chosenTime())], "name"],
+    ["Typical request", (source) => [source.method, " ", rows !== clients && clientLink(source, chosenTime())], "name"],
   ], page, "", "cards"), { name, length: ROWS })));
 }

@@ -33,7 +33,7 @@ const SCREENS = [
   ["stores", "Stores", stores, "t"],
   ["regions", "Regions", regions, "2"],
   ["heat", "Heat", heat, "3"],
-  ["growth", "Growth", growth, "4"],
+  ["growth", "Prefixes", growth, "4"],
   ["lag", "Lag", lag, "5"],
   ["keys", "Keys", keys, "6"],
 ];
@@ -112,8 +112,8 @@ function trouble(error) {
   if (error.wantsUser) return el("p", {}, "This cluster requires a login. ", el("button", { class: "main", onclick: () => draw() }, "Log in"));
   const isForbidden = error.isForbidden;
   return el("section", { class: "verdict warning" },
-    el("h1", {}, isForbidden ? "This screen is for administrators" : "That did not work"),
-    el("p", {}, isForbidden ? "You can use the keys that your roles allow: " : error.message,
+    el("h1", {}, isForbidden ? "This screen is for administrators" : "Cannot load this screen"),
+    el("p", {}, isForbidden ? "You can access the keys that your roles allow: " : error.message,
       isForbidden && el("a", { href: "#/keys" }, "Keys")));
 }
 
@@ -125,7 +125,7 @@ function showUser() {
 // Several clusters look the same.
 document.getElementById("where").textContent = location.host;
 document.getElementById("nav").append(...SCREENS.map(([path, title, , key]) =>
-  el("a", { href: `#/${path}`, "data-path": path, title: `Key ${key}` }, title)));
+  el("a", { href: `#/${path}`, "data-path": path, title: `Shortcut: ${key}` }, title)));
 addEventListener("hashchange", () => draw());
 addEventListener("user", () => {
   showUser();

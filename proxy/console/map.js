@@ -64,7 +64,7 @@ export function markOf(row, peer) {
 /** @param {Mark} mark */
 export const symbol = (mark) => el("b", { title: MARKS[mark][1] }, MARKS[mark][0]);
 
-/** @param {Row[]} rows @param {"approximate_bytes" | "approximate_keys" | "ops_per_second"} field */
+/** @template Item @param {Item[]} rows @param {keyof Item} field */
 export const total = (rows, field) => rows.reduce((sum, row) => sum + Number(row[field] || 0), 0);
 
 /** @param {Row[]} rows @returns {Column} */

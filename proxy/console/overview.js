@@ -38,13 +38,13 @@ export async function show(_, { awaitBriefly }) {
     top,
     figures.place,
     hour.place,
-    health.replica_check && section("Comparison of replicas", el("p", {}, comparison(health.replica_check))),
+    health.replica_check && section("Replica consistency check", el("p", {}, comparison(health.replica_check))),
     el("h2", {}, "Placement members"),
     table([
       ["Name", (member) => visible(member.name)],
       ["Address", (member) => member.peer_addr],
-      ["", (member) => member.silent ? tag("does not answer", "error") : member.leads ? tag("leads", "good") : tag("follows")],
-      ["", (member) => member.silent || (member.lags && "lags behind the log") || (!member.votes && "has no vote yet"), "wide"],
+      ["", (member) => member.silent ? tag("unreachable", "error") : member.leads ? tag("leader", "good") : tag("follower")],
+      ["", (member) => member.silent || (member.lags && "raft log is lagging") || (!member.votes && "learner, not yet voting"), "wide"],
     ], members),
     el("h2", {}, "Client endpoints"),
     served.place,
@@ -62,7 +62,7 @@ async function readFigures(listing) {
   return facts([
     ["stores up", `${there.filter((store) => store.state === "up").length} of ${there.length}`],
     ["operations per second", count(sum((store) => store.ops_per_second))],
-    ["data, all copies", size(sum((store) => store.stats?.used_bytes))],
+    ["data, all replicas", size(sum((store) => store.stats?.used_bytes))],
     fullest ? [`least free, on ${title(fullest)}`, size(free(fullest))] : ["least free", "–"],
     ["revision", count(status.revision)],
     ["running operators", count(balance.operators)],
@@ -79,31 +79,31 @@ async function readServed() {
 
 /** @param {ReplicaCheck} check */
 const comparison = ({ is_off, is_running, full_pass_ended_ms, skipped_regions }) => [
-  is_off && "It is turned off.",
-  full_pass_ended_ms ? `The last full pass ended on ${new Date(Number(full_pass_ended_ms)).toLocaleString()}.` : "No full pass is known.",
+  is_off && "Disabled.",
+  full_pass_ended_ms ? `The last full pass ended on ${new Date(Number(full_pass_ended_ms)).toLocaleString()}.` : "No full pass has been recorded.",
   skipped_regions && `The last pass skipped ${counted(skipped_regions, "region")}.`,
   is_running && "A pass is running.",
 ].filter(Boolean).join(" ");
 
-const TITLES = { calls_fail: "Calls fail", calls_refused: "Calls are refused" };
+const TITLES = { calls_fail: "Requests are failing", calls_refused: "Requests are being rejected" };
 
 /** Failing calls come first, then the worst problem. The first is shown in the colour of the worst. @param {HealthResponse} health */
 function verdict(health, suspects) {
   const findings = [...health.notices || [], ...health.findings || []];
   if (!findings.length) {
     return [el("section", { class: `verdict ${suspects ? "warning" : "good"}` },
-      el("h1", {}, suspects ? "Something may slow it down" : "All is well"), el("p", {}, "All stores, regions and members are healthy.")), suspects];
+      el("h1", {}, suspects ? "Possible performance problem" : "Cluster is healthy"), el("p", {}, "All stores, regions and members are healthy.")), suspects];
   }
   const [first, ...others] = findings;
   const isWrong = findings.some((one) => one.severity === "error");
   const { failure = {} } = health;
   return [
     el("section", { class: `verdict ${isWrong ? "error" : "warning"}` },
-      el("h1", {}, TITLES[first.kind] || (isWrong ? "Something is wrong" : "Something needs attention")),
+      el("h1", {}, TITLES[first.kind] || (isWrong ? "Cluster is unhealthy" : "Cluster needs attention")),
       el("p", {}, visible(first.text), failure.client && ["; most frequent client: ", clientLink(failure)],
         failure.prefix && ["; most frequent prefix: ", prefixLink(failure.prefix)])),
     suspects,
-    others.length ? el("h2", {}, `And ${others.length} more`) : null,
+    others.length ? el("h2", {}, counted(others.length, "other finding")) : null,
     others.length > 0 && paged(others, (page) => table([["", (one) => tag(one.severity, one.severity)], ["", (one) => visible(one.text), "wide"]], page),
       { name: "findings", length: 5 }),
   ];
@@ -115,7 +115,7 @@ async function forEverybody() {
   const { health, reason } = JSON.parse((await get("/health")).text);
   const isWell = health === "true";
   return el("section", { class: `verdict ${isWell ? "good" : "error"}` },
-    el("h1", {}, isWell ? "Requests are served" : "Requests are not served"),
+    el("h1", {}, isWell ? "Cluster is serving requests" : "Cluster is not serving requests"),
     el("p", {}, isWell ? `A read took ${ago((performance.now() - begun) / 1000)}. ` : `${reason}. `,
       el("a", { href: "#/keys" }, "Your keys")));
 }

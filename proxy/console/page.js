@@ -30,7 +30,7 @@ export function styled(element, styles) {
  * Without any title there is no header. With the layout "cards", each row becomes a card on a narrow screen.
  * @template Row @param {Column<NoInfer<Row>>[]} columns @param {Row[]} rows
  */
-export function table(columns, rows, nothing = "Nothing", layout = "") {
+export function table(columns, rows, nothing = "None", layout = "") {
   if (!rows.length) return el("p", { class: "soft" }, nothing);
   const cells = (row) => columns.map(([title, content, kind]) => el("td", { class: kind, "data-title": (layout && title) || null }, content(row)));
   return el("div", { class: `table ${layout}`, tabindex: "0" }, el("table", {},

@@ -15,14 +15,14 @@ export const REQUESTS_MAX = 1000;
 
 /** @type {Record<keyof Phases, string>} */
 const PHASES = {
-  read_us: "reading",
-  log_sync_us: "sync of the log",
-  replicas_us: "other replicas",
+  read_us: "read",
+  log_sync_us: "raft log sync",
+  replicas_us: "replication",
   lock_us: "locks and earlier writes",
   network_us: "network",
-  number_us: "revision number",
-  throttle_us: "waiting for its turn",
-  retry_us: "finding the leader",
+  number_us: "revision allocation",
+  throttle_us: "throttling",
+  retry_us: "leader lookup",
   store_us: "other time in the store",
   proxy_us: "other time in the proxy",
 };
@@ -38,25 +38,26 @@ export async function show() {
       method && filter(method, "method"), choice("order", [["", "Newest"], ["slowest", "Slowest"]]), periodChoice()),
     gaps(answer),
     requests.length > 0 && summary(requests),
-    methods.length > 1 && el("div", { class: "row soft" }, "Only", methods.map((name) => el("a", { href: changed({ method: name, page: null }) }, name))),
+    methods.length > 1 && el("div", { class: "row soft" }, "Filter by method:", methods.map((name) => el("a", { href: changed({ method: name, page: null }) }, name))),
     paged(requests, (page) => slowTable(page, stores)),
-    el("p", { class: "note" }, "Of every ten seconds, only the slowest are kept.", omitted > 0 && ` Choose a shorter time to see the other ${count(omitted)}.`),
+    el("p", { class: "note" }, "Only the slowest requests of each 10-second interval are retained.",
+      omitted > 0 && ` Select a shorter period to see the other ${count(omitted)}.`),
   ];
 }
 
 /** @param {SlowRequest[]} requests @param {StoreState[]} stores */
 export const slowTable = (requests, stores) => table([
   ["Time", (request) => clock(request.unix_ms)],
-  ["Call", ({ method, code }) => [method, code !== "OK" && el("div", {}, tag(code, "error"))]],
-  ["Took", (request) => el("b", {}, duration(request.took_us)), "number"],
-  ["Spent on", spentOn, "phases"],
-  ["Keys", (request) => [el("span", { class: "key" }, request.hidden ? HIDDEN : rangeText(request.key, request.range_end), request.is_key_cut && " (cut)"),
+  ["Method", ({ method, code }) => [method, code !== "OK" && el("div", {}, tag(code, "error"))]],
+  ["Duration", (request) => el("b", {}, duration(request.took_us)), "number"],
+  ["Breakdown", spentOn, "phases"],
+  ["Keys", (request) => [el("span", { class: "key" }, request.hidden ? HIDDEN : rangeText(request.key, request.range_end), request.is_key_cut && " (truncated)"),
     Number(request.response_keys) > 1 && detail(`${count(request.response_keys)} keys, ${size(request.response_bytes)}`)], "wide"],
   ["Client", (request) => [clientLink(request, minuteAround(Number(request.unix_ms))),
-    detail(`through ${visible(request.reporter)}`)]],
+    detail(`via ${visible(request.reporter)}`)]],
   ["Waited for", (request) => [storeLink(request.store_id, stores),
-    detail(regionLink(request.region_id), request.region_requests > 1 && ` (of ${count(request.region_requests)} asked)`)]],
-], requests, "No request was slow in this time.", "cards");
+    detail(regionLink(request.region_id), request.region_requests > 1 && ` (slowest of ${count(request.region_requests)})`)]],
+], requests, "No slow requests in this period.", "cards");
 
 /** @param {...unknown} content */
 const detail = (...content) => el("div", { class: "detail" }, content);
@@ -85,6 +86,6 @@ function spentOn(request) {
 function summary(requests) {
   const phases = phasesOf(requests);
   const all = phases.reduce((sum, { micros }) => sum + micros, 0);
-  return el("div", { class: "summary" }, el("b", {}, "Where their time went"), stack(phases), el("div", { class: "legend" },
+  return el("div", { class: "summary" }, el("b", {}, "Latency breakdown"), stack(phases), el("div", { class: "legend" },
     phases.filter(({ micros }) => micros >= all / 100).map(({ name, colour, micros }) => swatch(colour, `${name} ${percent((100 * micros) / all)}`))));
 }

@@ -19,7 +19,7 @@ export async function showStore(id, { redraw }) {
   const hour = later(readHour(id, listing));
   const [{ stores = [] }, { settings = [] }] = await Promise.all([listing, admin("SchedulerList"), hour.done]);
   const store = stores.find((one) => one.store.id === id);
-  if (!store) throw new Refusal(`There is no store s${id}.`, 5);
+  if (!store) throw new Refusal(`Store s${id} does not exist.`, 5);
   const replicas = Number(settings.find((setting) => setting.name === "replicas").value);
   return [
     el("div", { class: "heading" }, el("h1", {}, actions.title(store), " ", stateOf(store)),
@@ -62,11 +62,11 @@ async function readHour(store_id, listing) {
   const all = (/** @type {string} */ screen) => el("p", {}, el("a", { href: link(screen, { store: store_id }) }, "Show all"));
   return el("div", {},
     suspectList((calls.suspects || []).filter((suspect) => suspect.store_id === store_id), stores),
-    vitals ? newest(vitals) : el("p", {}, "This store does not report its figures: it has just started, is down or cut off, or has version 0.1.0."),
+    vitals ? newest(vitals) : el("p", {}, "No metrics from this store: it has just started, is down or unreachable, or runs version 0.1.0."),
     el("div", { class: "beside" }, history.length > 0 && timeline(axis, charts(axis, history), lanes(axis, events)),
       vitals && el("div", {}, roundTrips(vitals, stores), threads(vitals))),
-    section("Slow requests that waited for it", slowTable(requests, stores), requests.length > 0 && all("slow")),
-    section("Its events", eventTable((events.events || []).slice(0, ROWS), stores), events.events && all("events")));
+    section("Slow requests on this store", slowTable(requests, stores), requests.length > 0 && all("slow")),
+    section("Events", eventTable((events.events || []).slice(0, ROWS), stores), events.events && all("events")));
 }
 
 /** @param {StoreFigures} figures */
@@ -74,10 +74,10 @@ const hitPercent = ({ cache_lookups, cache_hits = 0 }) => (cache_lookups ? (100 
 
 /** @param {StoreVitals} vitals */
 const newest = ({ figures = {}, cpu_percent_limit, memory_bytes_limit }) => facts([
-  ["sync of the log", duration(figures.sync_micros)],
+  ["raft log sync", duration(figures.sync_micros)],
   ["round trip", duration(figures.round_trip_micros)],
   [cpu_percent_limit ? `CPU, of ${percent(cpu_percent_limit)}` : "CPU", percent(figures.cpu_percent)],
-  figures.throttled_percent && ["of periods at its CPU quota", percent(figures.throttled_percent)],
+  figures.throttled_percent && ["CPU periods throttled", percent(figures.throttled_percent)],
   [memory_bytes_limit ? `memory, of ${size(memory_bytes_limit)}` : "memory", size(figures.memory_bytes)],
   ["written per second", size(figures.disk_written_bytes_per_second)],
   ["cache hits", figures.cache_lookups ? percent(hitPercent(figures)) : "–"],
@@ -89,13 +89,13 @@ function charts(axis, history) {
   const line = (/** @type {string} */ name, /** @type {(figures: StoreFigures) => number | null} */ value) => (
     { name, values: Array.from({ length: stepsOf(axis) }, (_, at) => (byStep.has(at) ? value(byStep.get(at)) ?? null : null)) });
   return [
-    { title: "Sync of the log", format: duration, logarithmic: true,
-      lines: [line("usual", (step) => step.sync_micros), line("longest", (step) => step.sync_micros_max)] },
+    { title: "Raft log sync", format: duration, logarithmic: true,
+      lines: [line("typical", (step) => step.sync_micros), line("max", (step) => step.sync_micros_max)] },
     { title: "Round trip", format: duration, low: true, lines: [line("median", (step) => step.round_trip_micros)] },
     { title: "CPU", format: percent, low: true, lines: [line("used", (step) => step.cpu_percent || 0)] },
-    { title: "Wait for a CPU", format: duration, low: true, lines: [line("usual", (step) => step.wake_micros || step.late_micros)] },
+    { title: "Scheduling delay", format: duration, low: true, lines: [line("typical", (step) => step.wake_micros || step.late_micros)] },
     { title: "Memory", format: size, low: true, lines: [line("resident", (step) => Number(step.memory_bytes || 0))] },
-    { title: "Disk, per second", format: size, low: true, lines: [
+    { title: "Disk I/O per second", format: size, low: true, lines: [
       line("read", (step) => Number(step.disk_read_bytes_per_second || 0)), line("written", (step) => Number(step.disk_written_bytes_per_second || 0))] },
     { title: "Cache", format: percent, low: true, lines: [line("hits", hitPercent)] },
   ];
@@ -103,12 +103,12 @@ function charts(axis, history) {
 
 /** @param {StoreVitals} vitals @param {StoreState[]} stores */
 const roundTrips = ({ round_trips = [], answering_stores }, stores) => section("Round trips",
-  table([["To", (trip) => storeLink(trip.store_id, stores)], ["Time", (trip) => duration(trip.micros), "number"]], round_trips, "No other store answers it."),
+  table([["To", (trip) => storeLink(trip.store_id, stores)], ["Time", (trip) => duration(trip.micros), "number"]], round_trips, "No other store is reachable."),
   answering_stores > round_trips.length && el("p", { class: "note" }, `The slowest of ${count(answering_stores)}.`));
 
 /** @param {StoreVitals} vitals */
 const threads = (vitals) => section("CPU by thread", table([
   ["Threads", (group) => [group.name, group.threads > 1 && el("span", { class: "soft" }, ` × ${group.threads}`)]],
-  ["All", (group) => percent(group.cpu_percent), "number"],
+  ["Total", (group) => percent(group.cpu_percent), "number"],
   ["Busiest", (group) => bar(group.busiest_percent || 0, 100)],
-], vitals.threads || [], "No figures."));
+], vitals.threads || [], "No metrics."));

@@ -1,7 +1,7 @@
 // Lists the stores with their newest figures. `store` shows a single one.
 
 import { title } from "./actions.js";
-import { address, changed, paged } from "./address.js";
+import { address, changed, paged, sortLink } from "./address.js";
 import { admin } from "./api.js";
 import { gaps, storeLink } from "./insight.js";
 import { bar, el, section, table } from "./page.js";
@@ -41,11 +41,11 @@ export async function show(_, page) {
     paged(rows, (shown) => table([
       ["Store", (row) => storeLink(row.store.id, shown)],
       ["", stateOf],
-      ...FIGURES.map((figure) => sortable(figure, sort)),
+      ...FIGURES.map(sortable),
       ["Space", ({ stats = {} }) => [bar(Number(stats.used_bytes || 0), Number(stats.capacity_bytes), stats.full && "error"),
         `${size(stats.available_bytes)} free`]],
     ], shown, "No store matches.")),
-    vitals instanceof Error ? el("p", { class: "note" }, `Figures are not available: ${vitals.message}`) : [gaps(vitals), others(vitals)],
+    vitals instanceof Error ? el("p", { class: "note" }, `Metrics are not available: ${vitals.message}`) : [gaps(vitals), others(vitals)],
   ];
 }
 
@@ -54,15 +54,13 @@ const others = ({ processes = [] }) => processes.length > 0 && section("Processe
   ["Process", (one) => visible(one.name)],
   ["Role", (one) => one.role],
   ["CPU", ({ vitals }) => [percent(vitals?.figures?.cpu_percent), vitals?.cpu_percent_limit && ` of ${percent(vitals.cpu_percent_limit)}`], "number"],
-  ["Wait for a CPU", ({ vitals }) => duration(vitals?.figures?.wake_micros), "number"],
-  ["Periods at its quota", ({ vitals }) => percent(vitals?.figures?.throttled_percent), "number"],
+  ["Scheduling delay", ({ vitals }) => duration(vitals?.figures?.wake_micros), "number"],
+  ["Throttled periods", ({ vitals }) => percent(vitals?.figures?.throttled_percent), "number"],
   ["Memory", ({ vitals }) => [size(vitals?.figures?.memory_bytes), vitals?.memory_bytes_limit && ` of ${size(vitals.memory_bytes_limit)}`], "number"],
 ], page), { name: "processes", length: 10 }));
 
-/** @param {typeof FIGURES[0]} figure @param {string} sort @returns {import("./page.js").Column<Row>} */
-const sortable = ([name, value, format], sort) => [
-  el("a", { href: changed({ sort: name === sort ? null : name, page: null }), title: "Highest first" }, name, name === sort && " ↓"),
-  (row) => (value(row) === undefined ? "–" : format(Number(value(row)))), "number"];
+/** @param {typeof FIGURES[0]} figure @returns {import("./page.js").Column<Row>} */
+const sortable = ([name, value, format]) => [sortLink(name), (row) => (value(row) === undefined ? "–" : format(Number(value(row)))), "number"];
 
 /** @param {StoreState} store @param {string} search */
 const matches = (store, search) => [title(store), store.state, store.store.peer_addr, store.store.version, ...labelsOf(store)]

@@ -27,7 +27,7 @@ export function keyBytes(text) {
   const plain = new TextEncoder();
   for (let at = 0; at < text.length;) {
     const escape = /^\\(\\|x([0-9a-fA-F]{2}))/.exec(text.slice(at, at + 4));
-    if (text[at] === "\\" && !escape) throw new Error(`${text} has a backslash that is neither \\\\ nor \\xNN`);
+    if (text[at] === "\\" && !escape) throw new Error(`${text} has an invalid escape sequence: use \\\\ or \\xNN`);
     if (escape) {
       bytes.push(escape[2] ? parseInt(escape[2], 16) : 0x5c);
       at += escape[0].length;

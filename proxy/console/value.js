@@ -23,14 +23,14 @@ export async function show(key, { redraw }) {
   return [
     heading,
     facts([
-      ["size", size(fromBase64(kv.value).length)], ["writes", count(kv.version)],
-      ["first revision", count(kv.create_revision)], ["last revision", count(kv.mod_revision)],
+      ["size", size(fromBase64(kv.value).length)], ["version", count(kv.version)],
+      ["create revision", count(kv.create_revision)], ["mod revision", count(kv.mod_revision)],
       ["lease", kv.lease && kv.lease !== "0" ? BigInt(kv.lease).toString(16) : "none"],
     ]),
     el("p", { class: "soft" }, shown.kind),
     long(shown.text),
     el("div", { class: "row" },
-      mayWrite && shown.lineEnd && el("button", { onclick: () => edit(kv, shown, redraw) }, "Change"),
+      mayWrite && shown.lineEnd && el("button", { onclick: () => edit(kv, shown, redraw) }, "Edit"),
       mayWrite && el("button", { class: "danger", onclick: () => drop(kv, redraw) }, "Delete"),
       kv.version !== "1" && el("button", { onclick: () => earlier(kv, past) }, "Earlier versions")),
     past,
@@ -54,11 +54,11 @@ const unchanged = (kv) => [{ target: "MOD", result: "EQUAL", key: kv.key, mod_re
 
 async function change(kv, request, done) {
   const { succeeded } = await etcd("kv/txn", { compare: unchanged(kv), success: [request] });
-  if (!succeeded) throw new Refusal("The key has changed in the meantime. Close this dialog and check the new value.", 9);
+  if (!succeeded) throw new Refusal("The key was modified concurrently. Close this dialog and check the new value.", 9);
   say(done);
 }
 
-const edit = (kv, shown, redraw) => ask("Change the value", `Written only if the key has not changed since revision ${count(kv.mod_revision)}.`,
+const edit = (kv, shown, redraw) => ask("Edit the value", `Written only if the key has not changed since revision ${count(kv.mod_revision)}.`,
   [["Value", el("textarea", { name: "value", spellcheck: "false" }, shown.raw)]], "Write", async ({ value }) => {
     // Forms change line endings.
     const text = value.replaceAll("\r\n", "\n").replaceAll("\n", shown.lineEnd);
@@ -89,9 +89,9 @@ async function earlier(kv, to) {
   to.replaceChildren(table([
     ["Revision", ({ version }) => count(version.mod_revision), "number"],
     ["Size", ({ version }) => size(fromBase64(version.value).length), "number"],
-    ["", ({ version, before }) => el("button", { onclick: () => difference.replaceChildren(compare(before, version)) }, before ? "What changed" : "Show")],
+    ["", ({ version, before }) => el("button", { onclick: () => difference.replaceChildren(compare(before, version)) }, before ? "Diff" : "Show")],
   ], rows), difference);
-  if (versions.at(-1).version !== "1") to.append(el("p", { class: "soft" }, "Older versions are compacted, or too many to be shown."));
+  if (versions.at(-1).version !== "1") to.append(el("p", { class: "soft" }, "Older versions have been compacted or exceed the display limit."));
 }
 
 function compare(before, after) {

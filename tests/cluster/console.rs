@@ -13,6 +13,7 @@ use crate::kill::wait_whole;
 use browser::Browser;
 
 mod browser;
+mod map;
 mod troubles;
 mod way;
 
@@ -40,7 +41,7 @@ fn every_screen_answers_its_question() {
     let (status, stores) = page.ask("POST /console/api/StoreList", "Origin: http://test\r\n", "{}", None);
     assert!(status == "200" && stores.contains(r#""name":"n3""#), "{status} {stores}");
     let (status, refusal) = page.ask("POST /console/api/StoreList", "Origin: http://evil.example\r\n", "{}", None);
-    assert!(status == "403" && refusal.contains("a page of another host"), "{status} {refusal}");
+    assert!(status == "403" && refusal.contains("a cross-origin request"), "{status} {refusal}");
 
     let dir = tempfile::tempdir().expect("a temporary folder");
     let browser = Browser::start(dir.path());
@@ -54,7 +55,7 @@ fn every_screen_answers_its_question() {
     // Several clusters look the same.
     let host = cluster.endpoints[0].trim_start_matches("http://");
     browser.click(&format!("//span[@id='where'][text()='{host}']"));
-    browser.save_pictures("console");
+    browser.save_pictures("health");
 
     screen("Stores");
     browser.click("//td/a[starts-with(text(), 'n3 (s')]");
@@ -68,12 +69,12 @@ fn every_screen_answers_its_question() {
     browser.reads("Schedulers");
     // Stores have their names in the table of regions, too.
     browser.click("//td/span[contains(@class, 'tag')][starts-with(text(), 'n3 (s')]");
-    button("Split");
+    browser.click("//option[text()='Split']");
     browser.types("//dialog//input[@name='key']", "config/");
     browser.click("//dialog//button[text()='Split']");
     browser.reads("That key is in another region");
     button("Cancel");
-    browser.click("(//button[text()='Split'])[2]");
+    browser.click("(//option[text()='Split'])[2]");
     browser.types("//dialog//input[@name='key']", "config/");
     browser.click("//dialog//button[text()='Split']");
     browser.reads("config/");
@@ -87,7 +88,7 @@ fn every_screen_answers_its_question() {
     browser.reads("Hottest now");
     browser.shows("//div[@class='heat']//bdi[text()='(first)']");
     browser.shows("//div[contains(@class, 'scale')]//span[text()='0/s']");
-    screen("Growth");
+    screen("Prefixes");
     browser.reads("/registry/");
     screen("Lag");
     browser.reads("All replicas are up to date.");
@@ -96,9 +97,9 @@ fn every_screen_answers_its_question() {
     browser.click("//a[text()='config/colour']");
     browser.reads("blue");
     button("Earlier versions");
-    button("What changed");
+    button("Diff");
     browser.reads("- green");
-    button("Change");
+    button("Edit");
     browser.types("//dialog//textarea", "<b>red</b>");
     button("Write");
     browser.reads("<b>red</b>");
@@ -122,7 +123,7 @@ fn every_screen_answers_its_question() {
     browser.reads("authentication failed");
     browser.types("//dialog//input[@name='password']", "a");
     browser.click("//dialog//button[text()='Log in']");
-    browser.reads("Requests are served");
+    browser.reads("Cluster is serving requests");
     screen("Regions");
     browser.reads("for administrators");
     screen("Keys");
@@ -137,7 +138,7 @@ fn every_screen_answers_its_question() {
     cluster.processes[2].kill().expect("it can be killed");
     screen("Health");
     browser.reads("n3");
-    browser.reads("does not answer");
+    browser.shows("//tr[td='n3']//span[.='unreachable']");
 }
 
 #[test]
@@ -167,7 +168,7 @@ fn what_users_store_and_type_stays_what_it_is() {
         button("Show");
     };
     browser.open(&format!("{}/console/#/keys/50%", cluster.endpoints[0]));
-    browser.reads("No keys start with this.");
+    browser.reads("No keys have this prefix.");
 
     prefix("=");
     browser.reads("1 key");
@@ -175,13 +176,13 @@ fn what_users_store_and_type_stays_what_it_is() {
     browser.reads("the right one");
     screen("Keys");
     prefix(r"C:\keys");
-    browser.reads(r"C:\keys has a backslash");
+    browser.reads(r"C:\keys has an invalid escape sequence");
 
     screen("Keys");
     key("number");
     browser.reads(r#""id": 1234567890123456780"#);
     button("Earlier versions");
-    button("What changed");
+    button("Diff");
     browser.reads(r#"-   "id": 1234567890123456789"#);
 
     let put = ["--endpoints", &cluster.endpoints[0], "put", "long"];
@@ -196,7 +197,7 @@ fn what_users_store_and_type_stays_what_it_is() {
     browser.reads("change it with etcdctl");
     screen("Keys");
     key("windows");
-    button("Change");
+    button("Edit");
     browser.adds("//dialog//textarea", "\nc");
     button("Write");
     browser.reads("Written");
@@ -223,7 +224,7 @@ fn what_users_store_and_type_stays_what_it_is() {
     log_in("a");
     key(r"\x00 to \x00");
     key("odd");
-    button("Change");
+    button("Edit");
     browser.types("//dialog//textarea", "typed for long");
     let done = output(
         Command::new("etcdctl").args(["--endpoints", &cluster.endpoints[0], "--user", "root:r"]).args([
@@ -251,7 +252,7 @@ fn without_a_majority_it_says_what_is_wrong() {
         process.kill().expect("it can be killed");
     }
     browser.open(&format!("{}/console/", cluster.endpoints[0]));
-    browser.reads("Something is wrong");
+    browser.reads("Cluster is unhealthy");
     browser.reads("n2");
     browser.reads("Not available: ");
 }
@@ -269,7 +270,7 @@ fn a_store_is_found_by_its_label_and_refused_calls_come_first() {
     let (client, put) = (Client::new(url), r#"{"key": "L2FwcC9h", "lease": "77"}"#);
     wait_for("the verdict", || {
         assert_eq!(client.ask("POST /v3/kv/put", "", put, None).0, "404");
-        browser.find("//section[h1='Calls are refused']/p[contains(., 'lease not found')]/a[.='/app/']")
+        browser.find("//section[h1='Requests are being rejected']/p[contains(., 'lease not found')]/a[.='/app/']")
     });
 }
 
@@ -279,7 +280,9 @@ fn slow_requests_and_load_show_keys_as_text() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let browser = Browser::start(dir.path());
     let (key, value) = ("<img src=x>/<b>key", "v".repeat(100_000));
-    for screen in ["slow", "load"] {
+    browser.open(&format!("{}/console/#/keys/browsed", cluster.endpoints[0]));
+    browser.reads("No keys have this prefix.");
+    for screen in ["slow", "load?seconds=3600"] {
         browser.open(&format!("{}/console/#/{screen}", cluster.endpoints[0]));
         // Load is sampled, and a put may be quick.
         wait_for("the key on the screen", || {
@@ -287,6 +290,8 @@ fn slow_requests_and_load_show_keys_as_text() {
             browser.find(&format!("//td/*[text()='{key}']"))
         });
     }
+    // The console's own read came before the puts, and is not listed.
+    browser.shows("//section[h2='Prefixes'][not(contains(., 'browsed'))]");
     browser.click(&format!("//td/a[text()='{key}']"));
     browser.shows(&format!("//h1/span[text()='{key}']"));
 }
@@ -309,6 +314,6 @@ fn keys_of_many_regions_are_listed_before_they_are_counted() {
     browser.reads("111 keys");
     browser.click("//a[text()='Next keys']");
     browser.reads("k/99");
-    browser.click("//nav/a[text()='Growth']");
+    browser.click("//nav/a[text()='Prefixes']");
     browser.shows("//tr[td='k/'][td='111']");
 }

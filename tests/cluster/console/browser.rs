@@ -17,12 +17,12 @@ use crate::harness::wait_for;
 
 /// Longer than any page takes, also on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The variable that names a folder for pictures, such as those of the manual.
+/// The variable that names a directory for screenshots.
 const PICTURES: &str = "BRAID_TEST_PICTURES";
 /// The key under which WebDriver names an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
-/// See the module's page. It ends with this value.
+/// The browser exits when this is dropped.
 pub struct Browser {
     driver: Child,
     port: u16,
@@ -59,6 +59,11 @@ impl Browser {
     /// Goes to a page.
     pub fn open(&self, url: &str) {
         self.ask("POST", "/url", &json!({"url": url}));
+    }
+
+    /// Runs JavaScript in the page.
+    pub fn run(&self, script: &str) {
+        self.ask("POST", "/execute/sync", &json!({"script": script, "args": []}));
     }
 
     /// Waits until the page has this text.

@@ -33,7 +33,7 @@ pub fn follow(browser: &Browser, endpoint: &str, cause: Cause<'_>) {
     browser.click(&suspect);
     browser.shows(&format!("//h1[contains(., '{culprit}')]"));
     match cause {
-        Cause::SlowDisk(_) => browser.shows(&chart("Sync of the log")),
+        Cause::SlowDisk(_) => browser.shows(&chart("Raft log sync")),
         Cause::SlowNetwork(_) => {
             browser.shows(&chart("Round trip"));
             browser.shows("//section[h2='Round trips']//td[contains(., ' ms')]");
