@@ -158,7 +158,7 @@ mod tests {
 
     use super::*;
     use crate::engine::{LEVEL0_FULL, LEVEL0_SLOW};
-    use crate::tests::TestStore;
+    use crate::tests::{TestStore, until};
 
     const LIMIT: Duration = Duration::from_secs(60);
 
@@ -252,14 +252,6 @@ mod tests {
             return false;
         };
         busy.what.contains("compaction")
-    }
-
-    async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-        let begun = Instant::now();
-        while !holds().await {
-            assert!(begun.elapsed() < LIMIT, "{what}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -120,11 +120,10 @@ mod tests {
     use braid_proto::id::RegionId;
     use braid_proto::key::user_key;
     use braid_proto::pb::{RestoredChange, region_request};
-    use tokio::time::{Instant, sleep};
 
     use super::*;
     use crate::frontier::{self, Near};
-    use crate::tests::TestStore;
+    use crate::tests::{TestStore, until};
 
     const LIMIT: Duration = Duration::from_secs(60);
 
@@ -132,12 +131,8 @@ mod tests {
     async fn an_empty_region_that_was_read_at_a_higher_revision_can_be_restored() {
         let test_store = TestStore::open(1);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
-        let begun = Instant::now();
         // Placement's leader may have changed before.
-        while frontier::near(&region, 1_001, LIMIT).await != Near::Reached {
-            assert!(begun.elapsed() < LIMIT, "it does not lead");
-            sleep(Duration::from_millis(20)).await;
-        }
+        until("it leads", async || frontier::near(&region, 1_001, LIMIT).await == Near::Reached).await;
         for (revision, key, by_key) in [(5, "a", true), (6, "b", false)] {
             let key = user_key(key.as_bytes());
             let kv = KeyValue { key, create_revision: revision, version: 1, ..KeyValue::default() };

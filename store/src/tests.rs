@@ -1,6 +1,7 @@
 //! A store without others, for tests: a real host whose regions have one peer each. Revisions come from a counter.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use braid_host::config::HostConfig;
 use braid_host::{Host, Transport};
@@ -139,5 +140,14 @@ impl TestStore {
     pub async fn close(self) {
         let host = self.host;
         world::off_thread(move || host.shutdown()).await.expect("stopped");
+    }
+}
+
+/// Polls until the condition holds. Panics after a minute.
+pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !holds().await {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -7,11 +7,10 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::{AbsorbResponse, Peer, RegionRequest, RegionResponse, refusal, region_response};
 use braid_proto::service::{BoxFuture, RegionService};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use super::*;
 use crate::service::LocalRegions;
-use crate::tests::TestStore;
+use crate::tests::{TestStore, until};
 
 fn region(id: u64, start: &'static str, end: &'static str, (conf_ver, version): (u64, u64)) -> Region {
     Region {
@@ -52,14 +51,6 @@ fn only_a_newer_region_with_all_keys_has_taken_a_frozen_one() {
     assert!(!has_taken(&region(2, "m", "t", (1, 101)), &source), "itself, thawed");
 }
 
-async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !is_so() {
-        assert!(Instant::now() < deadline, "waited in vain until {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 async fn freeze(source: &PeerHandle, target: &PeerHandle) {
     let (sender, receiver) = oneshot::channel();
     source.propose_freeze(source.term(), (*target.region()).clone(), Box::new(move |ended| _ = sender.send(ended)));
@@ -71,11 +62,11 @@ async fn a_region_that_is_frozen_for_one_that_is_gone_is_served_again() {
     let test_store = TestStore::open(3);
     test_store.shared.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&test_store.regions))));
     let peers = [1, 2, 3].map(|id| test_store.host.handle(RegionId(id)).expect("just created"));
-    until("all regions have leaders", || peers.iter().all(|peer| peer.lease(peer.term()))).await;
+    until("all regions have leaders", async || peers.iter().all(|peer| peer.lease(peer.term()))).await;
     // As if the store that froze the first one did not know yet that the second one is frozen itself.
     freeze(&peers[1], &peers[2]).await;
     freeze(&peers[0], &peers[1]).await;
-    let is_over = || test_store.host.handle(RegionId(2)).is_none() && peers[0].frozen().is_none();
+    let is_over = async || test_store.host.handle(RegionId(2)).is_none() && peers[0].frozen().is_none();
     until("the second region is gone and the first one thawed", is_over).await;
     test_store.close().await;
 }
@@ -98,11 +89,11 @@ async fn the_leader_of_a_region_that_was_absorbed_elsewhere_sends_requests_away(
     let test_store = TestStore::open(2);
     test_store.shared.cluster.add_local(StoreId(1), Arc::new(MergedElsewhere));
     let peers = [1, 2].map(|id| test_store.host.handle(RegionId(id)).expect("just created"));
-    until("both regions have leaders", || peers.iter().all(|peer| peer.lease(peer.term()))).await;
+    until("both regions have leaders", async || peers.iter().all(|peer| peer.lease(peer.term()))).await;
     let source = test_store.regions.get(RegionId(1)).expect("just created");
-    until("the source serves", || source.with(|pipeline, _| pipeline.leading().is_some())).await;
+    until("the source serves", async || source.with(|pipeline, _| pipeline.leading().is_some())).await;
     freeze(&peers[0], &peers[1]).await;
-    let has_no_leader = || source.with(|pipeline, _| pipeline.leading().or(pipeline.frozen_term()).is_none());
+    let has_no_leader = async || source.with(|pipeline, _| pipeline.leading().or(pipeline.frozen_term()).is_none());
     until("the source has no leader", has_no_leader).await;
     assert!(matches!(source.not_leader().reason, Some(refusal::Reason::NotLeader(_))));
     drop(source);

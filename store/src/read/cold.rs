@@ -142,7 +142,7 @@ mod tests {
 
     use super::*;
     use crate::engine::LATEST;
-    use crate::tests::TestStore;
+    use crate::tests::{TestStore, until};
 
     /// Too large for the record cache, and for sharing a block.
     const VALUE_BYTES: usize = 70_000;
@@ -168,11 +168,8 @@ mod tests {
     async fn requests_that_wait_for_the_disk_do_so_together_and_delay_no_others() {
         let store = TestStore::open(1);
         let region = store.regions.get(RegionId(1)).expect("just created");
-        let (begun, limit) = (Instant::now(), Duration::from_secs(60));
-        while !region.leads() {
-            assert!(begun.elapsed() < limit, "it does not lead");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        let limit = Duration::from_secs(60);
+        until("it leads", async || region.leads()).await;
         for key in ["a", "b", "c", "d", "e", "f", "g", "h", "i"] {
             revision(store.put(1, key, VALUE_BYTES)).await;
         }

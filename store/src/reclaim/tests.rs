@@ -12,7 +12,7 @@ use rocksdb::perf;
 use super::*;
 use crate::engine::{EngineOptions, Memtables, StoredKey, column_families};
 use crate::space::{Space, SpaceLimits};
-use crate::tests::TestStore;
+use crate::tests::{TestStore, until};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -212,11 +212,7 @@ async fn a_full_quota_is_left_by_a_delete_and_a_compaction_of_its_revision() {
         let answer = store.call(1, region_request::Op::Put(put)).await;
         matches!(answer.result, Some(region_response::Result::Put(_)))
     };
-    let begun = Instant::now();
-    while !put(0).await {
-        assert!(begun.elapsed() < LIMIT, "it does not lead");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    until("it leads", async || put(0).await).await;
     for _ in 0..2 {
         let mut puts = 0;
         while check() {
@@ -291,10 +287,7 @@ async fn a_paused_delete_gets_the_reserve_once_it_is_compacted_and_nothing_else_
     let region = store.regions.get(RegionId(1)).unwrap();
     // A new leader would continue the delete.
     let begun = Instant::now();
-    while !region.leads() {
-        assert!(begun.elapsed() < LIMIT, "it does not lead");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    until("it leads", async || region.leads()).await;
     region.data().apply(&[], &rows, &[], WriteBatch::new()).unwrap();
     drop(region);
 

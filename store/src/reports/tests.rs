@@ -6,7 +6,7 @@ use braid_proto::pb::region_response;
 use tokio::time::Instant;
 
 use super::*;
-use crate::tests::TestStore;
+use crate::tests::{TestStore, until};
 
 const REGIONS: u64 = 600;
 const LIMIT: Duration = Duration::from_secs(60);
@@ -62,12 +62,12 @@ async fn busy_regions_are_reported_and_idle_ones_are_not_looked_at() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_few_small_keys_are_reported_exactly() {
-    let (scene, mut reports, begun) = (TestStore::open(1), Reports::default(), Instant::now());
+    let (scene, mut reports) = (TestStore::open(1), Reports::default());
     for keys in 1..=3 {
-        while !matches!(scene.put(1, &keys.to_string(), 1).await.result, Some(region_response::Result::Put(_))) {
-            assert!(begun.elapsed() < LIMIT, "it does not lead");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        until("it leads", async || {
+            matches!(scene.put(1, &keys.to_string(), 1).await.result, Some(region_response::Result::Put(_)))
+        })
+        .await;
         gather(&mut reports, &scene, false);
         scene.regions.get(RegionId(1)).expect("just created").data().build_counts().expect("readable");
         let report = gather(&mut reports, &scene, true).remove(0);

@@ -4,13 +4,10 @@ use braid_proto::error::NO_SPACE;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op};
 use braid_proto::pb::region_response::Result as Answer;
 use braid_proto::pb::{LockRange, Peer, Region, RestoreRequest, RestoredTxn};
-use tokio::time::Instant;
 
 use super::*;
 use crate::space::DataSize;
-use crate::tests::TestStore;
-
-const LIMIT: Duration = Duration::from_secs(60);
+use crate::tests::{TestStore, until};
 
 /// A request of each kind that may add something.
 fn adding() -> Vec<region_request::Op> {
@@ -43,11 +40,7 @@ async fn only_the_leader_of_a_region_refuses_for_want_of_room() {
     let region = Region { id: 1, epoch, peers, ..Region::default() };
     follows.host.create_regions(vec![region]).expect("created");
     let leads = TestStore::open(1);
-    let begun = Instant::now();
-    while !matches!(leads.put(1, "k", 1).await.result, Some(Answer::Put(_))) {
-        assert!(begun.elapsed() < LIMIT, "it does not lead");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    until("it leads", async || matches!(leads.put(1, "k", 1).await.result, Some(Answer::Put(_)))).await;
     for store in [&follows, &leads] {
         store.shared.space.refresh(DataSize { headroom: 1 << 60, ..DataSize::default() });
         assert_eq!(store.shared.space.sizes().1, 0, "nothing is available where puts are refused");

@@ -313,7 +313,7 @@ mod tests {
 
     use super::super::feed::Follow;
     use super::*;
-    use crate::tests::TestStore;
+    use crate::tests::{TestStore, until};
 
     const LIMIT: Duration = Duration::from_secs(60);
 
@@ -324,10 +324,7 @@ mod tests {
         let region = store.regions.get(RegionId(1)).expect("just created");
         let frontier = |heard| check_region(Frontier::new(1), false, &region.weak(), heard).frontier.revision;
         let begun = Instant::now();
-        while frontier(5) < 5 {
-            assert!(begun.elapsed() < LIMIT, "it does not lead");
-            sleep(Duration::from_millis(20)).await;
-        }
+        until("it leads", async || frontier(5) >= 5).await;
         region.live().lock().add(Follow::of_nowhere(&Feed::new(1, Default::default()), 7));
         let epoch = Some(RegionEpoch { conf_ver: 1, version: 2 });
         let left = Region { end: user_key(b"m"), epoch, ..(*region.handle().region()).clone() };
