@@ -7,7 +7,7 @@ use braid_judges::Random;
 use crate::Setup;
 use crate::client::Flood;
 pub use crate::client::{Delay, Workday};
-use crate::faults::{Away, Handicap, Kind, Mishap, Outage};
+use crate::faults::{Away, FaultScenario, Handicap, Kind, Outage};
 use crate::machine::Cpu;
 use crate::net::Late;
 use crate::server::{FREE_BYTES_MIN, PLACEMENT_PORT, STORE_PORT};
@@ -245,14 +245,14 @@ pub fn no_placement(setup: Setup) -> Setup {
 }
 
 /// Three servers, each with one port, have this mishap, and nothing else fails.
-pub fn unlucky(mishap: Mishap, setup: Setup) -> Setup {
+pub fn unlucky(mishap: FaultScenario, setup: Setup) -> Setup {
     let cpu = Some(Cpu { percent: 30, saturated_from: None });
     Setup { mishap: Some(mishap), cuts: vec!["x/"], cpu, minute: MINUTE, ..busy(setup) }
 }
 
-/// See [`Mishap::SlowMove`]. Long steps make its minutes cheap.
+/// See [`FaultScenario::SlowMove`]. Long steps make its minutes cheap.
 pub fn slow_move(setup: Setup) -> Setup {
-    Setup { servers: 4, cuts: Vec::new(), step: Duration::from_millis(5), ..unlucky(Mishap::SlowMove, setup) }
+    Setup { servers: 4, cuts: Vec::new(), step: Duration::from_millis(5), ..unlucky(FaultScenario::SlowMove, setup) }
 }
 
 /// The ids of leases are used again, under the faults of the seed.

@@ -11,7 +11,7 @@ const SEEDS: u64 = 100;
 /// Log messages of situations that this many seeds reach many times. If one is missing, the simulation no longer tests that code.
 const SITUATIONS: [&str; 13] = [
     "store is unresponsive; routing requests to other stores",
-    "a transaction over regions",
+    "cross-region transaction",
     "rejected a configuration change",
     "compacted",
     "events below the compaction boundary can now be dropped",

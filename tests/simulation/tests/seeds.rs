@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use braid_judges::seeds;
-use braid_simulation::faults::{Away, Handicap, Kind, Mishap};
+use braid_simulation::faults::{Away, FaultScenario, Handicap, Kind};
 use braid_simulation::planted::{Bug, found};
 use braid_simulation::seen::Seen;
 use braid_simulation::server::FREE_BYTES_MIN;
@@ -132,15 +132,15 @@ fn a_server_that_is_alive_but_cannot_work_keeps_nobody_waiting() {
 #[test]
 fn no_mishap_leaves_anything_behind() {
     let seeds = 1..=seeds::count(1, 6);
-    let setups: Vec<_> = seeds.flat_map(|seed| Mishap::ALL.map(|mishap| (seed, mishap))).collect();
+    let setups: Vec<_> = seeds.flat_map(|seed| FaultScenario::ALL.map(|mishap| (seed, mishap))).collect();
     apart::each(&setups, |(seed, mishap)| {
         let seen = Seen::listen();
         let report = run(unlucky(mishap, Setup::of(seed)));
-        assert!((report.faults == 0) == (mishap == Mishap::Handover) && report.is_well(), "{report}");
+        assert!((report.faults == 0) == (mishap == FaultScenario::Handover) && report.is_well(), "{report}");
         let situation = match mishap {
-            Mishap::LateWrite => "a put has failed at a broken link",
-            Mishap::LateRevocation => "a lease was revoked and granted again while a request was on its way",
-            Mishap::FailingStore => "`health` has answered after half a minute of failing calls",
+            FaultScenario::LateWrite => "a put has failed at a broken link",
+            FaultScenario::LateRevocation => "a lease was revoked and granted again while a request was on its way",
+            FaultScenario::FailingStore => "`health` has answered after half a minute of failing calls",
             _ => return,
         };
         assert!(seen.has(situation), "{mishap:?} with seed {seed} never came to: {situation}");
@@ -158,31 +158,31 @@ fn a_move_that_takes_minutes_copies_once_although_the_placement_leader_changes()
     });
 }
 
-fn is_found_without_its_rule(mishap: Mishap) {
+fn is_found_without_its_rule(mishap: FaultScenario) {
     let (rule, symptom) = match mishap {
-        Mishap::FailedNode => ("P1", "out of reach"),
-        Mishap::ReusedAddress => ("P2", "out of reach"),
-        Mishap::SlowDns | Mishap::DeadDns => ("P3", "out of reach"),
-        Mishap::LateWrite => ("P4", "late write"),
-        Mishap::LateRevocation => ("L5", "living lease"),
-        Mishap::FailingStore => ("V4", "missed outage"),
-        Mishap::Handover => ("K3", "false advice"),
-        Mishap::SlowMove => unreachable!("it tests no rule"),
+        FaultScenario::FailedNode => ("P1", "out of reach"),
+        FaultScenario::ReusedAddress => ("P2", "out of reach"),
+        FaultScenario::SlowDns | FaultScenario::DeadDns => ("P3", "out of reach"),
+        FaultScenario::LateWrite => ("P4", "late write"),
+        FaultScenario::LateRevocation => ("L5", "living lease"),
+        FaultScenario::FailingStore => ("V4", "missed outage"),
+        FaultScenario::Handover => ("K3", "false advice"),
+        FaultScenario::SlowMove => unreachable!("it tests no rule"),
     };
     let report = run(Setup { broken: Some(rule), ..unlucky(mishap, Setup::of(1)) });
     assert!(report.findings().contains(symptom), "{mishap:?} without {rule}: {report}");
-    assert_eq!(report.faults == 0, mishap == Mishap::Handover);
+    assert_eq!(report.faults == 0, mishap == FaultScenario::Handover);
 }
 
 #[test]
 fn every_mishap_is_found_without_its_rule() {
-    apart::each(&Mishap::ALL, is_found_without_its_rule);
+    apart::each(&FaultScenario::ALL, is_found_without_its_rule);
 }
 
 /// With the rules kept, [`no_mishap_leaves_anything_behind`] runs the same clusters.
 #[test]
 fn health_that_misses_failing_calls_or_takes_unheard_stores_for_lost_is_noticed() {
-    apart::each(&[Mishap::FailingStore, Mishap::Handover], is_found_without_its_rule);
+    apart::each(&[FaultScenario::FailingStore, FaultScenario::Handover], is_found_without_its_rule);
 }
 
 #[test]
