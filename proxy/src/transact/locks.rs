@@ -32,7 +32,7 @@ pub async fn take(
         shared.regions.ready(&part.route, timeouts).await?;
     }
     // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
-    let patient = shared.crowd.exists() && !shared.lock_terms.is_wanted(parts[0].key());
+    let deferrable = shared.crowd.exists() && !shared.lock_terms.is_wanted(parts[0].key());
     let part = |part: &Part| locks::Part {
         region: part.route.region,
         ranges: part.ranges.clone(),
@@ -41,7 +41,7 @@ pub async fn take(
         attaches: part.attaches.clone(),
         compares: part.compares.clone(),
         early: true,
-        patient,
+        deferrable,
     };
     let parts: Vec<locks::Part> = parts.iter().map(part).collect();
     // A region that has just taken long to answer is only slow. It gets as long again, or no attempt would ever succeed.

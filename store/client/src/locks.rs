@@ -70,7 +70,7 @@ pub struct Part {
     /// [`Locks::decide`] or [`Locks::stand`].
     pub early: bool,
     /// Whether the lock, and the decision, may wait a moment for a commit group that they share with others.
-    pub patient: bool,
+    pub deferrable: bool,
 }
 
 /// A lock that was granted, with the data under it.
@@ -305,7 +305,7 @@ impl Locks {
             compares: part.compares.clone(),
             decided,
             early: part.early,
-            patient: part.patient,
+            deferrable: part.deferrable,
         });
         let within = |range: &KeyRange| part.lies_in(range);
         let ask = Ask { anchor: part.key(), within, op: &op };

@@ -4,7 +4,7 @@
 //! regions and requests it has. So while a commit group is under way, the next one waits until it has as many requests. Then commit groups
 //! grow with the load, and a lone request waits for nothing.
 //!
-//! Steps of transactions over several regions can be *patient*. They take part in the next commit group, but begin one themselves only when
+//! Steps of transactions over several regions can be *deferrable*. They take part in the next commit group, but begin one themselves only when
 //! none is under way, and the first of them has waited for as long as the last commit group took. *Deferred* steps, for which no
 //! client waits, do the same after a longer time.
 //!
@@ -20,13 +20,13 @@ pub const ROUND_WAIT_MS_MAX: u64 = 20;
 /// The most that a lack of CPU adds to that.
 const CPU_WAIT_MS_MAX: u64 = 300;
 
-/// The least and the most milliseconds that patient requests wait for company, unless CPU is short.
+/// The least and the most milliseconds that deferrable requests wait for company, unless CPU is short.
 const LINGER_MS_MIN: u64 = 1;
 const LINGER_MS_MAX: u64 = 5;
 /// How long deferred requests wait for a commit group. A read of their keys ends the wait, but then takes as long as a write.
 const DEFER_MS: u64 = 50;
-/// So many patient requests are worth a commit group, and count as urgent.
-const PATIENT_MAX: usize = 32;
+/// So many deferrable requests are worth a commit group, and count as urgent.
+const DEFERRABLE_MAX: usize = 32;
 
 /// Numbers of requests that wait for a commit group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Requests {
     /// Those that begin one as soon as possible.
     pub urgent: usize,
     /// Those that wait for company.
-    pub patient: usize,
+    pub deferrable: usize,
     /// Those that no client waits for.
     pub deferred: usize,
 }
@@ -54,8 +54,8 @@ struct UnderWay {
 pub struct CommitGroups<R> {
     waiting: Vec<R>,
     requests: usize,
-    patient: usize,
-    /// When the first patient or deferred request stops waiting for company.
+    deferrable: usize,
+    /// When the first deferrable or deferred request stops waiting for company.
     linger_until_ms: Option<u64>,
     /// How long the last commit group took.
     took_ms: u64,
@@ -71,7 +71,7 @@ impl<R> Default for CommitGroups<R> {
         Self {
             waiting: Vec::new(),
             requests: 0,
-            patient: 0,
+            deferrable: 0,
             linger_until_ms: None,
             took_ms: 0,
             cpu_wait_ms: 0,
@@ -89,14 +89,14 @@ impl<R> CommitGroups<R> {
         self.requests += requests;
     }
 
-    /// Adds patient requests of a region that has joined.
-    pub fn add_patient(&mut self, requests: usize, now_ms: u64) {
+    /// Adds deferrable requests of a region that has joined.
+    pub fn add_deferrable(&mut self, requests: usize, now_ms: u64) {
         // While CPU is short, requests would otherwise spend this time waiting behind the work of small commit groups.
         let saturated_ms = self.cpu_wait_ms.min(2 * self.took_ms).min(DEFER_MS);
         self.linger_until(now_ms + self.took_ms.clamp(LINGER_MS_MIN, LINGER_MS_MAX).max(saturated_ms));
-        self.patient += requests;
-        if self.patient >= PATIENT_MAX {
-            self.requests += std::mem::take(&mut self.patient);
+        self.deferrable += requests;
+        if self.deferrable >= DEFERRABLE_MAX {
+            self.requests += std::mem::take(&mut self.deferrable);
         }
     }
 
@@ -111,7 +111,7 @@ impl<R> CommitGroups<R> {
 
     /// Whether requests come one by one, so that it is useless to look for company.
     pub fn is_quiet(&self) -> bool {
-        self.under_way.is_empty() && self.last_requests <= 1 && self.requests == 0 && self.patient == 0
+        self.under_way.is_empty() && self.last_requests <= 1 && self.requests == 0 && self.deferrable == 0
     }
 
     /// From when on the next commit group may begin; `None` if nobody waits.
@@ -135,7 +135,7 @@ impl<R> CommitGroups<R> {
         self.due().filter(|due| *due <= now_ms)?;
         self.under_way.retain(|group| group.until_ms > now_ms);
         self.begun += 1;
-        (self.patient, self.linger_until_ms) = (0, None);
+        (self.deferrable, self.linger_until_ms) = (0, None);
         self.last_requests = std::mem::take(&mut self.requests);
         let id = CommitGroupId(self.begun);
         let until_ms = now_ms + ROUND_WAIT_MS_MAX + self.cpu_wait_ms;
@@ -184,23 +184,27 @@ mod tests {
     }
 
     #[test]
-    fn patient_requests_wait_for_company_but_delay_nobody() {
+    fn deferrable_requests_wait_for_company_but_delay_nobody() {
         let mut groups = CommitGroups::default();
-        let patient = |groups: &mut CommitGroups<char>, region, requests, now_ms| {
+        let deferrable = |groups: &mut CommitGroups<char>, region, requests, now_ms| {
             groups.join(Some(region), 0);
-            groups.add_patient(requests, now_ms);
+            groups.add_deferrable(requests, now_ms);
             groups.due()
         };
-        assert_eq!(patient(&mut groups, 'a', 1, 0), Some(LINGER_MS_MIN));
+        assert_eq!(deferrable(&mut groups, 'a', 1, 0), Some(LINGER_MS_MIN));
         groups.join(Some('b'), 1);
         let (first, regions) = groups.begin(0).unwrap();
         assert_eq!(regions, ['a', 'b']);
         groups.end(first, 1_000);
-        assert_eq!(patient(&mut groups, 'c', 1, 1_000), Some(1_000 + LINGER_MS_MAX));
-        assert_eq!(patient(&mut groups, 'd', 1, 1_001), Some(1_000 + LINGER_MS_MAX), "later ones prolong nothing");
+        assert_eq!(deferrable(&mut groups, 'c', 1, 1_000), Some(1_000 + LINGER_MS_MAX));
+        assert_eq!(deferrable(&mut groups, 'd', 1, 1_001), Some(1_000 + LINGER_MS_MAX), "later ones prolong nothing");
         groups.begin(1_100).unwrap();
-        assert_eq!(patient(&mut groups, 'e', 1, 1_100), Some(1_100 + ROUND_WAIT_MS_MAX), "a commit group is under way");
-        assert_eq!(patient(&mut groups, 'f', PATIENT_MAX, 1_100), Some(0));
+        assert_eq!(
+            deferrable(&mut groups, 'e', 1, 1_100),
+            Some(1_100 + ROUND_WAIT_MS_MAX),
+            "a commit group is under way"
+        );
+        assert_eq!(deferrable(&mut groups, 'f', DEFERRABLE_MAX, 1_100), Some(0));
     }
 
     #[test]
@@ -210,13 +214,13 @@ mod tests {
         groups.add_deferred(0);
         assert_eq!((groups.due(), groups.is_quiet()), (Some(DEFER_MS), true));
         groups.join(Some('b'), 0);
-        groups.add_patient(1, 10);
+        groups.add_deferrable(1, 10);
         groups.add_deferred(10);
         assert_eq!(groups.begin(10 + LINGER_MS_MIN).unwrap().1, ['a', 'b']);
     }
 
     #[test]
-    fn patient_requests_wait_longer_while_cpu_is_short() {
+    fn deferrable_requests_wait_longer_while_cpu_is_short() {
         for (cpu_wait_ms, took_ms, linger_ms) in [(0, 20, LINGER_MS_MAX), (8, 20, 16), (99, 4, 8), (99, 99, DEFER_MS)] {
             let mut groups = CommitGroups::default();
             groups.note_cpu_wait(cpu_wait_ms);
@@ -224,7 +228,7 @@ mod tests {
             let (first, _) = groups.begin(0).unwrap();
             groups.end(first, took_ms);
             groups.join(Some('b'), 0);
-            groups.add_patient(1, 100);
+            groups.add_deferrable(1, 100);
             assert_eq!(groups.due(), Some(100 + linger_ms));
         }
     }

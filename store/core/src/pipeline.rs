@@ -246,11 +246,11 @@ impl<R, W> Pipeline<R, W> {
         if reign.is_pressed(entries) {
             return Requests { urgent: items.len(), ..Requests::default() };
         }
-        let [urgent, patient, deferred] =
-            [Urgency::Urgent, Urgency::Patient, Urgency::Deferred].map(|of| items.count(of));
+        let [urgent, deferrable, deferred] =
+            [Urgency::Urgent, Urgency::Deferrable, Urgency::Deferred].map(|of| items.count(of));
         match is_watched {
-            true => Requests { urgent, patient: patient + deferred, deferred: 0 },
-            false => Requests { urgent, patient, deferred },
+            true => Requests { urgent, deferrable: deferrable + deferred, deferred: 0 },
+            false => Requests { urgent, deferrable, deferred },
         }
     }
 

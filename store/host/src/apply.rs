@@ -69,9 +69,9 @@ pub(crate) struct Applier {
 
 /// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Did {
-    Something,
-    Nothing,
+pub(crate) enum StepResult {
+    Worked,
+    Idle,
     /// This was the last step.
     Stopped,
 }
@@ -93,7 +93,7 @@ impl Applier {
                 later: Later::default(),
                 backlog: Backlog::default(),
             };
-            while applier.step() == Did::Something {}
+            while applier.step() == StepResult::Worked {}
             all.push(applier);
         }
         all
@@ -103,9 +103,9 @@ impl Applier {
     pub fn run(mut self, wakeup: &Wakeup) {
         loop {
             match self.step() {
-                Did::Something => {}
-                Did::Nothing => wakeup.wait(self.rest()),
-                Did::Stopped => return,
+                StepResult::Worked => {}
+                StepResult::Idle => wakeup.wait(self.rest()),
+                StepResult::Stopped => return,
             }
         }
     }
@@ -116,7 +116,7 @@ impl Applier {
     }
 
     /// Handles one task, and some of the entries that have waited long enough.
-    pub fn step(&mut self) -> Did {
+    pub fn step(&mut self) -> StepResult {
         let mut host = self.shares.enter(self.thread, &mut self.results);
         let did = Self::work(&self.core, &mut host, &mut self.later, &mut self.backlog, &self.tasks);
         host.results.report(&self.core);
@@ -129,7 +129,7 @@ impl Applier {
         later: &mut Later,
         backlog: &mut Backlog,
         tasks: &Receiver<ApplyTask>,
-    ) -> Did {
+    ) -> StepResult {
         let (now, is_cold) = (Now::monotonic(), core.db.waits().are_expected());
         let (mut ready, bytes_max) = (Ready::default(), if is_cold { ready::BYTES_MAX } else { results::BYTES_MAX });
         while ready.bytes() < bytes_max
@@ -137,9 +137,9 @@ impl Applier {
         {
             ready.extend(backlog.admit(committed));
         }
-        let (mut did, mut other) = (if ready.is_empty() { Did::Nothing } else { Did::Something }, None);
+        let (mut did, mut other) = (if ready.is_empty() { StepResult::Idle } else { StepResult::Worked }, None);
         while let Ok(task) = tasks.try_recv() {
-            did = Did::Something;
+            did = StepResult::Worked;
             backlog.tasks_ahead = backlog.tasks_ahead.saturating_sub(1);
             match task {
                 ApplyTask::Committed(pass, sent) => {
@@ -172,13 +172,13 @@ impl Applier {
             host.results.report(core);
             ready.extend([piece]);
             ready.take(core, host.results).into_iter().for_each(|piece| host.apply(core, piece));
-            (did, backlog.tasks_ahead) = (Did::Something, tasks.len());
+            (did, backlog.tasks_ahead) = (StepResult::Worked, tasks.len());
         }
         let Some(task) = other else { return did };
         let _turn = host.take_turn(core);
         match task {
             ApplyTask::Committed(..) | ApplyTask::Wanted(_) => unreachable!("done above"),
-            ApplyTask::Stop => return Did::Stopped,
+            ApplyTask::Stop => return StepResult::Stopped,
             ApplyTask::Register(delegate) => {
                 if delegate.handle.frozen().is_some() {
                     delegate.tell_frozen();
@@ -202,7 +202,7 @@ impl Applier {
                 }
             }
         }
-        Did::Something
+        StepResult::Worked
     }
 }
 
@@ -210,8 +210,8 @@ impl Host<'_> {
     /// Notes how long a pass has waited for this thread.
     fn note_wait(&self, core: &Core, pass: &[Committed], sent: Now, now: Now) {
         // These entries have not woken the thread.
-        let is_patient = pass.iter().all(|committed| committed.can_wait);
-        let allowed = if is_patient { later::DELAY_MAX } else { Duration::ZERO };
+        let is_deferrable = pass.iter().all(|committed| committed.can_wait);
+        let allowed = if is_deferrable { later::DELAY_MAX } else { Duration::ZERO };
         core.waits.note(Queue::Apply(self.thread), now.since(sent).saturating_sub(allowed), now);
         if pass.iter().any(|committed| committed.can_wait) {
             core.waits.note_work(now);

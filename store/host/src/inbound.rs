@@ -13,7 +13,7 @@ use braid_world::pace::Pace;
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-use crate::mail::{Letter, Mail, Parcel, SnapshotDir};
+use crate::mail::{InboundMessage, IncomingSnapshot, Mail, SnapshotDir};
 use crate::shared::Core;
 use crate::support::Now;
 use crate::transport::name;
@@ -59,7 +59,7 @@ impl Inbound for Inbox {
             core.transport.send(RaftFrame { support: Some(grant), ..core.frame(host) });
         }
         let takes_entries = core.room.allowance().takes_entries;
-        let mut letters: Vec<Vec<Letter>> = Vec::new();
+        let mut letters: Vec<Vec<InboundMessage>> = Vec::new();
         letters.resize_with(core.posts.len(), || Vec::with_capacity(frame.messages.len() / core.posts.len()));
         for message in frame.messages {
             if let Some(letter) = open(message) {
@@ -99,7 +99,7 @@ impl Inbound for Inbox {
             tracing::warn!(from = name(core.domain, host), "rejected a raft snapshot with an unreadable manifest");
             return;
         };
-        let parcel = Parcel { host, incarnation, letter, manifest, dir };
+        let parcel = IncomingSnapshot { host, incarnation, letter, manifest, dir };
         // If the mailbox is full, the snapshot counts as lost: its files are removed, and raft sends another one.
         _ = core.post(parcel.letter.region).mail.post(Mail::Snapshot(Box::new(parcel)));
     }
@@ -113,7 +113,7 @@ impl Inbound for Inbox {
     }
 }
 
-fn open(message: RaftMessage) -> Option<Letter> {
+fn open(message: RaftMessage) -> Option<InboundMessage> {
     let (from, to) = (message.from?, message.to?);
     let shape = message.epoch.map(|epoch| Region {
         id: message.region_id,
@@ -124,7 +124,7 @@ fn open(message: RaftMessage) -> Option<Letter> {
     });
     match parse::bounded::<Message>(&message.message) {
         Ok(decoded) => {
-            Some(Letter { region: message.region_id, to, from, shape, gone: message.gone, message: decoded })
+            Some(InboundMessage { region: message.region_id, to, from, shape, gone: message.gone, message: decoded })
         }
         Err(error) => {
             tracing::warn!(region = %RegionId(message.region_id), %error, "dropped an undecodable raft message");

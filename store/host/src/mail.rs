@@ -133,9 +133,9 @@ impl Drop for Envelope {
 /// Mail from outside.
 pub(crate) enum Mail {
     /// Raft messages of one frame.
-    Messages { host: u64, incarnation: u64, letters: Vec<Letter> },
+    Messages { host: u64, incarnation: u64, letters: Vec<InboundMessage> },
     /// A raft snapshot has arrived completely.
-    Snapshot(Box<Parcel>),
+    Snapshot(Box<IncomingSnapshot>),
     /// A data entry.
     Propose { region: u64, term: u64, data: Bytes, done: Done },
     /// Anything else for one peer.
@@ -143,7 +143,7 @@ pub(crate) enum Mail {
 }
 
 /// A decoded raft message, with what the receiver needs to check it.
-pub(crate) struct Letter {
+pub(crate) struct InboundMessage {
     pub region: u64,
     pub to: Peer,
     pub from: Peer,
@@ -154,7 +154,7 @@ pub(crate) struct Letter {
     pub message: Message,
 }
 
-impl Letter {
+impl InboundMessage {
     /// Configuration of the sender; 0: unknown.
     pub fn conf_ver(&self) -> u64 {
         self.shape.as_ref().map_or(0, |shape| shape.region_epoch().conf_ver)
@@ -162,10 +162,10 @@ impl Letter {
 }
 
 /// A raft snapshot that arrived: its message and its files.
-pub(crate) struct Parcel {
+pub(crate) struct IncomingSnapshot {
     pub host: u64,
     pub incarnation: u64,
-    pub letter: Letter,
+    pub letter: InboundMessage,
     pub manifest: SnapshotManifest,
     pub dir: SnapshotDir,
 }

@@ -8,7 +8,7 @@ use braid_world::world;
 use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
 
-use crate::apply::{Applier, Did};
+use crate::apply::{Applier, StepResult};
 use crate::garbage::Garbage;
 use crate::shared::Core;
 use crate::snapshot::{self};
@@ -79,7 +79,7 @@ impl Steps {
         if world::is_stuck() {
             return world::STUCK;
         }
-        let done = (0..most).take_while(|_| applier.step() == Did::Something).count() as u64;
+        let done = (0..most).take_while(|_| applier.step() == StepResult::Worked).count() as u64;
         if done > 0 {
             *busy_until = Now::monotonic().plus(world::delay());
         }
@@ -114,7 +114,9 @@ impl Steps {
         while !self.workers.is_empty() {
             self.work();
         }
-        while self.help().is_zero() || self.appliers.iter_mut().any(|(applier, _)| applier.step() == Did::Something) {}
+        while self.help().is_zero() || self.appliers.iter_mut().any(|(applier, _)| applier.step() == StepResult::Worked)
+        {
+        }
     }
 }
 

@@ -26,7 +26,7 @@ use crate::gc::Need;
 use crate::guard::VoteGuard;
 use crate::handle::PeerHandle;
 use crate::log::LogOp;
-use crate::mail::{Birth, Letter, Mail, MailBox, Note, Origin, Parcel};
+use crate::mail::{Birth, InboundMessage, IncomingSnapshot, Mail, MailBox, Note, Origin};
 use crate::meta::RaftState;
 use crate::meters;
 use crate::peer::{Effects, Peer};
@@ -222,7 +222,7 @@ impl Worker {
     }
 
     /// Handles a raft message.
-    fn on_letter(&mut self, letter: Letter, incarnation: u64, now: Now) {
+    fn on_letter(&mut self, letter: InboundMessage, incarnation: u64, now: Now) {
         if letter.to.store_id != self.core.env.host_id {
             return;
         }
@@ -243,7 +243,7 @@ impl Worker {
         self.dirty.insert(region);
     }
 
-    fn on_snapshot(&mut self, parcel: Parcel, now: Now) {
+    fn on_snapshot(&mut self, parcel: IncomingSnapshot, now: Now) {
         let (letter, manifest) = (&parcel.letter, &parcel.manifest);
         let id = letter.region;
         let Some(region) = manifest.region.as_ref().filter(|region| region.id == id) else { return };

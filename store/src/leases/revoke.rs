@@ -440,7 +440,7 @@ fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
             attaches,
             compares,
             early: false,
-            patient: false,
+            deferrable: false,
         });
     }
     parts

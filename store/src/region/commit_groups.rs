@@ -45,7 +45,7 @@ impl StoreCommitGroups {
 #[derive(Default)]
 pub struct Counted {
     urgent: AtomicUsize,
-    patient: AtomicUsize,
+    deferrable: AtomicUsize,
     deferred: AtomicUsize,
 }
 
@@ -53,20 +53,20 @@ impl Counted {
     /// Counts `held`. If that is more than before, returns whether the region is new to the commit group, and the additional requests.
     pub fn raise(&self, held: Requests) -> Option<(bool, Requests)> {
         let urgent = self.urgent.fetch_max(held.urgent, Ordering::Relaxed);
-        let patient = self.patient.fetch_max(held.patient, Ordering::Relaxed);
+        let deferrable = self.deferrable.fetch_max(held.deferrable, Ordering::Relaxed);
         let deferred = self.deferred.fetch_max(held.deferred, Ordering::Relaxed);
         let more = Requests {
             urgent: held.urgent.saturating_sub(urgent),
-            patient: held.patient.saturating_sub(patient),
+            deferrable: held.deferrable.saturating_sub(deferrable),
             deferred: held.deferred.saturating_sub(deferred),
         };
-        (more != Requests::default()).then_some((urgent + patient + deferred == 0, more))
+        (more != Requests::default()).then_some((urgent + deferrable + deferred == 0, more))
     }
 
     /// Their commit group has begun.
     pub fn clear(&self) {
         self.urgent.store(0, Ordering::Relaxed);
-        self.patient.store(0, Ordering::Relaxed);
+        self.deferrable.store(0, Ordering::Relaxed);
         self.deferred.store(0, Ordering::Relaxed);
     }
 }
@@ -105,8 +105,8 @@ pub fn join(shared: &Arc<Shared>, region: Option<Weak<RegionPeer>>, requests: Re
     let mut state = shared.commit_groups.state.lock();
     let (is_quiet, now) = (state.groups.is_quiet(), shared.now());
     state.groups.join(region, requests.urgent);
-    if requests.patient > 0 {
-        state.groups.add_patient(requests.patient, now);
+    if requests.deferrable > 0 {
+        state.groups.add_deferrable(requests.deferrable, now);
     }
     if requests.deferred > 0 {
         state.groups.add_deferred(now);

@@ -241,7 +241,7 @@ async fn raise(world: &World, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i6
                 let (attaches, compares) = (Vec::new(), Vec::new());
                 parts.push(Part {
                     early: true,
-                    patient: true,
+                    deferrable: true,
                     region,
                     ranges: vec![lock],
                     reads: vec![read],

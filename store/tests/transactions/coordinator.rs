@@ -309,7 +309,7 @@ impl Coordinator {
         let (txn, primary, puts) = (Some(self.txn), self.anchor(0), true);
         let lock =
             LockRequest { txn, primary, ranges, reads, wait, puts, primary_region, primary_term, ..Default::default() };
-        region_request::Op::Lock(LockRequest { early: self.early, patient: self.early, ..lock })
+        region_request::Op::Lock(LockRequest { early: self.early, deferrable: self.early, ..lock })
     }
 
     /// Decides to do nothing but the wipes, as a large DeleteRange does. Returns the revision.

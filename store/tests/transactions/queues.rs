@@ -48,7 +48,7 @@ impl Process {
             let (attaches, compares) = (Vec::new(), Vec::new());
             Part {
                 early: true,
-                patient: false,
+                deferrable: false,
                 region: RegionId(region),
                 ranges,
                 reads: vec![read],

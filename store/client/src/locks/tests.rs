@@ -147,7 +147,7 @@ fn part(region: u64, key: &'static str, leases: &[i64]) -> Part {
     let KeyRange { start, end } = KeyRange::single(key.into());
     let ranges = vec![LockRange { start, end, exclusive: true }];
     let (reads, attaches, compares) = (Vec::new(), leases.to_vec(), Vec::new());
-    Part { region: RegionId(region), ranges, reads, puts: true, attaches, compares, early: false, patient: false }
+    Part { region: RegionId(region), ranges, reads, puts: true, attaches, compares, early: false, deferrable: false }
 }
 
 fn timeouts() -> Timeouts {

@@ -30,7 +30,7 @@ pub enum Urgency {
     /// It begins a commit group.
     Urgent,
     /// It waits a moment for a commit group that it can share.
-    Patient,
+    Deferrable,
     /// No client waits for it, so it waits longer.
     Deferred,
     /// It waits for the region's next entry, or until [`Unproposed::schedule_idle`].

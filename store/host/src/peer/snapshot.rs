@@ -17,7 +17,7 @@ use raft::eraftpb::{Entry, Message, Snapshot};
 use super::{Effects, Env, Holds, OutgoingSnapshot, Peer};
 use crate::RegionMachine;
 use crate::change::votes;
-use crate::mail::{Letter, Parcel, SnapshotDir};
+use crate::mail::{InboundMessage, IncomingSnapshot, SnapshotDir};
 use crate::meta::{ApplyState, RaftState};
 use crate::storage::{ReadySnapshot, SnapshotSlot};
 use crate::support::Now;
@@ -182,10 +182,10 @@ impl Peer {
     }
 
     /// A raft snapshot has arrived, and its range is reserved. Returns whether raft accepts it; its files are then used.
-    pub fn step_snapshot(&mut self, parcel: Parcel, now: Now, env: &Env) -> bool {
-        let Parcel { incarnation, letter, manifest, dir, .. } = parcel;
+    pub fn step_snapshot(&mut self, parcel: IncomingSnapshot, now: Now, env: &Env) -> bool {
+        let IncomingSnapshot { incarnation, letter, manifest, dir, .. } = parcel;
         let conf_ver = letter.conf_ver();
-        let Letter { from, message, .. } = letter;
+        let InboundMessage { from, message, .. } = letter;
         let listed = manifest.region.as_ref().and_then(|region| region.peer(PeerId(self.peer_id()))).is_some();
         if self.members.is_condemned() || self.arrival.is_some() || !listed {
             return false;

@@ -9,7 +9,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::*;
 use crate::log::memory::MemoryLog;
-use crate::mail::{Command, Letter, Parcel, SnapshotDir};
+use crate::mail::{Command, InboundMessage, IncomingSnapshot, SnapshotDir};
 use crate::meta::Change;
 use crate::support::SupportConfig;
 use crate::tasks::HelperTask;
@@ -111,7 +111,7 @@ impl Follower {
         let meta = message.mut_snapshot().mut_metadata();
         (meta.index, meta.term) = (index, Self::TERM);
         meta.set_conf_state(conf_state(&self.region.peers));
-        let letter = Letter {
+        let letter = InboundMessage {
             region: 1,
             to: self.peer.handle.peer(),
             from: LEADER,
@@ -119,7 +119,7 @@ impl Follower {
             gone: false,
             message,
         };
-        let parcel = Parcel { host: 1, incarnation: 1, letter, manifest, dir: SnapshotDir::default() };
+        let parcel = IncomingSnapshot { host: 1, incarnation: 1, letter, manifest, dir: SnapshotDir::default() };
         assert!(self.peer.step_snapshot(parcel, at, &self.env), "raft accepts the snapshot");
     }
 

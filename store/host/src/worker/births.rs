@@ -19,7 +19,7 @@ use raft::eraftpb::MessageType;
 
 use crate::absorb::overlaps_another;
 
-use super::{Birth, Letter, Now, Origin, Peer, PeerHandle, RaftState, VoteGuard, Worker};
+use super::{Birth, InboundMessage, Now, Origin, Peer, PeerHandle, RaftState, VoteGuard, Worker};
 
 /// Number of regions for which a vote request is kept.
 const EARLY_VOTES_MAX: usize = 1024;
@@ -29,13 +29,13 @@ const EARLY_VOTES_MAX: usize = 1024;
 #[derive(Default)]
 pub(super) struct EarlyVotes {
     /// By region: the request, and the incarnation of its sender.
-    letters: BTreeMap<u64, (Letter, u64)>,
+    letters: BTreeMap<u64, (InboundMessage, u64)>,
     /// The regions, oldest first.
     order: VecDeque<u64>,
 }
 
 impl EarlyVotes {
-    fn keep(&mut self, letter: Letter, incarnation: u64) {
+    fn keep(&mut self, letter: InboundMessage, incarnation: u64) {
         let region = letter.region;
         if self.letters.insert(region, (letter, incarnation)).is_some() {
             return;
@@ -48,7 +48,7 @@ impl EarlyVotes {
         }
     }
 
-    fn take(&mut self, region: u64) -> Option<(Letter, u64)> {
+    fn take(&mut self, region: u64) -> Option<(InboundMessage, u64)> {
         let kept = self.letters.remove(&region)?;
         self.order.retain(|other| *other != region);
         Some(kept)
@@ -100,7 +100,7 @@ impl Worker {
     }
 
     /// Creates an uninitialised peer for a message of an unknown region, if that is allowed.
-    pub(super) fn conceive(&mut self, letter: &Letter) -> bool {
+    pub(super) fn conceive(&mut self, letter: &InboundMessage) -> bool {
         let kind = letter.message.get_msg_type();
         let asks = matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
         let greets = kind == MessageType::MsgHeartbeat && letter.message.commit == 0;
@@ -143,7 +143,7 @@ impl Worker {
     }
 
     /// Keeps a vote request for a region whose peer may be created soon.
-    pub(super) fn keep_early(&mut self, letter: Letter, incarnation: u64) {
+    pub(super) fn keep_early(&mut self, letter: InboundMessage, incarnation: u64) {
         if matches!(letter.message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote) {
             self.early_votes.keep(letter, incarnation);
         }
@@ -169,7 +169,7 @@ mod tests {
         let mut votes = EarlyVotes::default();
         let mut ask = |region: u64, incarnation: u64| {
             let (to, from) = (PeerOf::voter(region, 1), PeerOf::voter(region + 1, 2));
-            let letter = Letter { region, to, from, shape: None, gone: false, message: Message::default() };
+            let letter = InboundMessage { region, to, from, shape: None, gone: false, message: Message::default() };
             votes.keep(letter, incarnation);
         };
         let new = EARLY_VOTES_MAX as u64;

@@ -3,7 +3,7 @@
 
 use braid_proto::pb::Region;
 
-use super::{Letter, LogOp, Worker, fatal};
+use super::{InboundMessage, LogOp, Worker, fatal};
 use crate::data_loss::notes;
 use crate::log::LogWrite;
 use crate::meta::RegionState;
@@ -11,7 +11,7 @@ use crate::tasks::{ApplyTask, HelperTask};
 
 impl Worker {
     /// Condemns the peer here if `letter` shows that it was removed: either it says so, or it is addressed to a later peer of the region.
-    pub(super) fn condemn_if_removed(&mut self, letter: &Letter) {
+    pub(super) fn condemn_if_removed(&mut self, letter: &InboundMessage) {
         let Some(own) = self.peers.get(&letter.region).map(|peer| peer.peer_id()) else { return };
         if (letter.gone && letter.to.id == own) || letter.to.id > own {
             self.condemn(letter.region, own, letter.conf_ver());

@@ -172,8 +172,8 @@ impl<R, W> Evaluator<'_, R, W> {
         // Otherwise the response depends on writes in flight (rule O4), and others are likely to want these keys next.
         let is_settled =
             decided.is_empty() && wanted.iter().all(|(span, _)| self.reign.overlay.touches(span).is_none());
-        if request.patient && is_settled {
-            lock.urgency = Urgency::Patient;
+        if request.deferrable && is_settled {
+            lock.urgency = Urgency::Deferrable;
         }
         let (is_early, urgency) = (request.early && is_settled && lock.is_record(), lock.urgency);
         let locks = vec![LockRow { key: lock.row_key(), token: Some(token), lock: Some(row) }];

@@ -3,9 +3,9 @@
 use super::*;
 
 /// Locks `k` as a proxy does, for a transaction whose primary is "a".
-fn early(txn: TxnId, k: &str, patient: bool) -> Work {
+fn early(txn: TxnId, k: &str, deferrable: bool) -> Work {
     let Work::Lock(request) = lock(txn, "a", &[k], false) else { unreachable!() };
-    Work::Lock(LockRequest { early: true, patient, ..request })
+    Work::Lock(LockRequest { early: true, deferrable, ..request })
 }
 
 fn decision(token: LockToken, value: &str) -> Work {
@@ -20,10 +20,10 @@ impl Script {
         script
     }
 
-    /// The urgent, patient and deferred requests that want a commit group.
+    /// The urgent, deferrable and deferred requests that want a commit group.
     fn wants(&self) -> (usize, usize, usize) {
         let held = self.pipeline.held(false);
-        (held.urgent, held.patient, held.deferred)
+        (held.urgent, held.deferrable, held.deferred)
     }
 
     fn begin_commit_group(&mut self, asks: bool) {
@@ -63,10 +63,10 @@ impl Script {
 
 #[test]
 fn a_primary_locks_decides_and_deletes_earlier_records_in_one_entry() {
-    for (patient, wants) in [(false, (1, 0, 0)), (true, (0, 1, 0))] {
+    for (deferrable, wants) in [(false, (1, 0, 0)), (true, (0, 1, 0))] {
         let mut script = Script::in_commit_groups();
         for (revision, rows) in [(21, 1), (31, 2), (41, 2)] {
-            script.work(1, early(M, "a", patient));
+            script.work(1, early(M, "a", deferrable));
             let token = script.token_for(1);
             assert_eq!(script.wants(), (0, 0, 0));
             script.work(2, decision(token, "new"));
@@ -134,7 +134,7 @@ fn a_participant_answers_from_the_log_and_its_share_joins_the_next_entry() {
     let token = script.token_for(1);
     script.work(2, commit(15, share(token, "y", vec![change("y", "new", 0)], vec![0])));
     assert_eq!(script.wants(), (0, 0, 1));
-    assert_eq!(script.pipeline.held(true).patient, 1, "watches wait for it");
+    assert_eq!(script.pipeline.held(true).deferrable, 1, "watches wait for it");
     script.work(3, early(OTHER, "z", false));
     script.submit(4, put("b", "v"));
     script.one_entry();
@@ -158,12 +158,12 @@ fn the_reader_of_a_share_waits_neither_for_company_nor_the_sequencer_nor_the_nex
 }
 
 #[test]
-fn only_patient_work_waits_for_the_numbers_of_other_regions() {
-    for patient in [false, true] {
+fn only_deferrable_work_waits_for_the_numbers_of_other_regions() {
+    for deferrable in [false, true] {
         let mut script = Script::in_commit_groups();
-        script.work(1, early(M, "z", patient));
+        script.work(1, early(M, "z", deferrable));
         script.begin_commit_group(true);
-        assert_eq!(script.asks_nothing(), !patient);
+        assert_eq!(script.asks_nothing(), !deferrable);
     }
 }
 
