@@ -67,7 +67,7 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
     let result = tokio::select! {
         () = process.stop.wanted() => Ok(()),
         () = links.placement.is_left_behind() => Err(anyhow!(
-            "the placement driver was recovered without the members that this proxy connects to: set \
+            "the placement group was recovered without the members that this proxy connects to: set \
              --placement-endpoints to the recovered members"
         )),
     };

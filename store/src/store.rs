@@ -104,7 +104,7 @@ pub enum OpenError {
     #[error(transparent)]
     Host(#[from] braid_host::OpenError),
     /// Opening the folder has ended in a panic, or with the runtime.
-    #[error("opening the store's folder has failed, and the log says where: {0}")]
+    #[error("failed to open the store's data directory; see the log for details: {0}")]
     Broken(#[from] JoinError),
     /// The system lets the process start no other thread.
     #[error(
@@ -325,7 +325,7 @@ impl Store {
             host.shutdown();
         });
         if let Err(error) = ended.await {
-            tracing::error!(%error, "the store's host did not stop cleanly");
+            tracing::error!(%error, "the store's raft host did not shut down cleanly");
         }
     }
 }

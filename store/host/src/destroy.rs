@@ -163,7 +163,7 @@ pub(crate) fn clear_data(
             if let Some(cf) = db.cf_handle(range.cf).filter(|_| is_unread)
                 && let Err(error) = db.delete_files_cf(cf, &range.start, range.upper_bound())
             {
-                tracing::warn!(region = %braid_proto::id::RegionId(region.id), %error, "failed to delete SST files; compactions will reclaim the space");
+                tracing::warn!(region = %region.region_id(), %error, "failed to delete SST files; compactions will reclaim the space");
             }
             clear(db, &range)?;
         }

@@ -31,7 +31,7 @@ pub enum Unread {
     #[error("the region has changed")]
     Moved,
     /// It takes more work than allowed.
-    #[error("the read takes too much work")]
+    #[error("the read exceeds its work limit")]
     TooMuch,
     /// The data cannot be read.
     #[error(transparent)]

@@ -72,7 +72,7 @@ fn damaged_record(key: &[u8], why: &Damaged) -> Damaged {
 }
 
 fn without_end(key: &[u8]) -> Damaged {
-    damaged_record(key, &Damaged("it does not say when it ended".to_owned()))
+    damaged_record(key, &Damaged("it has no end revision".to_owned()))
 }
 
 impl<'a> Reader<'a> {
@@ -369,7 +369,7 @@ impl<'a> History<'a> {
         let mut steps = 0;
         while let Some(row) = self.rows.key()?.filter(|row| key::history_prefix(row) == self.prefix) {
             let (found, _) = key::version_of(&row[self.prefix.len()..])
-                .ok_or_else(|| Damaged(format!("{row:02x?} is no key of {HISTORY}")))?;
+                .ok_or_else(|| Damaged(format!("{row:02x?} is not a key of {HISTORY}")))?;
             if found <= revision {
                 let value = self.rows.value()?.unwrap_or_default();
                 return Ok(live_at(&self.key, value, revision)?.map(|record| (&self.key[..], record)));
