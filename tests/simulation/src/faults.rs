@@ -19,10 +19,10 @@ use crate::server::{Folder, Machine, PLACEMENT_PORT, name, store_port};
 use crate::setup::Setup;
 
 mod handicap;
-mod mishap;
+mod scenario;
 
 pub use handicap::Handicap;
-pub use mishap::{Blow, FaultScenario};
+pub use scenario::{Blow, FaultScenario};
 
 /// A fault that lasts for a while.
 enum Trouble {

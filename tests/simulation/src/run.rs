@@ -139,7 +139,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let troubles = TROUBLES
         + setup.outage.map_or(Duration::ZERO, |outage| outage.length)
         + setup.handicap.map_or(Duration::ZERO, |_| Handicap::LENGTH)
-        + setup.mishap.map_or(Duration::ZERO, FaultScenario::length);
+        + setup.scenario.map_or(Duration::ZERO, FaultScenario::length);
     let mut identities = Identities::default();
     let check = |computers: &Computers<'_>| {
         leases.check(computers, &machines);
@@ -205,7 +205,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
             speed: setup.flood.map(|flood| flood.rate).or(setup.workday.and_then(|day| day.delay.speed())),
             admits_everything: setup.workday.is_some_and(|day| !day.admission_control),
             bug: setup.bug,
-            mishap: setup.mishap,
+            scenario: setup.scenario,
             ..Machine::default()
         })
     };
@@ -305,10 +305,10 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
 /// The client that runs without any other, if `setup` has one.
 fn only_client(book: Book, setup: &Setup) -> Option<LocalBoxFuture<'static, Outcome>> {
     let seed = setup.seed;
-    match (setup.flood, setup.mishap) {
+    match (setup.flood, setup.scenario) {
         _ if !setup.disks.is_empty() => Some(Box::pin(book.fill_disks(setup.clone()))),
         (Some(flood), _) => Some(Box::pin(book.flood(seed, flood))),
-        (_, Some(mishap)) => Some(Box::pin(book.meet(seed, mishap))),
+        (_, Some(scenario)) => Some(Box::pin(book.meet(seed, scenario))),
         _ if setup.rights => Some(Box::pin(book.change_rights(seed))),
         _ if setup.reuses_ids => Some(Box::pin(book.reuse_lease_ids(seed))),
         _ => Some(Box::pin(book.work(seed, setup.workday?.delay))),

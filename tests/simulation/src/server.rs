@@ -96,7 +96,7 @@ pub struct Machine {
     pub admits_everything: bool,
     pub bug: Option<Bug>,
     /// What its cluster goes through.
-    pub mishap: Option<FaultScenario>,
+    pub scenario: Option<FaultScenario>,
     /// Its store fails most puts at the moment. Only in [`FaultScenario::FailingStore`].
     pub fails_puts: Arc<AtomicBool>,
     /// Its flags give its member another address than at first.
@@ -210,7 +210,7 @@ impl Machine {
         let regions = RegionClient::connect(cluster, Arc::clone(&client));
         let mut store = None;
         if let Some(registered) = registered {
-            if self.mishap == Some(FaultScenario::Handover) {
+            if self.scenario == Some(FaultScenario::Handover) {
                 // Simulated stores start together, so a new leader of placement would hear all of them at once.
                 tokio::time::sleep(STAGGER * self.number as u32).await;
             }
@@ -388,7 +388,7 @@ impl Machine {
         *self.leases.lock() = Some(Box::new(store.leases()));
         let real = store.local();
         let mut local = self.speed.map_or(Arc::clone(&real), |rate| speed::limit(real, rate));
-        if self.mishap == Some(FaultScenario::FailingStore) {
+        if self.scenario == Some(FaultScenario::FailingStore) {
             local = failing::wrap(local, Arc::clone(&self.fails_puts));
         }
         let service = store.service().through(Arc::clone(&local));

@@ -70,7 +70,7 @@ pub struct Setup {
     /// One server is alive but cannot do all its work, for a long time.
     pub handicap: Option<Handicap>,
     /// What the only client goes through.
-    pub mishap: Option<FaultScenario>,
+    pub scenario: Option<FaultScenario>,
     /// Whether machines sometimes vanish and come back at another address, and DNS is stale, slow or dead.
     pub pods: bool,
     /// Whether the only client uses the ids of its leases again.
@@ -171,7 +171,7 @@ impl Setup {
             crashes: random.below(2) == 0,
             outage: None,
             handicap: None,
-            mishap: None,
+            scenario: None,
             pods: false,
             reuses_ids: false,
             bulk: false,
@@ -250,8 +250,8 @@ impl Setup {
             *self = small_disks(self.clone());
         } else if random.below(30) == 0 {
             *self = flooded(self.clone());
-        } else if let Some(mishap) = FaultScenario::ALL.get(random.below(120) as usize) {
-            *self = unlucky(*mishap, self.clone());
+        } else if let Some(scenario) = FaultScenario::ALL.get(random.below(120) as usize) {
+            *self = unlucky(*scenario, self.clone());
         } else if random.below(30) == 0 {
             *self = reused_ids(self.clone());
         } else if random.below(60) == 0 {
@@ -288,7 +288,7 @@ impl Setup {
         let calm =
             Self { ambush: None, handicap: None, bulk: false, disks: Vec::new(), cpu: None, flood: None, ..calm };
         let calm = Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, ..calm };
-        let calm = Self { mishap: None, reuses_ids: false, ..calm };
+        let calm = Self { scenario: None, reuses_ids: false, ..calm };
         Self { bug: Some(bug), ..if bug.needs_outage() { long_outage(calm) } else { calm } }
     }
 

@@ -46,8 +46,15 @@ fn busy(setup: Setup) -> Setup {
     let calm = Setup { servers: 3, faults: None, only: None, outage: None, rights: false, ..setup };
     let calm = Setup { lists: false, small: false, threads: Duration::ZERO, late: None, favourite: None, ..calm };
     let calm = Setup { slow_disks: Vec::new(), separate: false, file_crashes: false, ambush: None, ..calm };
-    let calm =
-        Setup { handicap: None, bulk: false, disks: Vec::new(), flood: None, mishap: None, reuses_ids: false, ..calm };
+    let calm = Setup {
+        handicap: None,
+        bulk: false,
+        disks: Vec::new(),
+        flood: None,
+        scenario: None,
+        reuses_ids: false,
+        ..calm
+    };
     Setup { clients: 4, requests: 60, rest: Duration::from_millis(20), cuts: vec!["b/", "c/", "x/"], ..calm }
 }
 
@@ -218,7 +225,7 @@ pub fn long_outage(setup: Setup) -> Setup {
     let setup = Setup { orders: setup.orders.or(Some(Duration::from_millis(100))), ..setup };
     let outage = Some(Outage { left: 3, from, length: Duration::from_secs(40) });
     let steady = Setup { faults: None, ambush: None, late: None, slow_disks: Vec::new(), rights: false, ..setup };
-    let steady = Setup { disks: Vec::new(), mishap: None, reuses_ids: false, ..steady };
+    let steady = Setup { disks: Vec::new(), scenario: None, reuses_ids: false, ..steady };
     Setup { servers: 5, outage, separate: false, requests: 30, rest: Duration::from_millis(1_500), ..steady }
 }
 
@@ -244,10 +251,10 @@ pub fn no_placement(setup: Setup) -> Setup {
     handicapped(Handicap::NoPlacement, setup)
 }
 
-/// Three servers, each with one port, have this mishap, and nothing else fails.
-pub fn unlucky(mishap: FaultScenario, setup: Setup) -> Setup {
+/// Three servers, each with one port, have this scenario, and nothing else fails.
+pub fn unlucky(scenario: FaultScenario, setup: Setup) -> Setup {
     let cpu = Some(Cpu { percent: 30, saturated_from: None });
-    Setup { mishap: Some(mishap), cuts: vec!["x/"], cpu, minute: MINUTE, ..busy(setup) }
+    Setup { scenario: Some(scenario), cuts: vec!["x/"], cpu, minute: MINUTE, ..busy(setup) }
 }
 
 /// See [`FaultScenario::SlowMove`]. Long steps make its minutes cheap.

@@ -130,20 +130,20 @@ fn a_server_that_is_alive_but_cannot_work_keeps_nobody_waiting() {
 }
 
 #[test]
-fn no_mishap_leaves_anything_behind() {
+fn no_fault_scenario_leaves_anything_behind() {
     let seeds = 1..=seeds::count(1, 6);
-    let setups: Vec<_> = seeds.flat_map(|seed| FaultScenario::ALL.map(|mishap| (seed, mishap))).collect();
-    apart::each(&setups, |(seed, mishap)| {
+    let setups: Vec<_> = seeds.flat_map(|seed| FaultScenario::ALL.map(|scenario| (seed, scenario))).collect();
+    apart::each(&setups, |(seed, scenario)| {
         let seen = Seen::listen();
-        let report = run(unlucky(mishap, Setup::of(seed)));
-        assert!((report.faults == 0) == (mishap == FaultScenario::Handover) && report.is_well(), "{report}");
-        let situation = match mishap {
+        let report = run(unlucky(scenario, Setup::of(seed)));
+        assert!((report.faults == 0) == (scenario == FaultScenario::Handover) && report.is_well(), "{report}");
+        let situation = match scenario {
             FaultScenario::LateWrite => "a put has failed at a broken link",
             FaultScenario::LateRevocation => "a lease was revoked and granted again while a request was on its way",
             FaultScenario::FailingStore => "`health` has answered after half a minute of failing calls",
             _ => return,
         };
-        assert!(seen.has(situation), "{mishap:?} with seed {seed} never came to: {situation}");
+        assert!(seen.has(situation), "{scenario:?} with seed {seed} never came to: {situation}");
     });
 }
 
@@ -158,8 +158,8 @@ fn a_move_that_takes_minutes_copies_once_although_the_placement_leader_changes()
     });
 }
 
-fn is_found_without_its_rule(mishap: FaultScenario) {
-    let (rule, symptom) = match mishap {
+fn is_found_without_its_rule(scenario: FaultScenario) {
+    let (rule, symptom) = match scenario {
         FaultScenario::FailedNode => ("P1", "out of reach"),
         FaultScenario::ReusedAddress => ("P2", "out of reach"),
         FaultScenario::SlowDns | FaultScenario::DeadDns => ("P3", "out of reach"),
@@ -169,17 +169,17 @@ fn is_found_without_its_rule(mishap: FaultScenario) {
         FaultScenario::Handover => ("K3", "false advice"),
         FaultScenario::SlowMove => unreachable!("it tests no rule"),
     };
-    let report = run(Setup { broken: Some(rule), ..unlucky(mishap, Setup::of(1)) });
-    assert!(report.findings().contains(symptom), "{mishap:?} without {rule}: {report}");
-    assert_eq!(report.faults == 0, mishap == FaultScenario::Handover);
+    let report = run(Setup { broken: Some(rule), ..unlucky(scenario, Setup::of(1)) });
+    assert!(report.findings().contains(symptom), "{scenario:?} without {rule}: {report}");
+    assert_eq!(report.faults == 0, scenario == FaultScenario::Handover);
 }
 
 #[test]
-fn every_mishap_is_found_without_its_rule() {
+fn every_fault_scenario_is_found_without_its_rule() {
     apart::each(&FaultScenario::ALL, is_found_without_its_rule);
 }
 
-/// With the rules kept, [`no_mishap_leaves_anything_behind`] runs the same clusters.
+/// With the rules kept, [`no_fault_scenario_leaves_anything_behind`] runs the same clusters.
 #[test]
 fn health_that_misses_failing_calls_or_takes_unheard_stores_for_lost_is_noticed() {
     apart::each(&[FaultScenario::FailingStore, FaultScenario::Handover], is_found_without_its_rule);

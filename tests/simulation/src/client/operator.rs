@@ -1,4 +1,4 @@
-//! The scripts of the mishaps in which `health` is tested: a client keeps putting, and an operator keeps asking.
+//! The scripts of the scenarios in which `health` is tested: a client keeps putting, and an operator keeps asking.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -32,9 +32,9 @@ pub(super) type Step<T = ()> = Result<T, String>;
 
 impl Book {
     /// Runs as the only client of three servers.
-    pub async fn meet(self, seed: u64, mishap: FaultScenario) -> Outcome {
+    pub async fn meet(self, seed: u64, scenario: FaultScenario) -> Outcome {
         let servers = [0, 1, 2].map(|place| 1 + (seed + place) % 3);
-        match self.go_through(seed, mishap, servers).await {
+        match self.go_through(seed, scenario, servers).await {
             Ok(()) => self.see_health(&mut Random::new(seed, 26_000)).await,
             Err(text) => self.violated("out of reach", text),
         }
@@ -42,7 +42,7 @@ impl Book {
         Ok(())
     }
 
-    async fn go_through(&self, seed: u64, mishap: FaultScenario, servers: [Address; 3]) -> Step {
+    async fn go_through(&self, seed: u64, scenario: FaultScenario, servers: [Address; 3]) -> Step {
         let [first, second, third] = servers;
         self.put_at(first, "first").await?;
         *self.begun.borrow_mut() = true;
@@ -52,10 +52,10 @@ impl Book {
         })
         .await?;
         self.lead_placement(first).await?;
-        if mishap != FaultScenario::SlowMove {
+        if scenario != FaultScenario::SlowMove {
             self.lead_region(KEY, second).await?;
         }
-        match mishap {
+        match scenario {
             FaultScenario::FailedNode => self.call_for(Blow::Vanish(second)).await,
             FaultScenario::SlowDns => self.call_for(Blow::SlowDns(second)).await,
             FaultScenario::DeadDns => self.call_for(Blow::DeadDns).await,
