@@ -229,8 +229,7 @@ impl Changes {
                 if cluster != self.cluster {
                     return Ok(Ok(WatchOutcome::Elsewhere(cluster)));
                 }
-                let stream = WatchAll::start(session, self.start_revision()).await?;
-Watch { stream, heard: (0, 0), skipped: Some(0) }
+                self.begin(session).await?
             }
         };
         let (mut asked, mut next_ask) = (false, then);
@@ -254,8 +253,7 @@ Watch { stream, heard: (0, 0), skipped: Some(0) }
                     return Ok(Ok(WatchOutcome::Gap(Gap::TooLarge)));
                 }
                 self.too_large = Some(self.written.0);
-                (watch, asked) = (let stream = WatchAll::start(session, self.start_revision()).await?;
-Watch { stream, heard: (0, 0), skipped: Some(0) }, false);
+                (watch, asked) = (self.begin(session).await?, false);
                 continue;
             }
             if answer.canceled {
@@ -290,6 +288,10 @@ Watch { stream, heard: (0, 0), skipped: Some(0) }, false);
         self.written.0 + i64::from(self.too_large == Some(self.written.0))
     }
 
+    async fn begin(&self, session: &Session) -> Result<Watch, Status> {
+        let stream = WatchAll::start(session, self.start_revision()).await?;
+        Ok(Watch { stream, heard: (0, 0), skipped: Some(0) })
+    }
 
     /// Returns false if the event does not follow the changes received before.
     fn take(&mut self, watch: &mut Watch, event: Event) -> io::Result<bool> {
