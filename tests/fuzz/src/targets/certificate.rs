@@ -16,7 +16,7 @@ use x509_cert::{Certificate, TbsCertificate, Version};
 
 use crate::Target;
 use crate::certificate::{self, parse};
-use crate::tls::lenient::{DIALS, Lenient};
+use crate::tls::lenient::{CLIENT_AUTH, Lenient};
 
 pub const TARGET: Target = Target { seeds, check };
 
@@ -74,7 +74,7 @@ fn check(input: &[u8]) -> Option<()> {
     #[allow(deprecated, reason = "its key exchange is not used")]
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
     let lenient = Lenient::new(&[authority.into()], algorithms);
-    let accepts = |der: &[u8]| lenient.judge(der, DIALS, UnixTime::since_unix_epoch(NOW)) == Some(Ok(()));
+    let accepts = |der: &[u8]| lenient.judge(der, CLIENT_AUTH, UnixTime::since_unix_epoch(NOW)) == Some(Ok(()));
     let is_accepted = accepts(client);
     let mut client = parse(client)?;
     assert!(!is_accepted || GENUINE.iter().any(|genuine| genuine.tbs_certificate == client.tbs_certificate), "forged");
@@ -100,7 +100,7 @@ fn must_be_valid(contents: &TbsCertificate) {
         assert!(matches!(extension.extn_id.as_bytes(), [85, 29, 15 | 17 | 19 | 37]), "{extension:?} is ignored");
     }
     if let Some((_, purposes)) = contents.get::<ExtendedKeyUsage>().expect("readable purposes") {
-        assert!(purposes.0.iter().any(|purpose| *purpose == DIALS || purpose.as_bytes() == [85, 29, 37, 0]));
+        assert!(purposes.0.iter().any(|purpose| *purpose == CLIENT_AUTH || purpose.as_bytes() == [85, 29, 37, 0]));
     }
 }
 
