@@ -168,7 +168,7 @@ impl Balance {
         if self.balanced {
             return match self.stays.first() {
                 None => "balanced: nothing to move".to_owned(),
-                Some(first) => format!("balanced: nothing to move; residual skew: {first}"),
+                Some(first) => format!("balanced: nothing to move; left as it is: {first}"),
             };
         }
         let state = match self.operators {
@@ -208,15 +208,15 @@ impl Answer for Balance {
         sheet.say("balanced", if self.balanced { "yes" } else { "no" });
         sheet.say("left", self.left());
         sheet.say("to repair", count(self.replicas_to_repair.into(), "replica"));
-        sheet.say("in progress", count(self.operators.into(), "operator"));
+        sheet.say("under way", count(self.operators.into(), "operator"));
         if let Some(seconds) = self.seconds_left {
-            sheet.say("time left", format_args!("about {}", span(seconds)));
+            sheet.say("time to go", format_args!("about {}", span(seconds)));
         }
         let done = count(self.operators_done, "operator");
         sheet.say("done so far", format_args!("{done}, {} moved, under this placement leader", size(self.bytes_moved)));
         sheet.say_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
         if !self.stays.is_empty() {
-            sheet.say_lines("residual skew", self.stays.iter().cloned(), "nothing");
+            sheet.say_lines("left as it is", self.stays.iter().cloned(), "nothing");
         }
         sheet.to_string()
     }
@@ -283,7 +283,7 @@ mod tests {
         let stays = Balance { balanced: true, stays: vec!["labels: s4 has no space".to_owned()], ..Balance::default() };
         assert!(stays.verdict().is_ok());
         assert!(
-            stays.text().ends_with("waiting for    nothing\nresidual skew  labels: s4 has no space\n"),
+            stays.text().ends_with("waiting for    nothing\nleft as it is  labels: s4 has no space\n"),
             "{}",
             stays.text()
         );

@@ -63,7 +63,7 @@ impl Answer for Why {
         );
         table.say_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
         if !self.stays.is_empty() {
-            table.say_lines("residual skew", self.stays.iter().cloned(), "nothing");
+            table.say_lines("left as it is", self.stays.iter().cloned(), "nothing");
         }
         for Drain { title, drain, .. } in &self.drains {
             table.say(&format!("drain of {title}"), drain.shown());

@@ -154,7 +154,7 @@ impl VitalsView {
         }
         sheet.say("memory", format_args!("{} of {}", size(now.memory_bytes), size(self.memory_bytes_limit)));
         let sync = format!("{}, at most {}", latency(now.sync_micros), latency(now.sync_micros_max));
-        sheet.say_lines("log sync", (now.sync_micros > 0).then_some(sync), "none");
+        sheet.say_lines("sync of the log", (now.sync_micros > 0).then_some(sync), "none");
         sheet.say("cache hits", percent(now.cache_hits.into(), now.cache_lookups.into()));
         let trip =
             |trip: &RoundTripView| format!("{}: {}", StoreId(trip.store).called(&trip.name), latency(trip.micros));

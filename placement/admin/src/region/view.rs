@@ -236,7 +236,7 @@ impl RegionView {
         sheet.say("reads and writes", format_args!("{} per second", self.ops_per_second));
         sheet.say("written", format_args!("{} per second", size(self.written_per_second)));
         match &self.operator {
-            None => sheet.say("in progress", "nothing"),
+            None => sheet.say("under way", "nothing"),
             Some(operator) => operator.on(&mut sheet),
         }
         sheet

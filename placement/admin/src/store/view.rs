@@ -189,14 +189,14 @@ impl StoreView {
         sheet.say("store", &self.name);
         sheet.say("id", StoreId(self.id));
         sheet.say("state", &self.state);
-        sheet.say("last heartbeat", self.heard());
+        sheet.say("last heard from", self.heard());
         sheet.say("address", &self.peer_addr);
         sheet.say("version", &self.version);
         sheet.say_lines("labels", self.labels.iter().map(label), "none");
         sheet.say("weight", self.weight);
         sheet.say("disk used", size(self.used_bytes));
         sheet.say("disk free", size(self.disk_free_bytes));
-        sheet.say("space for puts", format_args!("{} of {}", size(self.available_bytes), size(self.capacity_bytes)));
+        sheet.say("room for puts", format_args!("{} of {}", size(self.available_bytes), size(self.capacity_bytes)));
         let leaders = count(self.leaders.into(), "leader");
         sheet.say("regions", format_args!("{}, {leaders}, as reported by the store", self.regions));
         let replicas = count(self.replicas.into(), "replica");
