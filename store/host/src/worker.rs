@@ -86,6 +86,8 @@ pub(crate) struct Worker {
     dying: BTreeSet<u64>,
     /// Since the last tick, a peer has waited for its entries to be applied. Otherwise applied data does not wake the worker.
     awaits_apply: bool,
+    /// Entries were committed since the last tick.
+    has_committed: bool,
     /// Truncations to include in the next log write.
     compactions: Vec<(u64, u64)>,
     next_gc: Now,
@@ -117,6 +119,7 @@ impl Worker {
             early_votes: EarlyVotes::default(),
             dying: BTreeSet::new(),
             awaits_apply: false,
+            has_committed: false,
             compactions: Vec::new(),
             next_gc,
             stopping: false,
@@ -435,9 +438,10 @@ impl Worker {
         meters::logged(std::mem::take(&mut effects.appended), effects.sync, end.since(start));
     }
 
-    fn apply(&self, effects: &mut Effects) {
+    fn apply(&mut self, effects: &mut Effects) {
         let committed = std::mem::take(&mut effects.committed);
         if !committed.is_empty() {
+            self.has_committed = true;
             meters::committed(committed.iter().map(|committed| committed.entries.len()).sum());
             self.core.apply_later(ApplyTask::Committed(committed, Now::monotonic()));
         }

@@ -2,7 +2,7 @@
 //!
 //! raft would send a message as soon as anything is committed, and every follower would answer it. That doubles the number of messages that
 //! the entries themselves need. Here the commit index rides with the region's next entries, or with its next heartbeat (`clock`). It is
-//! sent by itself only after entries that change the region, and in the placement group.
+//! sent by itself only after entries that change the region, after a tick without any commit, and in the placement group.
 //!
 //! No request waits for that: the leader answers, and a follower whose readers need more asks for it.
 

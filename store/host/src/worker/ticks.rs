@@ -39,12 +39,16 @@ impl Worker {
         if gc {
             self.next_gc = now.plus(self.core.env.timing.log_gc);
         }
+        let is_quiet = !std::mem::take(&mut self.has_committed);
         let Self { core, peers, awake, dirty, standings, .. } = self;
         let mut commits = Effects::default();
         awake.retain(|region| {
             let Some(peer) = peers.get_mut(region) else { return false };
             peer.log_commit(&mut commits);
             peer.tick(now, &core.env, elections);
+            if is_quiet {
+                peer.tell();
+            }
             if gc {
                 peer.consider_gc(now, &core.env, Need::Usual);
             }
