@@ -13,8 +13,9 @@ pub const TOO_EARLY: &str = "try again in a moment";
 pub const DIAGNOSIS_LOGIN: &str = "braid-diagnosis";
 
 /// The error of a server that knows no users yet. It tells anyone which members are missing.
-pub const USERS_UNKNOWN: &str = "braid: this server has had no leader since it started, so it cannot check permissions; set --endpoints to its \
-     --listen-peer-urls instead";
+/// Commands of other versions compare this text, so it must not change.
+pub const USERS_UNKNOWN: &str = "braid: this server has not heard from a leader since it started, so it cannot check rights; \
+                                 give --endpoints its --listen-peer-urls instead";
 
 /// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
 pub const COUNTED_BYTES_MAX: u64 = 16 << 20;

@@ -148,7 +148,10 @@ impl VitalsView {
             _ => format!("{name}: {cpu_percent} % in {threads} threads, the busiest {busiest_percent} %"),
         };
         sheet.say_lines("CPU by thread", self.threads.iter().filter(|one| one.cpu_percent > 0).map(thread), "all idle");
-        sheet.say("CPU wait", format_args!("workers {}, raft {}", latency(now.wake_micros), latency(now.late_micros)));
+        sheet.say(
+            "wait for a CPU",
+            format_args!("workers {}, raft {}", latency(now.wake_micros), latency(now.late_micros)),
+        );
         if now.throttled_percent > 0 {
             sheet.say("CPU quota", format_args!("throttled in {} % of periods", now.throttled_percent));
         }
