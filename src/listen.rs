@@ -93,7 +93,6 @@ impl Waiting {
     }
 }
 
-/// One port.
 struct Port {
     url: Url,
     /// One for each address of its host that no other port is using.

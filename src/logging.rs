@@ -34,10 +34,8 @@ static OUTLET: Outlet = Outlet::new();
 /// The full paths of the log files.
 static FILES: OnceLock<Vec<PathBuf>> = OnceLock::new();
 
-/// Why logging cannot start.
 #[derive(Debug, Error)]
 pub enum LogError {
-    /// The level is invalid.
     #[error("--log-level {0:?} is neither debug, info, warn or error nor a list of tracing directives ({1})")]
     Level(String, String),
     /// The file cannot be written.

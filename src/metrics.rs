@@ -33,7 +33,6 @@ const STORE_IDLE_MAX: Duration = Duration::from_secs(600);
 /// The manual, whose tables provide the help texts.
 const MANUAL: &str = include_str!("../docs/operations/metrics.md");
 
-/// The process's metrics.
 #[derive(Clone)]
 pub struct Metrics {
     recorder: PrometheusHandle,

@@ -23,7 +23,6 @@ fn socket() -> Option<OsString> {
     std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty())
 }
 
-/// Whether notifications are wanted.
 pub fn is_wanted() -> bool {
     socket().is_some()
 }

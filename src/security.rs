@@ -148,7 +148,6 @@ impl Security {
         _ = self.peer_url.set(url.clone());
     }
 
-    /// The acceptor for the client port.
     pub fn client_port(&self) -> Option<Acceptor> {
         self.clients.clone().map(acceptor)
     }

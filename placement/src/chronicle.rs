@@ -73,7 +73,6 @@ impl Chronicle {
         events
     }
 
-    /// The newest event of a kind.
     pub fn last(&self, kind: Kind) -> Option<ClusterEvent> {
         self.log.lock().of_kind(kind).next().cloned()
     }

@@ -38,7 +38,6 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the wait for stores checks the time, because a store may have died.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a compaction failed.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Failed {
     /// etcd refuses such a revision, too.
@@ -56,9 +55,6 @@ pub enum Failed {
 }
 
 /// Raises the compacted revision to `revision`. Returns the newest revision.
-///
-/// # Errors
-/// See [`Failed`].
 pub async fn compact(shared: &Shared, term: Term, revision: Revision) -> Result<Revision, Failed> {
     let bound = shared.sequencer.bound();
     let newest = match bound.refusal {

@@ -166,7 +166,6 @@ impl Dispatch {
         &self.planner
     }
 
-    /// The settings of the schedulers.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }

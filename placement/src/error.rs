@@ -9,7 +9,6 @@ pub enum PlacementError {
     /// The folder cannot be used.
     #[error(transparent)]
     Host(#[from] OpenError),
-    /// The group could not be created.
     #[error("the placement group cannot be created: {0}")]
     Create(String),
     /// The configuration contradicts itself, or the folder.

@@ -431,9 +431,6 @@ impl Shared {
     }
 
     /// Allocates `count` ids from the cluster's counter. Returns the first one.
-    ///
-    /// # Errors
-    /// See [`CommitError`].
     pub async fn allocate(&self, term: Term, count: u64) -> Result<u64, CommitError> {
         match self.commit(term, Op::AllocateIds(AllocateIds { count })).await? {
             Applied::Ids(first) => Ok(first),
@@ -455,9 +452,6 @@ impl Shared {
 
     /// Like [`Self::commit`]. `turn` comes from [`Self::turn`], and is released when the group has decided, even if the caller has stopped
     /// waiting. Otherwise the next change would be based on a state without this one, and undo it.
-    ///
-    /// # Errors
-    /// See [`CommitError`].
     pub async fn commit_in_turn(&self, turn: OwnedMutexGuard<()>, term: Term, op: Op) -> Result<Applied, CommitError> {
         let (sender, receiver) = oneshot::channel();
         let decided = move |result| {
@@ -469,18 +463,12 @@ impl Shared {
     }
 
     /// Commits and applies `op`.
-    ///
-    /// # Errors
-    /// See [`CommitError`].
     pub async fn commit(&self, term: Term, op: Op) -> Result<Applied, CommitError> {
         judged(self.replica.propose(term, op).await?)
     }
 
     /// Binds the id of a store to its folder, before the store saves the id or gets a peer. From then on, a store that returns with an
     /// empty folder gets a new one.
-    ///
-    /// # Errors
-    /// See [`CommitError`].
     pub async fn bind_id(&self, term: Term, id: StoreId) -> Result<(), CommitError> {
         let Some(binding) = self.binding(id) else { return Ok(()) };
         self.commit(term, binding).await.map(drop)

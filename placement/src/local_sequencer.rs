@@ -38,7 +38,6 @@ const TRANSFER_PAUSE: Duration = Duration::from_millis(20);
 /// Pause between two offers of leadership, while they fail.
 const OFFER_BACKOFF: Backoff = Backoff::from_millis(5_000, 300_000);
 
-/// This member's sequencer.
 pub struct LocalSequencer {
     me: Weak<LocalSequencer>,
     sequencer: Mutex<Sequencer>,

@@ -104,7 +104,6 @@ impl Replica {
         })
     }
 
-    /// Reads the state.
     pub fn read<T>(&self, reader: impl FnOnce(&State) -> T) -> T {
         let state = Arc::clone(&self.state.read());
         reader(&state)
@@ -162,9 +161,6 @@ impl Replica {
     }
 
     /// Commits and applies `op` in `term`. Waits as long as the group needs to decide: callers set their own time limit.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
     pub async fn propose(self: &Arc<Self>, term: Term, op: Op) -> Result<Applied, ProposeError> {
         let (sender, receiver) = oneshot::channel();
         self.propose_then(term, op, Box::new(move |result| _ = sender.send(result)));
@@ -291,9 +287,6 @@ impl RegionMachine for Member {
 }
 
 /// Changes the group, and waits for the outcome.
-///
-/// # Errors
-/// See [`ChangeRefused`].
 pub async fn propose_change(
     handle: &PeerHandle,
     term: Term,

@@ -35,7 +35,6 @@ pub struct NoAnswer {
 }
 
 impl NoAnswer {
-    /// There was no answer, for the reason `why`.
     pub fn new(store: StoreId, why: impl Into<String>) -> Self {
         Self { store, why: why.into(), unknown_order: false }
     }

@@ -65,12 +65,10 @@ const CACHE_BYTES: usize = 8 << 20;
 /// Members' logs are small too, and a new member should not need a snapshot after a busy minute.
 const LOG_PURGE_BYTES: u64 = 64 << 20;
 
-/// The configuration of a member.
 #[derive(Clone, Debug)]
 pub struct PlacementConfig {
     pub dir: PathBuf,
     pub cluster_id: ClusterId,
-    /// The id of this process in `members`.
     pub member_id: u64,
     /// All members: up to [`MEMBERS_MAX`], unless the cluster has more already.
     pub members: Vec<MemberConfig>,
@@ -84,7 +82,6 @@ pub struct PlacementConfig {
     pub replicas_max: usize,
     /// The internal keys at which the key space is split when the cluster starts.
     pub split_keys: Vec<Bytes>,
-    /// When to compact automatically.
     pub auto_compaction: AutoCompaction,
     /// When to compare the replicas of all regions.
     pub replica_check: CheckSchedule,

@@ -44,7 +44,6 @@ pub struct Planning {
 }
 
 impl Planning {
-    /// Starts the thread.
     pub fn start() -> Self {
         if world::is_simulated() {
             return Self { jobs: None };

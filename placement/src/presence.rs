@@ -335,7 +335,6 @@ impl Presence {
         self.stores.get(&store).map_or_else(StorePace::default, |heard| heard.pace)
     }
 
-    /// Takes a proxy's heartbeat.
     pub fn proxy_beat(&mut self, beat: &ProxyHeartbeatRequest, now: Instant) {
         self.backups.hear(&beat.backups, now);
         if beat.restoring {
@@ -382,7 +381,6 @@ impl Presence {
         self.proxies(now).iter().any(|heard| heard.restoring)
     }
 
-    /// Notes that a restore is under way.
     pub fn note_restore(&mut self, now: Instant) {
         self.restore_heard = now;
     }

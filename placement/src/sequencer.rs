@@ -469,7 +469,6 @@ impl Sequencer {
         matches!(self.phase, Phase::Behind(_))
     }
 
-    /// What it is doing.
     pub fn status(&self) -> SequencerStatus {
         let behind = match &self.phase {
             Phase::Behind(why) => Some(why.clone()),

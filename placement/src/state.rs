@@ -161,7 +161,6 @@ impl State {
         &self.window
     }
 
-    /// The generation that this state belongs to.
     pub fn generation(&self) -> Generation {
         Generation::of_epoch(self.window.epoch.0)
     }

@@ -52,9 +52,6 @@ pub enum Failed {
 
 /// Changes users or roles. When this returns, every proxy uses the change. The same holds for a refusal: to a client whose first attempt
 /// was not answered, "not granted" means that the right is gone.
-///
-/// # Errors
-/// See [`Failed`].
 pub async fn change(shared: &Arc<Shared>, term: Term, change: Change) -> Result<(), Failed> {
     let was_enabled = shared.replica.read(|state| state.users().is_enabled());
     let enables = matches!(change, Change::Enable(_));

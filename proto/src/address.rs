@@ -4,7 +4,6 @@ use std::net::Ipv6Addr;
 
 use thiserror::Error;
 
-/// Why a text is not an address.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum AddressError {
     /// It starts with neither `http://` nor `https://`.
@@ -26,7 +25,6 @@ pub enum AddressError {
     Brackets(String),
 }
 
-/// The kind of an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
     /// TCP without TLS.

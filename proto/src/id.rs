@@ -86,7 +86,6 @@ impl Revision {
     /// The revision of a cluster before its first write.
     pub const INITIAL: Self = Self(1);
 
-    /// The revision after this one.
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }

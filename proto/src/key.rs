@@ -93,12 +93,10 @@ impl KeyRange {
         }
     }
 
-    /// Whether no key lies in it.
     pub fn is_empty(&self) -> bool {
         !self.end.is_empty() && self.end <= self.start
     }
 
-    /// Whether `key` lies in it.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
     }
@@ -114,7 +112,6 @@ impl KeyRange {
         !self.intersect(other).is_empty()
     }
 
-    /// The keys in both.
     pub fn intersect(&self, other: &KeyRange) -> KeyRange {
         let start = self.start.clone().max(other.start.clone());
         let end = match (self.end.is_empty(), other.end.is_empty()) {

@@ -14,7 +14,6 @@ use crate::key::KeyRange;
 pub struct KeySet(BTreeMap<Bytes, Bytes>);
 
 impl KeySet {
-    /// Adds the keys of `range`.
     pub fn insert(&mut self, range: KeyRange) {
         if range.is_empty() {
             return;
@@ -41,7 +40,6 @@ impl KeySet {
         range.is_empty() || self.begins_by(&range.start).is_some_and(|found| around(found).contains_range(range))
     }
 
-    /// Whether it holds `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.begins_by(key).is_some_and(|(_, end)| end.is_empty() || key < &end[..])
     }
@@ -53,7 +51,6 @@ impl KeySet {
         !range.is_empty() && last.is_some_and(|(_, end)| end.is_empty() || *end > range.start)
     }
 
-    /// Whether it holds nothing.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -65,7 +65,6 @@ pub fn needs_values(request: &RangeRequest) -> bool {
     !request.count_only && (!request.keys_only || request.sort_target() == SortTarget::Value)
 }
 
-/// Whether any filter is on.
 pub fn has_filters(request: &RangeRequest) -> bool {
     Filter::of(request).next().is_some()
 }
@@ -161,7 +160,6 @@ pub fn merge(request: &RangeRequest, answers: impl IntoIterator<Item = RangeResp
     whole
 }
 
-/// The limit, if there is one.
 fn limit(request: &RangeRequest) -> Option<usize> {
     (request.limit > 0).then(|| usize::try_from(request.limit).unwrap_or(usize::MAX))
 }

@@ -21,12 +21,10 @@ impl fmt::Display for Peer {
 }
 
 impl Peer {
-    /// A peer that votes.
     pub fn voter(id: u64, store_id: u64) -> Self {
         Self { id, store_id, learner: false, changing: false }
     }
 
-    /// A peer that does not vote.
     pub fn learner(id: u64, store_id: u64) -> Self {
         Self { learner: true, ..Self::voter(id, store_id) }
     }
@@ -47,7 +45,6 @@ impl LonelyPeer {
 }
 
 impl Region {
-    /// Identity as a newtype.
     pub fn region_id(&self) -> RegionId {
         RegionId(self.id)
     }
@@ -67,12 +64,10 @@ impl Region {
         self.peers.iter().any(|peer| peer.changing)
     }
 
-    /// Its peer on `store`, if it has one.
     pub fn peer_on(&self, store: StoreId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.store_id == store.0)
     }
 
-    /// Its peer with this id.
     pub fn peer(&self, peer: PeerId) -> Option<&Peer> {
         self.peers.iter().find(|p| p.id == peer.0)
     }

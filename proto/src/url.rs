@@ -101,7 +101,6 @@ impl fmt::Display for Url {
 /// An address in `--endpoints`, which may also be `host:port`, as in etcdctl.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// With a scheme.
     Url(Url),
     /// Without a scheme: it uses TLS if certificates are given.
     Address(Url),

@@ -47,7 +47,6 @@ pub enum Class {
     Scan,
 }
 
-/// Why a call was not admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejected {
     Overloaded,
@@ -55,7 +54,6 @@ pub enum Rejected {
     Stalled,
 }
 
-/// The lanes of a proxy.
 #[derive(Default)]
 pub struct Admission(RwLock<BTreeMap<(StoreId, Class), Arc<Lane>>>);
 

@@ -172,7 +172,6 @@ impl Auth {
         })
     }
 
-    /// Whether authentication is off.
     #[inline]
     pub fn is_off(&self) -> bool {
         self.gate.load(Ordering::Acquire) == OFF

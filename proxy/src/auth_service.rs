@@ -23,7 +23,6 @@ use tonic::{Code, Request, Response, Status};
 use crate::auth::{Caller, LOG_TARGET, RightsAge};
 use crate::shared::Shared;
 
-/// The Auth service of one proxy.
 pub struct AuthService {
     shared: Arc<Shared>,
 }

@@ -28,7 +28,6 @@ use crate::metrics::meters;
 use crate::presence::ClusterStatus;
 use crate::shared::Shared;
 
-/// The Cluster service of one proxy.
 pub struct ClusterService {
     shared: Arc<Shared>,
 }

@@ -62,7 +62,6 @@ pub type Describe = Arc<dyn Fn(u32) -> DescribeResponse + Send + Sync>;
 /// The configuration of a proxy. A maximum of 0 allows nothing.
 #[derive(Clone)]
 pub struct ProxyConfig {
-    /// The cluster that it serves.
     pub cluster_id: ClusterId,
     /// Its id in `MemberList` and in the header of every response. Not 0, and the same after a restart.
     pub member_id: u64,

@@ -37,7 +37,6 @@ const PREFIX: &str = "/v3/";
 const METADATA: &str = "grpc-metadata-";
 /// The header with the client's timeout, in gRPC's format: `5S`.
 const TIMEOUT: &str = "grpc-timeout";
-/// The maximum timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Extra time before the gateway gives up, so that a service that knows why it cannot answer in time can say so.
 const SERVICE_FIRST: Duration = Duration::from_millis(100);

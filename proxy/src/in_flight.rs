@@ -50,12 +50,10 @@ impl InFlight {
         (self.count.fetch_add(1, Ordering::Relaxed) < self.max).then_some(ticket)
     }
 
-    /// The number in progress.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Whether half of the limit is used.
     pub fn is_half_full(&self) -> bool {
         self.count() > self.max / 2
     }

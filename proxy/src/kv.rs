@@ -49,7 +49,6 @@ pub fn server(kv: Arc<KvService>, bytes_max: usize) -> KvServer<KvService> {
     KvServer::from_arc(kv).max_decoding_message_size(bytes_max).accept_compressed(GZIP)
 }
 
-/// The KV service of one proxy.
 pub struct KvService {
     shared: Arc<Shared>,
     operations: Operations,

@@ -48,7 +48,6 @@ use crate::store_response::unexpected;
 use allowed::Allowed;
 use keep_alive::KeepAlives;
 
-/// The Lease service of one proxy.
 pub struct LeaseService {
     shared: Arc<Shared>,
     stopped: watch::Receiver<bool>,

@@ -61,7 +61,6 @@ pub enum Right {
     OfCall,
 }
 
-/// One row of the table.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     /// A path. If it ends with a slash, also everything below, except for paths with rows of their own.
@@ -80,7 +79,6 @@ const fn row(path: &'static str, ports: &'static [Port], pages: Pages, right: Ri
 
 const ALL: &[Port] = &[Clients, Cluster, Metrics];
 
-/// The table.
 pub const ROWS: &[Row] = &[
     row("/etcdserverpb.KV/", &[Clients], Refused, Keys),
     row("/etcdserverpb.KV/Compact", &[Clients], Refused, Root),

@@ -249,9 +249,6 @@ impl Presence {
     }
 
     /// Transfers the leadership of the placement group to another member.
-    ///
-    /// # Errors
-    /// See [`NotDone`].
     pub async fn hand_over(&self, member_id: u64, deadline: Instant) -> Result<(), NotDone> {
         let asked = Instant::now();
         let request = ProxyHeartbeatRequest { lead_member: member_id, ..self.beat() };
@@ -414,7 +411,6 @@ impl ClusterStatus {
         self.unanswered >= UNANSWERED_MIN && since.elapsed() >= elections::plus_elections(usual)
     }
 
-    /// Whether a member has no vote.
     pub fn is_learner(&self, member: u64) -> bool {
         self.members.iter().any(|known| known.member_id == member && known.is_learner)
     }

@@ -78,7 +78,6 @@ pub const PART_BYTES_MAX: usize = braid_proto::check::REQUEST_BYTES_MAX + (1 << 
 /// Leases that are granted in parallel.
 const LEASES_AT_ONCE: usize = 64;
 
-/// The Restoration service of one proxy.
 pub struct RestoreService {
     shared: Arc<Shared>,
 }
@@ -255,7 +254,6 @@ impl<'s> Restoring<'s> {
         heard.map(drop).map_err(|why| unheard(why, timeouts))
     }
 
-    /// Processes a single step.
     async fn step(&mut self, part: RestorePart) -> Result<RestoreDone, Status> {
         self.spread(Load { txns: internal(part.txns), ..Load::default() }).await?;
         self.arrive().await?;

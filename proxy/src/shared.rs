@@ -44,7 +44,6 @@ pub struct Shared {
     pub regions: Arc<RegionClient>,
     /// The sequencer's client.
     pub numbers: Arc<Numbers>,
-    /// Placement's client.
     pub placement: Arc<PlacementClient>,
     /// The terms in which leaders of regions last took a lock of ours, as far as known.
     pub lock_terms: LockTerms,
@@ -176,7 +175,6 @@ impl Shared {
         Ok(changing)
     }
 
-    /// The header of a response at `revision`.
     pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
         self.seen.note(revision);
         Some(ResponseHeader {

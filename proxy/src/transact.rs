@@ -45,7 +45,6 @@ use crate::in_flight::too_many;
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 
-/// Why an attempt failed.
 enum Failed {
     /// The client receives this error.
     With(Status),

@@ -22,7 +22,6 @@ pub struct Tokens {
     pub warnings: Vec<String>,
 }
 
-/// Why `--auth-token` is invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct TokensError(String);

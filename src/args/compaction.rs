@@ -62,11 +62,9 @@ const HOUR: Duration = Duration::from_secs(3_600);
 pub enum Mode {
     /// Time.
     Periodic,
-    /// Revisions.
     Revision,
 }
 
-/// Why a string is not a mode.
 #[derive(Debug, PartialEq, Eq, Error)]
 pub enum ModeError {
     /// It is empty.
@@ -100,7 +98,6 @@ pub enum Retention {
     Negative,
 }
 
-/// The error for a string that is not a retention.
 #[derive(Debug, PartialEq, Eq, Error)]
 #[error("error parsing CompactionRetention: {0:?} is neither a non-negative integer nor a duration such as 1h30m")]
 pub struct RetentionError(String);

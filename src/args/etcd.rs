@@ -20,7 +20,6 @@ mod flags;
 
 use flags::{FLAGS, MEMBERS, SETTINGS, TIMES};
 
-/// A flag of etcd.
 pub struct Flag {
     /// Its name in etcd 3.7, and older ones.
     pub names: &'static [&'static str],

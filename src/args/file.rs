@@ -31,7 +31,6 @@ const BYTES_MAX: u64 = 1 << 20;
 /// Why a config file cannot be used.
 #[derive(Debug, Error)]
 pub enum FileError {
-    /// It cannot be read.
     #[error("cannot read the config file {path}: {source}", path = path.display())]
     Read { path: PathBuf, source: io::Error },
     /// It is too large to be a config file.
@@ -40,7 +39,6 @@ pub enum FileError {
     /// It is not text.
     #[error("{path}: line {line} is not UTF-8 text", path = path.display())]
     Text { path: PathBuf, line: usize },
-    /// It has a syntax error.
     #[error("{path}: line {line} is not {format}: {what}", path = path.display())]
     Syntax { path: PathBuf, format: &'static str, line: usize, what: String },
     /// A key is not a flag of the role.
@@ -58,7 +56,6 @@ struct Fault {
     what: String,
 }
 
-/// One setting of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Setting {
     /// The key as written in the file, with its section, if any.
@@ -78,7 +75,6 @@ pub struct File {
 }
 
 impl File {
-    /// Reads `path`.
     pub fn read(path: &Path) -> Result<Self, FileError> {
         let mut bytes = Vec::new();
         let read = fs::File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));

@@ -82,7 +82,6 @@ pub fn find_flag<'a>(role: &'a Command, name: &str) -> Option<&'a Arg> {
     role.get_arguments().find(|arg| names(arg).any(|known| known == name))
 }
 
-/// Whether `role` has a flag with this name.
 pub fn has_flag(role: &Command, name: &str) -> bool {
     find_flag(role, name).is_some()
 }

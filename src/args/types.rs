@@ -31,7 +31,6 @@ pub struct Label {
     pub value: String,
 }
 
-/// Why a string is not a label.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} must be NAME=VALUE, for example zone=a; separate several with commas")]
 pub struct LabelError(String);
@@ -51,7 +50,6 @@ impl FromStr for Label {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoticeInterval(pub Duration);
 
-/// Why a string is not such an interval.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a duration such as 5s or 1m30s")]
 pub struct NoticeIntervalError(String);

@@ -89,7 +89,6 @@ impl PeerPort {
         }
     }
 
-    /// Stops serving.
     pub async fn stop(self) {
         self.raft.stop();
         self.stop.send_replace(true);

@@ -28,7 +28,6 @@ const GRACE: Duration = Duration::from_secs(5);
 /// server with `7200` would do nothing but ping.
 const PROBE_EVERY_MIN: Duration = Duration::from_secs(1);
 
-/// The identity of a proxy.
 pub struct ProxyIdentity {
     pub cluster_id: ClusterId,
     /// Its id in the member list, which survives restarts.
@@ -57,7 +56,6 @@ impl Colocated {
         Self { members, folder: Some(folder.to_owned()), ..Self::default() }
     }
 
-    /// Adds `store`.
     pub fn add(&mut self, store: &StorePart) {
         self.stores.push(Box::new(store.condition()));
     }

@@ -28,7 +28,6 @@ use crate::engine::{Debt, Pressure};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many checks without a limit, the next limit is logged. Under lasting load, limits come and go.
 const FREE_CHECKS: u32 = 60;
-/// Longest wait for a turn.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The part of a put's timeout that is reserved for the write itself. If the timeout is short, that is half of it.
 const WRITING: Duration = Duration::from_millis(500);
@@ -42,9 +41,7 @@ const USUAL_KEPT: f64 = 0.97;
 /// When a put may continue.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Turn {
-    /// At once.
     Now,
-    /// At this time.
     At(Instant),
     /// Later than a put waits. The caller should try again after this time.
     Later(Duration),

@@ -58,9 +58,7 @@ const CUT_MAX: usize = 64;
 
 /// What the heartbeat task needs.
 pub struct Heartbeat {
-    /// The cluster that this store belongs to.
     pub cluster_id: ClusterId,
-    /// This store.
     pub store_id: StoreId,
     pub host: Arc<Host>,
     pub regions: Arc<Regions>,

@@ -34,7 +34,6 @@ struct Request {
 }
 
 impl InProgress {
-    /// Starts empty.
     pub fn new() -> Self {
         Self { requests: FuturesUnordered::new(), checked_at: Instant::now() }
     }

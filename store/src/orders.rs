@@ -40,7 +40,6 @@ pub struct Orders {
 }
 
 impl Orders {
-    /// Orders for the regions of `host`.
     pub fn new(store_id: StoreId, host: Arc<Host>, regions: Arc<Regions>) -> Self {
         Self { store_id, host, regions }
     }

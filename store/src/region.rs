@@ -68,7 +68,6 @@ pub type Waker = oneshot::Sender<Woken>;
 /// What the pipeline wants done after an event.
 pub type Effects = Vec<Effect<Requester, Waker>>;
 
-/// One region peer of this store.
 pub struct RegionPeer {
     handle: PeerHandle,
     data: RegionData,

@@ -20,7 +20,6 @@ impl Regions {
         Self { shared, peers: Arc::default() }
     }
 
-    /// What the peers share.
     pub fn shared(&self) -> &Shared {
         &self.shared
     }
@@ -35,7 +34,6 @@ impl Regions {
         region
     }
 
-    /// The peer of `region` on this store.
     pub fn get(&self, region: RegionId) -> Option<Arc<RegionPeer>> {
         self.peers.get(&region).map(|peer| Arc::clone(&peer))
     }
@@ -45,7 +43,6 @@ impl Regions {
         self.shared.ended.refusal(&self.peers, region)
     }
 
-    /// How many peers this store has.
     pub fn len(&self) -> usize {
         self.peers.len()
     }

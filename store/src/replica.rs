@@ -26,7 +26,6 @@ use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::regions::Regions;
 use crate::request_scope::RequestScope;
 
-/// What to read, and how.
 pub struct ReadParams {
     /// Internal keys. If neither end is set: the whole region.
     pub keys: KeyRange,

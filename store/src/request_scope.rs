@@ -51,7 +51,6 @@ pub enum Unanswered {
 }
 
 impl Unanswered {
-    /// The response to the request.
     pub fn response(self) -> RegionResponse {
         match self {
             Self::Refused(refused) => *refused,

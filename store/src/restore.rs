@@ -20,7 +20,6 @@ use crate::engine::rows_of;
 use crate::region::RegionPeer;
 use crate::service::{in_turn, ready};
 
-/// Serves one request.
 pub fn serve(
     region: Arc<RegionPeer>,
     mut request: RestoreRequest,

@@ -52,7 +52,6 @@ pub struct LocalRegions {
 }
 
 impl LocalRegions {
-    /// Serves `regions`.
     pub fn new(regions: Arc<Regions>) -> Self {
         Self { regions }
     }
@@ -358,7 +357,6 @@ pub struct RegionStoreService {
 }
 
 impl RegionStoreService {
-    /// Serves the regions of store `store_id`.
     pub fn new(
         cluster_id: ClusterId,
         store_id: StoreId,
@@ -369,7 +367,7 @@ impl RegionStoreService {
         Self { cluster_id, store_id, regions, local, orders }
     }
 
-    /// The same, but requests go through `local`, which passes them on to the store's regions.
+    /// Requests go through `local`, which passes them on to the store's regions.
     pub fn through(self, local: Arc<dyn RegionService>) -> Self {
         Self { local, ..self }
     }

@@ -132,7 +132,6 @@ impl Space {
         *self.admission.lock()
     }
 
-    /// Whether puts are accepted.
     pub fn takes_puts(&self) -> bool {
         self.takes_puts.load(Ordering::Relaxed)
     }

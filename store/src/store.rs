@@ -47,12 +47,10 @@ const HAND_OVER: Duration = Duration::from_secs(3);
 const COMPACTION_STAGGER: Duration = Duration::from_secs(3);
 const COMPACTION_TURNS: u64 = 5;
 
-/// Configuration of a store.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     /// Its data folder.
     pub dir: PathBuf,
-    /// The cluster that it belongs to.
     pub cluster_id: ClusterId,
     /// Its id, assigned by placement.
     pub store_id: StoreId,
@@ -60,11 +58,9 @@ pub struct StoreConfig {
     pub workers: usize,
     /// Apply threads; each region belongs to one.
     pub appliers: usize,
-    /// RocksDB block cache in bytes.
     pub block_cache_bytes: usize,
     /// Memory for the newest records, in bytes; 0: none.
     pub record_cache_bytes: usize,
-    /// RocksDB memtable size in bytes.
     pub memtable_bytes: usize,
     /// The size up to which memtables grow with the data.
     pub memtable_bytes_max: usize,

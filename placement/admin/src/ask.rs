@@ -7,13 +7,11 @@ use tonic::{Request, Response, Status};
 
 /// A request to the admin service.
 pub trait Ask: Clone {
-    /// The response.
     type Answer;
 
     /// Whether it is answered without a leader too.
     const IS_DIAGNOSIS: bool = false;
 
-    /// Makes the call.
     fn send(
         client: &mut AdminClient<Channel>,
         request: Request<Self>,

@@ -164,7 +164,6 @@ impl Connection {
         })
     }
 
-    /// Cancels the removal of a member.
     pub async fn cancel_removal(&mut self, message: CancelRemovalRequest) -> Result<()> {
         self.find_endpoint().await?;
         let call = self.client.ask_once(self.timeout, |session| async move {

@@ -31,14 +31,12 @@ const TEXT_LINES_MAX: usize = 5;
 
 /// The result of one query.
 pub enum TaskState<T> {
-    /// The task is still running.
     Running {
         /// The share that is done, 0 to 1.
         share: f64,
         /// The current state, and what the task is waiting for.
         said: String,
     },
-    /// The task has ended with this result.
     Ended(T),
 }
 

@@ -18,7 +18,6 @@ pub struct MemberList {
     pub members: Vec<MemberView>,
 }
 
-/// One member.
 #[derive(Serialize)]
 pub struct MemberView {
     id: String,
@@ -29,7 +28,6 @@ pub struct MemberView {
     #[serde(skip_serializing_if = "Option::is_none")]
     why: Option<String>,
     leads: bool,
-    /// Whether it is a voter.
     votes: bool,
     /// Whether it lacks much of the group's log.
     pub lags: bool,
@@ -57,7 +55,6 @@ pub async fn run(connection: &mut Connection, output: Output, command: MemberCom
     print(output, &members)
 }
 
-/// Asks for the members.
 pub async fn list(connection: &mut Connection) -> Result<MemberList> {
     let members = connection.ask(HealthRequest {}).await?.members;
     if members.is_empty() {

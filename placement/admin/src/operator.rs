@@ -16,7 +16,6 @@ pub mod follow;
 pub mod list;
 pub mod view;
 
-/// Runs one command.
 pub async fn run(connection: &mut Connection, output: Output, command: OperatorCommand) -> Result<()> {
     match command {
         OperatorCommand::List { ended, region } => {
@@ -26,7 +25,6 @@ pub async fn run(connection: &mut Connection, output: Output, command: OperatorC
     }
 }
 
-/// How many operators were cancelled.
 #[derive(Serialize)]
 struct CancelCount {
     cancelled: u32,

@@ -24,7 +24,6 @@ pub mod vitals;
 /// A table over time has at most this many rows. JSON has every step.
 const TIME_ROWS_MAX: usize = 12;
 
-/// Runs one command.
 pub async fn run(connection: &mut Connection, output: Output, command: RecentCommand) -> Result<()> {
     let stores = store::list::run(connection).await?;
     let id_of = |store: Option<WhichStore>| store.map_or(Ok(0), |store| stores.which(&store).map(|store| store.id));

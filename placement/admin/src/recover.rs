@@ -86,7 +86,6 @@ struct CopyView {
     damaged: bool,
 }
 
-/// Runs the command.
 pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs) -> Result<()> {
     let mut lost = Vec::new();
     if !args.lost.is_empty() {

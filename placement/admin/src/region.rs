@@ -24,7 +24,6 @@ mod split;
 mod transfer_leader;
 pub mod view;
 
-/// Runs one command.
 pub async fn run(connection: &mut Connection, output: Output, command: RegionCommand) -> Result<()> {
     match command {
         RegionCommand::List(flags) => {
@@ -76,7 +75,6 @@ pub async fn run(connection: &mut Connection, output: Output, command: RegionCom
     }
 }
 
-/// The id of the store that `which` means.
 async fn store_id(connection: &mut Connection, which: &WhichStore) -> Result<u64> {
     Ok(store::list::run(connection).await?.which(which)?.id)
 }

@@ -35,7 +35,6 @@ pub async fn run(connection: &mut Connection, output: Output, command: Scheduler
     print(output, &shown(connection).await?.0)
 }
 
-/// The schedulers and their settings.
 pub async fn shown(connection: &mut Connection) -> Result<(SchedulerList, SettingList)> {
     let SchedulerListResponse { schedulers, settings, .. } = connection.ask(SchedulerListRequest {}).await?;
     let schedulers = schedulers.into_iter().map(SchedulerView::from).collect();

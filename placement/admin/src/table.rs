@@ -27,7 +27,6 @@ pub struct Table {
 }
 
 impl Table {
-    /// A table without rows.
     pub fn new(head: &[&'static str]) -> Self {
         Self { head: head.to_vec(), rows: Vec::new() }
     }

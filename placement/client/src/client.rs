@@ -54,7 +54,6 @@ const LEADER_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Lists of routes and regions in large clusters exceed gRPC's default limit of 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Why a call to placement failed.
 #[derive(Debug, Error)]
 pub enum ClientError {
     /// No member answered as the leader before the deadline.
@@ -232,9 +231,6 @@ impl PlacementClient {
     /// Changes members and alarms. Not repeated once it may have been executed, because the second time it is an error.
     ///
     /// Each member gets 95 % of the time that is left, so that it answers before the client gives up.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn change_members(
         &self,
         request: ChangeMembersRequest,
@@ -251,9 +247,6 @@ impl PlacementClient {
 
     /// Has the leader compare the replicas of a region, or of all if `region_id` is 0. That reads all their data, so it is not repeated
     /// once it may have begun. Time is limited as in [`Self::change_members`].
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn compare_replicas(
         &self,
         region_id: u64,

@@ -62,7 +62,6 @@ pub enum NumberError {
     /// Too many requests are waiting, or this one asks for too many numbers.
     #[error("too many requests are waiting for the sequencer")]
     Overloaded,
-    /// The client was stopped.
     #[error("the process is stopping")]
     Stopped,
 }
@@ -94,7 +93,6 @@ pub struct Next<D> {
 }
 
 impl<D> Next<D> {
-    /// Whether there is nothing to do.
     pub fn is_nothing(&self) -> bool {
         self.expired.is_empty() && self.request.is_none()
     }
@@ -233,7 +231,6 @@ impl<D> Core<D> {
         })
     }
 
-    /// Processes an answer.
     pub fn answer(&mut self, answer: &NumberAnswer) -> Answered<D> {
         let mut outstanding = match self.outstanding.take() {
             Some(outstanding) if outstanding.seq == answer.seq => outstanding,

@@ -72,7 +72,6 @@ pub struct Membership {
     me: usize,
 }
 
-/// What is wrong with the flags that describe the cluster.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum MembershipError {
     #[error("--initial-cluster: {0:?} must be NAME=http://HOST:PORT, for example n1=http://127.0.0.1:2380")]
@@ -129,7 +128,6 @@ pub enum MembershipError {
 pub struct Names(Vec<String>);
 
 impl Names {
-    /// These names, in this order.
     pub fn of<'a>(names: impl Iterator<Item = &'a str>) -> Self {
         Self(names.map(str::to_owned).collect())
     }
@@ -215,7 +213,6 @@ impl MemberList {
         &self.members[self.me]
     }
 
-    /// Everybody else.
     pub fn others(&self) -> impl Iterator<Item = &(String, Url)> {
         self.members.iter().enumerate().filter(|(at, _)| *at != self.me).map(|(_, member)| member)
     }
@@ -395,7 +392,6 @@ impl Membership {
         &self.members[self.me]
     }
 
-    /// Everybody else.
     pub fn others(&self) -> impl Iterator<Item = &Member> {
         let me = self.me().id;
         self.members.iter().filter(move |member| member.id != me)

@@ -53,7 +53,6 @@ const HARMLESS: [&str; 8] = [
     guards::TEMPORARY_FILE,
 ];
 
-/// Why a data folder cannot be used.
 #[derive(Debug, Error)]
 pub enum FolderError {
     #[error("cannot {what} the data directory {path}: {source}", path = path.display())]

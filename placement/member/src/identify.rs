@@ -19,7 +19,6 @@ type Answer = Arc<dyn Fn(&MeetRequest) -> MeetResponse + Send + Sync>;
 pub struct IdentityService(Answer);
 
 impl IdentityService {
-    /// A service that responds with `answer`.
     pub fn serving(answer: impl Fn(&MeetRequest) -> MeetResponse + Send + Sync + 'static) -> MeetingServer<Self> {
         MeetingServer::new(Self(Arc::new(answer)))
     }

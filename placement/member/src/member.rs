@@ -152,7 +152,6 @@ impl Member {
         self.placement.number_service()
     }
 
-    /// Stops it.
     pub async fn shutdown(self) {
         self.placement.shutdown().await;
         self.marking.abort();

@@ -36,7 +36,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What is known about the members' addresses.
 struct Directory {
-    /// The current members.
     membership: watch::Sender<Membership>,
     begins: bool,
     is_founded: Box<dyn Fn() -> bool + Send + Sync>,

@@ -99,7 +99,6 @@ pub fn placement_client(endpoints: &[Url]) -> Result<PlacementClient> {
     Ok(PlacementClient::new(endpoints.iter().map(|url| url.addr.clone()).collect()))
 }
 
-/// Registers a store with placement.
 pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest) -> Result<Registered> {
     let request = RegisterStoreRequest { has_crashed: braid_world::crashes::has_crashed(), ..request };
     loop {

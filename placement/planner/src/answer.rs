@@ -16,7 +16,6 @@ use super::{OperatorOutcome, Order, Planner, Priority};
 /// After this many refused transfers of a region in a row, the next one counts as a failure.
 const REFUSALS_MAX: u32 = 2;
 
-/// The answer to an order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
     /// It is done, and this is the region now. After a merge, this is the region that has absorbed it.

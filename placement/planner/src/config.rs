@@ -8,7 +8,6 @@ use braid_proto::id::StoreId;
 use super::map::StoreView;
 use super::namesakes::Namesakes;
 
-/// Bytes per mebibyte.
 const MIB: u64 = 1 << 20;
 /// A minute in milliseconds.
 const MINUTE: u64 = 60_000;

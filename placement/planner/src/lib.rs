@@ -159,7 +159,6 @@ impl Planner {
         self.paused.remove(&kind);
     }
 
-    /// Whether a scheduler is paused.
     pub fn is_paused(&self, kind: Kind) -> bool {
         self.paused.contains(&kind)
     }

@@ -44,7 +44,6 @@ impl fmt::Display for OperatorId {
 /// An order for the leader of a region.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Order {
-    /// The operator that it belongs to.
     pub operator: OperatorId,
     /// The region as it was reported. The order is valid only for its epoch.
     pub region: Region,
@@ -64,7 +63,6 @@ pub enum Progress {
     Wait(String),
     /// Send this to the region's leader.
     Order(Box<Order>),
-    /// All steps are done.
     Done,
     /// It cannot continue. The text says why.
     Failed(String),
@@ -92,7 +90,6 @@ pub struct Operator {
     pub plan: Plan,
     /// The index of the current step. Equal to the number of steps when all are done.
     pub at: usize,
-    /// When it started.
     pub started_ms: u64,
     /// When the current step started.
     pub step_since_ms: u64,

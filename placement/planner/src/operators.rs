@@ -21,10 +21,8 @@ pub use tally::Tally;
 /// Ids kept in stock. When fewer than half of them are left, the shell gets new ones from the replicated counter.
 pub const IDS_AT_HAND: u64 = 1_024;
 
-/// How an operator ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorOutcome {
-    /// All steps are done.
     Done,
     /// It could not continue. The text says why.
     Failed(String),
@@ -57,13 +55,11 @@ impl fmt::Display for OperatorOutcome {
     }
 }
 
-/// An operator that has ended.
 #[derive(Clone, Debug)]
 pub struct Ended {
     /// The operator when it ended.
     pub operator: Operator,
     pub outcome: OperatorOutcome,
-    /// When it ended.
     pub at_ms: u64,
 }
 

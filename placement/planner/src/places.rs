@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The labels of a store.
 pub type Labels = BTreeMap<String, String>;
 
 /// The widest location label by which these stores differ. A cluster in a single zone is not meant to survive its loss.

@@ -14,7 +14,6 @@ use super::step::{SplitAt, Step};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum By {
     Scheduler(Kind),
-    /// An administrator.
     Admin,
 }
 
@@ -37,7 +36,6 @@ pub struct Plan {
     pub priority: Priority,
     /// The reason, for administrators.
     pub why: String,
-    /// The steps, in order.
     pub steps: Vec<Step>,
     /// Where the region will be.
     pub goal: Goal,
@@ -92,7 +90,6 @@ impl Plan {
         Self::with_steps(region, vec![Step::TransferLeader { store: to }], goal)
     }
 
-    /// Plans to split a region.
     pub fn split(region: &RegionView, at: SplitAt) -> Self {
         let goal = Goal { stores: region.stores().collect(), leader: None };
         Self::with_steps(region, vec![Step::split(at)], goal)

@@ -28,7 +28,6 @@ const COMPARED_MAX: usize = 30 * WORKED_OUT_MAX;
 const CHECKED_MAX: usize = 256;
 
 impl Wishes {
-    /// Whether there is nothing to scatter.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

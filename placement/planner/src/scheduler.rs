@@ -89,12 +89,10 @@ impl Kind {
         }
     }
 
-    /// The scheduler with this name.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// The priority of its plans.
     pub fn priority(self) -> Priority {
         match self {
             Self::Repair => Priority::Repair,
@@ -118,7 +116,6 @@ impl fmt::Display for Kind {
     }
 }
 
-/// What a scheduler proposes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposal {
     /// Plans to start. If there are none, `message` has the reason.

@@ -44,7 +44,6 @@ const ONCE_UNLIMITED: [&str; 11] = [
     "split-ops",
 ];
 
-/// All settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
     /// The configuration of schedulers and operators.
@@ -60,7 +59,6 @@ impl Default for Settings {
     }
 }
 
-/// One setting.
 pub struct Setting {
     /// Its name, in kebab case.
     pub name: &'static str,
@@ -74,7 +72,6 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// Its value in `settings`.
     pub fn value(&self, settings: &Settings) -> String {
         (self.print)(settings)
     }

@@ -44,7 +44,6 @@ pub enum Step {
     },
     /// Splits the region in two. The left half keeps its id.
     Split {
-        /// Where to split it.
         at: SplitAt,
         /// The id of the right half.
         child: RegionId,

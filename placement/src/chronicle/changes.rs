@@ -31,7 +31,6 @@ pub fn store_set(chronicle: &Chronicle, term: Term, name: &str, set: &SetStore) 
     }
 }
 
-/// Records a change of the schedulers.
 pub fn scheduling_set(chronicle: &Chronicle, term: Term, set: &SetScheduling) {
     let record = |text: String| chronicle.record(event(term, Kind::Setting), || text);
     for (names, what) in [(&set.pause, "paused"), (&set.resume, "resumed")] {

@@ -22,7 +22,6 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// What is compacted automatically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Nothing.
     #[default]
     Off,
     /// Everything older than this.
@@ -46,7 +45,6 @@ pub struct Compactor {
 }
 
 impl Compactor {
-    /// Starts at `now`.
     pub fn new(mode: AutoCompaction, now: Duration) -> Self {
         let (next, due) = match mode {
             AutoCompaction::Off => (Duration::MAX, Duration::MAX),

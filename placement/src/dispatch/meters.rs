@@ -20,7 +20,6 @@ const NEWEST: &str = "braid_placement_last_backup_timestamp_seconds";
 pub struct Meters(());
 
 impl Meters {
-    /// Creates the metrics' state.
     pub fn new() -> Self {
         Self(())
     }

@@ -60,9 +60,6 @@ impl Dispatch {
     }
 
     /// Checks that every region with a voter on `store` has a quorum of healthy voters without it, and without all that are `gone`.
-    ///
-    /// # Errors
-    /// See [`Needed`].
     pub fn can_lose(&self, store: StoreId, gone: &BTreeSet<StoreId>) -> Result<(), Needed> {
         let map = self.planner.map();
         self.none_needs(&[store], |region| {
@@ -74,9 +71,6 @@ impl Dispatch {
     }
 
     /// Checks that every region with a voter on these stores has a quorum that responds. Without one it cannot even move elsewhere.
-    ///
-    /// # Errors
-    /// See [`Needed`].
     pub fn can_empty(&self, stores: &[StoreId]) -> Result<(), Needed> {
         let map = self.planner.map();
         self.none_needs(stores, |region| {
@@ -86,9 +80,6 @@ impl Dispatch {
 
     /// Checks that every region on these stores has a quorum of healthy voters without them, and without all that are `gone`. Names
     /// regions only when all are known.
-    ///
-    /// # Errors
-    /// See [`Needed`].
     pub fn can_spare(&self, stores: &[StoreId], gone: &BTreeSet<StoreId>) -> Result<(), Needed> {
         let map = self.planner.map();
         let needs = |region: &RegionView| {

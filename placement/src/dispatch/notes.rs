@@ -36,9 +36,6 @@ impl Dispatch {
 }
 
 /// Stores the notes if they have changed.
-///
-/// # Errors
-/// See [`CommitError`].
 pub async fn save(shared: &Shared, term: Term) -> Result<(), CommitError> {
     let change = {
         let memory = shared.memory(term);

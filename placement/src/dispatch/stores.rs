@@ -83,7 +83,6 @@ impl Dispatch {
         }
     }
 
-    /// Cancels the operators that are `unwanted`.
     fn end(&mut self, why: &str, unwanted: impl Fn(&Operator) -> bool) {
         let ended = self.planner.operators().active().filter(|operator| unwanted(operator));
         let regions: Vec<RegionId> = ended.map(|operator| operator.plan.region).collect();

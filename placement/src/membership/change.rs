@@ -38,7 +38,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How many alarms are stored: enough for several for each member.
 const ALARMS_MAX: usize = 100;
 
-/// Why a change has failed.
 #[derive(Debug, PartialEq)]
 pub enum Failed {
     /// The client gets this error.
@@ -72,9 +71,6 @@ fn refused(why: String) -> Failed {
 }
 
 /// Does what a client requests. Returns the id of a new member, otherwise 0.
-///
-/// # Errors
-/// See [`Failed`].
 pub async fn change(shared: &Shared, term: Term, request: ChangeMembersRequest) -> Result<u64, Failed> {
     let client_timeout = Duration::from_millis(request.patience_ms.into()).min(LEAVE_TIMEOUT_MAX);
     let (strict, learners_max) = (!request.unchecked, request.learners_max as usize);

@@ -31,7 +31,6 @@ const PEER_IDS_FROM: u64 = 100;
 /// What a member needs next.
 #[derive(Debug, PartialEq)]
 enum Step {
-    /// A change of the group.
     Change(PeerChange),
     /// Nothing: its peer has just been added, with this id.
     Added(u64),

@@ -50,7 +50,6 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 /// Why a replica has no hash at the deadline.
 const TIME_IS_OVER: &str = "timed out (--command-timeout)";
 
-/// What a comparison has found.
 #[derive(Debug, Default)]
 pub struct Outcome {
     /// The first difference in each region.
@@ -60,7 +59,6 @@ pub struct Outcome {
 }
 
 pub struct Comparer<'a> {
-    /// The member.
     pub shared: &'a Shared,
     /// The term in which it leads.
     pub term: Term,

@@ -40,7 +40,6 @@ pub struct LastAnswer {
     pub incarnation: Incarnation,
     /// The sequence number of its request.
     pub seq: u64,
-    /// The block that it got.
     pub block: Block,
 }
 
@@ -97,7 +96,6 @@ impl Clients {
         Self { last: answers.iter().map(remember).collect() }
     }
 
-    /// The number of clients remembered.
     #[cfg(test)]
     fn len(&self) -> usize {
         self.last.len()
@@ -130,7 +128,6 @@ impl Clients {
         Standing::Repeat(known.block)
     }
 
-    /// Remembers the answer to `request`.
     pub fn remember(&mut self, request: &NumberRequest, block: Block, now: Duration) {
         if self.last.len() >= CLIENTS_MAX && !self.last.contains_key(&request.client_id) {
             self.forget_most_silent();

@@ -38,7 +38,6 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// Creates the service of a member.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }

@@ -48,7 +48,6 @@ pub struct PlacementService {
 }
 
 impl PlacementService {
-    /// Creates the service of a member.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }

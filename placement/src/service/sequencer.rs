@@ -16,7 +16,6 @@ pub struct SequencerService {
 }
 
 impl SequencerService {
-    /// Creates a service that answers from `sequencer`.
     pub fn new(sequencer: Arc<LocalSequencer>) -> Self {
         Self { sequencer }
     }

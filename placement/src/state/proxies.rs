@@ -14,7 +14,6 @@ impl State {
         self.proxies.values()
     }
 
-    /// One of the listed proxies.
     pub fn proxy(&self, member_id: u64) -> Option<&ProxyMember> {
         self.proxies.get(&member_id)
     }

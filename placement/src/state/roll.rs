@@ -13,7 +13,6 @@ impl State {
         &self.roll
     }
 
-    /// A member on the roll.
     pub fn on_roll(&self, id: u64) -> Option<&RollMember> {
         self.roll.members.iter().find(|member| member.id == id)
     }

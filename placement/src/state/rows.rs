@@ -51,7 +51,6 @@ pub enum Row {
     Users(Name),
 }
 
-/// Why rows cannot be loaded.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum RowError {
     /// The key is not one of those above.
@@ -66,7 +65,6 @@ pub enum RowError {
 }
 
 impl Row {
-    /// The bytes of its key.
     pub fn key(&self) -> Vec<u8> {
         let with_id = |tag: u8, id: u64| [&[tag][..], &id.to_be_bytes()].concat();
         match self {
@@ -82,7 +80,6 @@ impl Row {
         }
     }
 
-    /// The row with this key.
     pub fn from_key(key: &[u8]) -> Result<Self, RowError> {
         let row = match key.split_first() {
             Some((b'c', [])) => Some(Row::Cluster),
@@ -139,7 +136,6 @@ impl State {
         }
     }
 
-    /// Loads the state from `rows`.
     pub fn load(rows: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> Result<Self, RowError> {
         let mut state = State::default();
         for (key, value) in rows {

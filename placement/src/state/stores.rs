@@ -8,7 +8,6 @@ use braid_proto::pb::{AdmitStore, RemoveStore, SetStore, Store};
 use super::rows::Row;
 use super::{Applied, State, refused};
 
-/// A store's record.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoreRecord {
     /// Its id, address, version, and the labels from its own configuration.

@@ -25,7 +25,6 @@ impl FromStr for Key {
     }
 }
 
-/// Why a text is not a key.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum KeyTextError {
     #[error("a key cannot be empty")]
@@ -35,7 +34,6 @@ pub enum KeyTextError {
     Escape(String),
 }
 
-/// Parses a key.
 pub fn parse(text: &str) -> Result<Bytes, KeyTextError> {
     let wrong = || KeyTextError::Escape(text.to_owned());
     let mut key = Vec::with_capacity(text.len());

@@ -110,7 +110,6 @@ impl Dial {
         credentials.loaded().into_iter().map(|loaded| loaded.ends).min()
     }
 
-    /// Without TLS.
     pub(crate) fn plain() -> Self {
         Self { plain: Dialler::new(None), tls: None }
     }

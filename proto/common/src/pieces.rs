@@ -219,7 +219,6 @@ impl Iterator for Pieces {
     }
 }
 
-/// The encoded size of the response in `done`.
 fn response_len(done: &Done) -> usize {
     match done {
         Done::ResponseRange(range) => range.encoded_len(),

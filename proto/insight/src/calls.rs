@@ -29,7 +29,6 @@ pub enum CallKind {
     /// Gets and lists.
     Range = 0,
     Put = 1,
-    /// Deletes.
     Delete = 2,
     Txn = 3,
     /// Calls about leases. A stream of keep-alives is one call.
@@ -58,7 +57,6 @@ impl CallKind {
     }
 }
 
-/// How a call has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// It was served, in this time; `None` if it waits by design. Other calls are not timed: quick refusals would lower the percentiles.

@@ -11,7 +11,6 @@ pub mod suspects;
 pub mod view;
 pub mod vitals;
 
-/// The length of a step.
 pub const STEP_MS: u64 = 10_000;
 /// How many steps are kept: an hour.
 pub const STEPS: u64 = 360;

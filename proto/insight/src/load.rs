@@ -65,7 +65,6 @@ impl Usage {
 pub struct Names<'a> {
     /// The client's host. With the user, that is the client.
     pub client: &'a str,
-    /// The user.
     pub user: &'a str,
     /// The gRPC method.
     pub method: &'a str,

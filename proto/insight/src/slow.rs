@@ -35,7 +35,6 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// All phases.
     pub const ALL: [Self; 10] = [
         Self::Number,
         Self::Lock,
@@ -88,7 +87,6 @@ pub fn phases(phases: &Phases) -> [(Phase, u64); 10] {
     Phase::ALL.map(|phase| (phase, *phase.field(&mut phases)))
 }
 
-/// The phase that took longest.
 pub fn longest(of: &Phases) -> Phase {
     phases(of).into_iter().max_by_key(|(_, micros)| *micros).map_or(Phase::Proxy, |(phase, _)| phase)
 }

@@ -21,7 +21,6 @@ pub struct TopK<'a> {
 }
 
 impl<'a> TopK<'a> {
-    /// An empty one for `request`.
     pub fn new(request: &'a RangeRequest) -> Self {
         let wanted = limit(request).map_or(usize::MAX, |limit| limit.saturating_add(1));
         let (ends_early, needs_values) = (ends_early(request), needs_values(request));

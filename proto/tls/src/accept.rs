@@ -45,13 +45,10 @@ pub struct Accepted {
 
 /// A caller at a port that accepts connections with and without TLS, while a cluster changes to TLS.
 pub enum Caller {
-    /// With TLS.
     Secured(Box<Accepted>),
-    /// Without TLS.
     Plain(Socket),
 }
 
-/// Why a caller is refused.
 #[derive(Debug, Error)]
 enum NotAccepted {
     /// It has sent no handshake, or only half of one.

@@ -18,14 +18,12 @@ const COMMON_NAME: x509_cert::der::asn1::ObjectIdentifier =
 /// is checked.
 const ATTRIBUTES_MAX: usize = 64;
 
-/// The contents of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
     /// The common name of its subject.
     pub common_name: Option<String>,
     /// Host names and addresses that it is for.
     pub hosts: Vec<String>,
-    /// Who has signed it.
     pub issuer: String,
     /// Seconds since 1970 at which it becomes valid.
     pub begins: i64,

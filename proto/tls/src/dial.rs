@@ -175,13 +175,11 @@ fn in_words(error: io::Error) -> io::Error {
 
 /// An outgoing connection.
 pub enum Dialled {
-    /// Without TLS.
     Plain {
         stream: Socket,
         /// Whether the other side has sent anything yet.
         has_read: bool,
     },
-    /// With TLS.
     Tls(Box<TlsStream<ReadAhead<Socket>>>),
 }
 

@@ -38,7 +38,6 @@ impl From<rcgen::Error> for IssueError {
 /// A certificate and its key, as PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pair {
-    /// The certificate.
     pub certificate: String,
     /// Its private key.
     pub key: String,
@@ -120,7 +119,6 @@ impl Authority {
     }
 }
 
-/// Makes a self-signed certificate.
 pub fn self_signed(name: &str, hosts: &[String], days: i64) -> Result<Pair, IssueError> {
     let key = new_key()?;
     let certificate = leaf(name, hosts, days)?.self_signed(&key)?;

@@ -38,7 +38,6 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Why certificates cannot be used. Each text includes its cause, so there is no `source`: a printed chain of errors would repeat it.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    /// A file cannot be read.
     #[error("{file}: cannot read it: {error}")]
     Read { file: File, error: io::Error },
     /// It is too large.

@@ -29,7 +29,6 @@ pub enum Identity {
     /// None. It shows no certificate, and can only make connections, not accept them.
     #[default]
     Nobody,
-    /// A certificate from files.
     Files {
         /// Its certificate, followed by intermediate ones.
         certificate: File,
@@ -86,7 +85,6 @@ pub struct Settings {
     pub protocol: Protocol,
 }
 
-/// A version of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
     /// 1.2

@@ -25,9 +25,7 @@ pub enum Socket {
 /// Accepts connections.
 #[derive(Debug)]
 pub enum Listener {
-    /// On a TCP port.
     Tcp(TcpListener),
-    /// On a Unix socket.
     Unix(SocketFile),
 }
 

@@ -15,7 +15,6 @@ impl Backoff {
         Self { pause: first, longest }
     }
 
-    /// Like [`new`](Self::new), in milliseconds.
     pub const fn from_millis(first: u64, longest: u64) -> Self {
         Self::new(Duration::from_millis(first), Duration::from_millis(longest))
     }

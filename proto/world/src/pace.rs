@@ -45,7 +45,6 @@ impl Pace {
         self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Whether there is a limit.
     pub fn is_limited(&self) -> bool {
         self.bytes_per_second.load(Ordering::Relaxed) > 0
     }

@@ -23,7 +23,6 @@ pub const ADMIN: &str = "braid-admin";
 /// The rows touched by this many recent changes are remembered, for proxies that follow. Those that lag further behind receive everything.
 const RECENT_MAX: usize = 1_024;
 
-/// One user.
 #[derive(Clone, Debug, Default)]
 pub struct User {
     /// bcrypt's hash; if empty, no password is accepted.

@@ -25,13 +25,11 @@ pub enum Name {
     User(String),
 }
 
-/// Why a row cannot be read.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("an auth record is corrupt, or was written by a newer version")]
 pub struct RowError;
 
 impl Name {
-    /// The key of the row.
     pub fn key(&self) -> Vec<u8> {
         let named = |tag: u8, name: &str| [&[tag], name.as_bytes()].concat();
         match self {

@@ -45,7 +45,6 @@ pub fn make_private_files() {
     _ = rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// Runs one command.
 pub async fn run(program: &dyn Program, args: BackupArgs) -> Result<()> {
     make_private_files();
     match args.command {

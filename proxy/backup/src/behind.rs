@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use crate::Program;
 use crate::backup::now;
 
-/// Update interval.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress of the follower. Cheap to clone.

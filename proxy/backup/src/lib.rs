@@ -32,17 +32,14 @@ pub trait Program {
     fn serve_cluster<'a>(&self, url: &'a Url, folder: PathBuf) -> Task<'a>;
 }
 
-/// Runs `braid backup`.
 pub fn run_backup(program: &dyn Program, args: args::backup::BackupArgs) -> Task<'_> {
     Box::pin(backup::run(program, args))
 }
 
-/// Runs `braid restore`.
 pub fn run_restore(program: &dyn Program, args: args::restore::RestoreArgs) -> Task<'_> {
     Box::pin(restore::run(program, args))
 }
 
-/// Runs `braid migrate`.
 pub fn run_migrate(program: &dyn Program, args: args::migrate::MigrateArgs) -> Task<'_> {
     Box::pin(migrate::run(program, args))
 }

@@ -48,7 +48,6 @@ use notes::{Notes, Stage};
 use sides::Sides;
 use undo::GivenUp;
 
-/// Runs one command.
 pub async fn run(program: &dyn Program, args: MigrateArgs) -> Result<()> {
     use MigrateCommand::{CutOver, Follow, Undo};
     crate::backup::make_private_files();

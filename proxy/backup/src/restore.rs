@@ -43,7 +43,6 @@ const PARTS_READY: usize = 4;
 /// The progress bar.
 const SENT: &str = "{bar:40} {pos} of {len} changes, {eta} left";
 
-/// Runs the command.
 pub async fn run(program: &dyn Program, args: RestoreArgs) -> Result<()> {
     let source = Arc::new(Source::open(&args).await.with_context(|| failed(&args))?);
     if let Some((start, end)) = args.keys() {

@@ -30,10 +30,8 @@ pub const IS_BUCKET: u32 = 0x01;
 
 /// The start of every meta page.
 pub const MAGIC: u32 = 0xed0c_daed;
-/// The version of the format.
 pub const VERSION: u32 = 2;
 
-/// A page's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// Number of the page.

@@ -39,7 +39,6 @@ impl Source for [u8] {
     }
 }
 
-/// Why a file cannot be read.
 #[derive(Debug, Error)]
 pub enum Unreadable {
     /// It is not an etcd database.
@@ -56,12 +55,10 @@ pub enum Unreadable {
     /// It is inconsistent.
     #[error("it is damaged: {0}")]
     Damaged(String),
-    /// Reading failed.
     #[error("it cannot be read: {0}")]
     Io(#[from] io::Error),
 }
 
-/// An open database.
 #[derive(Debug)]
 pub struct Database<'s, S: ?Sized> {
     source: &'s S,
@@ -72,9 +69,6 @@ pub struct Database<'s, S: ?Sized> {
 
 impl<'s, S: Source + ?Sized> Database<'s, S> {
     /// Opens the database in the first `bytes` of `source`.
-    ///
-    /// # Errors
-    /// See [`Unreadable`].
     pub fn open(source: &'s S, bytes: u64) -> Result<Self, Unreadable> {
         let meta = newest_meta(source, bytes)?;
         let (page_size, pages) = (u64::from(meta.page_size), meta.pages);
@@ -89,9 +83,6 @@ impl<'s, S: Source + ?Sized> Database<'s, S> {
     }
 
     /// The rows of a bucket; `None` if the bucket does not exist.
-    ///
-    /// # Errors
-    /// See [`Unreadable`].
     pub fn bucket(&self, name: &[u8]) -> Result<Option<Rows<'_, S>>, Unreadable> {
         let mut buckets = Rows::new(self, self.page(self.root)?);
         while let Some(((key, value), flags)) = buckets.next_of_any_kind()? {
@@ -199,9 +190,6 @@ impl<'d, S: Source + ?Sized> Rows<'d, S> {
     }
 
     /// The next row; `None` after the last one.
-    ///
-    /// # Errors
-    /// See [`Unreadable`].
     #[allow(clippy::should_implement_trait, reason = "a row is lent for as long as nobody asks for the next")]
     pub fn next(&mut self) -> Result<Option<Row<'_>>, Unreadable> {
         Ok(self.next_of_any_kind()?.map(|(row, _)| row))

@@ -45,9 +45,6 @@ pub struct Writer<W> {
 
 impl<W: Write> Writer<W> {
     /// Starts a file with this layout; pass [`Layout::default`] to compute it.
-    ///
-    /// # Errors
-    /// Writing to `out` failed.
     pub fn begin(out: W, layout: Layout) -> io::Result<Self> {
         let mut pages = Pages { out, next: 0 };
         for transaction in 0..2 {
@@ -60,9 +57,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Starts a bucket, and ends the previous one. Names must be unique.
-    ///
-    /// # Errors
-    /// Writing to `out` failed.
     pub fn bucket(&mut self, name: &[u8]) -> io::Result<()> {
         self.end_bucket()?;
         self.current = Some((name.to_vec(), Tree::default()));

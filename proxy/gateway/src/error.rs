@@ -9,7 +9,6 @@ use crate::write::put_text;
 #[error("{0}")]
 pub struct Malformed(pub String);
 
-/// The HTTP status for a gRPC code.
 pub fn http_status(code: i32) -> u16 {
     match code {
         0 => 200,

@@ -39,7 +39,6 @@ struct Reader<'a> {
     depth: usize,
 }
 
-/// A token of the text.
 struct Token<'a> {
     is: Is<'a>,
     start: usize,

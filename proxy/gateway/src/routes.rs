@@ -70,7 +70,6 @@ pub struct Route {
     pub schema: &'static Schema,
     /// `/package.Service/Method`.
     pub method: &'static str,
-    /// Type of the request.
     pub request: MessageId,
     /// Type of the response.
     pub answer: MessageId,
@@ -89,7 +88,6 @@ pub fn route(path: &str) -> Option<&'static Route> {
     ROUTES.get(path)
 }
 
-/// The admin method with this name.
 pub fn admin_route(name: &str) -> Option<&'static Route> {
     static ROUTES: LazyLock<BTreeMap<&str, Route>> = LazyLock::new(|| {
         let methods = Schema::admin().methods();

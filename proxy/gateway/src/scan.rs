@@ -23,7 +23,6 @@ pub struct Scan {
     start: Option<usize>,
 }
 
-/// What is expected next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expects {
     Value,

@@ -23,7 +23,6 @@ pub struct Schema {
     methods: Vec<Method>,
 }
 
-/// A method of a service.
 #[derive(Debug)]
 struct Method {
     /// `/package.Service/Method`.
@@ -34,7 +33,6 @@ struct Method {
     gives_stream: bool,
 }
 
-/// A message type.
 #[derive(Debug)]
 pub struct Message {
     /// The full name.
@@ -45,14 +43,12 @@ pub struct Message {
     pub oneofs: Vec<String>,
 }
 
-/// A field.
 #[derive(Debug)]
 pub struct Field {
     /// As in the proto file. Used for output.
     pub name: String,
     /// The same in camel case, which is also accepted.
     pub json_name: String,
-    /// The field number.
     pub number: u32,
     /// The type of its value.
     pub kind: Kind,

@@ -13,7 +13,6 @@ pub enum Value<'a> {
     Bytes(&'a [u8]),
 }
 
-/// Appends a field with a number.
 pub fn put_number_field(field: u32, number: u64, to: &mut Vec<u8>) {
     encode_key(field, WireType::Varint, to);
     encode_varint(number, to);
@@ -25,7 +24,6 @@ pub fn put_wide_field(field: u32, number: u64, to: &mut Vec<u8>) {
     to.extend_from_slice(&number.to_le_bytes());
 }
 
-/// Appends a field with bytes.
 pub fn put_bytes_field(field: u32, bytes: &[u8], to: &mut Vec<u8>) {
     encode_key(field, WireType::LengthDelimited, to);
     encode_varint(bytes.len() as u64, to);

@@ -47,7 +47,6 @@ const PACKED: [(&str, usize, &[u8]); 6] = [
 /// Why a file cannot be restored.
 #[derive(Debug, Error)]
 pub enum Unusable {
-    /// The database cannot be read.
     #[error(transparent)]
     Unreadable(#[from] Unreadable),
     /// It is an archive, or compressed.
@@ -85,7 +84,6 @@ pub struct Summary {
     /// Versions of keys, including deletes.
     pub changes: u64,
     pub leases: u64,
-    /// Users.
     pub users: u64,
 }
 
@@ -110,9 +108,6 @@ pub struct Saved {
 
 impl Saved {
     /// Opens `path` and checks its hash. A missing hash is accepted only with `skip_hash`.
-    ///
-    /// # Errors
-    /// See [`Unusable`].
     pub fn open(path: &Path, skip_hash: bool) -> Result<Self, Unusable> {
         let file = File::open(path).map_err(Unreadable::from)?;
         let whole = file.metadata().map_err(Unreadable::from)?.len();
@@ -179,9 +174,6 @@ fn packed(file: &File) -> Option<&'static str> {
 
 impl Saved {
     /// Reads only the users and roles, as the changes that create them.
-    ///
-    /// # Errors
-    /// See [`Unusable`].
     pub fn users(&self) -> Result<Vec<UserChange>, Unusable> {
         read_users(&Database::open(&self.file, self.bytes)?, &mut Summary::default())
     }

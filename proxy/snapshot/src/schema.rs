@@ -45,7 +45,6 @@ pub struct Place {
     pub revision: i64,
     /// Index within the transaction.
     pub sub: i64,
-    /// Whether it is a delete.
     pub deleted: bool,
 }
 

@@ -122,7 +122,6 @@ impl Spool {
         Self::sparing(folder, 0)
     }
 
-    /// The same with runs of this size.
     pub fn with_runs_of(self, run_bytes: usize) -> Self {
         Self { run_bytes, ..self }
     }
@@ -140,9 +139,6 @@ impl Spool {
     }
 
     /// Adds some versions.
-    ///
-    /// # Errors
-    /// Writing failed.
     pub fn add(&mut self, versions: Vec<KeyVersion>) -> io::Result<()> {
         for KeyVersion { kv, sub, deleted, until } in versions {
             let mut kv = kv.unwrap_or_default();
@@ -164,9 +160,6 @@ impl Spool {
     }
 
     /// Completes the spool.
-    ///
-    /// # Errors
-    /// Writing failed.
     pub fn finish(mut self) -> io::Result<Spooled> {
         self.end_run()?;
         let mut runs: Vec<Run> = self.tiers.into_iter().flatten().collect();
@@ -219,9 +212,6 @@ impl Spooled {
     }
 
     /// All versions, in order.
-    ///
-    /// # Errors
-    /// Reading failed.
     pub fn read(&mut self) -> io::Result<Merge<'_>> {
         Merge::of(&mut self.runs)
     }
@@ -303,9 +293,6 @@ impl<'r> Merge<'r> {
     }
 
     /// The next version.
-    ///
-    /// # Errors
-    /// Reading failed.
     #[allow(clippy::should_implement_trait, reason = "its body is read by another call")]
     pub fn next(&mut self) -> io::Result<Option<Head>> {
         let Some(Reverse((_, run))) = self.next.pop() else { return Ok(None) };
@@ -316,9 +303,6 @@ impl<'r> Merge<'r> {
     }
 
     /// Reads the body of the last version. Either all bodies must be read, or none.
-    ///
-    /// # Errors
-    /// Reading failed.
     pub fn body(&mut self, body: &mut Vec<u8>) -> io::Result<()> {
         let Some((run, bytes)) = self.body.take() else { return Ok(()) };
         body.resize(bytes as usize, 0);

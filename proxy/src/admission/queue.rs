@@ -60,12 +60,10 @@ struct Rotation<T> {
 }
 
 impl<T> FairQueue<T> {
-    /// The number of waiting requests.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -80,7 +78,6 @@ impl<T> FairQueue<T> {
         self.len.min((own + 1) * siblings * self.clients.members.len())
     }
 
-    /// Adds a request.
     pub fn push(&mut self, flow: Flow, deadline: Instant, request: T) -> Place {
         (self.len, self.serial) = (self.len + 1, self.serial + 1);
         let (client, order) = (self.clients.members.entry(flow.client).or_default(), (deadline, self.serial));

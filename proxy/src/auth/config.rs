@@ -10,7 +10,6 @@ pub const BCRYPT_COST: u32 = 10;
 /// etcd's default for `--auth-token-ttl`.
 pub const TOKEN_TTL: Duration = Duration::from_secs(300);
 
-/// The type of tokens.
 #[derive(Clone, Debug, Default)]
 pub enum TokenKind {
     /// Signed with keys that the placement group stores. They are valid for as long as they are used.
@@ -22,7 +21,6 @@ pub enum TokenKind {
 
 #[derive(Clone, Debug)]
 pub struct AuthConfig {
-    /// The type of tokens.
     pub tokens: TokenKind,
     /// How long an unused simple token is valid.
     pub token_ttl: Duration,

@@ -84,7 +84,6 @@ pub struct Tokens {
 }
 
 impl Tokens {
-    /// Creates and checks tokens as configured.
     pub fn new(config: &AuthConfig) -> Self {
         Self { kind: config.tokens.clone(), ttl: config.token_ttl, seen: RwLock::default() }
     }

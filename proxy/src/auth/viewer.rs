@@ -26,7 +26,6 @@ pub struct Viewer {
 }
 
 impl Viewer {
-    /// The client with these credentials.
     pub fn new(auth: Arc<Auth>, credentials: Credentials) -> Self {
         Self { auth, credentials, name: Mutex::default() }
     }

@@ -27,7 +27,6 @@ const PARTS_MAX: usize = 64;
 /// Maximum length of the name of a backup's place, in bytes.
 const PLACE_BYTES_MAX: usize = 1_024;
 
-/// The Archival service of one proxy.
 pub struct ArchivalService {
     shared: Arc<Shared>,
 }

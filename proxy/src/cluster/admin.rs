@@ -13,7 +13,6 @@ use redact::Redact as _;
 
 mod redact;
 
-/// The Admin service of one proxy.
 pub struct AdminService {
     shared: Arc<Shared>,
     placement: Arc<PlacementClient>,

@@ -25,7 +25,6 @@ use crate::shared::Shared;
 /// The longest wait for another process. The caller's timeout is usually shorter.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The Bundle service of one proxy.
 pub struct BundleService {
     shared: Arc<Shared>,
 }

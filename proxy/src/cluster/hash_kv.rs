@@ -105,7 +105,6 @@ async fn compacted_before(shared: &Shared, compacted: i64, timeouts: Timeouts) -
     Ok(status.compacted_before.unwrap_or(compacted))
 }
 
-/// The hash of `span` at `revision`.
 fn hash(
     shared: &Shared,
     span: KeyRange,

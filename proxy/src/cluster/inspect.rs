@@ -17,7 +17,6 @@ use crate::cluster::hash_kv::HASHING_MAX;
 use crate::cluster::members;
 use crate::shared::Shared;
 
-/// The Inspect service of one proxy.
 pub struct InspectService {
     shared: Arc<Shared>,
 }

@@ -31,7 +31,6 @@ use crate::shared::{Shared, alarms};
 mod defragment;
 mod downgrade;
 
-/// The Maintenance service of one proxy.
 pub struct MaintenanceService {
     shared: Arc<Shared>,
 }

@@ -10,7 +10,6 @@ use crate::metrics::meters;
 use crate::ready;
 use crate::shared::Shared;
 
-/// What to check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Check {
     /// The stores of this process have no damaged data.
@@ -80,7 +79,6 @@ impl Probe {
         page(&lines, true, query)
     }
 
-    /// Runs one check.
     pub async fn one(&self, shared: &Shared, name: &str, query: Option<&str>) -> Response {
         let Some(check) = self.checks.iter().find(|check| check.name() == name) else { return no_page() };
         let (line, well) = self.run(shared, *check).await;

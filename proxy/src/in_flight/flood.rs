@@ -48,7 +48,6 @@ impl FloodScore {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// Whether it floods.
     pub fn is_flood(&self, now: Instant) -> bool {
         self.at(now) >= FLOOD
     }

@@ -227,7 +227,6 @@ fn http_response<A: Message>(answer: Response<A>, budget: &Budget) -> http::Resp
     response
 }
 
-/// The body of a response.
 struct ResponseBody(Part);
 
 /// What to send next.

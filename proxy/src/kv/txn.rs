@@ -146,7 +146,6 @@ async fn read_all(
     Ok(answers.into_iter().map(|answer| ResponseOp { response: answer.map(op) }).collect())
 }
 
-/// Reads one range.
 async fn read(
     shared: &Shared,
     range: &RangeRequest,

@@ -62,7 +62,6 @@ struct LeaseAccess {
     waiting: u32,
 }
 
-/// The result of checking a lease.
 struct CheckResult {
     id: i64,
     /// The version of the rights when the check started.

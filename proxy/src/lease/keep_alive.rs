@@ -68,7 +68,6 @@ pub fn open(
     })
 }
 
-/// The result of a query.
 enum QueryResult {
     /// For these leases of a region.
     Together(RegionId, Vec<i64>, Result<KeepLeaseResponse, NoAnswer>),

@@ -22,7 +22,6 @@ use prometheus::{Histogram, HistogramVec, register_histogram_vec};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-/// Calls that were started.
 const STARTED: &str = "grpc_server_started_total";
 /// Calls that have ended.
 const HANDLED: &str = "grpc_server_handled_total";
@@ -163,7 +162,6 @@ const METHODS: [(&str, &[&str]); 9] = [
     ),
 ];
 
-/// The metrics of all calls.
 pub struct CallMetrics {
     methods: Vec<Method>,
     /// Indexes into `methods`, by path.
@@ -267,7 +265,6 @@ impl Call {
         self.count(code);
     }
 
-    /// When it started.
     pub fn begun(&self) -> Instant {
         self.begun
     }

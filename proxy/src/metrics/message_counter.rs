@@ -18,7 +18,6 @@ pub struct MessageCounter<B> {
 }
 
 impl<B> MessageCounter<B> {
-    /// Counts the messages of `body` with `counter`.
     pub fn new(body: B, counter: Counter) -> Self {
         Self { body, counter, prefixes: Prefixes::default() }
     }

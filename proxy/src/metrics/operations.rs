@@ -5,7 +5,6 @@ use braid_proto::etcd::etcdserverpb::TxnResponse;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use metrics::{Counter, counter};
 
-/// The counters.
 pub struct Operations {
     puts: Counter,
     deletes: Counter,
@@ -65,11 +64,9 @@ impl Operations {
 }
 
 impl Count {
-    /// A put.
     pub const PUT: Self = Self { puts: 1, deletes: 0, ranges: 0 };
     /// A request to delete a range.
     pub const DELETE: Self = Self { puts: 0, deletes: 1, ranges: 0 };
-    /// A range.
     pub const RANGE: Self = Self { puts: 0, deletes: 0, ranges: 1 };
 
     fn of(txn: &TxnResponse) -> Self {

@@ -99,7 +99,6 @@ impl Next {
     }
 }
 
-/// A response in progress.
 type PendingResponse = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 impl Front {
@@ -157,7 +156,6 @@ impl Front {
         Self { caller: None, ..self }
     }
 
-    /// Handles a gRPC call.
     pub fn grpc<B>(&self, mut request: Request<B>) -> FrontFuture
     where
         B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,

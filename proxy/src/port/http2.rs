@@ -24,7 +24,6 @@ pub const END_HEADERS: u8 = 0x4;
 pub const PADDED: u8 = 0x8;
 pub const PRIORITY: u8 = 0x20;
 
-/// The head of a frame.
 #[derive(Clone, Copy, Debug)]
 pub struct Head {
     /// Of its payload.
@@ -43,7 +42,6 @@ impl Head {
     }
 }
 
-/// Appends a frame.
 pub fn put_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
     out.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
     out.extend_from_slice(&[kind, flags]);

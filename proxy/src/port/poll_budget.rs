@@ -104,7 +104,6 @@ pub struct ReadLimited<S> {
 }
 
 impl<S> ReadLimited<S> {
-    /// Limits reads of `stream`.
     pub fn new(stream: S, budget: PollBudget) -> Self {
         let received = counter!("etcd_network_client_grpc_received_bytes_total");
         let sent = counter!("etcd_network_client_grpc_sent_bytes_total");

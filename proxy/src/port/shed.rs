@@ -51,7 +51,6 @@ pub struct Shedding<S, J> {
 }
 
 impl<S, J> Shedding<S, J> {
-    /// Filters what is read from `stream`.
     pub fn new(stream: S, judge: J) -> Self {
         Self {
             stream,

@@ -32,7 +32,6 @@ pub struct WriteBuffer<S> {
 }
 
 impl<S> WriteBuffer<S> {
-    /// Buffers writes to `stream`.
     pub fn new(stream: S) -> Self {
         Self { stream, held: Vec::new(), written: 0, read_while_blocked: None }
     }

@@ -18,7 +18,6 @@ pub struct HeldBack {
 /// Why a region delays watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// It has no leader.
     NoLeader,
     /// Its leader cannot promise anything, most likely because it has no lease.
     NoLease,

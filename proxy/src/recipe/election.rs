@@ -24,7 +24,6 @@ use super::{By, Recipes, created_at, op, prefix};
 use crate::in_flight::{Ticket, too_many};
 use crate::requests::note;
 
-/// The Election service of one proxy.
 pub struct ElectionService(Arc<Recipes>);
 
 impl ElectionService {

@@ -14,7 +14,6 @@ use super::{By, Recipes};
 use crate::kv::delete_range;
 use crate::requests::note;
 
-/// The Lock service of one proxy.
 pub struct LockService(Arc<Recipes>);
 
 impl LockService {

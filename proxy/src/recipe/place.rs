@@ -144,7 +144,6 @@ pub struct Withdrawal {
 }
 
 impl Withdrawal {
-    /// Keeps the place.
     pub fn keep(mut self) {
         self.request = None;
     }

@@ -79,7 +79,6 @@ impl PlannedRead {
     }
 }
 
-/// Builds a plan.
 #[derive(Default)]
 struct Planner {
     accesses: Vec<(KeyRange, bool)>,

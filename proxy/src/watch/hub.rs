@@ -77,7 +77,6 @@ struct State {
     waiters: FxHashMap<SubscriptionId, Vec<(i64, oneshot::Sender<()>)>>,
 }
 
-/// The work of the placer.
 enum PlacerJob {
     Place { piece: u64, range: KeyRange, attempt: u32, trouble: Trouble },
     Resume(SubscriptionId),

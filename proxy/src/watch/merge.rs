@@ -51,7 +51,6 @@ use self::stream::Stream;
 use self::tiling::{Piece, Place, Silence};
 use super::{Receiver, SubscriptionId, Wanted};
 
-/// Limits of a merge.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Waiting events in one group.
@@ -113,20 +112,17 @@ pub enum Effect {
     },
     /// Send this order.
     Follow {
-        /// To this store.
         store: StoreId,
         order: Follow,
     },
     /// Send this order.
     Unfollow {
-        /// To this store.
         store: StoreId,
         /// The follow.
         id: u64,
     },
     /// Ask for a frontier.
     Nudge {
-        /// This store.
         store: StoreId,
         /// It has to reach this revision.
         revision: i64,
@@ -149,7 +145,6 @@ pub enum Effect {
 pub enum Trouble {
     /// It is new, or continues after a pause.
     None,
-    /// The store has refused it.
     Refused(StoreId, Refusal),
     /// The connection to the store has ended, or could not be made.
     Lost(StoreId),
@@ -192,7 +187,6 @@ pub struct Merge {
     lags: lags::Lags,
     /// Groups that are delivering delayed events gradually.
     handovers: FxHashSet<u64>,
-    /// The current time.
     now: Duration,
     effects: Vec<Effect>,
     next_id: u64,
@@ -217,7 +211,6 @@ struct Parked {
 }
 
 impl Merge {
-    /// Starts empty.
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,
@@ -265,7 +258,6 @@ impl Merge {
         std::mem::take(&mut self.effects)
     }
 
-    /// The current figures.
     pub fn counts(&self) -> Counts {
         Counts {
             groups: self.groups.len(),
@@ -287,7 +279,6 @@ impl Merge {
         self.enter(wanted.range, wanted.prev_kv, member, Vec::new(), newest);
     }
 
-    /// Ends a subscription.
     pub fn unsubscribe(&mut self, id: SubscriptionId) {
         match self.homes.remove(&id) {
             Some(Home::Group(name)) => {

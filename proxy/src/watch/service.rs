@@ -63,7 +63,6 @@ pub trait Outside: Send + Sync + 'static {
     /// The newest revision that this process has heard of.
     fn heard(&self) -> i64;
 
-    /// The header of a response at `revision`.
     fn header(&self, revision: i64) -> Option<ResponseHeader>;
 
     /// Whether the cluster has a leader, as far as known.
@@ -90,7 +89,6 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Reads it from `config`.
     pub fn of(config: &ProxyConfig) -> Self {
         let fragment_bytes = config.receive_bytes_max();
         Self {

@@ -114,9 +114,7 @@ pub enum Order {
         /// Whether a watch begins after the bound.
         begins: bool,
     },
-    /// Start a subscription.
     Subscribe(SubscriptionId, Wanted),
-    /// End a subscription.
     Unsubscribe(SubscriptionId),
     /// There is room again.
     Resume(SubscriptionId),
@@ -409,7 +407,6 @@ impl Session {
         self.resume();
     }
 
-    /// Whether there are orders to take.
     pub fn has_orders(&self) -> bool {
         !self.orders.is_empty()
     }
@@ -479,7 +476,6 @@ impl Session {
         Some(watch)
     }
 
-    /// The next response to the client.
     pub fn next_response(&mut self) -> Option<Response> {
         let response = self.outbox.next()?;
         if !self.stalled.is_empty() && self.outbox.has_drained() {

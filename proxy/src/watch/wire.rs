@@ -22,7 +22,6 @@ pub struct Response {
     pub watch_id: i64,
     /// The header's revision.
     pub revision: i64,
-    /// The watch was created.
     pub created: bool,
     /// The watch has ended.
     pub canceled: bool,

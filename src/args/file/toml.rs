@@ -4,7 +4,6 @@ use toml::{Table, Value};
 
 use super::{Fault, Setting};
 
-/// Parses the settings.
 pub fn read(text: &str) -> Result<Vec<Setting>, Fault> {
     let table = text.parse::<Table>().map_err(|error| {
         let start = error.span().map_or(0, |span| span.start.min(text.len()));

@@ -111,7 +111,6 @@ pub enum NotLocked {
     Failed(Status),
 }
 
-/// Why a decision was not confirmed.
 #[derive(Debug)]
 pub enum NotDecided {
     /// The primary has aborted the transaction. It never happens, and its locks are released.
@@ -173,9 +172,6 @@ enum How<'a> {
 
 impl Locks {
     /// Locks all `parts`, which are in key order; at least one.
-    ///
-    /// # Errors
-    /// See [`NotLocked`].
     pub async fn take(
         regions: &Arc<RegionClient>,
         terms: &LockTerms,
@@ -226,9 +222,6 @@ impl Locks {
     /// If there is no answer, or the future is dropped, the transaction may have happened, and its shares need their locks. So only the
     /// primary's lock is released, which has no effect after a decision. Otherwise the keys would stay locked until the primary has missed
     /// its signs of life.
-    ///
-    /// # Errors
-    /// See [`NotDecided`].
     pub async fn decide(mut self, shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, NotDecided> {
         let asked = std::mem::take(&mut self.asked);
         self.in_doubt = self.only_lock_of_primary(&shares);

@@ -73,7 +73,6 @@ pub struct RegionClient {
     stalled: Semaphore,
 }
 
-/// A request to one region.
 pub struct Ask<'a, C> {
     /// An internal key in the region.
     pub anchor: &'a [u8],
@@ -82,7 +81,6 @@ pub struct Ask<'a, C> {
     pub op: &'a region_request::Op,
 }
 
-/// Why a request was not answered.
 #[derive(Debug)]
 pub enum NoAnswer {
     /// The operation needs several regions.
@@ -146,9 +144,6 @@ impl RegionClient {
     }
 
     /// Sends a request to its region, and returns the answer.
-    ///
-    /// # Errors
-    /// See [`NoAnswer`].
     pub async fn ask<C: Fn(&KeyRange) -> bool>(
         &self,
         ask: Ask<'_, C>,

@@ -63,7 +63,6 @@ pub enum RouteUpdate {
 /// What to do next.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Try again.
     Again {
         /// Update the route with this first.
         update: RouteUpdate,
@@ -119,7 +118,6 @@ pub fn decide(kind: Kind, refusal: Refusal, attempt: u32) -> Step {
     }
 }
 
-/// The pause after attempt number `attempt`.
 pub fn pause(attempt: u32) -> Duration {
     attempt.checked_sub(IMMEDIATE).map_or(Duration::ZERO, |doublings| BACKOFF.after(doublings))
 }

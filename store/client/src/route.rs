@@ -138,7 +138,6 @@ pub struct RouteTable {
 }
 
 impl RouteTable {
-    /// The region that holds `key`.
     pub fn find(&self, key: &[u8]) -> Option<&Arc<Route>> {
         let upto = (Bound::Unbounded, Bound::Included(key));
         let (_, route) = self.routes.range::<[u8], _>(upto).next_back()?;
@@ -201,12 +200,10 @@ impl RouteTable {
         self.routes.values()
     }
 
-    /// How many regions are known.
     pub fn len(&self) -> usize {
         self.routes.len()
     }
 
-    /// Whether none is known.
     pub fn is_empty(&self) -> bool {
         self.routes.is_empty()
     }

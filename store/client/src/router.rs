@@ -23,7 +23,6 @@ use crate::trace::{self, Phase};
 /// How many regions to ask for at once. A page of them costs placement little more than a single one.
 const ROUTES_PAGE: u32 = 256;
 
-/// Why a key has no route.
 #[derive(Debug, Error)]
 pub enum NoRoute {
     /// Placement did not answer in time.

@@ -102,7 +102,6 @@ impl Trouble {
         Some(search.count - 1)
     }
 
-    /// The region has answered.
     pub fn answered(&self) {
         if self.any() {
             *self.episode.lock() = None;

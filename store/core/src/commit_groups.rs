@@ -39,7 +39,6 @@ pub struct Requests {
     pub deferred: usize,
 }
 
-/// Identifies a commit group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitGroupId(u64);
 

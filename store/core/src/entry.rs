@@ -9,7 +9,6 @@ use prost::encoding::{DecodeContext, decode_key, message};
 use prost::{DecodeError, Message};
 
 const LOADED: u8 = 0;
-/// The number of the field `txns`.
 const TXNS_FIELD: u32 = 3;
 /// [`Txns`] keeps the memory of so many transactions, and in each of them that of so many changes.
 const KEPT_MAX: (usize, usize) = (4_096, 4);

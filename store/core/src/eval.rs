@@ -81,7 +81,6 @@ pub fn records_at_once() -> usize {
 /// A request that may change data.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// One put.
     Put(PutRequest),
     /// One delete of a key or a range.
     DeleteRange(DeleteRangeRequest),
@@ -229,7 +228,6 @@ pub enum Evaluated {
     },
 }
 
-/// What an evaluation has to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitFor {
     /// The number of this write in flight. Earlier writes get theirs no later.

@@ -117,16 +117,12 @@ impl Sample {
         self.touches.push_back((now, Bytes::copy_from_slice(key)));
     }
 
-    /// Removes all keys.
     pub fn clear(&mut self) {
         self.touches = VecDeque::new();
     }
 
     /// The key at which to split the load in half: a key of user data or of a lease, strictly inside `range`, with about half of the sample
     /// on each side.
-    ///
-    /// # Errors
-    /// See [`Unsplit`].
     pub fn middle(&self, range: &KeyRange, now: u64) -> Result<Bytes, Unsplit> {
         let lately =
             self.touches.iter().filter(|(at, key)| now.saturating_sub(*at) <= SAMPLE_MS && range.contains(key));

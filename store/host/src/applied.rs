@@ -16,12 +16,10 @@ pub(crate) struct AppliedIndex {
 }
 
 impl AppliedIndex {
-    /// Starts at `index`.
     pub fn new(index: u64) -> Self {
         Self { index: AtomicU64::new(index), waiting: Mutex::new(Vec::new()) }
     }
 
-    /// The current index.
     pub fn get(&self) -> u64 {
         self.index.load(Ordering::Acquire)
     }
@@ -39,7 +37,6 @@ impl AppliedIndex {
         }
     }
 
-    /// Whether a caller is waiting.
     pub fn is_awaited(&self) -> bool {
         self.waiting.lock().iter().any(|(_, wake)| !wake.is_closed())
     }

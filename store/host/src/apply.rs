@@ -67,7 +67,6 @@ pub(crate) struct Applier {
     backlog: Backlog,
 }
 
-/// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepResult {
     Worked,

@@ -37,7 +37,6 @@ pub enum PeerChange {
 /// it was not done, or that the outcome is unknown.
 pub type Changed = Box<dyn FnOnce(Result<(), ChangeRefused>) + Send + 'static>;
 
-/// Why a change of peers was not done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeRefused {
     /// This peer does not lead in the given term.
@@ -200,7 +199,6 @@ pub fn encode(change: &Change) -> (bytes::Bytes, bytes::Bytes) {
     (context, conf_change.write_to_bytes().expect("it has no required fields").into())
 }
 
-/// Reads [`encode`]'s bytes.
 pub fn decode(context: &[u8], data: &bytes::Bytes) -> Result<Change, String> {
     let wrong = |error: protobuf::ProtobufError| format!("configuration change: {error}");
     let conf_change = crate::parse::bounded::<ConfChangeV2>(data).map_err(wrong)?;

@@ -37,7 +37,6 @@ const _: () = assert!(SUPPORT.as_millis() + 2 * TICK.as_millis() <= elections::T
 const _: () = assert!(TICK.as_millis() <= elections::HEARTBEAT.as_millis());
 const _: () = assert!(SUPPORT_INTERVAL.as_millis() * 3 <= SUPPORT.as_millis());
 
-/// The configuration of a host.
 #[derive(Clone, Debug)]
 pub struct HostConfig {
     /// Folder of this host; `log/` (raft-engine), `kv/` (RocksDB) and `snap/` are created in it.
@@ -124,7 +123,6 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// The timing for these elections.
     pub fn of(elections: Elections) -> Self {
         let ticks = |time: Duration| time.as_millis() / TICK.as_millis();
         Self {

@@ -108,7 +108,6 @@ pub(crate) fn loss_accepted(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
-/// Whether data is set aside.
 pub(crate) fn is_set_aside(dir: &Path) -> bool {
     dir.join(LOST).join("kv").exists()
 }

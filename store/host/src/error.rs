@@ -28,7 +28,6 @@ pub enum OpenError {
     )]
     Damaged {
         dir: PathBuf,
-        /// What is wrong.
         what: String,
     },
     /// Acknowledged data is missing or cannot be read, and other replicas do not make up for it.
@@ -38,7 +37,6 @@ pub enum OpenError {
     )]
     Lost {
         dir: PathBuf,
-        /// What is wrong.
         what: String,
         /// Why the host does not start over with a new folder by itself.
         why: String,
@@ -47,7 +45,6 @@ pub enum OpenError {
     #[error("{dir} was written by a newer version (format {found}, this program supports {known}): start that version")]
     Format {
         dir: PathBuf,
-        /// Format found.
         found: u32,
         /// Newest format this program knows.
         known: u32,
@@ -59,7 +56,6 @@ pub enum OpenError {
     )]
     OldFormat {
         dir: PathBuf,
-        /// Format found.
         found: u32,
         /// The format this program reads and writes.
         known: u32,
@@ -79,7 +75,6 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// An I/O error on `path`.
     pub(crate) fn io(path: &Path, error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::StorageFull {
             return OpenError::DiskFull { dir: path.to_owned() };

@@ -65,7 +65,6 @@ impl Garbage {
         Self { core, tasks, truncated, due: now, pinned, left: 0, next_sync, next_purge, next_marks }
     }
 
-    /// The thread's body.
     pub fn run(mut self) {
         let mut rest = self.rest();
         loop {

@@ -261,7 +261,6 @@ pub struct Entry {
     pub index: u64,
     /// Raft term.
     pub term: Term,
-    /// The proposed data.
     pub data: Bytes,
 }
 
@@ -329,7 +328,6 @@ pub trait RegionMachine: Send + Sync + 'static {
     fn on_destroyed(&self) {}
 }
 
-/// The outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// Committed and applied here.

@@ -53,7 +53,6 @@ impl LogWrite {
         self.ops.push((region, op));
     }
 
-    /// Whether there is nothing to write.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
@@ -75,7 +74,6 @@ pub trait LogStore: Send + Sync + 'static {
     /// Raft state of the region, if it ever had one.
     fn raft_state(&self, region: u64) -> Result<Option<RaftState>, LogError>;
 
-    /// The note about the region.
     fn note(&self, region: u64) -> Option<Vec<u8>>;
 
     /// Lowest and highest index in the log; `None` if it has no entries.

@@ -37,7 +37,6 @@ pub(crate) struct MailBox {
     closed: AtomicBool,
     /// Bursts of proposals in progress, see [`crate::Burst`].
     bursts: AtomicUsize,
-    /// Wakes the worker.
     wakeup: Arc<Wakeup>,
 }
 
@@ -101,7 +100,6 @@ impl MailBox {
         &self.wakeup
     }
 
-    /// The reading end.
     pub fn receiver(&self) -> &Receiver<Envelope> {
         &self.receiver
     }

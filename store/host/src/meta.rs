@@ -77,7 +77,6 @@ impl Key {
         key
     }
 
-    /// Decodes the bytes of [`Key::encode`].
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes {
             [0x01] => Some(Key::Ident),
@@ -246,7 +245,6 @@ impl ApplyState {
         fixed([self.applied_index, self.applied_term, self.truncated_index, self.truncated_term])
     }
 
-    /// Decodes the bytes of [`Self::encode`].
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let [applied_index, applied_term, truncated_index, truncated_term] = unfixed(bytes)?;
         Some(Self { applied_index, applied_term, truncated_index, truncated_term })
@@ -272,13 +270,11 @@ impl RaftState {
         fixed([self.peer_id, self.term, self.vote, self.commit])
     }
 
-    /// Decodes the bytes of [`Self::encode`].
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let [peer_id, term, vote, commit] = unfixed(bytes)?;
         Some(Self { peer_id, term, vote, commit })
     }
 
-    /// The state in raft's own type.
     pub fn hard_state(&self) -> HardState {
         HardState { term: self.term, vote: self.vote, commit: self.commit, ..Default::default() }
     }
@@ -313,7 +309,6 @@ fn unfixed(bytes: &[u8]) -> Option<[u64; 4]> {
 pub enum Admin {
     /// Truncate the log.
     Compact(Compact),
-    /// Split the region.
     Split(Split),
     /// Change the peers. This entry has raft's own type for such changes, see [`crate::change`].
     Change(Change),

@@ -127,7 +127,6 @@ impl Waiting {
         self.proposals.push_front(oldest);
     }
 
-    /// Whether nothing waits.
     pub fn is_empty(&self) -> bool {
         self.proposals.is_empty()
     }

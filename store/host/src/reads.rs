@@ -25,7 +25,6 @@ pub struct Reads {
 }
 
 impl Reads {
-    /// Adds a request.
     pub fn ask(&mut self, confirmed: Confirmed) {
         if self.queued.len() >= QUEUED_MAX {
             return confirmed(false);

@@ -59,7 +59,6 @@ pub(crate) fn run(core: &Arc<Core>, tasks: &Receiver<HelperTask>) {
     });
 }
 
-/// Does one task.
 pub(crate) fn carry_out(core: &Arc<Core>, task: HelperTask) {
     match task {
         HelperTask::Stop => {}

@@ -43,7 +43,6 @@ impl Spiller {
         Self { db: Arc::clone(db), waiting, next_check: Now::default(), checks: 0, writes: 0 }
     }
 
-    /// The thread's body.
     pub fn run(mut self, wakeup: &Wakeup, stopped: &AtomicBool) {
         share_less();
         while !stopped.load(Ordering::Acquire) {

@@ -71,7 +71,6 @@ pub enum SnapshotSlot {
 pub struct ReadySnapshot {
     /// The follower's peer.
     pub to: u64,
-    /// The snapshot for raft.
     pub snapshot: Snapshot,
     pub stream: SnapshotStream,
     pub guard: CancelGuard,

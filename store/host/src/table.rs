@@ -13,7 +13,6 @@ use bytes::Bytes;
 
 use crate::handle::PeerHandle;
 
-/// The regions of a host.
 #[derive(Default)]
 pub struct RegionTable {
     regions: HashMap<u64, Slot>,
@@ -93,7 +92,6 @@ impl RegionTable {
         self.regions.insert(region.id, Slot { region: shared.unwrap_or_else(|| Arc::new(region)), handle });
     }
 
-    /// Removes a region.
     pub fn remove(&mut self, region: u64) {
         if let Some(slot) = self.regions.remove(&region) {
             self.by_start.remove(&slot.region.start);

@@ -90,7 +90,6 @@ impl Committed {
     }
 }
 
-/// Tasks of the helper threads.
 pub(crate) enum HelperTask {
     Generate(Generate),
     /// Writes the intent to install a raft snapshot.

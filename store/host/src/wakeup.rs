@@ -31,7 +31,6 @@ pub(crate) struct Wakeup {
 }
 
 impl Wakeup {
-    /// The wakeup of a task.
     pub fn of_task() -> Self {
         Self { task: Some(Notify::new()), ..Self::default() }
     }

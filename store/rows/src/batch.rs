@@ -8,7 +8,6 @@ const PUT: u8 = 0;
 const DELETE: u8 = 1;
 const DELETE_RANGE: u8 = 2;
 
-/// Options for a write.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteOptions {
     /// Whether it is synced, so that it survives a power failure.
@@ -50,12 +49,10 @@ impl WriteBatch {
         Self { lane, ..Self::default() }
     }
 
-    /// Puts a row.
     pub fn put_cf(&mut self, family: Family<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.push(PUT, family, key.as_ref(), value.as_ref());
     }
 
-    /// Deletes a row.
     pub fn delete_cf(&mut self, family: Family<'_>, key: impl AsRef<[u8]>) {
         self.push(DELETE, family, key.as_ref(), &[]);
     }
@@ -71,7 +68,6 @@ impl WriteBatch {
         self.push(DELETE_RANGE, family, start.as_ref(), end.as_ref());
     }
 
-    /// Its size in bytes.
     pub fn size_in_bytes(&self) -> usize {
         self.bytes.len()
     }

@@ -30,9 +30,6 @@ impl DB {
 
     /// Deletes the files that lie entirely in `[start, end)`, without reading them. That can uncover older rows, so the caller must then
     /// delete the range. Snapshots lose these rows too ([`Self::has_snapshot_before`]); open iterators do not.
-    ///
-    /// # Errors
-    /// If RocksDB returns one.
     pub fn delete_files_cf(&self, family: Family<'_>, start: &[u8], end: &[u8]) -> Result<(), Error> {
         let Some(files) = self.files() else { return Ok(()) };
         // RocksDB includes the end of the range, which belongs to the neighbour.
@@ -75,9 +72,6 @@ impl DB {
     }
 
     /// Makes a file of rows for [`Self::take_in`], of this or another database of the same kind. `write` adds the rows, in order.
-    ///
-    /// # Errors
-    /// If it cannot be written.
     pub fn file_of(
         &self,
         options: &Options,
@@ -116,9 +110,6 @@ impl DB {
     }
 
     /// Starts a file of rows at `path`, for this or another database of the same kind.
-    ///
-    /// # Errors
-    /// If it cannot be created.
     pub fn table_writer<'a>(&self, path: &Path, options: &'a Options) -> Result<TableWriter<'a>, String> {
         match &self.base {
             Base::Disk(_) => {
@@ -208,9 +199,6 @@ impl TableWriter<'_> {
     }
 
     /// Finishes the file, and syncs it if it is RocksDB's.
-    ///
-    /// # Errors
-    /// If it cannot be written.
     pub fn finish(self) -> Result<(), String> {
         match self {
             Self::Disk(mut file) => file.finish().map_err(|error| error.to_string()),

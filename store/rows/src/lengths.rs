@@ -39,9 +39,6 @@ impl Lengths {
     }
 
     /// The lengths that were recorded in `dir`; none if the list is missing or torn.
-    ///
-    /// # Errors
-    /// If it cannot be read.
     pub fn recorded(dir: &Path) -> io::Result<Self> {
         let bytes = unless_missing(fs::read(dir.join(FILE)))?.unwrap_or_default();
         Ok(Self::decode(&String::from_utf8_lossy(&bytes)).unwrap_or_default())

@@ -82,9 +82,6 @@ impl Family<'_> {
 
 impl DB {
     /// Opens the RocksDB in `path` with these column families.
-    ///
-    /// # Errors
-    /// If RocksDB returns one.
     pub fn open_cf_descriptors(
         options: &Options,
         path: impl AsRef<Path>,
@@ -157,25 +154,16 @@ impl DB {
     }
 
     /// The value of `key`.
-    ///
-    /// # Errors
-    /// If it cannot be read.
     pub fn get_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         Ok(self.get_pinned_cf(family, key)?.map(|value| value.to_vec()))
     }
 
     /// The value of `key`. One in RocksDB is not copied.
-    ///
-    /// # Errors
-    /// If it cannot be read.
     pub fn get_pinned_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<Option<Pinned<'_>>, Error> {
         self.get_pinned_cf_opt(family, key, &ReadOptions::default())
     }
 
     /// The value of `key` as `options` show it. One in RocksDB is not copied.
-    ///
-    /// # Errors
-    /// If it cannot be read.
     pub fn get_pinned_cf_opt(
         &self,
         family: Family<'_>,
@@ -197,17 +185,11 @@ impl DB {
     }
 
     /// Puts one row.
-    ///
-    /// # Errors
-    /// If it cannot be written.
     pub fn put_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
         self.put_cf_opt(family, key, value, &WriteOptions::default())
     }
 
     /// Puts one row with these options.
-    ///
-    /// # Errors
-    /// If it cannot be written.
     pub fn put_cf_opt(
         &self,
         family: Family<'_>,
@@ -221,9 +203,6 @@ impl DB {
     }
 
     /// Deletes one row.
-    ///
-    /// # Errors
-    /// If it cannot be written.
     pub fn delete_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<(), Error> {
         let mut batch = WriteBatch::new();
         batch.delete_cf(family, key);
@@ -231,17 +210,11 @@ impl DB {
     }
 
     /// Writes all of `batch` or nothing. It survives the end of the process once it is [spilled](Self::spill), or if there is no buffer.
-    ///
-    /// # Errors
-    /// If it cannot be written.
     pub fn write(&self, batch: WriteBatch) -> Result<(), Error> {
         self.write_opt(batch, &WriteOptions::default())
     }
 
     /// The same. If it is synced, it also survives a power failure, together with everything that was written before.
-    ///
-    /// # Errors
-    /// If it cannot be written.
     pub fn write_opt(&self, batch: WriteBatch, options: &WriteOptions) -> Result<(), Error> {
         self.buffer.write(&self.base, &batch, options.sync)?;
         self.writes.fetch_add(1, Ordering::Relaxed);
@@ -249,9 +222,6 @@ impl DB {
     }
 
     /// Spills the buffer and flushes the log. If `sync` is set, everything that was written survives a power failure.
-    ///
-    /// # Errors
-    /// If it cannot be synced.
     pub fn flush_wal(&self, sync: bool) -> Result<(), Error> {
         self.spill()?;
         until_it_fits(|| self.base.write(std::iter::empty(), 0, sync))
@@ -278,7 +248,6 @@ impl DB {
         Box::new(self.raw_iterator_cf_opt(family, ReadOptions::default()).copied(mode))
     }
 
-    /// A snapshot of the current state.
     pub fn snapshot(&self) -> Snapshot<'_> {
         let (layers, base) = self.buffer.moment(|| self.base.snapshot());
         Snapshot { db: self, layers, base }
@@ -301,25 +270,16 @@ impl DB {
     }
 
     /// A property of a column family in RocksDB, as a number; `None` in memory.
-    ///
-    /// # Errors
-    /// If RocksDB returns one.
     pub fn property_int_value_cf(&self, family: Family<'_>, name: &str) -> Result<Option<u64>, Error> {
         self.on_disk(family).map_or(Ok(None), |(db, family)| db.property_int_value_cf(family, name))
     }
 
     /// A property of the whole RocksDB, as a number; `None` in memory.
-    ///
-    /// # Errors
-    /// If RocksDB returns one.
     pub fn property_int_value(&self, name: &str) -> Result<Option<u64>, Error> {
         self.disk().map_or(Ok(None), |db| db.property_int_value(name))
     }
 
     /// Writes a column family's rows that are only in memory to files.
-    ///
-    /// # Errors
-    /// If they cannot be written.
     pub fn flush_cf(&self, family: Family<'_>) -> Result<(), Error> {
         self.spill()?;
         self.on_disk(family).map_or(Ok(()), |(db, family)| db.flush_cf(family))
@@ -345,9 +305,6 @@ impl DB {
     }
 
     /// The files that hold the data.
-    ///
-    /// # Errors
-    /// If they cannot be listed.
     pub fn live_files(&self) -> Result<Vec<LiveFile>, Error> {
         self.disk().map_or(Ok(Vec::new()), rocksdb::DB::live_files)
     }

@@ -9,7 +9,6 @@ use crate::{Error, Row};
 /// Where an iteration begins.
 #[derive(Clone, Copy, Debug)]
 pub enum IteratorMode<'a> {
-    /// At the first row.
     Start,
     /// At the first row at or after this key.
     From(&'a [u8]),
@@ -42,13 +41,11 @@ impl<'a> RawRows<'a> {
         self.seek_layers(key.as_ref());
     }
 
-    /// Moves to the first row.
     pub fn seek_to_first(&mut self) {
         self.base.seek_to_first();
         self.seek_layers(&[]);
     }
 
-    /// Moves to the last row.
     pub fn seek_to_last(&mut self) {
         self.base.seek_to_last();
         self.at = At::Nobody;
@@ -73,7 +70,6 @@ impl<'a> RawRows<'a> {
         }
     }
 
-    /// Moves to the next row.
     pub fn next(&mut self) {
         match self.at {
             At::Nobody => return,
@@ -119,12 +115,10 @@ impl<'a> RawRows<'a> {
         self.key().is_some()
     }
 
-    /// The current row.
     pub fn item(&self) -> Option<(&[u8], &[u8])> {
         Some((self.key()?, self.value()?))
     }
 
-    /// The current row's key.
     pub fn key(&self) -> Option<&[u8]> {
         match self.at {
             At::Nobody => None,
@@ -133,7 +127,6 @@ impl<'a> RawRows<'a> {
         }
     }
 
-    /// The current row's value.
     pub fn value(&self) -> Option<&[u8]> {
         match self.at {
             At::Nobody => None,

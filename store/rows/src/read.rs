@@ -8,7 +8,6 @@ use crate::buffer::LayerView;
 use crate::memory::{Moment, Opened};
 use crate::{DB, Error, Family, IteratorMode, RawRows, Row, Scratch, waits};
 
-/// Options for a read.
 #[derive(Default)]
 pub struct ReadOptions<'a> {
     pub(crate) snapshot: Option<&'a Snapshot<'a>>,
@@ -19,7 +18,6 @@ pub struct ReadOptions<'a> {
 }
 
 impl<'a> ReadOptions<'a> {
-    /// Reads the state in this snapshot.
     pub fn set_snapshot(&mut self, snapshot: &'a Snapshot<'a>) {
         self.snapshot = Some(snapshot);
     }
@@ -96,9 +94,6 @@ pub struct Snapshot<'a> {
 
 impl Snapshot<'_> {
     /// The value of `key`.
-    ///
-    /// # Errors
-    /// If it cannot be read.
     pub fn get_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let options = ReadOptions { snapshot: Some(self), ..ReadOptions::default() };
         Ok(self.db.get_pinned_cf_opt(family, key, &options)?.map(|value| value.to_vec()))
@@ -156,7 +151,6 @@ pub struct OwnedSnapshot {
 }
 
 impl OwnedSnapshot {
-    /// Takes a snapshot of `db`.
     #[allow(unsafe_code, reason = "rocksdb's snapshot borrows the database; here it owns a share of it")]
     pub fn new(db: &Arc<DB>) -> Self {
         let db = Arc::clone(db);

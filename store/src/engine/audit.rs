@@ -26,9 +26,6 @@ use super::unreadable;
 
 impl RegionData {
     /// Hashes and audits the first piece of `range` in `snapshot`, or all of it. The caller fills in the raft indexes.
-    ///
-    /// # Errors
-    /// See [`Unhashed`].
     pub fn audit(
         &self,
         snapshot: &Snapshot,

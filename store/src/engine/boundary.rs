@@ -58,9 +58,6 @@ pub struct Boundary {
 
 impl Boundary {
     /// Reads the boundary from `db`. Before that it is 0, and nothing is dropped.
-    ///
-    /// # Errors
-    /// The row cannot be read.
     pub fn open(&self, db: &Arc<DB>) -> Result<(), Damaged> {
         let family = super::scan::Reader::now(db).family(EVENTS);
         let found = db.get_cf(family, StoredKey::Boundary.encode()).map_err(|error| unreadable(EVENTS, &error))?;
@@ -164,9 +161,6 @@ impl Boundary {
 
     /// Records a complete pass over all history for the boundary `below`. Does not wait for the disk: if this is lost, the pass is
     /// repeated.
-    ///
-    /// # Errors
-    /// It cannot be written.
     pub fn note_dropped(&self, below: i64) -> Result<(), Damaged> {
         let _one_writes = self.writing.lock();
         self.write(self.floor(), below, false)?;

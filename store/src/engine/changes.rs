@@ -45,7 +45,6 @@ pub struct Change<'a> {
     pub revision: i64,
     /// Position among the transaction's changes.
     pub sub: u32,
-    /// What it did.
     pub kind: ChangeKind,
     /// Internal key.
     pub key: &'a [u8],
@@ -81,9 +80,6 @@ impl Snapshot {
     /// Visits the changes that this region applied above revision `after`, also those of keys that a split has taken away since. Only the
     /// changes of one key are certain to come in order: those in memory come as they were applied. A transaction over several regions may
     /// be applied late, and a large delete in parts, between other writes and not in order of sub.
-    ///
-    /// # Errors
-    /// The events cannot be read.
     pub fn changes_after(
         &self,
         after: i64,

@@ -13,9 +13,6 @@ use super::key::{ATTACHED, EVENTS, StoredKey, attached_range, split_attached_key
 use super::scan::{Reader, decode_live, decode_record};
 
 /// Visits the live records of `region`.
-///
-/// # Errors
-/// One cannot be read.
 pub fn each_live(
     db: &DB,
     region: &Region,
@@ -40,9 +37,6 @@ pub fn mark_piece(db: &DB, piece: &Region, newest: i64, batch: &mut WriteBatch) 
 
 /// The next lease that has keys on this store, and the range `around` the first of them, which must contain that key. `from` is a position
 /// in the index of leases, empty at first. It is moved behind that range, and is `None` at the end.
-///
-/// # Errors
-/// The index cannot be read.
 pub fn next_attached(
     db: &DB,
     from: &mut Option<Vec<u8>>,

@@ -46,17 +46,11 @@ impl RegionData {
     }
 
     /// Makes the counts ready for requests, before the first count in a region. If none are in memory or stored, this walks its keys.
-    ///
-    /// # Errors
-    /// The keys cannot be read.
     pub fn build_counts(&self) -> Result<(), Damaged> {
         self.renew_counts(true, &|| true)
     }
 
     /// Leaves little to do for [`Self::build_counts`], while it `goes_on`. Returns false if the next pass should try again.
-    ///
-    /// # Errors
-    /// The keys cannot be read.
     pub fn prepare_counts(&self, goes_on: &dyn Fn() -> bool) -> Result<bool, Damaged> {
         {
             let mut stored = self.stored.lock();

@@ -122,9 +122,6 @@ impl RegionData {
 
     /// The record that `key` had before the change at `revision`, which is applied. `None` if the key was absent, or if the record may be
     /// gone.
-    ///
-    /// # Errors
-    /// It cannot be read.
     pub fn before(&self, key: &[u8], revision: i64) -> Result<Option<Record>, Damaged> {
         before(Reader::now(&self.db), key, revision, &|| self.floor())
     }
@@ -151,9 +148,6 @@ impl RegionData {
 impl Snapshot {
     /// The next events in `range` after `cursor`, up to revision `upto`. `ahead` is kept between the pages of one past. It may come from an
     /// earlier moment, because nothing is added to what was final then.
-    ///
-    /// # Errors
-    /// They cannot be read.
     pub fn past(
         &self,
         range: &KeyRange,

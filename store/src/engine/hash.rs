@@ -27,7 +27,6 @@ use super::snapshot::Snapshot;
 /// Rows between two checks whether to continue.
 pub(super) const ROWS_BETWEEN_CHECKS: usize = 1_024;
 
-/// Why there is no hash.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Unhashed {
     /// History that it covers may be gone: the store's floor is above the caller's.
@@ -44,9 +43,6 @@ pub enum Unhashed {
 impl Snapshot {
     /// The hash of what reads at the revisions from `boundary` to `revision` return for `range`. Everything up to `revision` must be
     /// applied. Gives up if `go_on`, which it calls from time to time, returns false.
-    ///
-    /// # Errors
-    /// See [`Unhashed`].
     pub fn hash(
         &self,
         range: &KeyRange,
@@ -60,9 +56,6 @@ impl Snapshot {
 
     /// Like [`Self::hash`], but stops at the first key after `bytes_max` have been hashed. Only rows in the window count, so replicas
     /// with the same data stop at the same key.
-    ///
-    /// # Errors
-    /// See [`Unhashed`].
     pub fn hash_piece(
         &self,
         range: &KeyRange,

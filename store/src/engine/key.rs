@@ -124,7 +124,6 @@ pub enum CountsPart {
 }
 
 impl StoredKey {
-    /// Name of its column family.
     pub fn column_family(&self) -> &'static str {
         match self {
             Self::Latest { .. } => LATEST,
@@ -137,7 +136,6 @@ impl StoredKey {
         }
     }
 
-    /// Its encoded bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         match self {

@@ -30,18 +30,12 @@ impl RegionData {
     }
 
     /// All leases whose records are in the region's current range, as applied, in key order.
-    ///
-    /// # Errors
-    /// They cannot be read.
     pub fn leases(&self) -> Result<Vec<(i64, StoredLease)>, Damaged> {
         let published = Arc::clone(&self.inner.read().published);
         self.leases_in(&published.range)
     }
 
     /// The leases whose records are in `range`, a part of the region's range.
-    ///
-    /// # Errors
-    /// They cannot be read.
     pub fn leases_in(&self, range: &KeyRange) -> Result<Vec<(i64, StoredLease)>, Damaged> {
         self.sound()?;
         let mut options = ReadOptions::default();

@@ -33,16 +33,12 @@ pub enum Unread {
     /// It takes more work than allowed.
     #[error("the read exceeds its work limit")]
     TooMuch,
-    /// The data cannot be read.
     #[error(transparent)]
     Damaged(#[from] Damaged),
 }
 
 impl RegionData {
     /// The live record of `key`.
-    ///
-    /// # Errors
-    /// It cannot be read.
     pub fn get_latest(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
         self.sound()?;
         Reader::now(&self.db).latest(key)

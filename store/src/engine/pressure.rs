@@ -43,7 +43,6 @@ impl Debt {
 /// What RocksDB does to writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Brake {
-    /// Nothing.
     #[default]
     Off,
     /// It limits them to some bytes per second.

@@ -115,7 +115,6 @@ impl Recent {
         }
     }
 
-    /// Forgets everything.
     pub fn clear(&mut self) {
         while !self.chunks.is_empty() {
             self.drop_oldest();

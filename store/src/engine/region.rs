@@ -34,7 +34,6 @@ use super::unreadable;
 /// Its large parts are shared in turn.
 #[derive(Clone)]
 pub struct Published {
-    /// The region's keys.
     pub range: KeyRange,
     /// Newest revision applied. Inclusive; at least the first of all. At start it comes from the marks on disk.
     pub applied: i64,
@@ -152,7 +151,6 @@ impl RegionData {
         self.region
     }
 
-    /// The database with the data.
     pub fn database(&self) -> Arc<DB> {
         Arc::clone(&self.db)
     }

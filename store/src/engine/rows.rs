@@ -30,36 +30,25 @@ impl<'a> StoredRows<'a> {
         self.rows.seek(key);
     }
 
-    /// Moves to the last row.
     pub fn seek_to_last(&mut self) {
         self.rows.seek_to_last();
     }
 
-    /// Moves to the next row.
     pub fn next(&mut self) {
         self.rows.next();
     }
 
     /// The current row; `None` after the last one.
-    ///
-    /// # Errors
-    /// It cannot be read.
     pub fn item(&self) -> Result<Option<Row<'_>>, Damaged> {
         self.sound(self.rows.item())
     }
 
     /// The current row's key; `None` after the last one.
-    ///
-    /// # Errors
-    /// The row cannot be read.
     pub fn key(&self) -> Result<Option<&[u8]>, Damaged> {
         self.sound(self.rows.key())
     }
 
     /// The current row's value; `None` after the last one.
-    ///
-    /// # Errors
-    /// The row cannot be read.
     pub fn value(&self) -> Result<Option<&[u8]>, Damaged> {
         self.sound(self.rows.value())
     }

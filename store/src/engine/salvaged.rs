@@ -17,9 +17,6 @@ impl RegionData {
     }
 
     /// Returns `txns` with changes that supersede the records that are here, and without those that have taken effect.
-    ///
-    /// # Errors
-    /// The records cannot be read.
     pub fn rebase(&self, txns: &[TxnEffect]) -> Result<Vec<TxnEffect>, Damaged> {
         let stored = |key: &[u8]| {
             let row = Reader::now(&self.db).live(key)?;

@@ -62,7 +62,6 @@ pub fn decode_live<'a>(key: &[u8], value: &'a [u8]) -> Result<Live<'a>, Damaged>
     Ok(Live { sub, head, record: rest })
 }
 
-/// Decodes a stored record.
 pub fn decode_record(key: &[u8], record: &[u8]) -> Result<Record, Damaged> {
     Record::decode(record).map_err(|why| damaged_record(key, &why))
 }
@@ -81,7 +80,6 @@ impl<'a> Reader<'a> {
         Self { db, snapshot: None }
     }
 
-    /// Reads `snapshot`.
     pub fn at(db: &'a DB, snapshot: &'a braid_rows::Snapshot<'a>) -> Self {
         Self { db, snapshot: Some(snapshot) }
     }
@@ -111,7 +109,6 @@ impl<'a> Reader<'a> {
         decode_record(key, decode_live(key, &value)?.record).map(Some)
     }
 
-    /// Whether `key` is live.
     pub fn is_live(&self, key: &[u8]) -> Result<bool, Damaged> {
         Ok(self.live(key)?.is_some())
     }
@@ -310,12 +307,10 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// The rows of `family`.
     pub fn rows(&self, family: &'static str, options: ReadOptions<'_>) -> StoredRows<'a> {
         StoredRows::new(self.db.raw_iterator_cf_opt(self.family(family), options), family)
     }
 
-    /// The rows of `range` in `latest`.
     pub fn rows_of_latest(&self, range: &KeyRange, fill_cache: bool) -> StoredRows<'a> {
         let mut options = self.options();
         options.fill_cache(fill_cache);
@@ -327,7 +322,6 @@ impl<'a> Reader<'a> {
         rows
     }
 
-    /// The rows of `range` in `history`.
     pub fn rows_of_history(&self, range: &KeyRange, fill_cache: bool) -> StoredRows<'a> {
         let (start, end) = key::history_range(range);
         let mut options = self.options();
@@ -386,7 +380,6 @@ impl<'a> History<'a> {
         Ok(None)
     }
 
-    /// Goes to the next key.
     fn next_key(&mut self) -> Result<(), Damaged> {
         for _ in 0..STEPS_BEFORE_SEEK {
             match self.rows.key()? {

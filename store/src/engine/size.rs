@@ -186,9 +186,6 @@ impl RegionData {
     /// The first key of the right half, if the region were split into two of about the same size: a key of user data strictly inside the
     /// region. If the region is small, or largely in memtables, this takes a walk over its data.
     /// With more leases than keys, the cut is between two leases.
-    ///
-    /// # Errors
-    /// See [`NoHalf`].
     pub fn half(&self) -> Result<Bytes, NoHalf> {
         self.sound()?;
         let range = self.inner.read().published.range.clone();

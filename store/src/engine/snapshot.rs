@@ -70,9 +70,6 @@ impl Snapshot {
     }
 
     /// The record of `key` at `revision`.
-    ///
-    /// # Errors
-    /// It cannot be read.
     pub fn get_at(&self, key: &[u8], revision: i64) -> Result<Option<Record>, Damaged> {
         match self.reader().latest(key)? {
             Some(record) if record.mod_revision <= revision => Ok(Some(record)),

@@ -33,9 +33,6 @@ struct Page {
 impl Snapshot {
     /// The next versions in `range` that reads at or below `revision` return; for the first key, only those before the position `before`.
     /// Everything up to `revision` is applied. Looks at up to `rows_max` rows, of which few may be returned.
-    ///
-    /// # Errors
-    /// They cannot be read.
     pub fn versions(
         &self,
         range: &KeyRange,

@@ -87,7 +87,6 @@ pub struct NotDone {
 /// Finds out whether the lease's record says at this moment that it is being revoked. False if that is not certain.
 pub type IsRevoking<'a> = &'a (dyn Fn() -> BoxFuture<bool> + Sync);
 
-/// How an attempt failed.
 enum Failed {
     /// Start again. This has the reason for the metric, and the error for the caller if no time is left.
     Again(&'static str, Status),
@@ -140,9 +139,6 @@ struct Closing {
 /// Deletes all keys of `lease` at one revision. They are in `ranges`, which are in order, do not overlap, and are not empty. Returns a
 /// revision at which no key is left: the one at which they were deleted, if that is known. 0: there are no ranges, and no region was asked.
 /// `terms`: what this store has heard so far. `large`: its [`LARGE_MAX`] turns. `timeouts` are for each step.
-///
-/// # Errors
-/// See [`NotDone`].
 pub async fn carry_out(
     cluster: &Arc<RegionClient>,
     terms: &LockTerms,

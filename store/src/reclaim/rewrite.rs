@@ -39,12 +39,10 @@ pub fn rewriting_bytes() -> u64 {
     REWRITING.load(Ordering::Relaxed)
 }
 
-/// How a rewrite has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The files are replaced.
     Done,
-    /// The disk has no room for it.
     NoRoom,
     /// A compaction of RocksDB's own has taken the file.
     Taken,

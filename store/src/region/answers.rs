@@ -88,7 +88,6 @@ impl RegionPeer {
         }
     }
 
-    /// The refusal of a peer that does not lead.
     pub fn refuse_not_leader(&self) -> RegionResponse {
         if self.is_gone() {
             return refusal(self.ended());

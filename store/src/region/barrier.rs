@@ -21,7 +21,6 @@ use super::RegionPeer;
 /// How long a barrier may keep locks from being taken: as long as the locks of a dead coordinator last if all regions respond.
 pub const LOCKS_BLOCKED_MAX: Duration = Duration::from_secs(5);
 
-/// Why a region is not drained.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Undrained {
     /// For a reason that passes soon.

@@ -12,7 +12,6 @@ use tokio::time::timeout_at;
 
 use super::{RegionPeer, Shared};
 
-/// The commit groups of a store.
 #[derive(Default)]
 pub struct StoreCommitGroups {
     state: Mutex<State>,

@@ -81,7 +81,6 @@ impl RegionPeer {
         self.life.is(DAMAGED)
     }
 
-    /// Waits until the peer is destroyed.
     pub async fn destroyed(&self) {
         self.life.until(|life| life.is(GONE)).await;
     }

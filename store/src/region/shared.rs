@@ -55,7 +55,6 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// A request has arrived.
     pub fn note_request(&self) {
         // If each request wrote it, threads would take its line of the processor's cache from each other.
         if !self.is_asked.load(Ordering::Relaxed) {

@@ -10,7 +10,6 @@ use std::collections::VecDeque;
 use braid_common::pieces::{PIECE_BYTES, Pieces, answer_bytes};
 use braid_proto::pb::{ResponseFrame, TaggedResponse};
 
-/// Maximum number of answers in one frame.
 const FRAME_ANSWERS_MAX: usize = 512;
 /// A frame gets no more answers once it has this many bytes. The last one may exceed it.
 const FRAME_BYTES: usize = 1 << 20;
@@ -27,12 +26,10 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Starts empty.
     pub fn new(in_pieces: bool) -> Self {
         Self { in_pieces, small: VecDeque::new(), large: VecDeque::new() }
     }
 
-    /// Adds an answer.
     pub fn put(&mut self, answer: TaggedResponse) {
         let bytes = answer.response.as_ref().map_or(0, answer_bytes);
         match answer {
@@ -48,7 +45,6 @@ impl Outgoing {
         self.large.retain(|(id, _)| !unwanted.contains(id));
     }
 
-    /// Whether there is nothing to send.
     pub fn is_empty(&self) -> bool {
         self.small.is_empty() && self.large.is_empty()
     }

@@ -24,17 +24,14 @@ use crate::engine::{Ahead, Cursor, Moment, Page, PastEvent, known};
 use crate::region::RegionPeer;
 use braid_world::world;
 
-/// How a step ended.
 enum Step {
     /// All of it is queued.
     Done,
-    /// There is more.
     More,
     /// The follow has ended.
     Over,
 }
 
-/// Why a step has failed.
 enum Failed {
     Damaged(Damaged),
     Full,

@@ -137,7 +137,6 @@ pub type Name = (u64, u64);
 pub struct Full;
 
 impl Feed {
-    /// A feed without follows.
     pub fn new(id: u64, budget: Budget) -> Arc<Self> {
         Arc::new(Self {
             id,
@@ -288,7 +287,6 @@ impl Feed {
         }
     }
 
-    /// Ends the follow `id`.
     pub fn unfollow(&self, id: u64) {
         let follow = self.follows.lock().by_id.get(&id).map(Arc::clone);
         if let Some(follow) = follow {
@@ -428,7 +426,6 @@ impl Follow {
         (self.feed.id, self.id)
     }
 
-    /// Whether it has ended.
     pub fn is_gone(&self) -> bool {
         self.out.is_over()
     }

@@ -36,7 +36,6 @@ enum Phase<E> {
     Joining { waiting: Vec<E>, bytes: usize },
     /// It is sent new events.
     Live,
-    /// It has ended.
     Over,
 }
 
@@ -67,7 +66,6 @@ impl<E> Handover<E> {
         self.queued.fetch_max(revision.min(frontier), Ordering::SeqCst);
     }
 
-    /// Whether the follow has ended.
     pub fn is_over(&self) -> bool {
         matches!(*self.phase.lock(), Phase::Over)
     }

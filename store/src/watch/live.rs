@@ -73,12 +73,10 @@ impl Live {
         self.held_back.load(Ordering::SeqCst)
     }
 
-    /// Takes the lock.
     pub fn lock(&self) -> FollowsGuard<'_> {
         FollowsGuard { state: self.state.lock(), count: &self.count }
     }
 
-    /// Removes a follow from the list.
     pub fn remove(&self, follow: &Follow) {
         self.lock().remove(follow);
     }
@@ -98,7 +96,6 @@ impl Live {
 }
 
 impl FollowsGuard<'_> {
-    /// Adds a follow.
     pub fn add(&mut self, follow: Arc<Follow>) {
         self.state.add(follow);
         self.count.fetch_add(1, Ordering::SeqCst);

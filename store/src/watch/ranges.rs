@@ -78,7 +78,6 @@ impl<T> Ranges<T> {
         overlapping(&self.root, range, visit);
     }
 
-    /// Whether there are no ranges.
     pub fn is_empty(&self) -> bool {
         self.root.is_none()
     }

@@ -21,7 +21,6 @@ pub struct RegionWatchService {
 }
 
 impl RegionWatchService {
-    /// Serves proxies of cluster `cluster_id` as store `store_id`.
     pub fn new(cluster_id: ClusterId, store_id: StoreId, publisher: Arc<Publisher>) -> Self {
         Self { cluster_id, store_id, publisher }
     }

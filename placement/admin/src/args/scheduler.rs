@@ -75,7 +75,6 @@ pub struct SettingChange {
     pub value: String,
 }
 
-/// The error for a string that is not `name=value`.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} must be NAME=VALUE, for example replicas=5, or NAME= to restore the default")]
 pub struct SettingChangeError(String);

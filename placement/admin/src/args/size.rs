@@ -2,16 +2,12 @@
 
 use std::ops::RangeInclusive;
 
-/// Why a string is not an accepted size.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SizeError {
-    /// It is not a size.
     #[error("{0:?} is not a size; specify a number of bytes, or a number with a unit, such as 512MiB or 500MB")]
     NoSize(String),
-    /// It is below the minimum.
     #[error("{0:?} is too small; specify at least {least}", least = with_unit(.1))]
     TooSmall(String, i64),
-    /// It is above the maximum.
     #[error("{0:?} is too large; specify at most {most}", most = with_unit(.1))]
     TooLarge(String, i64),
 }

@@ -95,7 +95,6 @@ pub enum WhichStore {
     Name(String),
 }
 
-/// Why a string does not identify a store.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WhichStoreError {
     #[error("specify a store name or id, as shown by `braid admin store list`")]
@@ -144,7 +143,6 @@ pub struct LabelChange {
     pub value: String,
 }
 
-/// The error for a string that is not `name=value`.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} must be NAME=VALUE, for example zone=a, or NAME= to remove a label")]
 pub struct LabelChangeError(String);

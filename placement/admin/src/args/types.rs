@@ -11,7 +11,6 @@ use clap::ValueEnum;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Id<const PREFIX: char>(pub u64);
 
-/// Why a string is not an id.
 #[derive(Debug, thiserror::Error)]
 #[error("{text:?} is not an id: specify a number above 0, or {prefix}NUMBER as in the lists")]
 pub struct IdError {

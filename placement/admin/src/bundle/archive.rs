@@ -31,7 +31,6 @@ impl Archive {
         Ok(Self { out: GzEncoder::new(file, Compression::default()), path, folder, unix_seconds })
     }
 
-    /// Adds a file.
     pub fn add(&mut self, name: &str, text: &str) -> Result<()> {
         let header = header(&format!("{}/{name}", self.folder), text.len(), self.unix_seconds);
         let padding = &[0; BLOCK][..text.len().next_multiple_of(BLOCK) - text.len()];

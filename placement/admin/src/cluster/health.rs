@@ -44,7 +44,6 @@ struct Passes {
     skipped_regions: u64,
 }
 
-/// One problem.
 #[derive(Serialize)]
 pub struct Finding {
     /// "error" or "warning"; "notice" for a notice.
@@ -84,7 +83,6 @@ impl From<HealthFinding> for Finding {
 }
 
 impl Health {
-    /// Converts `findings`.
     pub fn new(findings: Vec<HealthFinding>) -> Self {
         let findings: Vec<Finding> = findings.into_iter().map(Finding::from).collect();
         Self { healthy: findings.is_empty(), findings, notices: Vec::new(), replica_check: None }

@@ -27,7 +27,6 @@ pub struct Status {
     compacted_revision: i64,
 }
 
-/// Asks for the status.
 pub async fn run(connection: &mut Connection) -> Result<Status> {
     let answer = connection.ask(StatusRequest {}).await?;
     Ok(Status {

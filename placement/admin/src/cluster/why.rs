@@ -37,7 +37,6 @@ struct Drain {
     drain: DrainView,
 }
 
-/// Collects all of it.
 pub async fn run(connection: &mut Connection) -> Result<Why> {
     let balance = connection.ask(BalanceRequest {}).await?;
     let stores = connection.ask(StoreListRequest {}).await?.stores.into_iter().map(StoreView::from);

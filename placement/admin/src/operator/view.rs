@@ -112,7 +112,6 @@ impl OperatorView {
         (id, region, by, steps) == (&other.id, &other.region, &other.by, &other.steps)
     }
 
-    /// Whether the operator is still running.
     pub fn is_running(&self) -> bool {
         self.state == "running"
     }

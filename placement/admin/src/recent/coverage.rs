@@ -24,7 +24,6 @@ pub struct CoverageView {
 }
 
 impl CoverageView {
-    /// Converts the fields of a response.
     pub fn new(coverage: Option<Coverage>, redacted: bool) -> Self {
         let Coverage { from_ms, until_ms, complete_from_ms, reporting, missing_count, missing, .. } =
             coverage.unwrap_or_default();

@@ -31,7 +31,6 @@ pub fn bounds(start: Option<&Key>, end: Option<&Key>) -> Result<(Bytes, Bytes)> 
     Ok((internal(start), internal(end)))
 }
 
-/// Lists the regions that `args` select.
 pub async fn run(connection: &mut Connection, args: ListArgs) -> Result<RegionList> {
     let (start, end) = bounds(args.start.as_ref(), args.end.as_ref())?;
     let store_id = args.store.map_or(0, |store| store.0);

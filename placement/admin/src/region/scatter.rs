@@ -17,7 +17,6 @@ pub struct Scatter {
     said: String,
 }
 
-/// Scatters the regions that `args` select.
 pub async fn run(connection: &mut Connection, args: ScatterArgs) -> Result<Scatter> {
     let (start, end) = bounds(args.start.as_ref(), args.end.as_ref())?;
     let region_ids = args.ids.iter().map(|id| id.0).collect();

@@ -13,13 +13,11 @@ use crate::args::types::Key;
 use crate::connection::Connection;
 use crate::key_text::escape;
 
-/// One region.
 #[derive(Serialize)]
 pub struct RegionShow {
     region: RegionView,
 }
 
-/// Returns the region with this id.
 pub async fn by_id(connection: &mut Connection, id: u64) -> Result<RegionShow> {
     let answer = connection.ask(RegionListRequest { region_id: id, ..Default::default() }).await?;
     let region = answer.regions.first().map(RegionView::from);
@@ -28,7 +26,6 @@ pub async fn by_id(connection: &mut Connection, id: u64) -> Result<RegionShow> {
     Ok(RegionShow { region })
 }
 
-/// Returns the region that holds `key`.
 pub async fn at_key(connection: &mut Connection, key: &Key) -> Result<RegionShow> {
     let start = user_key(&key.0);
     // The range with only this key.

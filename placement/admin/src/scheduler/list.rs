@@ -12,7 +12,6 @@ pub struct SchedulerList {
     pub schedulers: Vec<SchedulerView>,
 }
 
-/// One scheduler.
 #[derive(Debug, Serialize)]
 pub struct SchedulerView {
     name: String,

@@ -37,7 +37,6 @@ pub struct SettingChanges {
     names: Vec<String>,
 }
 
-/// Changes `settings`.
 pub async fn run(connection: &mut Connection, settings: Vec<SettingChange>, yes: Yes) -> Result<SettingChanges> {
     let settings = changes(settings)?;
     let (schedulers, before) = shown(connection).await?;
@@ -79,7 +78,6 @@ fn changes(settings: Vec<SettingChange>) -> Result<HashMap<String, String>> {
     Ok(changes)
 }
 
-/// A change of the number of replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ReplicaChange {
     from: usize,

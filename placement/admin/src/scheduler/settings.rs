@@ -13,7 +13,6 @@ pub struct SettingList {
     pub settings: Vec<SettingView>,
 }
 
-/// One setting.
 #[derive(Debug, Serialize)]
 pub struct SettingView {
     pub name: String,

@@ -22,7 +22,6 @@ pub struct StoreList {
     pub all: bool,
 }
 
-/// Lists all stores.
 pub async fn run(connection: &mut Connection) -> Result<StoreList> {
     let answer = connection.ask(StoreListRequest {}).await?;
     let by_older = answer.header.as_ref().is_some_and(|header| header.member == 0);

@@ -10,7 +10,6 @@ use serde::Serialize;
 use crate::answer::Answer;
 use crate::table::{Table, count, size, span};
 
-/// What is known about a store.
 #[derive(Clone, Debug, Serialize)]
 pub struct StoreView {
     pub id: u64,
@@ -51,7 +50,6 @@ pub struct StoreView {
     pub unknown: String,
 }
 
-/// The progress of a drain.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct DrainView {
     pub seconds: u64,

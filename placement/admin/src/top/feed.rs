@@ -47,7 +47,6 @@ pub enum QueryResult {
     Figures(Result<Figures, String>),
 }
 
-/// As requested.
 pub enum Figures {
     Overview(Overview),
     Places(Places),
@@ -103,7 +102,6 @@ pub async fn run(
     }
 }
 
-/// Asks for the cluster's health.
 pub async fn health(connection: &mut Connection) -> QueryResult {
     match connection.ask(HealthRequest {}).await {
         Err(error) => QueryResult::Unanswered(format!("{error:#}")),
@@ -114,7 +112,6 @@ pub async fn health(connection: &mut Connection) -> QueryResult {
     }
 }
 
-/// Asks for the figures that `query` names.
 pub async fn figures(connection: &mut Connection, query: &Query) -> QueryResult {
     QueryResult::Figures(ask_figures(connection, query).await.map_err(|error| format!("{error:#}")))
 }

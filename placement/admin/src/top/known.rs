@@ -17,7 +17,6 @@ pub struct Dated<T> {
     pub what: T,
 }
 
-/// The last known state.
 #[derive(Default)]
 pub struct LastState {
     pub health: Option<Dated<(Health, MemberList)>>,

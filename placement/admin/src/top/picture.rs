@@ -15,7 +15,6 @@ pub enum Tone {
     Error,
 }
 
-/// One line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Line {
     pub tone: Tone,
@@ -42,7 +41,6 @@ pub struct Section {
 }
 
 impl Section {
-    /// A section without rows.
     pub fn new(tone: Tone, title: &str) -> Self {
         Self { head: vec![Line::new(tone, title)], rows: Vec::new() }
     }
@@ -102,7 +100,6 @@ pub fn rows_within(sections: &[Section], mut skip: usize, room: usize) -> usize 
     count
 }
 
-/// The total number of rows in `sections`.
 pub fn rows(sections: &[Section]) -> usize {
     sections.iter().map(|section| section.rows.len()).sum()
 }

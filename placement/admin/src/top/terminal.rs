@@ -36,7 +36,6 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Takes over the terminal.
     pub fn take() -> Result<Self> {
         let before = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {

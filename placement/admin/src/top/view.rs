@@ -14,7 +14,6 @@ use crate::table::plain;
 /// Maximum lines for the message about old figures.
 const AGE_LINES_MAX: usize = 2;
 
-/// The help page.
 const HELP: [&str; 10] = [
     "1, 2, Tab             switch screens",
     "j, k, Down, Up        scroll by a row",

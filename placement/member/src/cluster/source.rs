@@ -22,7 +22,6 @@ pub enum Source<'a> {
     },
 }
 
-/// Flags that do not go together.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SourceError {
     #[error("{0} and {1} both define the members; specify only one")]

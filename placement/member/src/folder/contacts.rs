@@ -18,7 +18,6 @@ const TEMPORARY_FILE: &str = "contacts.new";
 /// Interval for checking whether the members have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The contents of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contacts {
     /// The store's own port, unless a flag has named it.

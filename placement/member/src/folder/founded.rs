@@ -8,7 +8,6 @@ use braid_world::{durable, world};
 
 use super::write_retry::WriteRetry;
 
-/// The file's name.
 pub(super) const FILE: &str = "FOUNDED";
 const TEMPORARY_FILE: &str = "FOUNDED.tmp";
 const TEXT: &str = "Written by braid: the cluster of this folder exists, and must not be created again.\n";

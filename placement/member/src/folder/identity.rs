@@ -12,7 +12,6 @@ use braid_world::durable;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// The file's name.
 pub const IDENTITY_FILE: &str = "identity.toml";
 /// Its name while it is being written.
 pub const TEMPORARY_FILE: &str = "identity.toml.tmp";
@@ -21,7 +20,6 @@ pub const FORMAT: u32 = 1;
 
 const HEADER: &str = "# Written by braid. It ties this folder to one process of one cluster: do not edit or copy it.\n";
 
-/// The role of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -198,17 +196,14 @@ impl Identity {
         }
     }
 
-    /// The name of the folder's process.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The cluster, if known.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id.map(|id| ClusterId(id.0))
     }
 
-    /// The store's id, if placement has assigned one.
     pub fn store_id(&self) -> Option<StoreId> {
         self.store_id.map(StoreId)
     }

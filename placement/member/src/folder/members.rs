@@ -21,7 +21,6 @@ use super::identity::{Hex, IdentityError, one_line, read_text};
 use super::write_retry::WriteRetry;
 use crate::cluster::roster::{AddressUpdate, KnownMember, Roster};
 
-/// The file's name.
 pub const MEMBERS_FILE: &str = "members.toml";
 /// What it is called while it is being written.
 pub const TEMPORARY_FILE: &str = "members.toml.tmp";

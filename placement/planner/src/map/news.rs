@@ -3,7 +3,6 @@
 use braid_proto::id::PeerId;
 use braid_proto::pb::{FailedSnapshot, LeaderCause, Region, RegionReport};
 
-/// The load of a region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// Operations per second at the leader.

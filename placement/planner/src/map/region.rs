@@ -145,7 +145,6 @@ impl RegionView {
         &self.news.region.peers
     }
 
-    /// Peers with a vote.
     pub fn voters(&self) -> impl Iterator<Item = &Peer> + Clone {
         self.peers().iter().filter(|peer| !peer.learner)
     }
@@ -159,7 +158,6 @@ impl RegionView {
         self.voters().map(|peer| StoreId(peer.store_id)).collect()
     }
 
-    /// Stores of all peers.
     pub fn stores(&self) -> impl Iterator<Item = StoreId> + '_ {
         self.peers().iter().map(|peer| StoreId(peer.store_id))
     }

@@ -104,7 +104,6 @@ pub struct StoreView {
     pub(super) has_received: bool,
     /// When a replica last left it.
     pub replica_left_ms: Option<u64>,
-    /// Whether it is being drained.
     pub draining: bool,
     /// Regions with a peer on this store.
     pub replicas: BTreeSet<RegionId>,
@@ -298,7 +297,6 @@ impl RegionMap {
         self.stores.values_mut()
     }
 
-    /// The load of the whole cluster.
     pub fn load(&self) -> Load {
         Load { ops: self.index.ops + self.thin.ops, written: self.index.written + self.thin.written }
     }

@@ -14,9 +14,7 @@ pub struct Tally {
     pub copies: u64,
     /// Bytes of these replicas.
     pub copied_bytes: u64,
-    /// Leaders transferred.
     pub transfers: u64,
-    /// Regions split.
     pub splits: u64,
     /// Regions merged into a neighbour.
     pub merges: u64,

@@ -103,22 +103,18 @@ pub enum Rank {
 pub struct Findings(Vec<(Kind, Rank, String)>);
 
 impl Findings {
-    /// Adds a problem.
     pub fn add(&mut self, kind: Kind, rank: Rank, text: String) {
         self.0.push((kind, rank, text));
     }
 
-    /// Adds a [`Rank::Outage`].
     pub fn outage(&mut self, kind: Kind, text: String) {
         self.add(kind, Rank::Outage, text);
     }
 
-    /// Adds a [`Rank::Error`].
     pub fn error(&mut self, kind: Kind, text: String) {
         self.add(kind, Rank::Error, text);
     }
 
-    /// Adds a [`Rank::Warning`].
     pub fn warning(&mut self, kind: Kind, text: String) {
         self.add(kind, Rank::Warning, text);
     }

@@ -55,7 +55,6 @@ pub async fn led(shared: &Shared) -> Vec<MemberState> {
 struct Group {
     /// The members that vote, each with the id of its peer.
     voters: BTreeSet<(u64, u64)>,
-    /// The member that leads.
     leader: Option<u64>,
     /// The leader's report. Empty if this member does not lead.
     report: RegionReport,

@@ -70,7 +70,6 @@ fn state(memory: &Memory, record: StoreRecord, unknown: &str) -> StoreState {
     }
 }
 
-/// Changes a store's settings.
 pub async fn set(shared: &Shared, term: Term, request: StoreSetRequest) -> Result<(), Failed> {
     let id = StoreId(request.store_id);
     let turn = shared.turn().await?;

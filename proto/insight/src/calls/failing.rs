@@ -13,7 +13,6 @@ const PERCENT_MIN: u64 = 5;
 const FAILURES_MIN: u64 = 3;
 const MISTAKES_MIN: u64 = 10;
 
-/// Calls that fail.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Failing {
     /// The kind of calls that the figures are about; `None` for all.

@@ -38,7 +38,6 @@ pub struct Seal {
     pub check: u32,
 }
 
-/// Writes a file.
 pub struct Writer<W> {
     out: W,
     seal: Seal,
@@ -50,9 +49,6 @@ pub struct Writer<W> {
 
 impl<W: Write> Writer<W> {
     /// Starts a file.
-    ///
-    /// # Errors
-    /// Writing to `out` failed.
     pub fn begin(mut out: W) -> io::Result<Self> {
         let first = format!("{FORMAT}\n");
         out.write_all(first.as_bytes())?;
@@ -61,9 +57,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Adds a change. It must be newer than all earlier ones, or have the same revision as the last one.
-    ///
-    /// # Errors
-    /// Writing to `out` failed.
     pub fn change(&mut self, revision: i64, change: RestoredChange) -> io::Result<()> {
         self.part_bytes += change.encoded_len();
         match self.part.txns.last_mut().filter(|txn| txn.revision == revision) {
@@ -74,9 +67,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Adds leases and users.
-    ///
-    /// # Errors
-    /// Writing to `out` failed.
     pub fn others(&mut self, others: RestorePart) -> io::Result<()> {
         self.end_block()?;
         self.part = others;
@@ -84,9 +74,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes everything added so far.
-    ///
-    /// # Errors
-    /// Writing to `out` failed.
     pub fn end_block(&mut self) -> io::Result<()> {
         let part = std::mem::take(&mut self.part).encode_to_vec();
         self.part_bytes = 0;
@@ -111,9 +98,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Completes the file.
-    ///
-    /// # Errors
-    /// Writing to `out` failed.
     pub fn finish(mut self) -> io::Result<(W, Seal)> {
         self.end_block()?;
         self.head(0, 0)?;
@@ -132,22 +116,17 @@ pub fn end_of(seal: Seal) -> ([u8; HEAD], Seal) {
 impl<W: Write> Writer<W> {
     /// Writes everything added so far. What is written is a complete file if the bytes from [`end_of`] are appended, while this one keeps
     /// growing.
-    ///
-    /// # Errors
-    /// Writing failed.
     pub fn pause(&mut self) -> io::Result<Seal> {
         self.end_block()?;
         self.out.flush()?;
         Ok(self.seal)
     }
 
-    /// The output.
     pub fn out(&self) -> &W {
         &self.out
     }
 }
 
-/// Reads a file.
 pub struct Reader<R> {
     from: R,
     seal: Seal,

@@ -29,10 +29,8 @@ use std::io;
 
 use thiserror::Error;
 
-/// Why a file cannot be read.
 #[derive(Debug, Error)]
 pub enum Unreadable {
-    /// Reading failed.
     #[error(transparent)]
     Io(io::Error),
     /// It is a file of another kind.

@@ -36,9 +36,6 @@ fn join(others: &mut RestorePart, more: RestorePart) {
 
 impl<R: Read> Merge<R> {
     /// Starts reading `files`, each with its expected seal.
-    ///
-    /// # Errors
-    /// One of them cannot be read.
     pub fn of(files: impl IntoIterator<Item = (R, Seal)>) -> Result<Self, Unreadable> {
         let mut merge = Self { files: Vec::new(), next: BinaryHeap::new(), others: RestorePart::default() };
         for (at, (file, seal)) in files.into_iter().enumerate() {

@@ -70,13 +70,11 @@ pub struct SidesArgs {
 }
 
 impl SidesArgs {
-    /// The old side.
     pub fn old_side(&self) -> ConnectionArgs {
         let flags = CertificateFlags { cacert: "--from-cacert", cert: "--from-cert", key: "--from-key" };
         self.side(&self.from, [&self.from_cacert, &self.from_cert, &self.from_key], flags)
     }
 
-    /// The new side.
     pub fn new_side(&self) -> ConnectionArgs {
         let flags = CertificateFlags { cacert: "--to-cacert", cert: "--to-cert", key: "--to-key" };
         self.side(&self.to, [&self.to_cacert, &self.to_cert, &self.to_key], flags)

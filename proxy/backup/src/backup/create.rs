@@ -32,7 +32,6 @@ use super::planted::sabotage;
 use super::{report, say, size, whole};
 use crate::args::backup::ConnectionArgs;
 
-/// Runs the command.
 pub async fn run(
     args: &ConnectionArgs,
     dest: &str,
@@ -70,7 +69,6 @@ pub fn begin(client: Arc<Client>, dest: &str, rate: Option<u64>) -> Result<Arc<W
     Ok(Arc::new(Work { client, place: Place::open(dest, true)?, pace: Pace::new(rate.unwrap_or(0)) }))
 }
 
-/// The result.
 pub struct CreateOutcome {
     /// The newest backup.
     pub last: Name,

@@ -54,7 +54,6 @@ const UNLINKED: &str = "the latest changes cannot be restored, because a backup 
 /// What [`Gap::Compacted`] means.
 pub const OVERTAKEN: &str = "the watch revision has been compacted";
 
-/// Why following has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
     Stopped,

@@ -89,7 +89,6 @@ pub fn word() -> String {
     format!("{:08x}", world::draw() as u32)
 }
 
-/// Whether the file contains keys.
 pub fn has_keys(part: &Part) -> bool {
     !part.name.starts_with(OTHERS)
 }

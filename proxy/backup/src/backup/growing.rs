@@ -24,18 +24,15 @@ enum Out {
 }
 
 impl GrowingFile {
-    /// A file in a folder.
     pub fn in_folder(path: &FilePath, shown: String) -> Result<Self> {
         let steady = PendingFile::begin(path).with_context(|| format!("cannot write {shown}"))?;
         Ok(Self { out: Out::Folder(steady), shown })
     }
 
-    /// An object in a bucket.
     pub fn in_bucket(upload: Upload, shown: String) -> Self {
         Self { out: Out::Bucket(upload), shown }
     }
 
-    /// Adds a piece.
     pub async fn add(&mut self, bytes: Bytes) -> Result<()> {
         let added = match &mut self.out {
             Out::Folder(file) => file.add(bytes).await.map_err(Into::into),

@@ -13,7 +13,6 @@ use super::{now, print, size, whole};
 /// A run in progress writes something at least this often, in seconds, with some tolerance for clocks that differ.
 const SILENT: i64 = 300;
 
-/// Runs the command.
 pub async fn run(dest: &str, simple: bool) -> Result<()> {
     let place = Place::open(dest, false)?;
     let found = place.find().await?;

@@ -92,7 +92,6 @@ struct BackupFiles {
 #[derive(Debug, Default)]
 pub struct Listing(BTreeMap<Name, BackupFiles>);
 
-/// The state of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
     /// It has a manifest, and all files listed there exist with the right sizes.
@@ -339,7 +338,6 @@ impl Place {
         self.delete(backup, &names).await
     }
 
-    /// Deletes files of `backup`.
     pub async fn delete(&self, backup: Name, names: impl IntoIterator<Item = &String>) -> Result<()> {
         for name in names {
             let path = path(backup, name);
@@ -377,7 +375,6 @@ impl Listing {
         self.0.iter().filter(|(_, held)| !held.files.contains_key(MANIFEST)).map(|(name, _)| *name).collect()
     }
 
-    /// The files of one.
     pub fn files(&self, backup: Name) -> &Files {
         static NONE: Files = Files::new();
         self.0.get(&backup).map_or(&NONE, |held| &held.files)

@@ -15,12 +15,11 @@ use super::{now, print, say, size, whole};
 /// Seconds without a sign of life after which an interrupted backup is given up.
 const GIVEN_UP: i64 = 86_400;
 
-/// Runs the command.
 pub async fn run(dest: &str, keep: usize, older_than: Option<Duration>, dry_run: bool) -> Result<()> {
     prune(&Place::open(dest, false)?, keep, older_than, dry_run).await
 }
 
-/// The same for an open folder or bucket.
+/// Like [`run`], for an open folder or bucket.
 pub async fn prune(place: &Place, keep: usize, older_than: Option<Duration>, dry_run: bool) -> Result<()> {
     let found = place.find().await?;
     let states = whole::states(place, &found, found.names()).await?;

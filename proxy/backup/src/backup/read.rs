@@ -36,7 +36,6 @@ pub struct Past {
     place: Place,
     /// The newest files, in memory because `braid backup follow` may replace and delete them while others are being read.
     held: LoadedFiles,
-    /// Each backup with its manifest.
     pub links: Vec<(Name, Manifest)>,
     /// The requested revision. The last backup may go beyond it.
     pub revision: i64,
@@ -103,7 +102,6 @@ impl Past {
         Ok(Self { place, held, links, revision, time: None })
     }
 
-    /// The last backup.
     pub fn last(&self) -> Name {
         self.links.last().map(|(name, _)| *name).expect("a chain has a link")
     }

@@ -60,7 +60,6 @@ impl Upload {
         Self { store, path, begun, sending, parts: 0, rest, bytes: 0, given_up }
     }
 
-    /// Adds a piece.
     pub async fn add(&mut self, bytes: Bytes) -> Result<()> {
         self.bytes += bytes.len() as u64;
         self.rest.extend_from_slice(&bytes);

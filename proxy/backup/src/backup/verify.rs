@@ -20,12 +20,11 @@ use super::read::Past;
 use super::say;
 use crate::args::backup::Level;
 
-/// Runs the command.
 pub async fn run(dest: &str, level: Level) -> Result<()> {
     verify(&Place::open(dest, false)?, level).await
 }
 
-/// The same for an open folder or bucket.
+/// Like [`run`], for an open folder or bucket.
 pub async fn verify(place: &Place, level: Level) -> Result<()> {
     let found = place.find().await?;
     let (mut whole, mut wrong) = (0, 0);

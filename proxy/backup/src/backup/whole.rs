@@ -24,15 +24,12 @@ pub const TOO_FAST: &str =
 /// Why a backup cannot be restored although its own files are there.
 pub const UNLINKED: &str = "a backup that it depends on is missing or incomplete";
 
-/// The state of each of `names`.
 pub async fn states(place: &Place, found: &Listing, names: Vec<Name>) -> Result<BTreeMap<Name, State>> {
     let state = |name| async move { anyhow::Ok((name, place.state(name, found.files(name)).await?)) };
     stream::iter(names).map(state).buffer_unordered(AT_ONCE).try_collect().await
 }
 
-/// A chain of complete backups.
 pub struct CompleteChain {
-    /// Each backup with its manifest.
     pub links: Vec<(Name, Manifest)>,
     /// The revision that the chain was chosen for.
     pub revision: i64,
@@ -51,7 +48,6 @@ pub struct Choice {
 
 /// The result of [`ManifestCache::pick`].
 pub struct Selection {
-    /// Each backup with its manifest.
     pub whole: Vec<(Name, Manifest)>,
     /// As in [`Choice`].
     pub broken: Vec<(Name, String)>,

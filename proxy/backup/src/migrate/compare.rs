@@ -130,7 +130,6 @@ pub struct Keys<'r> {
 }
 
 impl<'r> Keys<'r> {
-    /// All keys.
     pub fn all(moment: (&'r Client, i64)) -> Self {
         Self::at(moment, (Bytes::from_static(FIRST), Bytes::from_static(END)))
     }

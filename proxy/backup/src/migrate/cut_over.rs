@@ -36,7 +36,6 @@ const LEASES: usize = 10_000;
 /// A lag of this many revisions takes only a moment to copy.
 const NEAR: i64 = 1_000;
 
-/// Runs the command.
 pub async fn run(
     program: &dyn Program,
     sides: &Sides,

@@ -68,7 +68,6 @@ pub async fn must_be_alone(client: &Client, id: u64) -> Result<()> {
     }
 }
 
-/// Whether this fence is up.
 pub async fn is_up(client: &Client, id: u64) -> Result<bool> {
     Ok(raised(client).await?.contains(&id))
 }

@@ -170,7 +170,6 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
     Ok(state)
 }
 
-/// Follows until `goal` is reached.
 pub async fn until(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<()> {
     {
         let mut change_log = sides.change_log.lock().await;

@@ -36,7 +36,6 @@ pub async fn leak(sides: &Sides) -> Result<Option<String>> {
     }))
 }
 
-/// Whether a cluster has any users.
 pub async fn has_users(client: &Client) -> Result<bool> {
     let users = client.ask(async |session| {
         Ok(auth(&session).user_list(session.request(AuthUserListRequest {})).await?.into_inner().users)

@@ -2,7 +2,6 @@
 
 use tonic::Status;
 
-/// Why following was interrupted.
 pub enum Interruption {
     /// The old side failed.
     Old(Status),

@@ -79,7 +79,6 @@ impl MoveState {
     }
 }
 
-/// The stage of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {

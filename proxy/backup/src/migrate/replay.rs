@@ -47,7 +47,6 @@ pub struct Diverged {
     revision: i64,
 }
 
-/// Replays `txn`.
 pub async fn replay(old: &Client, txn: &RestoredTxn) -> Result<()> {
     let twice = RepeatedKeys::of(&txn.changes);
     let is_shown_by_void = !twice.is_empty();

@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::notes::{MoveState, Notes};
 use super::sides::{NEW, OLD, Sides};
 
-/// Time limit for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the servers are asked, and how long a connection may take. They poll for alarms once a second.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);

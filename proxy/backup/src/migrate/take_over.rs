@@ -29,7 +29,6 @@ const SKIPPED: i64 = 1_000_000_000;
 /// have ended should not stay for long.
 const TTL: i64 = 60;
 
-/// Runs the command.
 pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
     let state = notes.state()?.clone();
     ensure!(

@@ -34,7 +34,6 @@ pub struct GivenUp {
     pub new_side: bool,
 }
 
-/// Runs the command.
 pub async fn run(
     program: &dyn Program,
     sides: &Sides,

@@ -16,7 +16,6 @@ const PART_BYTES: usize = 12 << 20;
 pub struct ByKey(Vec<(i64, RestoredChange)>);
 
 impl ByKey {
-    /// Adds a change.
     pub fn add(&mut self, revision: i64, change: RestoredChange) {
         self.0.push((revision, change));
     }

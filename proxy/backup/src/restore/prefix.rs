@@ -35,7 +35,6 @@ const PAGE: i64 = 500;
 /// Puts in progress at the same time.
 const AT_ONCE: usize = 32;
 
-/// The old state of a key.
 struct OldState {
     /// Revision of its last change, and the change's index within that revision.
     place: (i64, u32),

@@ -30,7 +30,6 @@ impl Default for KeySampler {
 }
 
 impl KeySampler {
-    /// Adds a part.
     pub fn add(&mut self, part: &RestorePart) {
         for change in part.txns.iter().flat_map(|txn| &txn.changes) {
             self.unsampled_bytes += change.encoded_len() as u64 + CHANGE_BYTES;
@@ -51,7 +50,6 @@ impl KeySampler {
         }
     }
 
-    /// Completes the sample.
     pub fn finish(mut self) -> Sample {
         self.keys.sort_unstable();
         Sample { stride_bytes: self.stride_bytes, keys: self.keys }

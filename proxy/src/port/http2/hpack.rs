@@ -23,7 +23,6 @@ const HUFFMAN: [(u32, &[u8]); 10] = [
     (15, b"<`{"),
 ];
 
-/// A literal value.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Literal {
     /// Its position in the block, including the length before it.

@@ -38,7 +38,6 @@ struct Port {
     handshakes: JoinSet<Option<NewConnection>>,
 }
 
-/// A new connection.
 pub struct NewConnection {
     /// The client's address, for people.
     pub from: String,

@@ -54,7 +54,6 @@ pub trait Judge {
     /// Whether the connection has no backlog, and its next calls would have to wait in any case.
     fn may_rest(&self) -> bool;
 
-    /// So many bytes were dropped.
     fn note_dropped(&self, bytes: usize);
 }
 

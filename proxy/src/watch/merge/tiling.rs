@@ -53,14 +53,12 @@ pub enum Place {
     Paused,
     /// A follow was requested.
     Asked {
-        /// From this store.
         store: StoreId,
         /// For what it has of this region.
         region: RegionId,
     },
     /// The store is sending events.
     Joined {
-        /// From this store.
         store: StoreId,
         /// What it has of this region.
         region: RegionId,
@@ -75,7 +73,6 @@ impl Place {
         matches!(self, Place::Nowhere | Place::Asked { .. })
     }
 
-    /// The store of the follow.
     pub fn store(self) -> Option<StoreId> {
         match self {
             Place::Nowhere | Place::Paused => None,
@@ -83,7 +80,6 @@ impl Place {
         }
     }
 
-    /// The region of the follow.
     pub fn region(self) -> Option<RegionId> {
         match self {
             Place::Nowhere | Place::Paused => None,
@@ -199,7 +195,6 @@ impl Tiling {
         any.iter_mut().filter(|piece| piece.place.is_silent()).for_each(|piece| piece.silence.checks += 1);
     }
 
-    /// The stores of its pieces.
     pub fn stores(&self) -> impl Iterator<Item = StoreId> {
         self.stores.iter().map(|(store, _)| *store)
     }

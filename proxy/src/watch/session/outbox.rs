@@ -159,7 +159,6 @@ impl Outbox {
         JOINED_BYTES_MAX.min(self.limits.fragment_bytes / 2)
     }
 
-    /// The next response to send.
     pub fn next(&mut self) -> Option<Response> {
         let response = self.queue.pop_front()?.response;
         self.bytes -= response.events_len();

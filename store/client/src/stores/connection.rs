@@ -12,7 +12,6 @@ use tonic::{Response, Status};
 /// Time limit for the first answer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why there is no connection.
 #[derive(Debug, Error)]
 pub enum Down {
     /// The store's address is unknown.

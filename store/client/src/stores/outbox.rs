@@ -40,7 +40,6 @@ use tokio::time::Instant;
 use super::{error_of, lost, not_sent, refusal_of};
 use crate::trouble::Trouble;
 
-/// The most requests in one frame.
 const FRAME_REQUESTS_MAX: usize = 512;
 /// A frame that has reached this many bytes gets no more requests. A single request may exceed it.
 const FRAME_BYTES: usize = 1 << 20;
@@ -51,7 +50,6 @@ const REQUEST_BYTES_MAX: usize = 62 << 20;
 /// An answer, as soon as it starts to arrive.
 #[derive(Debug)]
 pub enum Answer {
-    /// The whole answer.
     Whole(RegionResponse),
     /// A large answer, which arrives in pieces ([`braid_common::pieces::join`]). All of them arrive here, once the last one has come.
     Pieces(oneshot::Receiver<Received>),

@@ -40,7 +40,6 @@ impl Verdict {
     }
 }
 
-/// Whether all compares of `txn` hold.
 pub fn all_hold(run: &Run<'_>, txn: &TxnRequest) -> Result<bool, Stop> {
     let mut verdict = Verdict::Holds;
     for compare in &txn.compare {

@@ -28,7 +28,6 @@ impl ReadBudget {
         !self.is_exceeded()
     }
 
-    /// Whether the budget is exceeded.
     pub fn is_exceeded(&self) -> bool {
         self.left.get().is_none()
     }

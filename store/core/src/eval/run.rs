@@ -42,7 +42,6 @@ const REPLACED_COPIES: usize = 2;
 
 /// Why an evaluation stops early.
 pub enum Stop {
-    /// It has to wait.
     Wait(WaitFor),
     /// The response is an error of etcd.
     Fail(EtcdError),

@@ -22,7 +22,6 @@ pub fn refuse<R, W>(to: R, refusal: Refusal) -> Effect<R, W> {
     }
 }
 
-/// One of etcd's errors.
 pub fn error<R, W>(to: R, error: EtcdStatus) -> Effect<R, W> {
     Effect::Reply {
         to,

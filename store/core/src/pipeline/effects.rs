@@ -43,7 +43,6 @@ pub enum Effect<R, W> {
     Propose {
         /// The id to pass to it.
         entry: EntryId,
-        /// The term to propose in.
         term: Term,
         /// An encoded [`pb::RegionEntry`].
         data: Bytes,
@@ -58,7 +57,6 @@ pub enum Effect<R, W> {
         term: Term,
         answer: RegionResponse,
     },
-    /// Answer `to`.
     Reply {
         /// The client.
         to: R,
@@ -67,7 +65,6 @@ pub enum Effect<R, W> {
     /// The wait of this reader has ended.
     Wake {
         reader: W,
-        /// How.
         woken: Woken,
     },
     /// Long work was interrupted. Release the region, so that others get their turn, then call [`super::Pipeline::resume`].
@@ -135,9 +132,7 @@ pub enum Woken {
 pub enum Work {
     /// A client's request.
     Evaluate(Request),
-    /// Lock ranges.
     Lock(pb::LockRequest),
-    /// Decide a transaction.
     Decide(pb::DecideRequest),
     /// Release everything that a transaction has locked here.
     Release(TxnId),
@@ -149,7 +144,6 @@ pub enum Work {
     Step(LockToken),
     /// The region's own work: release the locks of transactions that are over without a decision.
     Tidy,
-    /// Work on a lease.
     Lease(LeaseWork),
     /// Restore transactions of another cluster.
     Restore(pb::RestoreRequest),

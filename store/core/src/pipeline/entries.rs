@@ -37,7 +37,6 @@ impl<R> Entries<R> {
         Self { in_flight: VecDeque::new(), bytes: 0 }
     }
 
-    /// Adds a proposed entry.
     pub fn push(&mut self, entry: Entry<R>) {
         self.bytes += entry.bytes;
         self.in_flight.push_back(entry);
@@ -58,7 +57,6 @@ impl<R> Entries<R> {
         self.in_flight.len() < ENTRIES_IN_FLIGHT_MAX && items >= last
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.in_flight.is_empty()
     }

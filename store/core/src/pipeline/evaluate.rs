@@ -27,7 +27,6 @@ pub struct Evaluator<'a, R, W> {
     pub base: &'a dyn BaseView,
     /// The newest revision that this process has heard of.
     pub heard: i64,
-    /// The resulting effects.
     pub effects: &'a mut Vec<Effect<R, W>>,
 }
 
@@ -193,7 +192,6 @@ impl<R, W> Evaluator<'_, R, W> {
         self.effects.extend(to.map(|to| refuse(to, refusal)));
     }
 
-    /// Answers with one of etcd's errors.
     pub fn fail(&mut self, to: Option<R>, status: EtcdStatus) {
         self.effects.extend(to.map(|to| error(to, status)));
     }

@@ -43,10 +43,8 @@ pub use turns::TURN_KEYS;
 pub use turns::Turns;
 pub use until_gone::{UntilGone, revocation_continues};
 
-/// Work on leases.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LeaseWork {
-    /// Create a lease.
     Grant {
         id: i64,
         /// Its TTL in seconds.
@@ -194,7 +192,6 @@ impl<R, W> Pipeline<R, W> {
 
 /// Evaluation of the queue.
 impl<R, W> Evaluator<'_, R, W> {
-    /// Evaluates work on a lease.
     pub fn evaluate_lease(&mut self, head: Queued<R>) -> Result<(), Damaged> {
         let Work::Lease(work) = &head.work else { unreachable!("evaluated by others") };
         let leases = &self.reign.leases;

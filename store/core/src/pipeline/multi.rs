@@ -261,7 +261,6 @@ impl<R, W> Evaluator<'_, R, W> {
 
 /// Reactions to time, and to what is applied.
 impl<R, W> Reign<R, W> {
-    /// One tick for locks.
     pub fn tick_locks(&mut self, now: u64, effects: &mut Vec<Effect<R, W>>) {
         // The lock of a slow transaction should outlive this leader.
         self.unproposed.schedule_idle();

@@ -48,7 +48,6 @@ impl<R, W> Pipeline<R, W> {
         reign.queue.taken_back();
     }
 
-    /// A proposed entry has ended.
     pub fn entry_ended(&mut self, entry: EntryId, end: EntryEnd, effects: &mut Vec<Effect<R, W>>) {
         let Some(ended) = self.lasting.entries.take(entry) else { return };
         for (to, answer) in ended.answers {

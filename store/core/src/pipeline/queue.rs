@@ -54,7 +54,6 @@ impl<R> Queued<R> {
 
 /// Work that waits for locks to be released.
 pub struct Parked<R> {
-    /// The work.
     pub queued: Queued<R>,
     /// What it reads or, if the flag is set, writes. New locks there must not overtake it.
     pub accesses: Vec<(KeyRange, bool)>,
@@ -90,7 +89,6 @@ impl<R> Queue<R> {
         self.line.len() + self.aside.len() + self.parked.len()
     }
 
-    /// Adds a request.
     pub fn push(&mut self, queued: Queued<R>) {
         self.line.push_back(queued);
     }
@@ -138,7 +136,6 @@ impl<R> Queue<R> {
         self.blocked.take_if(|awaited| has_happened(*awaited));
     }
 
-    /// Sets work aside under this id.
     pub fn set_aside(&mut self, queued: Queued<R>, id: u64) {
         self.aside.insert(id, queued);
     }

@@ -123,12 +123,10 @@ pub struct Unproposed<R> {
 }
 
 impl<R> Unproposed<R> {
-    /// No items.
     pub fn new() -> Self {
         Self { ready: VecDeque::new(), ready_bytes: 0, by_urgency: [0; 4], asked: None }
     }
 
-    /// Adds an item at the end.
     pub fn push(&mut self, mut item: Item<R>) {
         let bytes = |change: &Change| change.key.len() + change.value.len() + change.superseded.len() + 64;
         let changes: usize = item.changes.iter().map(bytes).sum();
@@ -167,12 +165,10 @@ impl<R> Unproposed<R> {
         !self.ready.iter().all(Item::is_numberless)
     }
 
-    /// The number of items.
     pub fn len(&self) -> usize {
         self.ready.len() + self.asked.as_ref().map_or(0, |asked| asked.batch.items.len())
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.ready.is_empty() && !self.is_asking()
     }

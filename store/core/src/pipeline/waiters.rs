@@ -19,7 +19,6 @@ pub struct Waiters<R, W> {
 }
 
 impl<R, W> Waiters<R, W> {
-    /// Nothing waits.
     pub fn new() -> Self {
         Self { answers: BTreeMap::new(), readers: BTreeMap::new(), at_locks: Vec::new() }
     }

@@ -19,7 +19,6 @@ pub fn in_vain() {
     MAY_START_AGAIN.store(false, Ordering::Release);
 }
 
-/// Whether [`start_again`] is allowed.
 pub fn may_start_again() -> bool {
     MAY_START_AGAIN.load(Ordering::Acquire)
 }

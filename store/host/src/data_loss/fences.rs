@@ -30,7 +30,6 @@ pub(crate) struct Fences {
     pub lacks_rows: bool,
 }
 
-/// The fence of one region.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Fence {
     /// The peer here is fenced if it is one of these.

@@ -57,7 +57,6 @@ struct Shared {
     loss: Mutex<Option<String>>,
 }
 
-/// An open file.
 struct Open {
     plain: Arc<PlainFile>,
     /// Queue and number of the log file. `None` for a file that is not in use yet.

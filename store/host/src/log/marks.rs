@@ -36,7 +36,6 @@ pub enum Queue {
     Rewrite,
 }
 
-/// Both queues.
 pub const QUEUES: [Queue; 2] = [Queue::Append, Queue::Rewrite];
 
 /// Everything up to here was synced: all older files of the queue, and this one up to `end` (exclusive).

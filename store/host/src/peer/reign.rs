@@ -112,7 +112,6 @@ impl Reign {
         }
     }
 
-    /// What was last heard of `peer`.
     pub fn heard(&self, peer: u64) -> Heard {
         self.heard.iter().find(|(known, _)| *known == peer).map(|(_, heard)| *heard).unwrap_or_default()
     }
@@ -140,7 +139,6 @@ impl Peer {
         self.reign.as_deref().filter(|reign| self.leads(reign.term))
     }
 
-    /// The current reign, mutable.
     pub(super) fn reign_mut(&mut self) -> Option<&mut Reign> {
         let lasts = self.reign().is_some();
         self.reign.as_deref_mut().filter(|_| lasts)

@@ -25,7 +25,6 @@ pub(super) struct Role {
 }
 
 impl Role {
-    /// raft's current role.
     pub fn of(raft: &Raft<PeerStorage>) -> Self {
         Self { term: raft.term, state: raft.state, leader: raft.leader_id }
     }

@@ -94,7 +94,6 @@ impl Peer {
         self.handle.0.asleep.store(true, Ordering::Release);
     }
 
-    /// Wakes up.
     pub fn wake(&mut self, now: Now) {
         self.handle.0.asleep.store(false, Ordering::Release);
         if self.is_leader() {

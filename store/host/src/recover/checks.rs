@@ -30,7 +30,6 @@ impl Checks<'_> {
         settled.map(|(id, _)| *id).try_for_each(|id| self.region(id).map_err(|what| format!("r{id}: {what}")))
     }
 
-    /// Checks one region.
     pub fn region(&self, id: u64) -> Result<(), String> {
         let apply = self.apply_state(id)?;
         let stored = self.log.raft_state(id).map_err(|error| error.to_string())?;

@@ -51,7 +51,6 @@ impl AddressBook {
         _ = self.links.set(links.clone());
     }
 
-    /// Notifies of changes.
     pub fn changes(&self) -> watch::Receiver<Entries> {
         self.entries.subscribe()
     }

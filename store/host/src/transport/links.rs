@@ -54,7 +54,6 @@ pub(super) struct Link {
 }
 
 impl Links {
-    /// The link for `key`.
     pub(super) fn of(&self, key: Key) -> Arc<Link> {
         if let Some(link) = self.0.read().get(&key) {
             return Arc::clone(link);

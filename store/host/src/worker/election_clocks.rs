@@ -16,7 +16,6 @@ use crate::support::Now;
 /// Number of ticks that may be missed before it counts as a stall.
 const MISSED_TICKS: u32 = 3;
 
-/// The election clocks of one worker.
 #[derive(Debug)]
 pub(super) struct ElectionClocks {
     last_tick: Option<Now>,

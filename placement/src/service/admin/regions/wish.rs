@@ -37,9 +37,7 @@ pub trait Wish {
 
 /// The next step towards a request.
 pub enum Next<T> {
-    /// It is done.
     Done(T),
-    /// Start this plan.
     Begin(Plan),
     /// Nothing can be started yet, for this reason.
     Wait(String),

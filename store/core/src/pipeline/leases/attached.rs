@@ -17,7 +17,6 @@ pub enum Registered {
     Found,
     /// It does not exist.
     Missing,
-    /// There was no answer.
     Unanswered,
 }
 
@@ -41,7 +40,6 @@ pub struct Attached<R> {
 }
 
 impl<R> Attached<R> {
-    /// No leases.
     pub fn new() -> Self {
         Self { known: HashSet::new(), questions: BTreeMap::new(), queued: 0 }
     }

@@ -30,7 +30,6 @@ impl<R, W> Reign<R, W> {
         effects.extend(retried.map(|(lease, ranges)| Effect::Revoke { lease, ranges }));
     }
 
-    /// One tick for leases.
     pub fn tick_leases(&mut self, now: u64, effects: &mut Vec<Effect<R, W>>) {
         self.expire_due(now);
         self.retry_revocations(now, effects);

@@ -82,7 +82,6 @@ impl Listing {
 /// The deletes of a lease's keys in this region.
 #[derive(Default)]
 pub struct Deletes {
-    /// The deletes.
     pub changes: Vec<Change>,
     /// There are more keys than one entry may delete.
     pub too_large: bool,

@@ -9,7 +9,6 @@ use bytes::Bytes;
 /// Each new range rewrites the whole record, so their number is bounded. A range need not contain any key of the lease (rule L1).
 const RANGES_MAX: usize = 16;
 
-/// The key ranges of a record.
 pub fn key_ranges(ranges: &[LeaseRange]) -> impl Iterator<Item = KeyRange> {
     ranges.iter().map(|range| KeyRange { start: range.start.clone(), end: range.end.clone() })
 }

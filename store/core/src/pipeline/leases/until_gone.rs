@@ -24,7 +24,6 @@ pub struct UntilGone<R, W> {
 }
 
 impl<R, W> UntilGone<R, W> {
-    /// Nobody waits.
     pub fn new() -> Self {
         Self {
             work: BTreeMap::new(),

@@ -235,7 +235,6 @@ fn undelivered(record: &StoredLock) -> Vec<LockToken> {
     record.shares.iter().map(|share| share.token.unwrap_or_default()).collect()
 }
 
-/// The keys of a range in a message.
 pub fn key_range(range: &LockRange) -> KeyRange {
     KeyRange { start: range.start.clone(), end: range.end.clone() }
 }

@@ -74,7 +74,6 @@ impl LockTable {
         })
     }
 
-    /// Adds a lock.
     pub fn insert(&mut self, lock: Lock) {
         self.holders.add(lock.token(), &lock.named);
         self.locks.push(lock);
@@ -132,7 +131,6 @@ impl LockTable {
         self.locks.iter().any(|lock| lock.attaches(lease))
     }
 
-    /// Whether `holds` is true for any lock.
     pub fn any(&self, holds: impl Fn(&Lock) -> bool) -> bool {
         self.locks.iter().any(holds)
     }

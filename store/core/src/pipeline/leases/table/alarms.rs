@@ -16,7 +16,6 @@ impl Alarms {
         }
     }
 
-    /// Whether an alarm is due at `now`.
     pub fn is_due(&self, now: u64) -> bool {
         self.0.peek().is_some_and(|Reverse((at, _))| *at <= now)
     }
