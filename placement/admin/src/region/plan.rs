@@ -18,7 +18,7 @@ pub async fn run(connection: &mut Connection, output: Output, plan: Plan, what: 
     if !wait.wait {
         return print(output, &OperatorOutcome { operator });
     }
-    let ended = follow::run(connection, output, operator, wait.timeout).await?;
+    let ended = follow::run(connection, output, operator, &plan, wait.timeout).await?;
     print(output, &OperatorOutcome { operator: ended.clone() })?;
     ended.verdict()
 }
