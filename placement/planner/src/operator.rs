@@ -475,7 +475,9 @@ fn is_cut(region: &RegionView, map: &RegionMap) -> bool {
 
 /// The store that takes over before or while a replica is copied, because the leader's store is full or slow.
 fn relief(region: &RegionView, map: &RegionMap) -> Option<StoreId> {
-    let leader = map.store(region.leader_store()).filter(|store| store.full || store.slow.is_some())?;
+    // A transfer restarts the copy. Only a full store is worth that, because it refuses puts.
+    let must_leave = |store: &&StoreView| store.full || (store.slow.is_some() && !region.news.copying);
+    let leader = map.store(region.leader_store()).filter(must_leave)?;
     choose::next_leader(map, region, leader.id)
 }
 

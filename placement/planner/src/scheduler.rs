@@ -8,6 +8,7 @@ use braid_proto::id::RegionId;
 use super::Config;
 use super::map::{RegionMap, RegionView, around};
 use super::plan::{By, Plan, Priority};
+use super::step::Step;
 
 /// Regions of a set that one pass checks, unless its scheduler has a reason for another number.
 pub(super) const CHECKED_MAX: usize = 128;
@@ -189,6 +190,10 @@ impl<'a> Pass<'a> {
     pub fn ready(&self, plan: Plan, why: String) -> Result<Plan, String> {
         let plan = plan.because(By::Scheduler(self.kind), self.kind.priority(), why);
         plan.may_start(self.map, self.config)?;
+        let can_wait = self.kind != Kind::Full && matches!(plan.steps[..], [Step::TransferLeader { .. }, ..]);
+        if can_wait && self.map.region(plan.region).is_some_and(|region| region.news.copying && !region.all_well()) {
+            return Err(format!("{} is sending a raft snapshot, which a leader transfer would restart", plan.region));
+        }
         Ok(plan)
     }
 }

@@ -4,6 +4,7 @@ use braid_proto::id::PeerId;
 use braid_proto::pb::{Peer, StoreStats};
 
 use super::*;
+use crate::condition::{Measure, Slowness};
 use crate::map::RegionNews;
 
 fn peer(id: u64, learner: bool) -> Peer {
@@ -254,4 +255,17 @@ fn schedule_moves_a_leader_once_and_to_no_store_that_must_not_lead() {
     assert_eq!(heir(Some(3), 5), "requested s1: transfer leader to s3", "it will lead in the end");
     assert_eq!(heir(None, 2), "requested s1: transfer leader to s3", "s2 is full");
     assert_eq!(heir(Some(4), 2), "requested s1: transfer leader to s3", "s4 has no vote yet");
+}
+
+#[test]
+fn a_slow_leader_finishes_its_copy_but_a_full_one_does_not() {
+    let transfer = "s1: transfer leader to s2";
+    for (copying, full, expected) in [(false, false, transfer), (true, false, "wait"), (true, true, transfer)] {
+        let mut bench = Bench::new();
+        let store = bench.map.store_mut(StoreId(1));
+        store.slow = Some(Slowness { measure: Measure::Disk, cause: Measure::Disk, ms: 200, usual_ms: 2 });
+        store.full = full;
+        let added = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 1);
+        assert_eq!(ordered(&bench.report(RegionNews { catching_up: vec![PeerId(14)], copying, ..added }, 0)), expected);
+    }
 }

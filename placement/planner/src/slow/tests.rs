@@ -320,3 +320,15 @@ fn the_only_store_is_a_suspect_while_it_is_slow_and_heard() {
     watch.map.store_mut(StoreId(1)).silent_ms = 4_000;
     assert!(suspects(&watch.map).is_empty());
 }
+
+#[test]
+fn an_eviction_waits_for_a_raft_snapshot() {
+    let mut cluster = Cluster::new();
+    let news = cluster.planner.map().region(RegionId(3)).expect("it is known").news.clone();
+    cluster.planner.map_mut().take(RegionNews { copying: true, catching_up: vec![PeerId(33)], ..news }, cluster.now_ms);
+    cluster.run(5, 200);
+    assert_eq!((cluster.led_by[2], cluster.leaders()[1]), (2, 1));
+    cluster.report(2);
+    cluster.run(5, 200);
+    assert_eq!(cluster.leaders()[1], 0);
+}
