@@ -152,6 +152,12 @@ function actionMenu({ region, next, leader_store, approximate_bytes }, stores, r
     ...(next && next.start === region.end && { Merge: () => actions.merge(region, next, redraw) }),
   };
   const menu = el("select", { "aria-label": `Actions for r${region.id}` }, ["Actions", ...Object.keys(dialogs)].map((name) => el("option", {}, name)));
+  // On a closed list, these keys would choose an action at once.
+  menu.addEventListener("keydown", (event) => {
+    if (event.altKey || event.ctrlKey || event.metaKey || !/^(Arrow|Page|End)/.test(event.key) || !menu.showPicker) return;
+    event.preventDefault();
+    menu.showPicker();
+  });
   menu.addEventListener("change", () => {
     const open = dialogs[menu.value];
     menu.selectedIndex = 0;

@@ -69,6 +69,14 @@ fn every_screen_answers_its_question() {
     browser.reads("Schedulers");
     // Stores have their names in the table of regions, too.
     browser.click("//td/span[contains(@class, 'tag')][starts-with(text(), 'n3 (s')]");
+    browser.shows("//option[text()='Split']");
+    browser.run(
+        "const menu = document.querySelector('select[aria-label^=Actions]');
+         let opened = false;
+         menu.showPicker = () => { opened = true; };
+         const chooses = menu.dispatchEvent(new KeyboardEvent('keydown', { key: 'ArrowDown', cancelable: true }));
+         if (chooses || !opened) throw new Error('an arrow key must only open the list');",
+    );
     browser.click("//option[text()='Split']");
     browser.types("//dialog//input[@name='key']", "config/");
     browser.click("//dialog//button[text()='Split']");
