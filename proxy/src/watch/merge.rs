@@ -111,10 +111,7 @@ pub enum Effect {
         trouble: Trouble,
     },
     /// Send this order.
-    Follow {
-        store: StoreId,
-        order: Follow,
-    },
+    Follow { store: StoreId, order: Follow },
     /// Send this order.
     Unfollow {
         store: StoreId,

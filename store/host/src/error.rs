@@ -26,10 +26,7 @@ pub enum OpenError {
         "{dir} is damaged ({what}): do not delete individual files; replace the directory with an intact copy \
          or, if other servers have its data, start with an empty data directory"
     )]
-    Damaged {
-        dir: PathBuf,
-        what: String,
-    },
+    Damaged { dir: PathBuf, what: String },
     /// Acknowledged data is missing or cannot be read, and other replicas do not make up for it.
     #[error(
         "{dir} is damaged ({what}), and {why}. It was not modified: replace it with an intact copy; or, to \

@@ -33,7 +33,10 @@ enum Phase<E> {
     /// It is reading its past, and will find there what happens meanwhile.
     Past,
     /// It is reading the rest of its past. What has happened since waits here, in the order of the log.
-    Joining { waiting: Vec<E>, bytes: usize },
+    Joining {
+        waiting: Vec<E>,
+        bytes: usize,
+    },
     /// It is sent new events.
     Live,
     Over,

@@ -63,10 +63,7 @@ pub enum Effect<R, W> {
         answer: RegionResponse,
     },
     /// The wait of this reader has ended.
-    Wake {
-        reader: W,
-        woken: Woken,
-    },
+    Wake { reader: W, woken: Woken },
     /// Long work was interrupted. Release the region, so that others get their turn, then call [`super::Pipeline::resume`].
     Resume {
         /// The id to pass to it.
