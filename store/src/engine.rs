@@ -57,7 +57,7 @@ mod stored_counts;
 mod tests;
 mod versions;
 
-pub use apply::{DISK_READS_MAX, Superseded, read_ahead};
+pub use apply::{READERS_MAX, Superseded, read_ahead};
 pub use boundary::Boundary;
 pub use changes::{Change, ChangeKind, Completeness};
 pub use compaction_filter::{Fate, fate};

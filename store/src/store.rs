@@ -347,6 +347,7 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
         log_hangs: false.into(),
         reads_stumble: false.into(),
         readers: Readers::default(),
+        cache_misses: 0.into(),
         is_asked: false.into(),
         hooks: PerStore { publisher, revocations: Arc::default() },
     })

@@ -100,6 +100,7 @@ impl TestStore {
             log_hangs: false.into(),
             reads_stumble: false.into(),
             readers: Readers::default(),
+            cache_misses: 0.into(),
             is_asked: false.into(),
             hooks: PerStore { publisher, revocations: Arc::default() },
         });

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use crate::batch::Change;
 use crate::memory::{Moment, Opened, Walk};
 use crate::read::{Pinned, PinnedKind};
-use crate::{Error, Lengths, ReadOptions, waits};
+use crate::{DiskWaits, Error, Lengths, ReadOptions, waits};
 
 pub(crate) enum Base {
     Disk(Files),
@@ -60,10 +60,16 @@ impl Base {
         if sync { files.sync() } else { Ok(()) }
     }
 
-    pub fn get(&self, family: usize, key: &[u8], options: &ReadOptions<'_>) -> Result<Option<Pinned<'_>>, Error> {
+    pub fn get(
+        &self,
+        family: usize,
+        key: &[u8],
+        options: &ReadOptions<'_>,
+        waits: &DiskWaits,
+    ) -> Result<Option<Pinned<'_>>, Error> {
         let found = match self {
             Self::Disk(files) => {
-                let found = files.db.get_pinned_cf_opt(files.family(family), key, &options.for_one());
+                let found = waits.observe(|| files.db.get_pinned_cf_opt(files.family(family), key, &options.for_one()));
                 found.inspect_err(waits::note_miss)?.map(PinnedKind::Disk)
             }
             Self::Memory { rows, .. } => options.moment(rows).get(family, key).map(PinnedKind::Memory),

@@ -19,8 +19,6 @@ mod many;
 pub mod memory;
 mod merged;
 mod no_space;
-#[cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]
-mod nowait;
 #[cfg(target_os = "linux")]
 mod pages;
 mod read;
@@ -50,7 +48,7 @@ use read::PinnedKind;
 pub use read::{OwnedSnapshot, Pinned, ReadOptions, Snapshot};
 pub use rocksdb::{ColumnFamilyDescriptor, Error, LiveFile, Options};
 pub use scratch::Scratch;
-pub use waits::{DiskWaits, Hindrance, briefly, disable_nowait_reads, from_caches};
+pub use waits::{DiskWaits, Hindrance, briefly, from_caches};
 
 /// With blocks of this size, memtables are in huge pages, if the kernel has them.
 pub const MEMTABLE_BLOCK_BYTES: usize = 2 << 20;
@@ -99,7 +97,7 @@ impl DB {
     }
 
     fn over(base: Base) -> Self {
-        let waits = DiskWaits::default();
+        let waits = DiskWaits::new(matches!(base, Base::Disk(_)));
         Self { base, buffer: Buffer::default(), waits, hits: HitSampler::default(), writes: AtomicU64::new(1) }
     }
 
@@ -126,7 +124,7 @@ impl DB {
         self.files().map(|files| (&files.db, files.family(family.index())))
     }
 
-    /// Whether applying entries waits for the disk.
+    /// Whether its reads wait for the disk.
     pub fn waits(&self) -> &DiskWaits {
         &self.waits
     }
@@ -180,7 +178,7 @@ impl DB {
         };
         self.hits.observe(|| match buffered {
             Some(value) => Ok(value.map(Pinned)),
-            None => self.base.get(family, key, options),
+            None => self.base.get(family, key, options, &self.waits),
         })
     }
 

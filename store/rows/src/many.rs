@@ -2,12 +2,13 @@
 //!
 //! RocksDB's MultiGet finds a file's filter and index once for all keys of a batch, which saves most of the CPU for keys that are absent or
 //! neighbours. But it reads blocks one after the other, and does so even if it is told to stay in the caches. So rows that have to come
-//! from the disk are first tried with non-blocking gets, each of which starts a disk read.
+//! from the disk are read by several threads, with plain gets.
 
-use std::cell::Cell;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::thread;
 
 use crate::read::PinnedKind;
-use crate::{DB, Error, Family, Pinned, briefly, waits};
+use crate::{DB, Error, Family, Pinned, from_caches, waits};
 
 /// The most keys in one MultiGet. RocksDB would divide more.
 const BATCH_KEYS_MAX: usize = 32;
@@ -17,8 +18,8 @@ const SMALL_ROW_BYTES: usize = 4 << 10;
 const WARM_BYTES_MAX: usize = 4 << 20;
 /// The most keys that [`DB::warm_cf`] deals with.
 pub const WARM_KEYS_MAX: usize = WARM_BYTES_MAX / SMALL_ROW_BYTES;
-/// How often missing rows are tried again. Each attempt gets one block further: a filter for each level, an index, the data.
-const RETRIES_MAX: usize = 8;
+/// A thread is started for so many missing rows. Starting it takes about as much CPU as reading two.
+const ROWS_PER_THREAD: usize = 4;
 
 type Lookup<'a> = Result<Option<Pinned<'a>>, Error>;
 
@@ -46,7 +47,7 @@ impl DB {
         };
         let buffered: Vec<_> = keys.iter().map(|key| self.buffer.get(family.index(), key.as_ref())).collect();
         let others = keys.iter().zip(&buffered).filter(|(_, row)| row.is_none()).map(|(key, _)| key);
-        let mut stored = db.batched_multi_get_cf(handle, others, false).into_iter();
+        let mut stored = self.waits.observe(|| db.batched_multi_get_cf(handle, others, false)).into_iter();
         let rows = buffered.into_iter().map(|row| match row {
             Some(value) => Ok(value),
             None => stored.next().expect("one for each key").map(|value| value.map(PinnedKind::Disk)),
@@ -54,58 +55,54 @@ impl DB {
         rows.map(|row| row.map(|value| value.map(Pinned))).collect()
     }
 
-    /// Brings the rows of the first `keys` into memory, with up to `reads_max` disk reads at once. Returns how many keys it has dealt with:
-    /// at least one, if there are any. It reports no errors, because the lookups that follow find them too. Within [`briefly`], it gives up
-    /// at the first miss.
-    pub fn warm_cf<K: AsRef<[u8]>>(&self, family: Family<'_>, keys: &[K], reads_max: usize) -> usize {
+    /// Brings the rows of the first `keys` into memory, with up to so many `threads`. Returns how many keys it has dealt with: at
+    /// least one, if there are any. It reports no errors, because the lookups that follow find them too.
+    pub fn warm_cf<K: AsRef<[u8]> + Sync>(&self, family: Family<'_>, keys: &[K], threads: usize) -> usize {
         let keys = &keys[..keys.len().min(WARM_KEYS_MAX)];
         let remember = self.buffer.remembering(family.index());
-        // Rows are assumed to be as large as the last one. The first is read alone, and brings the indexes that its neighbours share.
-        let (bytes, row_bytes) = (Cell::new(0), Cell::new(WARM_BYTES_MAX));
-        let has_room = |pending: usize| bytes.get() + pending * row_bytes.get() < WARM_BYTES_MAX;
-        let note = |key: &K, row: Lookup<'_>| {
-            if waits::is_hindered() {
-                return;
+        let note = |at: usize, row: &Lookup<'_>| match row {
+            Ok(None) => remember(keys[at].as_ref(), None),
+            Ok(Some(row)) if !row.is_from_buffer() && row.len() <= SMALL_ROW_BYTES => {
+                remember(keys[at].as_ref(), Some(row));
             }
-            row_bytes.set(bytes_of(&row));
-            bytes.set(bytes.get() + row_bytes.get());
-            match &row {
-                Ok(None) => remember(key.as_ref(), None),
-                Ok(Some(row)) if !row.is_from_buffer() && row.len() <= SMALL_ROW_BYTES => {
-                    remember(key.as_ref(), Some(row))
-                }
-                _ => {}
+            _ => {}
+        };
+        let fetch = |at: usize| {
+            let row = self.get_pinned_cf(family, &keys[at]);
+            note(at, &row);
+            bytes_of(&row)
+        };
+        // Absent keys need only filters. The first row shows how large rows are, and brings the indexes that its neighbours share.
+        let mut rows = self.get_many_cf(family, keys).enumerate().inspect(|(at, row)| note(*at, row));
+        let first = rows.find(|(_, row)| !matches!(row, Ok(None)));
+        let Some((first, row_bytes)) = first.map(|(at, row)| (at, bytes_of(&row))) else { return keys.len() };
+        drop(rows);
+        let is_missing = |at: &usize| from_caches(|| fetch(*at)).is_none();
+        let missing: Vec<usize> = (first + 1..keys.len()).filter(is_missing).collect();
+
+        let (taken, bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let is_done = || taken.load(Relaxed) >= missing.len() || bytes.load(Relaxed) >= WARM_BYTES_MAX;
+        let read = || {
+            while !is_done()
+                && let Some(at) = missing.get(taken.fetch_add(1, Relaxed))
+            {
+                bytes.fetch_add(fetch(*at), Relaxed);
             }
         };
-        let mut rest = keys.iter();
-        if waits::is_brief() {
-            for (key, row) in rest.by_ref().zip(self.get_many_cf(family, keys)) {
-                note(key, row);
-                if waits::is_hindered() {
-                    return keys.len();
-                } else if !has_room(0) {
-                    break;
+        let threads = threads.min(missing.len().div_ceil(ROWS_PER_THREAD)).min(WARM_BYTES_MAX / row_bytes.max(1));
+        if threads > 1 {
+            thread::scope(|scope| {
+                // On a fast disk, the first threads have read everything before the last ones would start.
+                for _ in 0..threads {
+                    if is_done() || thread::Builder::new().name("warm".to_owned()).spawn_scoped(scope, read).is_err() {
+                        break;
+                    }
                 }
-            }
+            });
         }
-        let fetch = |key: &K| note(key, self.get_pinned_cf(family, key));
-        let is_missing = |key: &&K| briefly(false, || fetch(key)).is_err();
-        while !rest.as_slice().is_empty() && has_room(0) {
-            let mut missing = Vec::new();
-            while missing.len() < reads_max
-                && has_room(missing.len())
-                && let Some(key) = rest.next()
-            {
-                missing.extend(Some(key).filter(is_missing));
-            }
-            for _ in 0..RETRIES_MAX {
-                // When the read that was started last has ended, most others have too.
-                missing.pop().into_iter().for_each(fetch);
-                missing.retain(is_missing);
-            }
-            missing.into_iter().for_each(fetch);
-        }
-        keys.len() - rest.len()
+        // If no thread was needed, or the machine could not start one.
+        read();
+        missing.get(taken.load(Relaxed)).copied().unwrap_or(keys.len())
     }
 }
 

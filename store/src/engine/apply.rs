@@ -5,15 +5,15 @@
 //! evaluation saw: the change names the revision that it supersedes. So a replica whose own row differs is noticed here. If the leader sent
 //! the row, only a check of the replicas finds the difference (`braid admin region check`).
 //!
-//! At the first row of `latest` that has to come from the disk, the rest of the batch's rows are read, many at once. From then on that is
-//! done for all regions that are about to apply entries ([`read_ahead`]), until their rows are all in memory.
+//! While reads wait for the disk, the rows in `latest` are read ahead, many at once: for all regions that are about to apply entries
+//! ([`read_ahead`]), and again within a batch that needs more than that has brought.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::{self, LeaseRow, LockRow, TxnEffect};
-use braid_rows::{DB, Family, Scratch, WARM_KEYS_MAX, WriteBatch, briefly};
+use braid_rows::{DB, Family, Scratch, WARM_KEYS_MAX, WriteBatch};
 use braid_store_core::record::{Record, put_varint};
 use braid_store_core::view::Damaged;
 use foldhash::{HashMap, HashMapExt as _};
@@ -25,18 +25,14 @@ use super::rows::StoredRows;
 use super::scan::{Reader, decode_live, decode_record};
 use super::{lease_records, locks};
 
-/// How many rows are read from the disk at once: for the requests of a process, and for each apply thread. So a follower reads as
+/// How many threads read rows from the disk at once: for the requests of a process, and for each apply thread. So a follower reads as
 /// fast as a leader.
-pub const DISK_READS_MAX: usize = 64;
+pub const READERS_MAX: usize = 64;
 
 /// Brings the first rows that `txns` will need into memory.
 pub fn read_ahead(db: &DB, txns: &[TxnEffect]) {
     let changes = txns.iter().filter(|txn| !deletes_a_run(txn)).flat_map(|txn| &txn.changes);
-    let is_cold = briefly(false, || warm(db, changes.clone().enumerate())).is_err();
-    db.waits().set_expected(is_cold);
-    if is_cold {
-        warm(db, changes.enumerate());
-    }
+    warm(db, changes.enumerate());
 }
 
 /// Reads the rows for the first of these numbered changes. Returns the number of the last one that needs no more reading.
@@ -44,7 +40,7 @@ fn warm<'c>(db: &DB, changes: impl Iterator<Item = (usize, &'c pb::Change)>) -> 
     let lacking = changes.filter(|(_, change)| change.supersedes != 0 && change.superseded.is_empty());
     let (numbers, keys): (Vec<usize>, Vec<&[u8]>) =
         lacking.take(WARM_KEYS_MAX).map(|(number, change)| (number, &change.key[..])).unzip();
-    let done = db.warm_cf(Reader::now(db).family(LATEST), &keys, DISK_READS_MAX);
+    let done = db.warm_cf(Reader::now(db).family(LATEST), &keys, READERS_MAX);
     numbers[..done].last().copied()
 }
 
@@ -320,18 +316,12 @@ impl<'t> Rows<'_, 't> {
                 } else if let Some(value) = self.run.as_mut().and_then(|run| run.value(&change.key)) {
                     value
                 } else {
-                    let reader = self.reader;
-                    single = match briefly(false, || reader.live(&change.key)) {
-                        Ok(found) => found?,
-                        Err(_) => {
-                            reader.db.waits().set_expected(true);
-                            if self.warmed < Some(self.done) {
-                                let changes = self.txns.iter().flat_map(|txn| &txn.changes);
-                                self.warmed = warm(reader.db, changes.enumerate().skip(self.done));
-                            }
-                            reader.live(&change.key)?
-                        }
-                    };
+                    let db = self.reader.db;
+                    if self.written.is_some() && self.warmed < Some(self.done) && db.waits().are_expected() {
+                        self.warmed =
+                            warm(db, self.txns.iter().flat_map(|txn| &txn.changes).enumerate().skip(self.done));
+                    }
+                    single = self.reader.live(&change.key)?;
                     single.as_deref().ok_or_else(|| contradicts(change, "the key is absent"))?
                 };
                 let live = decode_live(&change.key, value)?;

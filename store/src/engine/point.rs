@@ -44,20 +44,17 @@ impl RegionData {
         Reader::now(&self.db).latest(key)
     }
 
-    /// Reads the first live rows of `spans`, so that the caches have them. Up to `reads_max` single keys are read at once. Returns
+    /// Reads the first live rows of `spans`, so that the caches have them. Single keys are read by up to so many `threads`. Returns
     /// nothing of them, because they may change at once.
     ///
     /// # Errors
     /// A range cannot be read.
-    pub fn warm(&self, spans: &[KeyRange], reads_max: usize) -> Result<(), Damaged> {
-        if self.db.disk().is_none() {
-            return Ok(());
-        }
+    pub fn warm(&self, spans: &[KeyRange], threads: usize) -> Result<(), Damaged> {
         let (reader, budget) = (Reader::now(&self.db), ReadBudget::new(super::quick_records_max()));
         let keys: Vec<&Bytes> = spans.iter().filter(|span| span.is_single()).map(|span| &span.start).collect();
         let mut done = 0;
         while done < keys.len() {
-            done += self.db.warm_cf(reader.family(LATEST), &keys[done..], reads_max);
+            done += self.db.warm_cf(reader.family(LATEST), &keys[done..], threads);
         }
         for span in spans.iter().filter(|span| !span.is_empty() && !span.is_single() && budget.take_record(0)) {
             let mut rows = reader.rows_of_latest(span, true);

@@ -155,6 +155,11 @@ impl RegionData {
         Arc::clone(&self.db)
     }
 
+    /// Whether reads of the database wait for its disk.
+    pub fn disk_waits(&self) -> &braid_rows::DiskWaits {
+        self.db.waits()
+    }
+
     /// The folder of the database.
     pub fn folder(&self) -> &Path {
         self.db.path()

@@ -4,7 +4,7 @@
 //! would continue with the other one, and a walk that stops early would never look at the status: both would miss rows in silence. So here
 //! every access to the current row can fail, and there is no other way to learn that the rows have ended.
 
-use braid_rows::RawRows;
+use braid_rows::{DiskWaits, RawRows};
 use braid_store_core::view::Damaged;
 
 use super::unreadable;
@@ -17,17 +17,18 @@ pub struct StoredRows<'a> {
     rows: RawRows<'a>,
     /// The column family's name.
     family: &'static str,
+    waits: &'a DiskWaits,
 }
 
 impl<'a> StoredRows<'a> {
     /// The rows of `family`. It is at no row before the first seek.
-    pub fn new(rows: RawRows<'a>, family: &'static str) -> Self {
-        Self { rows, family }
+    pub fn new(rows: RawRows<'a>, family: &'static str, waits: &'a DiskWaits) -> Self {
+        Self { rows, family, waits }
     }
 
     /// Moves to the first row at or after `key`.
     pub fn seek(&mut self, key: impl AsRef<[u8]>) {
-        self.rows.seek(key);
+        self.waits.observe(|| self.rows.seek(key));
     }
 
     pub fn seek_to_last(&mut self) {

@@ -308,7 +308,7 @@ impl<'a> Reader<'a> {
     }
 
     pub fn rows(&self, family: &'static str, options: ReadOptions<'_>) -> StoredRows<'a> {
-        StoredRows::new(self.db.raw_iterator_cf_opt(self.family(family), options), family)
+        StoredRows::new(self.db.raw_iterator_cf_opt(self.family(family), options), family, self.db.waits())
     }
 
     pub fn rows_of_latest(&self, range: &KeyRange, fill_cache: bool) -> StoredRows<'a> {

@@ -21,16 +21,15 @@ use braid_store_core::pipeline::timed_out;
 use braid_world::world;
 use futures::FutureExt as _;
 use tokio::sync::Semaphore;
-use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::cold::{Attempt, Miss};
+use super::cold;
 use crate::engine::{Effort, ReadView, Unread};
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::request_scope::{RequestScope, Unanswered};
 
 /// Limits how many long reads run at the same time. The runtime has 512 threads for work that blocks, also for short reads from the
-/// disk ([`super::cold`]).
+/// disk ([`cold`]).
 static PLACES: Semaphore = Semaphore::const_new(384);
 
 /// Reads what is `asked`: here if that is quick, otherwise on another thread, for a caller who waits for this long.
@@ -47,48 +46,39 @@ pub async fn at_length<T: Send + 'static>(
     read: impl Fn(&ReadView<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
 ) -> Result<T, Unanswered> {
     let _wait = trace::wait(Phase::Read);
-    let miss = match quickly(region, asked, Attempt::First, &read) {
-        Ok(Some(found)) => return Ok(found),
-        Ok(None) => Some(Miss::register()),
-        Err(Unanswered::TooMuch) => None,
-        Err(why) => return Err(why),
-    };
-    // Boxed, because most reads do not need it.
-    Box::pin(elsewhere(region, asked, waits, miss, read)).await
-}
-
-/// Tries `read` as a short one. `None`: it would have to wait for the disk.
-fn quickly<T>(
-    region: &RegionPeer,
-    asked: RequestScope<'_>,
-    attempt: Attempt,
-    read: impl Fn(&ReadView<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread>,
-) -> Result<Option<T>, Unanswered> {
-    region.with_read_view(asked, |view| {
-        match attempt.run(region, || read(&view.paying(&tab(region)), asked.keys, Effort::Quick)) {
+    let quick = region.with_read_view(asked, |view| {
+        match cold::without_waiting(region, || read(&view.paying(&tab(region)), asked.keys, Effort::Quick)) {
             Ok(found) => found.map(Some),
             Err(Hindrance::Files) => Ok(None),
             Err(Hindrance::Deletes) => Err(Unread::TooMuch),
         }
-    })
+    });
+    let is_cold = match quick {
+        Ok(Some(found)) => return Ok(found),
+        Ok(None) => true,
+        Err(Unanswered::TooMuch) => false,
+        Err(why) => return Err(why),
+    };
+    // Boxed, because most reads do not need it.
+    Box::pin(elsewhere(region, asked, waits, is_cold, read)).await
 }
 
-/// Reads later, or on other threads. After a `miss`, the read may still be a short one, which must not queue behind long ones.
+/// Reads on other threads. If it `is_cold`, the read may still be a short one, which must not queue behind long ones.
 async fn elsewhere<T: Send + 'static>(
     region: &Arc<RegionPeer>,
     asked: RequestScope<'_>,
     mut waits: Duration,
-    miss: Option<Miss>,
+    is_cold: bool,
     mut read: impl Fn(&ReadView<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
 ) -> Result<T, Unanswered> {
     let (region, epoch, keys) = (Arc::clone(region), asked.epoch, asked.keys.to_vec());
-    if let Some(miss) = miss {
-        let (begun, keys, mut lent) = (Instant::now(), keys.clone(), Some(read));
-        let again = move |region: &RegionPeer, attempt: Attempt| {
-            let found = quickly(region, RequestScope { epoch, keys: &keys }, attempt, lent.as_ref()?).transpose()?;
-            Some((found, lent.take()?))
+    if is_cold {
+        let (begun, keys) = (Instant::now(), keys.clone());
+        let quickly = move |region: &RegionPeer| {
+            let asked = RequestScope { epoch, keys: &keys };
+            (region.with_read_view(asked, |view| read(&view.paying(&tab(region)), &keys, Effort::Quick)), read)
         };
-        match miss.repeat(&region, waits, again).await? {
+        match cold::from_disk(&region, waits, quickly).await? {
             (Err(Unanswered::TooMuch), unfinished) => {
                 (read, waits) = (unfinished, waits.saturating_sub(begun.elapsed()))
             }
@@ -139,14 +129,15 @@ pub async fn in_time<T: Send + 'static>(
     waits: Duration,
     read: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, RegionResponse> {
-    in_a_place(&PLACES, waits, read).await
+    in_a_place(&PLACES, waits, read, world::off_thread).await
 }
 
-/// The same, once one of `places` is free.
-async fn in_a_place<T: Send + 'static>(
+/// The same, once one of `places` is free. `start` finds the thread.
+pub(super) async fn in_a_place<T: Send + 'static, E: Display, Done: Future<Output = Result<T, E>>>(
     places: &'static Semaphore,
     waits: Duration,
     read: impl FnOnce() -> T + Send + 'static,
+    start: impl FnOnce(Box<dyn FnOnce() -> T + Send>) -> Done,
 ) -> Result<T, RegionResponse> {
     let done = async move {
         // Pages have minutes for reading. If they could queue for as long, no other long read would get a place in time.
@@ -155,16 +146,8 @@ async fn in_a_place<T: Send + 'static>(
             let _place = place;
             read()
         };
-        Ok(world::off_thread(work).await)
+        Ok(start(Box::new(work)).await)
     };
-    or_timeout(waits, std::pin::pin!(done)).await
-}
-
-/// Awaits a read that may find no place in time, or fail on its thread, for a caller who waits for this long.
-pub(super) async fn or_timeout<T, E: Display>(
-    waits: Duration,
-    done: impl Future<Output = Result<Result<T, E>, Elapsed>>,
-) -> Result<T, RegionResponse> {
     match timeout(in_time_for(waits), done).await.and_then(|done| done) {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(error)) => Err(refusal(timed_out(&format!("the read failed: {error}")))),
@@ -223,11 +206,16 @@ mod tests {
         braid_test_clock::ignore_stalls();
         static ONE: Semaphore = Semaphore::const_new(1);
         let (end, ended) = mpsc::channel::<()>();
-        let first = in_a_place(&ONE, Duration::from_millis(50), move || _ = ended.recv());
+        let first = in_a_place(&ONE, Duration::from_millis(50), move || _ = ended.recv(), world::off_thread);
         assert!(first.await.is_err(), "nobody has ended it");
-        let second = in_a_place::<()>(&ONE, Duration::from_millis(50), || unreachable!("the first one still reads"));
+        let second = in_a_place::<(), _, _>(
+            &ONE,
+            Duration::from_millis(50),
+            || unreachable!("the first one still reads"),
+            world::off_thread,
+        );
         assert!(second.await.is_err());
         drop(end);
-        assert_eq!(in_a_place(&ONE, Duration::from_secs(60), || 7).await.ok(), Some(7));
+        assert_eq!(in_a_place(&ONE, Duration::from_secs(60), || 7, world::off_thread).await.ok(), Some(7));
     }
 }

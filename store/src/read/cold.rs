@@ -1,8 +1,7 @@
-//! Short reads that need the disk. They delay neither the other requests of their connection nor the other writes of their region.
+//! Short reads that have to wait for the disk. They run on other threads, many at a time, so that they delay neither the other requests of
+//! their connection nor the other writes of their region.
 //!
-//! 1. A read is tried on the request's thread without waiting. A miss starts the disk read.
-//! 2. It is repeated there after the other requests that are ready. On a fast disk, a whole batch thus needs no other thread.
-//! 3. If it misses again, it goes to a thread that may wait.
+//! This happens only while waits are expected ([`braid_rows::DiskWaits`]). As long as the kernel has the files, a request reads them itself.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,89 +11,64 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::RegionResponse;
 use braid_proto::service::BoxFuture;
 use braid_rows::Hindrance;
-use braid_store_client::deadline::request_timeout;
 use braid_store_client::trace::{self, Phase};
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
-use super::at_length::or_timeout;
-use crate::engine::DISK_READS_MAX;
+use super::at_length::in_a_place;
+use crate::engine::READERS_MAX;
 use crate::region::RegionPeer;
 
 /// Limits how many short reads of this process wait for disks at the same time. Further ones wait for a place until their time is up.
-static PLACES: Semaphore = Semaphore::const_new(DISK_READS_MAX);
+static PLACES: Semaphore = Semaphore::const_new(READERS_MAX);
+/// A request for so many keys goes to another thread unchecked. Asking the caches for each key would cost more than that.
+const MANY_KEYS: usize = 8;
+/// After so many reads that the caches could not serve, only one in as many tries them.
+const MISSES_IN_A_ROW: u32 = 8;
 
-/// Where a read is tried.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Attempt {
-    /// On the request's thread, without a place.
-    First,
-    /// On the request's thread, with a place.
-    Repeated,
-    /// On a thread that may wait.
-    Blocking,
+/// Runs `read` on this thread.
+///
+/// # Errors
+/// It would probably have had to wait for the disk, or to pass over many deleted keys.
+pub fn without_waiting<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Result<T, Hindrance> {
+    let found = match region.data().disk_waits().are_expected() {
+        true => from_caches(region, read),
+        false => braid_rows::briefly(false, read),
+    };
+    if matches!(found, Err(Hindrance::Deletes)) {
+        region.shared().reads_stumble.store(true, Ordering::Relaxed);
+    }
+    found
 }
 
-impl Attempt {
-    /// Runs `read` on this thread.
-    ///
-    /// # Errors
-    /// It must not block, and would have had to wait for the disk or to pass over many deleted keys.
-    pub fn run<T>(self, region: &RegionPeer, read: impl FnOnce() -> T) -> Result<T, Hindrance> {
-        let found = match self {
-            // Even starting a read blocks once the device's queue is full.
-            Self::First => braid_rows::briefly(PLACES.available_permits() == 0, read),
-            Self::Repeated => braid_rows::briefly(false, read),
-            Self::Blocking => Ok(read()),
-        };
-        if matches!(found, Err(Hindrance::Deletes)) {
-            region.shared().reads_stumble.store(true, Ordering::Relaxed);
-        }
-        found
+/// Runs `read` on the caches alone. That takes most of a lookup's CPU. So while it keeps failing, it is tried only now and then, unless the
+/// read would have to wait for a place.
+fn from_caches<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Result<T, Hindrance> {
+    let misses = &region.shared().cache_misses;
+    let before = misses.fetch_add(1, Ordering::Relaxed);
+    if before >= MISSES_IN_A_ROW && !before.is_multiple_of(MISSES_IN_A_ROW) && PLACES.available_permits() > 0 {
+        return Err(Hindrance::Files);
     }
+    let found = braid_rows::briefly(true, read);
+    if !matches!(found, Err(Hindrance::Files)) {
+        misses.store(0, Ordering::Relaxed);
+    }
+    found
 }
 
-/// A read whose first attempt has failed. It has a place if one was free, and then that attempt has started a disk read.
-pub struct Miss(Option<SemaphorePermit<'static>>);
-
-impl Miss {
-    /// Call this right after the attempt.
-    pub fn register() -> Self {
-        Self(PLACES.try_acquire().ok())
-    }
-
-    /// Repeats `read` until it has a result, for a caller who waits for this long. A blocking attempt must have one.
-    ///
-    /// # Errors
-    /// It takes longer.
-    pub async fn repeat<T: Send + 'static>(
-        self,
-        region: &Arc<RegionPeer>,
-        waits: Duration,
-        mut read: impl FnMut(&RegionPeer, Attempt) -> Option<T> + Send + 'static,
-    ) -> Result<T, RegionResponse> {
-        let _wait = trace::wait(Phase::Read);
-        let mut place = self.0;
-        let done = async move {
-            if place.is_none() {
-                place = timeout(request_timeout(), PLACES.acquire()).await?.ok();
-                if let Some(found) = read(region, Attempt::Repeated) {
-                    return Ok(Ok(found));
-                }
-            }
-            tokio::task::yield_now().await;
-            if let Some(found) = read(region, Attempt::Repeated) {
-                return Ok(Ok(found));
-            }
-            let (readers, region) = (&region.shared().readers, Arc::clone(region));
-            let blocking = move || {
-                let _place = place;
-                read(&region, Attempt::Blocking).expect("a blocking read does not miss")
-            };
-            Ok(readers.run(blocking).await)
-        };
-        or_timeout(waits, std::pin::pin!(done)).await
-    }
+/// Runs `read` on a thread that may wait for the disk, for a caller who waits for this long.
+///
+/// # Errors
+/// It takes longer.
+pub async fn from_disk<T: Send + 'static>(
+    region: &Arc<RegionPeer>,
+    waits: Duration,
+    read: impl FnOnce(&RegionPeer) -> T + Send + 'static,
+) -> Result<T, RegionResponse> {
+    let _wait = trace::wait(Phase::Read);
+    let (readers, region) = (&region.shared().readers, Arc::clone(region));
+    let read = move || region.data().disk_waits().serve_miss(|| read(&region));
+    in_a_place(&PLACES, waits, read, |read| readers.run(read)).await
 }
 
 /// Calls `serve`, with the time that is left, once the old records of `request` are in the caches. It is evaluated under its region's lock.
@@ -107,23 +81,25 @@ pub fn once_cached<R: Send + 'static>(
     spans_of: fn(&R) -> Vec<KeyRange>,
     serve: impl FnOnce(Arc<RegionPeer>, Duration, R) -> BoxFuture<RegionResponse> + Send + 'static,
 ) -> BoxFuture<RegionResponse> {
-    let spans = spans_of(&request);
-    let warm = move |region: &RegionPeer, attempt: Attempt| {
-        // Each further disk read takes a place too. Half of the free ones are left to other requests.
-        let more =
-            || PLACES.try_acquire_many(spans.len().saturating_sub(1).min(PLACES.available_permits() / 2) as u32).ok();
-        let places = (attempt == Attempt::Blocking).then(more).flatten();
-        let reads_max = 1 + places.as_ref().map_or(0, SemaphorePermit::num_permits);
-        // If the data cannot be read, the evaluation finds that too, and reports it.
-        attempt.run(region, || _ = region.data().warm(&spans, reads_max)).ok()
-    };
-    if warm(&region, Attempt::First).is_some() || !region.leads() {
+    if !region.data().disk_waits().are_expected() {
         return serve(region, timeout, request);
     }
-    let miss = Miss::register();
+    let spans = spans_of(&request);
+    let is_cached = spans.len() < MANY_KEYS && from_caches(&region, || region.data().warm(&spans, 1)).is_ok();
+    if is_cached || !region.leads() {
+        return serve(region, timeout, request);
+    }
     Box::pin(trace::with_phases(move || async move {
         let begun = Instant::now();
-        match miss.repeat(&region, timeout, warm).await {
+        let warm = move |region: &RegionPeer| {
+            // Each further thread takes a place too. Half of the free ones are left to other requests.
+            let more = spans.len().saturating_sub(1).min(PLACES.available_permits() / 2);
+            let places = PLACES.try_acquire_many(more as u32);
+            let threads = if places.is_ok() { 1 + more } else { 1 };
+            // If the data cannot be read, the evaluation finds that too, and reports it.
+            _ = region.data().warm(&spans, threads);
+        };
+        match from_disk(&region, timeout, warm).await {
             Ok(()) => serve(region, timeout.saturating_sub(begun.elapsed()), request).await,
             Err(late) => late,
         }
@@ -176,7 +152,7 @@ mod tests {
         let db = region.data().database();
         db.flush_cf(db.cf_handle(LATEST).expect("a family")).expect("flushed");
         assert_eq!(count(&store, "a", "").await, 1);
-        braid_rows::disable_nowait_reads();
+        db.waits().expect_for(limit);
         {
             // The disk is busy with others.
             let busy = PLACES.acquire_many(64).await.expect("never closed");
@@ -194,15 +170,13 @@ mod tests {
         }
         assert!(!region.is_damaged(), "a miss is no damage");
 
-        let thread = |_: &RegionPeer, _: Attempt| Some(std::thread::current().id());
-        let repeated_on = Miss::register().repeat(&region, limit, thread).await.ok();
-        assert_eq!(repeated_on, Some(std::thread::current().id()), "a block that has arrived needs no other thread");
+        // After many misses, even a read that needs no file is seldom tried on this thread. One hit ends that.
+        region.shared().cache_misses.store(MISSES_IN_A_ROW + 1, Ordering::Relaxed);
+        let tried: Vec<bool> = (0..MISSES_IN_A_ROW + 1).map(|_| from_caches(&region, || ()).is_ok()).collect();
+        assert_eq!(tried, [false, false, false, false, false, false, false, true, true]);
 
         let all = Arc::new(std::sync::Barrier::new(32));
-        let meet = |all: Arc<std::sync::Barrier>| {
-            Miss::register()
-                .repeat(&region, limit, move |_, attempt| (attempt == Attempt::Blocking).then(|| all.wait()))
-        };
+        let meet = |all: Arc<std::sync::Barrier>| from_disk(&region, limit, move |_| _ = all.wait());
         assert!(join_all(std::iter::repeat_n(all, 32).map(meet)).await.iter().all(Result::is_ok));
         store.close().await;
     }

@@ -313,8 +313,6 @@ async fn steps_after(jobs: u32) -> [u64; 2] {
     (0..jobs).for_each(|key| db.delete_cf(latest, key.to_be_bytes()).unwrap());
     db.spill().unwrap();
     let steps = || {
-        // Fills the block cache, so that the brief read gives up only because of deletes.
-        _ = db.iterator_cf(latest, IteratorMode::Start).next();
         perf::set_perf_stats(perf::PerfStatsLevel::EnableCount);
         let mut counted = perf::PerfContext::default();
         counted.reset();

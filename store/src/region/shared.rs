@@ -1,7 +1,7 @@
 //! What the region peers of a store share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 
 use braid_placement_client::Numbers;
 use braid_proto::id::RegionId;
@@ -50,6 +50,8 @@ pub struct Shared {
     pub reads_stumble: AtomicBool,
     /// The threads for short reads from the disk.
     pub readers: Readers,
+    /// How many reads in a row have gone there.
+    pub cache_misses: AtomicU32,
     /// What the modules behind [`RegionHooks`] share.
     pub hooks: <RegionPeer as RegionHooks>::PerStore,
 }

@@ -1,6 +1,7 @@
 //! Hosts with several raft workers and apply threads. Of two, regions 1 and 2 have different ones.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use braid_proto::id::RegionId;
 
@@ -71,7 +72,7 @@ fn a_follower_that_is_behind_says_so_and_reads_ahead_for_many_regions_at_once() 
         });
     }
     let follower = &cluster.nodes[&3];
-    follower.host.db().waits().set_expected(true);
+    follower.host.db().waits().expect_for(Duration::from_secs(3_600));
     let machine = Arc::clone(&follower.kv.regions.get(&1).unwrap());
     let gate = machine.gate.lock();
     cluster.put(1, "1", "v");

@@ -1,6 +1,10 @@
-//! Lookups of many keys at once, and lookups that do not wait for the disk.
+//! Lookups of many keys at once.
 
-use std::cell::RefCell;
+use std::collections::HashSet;
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
 
 use super::*;
 
@@ -83,76 +87,28 @@ fn warming_stops_before_it_overfills_the_cache_and_says_where() {
 }
 
 #[test]
-fn the_reads_of_missing_rows_are_started_before_any_is_waited_for() {
-    /// A key that records whether each of its lookups is brief.
-    struct Traced<'a>([u8; 4], &'a RefCell<Vec<bool>>);
-    impl AsRef<[u8]> for Traced<'_> {
+fn missing_rows_are_read_by_many_threads_at_once() {
+    const THREADS: usize = 16;
+    /// A key that other threads than its owner can read only once all of them try.
+    struct Meeting<'a>([u8; 4], ThreadId, &'a (Mutex<HashSet<ThreadId>>, Condvar));
+    impl AsRef<[u8]> for Meeting<'_> {
         fn as_ref(&self) -> &[u8] {
-            self.1.borrow_mut().push(waits::is_brief());
-            &self.0
+            let (Self(key, owner, (readers, came)), me) = (self, thread::current().id());
+            if me != *owner {
+                let mut readers = readers.lock();
+                readers.insert(me);
+                came.notify_all();
+                let waited = came.wait_while_for(&mut readers, |all| all.len() < THREADS, Duration::from_secs(60));
+                assert!(!waited.timed_out());
+            }
+            key
         }
     }
-    let (dir, lookups) = (tempfile::tempdir().unwrap(), RefCell::default());
+    let (dir, readers) = (tempfile::tempdir().unwrap(), Default::default());
     let (db, keys) = cold(&dir, 128, 6_000);
-    disable_nowait_reads();
-    let traced: Vec<_> = keys.iter().map(|key| Traced(*key, &lookups)).collect();
-    assert_eq!(db.warm_cf(db.cf_handle("one").unwrap(), &traced, 16), keys.len());
-    let at_once = lookups.take().split(|is_brief| !is_brief).map(<[bool]>::len).max();
-    assert_eq!((at_once, cached(&db, &keys)), (Some(16), keys.len()));
-}
-
-#[test]
-fn a_miss_is_not_remembered_as_an_absent_key() {
-    let dir = tempfile::tempdir().unwrap();
-    let (db, keys) = cold(&dir, 40, 1_000);
-    let db = db.with_buffer(BufferOptions { bytes: 1 << 20, kept: Some(("one", 0)) });
-    let family = db.cf_handle("one").unwrap();
-    db.get_cf(family, keys[0]).unwrap();
-    disable_nowait_reads();
-    assert_eq!(briefly(false, || db.warm_cf(family, &keys, 1)), Err(Hindrance::Files));
-    assert!(keys.iter().all(|key| db.get_cf(family, key).unwrap().is_some()));
-}
-
-#[test]
-fn a_brief_read_opens_no_table() {
-    let (dir, mut options) = (tempfile::tempdir().unwrap(), Options::default());
-    let db = on_disk(&dir);
-    let family = db.cf_handle("one").unwrap();
-    for key in 0..20 {
-        db.put_cf(family, [key], "value").unwrap();
-        db.flush_cf(family).unwrap();
-    }
-    drop(db);
-    // With a limit, RocksDB opens most tables only when they are read.
-    options.set_max_open_files(20);
-    let families = ["one", "two"].map(|name| ColumnFamilyDescriptor::new(name, Options::default()));
-    let db = DB::open_cf_descriptors(&options, dir.path().join("db"), families).unwrap();
-    let read = || (0..20).all(|key| matches!(db.get_cf(db.cf_handle("one").unwrap(), [key]), Ok(Some(_))));
-    assert_eq!(briefly(false, read), Err(Hindrance::Files));
-    assert!(read());
-}
-
-#[test]
-#[cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]
-#[allow(unsafe_code, reason = "the standard library does not have the calls")]
-fn a_brief_read_uses_the_page_cache_and_starts_the_read_of_what_it_lacks() {
-    use std::os::fd::AsRawFd as _;
-
-    let dir = tempfile::tempdir().unwrap();
-    let (db, keys) = cold(&dir, 200, 6_000);
-    let file = std::fs::File::open(format!("{}{}", db.path().display(), db.live_files().unwrap()[0].name)).unwrap();
-    let (file, mut byte) = (file.as_raw_fd(), 0_u8);
-    // SAFETY: the calls write only to `byte`.
-    let has_nowait = unsafe {
-        let read =
-            libc::preadv2(file, &libc::iovec { iov_base: (&raw mut byte).cast(), iov_len: 1 }, 1, 0, libc::RWF_NOWAIT);
-        read == 1 || *libc::__errno_location() == libc::EAGAIN
-    };
-    // SAFETY: the call touches no memory.
-    unsafe { libc::posix_fadvise(file, 0, 0, libc::POSIX_FADV_DONTNEED) };
-    for key in keys {
-        let mut attempts = std::iter::repeat_with(|| briefly(false, || db.get_cf(db.cf_handle("one").unwrap(), key)));
-        let found = attempts.find(|found| found.is_ok() || !has_nowait).unwrap();
-        assert_eq!(found, if has_nowait { Ok(Ok(Some(vec![7; 6_000]))) } else { Err(Hindrance::Files) });
-    }
+    // New keys before them make no difference.
+    let all = [[0xff; 4], [0xfe; 4]].iter().chain(&keys);
+    let all: Vec<_> = all.map(|key| Meeting(*key, thread::current().id(), &readers)).collect();
+    assert_eq!(db.warm_cf(db.cf_handle("one").unwrap(), &all, THREADS), all.len());
+    assert_eq!((readers.0.lock().len(), cached(&db, &keys)), (THREADS, keys.len()));
 }

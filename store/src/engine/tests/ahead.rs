@@ -1,6 +1,8 @@
 //! The thread that applies entries, or warms the cache for a request, does not read old records one at a time.
 
-use braid_rows::{disable_nowait_reads, from_caches};
+use std::time::Duration;
+
+use rocksdb::perf::{PerfContext, PerfMetric};
 
 use super::*;
 
@@ -17,52 +19,41 @@ fn puts(revision: i64, keys: impl Iterator<Item = usize>) -> TxnEffect {
     TxnEffect { revision, changes: keys.map(|n| pb::Change { key: key(n), ..put.clone() }).collect(), subs: Vec::new() }
 }
 
-/// Runs `work` on a region whose keys are only on the disk.
-fn on_cold_region(work: impl FnOnce(&RegionData)) {
+/// Asserts that this thread reads few blocks in `work`, on a region whose keys are only in files.
+fn reads_few_blocks(work: impl FnOnce(&RegionData)) {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let data = RegionData::open(open(&dir), &region(), Arc::default());
     data.apply(&[puts(2, 0..KEYS)], &[], &[], WriteBatch::default()).expect("applied");
     data.db.flush_cf(data.db.cf_handle(LATEST).expect("a family")).expect("flushed");
     drop(data);
     let data = RegionData::open(open(&dir), &region(), Arc::default());
-    disable_nowait_reads();
+    data.disk_waits().expect_for(Duration::from_secs(3_600));
+    let blocks = || PerfContext::default().metric(PerfMetric::BlockReadCount);
+    let before = blocks();
     work(&data);
-}
-
-fn are_all_cached(data: &RegionData) -> bool {
-    (0..KEYS).all(|n| from_caches(|| data.get_latest(&key(n))).is_some())
+    let read = blocks() - before;
+    assert!((1..KEYS as u64 / 10).contains(&read), "{read} blocks");
 }
 
 #[test]
 fn in_one_batch() {
-    on_cold_region(|data| {
-        // Asked after the first old record was read.
-        let is_wanted = |changed: &[u8]| key(0).starts_with(changed) && are_all_cached(data);
-        let applied = data.apply_keeping(&[puts(3, 0..KEYS)], &[], &[], WriteBatch::default(), &is_wanted);
-        assert!(applied.expect("applied").get(3, 0).is_some());
-        assert!(data.db.waits().are_expected());
-    });
+    reads_few_blocks(|data| data.apply(&[puts(3, 0..KEYS)], &[], &[], WriteBatch::default()).expect("applied"));
 }
 
 #[test]
 fn in_many_batches_of_one_change() {
-    on_cold_region(|data| {
+    reads_few_blocks(|data| {
         let txns: Vec<_> = (0..KEYS).map(|n| puts(3, n..=n)).collect();
-        for was_cold in [true, false] {
-            read_ahead(&data.db, &txns);
-            assert!(are_all_cached(data));
-            assert_eq!(data.db.waits().are_expected(), was_cold);
-        }
+        read_ahead(&data.db, &txns);
         txns.chunks(1).for_each(|txn| data.apply(txn, &[], &[], WriteBatch::default()).expect("applied"));
     });
 }
 
 #[test]
 fn for_a_transaction() {
-    on_cold_region(|data| {
+    reads_few_blocks(|data| {
         let keys: Vec<_> = (0..KEYS).map(key).collect();
-        data.warm(&keys.iter().cloned().map(KeyRange::single).collect::<Vec<_>>(), DISK_READS_MAX).expect("readable");
-        assert!(are_all_cached(data));
+        data.warm(&keys.iter().cloned().map(KeyRange::single).collect::<Vec<_>>(), READERS_MAX).expect("readable");
         let mut found = data.find_many(&keys).expect("readable");
         assert!((2..KEYS).contains(&found.len()), "{} large rows at once", found.len());
         found.extend(keys[found.len()..].iter().map(|key| data.find(key).expect("readable")));
