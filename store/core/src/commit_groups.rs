@@ -19,6 +19,8 @@ const UNDER_WAY_MAX: usize = 2;
 pub const ROUND_WAIT_MS_MAX: u64 = 20;
 /// The most that a lack of CPU adds to that.
 const CPU_WAIT_MS_MAX: u64 = 300;
+/// A CPU wait that the granularity of timers does not explain.
+const SATURATED_MS: u64 = 10;
 
 /// The least and the most milliseconds that deferrable requests wait for company, unless CPU is short.
 const LINGER_MS_MIN: u64 = 1;
@@ -118,7 +120,9 @@ impl<R> CommitGroups<R> {
         if self.requests == 0 && !self.waiting.is_empty() {
             return Some(self.under_way.back().map_or(0, |last| last.until_ms).max(self.linger_until_ms.unwrap_or(0)));
         }
-        let larger = self.under_way.back().filter(|last| last.requests > self.requests);
+        // Overlapping commit groups hide latency, which helps only while there is CPU to spare.
+        let larger =
+            self.under_way.back().filter(|last| last.requests > self.requests || self.cpu_wait_ms >= SATURATED_MS);
         let in_the_way = larger.or_else(|| self.under_way.iter().nth_back(UNDER_WAY_MAX - 1));
         (!self.waiting.is_empty()).then(|| in_the_way.map_or(0, |group| group.until_ms))
     }
@@ -178,7 +182,7 @@ mod tests {
         groups.note_cpu_wait(100);
         groups.join(Some('a'), 2);
         groups.begin(0).unwrap();
-        groups.join(Some('b'), 1);
+        groups.join(Some('b'), 2);
         assert_eq!(groups.due(), Some(ROUND_WAIT_MS_MAX + 200));
     }
 

@@ -248,7 +248,7 @@ impl<R, W> Pipeline<R, W> {
         }
         let [urgent, deferrable, deferred] =
             [Urgency::Urgent, Urgency::Deferrable, Urgency::Deferred].map(|of| items.count(of));
-        match is_watched {
+        match is_watched || self.lasting.now < reign.prompt_until_ms {
             true => Requests { urgent, deferrable: deferrable + deferred, deferred: 0 },
             false => Requests { urgent, deferrable, deferred },
         }
@@ -350,8 +350,15 @@ impl<R, W> Pipeline<R, W> {
 
     /// Wakes `reader` when write `seq` is applied.
     pub fn wait_applied(&mut self, seq: u64, reader: W, effects: &mut Vec<Effect<R, W>>) {
+        /// An application that reads what it has just written is likely to do so again.
+        const PROMPT_MS: u64 = 1_000;
         match self.state.reign_mut().filter(|reign| reign.applied < seq) {
-            Some(reign) => reign.waiters.wait(seq, reader),
+            Some(reign) => {
+                if reign.unproposed.count(Urgency::Deferred) > 0 {
+                    reign.prompt_until_ms = self.lasting.now + PROMPT_MS;
+                }
+                reign.waiters.wait(seq, reader);
+            }
             None => effects.push(Effect::Wake { reader, woken: Woken::Applied }),
         }
     }

@@ -69,6 +69,8 @@ pub struct Reign<R, W> {
     pub barrier: Option<Barrier>,
     /// The newest seq of restored data. 0: none.
     pub restored: u64,
+    /// Shares are not deferred until then, because a read had to wait for one.
+    pub prompt_until_ms: u64,
 }
 
 impl<R, W> Pipeline<R, W> {
@@ -120,6 +122,7 @@ impl<R, W> Reign<R, W> {
             tidying: false,
             barrier: None,
             restored: 0,
+            prompt_until_ms: 0,
         }
     }
 

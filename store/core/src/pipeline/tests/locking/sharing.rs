@@ -219,3 +219,18 @@ fn a_transaction_is_over_if_its_primarys_lock_never_reaches_the_log() {
         assert_eq!((script.value("a"), script.rows().len()), (None, 0));
     }
 }
+
+#[test]
+fn shares_are_not_deferred_for_a_while_after_a_read_has_waited_for_one() {
+    let mut script = Script::in_commit_groups();
+    for (now, revision, wants) in [(0, 15, (0, 0, 1)), (500, 35, (0, 1, 0)), (5_000, 55, (0, 0, 1))] {
+        script.pipeline.at(now);
+        script.work(1, early(M, "y", false));
+        script.one_entry();
+        let token = script.token_for(1);
+        script.work(2, commit(revision, share(token, "y", vec![change("y", "new", 0)], vec![0])));
+        assert_eq!(script.wants(), wants);
+        script.pipeline.wait_applied(token.seq + 1, 9, &mut script.effects);
+        script.one_entry();
+    }
+}
