@@ -51,6 +51,8 @@ pub struct Shared {
     pub(crate) write_streak: WriteStreak,
     /// Whether there are many of them at once.
     pub(crate) crowd: Crowd,
+    /// When a get last waited in vain for the sequencer.
+    pub(crate) bound_timed_out: parking_lot::Mutex<Option<tokio::time::Instant>>,
     /// Counts for the later pages of lists.
     pub page_counts: PageCounts,
     /// Placement's last response about proxies and itself.
