@@ -51,6 +51,9 @@ pub struct Report {
     pub server_cpu_us_per_operation: Option<f64>,
     /// The same by groups of threads, if thread names show them.
     pub server_cpu_us_by_threads: BTreeMap<String, f64>,
+    /// The same for the busiest server process.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub busiest_cpu_us_per_operation: Option<f64>,
     /// Memory of all server processes, if any were named.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_memory: Option<Memory>,
@@ -90,6 +93,7 @@ pub(crate) struct Cpu {
     /// This process.
     pub(crate) client: f64,
     pub(crate) servers: Option<f64>,
+    pub(crate) busiest: Option<f64>,
     /// Groups of their threads.
     pub(crate) groups: BTreeMap<String, f64>,
 }
@@ -98,7 +102,12 @@ impl Cpu {
     pub(crate) fn new(used: &Usage, operations: u64) -> Self {
         let each = |time: Duration| time.as_secs_f64() * 1e6 / operations.max(1) as f64;
         let groups = used.groups.iter().map(|(name, &time)| (name.clone(), each(time)));
-        Self { client: each(used.client), servers: used.servers.map(each), groups: groups.collect() }
+        Self {
+            client: each(used.client),
+            servers: used.servers.map(each),
+            busiest: used.busiest().map(each),
+            groups: groups.collect(),
+        }
     }
 }
 
@@ -129,6 +138,7 @@ impl Report {
             client_cpu_us_per_operation: cpu.client,
             server_cpu_us_per_operation: cpu.servers,
             server_cpu_us_by_threads: cpu.groups,
+            busiest_cpu_us_per_operation: cpu.busiest,
             server_memory: None,
             watching: None,
             expired: None,

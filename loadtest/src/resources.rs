@@ -41,6 +41,8 @@ pub struct Usage {
     pub groups: BTreeMap<String, Duration>,
     /// In total: the group and CPU time of each of the servers' threads, by its id.
     threads: BTreeMap<u32, (String, Duration)>,
+    /// Each server, in the order in which they were named.
+    processes: Vec<Duration>,
 }
 
 impl Usage {
@@ -50,8 +52,9 @@ impl Usage {
         for &pid in servers {
             threads.extend(thread_times(pid)?.into_iter().map(|(id, name, time)| (id, (thread_group(&name), time))));
         }
-        let all = if servers.is_empty() { None } else { Some(cpu_time_of_all(servers)?) };
-        Ok(Self { client: cpu_time(std::process::id())?, servers: all, groups: BTreeMap::new(), threads })
+        let processes = servers.iter().map(|&pid| cpu_time(pid)).collect::<anyhow::Result<Vec<_>>>()?;
+        let all = (!servers.is_empty()).then(|| processes.iter().sum());
+        Ok(Self { client: cpu_time(std::process::id())?, servers: all, groups: BTreeMap::new(), threads, processes })
     }
 
     /// The difference between an earlier moment and this one.
@@ -67,7 +70,18 @@ impl Usage {
             servers: self.servers.map(|time| time.saturating_sub(before.servers.unwrap_or_default())),
             groups,
             threads: BTreeMap::new(),
+            processes: self
+                .processes
+                .iter()
+                .zip(&before.processes)
+                .map(|(now, then)| now.saturating_sub(*then))
+                .collect(),
         }
+    }
+
+    /// The server that has used most, with all its threads.
+    pub fn busiest(&self) -> Option<Duration> {
+        self.processes.iter().max().copied()
     }
 }
 
@@ -317,6 +331,13 @@ mod tests {
             ..Usage::default()
         };
         assert_eq!(usage([(1, 7), (3, 1)]).since(&usage([(1, 5), (2, 9)])).groups["pool"], Duration::from_secs(3));
+    }
+
+    #[test]
+    fn the_busiest_server_is_that_of_the_interval() {
+        let usage =
+            |seconds: [u64; 2]| Usage { processes: seconds.map(Duration::from_secs).into(), ..Usage::default() };
+        assert_eq!(usage([9, 4]).since(&usage([8, 1])).busiest(), Some(Duration::from_secs(3)));
     }
 
     #[test]

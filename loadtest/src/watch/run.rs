@@ -101,6 +101,7 @@ fn report(
         client_cpu_us_per_operation: cpu.client,
         server_cpu_us_per_operation: cpu.servers,
         server_cpu_us_by_threads: cpu.groups,
+        busiest_cpu_us_per_operation: cpu.busiest,
         server_memory: None,
         watching: Some(watching),
         expired: None,
