@@ -215,7 +215,10 @@ fn variables_that_are_no_settings_are_named_without_their_values() {
     let args = with_variables("server", &variables).unwrap();
     assert_eq!(args.member.bootstrap.replicas, None, "etcd has no such flag");
     let remarks = texts(&args);
-    assert!(remarks.contains("ignored: ETCD_PORT, ETCD_REPLICAS, ETCD_ROOT_PASSWORD"), "{remarks}");
+    assert!(
+        remarks.contains("unrecognized etcd environment variables: ETCD_PORT, ETCD_REPLICAS, ETCD_ROOT_PASSWORD"),
+        "{remarks}"
+    );
     assert!(!remarks.contains("secret"), "{remarks}");
 }
 
@@ -351,7 +354,7 @@ fn wrong_flags_say_what_to_do() {
         ("server --listen-peer-urls http://::1:2380", "an IPv6 address needs brackets"),
         ("server --tls-min-version=TLS1.0", "--tls-min-version: unsupported TLS version \"TLS1.0\""),
         ("server --client-cert-auth=maybe", "--client-cert-auth: \"maybe\": "),
-        ("server --max-txn-ops many", "--max-txn-ops: \"many\": "),
+        ("server --max-txn-ops many", "--max-txn-ops: \"many\" must be a non-negative integer"),
         ("server --listen-client-urls http://a:1;http://b:2", "is more than one address: separate them with commas"),
         (
             "server --listen-client-urls 127.0.0.1:2379",

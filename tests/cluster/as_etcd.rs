@@ -59,7 +59,11 @@ fn lines_of_etcd_start_a_server_that_clients_reach_through_a_file() {
     init.hears("READY=1");
     must_run(&mut server);
     let log = server.log_tail(100);
-    for expect in ["using environment variables: ETCD_", "ignored: ETCD_PORT", "ignored: --snapshot-count"] {
+    for expect in [
+        "using environment variables: ETCD_",
+        "unrecognized etcd environment variables: ETCD_PORT",
+        "ignored: --snapshot-count",
+    ] {
         assert!(log.contains(expect), "{expect}: {log}");
     }
     // It serves from the moment on that systemd is told.

@@ -44,7 +44,7 @@ pub struct AdminArgs {
 /// How administrators reach a cluster.
 #[derive(Args, Clone, Debug)]
 pub struct WayArgs {
-    /// Client addresses of the cluster; those that do not respond are skipped
+    /// Client URLs of the cluster; unresponsive ones are skipped
     #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://127.0.0.1:2379", global = true)]
     pub endpoints: Vec<Target>,
 
@@ -59,7 +59,7 @@ pub struct WayArgs {
     #[arg(long, value_name = "NAME", global = true)]
     pub user: Option<String>,
 
-    /// The user's password; set BRAID_PASSWORD instead to keep it out of the process list
+    /// The user's password; use BRAID_PASSWORD to keep it out of the process list
     #[arg(long, value_name = "PASSWORD", global = true, hide_env_values = true)]
     pub password: Option<String>,
 }

@@ -594,7 +594,7 @@ mod tests {
             ("--name n1 --initial-cluster n1=http://a:1,n1=http://a:2", "lists \"n1\" twice"),
             (
                 "--name n1 --initial-cluster n1=http://a:1,n2=http://a:1,n3=http://a:2",
-                "gives http://a:1 to two members",
+                "assigns http://a:1 to two members",
             ),
             (
                 "--name n1 --initial-cluster n1=http://a:1 --initial-advertise-peer-urls http://a:2",

@@ -65,7 +65,7 @@ fn variables_of_the_bitnami_chart() {
     );
     assert_eq!(args.member.data_dir, Some(PathBuf::from("/bitnami/etcd/data")));
     assert_eq!(args.member.initial_cluster_token, "etcd-cluster-k8s");
-    assert!(texts(&args).contains("ignored: ETCD_ON_K8S, ETCD_START_FROM_SNAPSHOT"));
+    assert!(texts(&args).contains("unrecognized etcd environment variables: ETCD_ON_K8S, ETCD_START_FROM_SNAPSHOT"));
 }
 
 #[test]

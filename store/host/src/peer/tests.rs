@@ -302,6 +302,10 @@ fn a_leader_that_has_to_greet_sends_heartbeats_with_the_next_tick_however_long_t
     peer.campaign(Now(1), &env);
     pass(&mut peer, &log, Now(1), &env);
     assert!(peer.is_leader());
+    let other = SupportTable::new(2, 1, SupportConfig::default());
+    for (_, request) in env.support.tick([2].into_iter(), Now(1)) {
+        env.support.on_frame(2, 1, &other.on_frame(3, 1, &request, Now(1)).expect("a grant"), Now(1));
+    }
     for tick in 0..40 {
         peer.greet();
         peer.tick(Now(1), &env, true);
@@ -444,8 +448,11 @@ fn a_learner_has_caught_up_only_when_it_says_that_it_has_applied_nearly_everythi
 fn an_idle_leader_sends_few_heartbeats_to_stores_without_support() {
     let Leader { env, mut peer, log } = Leader::new();
     pass(&mut peer, &log, Now(1), &env);
-    (1..env.timing.election_ticks).for_each(|_| peer.tick(Now(1), &env, true));
-    let heartbeats = peer.raw.raft.msgs.iter().filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat);
+    let sent = (1..env.timing.election_ticks).flat_map(|_| {
+        peer.tick(Now(1), &env, true);
+        std::mem::take(&mut peer.raw.raft.msgs)
+    });
+    let heartbeats = sent.filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat);
     assert_eq!(heartbeats.count(), 2, "one for each follower");
 }
 

@@ -75,8 +75,8 @@ mod tests {
         };
         for (days, expect) in [
             (31, "well"),
-            (30, "warning: the certificate of --cert-file a.pem expires in 30 days: put"),
-            (1, "warning: the certificate of --cert-file a.pem expires in 1 day: put"),
+            (30, "warning: the certificate of --cert-file a.pem expires in 30 days: replace"),
+            (1, "warning: the certificate of --cert-file a.pem expires in 1 day: replace"),
             (0, "error: the certificate of --cert-file a.pem expired less than a day ago: replace"),
             (-2, "error: the certificate of --cert-file a.pem expired 2 days ago: replace"),
         ] {

@@ -98,10 +98,13 @@ mod tests {
         let of = |rank, what: &str| (rank, what.to_owned());
         assert_eq!(judged("+"), []);
         assert_eq!(judged("+++"), []);
-        assert_eq!(judged("++-"), [of(Rank::Warning, "n3 is down. Start")]);
-        assert_eq!(judged("+--"), [of(Rank::Outage, "n2 is down. Start"), of(Rank::Outage, "n3 is down. Start")]);
-        assert_eq!(judged("+++--"), [of(Rank::Warning, "n4 is down. Start"), of(Rank::Warning, "n5 is down. Start")]);
-        assert_eq!(judged("+-"), [of(Rank::Outage, "n2 is down. Start")]);
+        assert_eq!(judged("++-"), [of(Rank::Warning, "n3 is down. Restart")]);
+        assert_eq!(judged("+--"), [of(Rank::Outage, "n2 is down. Restart"), of(Rank::Outage, "n3 is down. Restart")]);
+        assert_eq!(
+            judged("+++--"),
+            [of(Rank::Warning, "n4 is down. Restart"), of(Rank::Warning, "n5 is down. Restart")]
+        );
+        assert_eq!(judged("+-"), [of(Rank::Outage, "n2 is down. Restart")]);
         assert_eq!(
             judged("+wl"),
             [of(Rank::Warning, "placement member n2 responds,"), of(Rank::Warning, "placement member n3 lags")]
