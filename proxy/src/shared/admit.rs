@@ -14,7 +14,7 @@ use braid_proto::key::user_key;
 use braid_proto::pb::ClientBound;
 use braid_proto::span::txn_writes;
 use braid_proto::{error, limits_reached};
-use braid_store_client::deadline::{Timeouts, set_timeout, timeout_of};
+use braid_store_client::deadline::{Timeouts, in_time_for, set_timeout, timeout_of};
 use braid_store_client::trace::{self, Phase};
 use braid_tls::CommonName;
 use bytes::Bytes;
@@ -233,9 +233,24 @@ impl Backlog {
     }
 }
 
-/// Reduces the timeout in `metadata` by the time that its call has `spent`.
+/// Reduces the timeout in `metadata` by the time that its call has `spent`. The margin for the response's way back does not shrink.
 pub fn deduct(metadata: &mut MetadataMap, spent: Duration) {
     if let Some(timeout) = timeout_of(metadata.as_ref()) {
-        set_timeout(metadata.as_mut(), timeout.saturating_sub(spent));
+        let left = in_time_for(timeout).saturating_sub(spent);
+        // Readers of the header subtract a margin of their own.
+        set_timeout(metadata.as_mut(), left + (left - in_time_for(left)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queued_read_still_ends_well_before_its_deadline() {
+        let mut metadata = MetadataMap::new();
+        set_timeout(metadata.as_mut(), Duration::from_secs(3));
+        deduct(&mut metadata, Duration::from_millis(2_700));
+        assert_eq!(in_time_for(timeout_of(metadata.as_ref()).unwrap()).as_millis(), 199);
     }
 }
