@@ -366,7 +366,7 @@ async fn a_merge_that_cannot_happen_freezes_nobody() {
         assert!(Instant::now() < deadline, "the lock is not reported");
         sleep(POLL_INTERVAL).await;
     };
-    assert!(held.contains("r1 answers"), "{held}");
+    assert!(held.contains("r1 responds"), "{held}");
     let before = world.leader(&anchor('u')).await.0.epoch;
     assert_eq!(cluster.merge('u', 'n').await.failed, held);
     assert_eq!(put(&world, "u", "served").await.map(|_| ()), Some(()));
