@@ -89,7 +89,9 @@ fn committed_data_is_applied_while_the_next_entry_is_synced() {
     let (leader, handle, term) = cluster.leader(1);
     let follower = 3 - leader;
     // Only the next entry can tell the follower what is committed.
-    cluster.net.filter(Box::new(|_, _, message| !is(message, MessageType::MsgHeartbeat)));
+    cluster
+        .net
+        .filter(Box::new(|_, _, message| !message.entries.is_empty() || is(message, MessageType::MsgAppendResponse)));
     cluster.put(1, "b", "v");
 
     let gate = Arc::new(RwLock::new(()));
