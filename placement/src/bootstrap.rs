@@ -72,7 +72,6 @@ pub fn first_regions(
     regions
 }
 
-/// The store that leads least for its weight.
 fn least_leading(view: &RegionMap, chosen: &[StoreId]) -> StoreId {
     let stores = chosen.iter().filter_map(|id| view.store(*id));
     let least = stores.min_by(|a, b| a.led().total_cmp(&b.led()).then(a.id.cmp(&b.id)));

@@ -36,7 +36,6 @@ pub fn event(term: Term, kind: Kind) -> ClusterEvent {
     ClusterEvent { kind: kind.into(), at_ms: world::unix_ms(), term: term.0, is_warning, ..Default::default() }
 }
 
-/// Such an event about a store.
 pub fn store_event(term: Term, kind: Kind, store: StoreId) -> ClusterEvent {
     ClusterEvent { store_id: store.0, ..event(term, kind) }
 }
@@ -58,7 +57,6 @@ impl Chronicle {
         !is_known
     }
 
-    /// Records a backup that a proxy reports.
     pub fn record_backup(&self, term: Term, beat: &ProxyHeartbeatRequest) {
         if beat.backup_revision > 0 {
             let text = format!("a backup of revision {} started through {}", beat.backup_revision, beat.name);

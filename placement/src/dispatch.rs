@@ -248,7 +248,6 @@ impl Dispatch {
         gone
     }
 
-    /// Whether orders are waiting to be sent.
     pub fn has_orders(&self) -> bool {
         !self.queue.waiting.is_empty()
     }
@@ -270,7 +269,6 @@ impl Dispatch {
         self.planner.learn(region, now_ms);
     }
 
-    /// Takes a store's answer to an order.
     fn answered(&mut self, order: &Order, answer: Answer) {
         self.queue.done(order.operator);
         let now_ms = self.now_ms();

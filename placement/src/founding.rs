@@ -53,7 +53,6 @@ pub async fn found(shared: &Shared, term: Term) {
 enum Step {
     /// There is nothing left to do.
     Complete,
-    /// The next step is possible.
     Next,
     /// A report is needed first.
     Waits,

@@ -51,7 +51,6 @@ pub enum CommitError {
 /// What a leader has learned in its term. It is not replicated, because stores and proxies report everything again to the next leader.
 #[derive(Debug)]
 pub struct Memory {
-    /// The term that it belongs to.
     term: Term,
     /// Which processes are alive.
     pub presence: Presence,
@@ -111,7 +110,6 @@ impl Memory {
         (records.map(StoreRecord::as_seen).collect(), self.addresses.version())
     }
 
-    /// Where the regions are.
     pub fn map(&self) -> &RegionMap {
         self.dispatch.planner().map()
     }
@@ -120,7 +118,6 @@ impl Memory {
 /// Everything that the services of a member share.
 pub struct Shared {
     pub cluster_id: ClusterId,
-    /// This member.
     pub member: u64,
     /// The members from `--initial-cluster`, or those that the folder remembers.
     pub founders: Vec<MemberConfig>,
@@ -139,9 +136,7 @@ pub struct Shared {
     pub chronicle: Chronicle,
     /// When this member was opened, in milliseconds since 1970.
     pub opened_ms: u64,
-    /// Sends orders to stores.
     pub orders: Arc<dyn StoreOrders>,
-    /// This member's folder.
     pub folder: OwnFolder,
     /// Whether this start has to make the member the only one. Set before other members can ask.
     pub is_forced: AtomicBool,
@@ -358,7 +353,6 @@ impl Shared {
         self.leader().map(|member| self.addr_of(member)).unwrap_or_default()
     }
 
-    /// The current address of a member.
     pub fn addr_of(&self, member: u64) -> String {
         let known = self.members().into_iter().find(|known| known.id == member);
         known.map(|known| self.others.addr_of(&known)).unwrap_or_default()
@@ -420,7 +414,6 @@ impl Shared {
         self.replica.read(|state| state.stores().filter(there).map(StoreRecord::as_seen).collect())
     }
 
-    /// One of the stores that [`Self::stores`] returns.
     pub fn store(&self, id: StoreId) -> Option<Store> {
         self.record(id).filter(|record| record.removed.is_none()).map(|record| record.as_seen())
     }

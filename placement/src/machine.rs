@@ -114,12 +114,10 @@ impl Replica {
         self.handle.read().clone()
     }
 
-    /// This member's role, and its changes.
     pub fn role(&self) -> watch::Receiver<Role> {
         self.role.subscribe()
     }
 
-    /// The roll, and its changes.
     pub fn roll(&self) -> watch::Receiver<Roll> {
         self.roll.subscribe()
     }

@@ -29,7 +29,6 @@ use tonic::server::NamedService;
 const QUEUED_MAX: usize = 1_024;
 /// This call renews a proxy's right to serve, and does not use the leader's memory. It is answered on the request thread.
 const FOLLOW_USERS: &str = "/braid.Users/FollowUsers";
-/// The path of a store's heartbeat.
 pub const STORE_HEARTBEAT: &str = "/braid.Placement/StoreHeartbeat";
 /// The longest time for which a heartbeat waits for others.
 const BATCH_TIME: Duration = Duration::from_millis(20);

@@ -143,7 +143,6 @@ impl Presence {
         now.saturating_duration_since(self.resumed_at)
     }
 
-    /// A store has registered.
     pub fn store_joined(&mut self, id: StoreId, now: Instant) {
         let heard = self.stores.entry(id).or_default();
         heard.first.get_or_insert(now);
@@ -366,7 +365,6 @@ impl Presence {
         self.proxies.values().filter(up).collect()
     }
 
-    /// Whether a proxy has said that it has stopped.
     pub fn has_proxy_stopped(&self, member_id: u64) -> bool {
         self.proxies.get(&member_id).is_some_and(|heard| heard.has_stopped)
     }
@@ -376,7 +374,6 @@ impl Presence {
         !self.proxies.contains_key(&member_id) && self.proxy_silence(member_id, now) < PROXY_DOWN
     }
 
-    /// Whether a backup is being restored.
     pub fn is_restoring(&self, now: Instant) -> bool {
         self.proxies(now).iter().any(|heard| heard.restoring)
     }

@@ -99,13 +99,11 @@ pub struct Started {
 /// Effect: commit this before transferring leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handover {
-    /// The term in which it led.
     pub term: Term,
     /// The sequencer that stopped.
     pub epoch: SequencerEpoch,
     /// The last revision that it assigned.
     pub last: Revision,
-    /// The last answers to its clients.
     pub answers: Vec<LastAnswer>,
 }
 

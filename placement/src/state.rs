@@ -122,7 +122,6 @@ impl State {
         self.next_id
     }
 
-    /// The administrators' settings for schedulers.
     pub fn scheduling(&self) -> &Scheduling {
         &self.scheduling
     }
@@ -175,7 +174,6 @@ impl State {
         self.compacted_before
     }
 
-    /// Users and roles.
     pub fn users(&self) -> &AuthStore {
         &self.users
     }

@@ -12,7 +12,6 @@ pub fn tell(certificate: Option<CertificateEnd>) {
     *FIRST.lock().unwrap_or_else(PoisonError::into_inner) = certificate;
 }
 
-/// The certificate that expires first.
 pub fn first_to_end() -> Option<CertificateEnd> {
     FIRST.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }

@@ -3,7 +3,6 @@
 use crate::pb::{Guard, GuardKind};
 
 impl Guard {
-    /// The flag that sets it.
     pub fn flag(&self) -> &'static str {
         match (self.kind(), self.hosts.is_empty()) {
             (GuardKind::PeerNames, true) => "--peer-cert-allowed-cn",
@@ -15,7 +14,6 @@ impl Guard {
         }
     }
 
-    /// Whether it is one of a client port.
     pub fn is_for_clients(&self) -> bool {
         matches!(self.kind(), GuardKind::ClientNames | GuardKind::ClientRevoked)
     }

@@ -12,7 +12,6 @@ macro_rules! id {
             /// The value that stands for none.
             pub const INVALID: Self = Self(0);
 
-            /// Whether this is not [`Self::INVALID`].
             pub fn is_valid(self) -> bool {
                 self.0 != 0
             }

@@ -11,9 +11,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Tag of lease records.
 pub const TAG_LEASE: u8 = 0x10;
-/// Tag of user data.
 pub const TAG_USER: u8 = 0x20;
 
 /// The internal key of an etcd key.
@@ -29,7 +27,6 @@ pub fn strip_user(internal: &Bytes) -> Option<Bytes> {
     (internal.first() == Some(&TAG_USER)).then(|| internal.slice(1..))
 }
 
-/// The internal key of the record of lease `id`.
 pub fn lease_key(id: i64) -> Bytes {
     let mut internal = BytesMut::with_capacity(9);
     internal.put_u8(TAG_LEASE);

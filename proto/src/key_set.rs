@@ -34,7 +34,6 @@ impl KeySet {
         self.0.insert(start, end);
     }
 
-    /// Whether it holds every key of `range`.
     pub fn contains_range(&self, range: &KeyRange) -> bool {
         let around = |(start, end): (&Bytes, &Bytes)| KeyRange { start: start.clone(), end: end.clone() };
         range.is_empty() || self.begins_by(&range.start).is_some_and(|found| around(found).contains_range(range))
@@ -44,7 +43,6 @@ impl KeySet {
         self.begins_by(key).is_some_and(|(_, end)| end.is_empty() || key < &end[..])
     }
 
-    /// Whether it holds some key of `range`.
     pub fn overlaps(&self, range: &KeyRange) -> bool {
         // Of the ranges that begin before the end of `range`, the last one also ends last.
         let last = within(&self.0, &KeyRange { start: Bytes::new(), end: range.end.clone() }).next_back();

@@ -42,7 +42,6 @@ pub fn op_writes(op: &RequestOp) -> bool {
     }
 }
 
-/// Whether everything that `txn` accesses is in `range`.
 pub fn txn_within(txn: &TxnRequest, range: &KeyRange) -> bool {
     let outside = |span: KeyRange| match range.contains_range(&span) {
         true => ControlFlow::Continue(()),

@@ -59,12 +59,10 @@ impl Url {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
     }
 
-    /// The socket file, if it is one.
     pub fn socket(&self) -> Option<&Path> {
         matches!(self.scheme, Scheme::Unix | Scheme::Unixs).then(|| Path::new(&self.addr))
     }
 
-    /// The host without the port.
     pub fn host(&self) -> &str {
         match self.socket() {
             Some(_) => "localhost",

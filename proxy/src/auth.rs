@@ -322,12 +322,10 @@ impl Auth {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Reads from the book.
     pub fn read<T>(&self, reader: impl FnOnce(&AuthStore) -> T) -> T {
         reader(&self.state.read().book)
     }
 
-    /// Hashes and checks passwords.
     pub fn passwords(&self) -> &Passwords {
         &self.passwords
     }

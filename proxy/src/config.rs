@@ -117,7 +117,6 @@ pub struct ProxyConfig {
     pub auth: AuthConfig,
     /// What is served over HTTP, and to which clients.
     pub origin_policy: OriginPolicy,
-    /// Describes the process.
     pub describe: Describe,
     /// Its command line without secrets, for `/debug/vars`, which everyone can read.
     pub command_line: Vec<String>,

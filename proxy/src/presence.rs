@@ -28,7 +28,6 @@ use held_back::HeldBack;
 
 pub mod held_back;
 
-/// Interval of heartbeats.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a heartbeat looks for placement's leader.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -261,7 +260,6 @@ impl Presence {
         }
     }
 
-    /// The current heartbeat.
     fn beat(&self) -> ProxyHeartbeatRequest {
         let held_back = self.held_back.get().and_then(|source| source());
         let backup = self.last_backup.lock().filter(|(_, began)| began.elapsed() < BACKUP_REPORTED_FOR);

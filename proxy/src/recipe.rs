@@ -182,7 +182,6 @@ impl Recipes {
     }
 }
 
-/// The prefix for all keys of `name`.
 fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }

@@ -13,7 +13,6 @@ pub trait Answer: Serialize {
     fn text(&self) -> String;
 }
 
-/// Prints `answer` on stdout.
 pub fn print<A: Answer>(output: Output, answer: &A) -> Result<()> {
     let text = match output {
         Output::Table => answer.text(),

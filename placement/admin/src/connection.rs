@@ -24,7 +24,6 @@ use super::ask::{Ask, Order};
 use crate::args::WayArgs;
 use crate::args::types::Url;
 
-/// Time limit for connecting to one endpoint.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Placement itself waits for splits at a key and for transfers of leadership, for up to 15 s, and cancels them after that. A command that
 /// gave up earlier would not know how they end.

@@ -116,7 +116,6 @@ fn keys(key: Option<&str>, range_end: Option<&str>, hidden: bool) -> String {
     }
 }
 
-/// A client for people.
 fn client_name(user: &str, host: &str) -> String {
     if user.is_empty() { host.to_owned() } else { format!("{user} at {host}") }
 }

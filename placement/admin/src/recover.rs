@@ -231,7 +231,6 @@ impl Recovery {
         self.lost.iter().map(|lost| StoreId(lost.id).called(&lost.name)).collect::<Vec<_>>().join(" and ")
     }
 
-    /// The consequences.
     fn risk(&self) -> String {
         let mut said = Vec::new();
         if !self.regions.is_empty() {

@@ -194,7 +194,6 @@ impl PlacementClient {
         request
     }
 
-    /// The members' addresses.
     pub fn endpoints(&self) -> Vec<String> {
         self.state.lock().members.endpoints().to_vec()
     }
@@ -502,7 +501,6 @@ impl PlacementClient {
         }
     }
 
-    /// The leader, according to `member`.
     fn leader_by(&self, member: String, header: PlacementHeader) -> Option<Leader> {
         self.see(&member, &header).ok()?;
         let address = if header.refused { header.not_leader } else { member };

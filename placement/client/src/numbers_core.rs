@@ -49,7 +49,6 @@ pub struct Block {
     pub count: u32,
     /// Newest compacted revision; 0: none.
     pub compacted: i64,
-    /// Revision of the auth state.
     pub auth_revision: u64,
 }
 
@@ -166,7 +165,6 @@ impl<D> Core<D> {
         }
     }
 
-    /// The `seq` of the outstanding request.
     pub fn outstanding(&self) -> Option<u64> {
         self.outstanding.as_ref().map(|outstanding| outstanding.seq)
     }

@@ -238,7 +238,6 @@ impl MemberList {
             .chain(&settings.initial_advertise_peer_urls)
     }
 
-    /// The names, for people.
     pub fn names(&self) -> Names {
         Names::of(self.members.iter().map(|(name, _)| name.as_str()))
     }

@@ -39,7 +39,6 @@ use crate::cluster::roster::Roster;
 pub(crate) const LOCK_FILE: &str = "LOCK";
 /// The subfolder of a placement member.
 pub const PLACEMENT: &str = "placement";
-/// The subfolder of a store.
 pub const STORE: &str = "store";
 /// A folder that contains nothing but these still counts as new.
 const HARMLESS: [&str; 8] = [

@@ -44,7 +44,6 @@ pub async fn ask(addr: &str, request: MeetRequest, timeout: Duration) -> Reply {
     within(timeout, asked).await
 }
 
-/// The reply, if it comes within `timeout`.
 pub async fn within(timeout: Duration, asked: impl Future<Output = Reply>) -> Reply {
     let asked = tokio::time::timeout(plus_round_trips(timeout), asked);
     asked.await.unwrap_or_else(|_| Reply::Unreachable("no response".to_owned()))

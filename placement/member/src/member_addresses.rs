@@ -27,14 +27,12 @@ use crate::cluster::roster::Roster;
 use crate::cluster::{Member, Membership};
 use crate::folder::members;
 
-/// Time limit for a member's response.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two checks of a member that is at its known address.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause between two attempts to find a missing member.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is known about the members' addresses.
 struct Directory {
     membership: watch::Sender<Membership>,
     begins: bool,
@@ -97,7 +95,6 @@ impl MemberAddresses {
     }
 }
 
-/// Adds the last known addresses of the members to `book`.
 pub fn add_known(membership: &Membership, book: &AddressBook) {
     for member in membership.others() {
         book.set(Domain::Placement, member.id, &member.last.addr);

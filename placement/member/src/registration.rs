@@ -91,7 +91,6 @@ fn refuse_second_id(folder: &Folder) -> Result<()> {
     )
 }
 
-/// A client of the placement members at `endpoints`.
 pub fn placement_client(endpoints: &[Url]) -> Result<PlacementClient> {
     if endpoints.is_empty() {
         bail!("--placement-endpoints is missing; specify the --listen-peer-urls of the placement members");

@@ -59,7 +59,6 @@ impl Default for Strain {
 /// Whether leaders gather, load is spread, or neither. Never both.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Balance {
-    /// The store on which leaders gather.
     pub gathers_on: Option<StoreId>,
     /// Until when the load counts as high enough for the leaders of many regions to gather.
     pub loaded_until_ms: u64,
@@ -74,7 +73,6 @@ pub struct Balance {
 }
 
 impl Balance {
-    /// Whether load is spread.
     pub fn spreads(&self) -> bool {
         self.spreads_until_ms.is_some()
     }
@@ -85,6 +83,5 @@ impl Balance {
 pub enum Aversion {
     /// It is in none of the leader zones, and a store there could lead.
     Zone,
-    /// Its leaders are evicted.
     Evicted,
 }

@@ -141,7 +141,6 @@ impl RegionMap {
         self.newest_id
     }
 
-    /// The indexes by which schedulers find regions.
     pub fn index(&self) -> &Index {
         &self.index
     }

@@ -47,7 +47,6 @@ pub struct Order {
     pub operator: OperatorId,
     /// The region as it was reported. The order is valid only for its epoch.
     pub region: Region,
-    /// The store that leads the region.
     pub leader: StoreId,
     pub step: Step,
     /// The region to merge into, as it was reported.

@@ -33,7 +33,6 @@ pub enum OperatorOutcome {
 }
 
 impl OperatorOutcome {
-    /// The outcome in one word.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Done => "done",

@@ -73,7 +73,6 @@ impl Plan {
         (!steps.is_empty()).then(|| Self::with_steps(region, steps, Goal { stores: stores.to_vec(), leader }))
     }
 
-    /// Plans to replace the voter on `from` by one on `to`.
     pub fn replace(region: &RegionView, from: StoreId, to: StoreId, leader: Option<StoreId>) -> Option<Self> {
         Self::towards(region, &region.voters_after(from, to), leader)
     }
@@ -84,7 +83,6 @@ impl Plan {
         Self::with_steps(region, vec![Step::add(store)], goal)
     }
 
-    /// Plans to transfer leadership to the voter on `to`.
     pub fn transfer(region: &RegionView, to: StoreId) -> Self {
         let goal = Goal { stores: region.stores().collect(), leader: Some(to) };
         Self::with_steps(region, vec![Step::TransferLeader { store: to }], goal)

@@ -45,7 +45,6 @@ impl Preference {
         arcs[from..].iter().chain(&arcs[..from]).map(|(_, store)| *store)
     }
 
-    /// All stores in the order in which a region prefers them.
     pub fn order(&self, region: RegionId) -> impl Iterator<Item = StoreId> + '_ {
         let mut named = BTreeSet::new();
         self.clockwise(region).filter(move |store| named.insert(*store)).take(self.stores.len())

@@ -11,6 +11,5 @@ pub enum Priority {
     Wanted,
     /// Too few replicas.
     Repair,
-    /// Requested by an administrator.
     Admin,
 }

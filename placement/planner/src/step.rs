@@ -38,10 +38,7 @@ pub enum Step {
     /// Removes a peer without a vote.
     RemovePeer { store: StoreId },
     /// Makes a voter the leader.
-    TransferLeader {
-        /// The store of this voter.
-        store: StoreId,
-    },
+    TransferLeader { store: StoreId },
     /// Splits the region in two. The left half keeps its id.
     Split {
         at: SplitAt,
@@ -126,7 +123,6 @@ impl Shape {
         Self(peers)
     }
 
-    /// These peers after a step.
     pub fn after(&self, step: &Step) -> Self {
         let mut peers = self.0.clone();
         match step {

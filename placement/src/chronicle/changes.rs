@@ -9,7 +9,6 @@ use braid_proto::pb::{ClusterEvent, RaisedAlarm, SetScheduling, SetStore};
 
 use super::{Chronicle, event, store_event};
 
-/// Records a change of the store called `name`.
 pub fn store_set(chronicle: &Chronicle, term: Term, name: &str, set: &SetStore) {
     let id = StoreId(set.store_id);
     let name = id.called(name);

@@ -81,7 +81,6 @@ fn name(state: &StoreState) -> &'static str {
     }
 }
 
-/// One count of a tally.
 type Count = fn(&Tally) -> u64;
 
 /// Adds what has changed since the last call.

@@ -23,7 +23,6 @@ const JOIN: Duration = Duration::from_secs(10);
 /// What a member says about itself, or why there is no answer.
 pub type Says = Result<MemberResponse, String>;
 
-/// The other members.
 pub trait Others: Send + Sync + 'static {
     /// Asks a member about itself.
     fn ask(&self, member: &MemberConfig) -> BoxFuture<Says>;

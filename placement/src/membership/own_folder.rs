@@ -55,7 +55,6 @@ impl OwnFolder {
         &self.dir
     }
 
-    /// The member's id and the folder's token.
     pub fn own(&self) -> MemberFolder {
         MemberFolder { member_id: self.member, token: self.stored.lock().token }
     }

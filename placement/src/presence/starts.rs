@@ -17,7 +17,6 @@ use super::DISCONNECTED;
 /// Time between two heartbeats that prove that a process has not ended.
 pub(super) const GOES_ON: Duration = Duration::from_millis(1_500);
 
-/// One start of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Start {
     /// Counted by the folder. A copy continues from the same number.
@@ -44,7 +43,6 @@ pub enum Word {
 pub struct Starts {
     /// The start that counts, and its last heartbeat.
     counts: Option<(Start, Instant)>,
-    /// The start that counted before.
     before: Option<Before>,
     /// A start that has a copy.
     copy: Option<Start>,

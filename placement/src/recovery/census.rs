@@ -55,7 +55,6 @@ impl CensusTaker {
         self.wanted_until.is_some_and(|until| now < until)
     }
 
-    /// Takes what a heartbeat says.
     pub fn hear(&mut self, store: StoreId, incarnation: u64, holdings: Option<Holdings>, now: Instant) {
         let is_wanted = self.is_wanted(now);
         let report = self.stores.entry(store).or_default();
@@ -70,7 +69,6 @@ impl CensusTaker {
         }
     }
 
-    /// What a store has said.
     pub fn report(&self, store: StoreId) -> Option<&Report> {
         self.stores.get(&store)
     }

@@ -60,7 +60,6 @@ pub fn is_to_create(census: &Census<'_>, chosen: &ChosenCopy) -> bool {
     chosen.region_id == 0 && !held.filter_map(|held| held.region.as_ref()).any(has_keys)
 }
 
-/// See [`Stage`].
 pub fn stage(census: &Census<'_>, chosen: &ChosenCopy) -> Stage {
     let all = census.get(&StoreId(chosen.store_id));
     let Some(all) = all.filter(|_| !is_to_create(census, chosen)) else { return Stage::Due };
@@ -85,7 +84,6 @@ pub fn carried_out(recovery: &Recovery, census: &Census<'_>, is_removed: impl Fn
     newest.filter(|_| recovery.copies.iter().all(is_over))
 }
 
-/// The orders for the replicas of `store`.
 pub fn orders(recovery: &Recovery, census: &Census<'_>, store: StoreId) -> Vec<ForcedReplica> {
     let due: Vec<&ChosenCopy> = recovery.copies.iter().filter(|chosen| stage(census, chosen) == Stage::Due).collect();
     let leads = due.is_empty();

@@ -16,7 +16,6 @@ use bytes::Bytes;
 
 use super::census::Census;
 
-/// One replica in a census.
 #[derive(Clone, Copy, Debug)]
 pub struct Replica<'a> {
     pub store: StoreId,

@@ -33,7 +33,6 @@ impl Block {
     }
 }
 
-/// The last answer to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LastAnswer {
     pub client: u64,

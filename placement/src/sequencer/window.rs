@@ -107,7 +107,6 @@ impl WindowLength {
         Self { length: guess.clamp(WINDOW_MIN, WINDOW_MAX), mark: (counter, now) }
     }
 
-    /// The current length of a window.
     pub fn length(&self) -> i64 {
         self.length
     }

@@ -66,7 +66,6 @@ fn slow_stores(map: &RegionMap) -> Vec<SlowStore> {
     slow::suspects(map).into_iter().filter_map(shown).collect()
 }
 
-/// All that should report.
 fn reporters(state: &State) -> Vec<Reporter> {
     let proxies =
         state.proxies().map(|proxy| Reporter { store_id: 0, member_id: proxy.member_id, name: proxy.name.clone() });

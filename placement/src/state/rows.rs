@@ -28,7 +28,6 @@ use thiserror::Error;
 use super::{Drain, FORMAT, Scheduling, State, StoreRecord};
 use crate::sequencer::{LastAnswer, Marks, WindowRecord};
 
-/// The name of a row.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Row {
     /// `c`

@@ -56,7 +56,6 @@ impl StoreRecord {
         Store { labels: self.labels().into_iter().collect(), ..self.store.clone() }
     }
 
-    /// The record after the store has registered with `admit`.
     fn rejoined(&self, admit: &AdmitStore) -> Self {
         Self { store: brought(admit, self.store.id), name: admit.name.clone(), ..self.clone() }
     }

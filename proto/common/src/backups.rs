@@ -48,7 +48,6 @@ struct Word {
     next: Duration,
 }
 
-/// A backup that is late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Late<'b> {
     /// Where it is stored.
@@ -106,7 +105,6 @@ impl Word {
 }
 
 impl Backups {
-    /// Processes reports from another process.
     pub fn hear(&mut self, reports: &[FollowingBackup], now: Instant) {
         for backup in reports {
             let Some(word) = Word::of(backup, now) else { continue };

@@ -83,7 +83,6 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// A budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
         Self(Arc::new(Account { limit, held: AtomicUsize::new(0), turn: Mutex::new(()), writes: Default::default() }))
     }

@@ -33,7 +33,6 @@ pub enum CallKind {
     Txn = 3,
     /// Calls about leases. A stream of keep-alives is one call.
     Lease = 4,
-    /// Streams of watches.
     Watch = 5,
     /// Locks and elections.
     Lock = 6,
@@ -74,7 +73,6 @@ pub struct CallRecorder {
 }
 
 impl CallRecorder {
-    /// Counts a call that has ended.
     #[inline]
     pub fn record(&self, kind: CallKind, outcome: Outcome) {
         let counters = &self.kinds[kind as usize];

@@ -77,7 +77,6 @@ impl Journal {
         self.steps.front().is_some_and(|(oldest, _)| *oldest < leader.first_number).then_some(self.past_due_ms)
     }
 
-    /// The next report.
     pub fn report(&self, now_ms: u64) -> InsightReportRequest {
         let mut report = self.envelope.clone();
         let Some(leader) = &self.leader else { return report };

@@ -105,7 +105,6 @@ pub fn fit(measured: &Phases, total_us: u64, rest: Phase) -> Phases {
     fitted
 }
 
-/// The slowest requests of a step.
 #[derive(Debug, Default)]
 pub struct Slowest(Vec<SlowRequest>);
 

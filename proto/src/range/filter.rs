@@ -22,7 +22,6 @@ enum Kind {
 }
 
 impl Filter {
-    /// The filters that are on in `request`.
     pub fn of(request: &RangeRequest) -> impl Iterator<Item = Self> {
         // Without `..`, so that a new field does not compile until it is known whether it filters.
         let RangeRequest {

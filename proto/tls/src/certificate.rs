@@ -10,7 +10,6 @@ use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::name::Name;
 use x509_cert::time::Time;
 
-/// The object identifier of common names.
 const COMMON_NAME: x509_cert::der::asn1::ObjectIdentifier =
     x509_cert::der::asn1::ObjectIdentifier::new_unwrap("2.5.4.3");
 
@@ -20,7 +19,6 @@ const ATTRIBUTES_MAX: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// The common name of its subject.
     pub common_name: Option<String>,
     /// Host names and addresses that it is for.
     pub hosts: Vec<String>,

@@ -99,7 +99,6 @@ impl KeyProvider for Keys {
     }
 }
 
-/// A private key.
 #[derive(Clone)]
 struct Key(Arc<SigningKey>);
 

@@ -246,7 +246,6 @@ impl Credentials {
         Ok(())
     }
 
-    /// The settings that it was loaded with.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }

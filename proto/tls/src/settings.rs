@@ -56,7 +56,6 @@ pub struct Allowed {
 /// The lists by which certificates of a trusted authority are refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lists {
-    /// The allowed names.
     pub allowed: Allowed,
     /// Revocation lists, as DER.
     pub revoked: Vec<Vec<u8>>,

@@ -37,7 +37,6 @@ pub struct SocketFile {
 }
 
 impl SocketFile {
-    /// Wraps `listener`, which is bound to `path`.
     pub fn new(listener: UnixListener, path: PathBuf) -> Self {
         Self { listener, path }
     }

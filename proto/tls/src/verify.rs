@@ -60,7 +60,6 @@ fn trusted_itself(
     })
 }
 
-/// Verifies the certificates of callers.
 #[derive(Debug)]
 pub struct Callers {
     pub verifier: Arc<dyn ClientCertVerifier>,

@@ -19,7 +19,6 @@ impl Backoff {
         Self::new(Duration::from_millis(first), Duration::from_millis(longest))
     }
 
-    /// The current pause.
     pub const fn pause(self) -> Duration {
         self.pause
     }

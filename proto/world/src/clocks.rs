@@ -44,7 +44,6 @@ impl Now {
         Now(START.get_or_init(std::time::Instant::now).elapsed().as_nanos() as u64 + 1)
     }
 
-    /// The moment `duration` later.
     #[inline]
     pub fn plus(self, duration: Duration) -> Now {
         Now(self.0.saturating_add(duration.as_nanos() as u64))

@@ -21,7 +21,6 @@ pub fn has_crashed() -> bool {
     CRASHES_MS.get().is_some_and(|crashes_ms| !crashes_ms.is_empty())
 }
 
-/// How many crashes are [`RECENT`].
 pub fn recent() -> u32 {
     let is_recent = |at_ms: &&u64| Duration::from_millis(world::unix_ms().abs_diff(**at_ms)) < RECENT;
     CRASHES_MS.get().map_or(0, |crashes_ms| crashes_ms.iter().filter(is_recent).count() as u32)

@@ -54,7 +54,6 @@ impl AuthStore {
         Ok(changed)
     }
 
-    /// The auth revision after the current change.
     fn next_revision(&self) -> u64 {
         self.revision() + 1
     }
@@ -216,7 +215,6 @@ impl AuthStore {
     }
 }
 
-/// Decodes the hash in a request.
 fn hash(text: &str) -> Result<Bytes, EtcdStatus> {
     STANDARD.decode(text).map(Into::into).map_err(|_| error::NO_PASSWORD_USER)
 }

@@ -18,7 +18,6 @@ pub struct Rights {
 struct Merged(Vec<KeyRange>);
 
 impl Rights {
-    /// The combined rights of `permissions`.
     pub fn of<'a>(permissions: impl Iterator<Item = &'a Permission> + Clone) -> Self {
         let ranges = |access: Access| {
             let gives = move |permission: &&Permission| match permission.perm_type() {
@@ -45,7 +44,6 @@ impl Rights {
     }
 }
 
-/// The keys of a permission.
 fn range(permission: &Permission) -> KeyRange {
     KeyRange::user(&permission.key, &permission.range_end)
 }

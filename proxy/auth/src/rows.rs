@@ -14,7 +14,6 @@ use thiserror::Error;
 
 use crate::book::{AuthStore, User};
 
-/// The name of a row.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Name {
     /// `a`

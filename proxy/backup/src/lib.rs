@@ -22,7 +22,6 @@ pub type Task<'a> = LocalBoxFuture<'a, Result<()>>;
 
 /// What the commands need from the program that runs them.
 pub trait Program {
-    /// Starts watching for signals.
     fn stop_on_signals(&self) -> io::Result<Stop>;
 
     /// Starts recording metrics, and serving them at `urls` until `stop`.

@@ -61,14 +61,12 @@ impl Header {
     }
 }
 
-/// The content of a meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
     /// Size of a page in bytes.
     pub page_size: u32,
     /// First page of the root bucket.
     pub root: u64,
-    /// The page with the list of free pages.
     pub freelist: u64,
     /// Number of pages in the file.
     pub pages: u64,

@@ -15,7 +15,6 @@ use crate::page::{BRANCH, BUCKET, ELEMENT, HEADER, Header, IS_BUCKET, LEAF, META
 /// Valid page sizes. bbolt uses the page size of the machine.
 const PAGE_SIZES: [u32; 7] = [1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 << 14, 1 << 15, 1 << 16];
 
-/// What bytes are read from.
 pub trait Source {
     /// Fills `buffer` from position `place` on.
     ///

@@ -195,7 +195,6 @@ impl Tree {
         self.add_child(pages, 0, first, page)
     }
 
-    /// Adds a child to the branches of `level`.
     fn add_child<W: Write>(&mut self, pages: &mut Pages<W>, level: usize, first: Vec<u8>, page: u64) -> io::Result<()> {
         if level == self.branches.len() {
             self.branches.push(Vec::new());

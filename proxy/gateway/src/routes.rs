@@ -66,7 +66,6 @@ const ADMIN: &str = "/braid.Admin/";
 /// A method that the gateway can call.
 #[derive(Clone, Copy, Debug)]
 pub struct Route {
-    /// The schema of its messages.
     pub schema: &'static Schema,
     /// `/package.Service/Method`.
     pub method: &'static str,

@@ -26,10 +26,8 @@ pub struct Scan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expects {
     Value,
-    /// A value, or the end of its list.
     ValueOrEnd,
     Name,
-    /// A name, or the end of its object.
     NameOrEnd,
     Colon,
     /// A comma or a closing bracket.

@@ -39,7 +39,6 @@ pub struct Message {
     name: String,
     /// In the order of the proto file, which is also the order in JSON.
     pub fields: Vec<Field>,
-    /// The names of its oneofs.
     pub oneofs: Vec<String>,
 }
 
@@ -74,7 +73,6 @@ pub enum Kind {
 }
 
 impl Schema {
-    /// The schema of etcd's API.
     pub fn etcd() -> &'static Self {
         static ETCD: LazyLock<Schema> = LazyLock::new(|| Schema::new(etcd::FILE_DESCRIPTOR_SET));
         &ETCD

@@ -34,7 +34,6 @@ struct Level<'a> {
     /// Position in the bytes.
     at: usize,
     stage: Stage,
-    /// Whether a list is open.
     in_list: bool,
 }
 

@@ -32,7 +32,6 @@ const PART_BYTES: usize = 4 << 20;
 const PART_BYTES_MAX: usize = 16 << 20;
 /// A change that would make the part larger than this begins the next one, because 0.3.0 refuses parts of more than 40 MiB.
 const PART_ROOM: usize = 36 << 20;
-/// Leases in a part.
 const PART_LEASES: usize = 10_000;
 /// Formats in which people keep snapshots: name, and the bytes that show it, with their position.
 const PACKED: [(&str, usize, &[u8]); 6] = [

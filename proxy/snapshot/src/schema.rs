@@ -13,13 +13,10 @@
 
 /// The bucket of all versions of all keys.
 pub const KEY: &[u8] = b"key";
-/// The bucket of leases.
 pub const LEASE: &[u8] = b"lease";
 /// The bucket that says whether authentication is on.
 pub const AUTH: &[u8] = b"auth";
-/// The bucket of users.
 pub const USERS: &[u8] = b"authUsers";
-/// The bucket of roles.
 pub const ROLES: &[u8] = b"authRoles";
 /// The bucket with the compacted revisions and the state of raft.
 pub const META: &[u8] = b"meta";
@@ -41,7 +38,6 @@ const PLACE: usize = 17;
 /// The key of a version: its position in the order of all changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// Revision of the transaction.
     pub revision: i64,
     /// Index within the transaction.
     pub sub: i64,

@@ -28,7 +28,6 @@ pub const RUN_BYTES: usize = 32 << 20;
 const RUNS_MERGED: usize = 32;
 /// Bytes per read or write.
 const BUFFER: usize = 128 << 10;
-/// The memory for merging runs.
 pub const MERGE_BYTES: usize = RUNS_MERGED * 2 * BUFFER;
 /// Bytes of a file that are freed at a time.
 const FREED_BYTES: u64 = 4 << 20;
@@ -83,7 +82,6 @@ pub struct Spool {
     leases: HashSet<i64>,
 }
 
-/// The folder for the files.
 struct Folder {
     path: PathBuf,
     /// Space to be left free on its disk.
@@ -138,7 +136,6 @@ impl Spool {
         }
     }
 
-    /// Adds some versions.
     pub fn add(&mut self, versions: Vec<KeyVersion>) -> io::Result<()> {
         for KeyVersion { kv, sub, deleted, until } in versions {
             let mut kv = kv.unwrap_or_default();
@@ -159,7 +156,6 @@ impl Spool {
         Ok(())
     }
 
-    /// Completes the spool.
     pub fn finish(mut self) -> io::Result<Spooled> {
         self.end_run()?;
         let mut runs: Vec<Run> = self.tiers.into_iter().flatten().collect();
@@ -292,7 +288,6 @@ impl<'r> Merge<'r> {
         Ok(merge)
     }
 
-    /// The next version.
     #[allow(clippy::should_implement_trait, reason = "its body is read by another call")]
     pub fn next(&mut self) -> io::Result<Option<Head>> {
         let Some(Reverse((_, run))) = self.next.pop() else { return Ok(None) };

@@ -31,7 +31,6 @@ const SEEN_MAX: usize = 100_000;
 const HEAD: usize = 24;
 /// Size of the signature.
 const TAIL: usize = 32;
-/// The prefix of limited tokens.
 const LIMITED: &str = "diagnosis.";
 
 /// Why no user could be identified.
@@ -59,7 +58,6 @@ impl From<Refused> for EtcdStatus {
     }
 }
 
-/// The content of a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
     /// The user.

@@ -29,7 +29,6 @@ pub struct Contents {
     pub compacted: i64,
     /// The seconds of each lease, in the order of etcd's bucket.
     pub leases: BTreeMap<u64, i64>,
-    /// Users and roles.
     pub users: AuthStore,
     /// The server that makes the backup, which becomes the only member.
     pub member: u64,

@@ -19,7 +19,6 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// Forwards calls to `placement`.
     pub fn new(shared: Arc<Shared>, placement: Arc<PlacementClient>) -> Self {
         Self { shared, placement }
     }

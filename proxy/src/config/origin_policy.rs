@@ -18,7 +18,6 @@ const NOT_OWN: &str = "braid: rejected a cross-origin request to the console API
 /// What is served over HTTP, and to which clients.
 #[derive(Clone, Debug)]
 pub struct OriginPolicy {
-    /// Whether the JSON gateway is on.
     pub gateway: bool,
     /// Pages that may read responses, as scheme, host and port. If empty or if it contains `*`, all may.
     pub origins: Vec<String>,
@@ -77,7 +76,6 @@ impl OriginPolicy {
     }
 }
 
-/// Allows `reader` to read a response.
 pub fn allow(reader: Option<HeaderValue>, headers: &mut HeaderMap) {
     let Some(reader) = reader else { return };
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
@@ -101,7 +99,6 @@ fn is_open(list: &[String]) -> bool {
     list.is_empty() || list.iter().any(|one| one == "*")
 }
 
-/// A host without its port.
 fn host_of(authority: &str) -> &str {
     if let Some((host, _)) = authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         return host;

@@ -22,7 +22,6 @@ enum Check {
     NonLearner,
 }
 
-/// The checks of a page.
 pub struct Probe {
     name: &'static str,
     checks: &'static [Check],

@@ -36,7 +36,6 @@ static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// A request message of the service.
 pub trait Question: Message + Default + 'static {
-    /// The response message.
     type Answer: Message + 'static;
 
     /// Has `kv` handle the request.

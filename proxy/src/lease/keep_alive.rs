@@ -39,7 +39,6 @@ use crate::shared::Shared;
 use crate::store_response::unexpected;
 use lines::{Lines, Question};
 
-/// The responses of a stream.
 pub type KeepAlives = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
 
 /// Answers `requests`. The stream counts as one request in progress while it exists, because it has only one query per region, however many
@@ -236,7 +235,6 @@ where
         Ok(())
     }
 
-    /// The next response that is ready.
     fn next_answer(&mut self) -> Option<LeaseKeepAliveResponse> {
         let (answer, times) = self.answers.front_mut()?;
         if *times > 1 {

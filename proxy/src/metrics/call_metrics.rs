@@ -234,7 +234,6 @@ impl CallMetrics {
         self.paths.get(path).is_some_and(|index| self.methods[*index].is_queued)
     }
 
-    /// Counts the start of a call of `path`.
     pub fn start(self: &Arc<Self>, path: &str, headers: &HeaderMap) -> Call {
         let index = self.paths.get(path).copied().unwrap_or(UNKNOWN);
         let method = &self.methods[index];
@@ -260,7 +259,6 @@ impl CallMetrics {
 }
 
 impl Call {
-    /// Counts the end of the call with `code`.
     pub fn end(mut self, code: Code) {
         self.count(code);
     }
@@ -426,7 +424,6 @@ impl Kind {
         }
     }
 
-    /// The name in Go's metrics.
     fn label(self) -> &'static str {
         match self {
             Self::Unary => "unary",

@@ -14,7 +14,6 @@ pub struct Operations {
     txns: Counter,
 }
 
-/// Numbers of operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Count {
     pub puts: u64,
@@ -65,7 +64,6 @@ impl Operations {
 
 impl Count {
     pub const PUT: Self = Self { puts: 1, deletes: 0, ranges: 0 };
-    /// A request to delete a range.
     pub const DELETE: Self = Self { puts: 0, deletes: 1, ranges: 0 };
     pub const RANGE: Self = Self { puts: 0, deletes: 0, ranges: 1 };
 

@@ -11,7 +11,6 @@ pub struct HeldBack {
     /// The region; invalid if unknown.
     pub region: RegionId,
     pub why: Why,
-    /// The duration.
     pub held: Duration,
 }
 

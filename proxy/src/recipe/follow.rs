@@ -37,7 +37,6 @@ struct State {
 }
 
 impl Follow {
-    /// Subscribes to `wanted`.
     pub fn begin(source: Arc<dyn Source>, id: SubscriptionId, wanted: Wanted) -> Self {
         let sink = Arc::new(EventSink::default());
         let receiver: Arc<EventSink> = Arc::clone(&sink);

@@ -51,7 +51,6 @@ pub struct Lanes {
 
 /// A load to send to a region.
 pub struct Next {
-    /// The name of its lane.
     pub lane: Bytes,
     /// Its transactions.
     pub load: Load,
@@ -71,7 +70,6 @@ impl Lanes {
         self.held.is_empty() && self.bytes < BYTES_MAX.min(budget / WRITE_COPIES / 2)
     }
 
-    /// Adds a load for the region with this `range`.
     pub fn add(&mut self, range: &KeyRange, load: Load) {
         // The held loads may have the same keys.
         if !self.held.is_empty() || self.is_crossed(range) {

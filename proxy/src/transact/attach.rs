@@ -35,7 +35,6 @@ pub struct KnownLeases {
 }
 
 impl KnownLeases {
-    /// The leases for the evaluation.
     pub fn leases(&self) -> Leases<'_> {
         Leases { attached: Some(&self.attached), missing: &self.missing }
     }

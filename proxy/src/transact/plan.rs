@@ -217,7 +217,6 @@ pub struct Part {
     pub route: Arc<Route>,
     /// The ranges to lock, in key order.
     pub ranges: Vec<LockRange>,
-    /// What to read there.
     pub reads: Vec<PlannedRead>,
     /// Leases that may be put there. All of them are attached to the region.
     pub attaches: Vec<i64>,

@@ -38,7 +38,6 @@ impl Segments {
         })
     }
 
-    /// The segment that contains `key`.
     pub fn find(&self, key: &[u8]) -> Option<&KeyRange> {
         let (_, (span, _)) = self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
         span.contains(key).then_some(span)

@@ -90,7 +90,6 @@ impl Batch {
         self.revisions.is_empty()
     }
 
-    /// The revision of a moment.
     pub fn revision(&self, index: usize) -> i64 {
         self.revisions[index]
     }
@@ -105,7 +104,6 @@ impl Batch {
         self.revisions.partition_point(|other| *other < revision)
     }
 
-    /// The encoded events of some moments in `view`.
     pub fn encoded(&self, view: View, moments: Range<usize>) -> Encoded {
         let shown = self.shown(view);
         let ((from, before), (to, all)) = (shown.start(moments.start), shown.start(moments.end));
@@ -178,7 +176,6 @@ pub struct Encoded {
 }
 
 impl Encoded {
-    /// Removes the first event.
     pub fn pop(&mut self) -> Option<Event> {
         self.events = self.events.checked_sub(1)?;
         Some(decode(&mut self.bytes))
@@ -199,7 +196,6 @@ impl Encoded {
     }
 }
 
-/// The number of encoded events in `fields`.
 pub(super) fn count_events(mut fields: &[u8]) -> usize {
     let mut count = 0;
     while !fields.is_empty() {
@@ -209,7 +205,6 @@ pub(super) fn count_events(mut fields: &[u8]) -> usize {
     count
 }
 
-/// The length of the first field in `fields`.
 pub(super) fn field_len(fields: &[u8]) -> usize {
     let mut rest = fields;
     let read = encoding::decode_varint(&mut rest).and_then(|_| encoding::decode_varint(&mut rest));

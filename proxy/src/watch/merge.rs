@@ -163,7 +163,6 @@ pub struct Counts {
     pub groups: usize,
     /// Subscriptions.
     pub watches: usize,
-    /// Events waiting for a frontier.
     pub waiting_events: usize,
     /// How often a piece was followed again, in total.
     pub refollows: u64,
@@ -548,7 +547,6 @@ impl Merge {
         }
     }
 
-    /// A store has sent a frontier.
     pub fn store_frontier(&mut self, store: StoreId, frontier: &StoreFrontier) {
         let stream = self.streams.entry(store).or_default();
         if let Some(revision) = stream.take(frontier) {

@@ -51,7 +51,6 @@ pub enum Way {
 
 /// Receives what a store sends.
 pub trait Listener: Sync {
-    /// A message from the store.
     fn feed(&self, store: StoreId, feed: WatchFeed);
     /// Whether anything is followed at the store. Only then does it answer every nudge.
     fn listens(&self, store: StoreId) -> bool;

@@ -38,7 +38,6 @@ pub struct Response {
 }
 
 impl Response {
-    /// Size of its events.
     pub fn events_len(&self) -> usize {
         self.events.len() + self.more.iter().map(Bytes::len).sum::<usize>()
     }

@@ -34,7 +34,6 @@ const LOGS_BYTES_MAX: usize = 64 << 20;
 /// The name of a process is cut to this length for its folder.
 const FOLDER_CHARS_MAX: usize = 32;
 
-/// Makes the calls.
 #[derive(Clone)]
 pub struct Caller {
     urls: Vec<Url>,
@@ -53,7 +52,6 @@ pub struct Endpoint {
     known: Vec<KnownProcess>,
 }
 
-/// A process in the bundle.
 #[derive(Serialize)]
 pub struct ProcessView {
     name: String,
@@ -160,7 +158,6 @@ fn add(bundle: &mut Bundle, answer: &DescribeResponse) -> Result<()> {
 }
 
 impl Caller {
-    /// Reads the certificates of `way`.
     pub fn new(way: &WayArgs) -> Result<Self> {
         let (urls, dial) = Dial::of(&way.endpoints, &way.security)?;
         let (user, password) = way.user().login.unwrap_or_default();

@@ -17,7 +17,6 @@ use crate::recent::calls::name_callers;
 use crate::stderr::{say, with_causes};
 use crate::table::{Table, columns, plain, span, wrap};
 
-/// The severity of an error.
 const ERROR: &str = "error";
 /// The exit code when no endpoint answered.
 pub const UNKNOWN: u8 = 2;

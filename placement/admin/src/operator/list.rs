@@ -14,7 +14,6 @@ pub struct OperatorList {
     pub operators: Vec<OperatorView>,
 }
 
-/// Lists operators, optionally of one region only.
 pub async fn run(connection: &mut Connection, ended: bool, region: Option<u64>) -> Result<OperatorList> {
     let answer = connection.ask(OperatorListRequest { ended, region_id: region.unwrap_or(0) }).await?;
     Ok(OperatorList { operators: answer.operators.into_iter().map(OperatorView::from).collect() })

@@ -42,12 +42,10 @@ impl From<OperatorState> for OperatorView {
 }
 
 impl OperatorView {
-    /// An empty table of operators.
     pub fn table() -> Table {
         Table::new(&["OPERATOR", "REGION", "STATE", "TIME", "WHAT"])
     }
 
-    /// Adds the operator to [`OperatorView::table`].
     pub fn row(&self, table: &mut Table) {
         table.row(vec![
             self.name(),
@@ -73,7 +71,6 @@ impl OperatorView {
         format!("step {} of {all}, {}", all.min(at + 1), self.step())
     }
 
-    /// Adds the operator to its region's sheet.
     pub fn on(&self, sheet: &mut Table) {
         sheet.say("under way", format_args!("{} by {} for {}: {}", self.name(), self.by, span(self.seconds), self.why));
         let steps = self.steps.iter().enumerate().map(|(at, step)| match at < self.steps_done as usize {
@@ -99,7 +96,6 @@ impl OperatorView {
         if self.steps.is_empty() { 0.0 } else { f64::from(self.steps_done) / self.steps.len() as f64 }
     }
 
-    /// The progress in one line.
     pub fn progress(&self) -> String {
         let waits = if self.said.is_empty() { String::new() } else { format!(": {}", self.said) };
         format!("{} on {}, {}{waits}", self.name(), RegionId(self.region), self.at_step())

@@ -11,7 +11,6 @@ use crate::answer::Answer;
 use crate::store::list::StoreList;
 use crate::table::{Table, plain};
 
-/// The calls of a period.
 #[derive(Serialize)]
 pub struct Calls {
     pub coverage: CoverageView,

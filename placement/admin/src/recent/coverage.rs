@@ -35,7 +35,6 @@ impl CoverageView {
         Self { from_ms, until_ms, complete_from_ms, reporting, missing_count, missing, redacted }
     }
 
-    /// The length of the period.
     pub fn ms(&self) -> u64 {
         self.until_ms.saturating_sub(self.from_ms)
     }

@@ -9,14 +9,12 @@ use crate::answer::Answer;
 use crate::connection::{CHANGE_TIMEOUT, Connection};
 use crate::table::Table;
 
-/// The new leader.
 #[derive(Serialize)]
 pub struct TransferLeader {
     region: u64,
     leader_store: u64,
 }
 
-/// Makes the replica of `region` on `store` the leader.
 pub async fn run(connection: &mut Connection, region: u64, store: u64) -> Result<TransferLeader> {
     connection.extend_timeout(CHANGE_TIMEOUT).await?;
     let request = AdminTransferLeaderRequest { region_id: region, to_store: store };

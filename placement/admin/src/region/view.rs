@@ -29,7 +29,6 @@ pub struct RegionShape {
 pub struct RegionView {
     #[serde(flatten)]
     shape: RegionShape,
-    /// The leader's store, if known.
     leader_store: Option<u64>,
     /// Whether a quorum of its voters responds.
     has_quorum: bool,
@@ -130,12 +129,10 @@ impl From<&RegionState> for RegionView {
 }
 
 impl RegionShape {
-    /// An empty table of regions.
     pub fn table() -> Table {
         Table::new(&["REGION", "EPOCH", "START", "END", "PEERS"])
     }
 
-    /// Adds the region to [`RegionShape::table`].
     pub fn row(&self, table: &mut Table) {
         table.row(self.cells());
     }
@@ -179,7 +176,6 @@ impl RegionView {
         ])
     }
 
-    /// Adds the region to [`RegionView::table`].
     pub fn row(&self, table: &mut Table) {
         let mut cells = self.shape.cells();
         cells.extend([
@@ -198,7 +194,6 @@ impl RegionView {
         Table::new(&["REGION", "FROM", "LEADER", "STORES", "SIZE", "KEYS", "OPS/S"])
     }
 
-    /// Adds the region to [`RegionView::live_table`].
     pub fn live_row(&self, table: &mut Table) {
         table.row(vec![
             RegionId(self.shape.id).to_string(),
@@ -211,7 +206,6 @@ impl RegionView {
         ]);
     }
 
-    /// Whether it has a leader.
     pub fn is_led(&self) -> bool {
         self.leader_store.is_some()
     }
@@ -221,7 +215,6 @@ impl RegionView {
         self.shape.peers.iter().all(|peer| !peer.down && !peer.catching_up)
     }
 
-    /// Everything about the region.
     pub fn sheet(&self) -> Table {
         let (mut sheet, shape) = (Table::sheet(), &self.shape);
         sheet.say("region", RegionId(shape.id));

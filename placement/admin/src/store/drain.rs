@@ -62,7 +62,6 @@ pub async fn begin(
     ended.await?
 }
 
-/// Stops draining it.
 pub async fn stop(connection: &mut Connection, output: Output, id: u64) -> Result<()> {
     set(connection, id, false).await?;
     print(output, &StoreShow { store: list::run(connection).await?.by_id(id)?.clone() })

@@ -120,7 +120,6 @@ impl DrainView {
         if all == 0 { 1.0 } else { 1.0 - f64::from(left) / f64::from(all) }
     }
 
-    /// The progress in one line.
     pub fn shown(&self) -> String {
         if self.is_done() {
             return "empty".to_owned();
@@ -134,7 +133,6 @@ impl DrainView {
 }
 
 impl StoreView {
-    /// An empty table of stores.
     pub fn table() -> Table {
         Table::new(&[
             "STORE", "ID", "STATE", "HEARD", "ADDRESS", "REGIONS", "LEADERS", "USED", "FREE", "WEIGHT", "LABELS",
@@ -142,7 +140,6 @@ impl StoreView {
         ])
     }
 
-    /// Adds the store to [`StoreView::table`].
     pub fn row(&self, table: &mut Table) {
         table.row(vec![
             self.name.clone(),
@@ -160,12 +157,10 @@ impl StoreView {
         ]);
     }
 
-    /// An empty table for a live display.
     pub fn live_table() -> Table {
         Table::new(&["STORE", "ID", "STATE", "LEADERS", "REPLICAS", "OPS/S", "USED", "FREE"])
     }
 
-    /// Adds the store to [`StoreView::live_table`].
     pub fn live_row(&self, table: &mut Table) {
         let since = span(self.seconds_since_heartbeat);
         let state = if self.is_up() { self.state.clone() } else { format!("{} for {since}", self.state) };
@@ -181,7 +176,6 @@ impl StoreView {
         ]);
     }
 
-    /// Everything about the store.
     pub fn sheet(&self) -> Table {
         let mut sheet = Table::sheet();
         sheet.say("store", &self.name);
@@ -254,7 +248,6 @@ fn label((name, value): (&String, &String)) -> String {
     format!("{name}={value}")
 }
 
-/// One store, as shown by `store show`.
 #[derive(Serialize)]
 pub struct StoreShow {
     pub store: StoreView,

@@ -12,7 +12,6 @@ const COLUMN_MIN: usize = 6;
 /// Spaces between columns.
 pub const GAP: usize = 2;
 
-/// A column that is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Column {
     /// Its index in the header.

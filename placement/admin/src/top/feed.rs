@@ -37,7 +37,6 @@ pub enum Query {
     Places { from: Bytes, limit: u32 },
 }
 
-/// The result of a query.
 pub enum QueryResult {
     /// No endpoint answers, for this reason.
     Unanswered(String),

@@ -45,7 +45,6 @@ impl Section {
         Self { head: vec![Line::new(tone, title)], rows: Vec::new() }
     }
 
-    /// Adds a row with `text`.
     pub fn with(mut self, tone: Tone, text: &str, room: usize) -> Self {
         self.rows.push(Line::wrapped(tone, text, room));
         self

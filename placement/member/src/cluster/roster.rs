@@ -51,7 +51,6 @@ impl AddressUpdate {
     }
 }
 
-/// A member as others know it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownMember {
     /// Its id in placement's group.
@@ -104,7 +103,6 @@ impl Roster {
         Some(named)
     }
 
-    /// The names, for people.
     pub fn names(&self) -> Names {
         Names::of(self.members.iter().map(|member| member.name.as_str()))
     }

@@ -15,7 +15,6 @@ pub enum Source<'a> {
     },
     /// SRV records in DNS name them.
     Records {
-        /// The domain of the records.
         domain: &'a str,
         /// The name of the cluster in them.
         service: Option<&'a str>,

@@ -77,7 +77,6 @@ enum Answer {
 }
 
 impl Resolver {
-    /// The machine's own.
     pub fn of_machine() -> Result<Self, DnsError> {
         let text = match std::fs::read(CONFIG) {
             // Without the file the machine asks itself, as with one that names no server.

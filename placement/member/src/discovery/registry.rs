@@ -32,7 +32,6 @@ pub struct Registry {
 pub struct Entry {
     /// The whole key.
     pub key: String,
-    /// What it says.
     pub value: String,
     pub created: i64,
 }
@@ -91,7 +90,6 @@ pub enum RegistryError {
     Name(String),
 }
 
-/// A member that has registered.
 struct Registered<'a> {
     entry: &'a Entry,
     name: &'a str,

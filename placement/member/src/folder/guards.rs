@@ -21,7 +21,6 @@ pub fn recall(folder: &Folder) -> io::Result<Vec<u8>> {
     read.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(Vec::new()) } else { Err(error) })
 }
 
-/// Replaces the file in `folder`.
 pub fn write(folder: &Path, contents: &[u8]) -> io::Result<()> {
     durable::replace(folder, FILE, TEMPORARY_FILE, contents)
 }

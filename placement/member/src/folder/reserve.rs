@@ -36,7 +36,6 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Keeps the reserve in the data folder `dir`.
     #[allow(clippy::disallowed_methods, reason = "a simulation opens its folders without a reserve")]
     pub fn start(dir: &Path) -> io::Result<Self> {
         let (dir, (stop, stopped)) = (dir.to_owned(), mpsc::channel());
@@ -53,7 +52,6 @@ impl Keeper {
     }
 }
 
-/// Releases as much as a start needs.
 pub fn release_for_start(dir: &Path) -> io::Result<()> {
     let start = start_part(size(dir));
     for (kept, needed) in [(start, RELEASE_RESERVE.max(start)), (0, start)] {

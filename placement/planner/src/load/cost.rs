@@ -141,7 +141,6 @@ impl<'a> Cost<'a> {
         stores
     }
 
-    /// The store on which leaders gather.
     pub fn gathering(&self) -> Option<&'a StoreView> {
         self.pass.map.store(self.pass.map.balance.gathers_on?)
     }

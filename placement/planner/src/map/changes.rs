@@ -17,7 +17,6 @@ pub enum Change {
         store: StoreId,
         /// That of the previous leader, if it is known and another one.
         after: Option<StoreId>,
-        /// Why it leads.
         cause: LeaderCause,
     },
     /// It has given keys to a new region.
@@ -39,7 +38,6 @@ impl RegionMap {
         std::mem::take(&mut self.changes)
     }
 
-    /// Notes how `news` differs from what is `known`.
     pub(super) fn note_changes(&mut self, known: &RegionView, news: &RegionNews) {
         if known.source == Source::Beginning || known.news.age() == news.age() || self.changes.len() >= CHANGES_MAX {
             return;

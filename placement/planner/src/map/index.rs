@@ -13,15 +13,12 @@ use super::region::RegionView;
 pub struct Index {
     /// By first key.
     pub by_start: BTreeMap<Bytes, RegionId>,
-    /// Regions without a known leader.
     pub leaderless: BTreeSet<RegionId>,
     /// Regions about which something is known that their leader has not said.
     pub unsure: BTreeSet<RegionId>,
     /// Keys at which a region begins, but none ends: there is a gap before them.
     pub holes: BTreeSet<Bytes>,
-    /// By size in bytes.
     pub by_bytes: BTreeSet<(u64, RegionId)>,
-    /// By number of keys.
     pub by_keys: BTreeSet<(u64, RegionId)>,
     /// Regions without keys.
     pub empty: BTreeSet<RegionId>,
@@ -29,7 +26,6 @@ pub struct Index {
     pub by_ops: BTreeSet<(u64, RegionId)>,
     /// By bytes written per second. Regions without any are left out.
     pub by_written: BTreeSet<(u64, RegionId)>,
-    /// By number of voters.
     pub by_voters: BTreeMap<usize, BTreeSet<RegionId>>,
     /// By how close together their voters are.
     pub by_crowding: BTreeMap<u64, BTreeSet<RegionId>>,

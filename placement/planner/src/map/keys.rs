@@ -13,7 +13,6 @@ use super::{RegionMap, RegionView};
 const ROUTES_BYTES: usize = 4 << 20;
 
 impl RegionMap {
-    /// The region that has `key`.
     pub fn at(&self, key: &[u8]) -> Option<&RegionView> {
         let (_, id) = self.index.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
         self.get(*id).filter(|known| known.news.region.range().contains(key))

@@ -19,7 +19,6 @@ pub struct Rest {
 }
 
 impl Rest {
-    /// An operator of this priority has failed.
     pub(super) fn fail(&mut self, priority: Priority, rest_ms: u64, now_ms: u64) {
         if now_ms >= self.until_ms {
             self.from = None;

@@ -109,7 +109,6 @@ pub struct StoreView {
     pub replicas: BTreeSet<RegionId>,
     /// Regions led by this store.
     pub leaders: BTreeSet<RegionId>,
-    /// The current sums.
     pub held: Sums,
     /// The sums after all operators in progress have succeeded. Balancing uses these, so that nothing is moved twice.
     pub planned: Sums,

@@ -32,7 +32,6 @@ impl RegionMap {
         &self.location_labels
     }
 
-    /// A store, if it has joined.
     pub fn store(&self, id: StoreId) -> Option<&StoreView> {
         self.stores.get(&id).filter(|store| store.joined)
     }
@@ -57,7 +56,6 @@ impl RegionMap {
         self.store(self.colocated_with_leader?)
     }
 
-    /// The order in which regions prefer stores.
     pub fn preference(&self) -> &Preference {
         &self.preference
     }

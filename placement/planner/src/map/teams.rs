@@ -53,7 +53,6 @@ impl Teams {
         !self.members.is_empty()
     }
 
-    /// The teams of a store.
     pub fn of(&self, store: StoreId) -> impl Iterator<Item = &Vec<StoreId>> {
         self.teams.get(&store).into_iter().flatten()
     }
@@ -84,7 +83,6 @@ impl Teams {
         self.closeness_min * others as u64
     }
 
-    /// The regions that are known to stray.
     pub fn strays(&self) -> &BTreeSet<RegionId> {
         &self.strays
     }

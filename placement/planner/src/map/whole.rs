@@ -51,7 +51,6 @@ pub struct Gap {
 /// What is missing for a [`Whole`]: some of the gaps, and their number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gaps {
-    /// The first gaps.
     pub first: Vec<Gap>,
     /// The number of all gaps.
     pub count: usize,

@@ -10,7 +10,6 @@ use crate::Step;
 pub struct Tally {
     /// Ended operators, by origin and outcome.
     pub ended: BTreeMap<(By, &'static str), u64>,
-    /// Replicas copied.
     pub copies: u64,
     /// Bytes of these replicas.
     pub copied_bytes: u64,

@@ -24,7 +24,6 @@ struct Tally {
 }
 
 impl Failures {
-    /// Counts the calls of `failure`.
     pub fn add(&mut self, failure: Failure) {
         let is_alike = |Tally { failure: known, .. }: &Tally| {
             known.code == failure.code && known.reason == failure.reason && known.is_mistake == failure.is_mistake

@@ -58,7 +58,6 @@ impl Answers<'_> {
         calls::failing::find(&steps.map(|(_, step)| &step.calls).collect::<Vec<_>>())
     }
 
-    /// The slow requests that were kept.
     pub fn slow_requests(&self, request: &SlowRequestsRequest) -> SlowRequestsResponse {
         let period = self.period(request.period, HOUR_MS);
         let mut found = self.slow_in(&period);

@@ -45,7 +45,6 @@ impl Chain {
     }
 }
 
-/// The links from `base` to `revision`.
 fn follow(backups: &[Name], base: Name, revision: i64) -> Option<Vec<Name>> {
     let mut links = vec![base];
     let mut at = base.revision;

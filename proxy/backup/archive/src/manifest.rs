@@ -45,7 +45,6 @@ pub struct Manifest {
 pub struct Moment {
     /// Seconds since 1970, rounded up.
     pub time: i64,
-    /// The newest revision.
     pub revision: i64,
     /// Set if the backup has this moment's leases, users, roles and settings. They were read between `revision` and this one, inclusive.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -35,7 +35,6 @@ impl Name {
         self.after == self.revision
     }
 
-    /// Its last moment.
     pub fn end(self) -> Moment {
         Moment { time: self.time, revision: self.revision, read_by: None }
     }

@@ -44,7 +44,6 @@ impl Timeline {
         self.shrink_to(STEP_BYTES_MAX);
     }
 
-    /// The moments, for the manifest.
     pub fn moments(&self) -> &[Moment] {
         &self.moments
     }
@@ -54,7 +53,6 @@ impl Timeline {
         &self.others
     }
 
-    /// The size of the steps.
     pub fn step_bytes(&self) -> usize {
         self.step_bytes
     }

@@ -158,7 +158,6 @@ impl Log {
 }
 
 impl Changes {
-    /// Starts with the changes after `revision`.
     pub fn after(cluster: u64, revision: i64) -> Result<Self> {
         let (written, all) = ((revision, u32::MAX), Log::after(revision)?);
         Ok(Self { cluster, written, last: None, too_large: None, all, recent: None, watch: None, reading: None })

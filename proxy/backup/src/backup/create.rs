@@ -217,7 +217,6 @@ async fn unfinished(work: &Work, cluster: u64, last: Option<Name>) -> Result<Opt
     Ok(unfinished.map(|name| (name, found.files(name).clone())))
 }
 
-/// Describes a backup in one line.
 pub fn line(work: &Work, name: Name, manifest: &Manifest) -> String {
     let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
     let what = match name.is_full() {
@@ -226,7 +225,7 @@ pub fn line(work: &Work, name: Name, manifest: &Manifest) -> String {
         false => "changes since the last backup",
     };
     format!(
-        "{}: {what}, up to revision {}: {} of keys in {}",
+        "{}: {what}, up to revision {}: {} in {}",
         work.place.shown(name),
         name.revision,
         counted(manifest.changes, "change", "changes"),

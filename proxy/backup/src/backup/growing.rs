@@ -41,7 +41,6 @@ impl GrowingFile {
         added.with_context(|| format!("cannot write {}", self.shown))
     }
 
-    /// Completes the file.
     pub async fn end(self) -> Result<()> {
         let ended = match self.out {
             Out::Folder(file) => file.end().map_err(Into::into),

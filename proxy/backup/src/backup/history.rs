@@ -54,7 +54,6 @@ impl Drop for History {
     }
 }
 
-/// The id of the cluster that answers at `session`.
 pub async fn cluster_at(session: &Session) -> Result<u64, Status> {
     Ok(ask(session, 0).await?.0.cluster_id)
 }

@@ -29,7 +29,6 @@ const ENDED_TTL: i64 = 1;
 /// What is restored besides keys.
 #[derive(Debug, Default)]
 pub struct Others {
-    /// Users, roles and settings.
     pub users: UsersAndSettings,
     /// Why those may not be the moment's.
     doubt: Option<String>,

@@ -26,7 +26,6 @@ pub struct Reading {
 
 /// The users, roles and settings that a restore of the newest moment would bring back.
 pub struct Stored {
-    /// The newest backup.
     pub newest: Name,
     /// `None` if that cannot be restored.
     pub users: Option<UsersAndSettings>,

@@ -80,7 +80,6 @@ struct Bucket {
 /// The files of one backup, with their sizes.
 pub type Files = BTreeMap<String, u64>;
 
-/// The files with the name of one backup.
 #[derive(Debug, Default)]
 struct BackupFiles {
     files: Files,

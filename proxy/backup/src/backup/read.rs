@@ -24,7 +24,6 @@ const HELD_BYTES: u64 = 64 << 20;
 /// A moment to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The newest available.
     Newest,
     Revision(i64),
     /// Seconds since 1970.
@@ -43,7 +42,6 @@ pub struct Past {
     pub time: Option<i64>,
 }
 
-/// Files in memory.
 type LoadedFiles = HashMap<(Name, String), Bytes>;
 
 impl Past {

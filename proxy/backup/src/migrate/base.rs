@@ -70,7 +70,6 @@ pub struct Parts {
     pub reading: JoinHandle<Result<()>>,
 }
 
-/// Reads the transactions after `revision`.
 pub fn read(place: &Path, revision: i64) -> Parts {
     let (parts, ready) = mpsc::channel(PARTS_READY);
     let place = place.to_owned();

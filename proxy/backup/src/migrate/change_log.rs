@@ -165,7 +165,6 @@ struct Reader {
 }
 
 impl Reader {
-    /// Starts after `revision`.
     fn open(place: &Path, revision: i64) -> io::Result<Self> {
         Ok(Self { file: File::open(place)?, at: 0, after: revision })
     }
@@ -223,7 +222,6 @@ pub struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    /// The changes after `revision`.
     pub fn after(revision: i64, change_log: &'a mut Option<ChangeLog>, session: &'a Session) -> Result<Self> {
         let file = change_log.as_ref().map(|change_log| {
             let opened = Reader::open(&change_log.place, revision);

@@ -10,7 +10,6 @@ use braid_world::durable;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant};
 
-/// The file with the notes.
 const NOTES: &str = "migration.json";
 /// Locked while a command is running.
 const LOCK: &str = "lock";
@@ -19,7 +18,6 @@ const REACHED: &str = "reached";
 /// Maximum age of the synced notes. After a failure of the machine, a command repeats some of the work.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The saved state.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MoveState {
     /// The number of the move, by which both sides know it.
@@ -146,7 +144,6 @@ impl Notes {
         Ok(Self { folder: folder.to_owned(), state, written: Instant::now(), reached, _lock: lock })
     }
 
-    /// The path of a file in the folder.
     pub fn path(&self, name: &str) -> PathBuf {
         self.folder.join(name)
     }
@@ -166,13 +163,11 @@ impl Notes {
         self.state.as_ref().with_context(nothing)
     }
 
-    /// Saves a new state.
     pub fn set_state(&mut self, state: MoveState) -> Result<()> {
         self.state = Some(state);
         self.write()
     }
 
-    /// Saves the stage.
     pub fn is_at(&mut self, stage: Stage) -> Result<()> {
         let state = MoveState { stage, ..self.state()?.clone() };
         self.set_state(state)

@@ -196,7 +196,6 @@ impl RepeatedKeys {
     }
 }
 
-/// The changes as operations.
 async fn ops(old: &Client, changes: &[RestoredChange], twice: RepeatedKeys) -> Result<Vec<Request>> {
     let kvs = changes.iter().map(|change| (change.deleted, change.kv.clone().unwrap_or_default()));
     let deleted = kvs.clone().filter(|(deleted, kv)| *deleted && !twice.deletes(&kv.key));

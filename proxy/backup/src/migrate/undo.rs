@@ -25,7 +25,6 @@ const AHEAD: i64 = 10_000;
 /// What to do if clients may have seen revisions that the old side assigns again.
 const RESTART: &str = "restart all clients that have used the new side, or their watches may miss changes";
 
-/// What the user gives up.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GivenUp {
     /// Writes to the new side that the old one does not have.

@@ -22,7 +22,6 @@ const SNAPSHOT: &str = "users";
 /// Time between two checks whether a server knows the users.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Users and roles.
 #[derive(Default)]
 pub struct Users {
     /// The changes that create them in an empty cluster.

@@ -8,7 +8,6 @@ use prost::Message as _;
 use super::parts::Parts;
 use super::source::Take;
 
-/// Maximum bytes of a part.
 const PART_BYTES: usize = 12 << 20;
 
 /// All changes of some keys. Changes of the same key must be added in order.

@@ -40,7 +40,6 @@ pub struct Lines {
     alone: usize,
 }
 
-/// The requests for one lease.
 #[derive(Debug, Default)]
 struct WaitingRequests {
     /// Requests that the next response answers.

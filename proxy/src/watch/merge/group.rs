@@ -27,7 +27,6 @@ const BATCH_BYTES: usize = BATCH_REVISIONS * (REVISION_BYTES + 32);
 /// The backlog is trimmed again when one in so many of the members that are behind have caught up or left.
 const TRIM_SHARE: usize = 16;
 
-/// A subscription in a group.
 pub struct Member {
     pub id: SubscriptionId,
     /// The first revision that it wanted originally.
@@ -167,7 +166,6 @@ impl Group {
         through
     }
 
-    /// The lowest waiting revision.
     pub fn first_waiting(&self) -> Option<i64> {
         self.waiting.first_key_value().map(|(revision, _)| *revision)
     }
@@ -328,7 +326,6 @@ impl Group {
         }
     }
 
-    /// The size of the backlog.
     pub fn backlog_bytes(&self) -> usize {
         self.backlog.as_ref().map_or(0, |backlog| backlog.bytes)
     }

@@ -67,7 +67,6 @@ impl Stream {
         self.outstanding && !self.followed.is_empty()
     }
 
-    /// Whether anything is followed here.
     pub fn is_followed(&self) -> bool {
         !self.followed.is_empty()
     }

@@ -96,7 +96,6 @@ impl Waiting {
         self.bytes
     }
 
-    /// Decodes the events.
     pub fn events(&self) -> impl Iterator<Item = Event> {
         self.chunks.iter().flat_map(|chunk| {
             let mut rest = &chunk.encoded[..];

@@ -75,7 +75,6 @@ impl Streams {
         streams
     }
 
-    /// Adds `stream`, and returns its body.
     pub fn add(&self, stream: WatchStream) -> Responses {
         let state = Arc::new(Mutex::new(State { stream: Some(Box::new(stream)), ..State::default() }));
         let mut all = self.0.lock();

@@ -37,7 +37,6 @@ impl LeaderWatch {
         Self { source, outside, ticks, misses: 0 }
     }
 
-    /// Whether the next check is due.
     pub fn poll_due(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.ticks.poll_tick(context).map(drop)
     }

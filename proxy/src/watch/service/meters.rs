@@ -100,14 +100,12 @@ impl WatchLoad {
         Self { meter: note::meter(), viewer, ranges: FxHashMap::default() }
     }
 
-    /// A watch begins.
     pub fn insert(&mut self, id: SubscriptionId, range: &KeyRange) {
         if self.meter.is_some() {
             self.ranges.insert(id, Box::new(range.clone()));
         }
     }
 
-    /// A watch has ended.
     pub fn remove(&mut self, id: SubscriptionId) {
         self.ranges.remove(&id);
     }

@@ -61,7 +61,6 @@ impl Default for Gauges {
     }
 }
 
-/// The responses of a stream.
 pub struct WatchStream {
     inner: Arc<Inner>,
     source: Arc<dyn Source>,
@@ -79,7 +78,6 @@ pub struct WatchStream {
     progress_interval: Duration,
     /// Whether any of the above may have something new.
     inputs: Arc<Inputs>,
-    /// The next responses.
     taken: VecDeque<Response>,
     /// Size of the responses that were taken out together, until the first of them is sent.
     together: usize,

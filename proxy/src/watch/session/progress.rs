@@ -63,7 +63,6 @@ impl Session {
         }
     }
 
-    /// Progress notifications are due.
     pub fn notices_due(&mut self) {
         if self.progress.notices || !self.progress.due.is_empty() {
             return;
