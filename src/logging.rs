@@ -38,10 +38,8 @@ static FILES: OnceLock<Vec<PathBuf>> = OnceLock::new();
 pub enum LogError {
     #[error("--log-level {0:?} is neither debug, info, warn or error nor a list of tracing directives ({1})")]
     Level(String, String),
-    /// The file cannot be written.
     #[error("--log-outputs: cannot write to {path}: {source}", path = path.display())]
     File { path: PathBuf, source: io::Error },
-    /// No thread could be started.
     #[error("cannot start the logging thread: {0}")]
     Thread(#[from] io::Error),
 }
@@ -72,7 +70,6 @@ pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput], recent: Rece
     Ok(())
 }
 
-/// Whether this process logs to the file at `path`.
 pub fn writes_to(path: &Path) -> bool {
     let files = FILES.get().filter(|files| !files.is_empty());
     files.is_some_and(|files| path.canonicalize().is_ok_and(|path| files.contains(&path)))
@@ -147,7 +144,6 @@ fn filter(level: &str) -> Result<EnvFilter, LogError> {
     EnvFilter::try_new(directives).map_err(|error| LogError::Level(level.to_owned(), error.to_string()))
 }
 
-/// Creates a [`Line`] for each event.
 #[derive(Clone, Copy)]
 struct Lines;
 
@@ -198,6 +194,11 @@ mod tests {
         for bad in ["loud", "", "info,braid=loud"] {
             assert!(filter(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn the_prefix_of_a_server_message_is_removed() {
+        assert_eq!(with_causes(&anyhow::anyhow!("braid: no leader")), "no leader");
     }
 
     #[test]

@@ -10,7 +10,8 @@ pub fn with_causes(error: &anyhow::Error) -> String {
             line = format!("{line}: {cause}");
         }
     }
-    line
+    // Callers add their own prefix, and a server's message may already have one.
+    line.trim_start_matches("braid: ").to_owned()
 }
 
 /// Writes to stderr for people. Errors are ignored.

@@ -122,7 +122,7 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
     // The cluster is restored even if this line cannot be printed.
     _ = writeln!(
         io::stdout(),
-        "restored {} of keys, {} and {}; the {what}'s revision was {revision}, the \
+        "restored {}, {} and {}; the {what}'s revision was {revision}, the \
          cluster's is {}{kept}",
         counted(changes, "change", "changes"),
         counted(leases, "lease", "leases"),

@@ -141,7 +141,8 @@ fn leaderless(me: &str, members: &[MemberState]) -> String {
         silent.iter().map(|member| format!("{} at {}: {}", member.name, member.peer_addr, member.silent)).collect();
     format!(
         "{} {are} down: restart {them}; until then writes are unavailable, because placement has no leader: {left} of {all} members \
-         respond to {me}, {needed} are needed ({}). If they are running, check their CPUs, then the network",
+         respond to {me}, {needed} are needed ({}). If they are running, check their CPUs, then the network. If a majority \
+         is permanently lost, follow docs/operations/recover.md",
         listed(&names),
         places.join("; ")
     )
@@ -195,7 +196,7 @@ mod tests {
             "{two_gone}"
         );
         let said = "placement has no leader: 1 of 3 members respond to n1, 2 are needed (n2 at n2:1: no answer; n3 at";
-        assert!(two_gone.contains(said), "{two_gone}");
+        assert!(two_gone.contains(said) && two_gone.ends_with("docs/operations/recover.md"), "{two_gone}");
         let torn = leaderless("n1", &[state(1, ""), state(2, ""), state(3, "no answer")]);
         assert!(
             torn.starts_with("writes are unavailable, because placement has no leader known to n1, although 2 of 3")
