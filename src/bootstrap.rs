@@ -16,7 +16,6 @@ const REPLICAS: usize = 3;
 /// The default for a new cluster that starts with at least this many stores. Like five members of etcd, it survives the loss of two.
 const REPLICAS_OF_FIVE: usize = 5;
 
-/// Errors in the flags for a new cluster.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum BootstrapError {
     #[error("--{regions} and --{keys} are mutually exclusive; specify only one")]

@@ -18,7 +18,6 @@ use crate::args::roles::CertificatesArgs;
 /// Common name and file name of the authority.
 const AUTHORITY: &str = "ca";
 
-/// Signs one certificate.
 pub fn run(args: &CertificatesArgs) -> Result<()> {
     let name = &args.name;
     if name == AUTHORITY || name.is_empty() || name.contains(['/', '\0']) || name.starts_with('.') {
@@ -44,7 +43,6 @@ pub fn run(args: &CertificatesArgs) -> Result<()> {
     Ok(())
 }
 
-/// The certificate in a file, if there is one.
 fn read_certificate(path: &Path) -> Option<Certificate> {
     Certificate::read(pem::certificates(&fs::read(path).ok()?).ok()?.first()?)
 }

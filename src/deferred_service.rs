@@ -16,7 +16,6 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
 
-/// A service of type `S`, once it is set.
 #[derive(Clone)]
 pub struct DeferredService<S> {
     service: Arc<OnceLock<S>>,

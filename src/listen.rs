@@ -45,7 +45,6 @@ const KEEPALIVE_WAIT: Duration = Duration::from_secs(10);
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// Why listening on a port failed or ended.
 #[derive(Debug, Error)]
 pub enum ListenError {
     #[error("{flag}: {url} is in use by another process; stop that one or choose another port")]
@@ -69,7 +68,6 @@ pub enum ListenError {
 
 /// The ports of one flag.
 pub struct Ports {
-    /// What they are for.
     kind: paths::Port,
     bound: Vec<Port>,
 }
@@ -129,7 +127,6 @@ impl Ports {
         Ok(Self { kind: paths::Port::of(flag), bound })
     }
 
-    /// Binds any free port on the loopback address, for the processes of a cluster.
     pub async fn bind_any() -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = Url::of_address(listener.local_addr()?.to_string());

@@ -10,7 +10,6 @@ use clap_complete::Shell;
 
 use crate::args::Cli;
 
-/// Prints the completion script for `shell`.
 pub fn complete(shell: Shell) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "braid", &mut script);

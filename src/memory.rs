@@ -111,7 +111,6 @@ pub async fn give_back() {
     }
 }
 
-/// The CPU time that the process has used.
 fn cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }

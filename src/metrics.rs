@@ -20,7 +20,6 @@ use crate::open_files;
 /// Upper bounds in seconds for all durations: from 50 µs, a read from memory, to 10 s, when clients give up.
 const SECONDS: [f64; 17] =
     [0.000_05, 0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
-/// Upper bounds for sizes in bytes.
 const BYTES: [f64; 10] =
     [256.0, 1024.0, 4096.0, 16384.0, 65536.0, 262_144.0, 1_048_576.0, 4_194_304.0, 16_777_216.0, 67_108_864.0];
 /// Upper bounds for counts, such as the requests of one batch.
@@ -89,7 +88,6 @@ impl Metrics {
         })
     }
 
-    /// The whole page.
     pub fn render(&self) -> String {
         let page = self.recorder.render();
         let mut page = self.stores.lock().unwrap_or_else(PoisonError::into_inner).without_idle(&page, Instant::now());

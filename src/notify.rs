@@ -10,7 +10,6 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use tracing::warn;
 
-/// The states that can be reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// The process is serving.
@@ -18,7 +17,6 @@ pub enum State {
     Stopping,
 }
 
-/// The socket for notifications.
 fn socket() -> Option<OsString> {
     std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty())
 }
@@ -27,7 +25,6 @@ pub fn is_wanted() -> bool {
     socket().is_some()
 }
 
-/// Sends a notification.
 pub fn tell(state: State) {
     let Some(name) = socket() else { return };
     if let Err(error) = send(&name, state) {

@@ -43,7 +43,6 @@ fn lacks(limit: u64, clients: u64) -> Option<String> {
     })
 }
 
-/// Maximum number of open files.
 pub fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

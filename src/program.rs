@@ -21,7 +21,6 @@ use crate::stop::{self, Stop};
 /// When the process stops, how long a request for the page may still take.
 const PAGES_GRACE: Duration = Duration::from_millis(200);
 
-/// This program.
 pub struct Braid;
 
 impl Program for Braid {

@@ -56,7 +56,6 @@ pub enum SecurityError {
     Load(#[from] LoadError),
 }
 
-/// The certificates of a process.
 #[derive(Clone, Default)]
 pub struct Security {
     clients: Option<Arc<Credentials>>,
@@ -152,7 +151,6 @@ impl Security {
         self.clients.clone().map(acceptor)
     }
 
-    /// The acceptor for the cluster port.
     pub fn peer_port(&self) -> Option<Acceptor> {
         self.peers.clone().map(|peers| acceptor(peers).with_plain(self.plain_peers))
     }

@@ -11,7 +11,6 @@ use crate::{logging, notify};
 /// Exit code after a second signal.
 const EXIT_AT_ONCE: i32 = 130;
 
-/// Starts watching for signals.
 pub fn on_signals() -> io::Result<Stop> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -60,7 +60,6 @@ const HOUR: Duration = Duration::from_secs(3_600);
 /// What the retention counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Time.
     Periodic,
     Revision,
 }

@@ -30,7 +30,6 @@ pub struct Effective {
 }
 
 impl Effective {
-    /// Reads the values of all flags of `role`.
     pub fn of(role: &Command, given: &ArgMatches, argv: &[OsString]) -> Self {
         let mut all =
             Self { role: role.get_name().to_owned(), command_line: command_line(role, argv), ..Self::default() };

@@ -23,9 +23,7 @@ use flags::{FLAGS, MEMBERS, SETTINGS, TIMES};
 pub struct Flag {
     /// Its name in etcd 3.7, and older ones.
     pub names: &'static [&'static str],
-    /// The type of its values.
     pub kind: Kind,
-    /// What happens if it is given.
     pub fate: Fate,
     /// The reason, as text after the flag and a colon.
     pub why: &'static str,
@@ -34,7 +32,6 @@ pub struct Flag {
 /// Prefix of clap's ids for these flags. No other flag has it.
 const ID: &str = "etcd ";
 
-/// The type of a flag's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `true`, `false`, or the flag alone.
@@ -43,7 +40,6 @@ pub enum Kind {
     Number,
     /// `5s`, `1h30m`.
     Time,
-    /// Anything.
     Text,
 }
 
@@ -68,7 +64,6 @@ pub struct Remark {
 }
 
 impl Remark {
-    /// A message that is not a warning.
     pub fn note(text: impl Into<String>) -> Self {
         Self { warns: false, text: text.into() }
     }
@@ -83,7 +78,6 @@ impl Remark {
         (given != *value).then(|| Self::warning(format!("--{flag} is outside the supported range; using {value}")))
     }
 
-    /// Logs it.
     pub fn say(&self) {
         match self.warns {
             true => warn!("{}", self.text),
@@ -182,7 +176,6 @@ pub fn is_etcds(name: &str) -> bool {
     SETTINGS.contains(&name) || FLAGS.iter().any(|flag| flag.names.contains(&name))
 }
 
-/// Whether the values of this flag of etcd are durations.
 pub fn is_time(name: &str) -> bool {
     TIMES.contains(&name) || FLAGS.iter().any(|flag| flag.kind == Kind::Time && flag.names.contains(&name))
 }

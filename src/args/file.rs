@@ -28,12 +28,10 @@ mod yaml;
 /// Largest config file in bytes: a wrong path may name a disk.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Why a config file cannot be used.
 #[derive(Debug, Error)]
 pub enum FileError {
     #[error("cannot read the config file {path}: {source}", path = path.display())]
     Read { path: PathBuf, source: io::Error },
-    /// It is too large to be a config file.
     #[error("{path} is larger than 1 MiB, so it is not a config file; correct --config-file", path = .0.display())]
     Large(PathBuf),
     /// It is not text.
@@ -49,7 +47,6 @@ pub enum FileError {
     Shape { path: PathBuf, key: String },
 }
 
-/// A syntax error: where and what.
 #[derive(Debug, PartialEq, Eq)]
 struct Fault {
     line: usize,
@@ -60,13 +57,11 @@ struct Fault {
 struct Setting {
     /// The key as written in the file, with its section, if any.
     key: String,
-    /// The flag that it sets.
     flag: String,
     /// One string for each element of a list. `None`: a type that no flag accepts.
     texts: Option<Vec<String>>,
 }
 
-/// A parsed config file.
 pub struct File {
     path: PathBuf,
     /// It is in etcd's format, and means what it means to etcd.

@@ -38,7 +38,6 @@ impl HttpArgs {
         (!origins.is_empty()).then(|| Remark::warning(format!("--cors: {origins:?} can never match; {ORIGIN_ADVICE}")))
     }
 
-    /// These settings as the proxy's type.
     pub fn origin_policy(&self) -> OriginPolicy {
         // An empty list allows everything, as in etcd.
         let named = |list: &[String]| list.iter().filter(|one| !one.is_empty()).cloned().collect();

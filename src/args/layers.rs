@@ -44,12 +44,10 @@ fn variables(role: Command) -> Command {
     })
 }
 
-/// The variable of a flag.
 fn variable(flag: &str) -> String {
     format!("{OWN_PREFIX}{}", flag.replace('-', "_").to_uppercase())
 }
 
-/// Whether a flag of any command has this variable.
 pub fn has_variable(command: &Command, name: &str) -> bool {
     let mut flags = command.get_subcommands().flat_map(Command::get_arguments).filter(|arg| !is_without_setting(arg));
     flags.any(|arg| arg.get_long().is_some_and(|flag| variable(flag) == name))

@@ -85,7 +85,6 @@ impl FromStr for Time {
     }
 }
 
-/// Destination of log lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogOutput {
     /// Standard error, where systemd and containers expect them.

@@ -40,7 +40,6 @@ impl Exit {
         }
     }
 
-    /// Prints it and returns the exit code.
     pub fn report(self) -> ExitCode {
         match self {
             Self::Text(text) => {

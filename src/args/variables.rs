@@ -31,18 +31,15 @@ pub struct Variables {
     own: Vec<String>,
 }
 
-/// What happens to the variables.
 #[derive(Default)]
 struct Fates<'a> {
     taken: Vec<&'a str>,
     /// Overridden by a flag or by one of braid's own variables.
     beaten: Vec<&'a str>,
-    /// etcd has no such flag.
     unknown: Vec<&'a str>,
 }
 
 impl Variables {
-    /// Picks the variables with etcd's or braid's prefix out of `all`.
     pub fn of(all: impl IntoIterator<Item = (OsString, OsString)>) -> Self {
         let text = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value));
         let given = all.into_iter().filter_map(text).filter(|(_, value)| says_something(value));

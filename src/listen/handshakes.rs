@@ -20,7 +20,6 @@ pub struct Handshakes {
 }
 
 impl Handshakes {
-    /// Does the handshakes of incoming connections.
     pub fn of(incoming: Incoming, tls: Acceptor) -> Self {
         Self { incoming, tls, under_way: JoinSet::new() }
     }

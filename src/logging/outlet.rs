@@ -36,7 +36,6 @@ pub struct Outlet {
 }
 
 struct State {
-    /// Whether the thread is running.
     runs: bool,
     waiting: VecDeque<Said>,
     bytes: usize,
@@ -140,7 +139,6 @@ impl Outlet {
 /// One destination of the log, and what it has not accepted.
 pub struct Out<W> {
     out: W,
-    /// The name for people.
     name: String,
     /// Dropped lines that have not been reported yet.
     lost: u64,

@@ -104,7 +104,6 @@ impl<S: Subscriber> Layer<S> for RecentLog {
     }
 }
 
-/// Appends the fields of one event to `text`.
 struct Fields<'a> {
     secrets: &'a [String],
     text: String,

@@ -12,7 +12,6 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::{Duration, Instant};
 
-/// Length of an interval.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// How often the same text is printed in an interval.
 const SAME_MAX: u32 = 5;

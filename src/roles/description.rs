@@ -20,7 +20,6 @@ use crate::version;
 /// Further metrics are left out. With the log, a description stays below gRPC's usual limit of 4 MiB.
 const METRICS_BYTES_MAX: usize = 2 << 20;
 
-/// Returns the function that describes this process.
 pub fn describer(settings: &Effective, metrics: Metrics, log: RecentLog) -> Describe {
     let constant = DescribeResponse {
         process_id: world::draw(),

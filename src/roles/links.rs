@@ -19,7 +19,6 @@ const SHOW_EVERY: Duration = Duration::from_secs(1);
 /// Shared by all parts of a process.
 pub struct Links {
     pub placement: Arc<PlacementClient>,
-    /// The sequencer.
     pub numbers: Arc<Numbers>,
     /// The regions. A store in this process adds itself when it opens.
     pub regions: Arc<RegionClient>,

@@ -34,7 +34,6 @@ impl DeferredStore {
         Routes::from(self.page.add_to(services.into_axum_router()))
     }
 
-    /// Makes `store` available.
     pub fn set(&self, store: &Store) {
         self.regions.set(region_store(store.service()));
         self.watch.set(region_watch(store.watch_service()));
@@ -64,7 +63,6 @@ fn region_watch(service: RegionWatchService) -> RegionWatchServer<RegionWatchSer
     RegionWatchServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(usize::MAX)
 }
 
-/// A cluster port that is being served.
 pub struct PeerPort {
     stop: watch::Sender<bool>,
     raft: RaftService,
@@ -72,7 +70,6 @@ pub struct PeerPort {
 }
 
 impl PeerPort {
-    /// Serves `routes` and the process's pages on `ports`.
     pub fn serve(fabric: &Fabric, ports: Ports, routes: Routes, process: &Process) -> Self {
         let (stop, wish) = Stop::by_hand();
         let routes = routes.add_service(OwnDescription::server(process, fabric.addresses.clone()));

@@ -29,7 +29,6 @@ use crate::security::Security;
 use crate::stop::{self, Stop};
 use crate::{logging, notify, open_files, version};
 
-/// Content type of Prometheus text.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// When the process stops, how long a request for a page may still take.
@@ -38,7 +37,6 @@ const PAGES_GRACE: Duration = Duration::from_millis(200);
 /// Pause between two checks of the process's own health. It depends on other processes, so there is no event to wait for.
 const HEALTH_PAUSE: Duration = Duration::from_millis(50);
 
-/// The health pages.
 const HEALTH_PAGES: [&str; 5] = ["/health", "/livez", "/livez/{check}", "/readyz", "/readyz/{check}"];
 
 /// What answers them once the process has started completely.
@@ -50,7 +48,6 @@ enum Health {
     Proxy(Router),
 }
 
-/// A process that has started.
 pub struct Process {
     pub metrics: Metrics,
     /// Describes it for a bundle.
@@ -59,7 +56,6 @@ pub struct Process {
     pub command_line: Vec<String>,
     /// Its certificates and guards.
     pub security: Security,
-    /// Requests to stop.
     pub stop: Stop,
     health: Arc<OnceLock<Health>>,
     /// The services of its cluster port. While a member waits for others, there are fewer.
@@ -136,7 +132,6 @@ impl Process {
         Arc::new(move || Box::pin(process_health::takes_part(services.clone(), cluster.0)))
     }
 
-    /// A function that renders `/metrics`.
     pub fn render(&self) -> Arc<dyn Fn() -> String + Send + Sync> {
         let metrics = self.metrics.clone();
         Arc::new(move || metrics.render())
@@ -162,7 +157,6 @@ impl Process {
         ports.wait(&self.pages().fallback(starting))
     }
 
-    /// Combines `services` and the pages on one port.
     pub fn with_pages(&self, services: Routes) -> Routes {
         let services = services.into_axum_router();
         // A process can have several such ports only if it has a proxy, which answers for all parts.

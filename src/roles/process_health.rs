@@ -122,13 +122,11 @@ type ConditionSource = (StoreId, Box<dyn Fn() -> Condition + Send + Sync>);
 pub struct StorePage(Arc<OnceLock<ConditionSource>>);
 
 impl StorePage {
-    /// Starts to report on `store`.
     pub fn set(&self, store: &Store) {
         let first = self.0.set((store.store_id(), Box::new(store.condition()))).is_ok();
         assert!(first, "the store is set once");
     }
 
-    /// Adds the pages to `routes`.
     pub fn add_to(&self, routes: Router) -> Router {
         let health = self.answers(|_| Ok(()));
         routes.route(STORE_PAGE, health).route(READY_PAGE, self.answers(braid_store::readiness::of))

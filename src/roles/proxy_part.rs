@@ -71,7 +71,6 @@ fn database(stores: &[Box<dyn Fn() -> Condition + Send + Sync>]) -> Database {
     })
 }
 
-/// A proxy that serves clients.
 pub struct ProxyPart {
     proxy: Proxy,
     serving: JoinSet<()>,
@@ -79,7 +78,6 @@ pub struct ProxyPart {
 }
 
 impl ProxyPart {
-    /// Starts the proxy, and serves clients on `ports`.
     pub fn start(
         identity: ProxyIdentity,
         client: &ClientArgs,
@@ -153,7 +151,6 @@ fn watch_shards(client: &ClientArgs, cores: usize) -> usize {
     client.watch_shards.map_or((cores / 4).clamp(1, 8), usize::from)
 }
 
-/// The settings for clients' connections.
 fn terms(client: &ClientArgs) -> Terms {
     Terms {
         probe_every: client.grpc_keepalive_interval.unless_zero().map(|every| every.max(PROBE_EVERY_MIN)),
@@ -171,7 +168,6 @@ pub fn console_url(client_urls: &[Url]) -> Option<String> {
     client_urls.iter().find(|url| url.socket().is_none()).map(|url| format!("{url}/console"))
 }
 
-/// Logs the address of the console.
 pub fn announce_console(client_urls: &[Url]) {
     if let Some(url) = console_url(client_urls) {
         info!(%url, "serving the web console");

@@ -35,7 +35,6 @@ pub fn request(name: &str, peer: &Url, labels: &[Label], cluster: Option<Cluster
     }
 }
 
-/// An open store.
 pub struct StorePart {
     store: Store,
     fabric: Arc<Fabric>,

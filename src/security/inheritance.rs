@@ -109,12 +109,10 @@ impl Inheritance {
         Ok(Self { is_new: !file.exists(), ..this })
     }
 
-    /// Drops all inherited guards.
     pub fn clear(&mut self) -> Result<()> {
         self.hold(Vec::new())
     }
 
-    /// Sets the cluster of the process.
     pub fn belong_to(&mut self, cluster: ClusterId) {
         self.cluster = Some(cluster);
     }

@@ -14,7 +14,6 @@ use crate::security::Security;
 pub const PORT: u16 = 2380;
 /// The distance between the ports that are tried. The ports right after the usual one often serve metrics.
 const PORT_STEP: u16 = 10;
-/// The last port that is tried.
 const PORT_MAX: u16 = 2990;
 
 /// This machine's address on the route to the first of `members` that has one, as the host of a URL.
