@@ -35,6 +35,7 @@ pub mod keys;
 pub mod lease;
 pub mod lifecycle;
 pub mod loader;
+mod markdown;
 pub mod measure;
 pub mod metrics;
 pub mod overload;

@@ -1,6 +1,8 @@
 //! Line charts as SVG: stacked panels that share their x axis.
 
-use crate::compare::chart::{WIDTH, head, push, small, text, ticks};
+use std::fmt::Write;
+
+use crate::compare::chart::{WIDTH, head, small, text};
 
 /// The edges of the panels. Legends are to their right.
 const LEFT: f64 = 72.0;
@@ -40,7 +42,7 @@ impl Plot {
         small(&mut out, 42.0, &self.subtitle);
         for (number, (value, label)) in self.marks.iter().enumerate() {
             let y = TOP + 8.0 + LINE * (number % MARK_LINES) as f64;
-            push(&mut out, format_args!(r#"<path class="line" d="M{:.1} {y}V{bottom}"/>"#, x(*value)));
+            _ = writeln!(out, r#"<path class="line" d="M{:.1} {y}V{bottom}"/>"#, x(*value));
             text(&mut out, "text", "start", x(*value) + 4.0, y + 11.0, label);
         }
         for (panel, number) in self.panels.iter().zip(1_u8..) {
@@ -59,7 +61,7 @@ impl Panel {
         let y = |value: f64| bottom - PLOT * value / most;
         text(out, "text", "start", LEFT + 4.0, bottom - PLOT - 8.0, self.title);
         for value in ticks(most) {
-            push(out, format_args!(r#"<path class="line" d="M{LEFT} {:.1}H{RIGHT}"/>"#, y(value)));
+            _ = writeln!(out, r#"<path class="line" d="M{LEFT} {:.1}H{RIGHT}"/>"#, y(value));
             text(out, "dim", "end", LEFT - 8.0, y(value) + 4.5, &format!("{value:.0}"));
         }
         let mut names = Vec::new();
@@ -69,16 +71,23 @@ impl Panel {
             let pen = format!(r#"fill="none" stroke="{colour}" stroke-width="1.5" stroke-linejoin="round""#);
             if let [only] = points[..] {
                 let (cx, cy) = (x(only.0), y(only.1));
-                push(out, format_args!(r#"<circle fill="{colour}" cx="{cx:.1}" cy="{cy:.1}" r="3.5"/>"#));
+                _ = writeln!(out, r#"<circle fill="{colour}" cx="{cx:.1}" cy="{cy:.1}" r="3.5"/>"#);
             }
             let points: Vec<_> = points.iter().map(|point| format!("{:.1},{:.1}", x(point.0), y(point.1))).collect();
-            push(out, format_args!(r#"<polyline {pen} points="{}"/>"#, points.join(" ")));
+            _ = writeln!(out, r#"<polyline {pen} points="{}"/>"#, points.join(" "));
             if number == names.len() {
                 names.push(name);
                 let height = bottom - PLOT + 20.0 * names.len() as f64;
-                push(out, format_args!(r#"<path {pen} d="M{} {height}h24"/>"#, RIGHT + 16.0));
+                _ = writeln!(out, r#"<path {pen} d="M{} {height}h24"/>"#, RIGHT + 16.0);
                 text(out, "text", "start", RIGHT + 46.0, height + 4.5, name);
             }
         }
     }
+}
+
+/// Up to nine round numbers from 0 to `most`.
+fn ticks(most: f64) -> impl Iterator<Item = f64> {
+    let mut steps = (0..18).flat_map(|power| [1.0, 2.0, 5.0].map(|digit: f64| digit * 10_f64.powi(power)));
+    let step = steps.find(|step| 8.0 * step >= most).unwrap_or(most);
+    (0..9_u8).map(move |tick| f64::from(tick) * step).filter(move |tick| *tick <= most)
 }

@@ -90,11 +90,12 @@ pub fn svg(title: &str, below: &str, bars: &[Bar]) -> String {
     small(&mut out, 42.0, LEGEND);
     for tick in axis.ticks() {
         let (x, class) = (axis.x(tick), if tick == 1.0 { "one" } else { "line" });
-        push(
-            &mut out,
-            format_args!(r#"<line class="{class}" x1="{x:.1}" x2="{x:.1}" y1="{:.1}" y2="{plot_end:.1}"/>"#, TOP - 6.0),
+        _ = writeln!(
+            out,
+            r#"<line class="{class}" x1="{x:.1}" x2="{x:.1}" y1="{:.1}" y2="{plot_end:.1}"/>"#,
+            TOP - 6.0
         );
-        text(&mut out, "dim", "middle", x, TOP - 12.0, &format!("{}×", plain(tick)));
+        text(&mut out, "dim", "middle", x, TOP - 12.0, &format!("{tick}×"));
     }
     for (x, name) in [(WIDTH - FIGURES, "less CPU"), (WIDTH - SPEED, "as fast")] {
         text(&mut out, "dim", "start", x, TOP - 12.0, name);
@@ -124,23 +125,19 @@ fn draw_cpu(out: &mut String, axis: &Axis, ratio: Ratio, middle: f64) {
     }
     let (one, end) = (axis.x(1.0), axis.x(median));
     let class = if median >= 1.0 { "good" } else { "bad" };
-    push(
+    _ = writeln!(
         out,
-        format_args!(
-            r#"<rect class="{class}" x="{:.1}" y="{:.1}" width="{:.1}" height="{BAR}"/>"#,
-            one.min(end),
-            middle - BAR / 2.0,
-            (one - end).abs().max(1.0)
-        ),
+        r#"<rect class="{class}" x="{:.1}" y="{:.1}" width="{:.1}" height="{BAR}"/>"#,
+        one.min(end),
+        middle - BAR / 2.0,
+        (one - end).abs().max(1.0)
     );
     let (low, high) = (axis.x(min), axis.x(max));
-    push(
+    _ = writeln!(
         out,
-        format_args!(
-            r#"<path class="spread" fill="none" stroke-width="1.2" d="M{low:.1} {middle:.1}H{high:.1}M{low:.1} {:.1}v8M{high:.1} {:.1}v8"/>"#,
-            middle - 4.0,
-            middle - 4.0
-        ),
+        r#"<path class="spread" fill="none" stroke-width="1.2" d="M{low:.1} {middle:.1}H{high:.1}M{low:.1} {:.1}v8M{high:.1} {:.1}v8"/>"#,
+        middle - 4.0,
+        middle - 4.0
     );
     let figure = format!("{median:.2}× ({min:.2}..{max:.2})");
     text(out, "text", "start", WIDTH - FIGURES, middle + 4.5, &figure);
@@ -149,7 +146,7 @@ fn draw_cpu(out: &mut String, axis: &Axis, ratio: Ratio, middle: f64) {
 fn draw_speed(out: &mut String, axis: &Axis, bar: &Bar, middle: f64) {
     let figure = format!("{:.2}×{}", bar.speed, bar.note);
     text(out, "text", "start", WIDTH - SPEED, middle + 4.5, &figure);
-    push(out, format_args!(r#"<circle class="speed" cx="{:.1}" cy="{middle:.1}" r="3.5"/>"#, axis.x(bar.speed)));
+    _ = writeln!(out, r#"<circle class="speed" cx="{:.1}" cy="{middle:.1}" r="3.5"/>"#, axis.x(bar.speed));
 }
 
 /// The range of the ratios.
@@ -178,50 +175,32 @@ impl Axis {
     }
 }
 
-/// 2, 0.5, 0.125: as short as possible without rounding.
-fn plain(tick: f64) -> String {
-    format!("{tick}")
-}
-
 /// The beginning of any chart: its size, style, background and title.
 pub(crate) fn head(title: &str, height: f64) -> String {
     let mut out = String::new();
-    push(
-        &mut out,
-        format_args!(
-            r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img" aria-label="{}">"#,
-            escaped(title)
-        ),
+    _ = writeln!(
+        out,
+        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img" aria-label="{}">"#,
+        escaped(title)
     );
-    push(&mut out, format_args!("<title>{}</title>\n<style>\n{STYLE}\n</style>", escaped(title)));
-    push(&mut out, format_args!(r#"<rect class="back" width="{WIDTH}" height="{height}"/>"#));
+    _ = writeln!(out, "<title>{}</title>\n<style>\n{STYLE}\n</style>", escaped(title));
+    _ = writeln!(out, r#"<rect class="back" width="{WIDTH}" height="{height}"/>"#);
     text(&mut out, "title text", "start", 16.0, 24.0, title);
     out
 }
 
-/// Up to nine round numbers from 0 to `most`.
-pub(crate) fn ticks(most: f64) -> impl Iterator<Item = f64> {
-    let mut steps = (0..18).flat_map(|power| [1.0, 2.0, 5.0].map(|digit: f64| digit * 10_f64.powi(power)));
-    let step = steps.find(|step| 8.0 * step >= most).unwrap_or(most);
-    (0..9_u8).map(move |tick| f64::from(tick) * step).filter(move |tick| *tick <= most)
-}
-
 pub(crate) fn text(out: &mut String, class: &str, anchor: &str, x: f64, y: f64, content: &str) {
     let content = escaped(content);
-    push(out, format_args!(r#"<text class="{class}" text-anchor="{anchor}" x="{x:.1}" y="{y:.1}">{content}</text>"#));
+    _ = writeln!(out, r#"<text class="{class}" text-anchor="{anchor}" x="{x:.1}" y="{y:.1}">{content}</text>"#);
 }
 
 pub(crate) fn small(out: &mut String, y: f64, content: &str) {
     let content = escaped(content);
-    push(out, format_args!(r#"<text class="dim" x="16" y="{y:.1}" style="font-size: 11px">{content}</text>"#));
+    _ = writeln!(out, r#"<text class="dim" x="16" y="{y:.1}" style="font-size: 11px">{content}</text>"#);
 }
 
 fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
-}
-
-pub(crate) fn push(out: &mut String, line: std::fmt::Arguments<'_>) {
-    writeln!(out, "{line}").expect("writing to a string never fails");
 }
 
 #[cfg(test)]

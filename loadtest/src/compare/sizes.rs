@@ -13,6 +13,7 @@ use super::chart::{self, Bar};
 use super::{BULK_FILLERS, Options, Ratio, Row, Work, cpus, describe, median, plan, server_cpu, start};
 use crate::cluster::{Cluster, System};
 use crate::loader::Loader;
+use crate::markdown::table_header;
 use crate::metrics::Page;
 use crate::progress;
 use crate::report::{Cpu, Report};
@@ -119,12 +120,9 @@ impl SizesReport {
 
     /// The table.
     pub fn markdown(&self) -> String {
-        let mut text = format!(
-            "{}\n\n| data | row | times less CPU (min..max) | CPU µs/op | ops/s | p99 ms | MiB of a member | entries | syncs | messages \
-             | bytes read |\n|---|---|{}\n",
-            self.about,
-            "--:|".repeat(9)
-        );
+        let titles = "data | row | times less CPU (min..max) | CPU µs/op | ops/s | p99 ms | MiB of a member | entries | syncs \
+                      | messages | bytes read";
+        let mut text = format!("{}\n\n{}\n", self.about, table_header(2, titles));
         for cell in &self.cells {
             let ratio = cell.ratio(server_cpu).map_or_else(|| "–".to_owned(), super::table::spread);
             let both = [

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use super::roles::ROLES;
 use super::{CompareReport, Footprint, Interval, Medians, Ratio, RowOutcome, Side, errors, median};
 use crate::histogram::Summary;
+use crate::markdown::table_header;
 use crate::measure::IDLE_WATCHES;
 use crate::report::Report;
 use crate::watch;
@@ -15,24 +16,19 @@ pub fn markdown(outcome: &CompareReport) -> String {
     let [a, b] = &outcome.sides;
     let CompareReport { cpus, keys, value_bytes, .. } = outcome;
     let shape = outcome.shape();
-    push(&mut text, format_args!("{} ({}) against {} ({})", a.name, a.version, b.name, b.version));
-    push(&mut text, format_args!("{shape}, {keys} keys, values of {value_bytes} bytes, {cpus} CPUs\n"));
+    _ = writeln!(text, "{} ({}) against {} ({})", a.name, a.version, b.name, b.version);
+    _ = writeln!(text, "{shape}, {keys} keys, values of {value_bytes} bytes, {cpus} CPUs\n");
     let (a, b) = (&a.name, &b.name);
-    push(
-        &mut text,
-        format_args!(
-            "| row | times less server CPU (min..max) | server CPU µs/op {a} / {b} | ops/s {a} / {b} \
-         | times as fast (min..max) | p50 ms {a} / {b} | p99 ms {a} / {b} | client CPU µs/op {a} / {b} |"
-        ),
+    let titles = format!(
+        "row | times less server CPU (min..max) | server CPU µs/op {a} / {b} | ops/s {a} / {b} \
+         | times as fast (min..max) | p50 ms {a} / {b} | p99 ms {a} / {b} | client CPU µs/op {a} / {b}"
     );
-    push(&mut text, format_args!("|---|--:|--:|--:|--:|--:|--:|--:|"));
-    outcome.rows.iter().for_each(|row| push(&mut text, format_args!("{}", line(row))));
-    push(
-        &mut text,
-        format_args!(
-            "\nRatios above 1 are in favour of {a}. Speed is throughput, or latency where it says p50 or p99. All \
-             values are medians of the rounds."
-        ),
+    _ = writeln!(text, "{}", table_header(1, &titles));
+    text.extend(outcome.rows.iter().map(|row| line(row) + "\n"));
+    _ = writeln!(
+        text,
+        "\nRatios above 1 are in favour of {a}. Speed is throughput, or latency where it says p50 or p99. All \
+         values are medians of the rounds."
     );
     about_bursts(&mut text, outcome);
     about_noise(&mut text, outcome);
@@ -78,15 +74,15 @@ fn about_bursts(text: &mut String, outcome: &CompareReport) {
         return;
     }
     let [a, b] = outcome.sides.each_ref().map(|side| &side.name);
-    push(text, format_args!("\n| row | server CPU, {a} over {b} | 95 % confidence interval |\n|---|--:|--:|"));
+    _ = writeln!(text, "\n{}", table_header(1, &format!("row | server CPU, {a} over {b} | 95 % confidence interval")));
     for RowOutcome { row, server_cpu_ratio, server_cpu_interval, .. } in &outcome.rows {
         let cells = match server_cpu_interval {
             Some(Interval { mean, low, high }) => format!("{mean:.3} | {low:.3}..{high:.3}"),
             None => format!("{:.3} | needs two rounds", server_cpu_ratio.median),
         };
-        push(text, format_args!("| {row} | {cells} |"));
+        _ = writeln!(text, "| {row} | {cells} |");
     }
-    push(text, format_args!("\nMeasured in alternating bursts. Server CPU excludes braid's log and RocksDB threads."));
+    _ = writeln!(text, "\nMeasured in alternating bursts. Server CPU excludes braid's log and RocksDB threads.");
 }
 
 /// If both sides are the same, the ratios say how large a difference must be to mean something.
@@ -104,12 +100,10 @@ fn about_noise(text: &mut String, outcome: &CompareReport) {
         format!("{medians:.1} % (single rounds: {rounds:.1} %)")
     };
     let (cpu, speed) = (largest(|row| row.times_less_server_cpu), largest(|row| row.ratio));
-    push(
+    _ = writeln!(
         text,
-        format_args!(
-            "\nNOISE: both sides are the same program with the same settings. Their medians differ by up to {cpu} in \
-             server CPU, and by up to {speed} in speed. Smaller differences between two builds mean nothing."
-        ),
+        "\nNOISE: both sides are the same program with the same settings. Their medians differ by up to {cpu} in \
+         server CPU, and by up to {speed} in speed. Smaller differences between two builds mean nothing."
     );
 }
 
@@ -130,11 +124,11 @@ fn about_roles(text: &mut String, outcome: &CompareReport) {
         if told.len() < 2 {
             continue;
         }
-        push(text, format_args!("\n| server CPU µs/op of {} | {} |", side.name, told.join(" | ")));
-        push(text, format_args!("|---|{}", "--:|".repeat(told.len())));
+        let titles = format!("server CPU µs/op of {} | {}", side.name, told.join(" | "));
+        _ = writeln!(text, "\n{}", table_header(1, &titles));
         for row in outcome.rows.iter().filter(|row| !row.medians[number].server_cpu_us_by_role.is_empty()) {
             let cells: Vec<_> = told.iter().map(|&role| format!("{:.1}", of(row, role).unwrap_or(0.0))).collect();
-            push(text, format_args!("| {} | {} |", row.row, cells.join(" | ")));
+            _ = writeln!(text, "| {} | {} |", row.row, cells.join(" | "));
         }
     }
 }
@@ -168,18 +162,10 @@ fn about_footprints(text: &mut String, outcome: &CompareReport) {
     let [a, b] = [&outcome.sides[0], &outcome.sides[1]];
     let unit = if outcome.braid_stores.is_some() { "copy of the data" } else { "member" };
     let millions = outcome.keys as f64 / 1e6;
-    push(
-        text,
-        format_args!(
-            "\n| per {unit} | {} | {} | ratio | per million keys |\n|---|--:|--:|--:|--:|\n\
-             | keys loaded per second (cluster) | {:.0} | {:.0} | {:.2} | |",
-            a.name,
-            b.name,
-            a.load_puts_per_second,
-            b.load_puts_per_second,
-            a.load_puts_per_second / b.load_puts_per_second
-        ),
-    );
+    let titles = format!("per {unit} | {} | {} | ratio | per million keys", a.name, b.name);
+    _ = writeln!(text, "\n{}", table_header(1, &titles));
+    let (x, y) = (a.load_puts_per_second, b.load_puts_per_second);
+    _ = writeln!(text, "| keys loaded per second (cluster) | {x:.0} | {y:.0} | {:.2} | |", x / y);
     for (name, bytes) in footprints(outcome) {
         let [x, y] = bytes.map(|bytes| bytes as f64 / f64::from(1 << 20) / outcome.members as f64);
         let per_million = match millions >= MILLIONS_MIN {
@@ -187,9 +173,9 @@ fn about_footprints(text: &mut String, outcome: &CompareReport) {
             false => "–".to_owned(),
         };
         let ratio = x / y;
-        push(text, format_args!("| {name} | {x:.0} MiB | {y:.0} MiB | {ratio:.2} | {per_million} |"));
+        _ = writeln!(text, "| {name} | {x:.0} MiB | {y:.0} MiB | {ratio:.2} | {per_million} |");
     }
-    push(text, format_args!("\nDisk space that a server has only reserved does not count."));
+    _ = writeln!(text, "\nDisk space that a server has only reserved does not count.");
 }
 
 /// Explains the rows about watches, and shows what idle watches cost.
@@ -197,9 +183,9 @@ fn about_watches(text: &mut String, outcome: &CompareReport) {
     for row in &outcome.rows {
         if let Some(Report { watching: Some(watching), rate, .. }) = row.rounds.first().map(|[a, _]| a) {
             let (shape, pace) = (watching.shape, watch::pace(&watching.shape, *rate));
-            push(text, format_args!("\n{}: events delivered; {shape}; {pace}", row.row));
+            _ = writeln!(text, "\n{}: events delivered; {shape}; {pace}", row.row);
             for (number, side) in outcome.sides.iter().enumerate() {
-                push(text, format_args!("- {}: {}", side.name, puts(row, number)));
+                _ = writeln!(text, "- {}: {}", side.name, puts(row, number));
             }
         }
         if let Some(clients) = row.row.strip_prefix("put-idle-watchers:")
@@ -211,11 +197,9 @@ fn about_watches(text: &mut String, outcome: &CompareReport) {
                     .map(|(with, without)| with[number].operations_per_second / without[number].operations_per_second);
                 let Ratio { median, min, max } = Ratio::of(ratios.collect());
                 let (name, idle) = (&side.name, IDLE_WATCHES);
-                push(
+                _ = writeln!(
                     text,
-                    format_args!(
-                        "\n{name}: put:{clients} with {idle} idle watches {median:.2} ({min:.2}..{max:.2}) of without"
-                    ),
+                    "\n{name}: put:{clients} with {idle} idle watches {median:.2} ({min:.2}..{max:.2}) of without"
                 );
             }
         }
@@ -230,7 +214,7 @@ fn about_progress(text: &mut String, outcome: &CompareReport) {
             let (p50, p99): (Vec<_>, Vec<_>) = rounds.map(|both| (both.p50_us / 1e3, both.p99_us / 1e3)).unzip();
             if !p50.is_empty() {
                 let (row, p50, p99) = (&row.row, median(p50), median(p99));
-                push(text, format_args!("\n{row} on {name}, with the get before: p50 {p50:.2} ms, p99 {p99:.2} ms"));
+                _ = writeln!(text, "\n{row} on {name}, with the get before: p50 {p50:.2} ms, p99 {p99:.2} ms");
             }
         }
     }
@@ -256,13 +240,11 @@ fn about_expiry(text: &mut String, outcome: &CompareReport) {
                 format!("{with:.2} ms, without {without:.2} ms: {middle:.2} ({min:.2}..{max:.2})")
             };
             let (p50, p99) = (figures(|puts| puts.p50_us), figures(|puts| puts.p99_us));
-            push(
+            _ = writeln!(
                 text,
-                format_args!(
-                    "\n{} on {}: {leases} leases with {keys} keys expired, at most {latest:.0} ms late\n\
-                     - p50 of puts beside them {p50}\n- p99 of puts beside them {p99}",
-                    row.row, side.name
-                ),
+                "\n{} on {}: {leases} leases with {keys} keys expired, at most {latest:.0} ms late\n\
+                 - p50 of puts beside them {p50}\n- p99 of puts beside them {p99}",
+                row.row, side.name
             );
         }
     }
@@ -284,16 +266,12 @@ fn notes(text: &mut String, outcome: &CompareReport) {
     for row in &outcome.rows {
         for (number, side) in outcome.sides.iter().enumerate() {
             for (error, count) in errors(row, number) {
-                push(text, format_args!("\n{} on {}: {count} operations failed: {error}", row.row, side.name));
+                _ = writeln!(text, "\n{} on {}: {count} operations failed: {error}", row.row, side.name);
             }
             let unfinished: u64 = row.rounds.iter().map(|round| round[number].unfinished).sum();
             if unfinished > 0 {
-                push(text, format_args!("\n{} on {}: {unfinished} clients never got an answer", row.row, side.name));
+                _ = writeln!(text, "\n{} on {}: {unfinished} clients never got an answer", row.row, side.name);
             }
         }
     }
-}
-
-fn push(text: &mut String, line: std::fmt::Arguments<'_>) {
-    writeln!(text, "{line}").expect("writing to a string never fails");
 }

@@ -1,19 +1,20 @@
 //! The results under overload, as Markdown.
 
+use std::fmt::Write;
+
 use super::{Report, Trial};
-use crate::compare::chart::push;
 use crate::compare::median;
 use crate::histogram::Summary;
+use crate::markdown::table_header;
 
-const HEAD: &str = "| system | load | deadline | offered/s | sent/s | served/s | goodput | refused/s | timed out/s | failed/s \
-                    | p50 ms | p99 ms | leader changes | light client: lost | p99 ms | lease |\n\
-                    |---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
+const TITLES: &str = "system | load | deadline | offered/s | sent/s | served/s | goodput | refused/s | timed out/s | failed/s \
+                      | p50 ms | p99 ms | leader changes | light client: lost | p99 ms | lease";
 
 /// A line for each closed loop and each cell, and then the notes.
 pub fn markdown(report: &Report) -> String {
     let versions: Vec<_> = report.sides.iter().map(|side| side.version.as_str()).collect();
-    let mut text =
-        format!("Floods of {} at three servers on one core: {}\n\n{HEAD}\n", report.requests, versions.join(", "));
+    let mut text = format!("Floods of {} at three servers on one core: {}\n\n", report.requests, versions.join(", "));
+    _ = writeln!(text, "{}", table_header(1, TITLES));
     let mut notes = String::new();
     for side in &report.sides {
         let cells = side.cells.iter();
@@ -21,10 +22,10 @@ pub fn markdown(report: &Report) -> String {
             cells.map(|(cell, trials)| (format!("{}x", cell.load), format!("{} s", cell.deadline_seconds), trials));
         for (load, deadline, trials) in [("closed".to_owned(), "–".to_owned(), &side.closed)].into_iter().chain(cells)
         {
-            push(&mut text, format_args!("| {} | {load} | {deadline} | {} |", side.name, figures(trials).join(" | ")));
+            _ = writeln!(text, "| {} | {load} | {deadline} | {} |", side.name, figures(trials).join(" | "));
             for (round, trial) in (1..).zip(trials) {
                 for note in &trial.notes {
-                    push(&mut notes, format_args!("- {}, {load}, {deadline}, round {round}: {note}", side.name));
+                    _ = writeln!(notes, "- {}, {load}, {deadline}, round {round}: {note}", side.name);
                 }
             }
         }
@@ -96,6 +97,6 @@ mod tests {
         let text = markdown(&Report { requests: "puts", sides: vec![side] });
         let line = "| braid | 2x | 0.5 s | 2000 | 1990 | 900 | 90 % | 1090 | 10 | 0 | 20 | 300 | 2 | 7 of 600 | – | expired in 1 of 3 |";
         assert!(text.contains(line) && text.contains("- braid, 2x, 0.5 s, round 2: why"), "{text}");
-        assert!(HEAD.lines().all(|head| head.matches('|').count() == line.matches('|').count()));
+        assert!(table_header(1, TITLES).lines().all(|head| head.matches('|').count() == line.matches('|').count()));
     }
 }

@@ -8,6 +8,7 @@ use clap::Args;
 use crate::cluster::{Binary, System, disk_folder};
 use crate::command::Output;
 use crate::juicefs::{Plan, Step, run};
+use crate::markdown::table_header;
 use crate::scale::unless_interrupted;
 
 /// Flags of `run juicefs`.
@@ -51,8 +52,8 @@ pub struct Juicefs {
     output: Output,
 }
 
-const HEAD: &str = "| step | operations | s | ops/s | server CPU s | CPU ms/op | p50 ms | p99 ms | peak MiB of a server |\n\
-                    |---|--:|--:|--:|--:|--:|--:|--:|--:|";
+const TITLES: &str =
+    "step | operations | s | ops/s | server CPU s | CPU ms/op | p50 ms | p99 ms | peak MiB of a server";
 
 impl Juicefs {
     pub async fn run(self) -> anyhow::Result<()> {
@@ -68,7 +69,7 @@ impl Juicefs {
             if binary.system == System::Braid {
                 title += &format!(", {} regions, caches of {} MiB", plan.regions, self.cache_mib);
             }
-            say(format!("{title}\n\n{HEAD}"));
+            say(format!("{title}\n\n{}", table_header(1, TITLES)));
             let folder = disk_folder(self.work_dir.as_deref())?;
             let report =
                 unless_interrupted(run(binary, plan, folder.path(), |step| say(line(step)))).await.context(title)?;

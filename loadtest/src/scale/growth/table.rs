@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Measured, Row};
 use crate::compare::median;
+use crate::markdown::table_header;
 use crate::scale::usage::{COUNTERS, SEGMENTS};
 
 const ROLES: [&str; 3] = ["store", "proxy", "placement"];
@@ -43,7 +44,7 @@ pub fn summary(rows: &[Row]) -> String {
     for part in distinct(rows.iter().map(|row| row.part)) {
         let rows: Vec<&Row> = rows.iter().filter(|row| row.part == part).collect();
         let labels = labels(&rows);
-        lines.push(format!("\n| {} | {} |\n|---|{}", part.name(), labels.join(" | "), "--:|".repeat(labels.len())));
+        lines.extend([String::new(), table_header(1, &format!("{} | {}", part.name(), labels.join(" | ")))]);
         let figures = rows.iter().flat_map(|row| &row.figures);
         for (name, is_relative) in distinct(figures.map(|figure| (&figure.name, figure.is_relative))) {
             let rounds = |label: &String| -> Vec<f64> {
