@@ -130,9 +130,9 @@ impl Run<'_> {
     async fn measure(&mut self, phase: Phase, traffic: &mut Traffic) -> Row {
         let prepared = phase.prepare(&mut self.servers).await;
         let before = self.begin(phase).await;
-        let (steady_cores, outcome) = match prepared {
-            Ok(steady_cores) => (steady_cores, phase.perform(&mut self.servers).await),
-            Err(error) => (None, Err(error)),
+        let outcome = match prepared {
+            Ok(()) => phase.perform(&mut self.servers).await,
+            Err(error) => Err(error),
         };
         let mut row = self.end(phase, &before, outcome).await;
         let window = traffic.window(before.at..before.at + Duration::from_secs_f64(row.seconds)).await;
@@ -141,7 +141,7 @@ impl Run<'_> {
         row.request_errors = window.errors;
         let steady = self.report.rows.iter().chain([&row]).find(|row| row.phase == Phase::Steady.name());
         row.p99_ratio = steady.and_then(|steady| Some(row.p99_ms? / steady.p99_ms?));
-        row.cpu_seconds_per_gib = steady_cores.and_then(|cores| row.cost.cpu_seconds_per_gib(cores));
+        row.cpu_seconds_per_gib = row.cost.cpu_seconds_per_gib().filter(|_| phase == Phase::Move);
         self.report.p99_ms = traffic.timeline(self.servers.started).await;
         self.report.store_mib.clone_from(&self.servers.store_mib);
         row

@@ -51,8 +51,8 @@ impl Phase {
         Ok(phases)
     }
 
-    /// Does what is not measured. Before a move, returns the cores that the stores use without it.
-    pub(super) async fn prepare(self, servers: &mut Servers<'_>) -> anyhow::Result<Option<f64>> {
+    /// Does what is not measured.
+    pub(super) async fn prepare(self, servers: &mut Servers<'_>) -> anyhow::Result<()> {
         servers.activity = format!("before {}", self.name());
         servers.restart_exited().await?;
         match self {
@@ -65,13 +65,11 @@ impl Phase {
                 servers.add_stores(1).await?;
             }
         }
-        if self != Self::Move {
-            return Ok(None);
+        if self == Self::Move {
+            // Keeps the start of a spare store, and operators from before the pause, out of the move's cost.
+            servers.idle(servers.plan.steady / 3).await?;
         }
-        let before = servers.read().await;
-        servers.idle(servers.plan.steady / 3).await?;
-        let steady = servers.read().await.since(&before);
-        Ok(Some(steady.store_cpu_seconds / steady.cost_seconds))
+        Ok(())
     }
 
     /// Returns the time at which the phase ended.

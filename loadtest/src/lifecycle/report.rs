@@ -44,7 +44,7 @@ pub struct Row {
     pub request_errors: BTreeMap<String, u64>,
     #[serde(flatten)]
     pub cost: Cost,
-    /// Of a single move: the CPU of all stores, less that of the steady load.
+    /// Of a single move: the CPU of all stores, including the steady load.
     pub cpu_seconds_per_gib: Option<f64>,
     /// Why the phase failed.
     pub error: Option<String>,
@@ -69,9 +69,10 @@ pub struct Cost {
 }
 
 impl Cost {
-    pub(super) fn cpu_seconds_per_gib(&self, steady_cores: f64) -> Option<f64> {
+    /// An upper bound. The steady load is not subtracted, because its CPU time can vary by more than a move costs.
+    pub(super) fn cpu_seconds_per_gib(&self) -> Option<f64> {
         let gib = self.bytes_moved as f64 / MIB / 1024.0;
-        (gib > 0.0).then(|| (self.store_cpu_seconds - steady_cores * self.cost_seconds) / gib)
+        (gib > 0.0).then(|| self.store_cpu_seconds / gib)
     }
 }
 
@@ -131,11 +132,22 @@ impl fmt::Display for Row {
         }
         write!(f, "{:>9.1}", cost.cpu_seconds)?;
         if let Some(seconds) = self.cpu_seconds_per_gib {
-            write!(f, "\n  {seconds:.1} CPU seconds per GiB on all stores, less the steady load")?;
+            write!(f, "\n  {seconds:.1} CPU seconds per GiB moved, on all stores, including the steady load")?;
         }
         for (error, count) in self.request_errors.iter().take(5) {
             write!(f, "\n  {count} failed with: {error}")?;
         }
         self.error.iter().try_for_each(|error| write!(f, "\n  FAILED: {error}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpu_per_gib_counts_all_store_cpu_and_needs_moved_bytes() {
+        let cost = |bytes_moved| Cost { bytes_moved, store_cpu_seconds: 3.0, cost_seconds: 60.0, ..Cost::default() };
+        assert_eq!([cost(512 << 20).cpu_seconds_per_gib(), cost(0).cpu_seconds_per_gib()], [Some(6.0), None]);
     }
 }
