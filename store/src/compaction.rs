@@ -79,7 +79,6 @@ struct Inner {
     /// Boundaries that were raised and whose events are kept for a while, and when they were raised.
     waiting: Mutex<VecDeque<(Instant, i64)>>,
     state: Mutex<State>,
-    /// Notified when `state` changes.
     changed: Condvar,
     /// How long rewrites are delayed if nobody waits for them.
     delay: Duration,
@@ -92,12 +91,10 @@ struct Inner {
 #[derive(Default)]
 struct State {
     heard: ClusterRevisions,
-    /// How often [`Compaction::notify`] was called.
     notifications: u64,
     stopped: bool,
 }
 
-/// What only the thread knows.
 struct Work {
     reclaimer: Reclaimer,
     /// When puts were last refused.

@@ -81,7 +81,6 @@ pub use stored_counts::{adopt_counts, continue_series};
 
 use braid_store_core::view::Damaged;
 
-/// A failed read of RocksDB.
 fn unreadable(what: &str, error: &braid_rows::Error) -> Damaged {
     Damaged(format!("{what} cannot be read: {error}"))
 }

@@ -16,12 +16,10 @@ use tokio::time::timeout;
 
 use crate::region::Shared;
 
-/// Pause between two checks.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// After this many checks without any answer from placement, an idle store asks for a bound. Heartbeats come sooner.
 const PROBE_AFTER: u32 = 11;
 
-/// Checks the store until `stop` is set.
 pub async fn run(
     host: Arc<Host>,
     shared: Arc<Shared>,

@@ -317,7 +317,6 @@ fn serving_leader(region: &RegionPeer) -> Leader {
     (term, known.or_else(routed))
 }
 
-/// Serves a request for the frontier.
 pub async fn serve(
     region: Arc<RegionPeer>,
     request: FrontierRequest,

@@ -34,7 +34,6 @@ mod times;
 pub use cpu::CpuMeter;
 pub use times::Times;
 
-/// Time between two heartbeats.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long one heartbeat looks for a placement leader.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -56,7 +55,6 @@ const CUT: Duration = Duration::from_secs(5);
 /// Maximum number of such stores in one heartbeat. If more are missing, this store is the one that is cut off.
 const CUT_MAX: usize = 64;
 
-/// What the heartbeat task needs.
 pub struct Heartbeat {
     pub cluster_id: ClusterId,
     pub store_id: StoreId,
@@ -83,7 +81,6 @@ pub struct Heartbeat {
     pub times: Times,
     /// Identifies the stores' addresses that placement has sent so far; 0: none.
     pub stores_version: u64,
-    /// How busy the process is.
     pub cpu: CpuMeter,
 }
 
@@ -105,7 +102,6 @@ pub struct Unled {
 }
 
 impl Heartbeat {
-    /// Sends heartbeats until `stop` is set.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut ticks = tokio::time::interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -266,7 +262,6 @@ impl Heartbeat {
         free_bytes(self.host.db().path()).unwrap_or_default()
     }
 
-    /// Checks how full the store is.
     fn check_room(&self) {
         let space = &self.shared.space;
         space.refresh(space.measure(&self.host));

@@ -16,7 +16,6 @@ use crate::regions::Regions;
 use crate::watch::Publisher;
 use crate::watch::live::Live;
 
-/// State that is kept once for a store.
 pub struct PerStore {
     /// Sends the events of its regions to watches.
     pub publisher: Arc<Publisher>,
@@ -24,7 +23,6 @@ pub struct PerStore {
     pub revocations: Arc<Revocations>,
 }
 
-/// State that is kept for each region.
 #[derive(Default)]
 pub struct PerRegion {
     live: Live,

@@ -117,7 +117,6 @@ async fn renewed(region: &RegionPeer, (term, epoch): (Term, RegionEpoch), answer
     region.judged(term, epoch, region_response::Result::KeepLease(answer)).await
 }
 
-/// The state of a lease.
 pub async fn state(region: Arc<RegionPeer>, id: i64, at_once: bool, epoch: RegionEpoch) -> RegionResponse {
     loop {
         let seen = with_lease(&region, id, epoch, |pipeline, wait| match pipeline.lease_is_ending(id) && !at_once {

@@ -14,7 +14,6 @@ const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// Longest time that one fold covers, in milliseconds.
 const FOLD_MS_MAX: u64 = 5_000;
 
-/// The load of one region peer while it leads.
 #[derive(Default)]
 pub struct Load {
     leads: AtomicBool,

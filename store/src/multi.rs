@@ -73,7 +73,6 @@ pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, rev
     }
 }
 
-/// What a participant wants to know.
 pub struct Question {
     pub token: LockToken,
     pub txn: TxnId,

@@ -32,7 +32,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A store that stops waits for each successor for one part in this many of its time.
 const HEIR_WAIT_PARTS: u32 = 10;
 
-/// Carries out placement's orders on one store.
 pub struct Orders {
     store_id: StoreId,
     host: Arc<Host>,

@@ -42,7 +42,6 @@ use rewrite::{Outcome, write_down};
 
 /// The column families that take space.
 const FAMILIES: [&str; 4] = [LATEST, HISTORY, EVENTS, ATTACHED];
-/// Time between two surveys of the regions.
 const SURVEY: Duration = Duration::from_secs(5);
 /// While no replica comes or goes, the files between them are checked in ever fewer surveys, down to one in so many.
 const SKIPPED_MAX: u32 = 64;
@@ -139,7 +138,6 @@ struct Survey {
 }
 
 impl Reclaimer {
-    /// Begins without work.
     pub fn new(db: Arc<DB>, boundary: Arc<Boundary>) -> Self {
         Self {
             floor: boundary.floor(),
@@ -216,7 +214,6 @@ impl Reclaimer {
         self.is_idle() && self.delete_waits_since.is_some_and(|since| now >= since + RETRY.longest())
     }
 
-    /// Whether there is nothing to rewrite now.
     pub fn is_idle(&self) -> bool {
         self.littered.is_none() && self.jobs.is_empty() && !self.passes.has_files()
     }

@@ -150,7 +150,6 @@ impl RegionPeer {
         &self.data
     }
 
-    /// What it shares with the store's other peers.
     pub fn shared(&self) -> &Shared {
         &self.shared
     }
@@ -160,7 +159,6 @@ impl RegionPeer {
         &self.hooks
     }
 
-    /// The counters of its load.
     pub fn load(&self) -> &Load {
         &self.load
     }

@@ -15,7 +15,6 @@ pub struct Regions {
 }
 
 impl Regions {
-    /// Starts empty; the host opens the regions.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared, peers: Arc::default() }
     }

@@ -24,7 +24,6 @@ use braid_world::sabotage;
 use crate::engine::{ReadView, Unread};
 use crate::region::{Effects, RegionPeer, Requester, Waker, etcd_error, refusal};
 
-/// What a request is about.
 #[derive(Clone, Copy)]
 pub struct RequestScope<'a> {
     /// The region's epoch, as the sender knows it.
@@ -40,7 +39,6 @@ impl RequestScope<'_> {
     }
 }
 
-/// Why a read of the data has no result.
 pub enum Unanswered {
     /// The response to the request.
     Refused(Box<RegionResponse>),

@@ -60,7 +60,6 @@ impl Default for SpaceLimits {
 /// What a store's data takes, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DataSize {
-    /// In files.
     pub files: u64,
     /// In memory, to be written to files.
     pub memory: u64,
@@ -71,7 +70,6 @@ pub struct DataSize {
 }
 
 impl DataSize {
-    /// Files and memory.
     pub fn total(self) -> u64 {
         self.files + self.memory
     }
@@ -157,7 +155,6 @@ impl Space {
         own.max(majority.unwrap_or_default())
     }
 
-    /// Why puts are refused, if they are.
     pub fn full(&self) -> Full {
         self.admission().full
     }
@@ -247,7 +244,6 @@ impl Space {
     }
 }
 
-/// What a store accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Admission {
     /// Why it accepts nothing that clients add: puts, restored keys, leases, locks of transactions that may put.
@@ -325,7 +321,6 @@ struct Disk {
 }
 
 impl Disk {
-    /// The disk that holds `dir`.
     fn at(dir: &Path) -> std::io::Result<Self> {
         world::disk(dir).map(Self::of)
     }

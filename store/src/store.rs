@@ -49,7 +49,6 @@ const COMPACTION_TURNS: u64 = 5;
 
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// Its data folder.
     pub dir: PathBuf,
     pub cluster_id: ClusterId,
     /// Its id, assigned by placement.
@@ -93,7 +92,6 @@ pub struct Condition {
     pub unfit: Option<&'static str>,
 }
 
-/// Why a store does not start.
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// The folder cannot be used.
@@ -109,7 +107,6 @@ pub enum OpenError {
     Thread(std::io::Error),
 }
 
-/// A running store.
 pub struct Store {
     config: StoreConfig,
     host: Arc<Host>,
@@ -326,7 +323,6 @@ impl Store {
     }
 }
 
-/// What all regions of a store share.
 fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<RegionClient>) -> Arc<Shared> {
     let space = Arc::new(Space::new(config.dir.clone(), config.space));
     let boundary = Arc::new(Boundary::default());

@@ -16,7 +16,6 @@ const PAUSES_MS: [u64; 7] = [23, 97, 41, 109, 59, 31, 79];
 /// The pause while there are no requests.
 const IDLE_PAUSE_MS: u64 = 250;
 
-/// Takes samples until `stop` is set.
 pub async fn run(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
     let waits = host.waits();
     for pause in PAUSES_MS.into_iter().cycle() {

@@ -124,7 +124,6 @@ impl Publisher {
         }
     }
 
-    /// Connects a proxy.
     pub fn connect(self: &Arc<Self>) -> Following {
         let feed = Feed::new(self.next.fetch_add(1, Ordering::Relaxed), self.budget.clone());
         self.feeds.lock().insert(feed.id, Arc::clone(&feed));

@@ -199,7 +199,6 @@ impl Timeouts {
         millis(self.deadline.saturating_duration_since(batch::now())).max(1)
     }
 
-    /// Whether the time is up.
     pub fn is_over(&self) -> bool {
         Instant::now() >= self.deadline
     }

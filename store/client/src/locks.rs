@@ -78,10 +78,8 @@ pub struct Part {
 pub struct GrantedLock {
     /// Its first key.
     pub key: Bytes,
-    /// The locked ranges.
     pub ranges: Vec<KeyRange>,
     pub token: LockToken,
-    /// The data that was read.
     pub data: Vec<LockedData>,
     /// Whether its leader applies the changes of a share before the wipes.
     pub changes_first: bool,
@@ -139,9 +137,7 @@ pub struct Locks {
     holding: Option<JoinHandle<()>>,
 }
 
-/// A region's answer.
 enum LockAnswer {
-    /// The lock is granted.
     Taken {
         lock: GrantedLock,
         /// These transactions have been decided, but may still hold other locks.

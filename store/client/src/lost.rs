@@ -12,7 +12,6 @@ use tonic::{Code, Status};
 
 use crate::route::Route;
 
-/// The start of the message.
 const BEGINNING: &str = "braid: the request needs region";
 
 /// The error for a request that needs the region of `route`, which has not answered anyone for `lasts`.

@@ -20,7 +20,6 @@ const ANYWHERE: Rule = Rule { kind: Kind::Read, any_replica: true };
 const LEADER: Rule = Rule { kind: Kind::Read, any_replica: false };
 const LEADER_ONCE: Rule = Rule { kind: Kind::Write, any_replica: false };
 
-/// The row of `op`.
 pub fn rule(op: &Op) -> Rule {
     match op {
         Op::Read(read) if read.range.as_ref().is_some_and(|range| range.serializable) => ANYWHERE,

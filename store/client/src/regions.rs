@@ -66,7 +66,6 @@ const STANDBY_MS_MAX: u64 = 320;
 /// The way to the regions of a cluster: sends a request to its region, wherever that is.
 pub struct RegionClient {
     me: Weak<Self>,
-    /// The routes to them.
     pub router: Router,
     stores: Arc<Stores>,
     /// Limits the requests that wait for regions that do not answer.
@@ -91,7 +90,6 @@ pub enum NoAnswer {
     Failed(Status),
 }
 
-/// The attempts of one request so far.
 #[derive(Default)]
 struct Attempts<'a> {
     count: u32,
@@ -143,7 +141,6 @@ impl RegionClient {
         self.stores.remove_local(store);
     }
 
-    /// Sends a request to its region, and returns the answer.
     pub async fn ask<C: Fn(&KeyRange) -> bool>(
         &self,
         ask: Ask<'_, C>,

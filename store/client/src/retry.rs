@@ -60,7 +60,6 @@ pub enum RouteUpdate {
     Regions(Vec<Region>),
 }
 
-/// What to do next.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     Again {

@@ -55,7 +55,6 @@ pub struct Router {
 }
 
 impl Router {
-    /// Starts with an empty table.
     pub fn new(placement: Arc<PlacementClient>, stores: Arc<Stores>) -> Self {
         Self {
             placement,

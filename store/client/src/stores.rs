@@ -56,12 +56,10 @@ impl Stores {
         self.local.write().remove(&store);
     }
 
-    /// Whether `store` runs in this process.
     pub fn is_local(&self, store: StoreId) -> bool {
         self.local.read().contains_key(&store)
     }
 
-    /// Whether any store runs in this process.
     pub fn has_local(&self) -> bool {
         !self.local.read().is_empty()
     }

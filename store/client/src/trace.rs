@@ -28,7 +28,6 @@ thread_local! {
 pub struct Trace {
     /// The time of the waits that have ended.
     pub phases: Phases,
-    /// How many requests were sent to regions.
     pub region_requests: u32,
     /// The microseconds of the longest one, and where it went.
     pub longest: Option<(u64, RegionId, StoreId)>,
@@ -46,7 +45,6 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// The trace of a request that arrived at `begun`.
     pub fn new(begun: Instant) -> Self {
         Self {
             phases: Phases::default(),

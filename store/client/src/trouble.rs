@@ -48,7 +48,6 @@ struct Episode {
 /// The requests that look for a leader on behalf of all.
 #[derive(Debug, Default)]
 struct Search {
-    /// How many there were.
     count: usize,
     last: Option<Instant>,
     /// When the first one was sent since the last refusal.

@@ -65,7 +65,6 @@ impl Default for Buckets {
     }
 }
 
-/// Builds buckets from keys in key order.
 #[derive(Debug)]
 pub struct Builder {
     done: Vec<Bucket>,
@@ -79,7 +78,6 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Adds the next key.
     pub fn push(&mut self, key: &[u8]) {
         if self.open.keys == BUCKET_KEYS_BUILT {
             let next = Bucket { start: Bytes::copy_from_slice(key), keys: 0 };

@@ -133,7 +133,6 @@ impl<R> CommitGroups<R> {
         self.cpu_wait_ms = (2 * wait_ms).min(CPU_WAIT_MS_MAX);
     }
 
-    /// Begins the next commit group, if it is due.
     pub fn begin(&mut self, now_ms: u64) -> Option<(CommitGroupId, Vec<R>)> {
         self.due().filter(|due| *due <= now_ms)?;
         self.under_way.retain(|group| group.until_ms > now_ms);

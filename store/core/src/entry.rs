@@ -60,12 +60,10 @@ impl Txns {
         Ok(entry)
     }
 
-    /// All that were added, in order.
     pub fn all(&self) -> &[TxnEffect] {
         &self.all[..self.count]
     }
 
-    /// Removes all but the first `count`.
     pub fn truncate(&mut self, count: usize) {
         for txn in &mut self.all[count..self.count] {
             txn.clear();
@@ -77,7 +75,6 @@ impl Txns {
     }
 }
 
-/// Whether this encoded entry has loaded rows.
 pub fn has_loaded(data: &[u8]) -> bool {
     data.first() == Some(&LOADED)
 }

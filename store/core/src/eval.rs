@@ -82,7 +82,6 @@ pub fn records_at_once() -> usize {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
     Put(PutRequest),
-    /// One delete of a key or a range.
     DeleteRange(DeleteRangeRequest),
     /// A transaction, even if it only reads.
     Txn(TxnRequest),

@@ -53,7 +53,6 @@ impl Window {
 pub struct RangeHash {
     /// The CRC-32C of all hashed bytes.
     pub crc: u32,
-    /// The number of hashed bytes.
     pub bytes: u64,
     /// The number of keys. The caller of [`Self::add`] counts them.
     pub keys: u64,

@@ -9,7 +9,6 @@ use std::collections::VecDeque;
 use braid_proto::key::{KeyRange, TAG_USER, lease_of};
 use bytes::Bytes;
 
-/// The number of keys in a sample.
 pub const SAMPLE_KEYS: usize = 128;
 /// After this many milliseconds, a use of a key says nothing about the current load.
 pub const SAMPLE_MS: u64 = 10_000;
@@ -44,12 +43,10 @@ impl Rates {
         fold(&mut self.bytes, bytes);
     }
 
-    /// Operations per second.
     pub fn ops(&self) -> u64 {
         self.known(self.ops).round() as u64
     }
 
-    /// Bytes per second.
     pub fn bytes(&self) -> u64 {
         self.known(self.bytes).round() as u64
     }
@@ -96,7 +93,6 @@ pub struct Sample {
     touches: VecDeque<(u64, Bytes)>,
 }
 
-/// Why a region is not split by load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unsplit {
     /// The load is too low.

@@ -185,7 +185,6 @@ impl Overlay {
         self.items.iter().rev().find(|item| item.seq <= seq && !item.numbered).map(|item| item.seq)
     }
 
-    /// Whether nothing is in flight.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }

@@ -92,7 +92,6 @@ use unproposed::Urgency;
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 2;
 /// The maximum size of evaluated changes that are not applied yet, in bytes. Beyond it requests wait in the queue.
 pub const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
-/// The maximum number of requests in one entry.
 pub const BATCH_ITEMS_MAX: usize = 4_096;
 /// The maximum size of the changes in one entry, in bytes, unless a single request has more.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -363,7 +362,6 @@ impl<R, W> Pipeline<R, W> {
         }
     }
 
-    /// Whether [`Self::tick`] has anything to do.
     pub fn has_ticks(&self) -> bool {
         let Some(reign) = self.state.reign() else { return false };
         !reign.locks.is_empty() || !reign.finished.is_empty() || !reign.leases.is_empty()

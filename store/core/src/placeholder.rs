@@ -35,7 +35,6 @@ pub enum Unknown {
     Own,
 }
 
-/// The placeholder for the number of write `seq`.
 pub fn pending(seq: u64) -> i64 {
     PENDING + seq as i64
 }

@@ -16,7 +16,6 @@ use bytes::Bytes;
 use crate::placeholder::PENDING;
 use crate::view::Damaged;
 
-/// The flag for an attached lease.
 const FLAG_LEASE: u8 = 1;
 /// The maximum size of the stored form without the value: flags, three varints and a lease.
 pub const OVERHEAD_MAX: usize = 1 + 3 * 10 + 8;

@@ -98,7 +98,6 @@ impl Applier {
         all
     }
 
-    /// The main loop of the thread.
     pub fn run(mut self, wakeup: &Wakeup) {
         loop {
             match self.step() {
@@ -324,7 +323,6 @@ impl Delegate {
         })
     }
 
-    /// A batch with the apply state.
     fn begin_batch(&self, core: &Core) -> WriteBatch {
         let mut batch = WriteBatch::in_lane(core.apply.thread_of(self.handle.id()));
         self.put_state(core, &mut batch);
@@ -350,7 +348,6 @@ impl Delegate {
         }
     }
 
-    /// Applies consecutive data entries.
     fn apply_run(&mut self, core: &Core, run: &mut Vec<RaftEntry>, done: &mut Vec<(u64, Done)>) {
         let Some(last) = run.last() else { return };
         self.state.applied_index = last.index;

@@ -39,7 +39,6 @@ pub type Changed = Box<dyn FnOnce(Result<(), ChangeRefused>) + Send + 'static>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeRefused {
-    /// This peer does not lead in the given term.
     NotLeader,
     /// The region is not at the given epoch.
     Epoch,
@@ -77,7 +76,6 @@ pub fn votes_old(peer: &Peer) -> bool {
     peer.learner == peer.changing
 }
 
-/// The raft configuration for a region's peers.
 pub fn conf_state(peers: &[Peer]) -> ConfState {
     let ids = |which: &dyn Fn(&Peer) -> bool| -> Vec<u64> {
         peers.iter().filter(|peer| which(peer)).map(|peer| peer.id).collect()

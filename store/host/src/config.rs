@@ -98,7 +98,6 @@ impl HostConfig {
 /// Intervals and timeouts of a host. Elections follow the settings of the process ([`elections`]); tests shorten the ticks.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// Length of one raft tick.
     pub tick: Duration,
     /// Ticks between a leader's heartbeats: about a round trip. Candidates take turns at such distances.
     pub heartbeat_ticks: usize,

@@ -62,7 +62,6 @@ const PARTS: [&str; 4] = [DAMAGED, "snap", "log", "kv"];
 
 /// What is known of a folder that cannot be used any more.
 pub(crate) struct Loss {
-    /// What is wrong, in words.
     pub what: String,
     /// The state of every region in the database.
     pub states: Vec<(u64, RegionState)>,

@@ -94,7 +94,6 @@ impl OpenError {
         }
     }
 
-    /// An error for inconsistent stored state.
     pub(crate) fn damaged(dir: &Path, what: impl Into<String>) -> Self {
         OpenError::Damaged { dir: dir.to_owned(), what: what.into() }
     }

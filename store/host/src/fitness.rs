@@ -112,7 +112,6 @@ impl Vitals {
         Some(first(at_fault).map_or(WAS_PAUSED, Part::complaint))
     }
 
-    /// The fitness of the host.
     pub fn fitness(&self, now: Now) -> Fitness {
         let is_stalled = self.stalled(now).is_some();
         sabotage!(V1, let is_stalled = false);

@@ -11,11 +11,9 @@ const FULL_REGIONS_MAX: u64 = 4;
 /// The log of a region as its leader sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
-    /// Truncated up to here.
     pub truncated: u64,
     /// Applied here up to here.
     pub applied: u64,
-    /// Last entry.
     pub last: u64,
     /// Index up to which every peer has the log.
     pub replicated: u64,
@@ -39,7 +37,6 @@ impl Keep {
     }
 }
 
-/// Why a log should be truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
     /// The regular check whether it is worth it.

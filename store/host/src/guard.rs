@@ -37,7 +37,6 @@ pub struct VoteGuard {
     campaigns_from: u64,
 }
 
-/// Whether only a leader of its term sends such a message.
 pub fn from_leader(message: &Message) -> bool {
     matches!(
         message.get_msg_type(),
@@ -45,7 +44,6 @@ pub fn from_leader(message: &Message) -> bool {
     )
 }
 
-/// Whether a message asks for a vote or a pre-vote.
 pub fn asks_for_vote(message: &Message) -> bool {
     matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
 }

@@ -36,7 +36,6 @@ pub(crate) struct View {
     pub term: u64,
     pub leading: bool,
     pub leader: Option<Peer>,
-    /// Why it leads, if it does.
     pub cause: LeaderCause,
 }
 
@@ -47,7 +46,6 @@ pub(crate) struct Post {
     pub mail: Arc<MailBox>,
     /// For the host's own threads. Each of them sends a bounded number of notes per region.
     pub notes: WakingSender<Note>,
-    /// To the apply threads.
     pub apply: ApplyQueues,
     /// Bytes of proposals in `mail` boxes.
     pub posted_bytes: Arc<AtomicUsize>,
@@ -76,7 +74,6 @@ impl Drop for Burst {
     }
 }
 
-/// Handle of one peer of this host.
 #[derive(Clone)]
 pub struct PeerHandle(pub(crate) Arc<PeerShared>);
 
@@ -451,17 +448,14 @@ impl PeerShared {
         self.is_in_the_way.store(false, Ordering::Release);
     }
 
-    /// See [`PeerHandle::frozen`].
     pub fn frozen(&self) -> Option<Frozen> {
         self.frozen.load().as_deref().copied()
     }
 
-    /// Regions that this one has absorbed.
     pub fn absorbed(&self) -> Vec<u64> {
         self.absorbed.load().as_deref().cloned().unwrap_or_default()
     }
 
-    /// See [`Self::absorbed`].
     pub fn set_absorbed(&self, absorbed: Vec<u64>) {
         self.absorbed.store((!absorbed.is_empty()).then(|| Arc::new(absorbed)));
     }

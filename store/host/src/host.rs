@@ -317,7 +317,6 @@ impl Host {
         Ok(())
     }
 
-    /// The peer of `region` on this host.
     pub fn handle(&self, region: RegionId) -> Option<PeerHandle> {
         self.core.table.lock().get(region.0).cloned()
     }
@@ -327,7 +326,6 @@ impl Host {
         self.core.table.lock().handles().cloned().collect()
     }
 
-    /// The peer of the region that contains `key`.
     pub fn handle_at(&self, key: &[u8]) -> Option<PeerHandle> {
         self.core.table.lock().at(key).cloned()
     }
@@ -495,7 +493,6 @@ fn check_new(region: &Region, host: StoreId) -> Result<(), String> {
     Ok(())
 }
 
-/// Two of `regions` whose ranges overlap.
 fn overlap(regions: &[Region]) -> Option<(RegionId, RegionId)> {
     let mut sorted: Vec<&Region> = regions.iter().collect();
     sorted.sort_unstable_by(|a, b| a.start.cmp(&b.start));

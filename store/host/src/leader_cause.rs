@@ -2,7 +2,6 @@
 
 use braid_proto::pb::LeaderCause;
 
-/// The words for `cause`.
 pub fn explain_leader(cause: LeaderCause) -> &'static str {
     match cause {
         LeaderCause::Unknown => "no reason reported by its store",

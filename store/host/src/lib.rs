@@ -228,7 +228,6 @@ pub trait StateMachine: Send + Sync + 'static {
 /// A half-open range of raw RocksDB keys in one column family. An empty `end` is unbounded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataRange {
-    /// Name of the column family.
     pub cf: &'static str,
     /// First key.
     pub start: Vec<u8>,
@@ -257,9 +256,7 @@ impl DataRange {
 /// A committed data entry.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// Raft index.
     pub index: u64,
-    /// Raft term.
     pub term: Term,
     pub data: Bytes,
 }

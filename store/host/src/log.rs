@@ -107,7 +107,6 @@ pub trait LogStore: Send + Sync + 'static {
 pub enum Unopened {
     /// Something acknowledged is missing or cannot be read. Nothing was changed.
     Lost(String),
-    /// Anything else.
     Failed(OpenError),
 }
 

@@ -41,7 +41,6 @@ pub(crate) struct MailBox {
 }
 
 impl MailBox {
-    /// A mailbox for `capacity` pieces of mail, whose reader has this wakeup.
     pub fn new(capacity: usize, wakeup: Arc<Wakeup>) -> Self {
         let (sender, receiver) = bounded(capacity);
         Self { sender, receiver, closed: AtomicBool::new(false), bursts: AtomicUsize::new(0), wakeup }
@@ -159,7 +158,6 @@ impl InboundMessage {
     }
 }
 
-/// A raft snapshot that arrived: its message and its files.
 pub(crate) struct IncomingSnapshot {
     pub host: u64,
     pub incarnation: u64,
@@ -201,7 +199,6 @@ impl Drop for SnapshotDir {
     }
 }
 
-/// A request from this process to one peer.
 pub(crate) enum Command {
     Split { term: u64, spec: SplitSpec, done: Done },
     // Without a cause, it ends as soon as the target is ready.

@@ -121,7 +121,6 @@ impl MemoryDisk {
         Self { log: self.log.copy(), rows: self.rows.copy(), user: Arc::default() }
     }
 
-    /// Bytes of all rows.
     pub fn row_bytes(&self) -> u64 {
         self.rows.bytes()
     }

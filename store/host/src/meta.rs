@@ -39,9 +39,7 @@ pub const FORMAT: u32 = 3;
 pub const INITIAL_INDEX: u64 = 5;
 /// See [`INITIAL_INDEX`].
 pub const INITIAL_TERM: u64 = 5;
-/// Key of [`RaftState`] in the log engine.
 pub const RAFT_STATE_KEY: &[u8] = b"s";
-/// Key of notes in the log engine.
 pub const NOTE_KEY: &[u8] = b"r";
 
 /// A key of column family `host`.
@@ -119,7 +117,6 @@ pub struct Ident {
     pub host_id: u64,
 }
 
-/// The state of a peer on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 pub enum PeerState {
@@ -134,7 +131,6 @@ pub enum PeerState {
 /// A region as this host's peer has applied it.
 #[derive(Clone, PartialEq, Message)]
 pub struct RegionState {
-    /// Range, epoch, peers.
     #[prost(message, optional, tag = "1")]
     pub region: Option<Region>,
     /// Whether its data is complete.
@@ -318,7 +314,6 @@ pub enum Admin {
     Thaw(Thaw),
     /// Absorb the neighbour.
     Merge(Merge),
-    /// Increase the version.
     Bump(Bump),
     /// Continue with a single peer, see [`crate::force`].
     Force(Force),

@@ -23,7 +23,6 @@ macro_rules! cached {
     }};
 }
 
-/// Called when a host starts.
 pub fn begin() {
     gauge!(PENDING).increment(0.0);
     [FAILED, COMMITTED, APPLIED].into_iter().for_each(|name| counter!(name).increment(0));
@@ -43,24 +42,20 @@ pub fn proposed(done: Done) -> Done {
     })
 }
 
-/// Called when `entries` more entries have been committed.
 pub fn committed(entries: usize) {
     cached!(Counter, counter!(COMMITTED)).increment(entries as u64);
 }
 
-/// Called when `entries` more entries have been applied.
 pub fn applied(entries: u64, took: Duration) {
     cached!(Counter, counter!(APPLIED)).increment(entries);
     cached!(Counter, counter!("braid_raft_applied_entries_total")).increment(entries);
     cached!(Histogram, histogram!("etcd_disk_backend_commit_duration_seconds")).record(took.as_secs_f64());
 }
 
-/// Called when the write buffer has been spilled.
 pub fn spilled(took: Duration) {
     histogram!("braid_store_spill_seconds").record(took.as_secs_f64());
 }
 
-/// Called after a write of the raft log.
 pub fn logged(entries: u64, is_synced: bool, took: Duration) {
     cached!(Histogram, histogram!("braid_raft_log_batch_entries")).record(entries as f64);
     cached!(Histogram, histogram!("braid_raft_log_write_seconds")).record(took.as_secs_f64());
@@ -74,7 +69,6 @@ pub fn sent(messages: usize) {
     cached!(Counter, counter!("braid_raft_messages_sent_total")).increment(messages as u64);
 }
 
-/// Called when another host has responded.
 pub fn answered(domain: Domain, host: u64, took: Duration) {
     histogram!("etcd_network_peer_round_trip_time_seconds", "To" => peer(domain, host)).record(took.as_secs_f64());
 }
@@ -87,7 +81,6 @@ pub struct SendMeters {
 }
 
 impl SendMeters {
-    /// The metrics for `host`.
     pub fn to(domain: Domain, host: u64) -> Self {
         let sent = Self {
             bytes: counter!("etcd_network_peer_sent_bytes_total", "To" => peer(domain, host)),
@@ -99,7 +92,6 @@ impl SendMeters {
     }
 }
 
-/// Bytes received from `host`.
 pub fn received_from(domain: Domain, host: u64) -> Counter {
     counter!("etcd_network_peer_received_bytes_total", "From" => peer(domain, host))
 }

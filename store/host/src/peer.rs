@@ -96,7 +96,6 @@ pub(crate) struct Env {
     pub support: Arc<SupportTable>,
     /// Random numbers for election timeouts.
     pub dice: Dice,
-    /// The logger for raft's own messages.
     pub logger: slog::Logger,
     pub fences: Fences,
     pub outflow: Arc<Outflow>,
@@ -117,7 +116,6 @@ const BLANK_ELECTIONS: u32 = 3;
 /// Bytes of entries that a leader has in its log and are not committed; beyond it raft refuses more.
 pub(crate) const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
 
-/// A peer of this host.
 pub(crate) struct Peer {
     pub handle: PeerHandle,
     raw: RawNode<PeerStorage>,

@@ -88,10 +88,8 @@ impl Proposals {
     }
 }
 
-/// A data entry to propose.
 pub struct Proposal {
     pub data: Bytes,
-    /// Called with the outcome.
     pub done: Done,
 }
 

@@ -59,7 +59,6 @@ impl Reads {
         }
     }
 
-    /// Whether no request is waiting.
     pub fn is_empty(&self) -> bool {
         self.queued.is_empty() && self.asked.is_empty() && self.unapplied.is_empty()
     }

@@ -79,7 +79,6 @@ pub(crate) struct Opened {
     pub log: Arc<dyn LogStore>,
     pub snap_dir: PathBuf,
     pub incarnation: u64,
-    /// Every region here.
     pub regions: Vec<Found>,
     /// Peers that were given up, but that their regions may still count on.
     pub missed: Vec<(Region, Peer)>,

@@ -57,7 +57,6 @@ struct State {
 }
 
 impl Room {
-    /// Takes a new measurement.
     pub fn set(&self, allowance: Allowance) {
         let mut state = self.0.lock();
         (state.allowance, state.ended) = (allowance, 0);

@@ -110,7 +110,6 @@ impl Core {
         room.keeps_log && self.log.used_bytes() <= self.env.keep.bytes_of_all().max(room.log_bytes)
     }
 
-    /// An empty frame to `host`.
     pub fn frame(&self, host: u64) -> RaftFrame {
         RaftFrame {
             cluster_id: self.cluster_id.0,

@@ -148,7 +148,6 @@ impl SupportCell {
         SupportPeriod { incarnation, since: Now(since), until: Now(until) }
     }
 
-    /// The value of the cycle counter.
     pub fn cycles() -> u64 {
         cycles::now()
     }

@@ -38,12 +38,10 @@ struct Slot {
 }
 
 impl RegionTable {
-    /// The peer of `region`, if it is initialised.
     pub fn get(&self, region: u64) -> Option<&PeerHandle> {
         self.regions.get(&region).map(|slot| &slot.handle)
     }
 
-    /// The peer whose region contains `key`.
     pub fn at(&self, key: &[u8]) -> Option<&PeerHandle> {
         let (_, id) =
             self.by_start.range::<[u8], _>((std::ops::Bound::Unbounded, std::ops::Bound::Included(key))).next_back()?;
@@ -136,7 +134,6 @@ impl RegionTable {
         [Holder::Snapshot, Holder::Remains].iter().any(|holder| self.reserved.contains_key(&(region, *holder)))
     }
 
-    /// Ends a reservation.
     pub fn release(&mut self, region: u64, holder: Holder) {
         self.reserved.remove(&(region, holder));
     }

@@ -44,7 +44,6 @@ pub(crate) enum ApplyTask {
 }
 
 impl ApplyTask {
-    /// The region, if the task concerns only one.
     pub fn region(&self) -> Option<u64> {
         match *self {
             Self::Committed(..) | Self::Stop => None,

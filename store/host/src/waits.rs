@@ -35,7 +35,6 @@ pub enum Queue {
     Apply(usize),
 }
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct Waits(Mutex<State>);
 
@@ -48,7 +47,6 @@ struct State {
 }
 
 impl Waits {
-    /// Something has waited in `queue` until `now`.
     pub fn note(&self, queue: Queue, waited: Duration, now: Now) {
         let (queues, waited) = (&mut self.0.lock().queues, waited.saturating_sub(GRAIN).min(RECENT));
         let Some((_, wait, last)) = queues.iter_mut().find(|(known, ..)| *known == queue) else {

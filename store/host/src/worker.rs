@@ -126,7 +126,6 @@ impl Worker {
         }
     }
 
-    /// The main loop of the thread.
     pub fn run(mut self) {
         while let Some(rest) = self.turn() {
             if !rest.is_zero() && !self.drain() {
@@ -224,7 +223,6 @@ impl Worker {
         count
     }
 
-    /// Handles a raft message.
     fn on_letter(&mut self, letter: InboundMessage, incarnation: u64, now: Now) {
         if letter.to.store_id != self.core.env.host_id {
             return;

@@ -92,7 +92,6 @@ impl Base {
     }
 }
 
-/// Iterates over the rows of the base.
 pub(crate) enum BaseRows<'a> {
     Disk(rocksdb::DBRawIterator<'a>),
     Memory(Walk),

@@ -53,10 +53,8 @@ pub use waits::{DiskWaits, Hindrance, briefly, from_caches};
 /// With blocks of this size, memtables are in huge pages, if the kernel has them.
 pub const MEMTABLE_BLOCK_BYTES: usize = 2 << 20;
 
-/// A key and its value.
 pub type Row = (Box<[u8]>, Box<[u8]>);
 
-/// An open database.
 pub struct DB {
     base: Base,
     buffer: Buffer,
@@ -65,7 +63,6 @@ pub struct DB {
     writes: AtomicU64,
 }
 
-/// A column family of an open database.
 #[derive(Clone, Copy)]
 pub struct Family<'a> {
     number: u8,
@@ -134,7 +131,6 @@ impl DB {
         self.hits.take()
     }
 
-    /// The database's folder.
     pub fn path(&self) -> &Path {
         match &self.base {
             Base::Disk(files) => files.db.path(),
@@ -151,7 +147,6 @@ impl DB {
         Some(Family { number: number.try_into().ok()?, db: PhantomData })
     }
 
-    /// The value of `key`.
     pub fn get_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         Ok(self.get_pinned_cf(family, key)?.map(|value| value.to_vec()))
     }
@@ -182,12 +177,10 @@ impl DB {
         })
     }
 
-    /// Puts one row.
     pub fn put_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
         self.put_cf_opt(family, key, value, &WriteOptions::default())
     }
 
-    /// Puts one row with these options.
     pub fn put_cf_opt(
         &self,
         family: Family<'_>,
@@ -200,7 +193,6 @@ impl DB {
         self.write_opt(batch, options)
     }
 
-    /// Deletes one row.
     pub fn delete_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<(), Error> {
         let mut batch = WriteBatch::new();
         batch.delete_cf(family, key);
@@ -302,7 +294,6 @@ impl DB {
         self.on_disk(family).map_or(Ok(()), |(db, family)| db.set_options_cf(family, settings))
     }
 
-    /// The files that hold the data.
     pub fn live_files(&self) -> Result<Vec<LiveFile>, Error> {
         self.disk().map_or(Ok(Vec::new()), rocksdb::DB::live_files)
     }

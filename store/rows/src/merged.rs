@@ -6,7 +6,6 @@ use crate::base::BaseRows;
 use crate::buffer::Cursor;
 use crate::{Error, Row};
 
-/// Where an iteration begins.
 #[derive(Clone, Copy, Debug)]
 pub enum IteratorMode<'a> {
     Start,

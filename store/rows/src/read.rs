@@ -93,7 +93,6 @@ pub struct Snapshot<'a> {
 }
 
 impl Snapshot<'_> {
-    /// The value of `key`.
     pub fn get_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let options = ReadOptions { snapshot: Some(self), ..ReadOptions::default() };
         Ok(self.db.get_pinned_cf_opt(family, key, &options)?.map(|value| value.to_vec()))
@@ -114,7 +113,6 @@ impl Snapshot<'_> {
     }
 }
 
-/// A value that was found.
 pub struct Pinned<'a>(pub(crate) PinnedKind<'a>);
 
 pub(crate) enum PinnedKind<'a> {

@@ -225,7 +225,6 @@ impl<'t> Rows<'_, 't> {
         Ok(events)
     }
 
-    /// Writes the event of a change.
     fn note(&mut self, change: Change<'_>) {
         self.row.clear();
         key::event_key(&mut self.row, self.region, change.revision, change.sub);

@@ -30,7 +30,6 @@ use super::compaction_filter::Filters;
 use super::key::{EVENTS, StoredKey};
 use super::unreadable;
 
-/// The boundary of one store.
 #[derive(Default)]
 pub struct Boundary {
     /// Inclusive: reads at it succeed. Only increases, except at a start; 0 until something has been compacted.

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use super::key::{self, EVENTS};
 use super::snapshot::Snapshot;
 
-/// What a change did to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ChangeKind {
@@ -41,7 +40,6 @@ impl ChangeKind {
 /// One applied change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change<'a> {
-    /// Revision of the transaction.
     pub revision: i64,
     /// Position among the transaction's changes.
     pub sub: u32,
@@ -58,7 +56,6 @@ impl<'a> Change<'a> {
         out.extend_from_slice(self.key);
     }
 
-    /// Decodes an event row.
     pub(super) fn decode(row: &[u8], value: &'a [u8]) -> Result<Self, Damaged> {
         let damaged = || Damaged(format!("event {row:02x?} cannot be read: its value is {value:02x?}"));
         let (_, revision, sub) = key::split_event_key(row).ok_or_else(damaged)?;

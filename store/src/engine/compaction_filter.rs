@@ -18,18 +18,14 @@ use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilt
 use super::key::{self, EVENTS, HISTORY};
 use super::scan::superseded_at;
 
-/// What a compaction does with a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate<'a> {
-    /// It stays unchanged.
     Stays,
     /// It stays, with this shorter value.
     Shrinks(&'a [u8]),
-    /// It is dropped.
     Goes,
 }
 
-/// What a compaction does with a row of `family` while the floor is `floor`.
 pub fn fate<'a>(family: &str, key: &[u8], value: &'a [u8], floor: i64) -> Fate<'a> {
     match family {
         EVENTS => fate_of_event(key, floor),

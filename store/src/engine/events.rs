@@ -53,7 +53,6 @@ pub type Cursor = (i64, u32);
 /// An event and its position.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PastEvent {
-    /// Revision of its transaction.
     pub revision: i64,
     /// Position among the transaction's changes.
     pub sub: u32,

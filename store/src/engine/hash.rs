@@ -32,7 +32,6 @@ pub enum Unhashed {
     /// History that it covers may be gone: the store's floor is above the caller's.
     #[error("the revision has been compacted")]
     Compacted,
-    /// Nobody is waiting for it any more.
     #[error("the hash request was cancelled")]
     GivenUp,
     /// The data cannot be read.
@@ -188,7 +187,6 @@ fn pass_over(live: &mut StoredRows<'_>, old: &mut StoredRows<'_>, key: &[u8], be
     Ok(())
 }
 
-/// One version of a key.
 pub(super) struct Version<'a> {
     pub(super) key: &'a [u8],
     /// Revision and sub of the put that wrote it.

@@ -17,7 +17,6 @@ pub const HISTORY: &str = "history";
 pub const EVENTS: &str = "events";
 /// Column family of locks and records of transactions over several regions.
 pub const LOCKS: &str = "locks";
-/// Column family of lease records.
 pub const LEASES: &str = "leases";
 /// Column family of the index from leases to keys.
 pub const ATTACHED: &str = "attached";
@@ -97,10 +96,7 @@ pub enum StoredKey {
     },
     /// `leases`: the internal key of the lease's record, unescaped: `10`, lease id 8 bytes.
     /// Value: the record (`StoredLease`).
-    Lease {
-        /// The lease.
-        id: i64,
-    },
+    Lease { id: i64 },
     /// `attached`: lease id 8 bytes, then the internal key, unescaped. All regions of the store share one order.
     /// Value: empty. Every live record that has a lease has a row. A row means nothing if its key has no live record, or one with another
     /// lease.
@@ -202,7 +198,6 @@ impl StoredKey {
     }
 }
 
-/// Appends the escaped form of `key`.
 pub fn escape(out: &mut Vec<u8>, key: &[u8]) {
     out.reserve(key.len() + 2 + VERSION_LEN);
     let mut rest = key;
@@ -282,14 +277,12 @@ pub fn applied_mark(out: &mut Vec<u8>, region: RegionId) {
     out.push(0);
 }
 
-/// Appends the key of the event of `region` at (revision, sub).
 pub fn event_key(out: &mut Vec<u8>, region: RegionId, revision: i64, sub: u32) {
     out.extend_from_slice(&region.0.to_be_bytes());
     out.extend_from_slice(&(revision as u64).to_be_bytes());
     out.extend_from_slice(&sub.to_be_bytes());
 }
 
-/// Region, revision and sub of an event key.
 pub fn split_event_key(bytes: &[u8]) -> Option<(RegionId, i64, u32)> {
     let region = RegionId(u64_at(bytes, 0)?);
     let revision = i64::try_from(u64_at(bytes, 8)?).ok()?;
@@ -304,7 +297,6 @@ pub fn attached_key(out: &mut Vec<u8>, lease: i64, key: &[u8]) {
     out.extend_from_slice(key);
 }
 
-/// Lease and internal key of an attached key.
 pub fn split_attached_key(bytes: &[u8]) -> Option<(i64, &[u8])> {
     let (lease, key) = bytes.split_first_chunk::<LEASE_LEN>()?;
     let lease = i64::from_be_bytes(*lease);

@@ -58,7 +58,6 @@ impl RegionData {
     }
 }
 
-/// Adds the lease rows of an entry to `batch`.
 pub(super) fn write(db: &DB, rows: &[LeaseRow], batch: &mut WriteBatch) {
     if rows.is_empty() {
         return;

@@ -14,12 +14,10 @@ use super::key::{self, LOCKS, StoredKey};
 use super::region::{Inner, RegionData};
 use super::scan::Reader;
 
-/// The lock rows of one region.
 #[derive(Clone, Debug, Default)]
 pub struct Locks(Vec<(Bytes, StoredLock)>);
 
 impl Locks {
-    /// Reads the rows of `region` from the database.
     pub fn read(db: &DB, region: &Region) -> Result<Self, Damaged> {
         let (start, end) = key::history_range(&region.range());
         let mut options = braid_rows::ReadOptions::default();
@@ -113,7 +111,6 @@ impl Inner {
     }
 }
 
-/// Adds the lock rows of an entry to `batch`.
 pub(super) fn write(db: &DB, rows: &[LockRow], batch: &mut WriteBatch) {
     if rows.is_empty() {
         return;

@@ -20,7 +20,6 @@ pub struct Counting<'a> {
 }
 
 impl<'a> Counting<'a> {
-    /// The current moment of `data`.
     pub fn new(data: &'a RegionData) -> Result<Self, Damaged> {
         Ok(Self { data, snapshot: data.snapshot()?, counted: OnceCell::new() })
     }
@@ -94,7 +93,6 @@ impl BaseView for Counting<'_> {
 
 /// A view of an older revision as if it were the newest.
 pub struct AsOf<'a> {
-    /// The moment.
     pub counting: Counting<'a>,
     /// The revision. Everything that is read is applied up to here.
     pub revision: i64,

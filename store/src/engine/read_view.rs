@@ -47,7 +47,6 @@ pub fn quick_records_max() -> usize {
     world::limit(QUICK_RECORDS_MAX)
 }
 
-/// See the module's documentation.
 pub struct ReadView<'a> {
     data: &'a RegionData,
     still: Still<'a>,

@@ -59,7 +59,6 @@ impl Recent {
         self.complete_above
     }
 
-    /// Adds a change that was just applied.
     pub fn push(&mut self, change: Change<'_>) {
         let Change { revision, sub, kind, key } = change;
         if self.chunks.back().is_none_or(|chunk| chunk.is_full()) {

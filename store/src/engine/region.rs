@@ -160,7 +160,6 @@ impl RegionData {
         self.db.waits()
     }
 
-    /// The folder of the database.
     pub fn folder(&self) -> &Path {
         self.db.path()
     }

@@ -9,13 +9,11 @@ use braid_store_core::view::Damaged;
 
 use super::unreadable;
 
-/// The key and the value of a row.
 type Row<'r> = (&'r [u8], &'r [u8]);
 
 /// Iterates over the rows of a column family, from where the caller seeks to.
 pub struct StoredRows<'a> {
     rows: RawRows<'a>,
-    /// The column family's name.
     family: &'static str,
     waits: &'a DiskWaits,
 }

@@ -92,7 +92,6 @@ impl<'a> Reader<'a> {
         options
     }
 
-    /// The handle of a column family of this engine.
     pub fn family(&self, name: &str) -> Family<'a> {
         self.db.cf_handle(name).unwrap_or_else(|| panic!("the database was opened without column family {name}"))
     }

@@ -19,7 +19,6 @@ use tokio::sync::watch;
 use super::key::{EVENTS, HISTORY, LATEST};
 use super::options::{caches_new_files, write_buffer_size};
 
-/// Time between two checks of the data.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// RocksDB's default, with which a database is opened.
 const LEVEL0_FILES_MIN: u64 = 4;
@@ -135,7 +134,6 @@ impl Shape {
     }
 }
 
-/// Limits the write-ahead logs to `bytes`.
 #[allow(unsafe_code, reason = "RocksDB's crate changes only the settings of column families")]
 fn limit_logs(db: &rocksdb::DB, bytes: u64) -> Result<(), String> {
     let value = CString::new(bytes.to_string()).expect("digits");

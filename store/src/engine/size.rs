@@ -151,7 +151,6 @@ impl Memtables {
     }
 }
 
-/// Why there is no key that halves a region.
 #[derive(Debug)]
 pub enum NoHalf {
     /// It has fewer than two keys of user data, or all of its bytes are at one of them.

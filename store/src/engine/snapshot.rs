@@ -69,7 +69,6 @@ impl Snapshot {
         Reader::at(self.db.db(), self.db.snapshot())
     }
 
-    /// The record of `key` at `revision`.
     pub fn get_at(&self, key: &[u8], revision: i64) -> Result<Option<Record>, Damaged> {
         match self.reader().latest(key)? {
             Some(record) if record.mod_revision <= revision => Ok(Some(record)),

@@ -19,7 +19,6 @@ use super::snapshot::Snapshot;
 /// Bytes of keys and values after which a page ends. Clients' requests have to wait while a page is encoded and decoded.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// The page that is being filled.
 struct Page {
     revision: i64,
     rows_max: usize,

@@ -42,7 +42,6 @@ pub enum Near {
 /// The term, and its leader if the replica knows one.
 pub type Leader = (Term, Option<StoreId>);
 
-/// What a read has to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wait {
     /// Start to ask the leader: nobody does.

@@ -78,7 +78,6 @@ const TURN_MAX: Duration = Duration::from_secs(2);
 #[error("lease {lease:x} is not revoked after {attempts} attempts: {why}")]
 pub struct NotDone {
     pub lease: i64,
-    /// Attempts that were made.
     pub attempts: u32,
     /// Why the last one failed.
     pub why: Status,
@@ -100,7 +99,6 @@ enum Failed {
     With(Status),
 }
 
-/// A revocation in progress.
 struct Revocation<'a> {
     cluster: &'a Arc<RegionClient>,
     terms: &'a LockTerms,

@@ -197,7 +197,6 @@ impl RegionMachine for RegionPeer {
 }
 
 impl RegionPeer {
-    /// Loads the restored rows that an entry contains.
     fn load_rows(&self, rows: &LoadedRows, index: u64) {
         if let Err(damage) = self.data().load(rows) {
             self.cannot_apply(index, &damage);

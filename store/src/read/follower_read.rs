@@ -78,7 +78,6 @@ async fn ask(region: Arc<RegionPeer>) {
     }
 }
 
-/// What a read has to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Turn {
     /// Wait: the leader is already being asked.

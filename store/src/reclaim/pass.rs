@@ -61,12 +61,10 @@ impl Passes {
         self.current.is_some() && self.files.is_empty()
     }
 
-    /// Whether there is a file to rewrite.
     pub fn has_files(&self) -> bool {
         !self.files.is_empty()
     }
 
-    /// Takes the next file to rewrite.
     pub fn take_file(&mut self) -> Option<LiveFile> {
         self.files.pop()
     }

@@ -160,7 +160,6 @@ impl RegionPeer {
         }
     }
 
-    /// Ends a barrier.
     pub fn release(&self, barrier: BarrierId) {
         self.with(|pipeline, _| pipeline.end_barrier(barrier));
     }

@@ -31,9 +31,7 @@ const _: () = assert!(EFFECT_BYTES_MAX + ROWS_BYTES_MAX + BATCH_BYTES_MAX < PROP
 /// What a region needs from the modules that know other regions, or that follow it. It knows them only through this trait, which is
 /// implemented once for [`RegionPeer`], in `hooks.rs`. So these are plain calls. None of them waits for anything.
 pub trait RegionHooks {
-    /// What these modules share in a store.
     type PerStore;
-    /// What they keep with each region.
     type PerRegion: Default;
 
     /// Makes sure that another region does its share of a transaction. See [`Effect::Deliver`].

@@ -14,7 +14,6 @@ const ENDED_MAX: usize = 1_024;
 /// Merges in a row through which a remembered region is followed.
 const CHAIN_MAX: usize = 16;
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct Ended(Mutex<VecDeque<(RegionId, Region)>>);
 

@@ -26,7 +26,6 @@ const GONE: u8 = 2;
 /// The data could not be read. The peer refuses everything from then on.
 const DAMAGED: u8 = 4;
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct Life {
     /// Which of the marks above are set: none for a peer that serves.
@@ -71,7 +70,6 @@ impl RegionPeer {
         self.life.is(GONE)
     }
 
-    /// Whether the region is frozen here.
     pub fn is_frozen(&self) -> bool {
         self.life.is(FROZEN)
     }

@@ -14,7 +14,6 @@ use super::{Effects, Reply};
 /// The sender of a request in the pipeline.
 #[derive(Debug)]
 pub struct Requester {
-    /// Where the response goes.
     pub(super) reply: Reply,
     arrived_ms: u64,
     /// How long it was parked behind locks.
@@ -31,7 +30,6 @@ impl Requester {
         Self { reply, arrived_ms, parked_ms: 0, before, log_before_us }
     }
 
-    /// Whether it no longer waits for the response.
     pub(super) fn is_gone(&self) -> bool {
         self.reply.is_closed()
     }

@@ -26,7 +26,6 @@ pub struct Shared {
     pub runtime: Handle,
     /// Whether there is disk space to write.
     pub space: Arc<Space>,
-    /// The compaction boundary.
     pub boundary: Arc<Boundary>,
     /// When its regions begin their entries.
     pub commit_groups: StoreCommitGroups,
@@ -70,7 +69,6 @@ impl Shared {
     }
 }
 
-/// The region peers of a store.
 pub type Peers = DashMap<RegionId, Arc<RegionPeer>, FxBuildHasher>;
 
 /// The regions of a store that are not idle. Each is on a list at most once.
@@ -96,7 +94,6 @@ impl Busy {
         std::mem::take(&mut self.ticking.lock())
     }
 
-    /// Leases whose records are in regions that are led here.
     pub fn leases(&self) -> usize {
         self.leases.load(Ordering::Relaxed)
     }

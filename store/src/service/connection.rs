@@ -33,7 +33,6 @@ pub const FRAMES_READY: usize = 2;
 /// Messages that the writer takes at once.
 const NEWS_MAX: usize = 512;
 
-/// Messages to the writer.
 enum News {
     Answer(TaggedResponse),
     /// Nobody waits for the answers to these requests any more.

@@ -14,7 +14,6 @@ const FRAME_ANSWERS_MAX: usize = 512;
 /// A frame gets no more answers once it has this many bytes. The last one may exceed it.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// Answers that are waiting to be sent.
 #[derive(Debug)]
 pub struct Outgoing {
     /// Whether the caller accepts large answers in pieces. Placement's leader does not.
@@ -49,7 +48,6 @@ impl Outgoing {
         self.small.is_empty() && self.large.is_empty()
     }
 
-    /// The next frame; `None` if there is nothing to send.
     pub fn next_frame(&mut self) -> Option<ResponseFrame> {
         let mut responses = Vec::with_capacity(self.small.len().min(FRAME_ANSWERS_MAX) + 1);
         let mut frame_bytes = 0;

@@ -17,7 +17,6 @@ use crate::regions::Regions;
 /// has to ask a slow one by itself.
 const OTHER_REGIONS_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Serves `parts` at `read_at`.
 pub async fn read(regions: Arc<Regions>, parts: Vec<RegionRequest>, read_at: i64, timeout: Duration) -> RegionResponse {
     let reads = parts.into_iter().enumerate().map(|(at, part)| {
         let read = one(&regions, part, read_at, timeout);

@@ -16,7 +16,6 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::headroom::let_compact;
 use crate::region::Shared;
 
-/// Time between two checks of the disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two listings, for each file. The headroom of a small store follows its size, but that of a large one hardly changes.
 const LISTING_PAUSE: Duration = Duration::from_millis(5);
@@ -25,7 +24,6 @@ const LISTING_PAUSE: Duration = Duration::from_millis(5);
 const BUFFER_SHARE: u64 = 64;
 const BUFFER_BYTES_MIN: usize = 64 << 10;
 
-/// Checks the disk until `stop` is set.
 pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
     // Whether RocksDB starts compactions by itself, if that is known.
     let mut compacts = (!shared.boundary.compactions_wait()).then_some(true);

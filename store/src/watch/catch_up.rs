@@ -202,7 +202,6 @@ fn page(
     Ok(if next.is_some() { Step::More } else { Step::Done })
 }
 
-/// Makes one message for each revision.
 fn by_revision(id: u64, events: Vec<PastEvent>) -> Vec<RegionEvents> {
     let mut messages: Vec<RegionEvents> = Vec::new();
     for PastEvent { revision, sub, event } in events {

@@ -54,7 +54,6 @@ fn news_max() -> usize {
 pub struct Feed {
     /// Identifies it in this process.
     pub id: u64,
-    /// What it follows.
     pub follows: Mutex<Follows>,
     /// Permits to read the past.
     pub catch_ups: Semaphore,
@@ -112,16 +111,13 @@ pub struct Follow {
     pub feed: Arc<Feed>,
     /// The proxy's id for it.
     pub id: u64,
-    /// The region's peer.
     pub region: Weak<RegionPeer>,
     pub region_id: RegionId,
     /// The term of the region's leader when the follow began.
     pub term: Term,
-    /// The followed keys.
     pub range: KeyRange,
     /// Only events above this revision are wanted.
     pub after: i64,
-    /// Whether previous values are wanted, too.
     pub prev_kv: bool,
     /// Number of frontiers that the feed had queued before the follow joined. They do not cover it (rule F2).
     pub since: AtomicU64,
@@ -132,7 +128,6 @@ pub struct Follow {
 /// Identifies a follow in the whole store: the id of its feed, and its own.
 pub type Name = (u64, u64);
 
-/// There is no room in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Full;
 
@@ -204,7 +199,6 @@ impl Feed {
         self.push_small(watch_news::News::Joined(joined));
     }
 
-    /// Queues the message that a follow has ended.
     pub fn push_left(&self, left: Left) {
         self.push_small(watch_news::News::Left(left));
     }

@@ -17,7 +17,6 @@ use super::ranges::Ranges;
 /// reported as lagging, because a frontier is sent after every event.
 const HELD_MAX: usize = 1_024;
 
-/// See the module's documentation.
 pub struct FeedFrontier {
     heard: i64,
     lower: Vec<RegionFrontier>,

@@ -107,7 +107,6 @@ impl Flushes {
     }
 }
 
-/// Makes flushes until `stop` changes.
 pub async fn run(publisher: Arc<Publisher>, mut stop: watch::Receiver<bool>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

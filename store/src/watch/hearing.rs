@@ -11,7 +11,6 @@ use super::flushes::TICK;
 
 const BACKOFF: Backoff = Backoff::new(TICK, TICK.saturating_mul(8));
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct Hearing {
     /// The newest due revision that was asked for; 0 if everything that was due has been heard since.

@@ -28,7 +28,6 @@ use crate::engine::{Moment, RegionData, Superseded, shown};
 /// Keys and values up to this size are copied out of their raft entry.
 const COPIED_MAX: usize = 64 << 10;
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct Live {
     state: Mutex<State>,
@@ -37,7 +36,6 @@ pub struct Live {
     held_back: AtomicBool,
 }
 
-/// The lock of a region's follows.
 pub struct FollowsGuard<'a> {
     state: MutexGuard<'a, State>,
     count: &'a AtomicUsize,
@@ -152,7 +150,6 @@ impl State {
         self.ranges.values().chain(self.singles.values()).flatten()
     }
 
-    /// Visits all follows of `key`.
     fn at<'s>(&'s self, key: &[u8], mut visit: impl FnMut(&'s Arc<Follow>)) {
         self.singles.get(key).into_iter().flatten().for_each(&mut visit);
         self.ranges.at(key, &mut |follows| follows.iter().for_each(&mut visit));
@@ -260,7 +257,6 @@ pub fn fell_behind(follow: &Follow) {
     follow.leave(Some(busy("the proxy fell behind")), 0);
 }
 
-/// Finds the previous value for an event.
 struct Before<'a> {
     data: &'a RegionData,
     superseded: &'a Superseded,

@@ -9,7 +9,6 @@ use std::cmp::Ordering;
 use braid_proto::key::KeyRange;
 use bytes::Bytes;
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub struct Ranges<T> {
     root: Tree<T>,

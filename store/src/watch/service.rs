@@ -13,7 +13,6 @@ use tonic::{Response, Status, Streaming};
 
 use super::{Following, Publisher};
 
-/// See the module's documentation.
 pub struct RegionWatchService {
     cluster_id: ClusterId,
     store_id: StoreId,

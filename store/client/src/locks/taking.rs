@@ -32,14 +32,12 @@ enum Tried {
 }
 
 impl<'a> Taking<'a> {
-    /// Starts without any locks.
     pub fn new(regions: &'a Arc<RegionClient>, terms: &'a LockTerms, parts: &'a [Part], timeouts: Timeouts) -> Self {
         let locks = Locks::new(regions, parts);
         terms.sample_clocks(locks.begun);
         Self { regions, terms, parts, timeouts, locks, taken: Vec::new(), happened: terms.last_happened() }
     }
 
-    /// Takes all locks.
     pub async fn run(mut self) -> Result<(Locks, Vec<GrantedLock>), NotLocked> {
         let primary = &self.parts[0];
         let parallel = self.terms.parallel(primary.region, primary.key()).filter(|_| self.parts.len() > 1);

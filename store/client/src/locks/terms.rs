@@ -11,7 +11,6 @@ use bytes::Bytes;
 use dashmap::DashMap;
 use parking_lot::Mutex;
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct LockTerms {
     /// The last lock of a primary that a region's leader has granted to this process: its term and its number in that term.

@@ -14,13 +14,10 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Error)]
 pub enum Down {
-    /// The store's address is unknown.
     #[error("its address is unknown")]
     Unknown,
-    /// It cannot be reached.
     #[error("cannot connect: {}", explain(.0))]
     Connect(#[from] tonic::transport::Error),
-    /// It does not answer.
     #[error("timed out waiting for a response")]
     Silent(#[from] Elapsed),
     /// It owes answers, and sends nothing.
@@ -29,7 +26,6 @@ pub enum Down {
     /// It refuses, or the connection broke.
     #[error("{}", explain(.0))]
     Refused(#[from] Status),
-    /// It has closed the stream.
     #[error("closed by the store")]
     Closed,
     /// A detour to it has begun or ended.

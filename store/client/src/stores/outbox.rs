@@ -60,7 +60,6 @@ pub enum Answer {
 /// All pieces of an answer, or the refusal if there is no memory for them.
 pub type Received = Result<Vec<Bytes>, EtcdError>;
 
-/// Where an answer goes.
 type Reply = oneshot::Sender<Answer>;
 
 /// The contents of a frame.
@@ -283,7 +282,6 @@ impl Outbox {
         wake_writer(state);
     }
 
-    /// Whether new requests are refused at once.
     pub fn is_refusing(&self) -> bool {
         self.state.lock().gate == Gate::Shut
     }

@@ -9,7 +9,6 @@ use braid_proto::etcd::etcdserverpb::PutRequest;
 use super::run::{Run, Stop};
 use super::{WaitFor, fail};
 
-/// Checks the lease of `request`, if it names one.
 pub fn check(run: &Run<'_>, request: &PutRequest) -> Result<(), Stop> {
     let leases = &run.context.leases;
     match request.lease {

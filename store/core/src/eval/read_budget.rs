@@ -5,7 +5,6 @@ use std::cell::Cell;
 /// So many bytes cost as much as another record.
 const BYTES_PER_RECORD: usize = 1 << 10;
 
-/// The remaining budget of an evaluation.
 #[derive(Debug)]
 pub struct ReadBudget {
     left: Cell<Option<usize>>,

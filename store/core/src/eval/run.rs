@@ -40,7 +40,6 @@ pub const ROWS_BYTES_MAX: usize = 256 << 10;
 /// How many times a replaced value is in memory while its change is applied: as read, and in the batch that moves it to the history.
 const REPLACED_COPIES: usize = 2;
 
-/// Why an evaluation stops early.
 pub enum Stop {
     Wait(WaitFor),
     /// The response is an error of etcd.
@@ -257,7 +256,6 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Converts a record to etcd's form.
 pub fn key_value(key: &Bytes, record: &Record) -> KeyValue {
     KeyValue {
         key: strip_user(key).expect("requests only name user keys"),
@@ -269,7 +267,6 @@ pub fn key_value(key: &Bytes, record: &Record) -> KeyValue {
     }
 }
 
-/// The reverse of [`key_value`].
 pub fn record(kv: KeyValue) -> Record {
     Record {
         create_revision: kv.create_revision,

@@ -16,7 +16,6 @@ struct Path {
     nested: Vec<Path>,
 }
 
-/// Runs a whole transaction.
 pub fn txn(run: &mut Run<'_>, request: &TxnRequest) -> Result<TxnResponse, Stop> {
     let path = choose(run, request)?;
     check(run, request, &path)?;

@@ -55,7 +55,6 @@ pub fn unknown(why: &str) -> Refusal {
     Refusal { reason: Some(refusal::Reason::Unknown(pb::Unknown { why: why.to_owned() })) }
 }
 
-/// Refusal: there is no such region here.
 pub fn not_found() -> Refusal {
     Refusal { reason: Some(refusal::Reason::RegionNotFound(pb::RegionNotFound {})) }
 }

@@ -14,11 +14,9 @@ use crate::eval::Request;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchId(pub(super) u64);
 
-/// Identifies a proposed entry of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryId(pub(super) u64);
 
-/// How a proposed entry ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryEnd {
     /// Committed and applied here.

@@ -8,7 +8,6 @@ use braid_proto::pb::region_response;
 
 use super::{ENTRIES_IN_FLIGHT_MAX, EntryId};
 
-/// A proposed entry.
 pub struct Entry<R> {
     /// Its id, for reporting the outcome.
     pub id: EntryId,
@@ -18,9 +17,7 @@ pub struct Entry<R> {
     pub seq: u64,
     /// The lowest of its revisions that hold back the region's frontier, if there are any.
     pub lowest: Option<i64>,
-    /// The number of requests in it.
     pub items: usize,
-    /// The size of its changes in bytes.
     pub bytes: usize,
     /// The responses to send when it is applied.
     pub answers: Vec<(R, region_response::Result)>,
@@ -65,7 +62,6 @@ impl<R> Entries<R> {
         self.in_flight.len()
     }
 
-    /// The size of all their changes in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

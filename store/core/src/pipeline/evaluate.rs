@@ -18,7 +18,6 @@ use crate::epoch;
 use crate::eval::{self, Context, Evaluated, Leases, WaitFor};
 use crate::view::{BaseView, Damaged, View};
 
-/// The context of an evaluation.
 pub struct Evaluator<'a, R, W> {
     pub reign: &'a mut Reign<R, W>,
     /// The state that outlives it.
@@ -159,7 +158,6 @@ impl<R, W> Evaluator<'_, R, W> {
         self.reign.queue.set_aside(head, bound);
     }
 
-    /// The state on which requests are evaluated.
     pub fn view(&self) -> View<'_> {
         View { overlay: &self.reign.overlay, base: self.base }
     }

@@ -131,7 +131,6 @@ impl<R, W> Pipeline<R, W> {
         self.leases().is_ending(id)
     }
 
-    /// All leases that have been granted.
     pub fn list_leases(&self) -> Vec<ListedLease> {
         let granted = self.leases().iter().filter(|(_, lease)| !lease.new);
         let listed = |(id, lease): (i64, &Lease)| ListedLease {

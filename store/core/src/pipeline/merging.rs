@@ -16,7 +16,6 @@ use super::terms::State;
 use super::{Effect, Pipeline};
 
 impl<R, W> Pipeline<R, W> {
-    /// Whether the region is frozen here.
     pub fn is_frozen(&self) -> bool {
         matches!(self.state, State::Frozen(_))
     }

@@ -207,7 +207,6 @@ impl<R, W> Pipeline<R, W> {
 
 /// Evaluation of the queue.
 impl<R, W> Evaluator<'_, R, W> {
-    /// Evaluates work for a transaction over several regions.
     pub fn evaluate_multi(&mut self, head: Queued<R>) -> Result<(), Damaged> {
         let Queued { to, work, .. } = head;
         match work {

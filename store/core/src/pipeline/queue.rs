@@ -17,7 +17,6 @@ use super::leases::Listing;
 use super::numbers::Numbers;
 use super::{BatchId, Work};
 
-/// Waiting work.
 pub struct Queued<R> {
     /// The recipient of the response. `None`: the region's own work.
     pub to: Option<R>,

@@ -165,7 +165,6 @@ impl<R, W> Reign<R, W> {
         self.waiters.wait_beyond(entries.newest().unwrap_or(self.applied))
     }
 
-    /// Adds an evaluated item.
     pub fn push(&mut self, mut item: Item<R>) {
         item.applied_seq = self.applied;
         self.unproposed.push(item);

@@ -26,12 +26,10 @@ pub enum State<R, W> {
 }
 
 impl<R, W> State<R, W> {
-    /// The current reign, if this peer leads.
     pub fn reign(&self) -> Option<&Reign<R, W>> {
         if let Self::Leading(reign) = self { Some(reign) } else { None }
     }
 
-    /// The current reign, if this peer leads.
     pub fn reign_mut(&mut self) -> Option<&mut Reign<R, W>> {
         if let Self::Leading(reign) = self { Some(reign) } else { None }
     }

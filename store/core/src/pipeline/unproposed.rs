@@ -43,7 +43,6 @@ pub struct Item<R> {
     pub to: Option<R>,
     /// The response, with placeholders.
     pub response: region_response::Result,
-    /// How it gets its revision.
     pub numbering: Numbering,
     /// How soon it needs its entry.
     pub urgency: Urgency,
@@ -101,7 +100,6 @@ impl<R> Item<R> {
 pub struct Batch<R> {
     /// In order.
     pub items: Vec<Item<R>>,
-    /// The size of what they write in bytes.
     pub bytes: usize,
     /// Whether it is proposed without asking the sequencer.
     pub is_numberless: bool,
@@ -139,7 +137,6 @@ impl<R> Unproposed<R> {
         self.ready.push_back(item);
     }
 
-    /// The number of items with this urgency that are in no batch.
     pub fn count(&self, urgency: Urgency) -> usize {
         self.by_urgency[urgency as usize]
     }
@@ -178,7 +175,6 @@ impl<R> Unproposed<R> {
         self.asked.is_some()
     }
 
-    /// The size of what is to be written in bytes.
     pub fn bytes(&self) -> usize {
         self.ready_bytes + self.asked.as_ref().map_or(0, |asked| asked.batch.bytes)
     }
@@ -217,12 +213,10 @@ impl<R> Unproposed<R> {
         count as u32
     }
 
-    /// Whether the batch that waits for its numbers has requested them under `id`.
     pub fn has_asked(&self, id: BatchId) -> bool {
         self.asked.as_ref().is_some_and(|asked| asked.id == id)
     }
 
-    /// Takes out the batch that has requested its numbers under `id`.
     pub fn take_asked(&mut self, id: BatchId) -> Option<Batch<R>> {
         self.asked.take_if(|asked| asked.id == id).map(|asked| asked.batch)
     }

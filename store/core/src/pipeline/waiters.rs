@@ -33,12 +33,10 @@ impl<R, W> Waiters<R, W> {
         self.answers.entry(seq).or_default().push((to, answer));
     }
 
-    /// `reader` waits until write `seq` is applied.
     pub fn wait(&mut self, seq: u64, reader: W) {
         self.readers.entry(seq).or_default().push(reader);
     }
 
-    /// `reader` waits until the lock `token` is released.
     pub fn wait_unlocked(&mut self, token: LockToken, reader: W) {
         self.at_locks.push((token, reader));
     }
@@ -62,7 +60,6 @@ impl<R, W> Waiters<R, W> {
         effects.extend(readers.map(|reader| Effect::Wake { reader, woken: Woken::Again }));
     }
 
-    /// Wakes readers whose lock has been released.
     pub fn wake_unlocked(&mut self, locks: &LockTable, effects: &mut Vec<Effect<R, W>>) {
         let gone = |(token, _): &mut (LockToken, W)| !locks.get(*token).is_some_and(|lock| lock.is_held());
         let woken = self.at_locks.extract_if(.., gone);

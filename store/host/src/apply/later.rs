@@ -49,12 +49,10 @@ impl Later {
         }
     }
 
-    /// Takes the entries of one region.
     pub fn take(&mut self, region: u64) -> Option<Committed> {
         self.regions.remove(&region).map(|(_, committed)| committed)
     }
 
-    /// Takes the entries of any region.
     pub fn take_any(&mut self) -> Option<Committed> {
         self.regions.pop_first().map(|(_, (_, committed))| committed)
     }

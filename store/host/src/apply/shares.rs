@@ -34,7 +34,6 @@ pub(super) struct Shares {
     turn: Mutex<()>,
 }
 
-/// See the module's documentation.
 pub(super) type Turn<'a> = MutexGuard<'a, ()>;
 
 impl Shares {

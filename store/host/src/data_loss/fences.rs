@@ -19,7 +19,6 @@ use crate::meta::{Admin, Found};
 
 const FILE: &str = "FENCED";
 
-/// The fenced peers of a host.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Fences {
     /// By region.
@@ -41,7 +40,6 @@ pub(crate) struct Fence {
 }
 
 impl Fences {
-    /// Reads the fences of a folder with these regions.
     pub fn open(dir: &Path, host: StoreId, regions: &[Found]) -> io::Result<Self> {
         let fences = match fs::read(dir.join(FILE)) {
             Ok(bytes) => Self::decode(&*bytes).map_err(|error| io::Error::other(format!("{FILE}: {error}")))?,

@@ -308,7 +308,6 @@ impl Handle for LogFile {
     }
 }
 
-/// Reads a file of the log.
 pub struct Reader {
     plain: PlainReader,
     file: Arc<LogFile>,

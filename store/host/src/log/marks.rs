@@ -47,7 +47,6 @@ pub struct Mark {
     pub end: u64,
 }
 
-/// See the module's description.
 pub struct Marks {
     store: File,
     synced: [Mutex<Mark>; 2],

@@ -48,7 +48,6 @@ impl Members {
         Self { peers, conf_ver, confirmed_in: 0, fate: Fate::Stays, strangers, farewells, dismissals }
     }
 
-    /// All peers except `own`.
     pub fn others(&self, own: u64) -> impl Iterator<Item = &PeerMeta> {
         self.peers.iter().filter(move |peer| peer.id != own)
     }

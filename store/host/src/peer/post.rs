@@ -14,7 +14,6 @@ use crate::support::Now;
 const MESSAGE_BYTES_MAX: usize = 2 << 20;
 
 impl Peer {
-    /// Sends raft's messages.
     pub(super) fn send(&mut self, messages: Vec<Message>, now: Now, effects: &mut Effects) {
         if messages.iter().any(|message| message.get_msg_type() == MessageType::MsgTimeoutNow) {
             self.void_lease();

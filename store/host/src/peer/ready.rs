@@ -39,7 +39,6 @@ pub(crate) struct Effects {
     pub appended: u64,
 }
 
-/// An outgoing raft snapshot.
 pub(crate) struct OutgoingSnapshot {
     pub region: u64,
     pub peer: u64,

@@ -26,7 +26,6 @@ use crate::tasks::{HelperTask, Install};
 /// A region with fewer working voters cannot lose another one.
 const SAFE_VOTERS: usize = 3;
 
-/// An incoming raft snapshot.
 pub(super) enum Arrival {
     /// raft has accepted it. These are its files; the next pass has its intent written.
     Accepted(Box<(SnapshotManifest, SnapshotDir)>),
@@ -42,7 +41,6 @@ pub(super) enum Arrival {
 
 /// The leader's side.
 impl Peer {
-    /// Passes on raft's request for a snapshot for a follower.
     pub(super) fn want_snapshot(&mut self, now: Now, env: &Env, effects: &mut Effects) {
         let SnapshotSlot::Wanted(to) = *self.raw.store().snapshots.borrow() else { return };
         let matched = self.matched(to).unwrap_or(0);
@@ -171,7 +169,6 @@ impl Peer {
 
 /// The follower's side.
 impl Peer {
-    /// Whether a raft snapshot is arriving or being installed.
     pub fn is_installing(&self) -> bool {
         !matches!(self.arrival, None | Some(Arrival::Installed(_)))
     }

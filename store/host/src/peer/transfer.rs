@@ -19,7 +19,6 @@ use crate::support::Now;
 pub(super) const SILENT_TARGET: &str =
     "the target has not responded to the leader recently: if its store is up, try again";
 
-/// A handover under way.
 pub(super) struct Transfer {
     to: u64,
     /// The term that ends with it.

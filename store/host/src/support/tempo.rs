@@ -39,7 +39,6 @@ const PROOF_EVERY: Duration = Duration::from_secs(2);
 /// Hosts that have not responded for this long say nothing about the network.
 const SILENT: Duration = Duration::from_secs(5);
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct Tempo(Mutex<State>);
 
@@ -66,7 +65,6 @@ impl Tempo {
         is_first
     }
 
-    /// Called when a measured write has ended.
     pub fn write_ends(&self, now: Now) {
         let mut state = self.0.lock();
         if let Some(took) = state.written_for(now) {
@@ -88,7 +86,6 @@ impl Tempo {
         state.wakes.add(late, now);
     }
 
-    /// Called when `host` has responded.
     pub fn answered(&self, host: u64, took: Duration, now: Now) {
         let mut state = self.0.lock();
         let (trips, newest) = state.trips.entry(host).or_default();
@@ -107,7 +104,6 @@ impl Tempo {
             && millis(median(&state.writes.closed)) >= DOUBTFUL_SYNC_MS
     }
 
-    /// The current measurements.
     pub fn pace(&self, now: Now) -> StorePace {
         let state = self.0.lock();
         StorePace {

@@ -28,7 +28,6 @@ const ESTABLISHED_MS: u64 = 1_000;
 /// Another host that a host of this process wants to be in touch with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contact {
-    /// The other host.
     pub host: u64,
     /// For how long the host has not been reached; zero: it is reached.
     pub not_reached: Duration,
@@ -86,7 +85,6 @@ impl Link {
         self.want_at(now());
     }
 
-    /// Called when a call is open.
     pub(super) fn begin(&self) {
         self.open_since.store(now(), Ordering::Relaxed);
     }

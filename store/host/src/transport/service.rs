@@ -39,7 +39,6 @@ impl RaftService {
         }
     }
 
-    /// The service with its message limits, to be added to a server.
     pub fn into_server(self) -> RaftServer<Self> {
         RaftServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -50,7 +49,6 @@ impl RaftService {
         self.stopping.send_replace(true);
     }
 
-    /// The host that `frame` is for.
     fn host(&self, frame: &RaftFrame) -> Result<Arc<dyn Inbound>, Status> {
         if frame.cluster_id != self.cluster.0 {
             return Err(Status::failed_precondition(format!(
@@ -107,7 +105,6 @@ impl RaftService {
     }
 }
 
-/// The counter for bytes from the sender of `frame`.
 fn received_from(frame: &RaftFrame) -> Counter {
     meters::received_from(frame.domain(), frame.from_host)
 }

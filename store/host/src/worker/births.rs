@@ -56,7 +56,6 @@ impl EarlyVotes {
 }
 
 impl Worker {
-    /// Starts to run a peer.
     pub(super) fn create(&mut self, birth: Birth) {
         let Birth { handle, machine, apply, origin } = birth;
         let (region, core) = (handle.id(), &self.core);

@@ -22,7 +22,6 @@ impl Worker {
         }
     }
 
-    /// Ticks all peers that are awake.
     pub(super) fn tick(&mut self, now: Now) {
         self.note_vitals(now);
         // A worker that hangs cannot hand its leaders over, so the whole host has to lose its support.

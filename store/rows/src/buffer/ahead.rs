@@ -12,7 +12,6 @@ use crate::Scratch;
 /// With more than this, it starts afresh. Rows that are still needed are then found in the block cache.
 const BYTES_MAX: usize = 4 << 20;
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct Ahead(RwLock<Rows>);
 

@@ -19,7 +19,6 @@ const VALUE_BYTES_MAX: usize = 64 << 10;
 /// Rows that are added before readers get their turn.
 const ROWS_AT_ONCE: usize = 64;
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct Kept {
     /// Newest first. Only the first row of a key counts. One without a value only hides older ones.

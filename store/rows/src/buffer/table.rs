@@ -31,7 +31,6 @@ pub type KeyId = u32;
 /// Keys in order.
 pub type Run = Arc<[KeyId]>;
 
-/// See the module's documentation.
 #[derive(Default)]
 pub struct Table {
     hasher: RandomState,
@@ -54,7 +53,6 @@ struct Order {
 }
 
 impl Table {
-    /// The memory in use.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -161,7 +159,6 @@ impl Table {
         order.runs.clone()
     }
 
-    /// All keys in order.
     pub fn sorted(&self) -> Run {
         match &self.runs()[..] {
             [only] => Arc::clone(only),

@@ -44,7 +44,6 @@ impl<R> Attached<R> {
         Self { known: HashSet::new(), questions: BTreeMap::new(), queued: 0 }
     }
 
-    /// The leases that are registered for the whole region.
     pub fn known(&self) -> &HashSet<i64> {
         &self.known
     }

@@ -37,7 +37,6 @@ const KEYS_BYTES_MAX: usize = 8 << 20;
 /// A list of a lease's keys that is being made.
 #[derive(Debug, Default)]
 pub struct Listing {
-    /// What was found so far.
     found: AttachedKeysResponse,
     /// The size of all keys found so far, in bytes.
     bytes: usize,
@@ -55,7 +54,6 @@ impl Listing {
         }
     }
 
-    /// The end of the skipped range that contains `key`.
     fn skip(&self, key: &Bytes) -> Option<Bytes> {
         let range = self.skipped.get(self.skipped.partition_point(|range| range.end <= key))?;
         (range.start <= key && range.end > key).then(|| range.end.clone())
@@ -88,7 +86,6 @@ pub struct Deletes {
 }
 
 impl<R, W> Evaluator<'_, R, W> {
-    /// Lists the keys that have the lease.
     pub fn keys(
         &mut self,
         mut head: Queued<R>,
@@ -165,7 +162,6 @@ impl<R, W> Evaluator<'_, R, W> {
         locks.stall(&accesses).then_some(accesses)
     }
 
-    /// Deletes the keys that have the lease.
     pub fn detach(&mut self, mut head: Queued<R>, id: i64) -> Result<(), Damaged> {
         self.reign.attached.close(id);
         let found = self.find_attached(id);

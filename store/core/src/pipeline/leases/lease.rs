@@ -2,7 +2,6 @@
 
 use braid_proto::pb::StoredLease;
 
-/// A lease and what this leader knows about it.
 #[derive(Clone, Debug)]
 pub struct Lease {
     /// Its record, as it will be when everything in flight is applied.

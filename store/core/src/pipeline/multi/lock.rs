@@ -20,7 +20,6 @@ use crate::pipeline::unproposed::Urgency;
 /// The maximum number of ticks until a step is repeated that could not read the data.
 const PUT_OFF_TICKS_MAX: u32 = 120;
 
-/// A lock and what this leader knows about it.
 #[derive(Debug)]
 pub struct Lock {
     /// The replicated row, as it is applied, or will be when the item that creates it is applied.
@@ -104,7 +103,6 @@ impl Lock {
         is_decided_now
     }
 
-    /// Whether this row is the transaction's record.
     pub fn is_record(&self) -> bool {
         let primary = &self.row.primary;
         self.is_only_record() || self.exclusive.contains(primary) || self.shared.contains(primary)

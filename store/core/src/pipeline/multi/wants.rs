@@ -9,7 +9,6 @@ pub struct Wants {
 }
 
 impl Wants {
-    /// Prepares these spans (true: writes).
     pub fn of(wanted: &[(KeyRange, bool)]) -> Self {
         let written = wanted.iter().filter(|(_, writes)| *writes);
         Self {
