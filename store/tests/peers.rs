@@ -271,19 +271,8 @@ async fn a_region_of_leases_is_split_between_two_of_them() {
         assert!(matches!(granted, region_response::Result::GrantLease(_)), "{granted:?}");
     }
     let leader = cluster.leader().await;
-    let request = SplitRegionRequest {
-        region_id: 1,
-        epoch: Some(EPOCH),
-        split_key: lease_key(11),
-        child_id: 2,
-        child_peer_ids: vec![21, 22, 23],
-        ..SplitRegionRequest::default()
-    };
-    let answer = cluster.service(leader).split_region(tonic::Request::new(request)).await;
-    let answer = answer.expect("an answer").into_inner();
-    assert_eq!((answer.invalid.as_str(), answer.refusal), ("", None));
     // When a lease ends, its keys are looked up in both halves.
-    cluster.tell(&[answer.left.expect("a left half"), answer.right.expect("a right half")]);
+    cluster.tell(&cluster.split_at(leader, lease_key(11)).await);
     let halves = RegionEpoch { version: 2, ..EPOCH };
     let deadline = Instant::now() + DEADLINE;
     for (region, ids) in [(1, 1..=10), (2, 11..=20)] {

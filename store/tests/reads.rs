@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use braid_proto::id::RegionId;
 use braid_proto::key::user_key;
-use braid_proto::pb::region_store_server::RegionStore;
-use braid_proto::pb::{ReadRequest, Refusal, RegionEpoch, SplitRegionRequest, region_request, region_response};
+use braid_proto::pb::{ReadRequest, Refusal, RegionEpoch, region_request, region_response};
 use tokio::time::Instant;
 
 use crate::peers::cluster::{Cluster, DEADLINE, EPOCH, POLL_INTERVAL, text};
@@ -19,19 +18,7 @@ const HALVES: RegionEpoch = RegionEpoch { version: 2, ..EPOCH };
 /// Two regions on stores 1 to 3: 1 holds the keys below "m", 2 the others.
 async fn two_regions() -> Arc<Cluster> {
     let cluster = Cluster::start().await;
-    let request = SplitRegionRequest {
-        region_id: 1,
-        epoch: Some(EPOCH),
-        split_key: user_key(b"m"),
-        child_id: 2,
-        child_peer_ids: vec![21, 22, 23],
-        ..SplitRegionRequest::default()
-    };
-    let leader = cluster.leader().await;
-    let answer = cluster.service(leader).split_region(tonic::Request::new(request)).await.expect("an answer");
-    let answer = answer.into_inner();
-    assert_eq!((answer.invalid.as_str(), answer.refusal), ("", None));
-    cluster.tell(&[answer.left.expect("a left half"), answer.right.expect("a right half")]);
+    cluster.tell(&cluster.split_at(cluster.leader().await, user_key(b"m")).await);
     // The leader has answered. A follower applies the split when it learns that it is committed.
     let deadline = Instant::now() + DEADLINE;
     for (store, region, key) in (1..=3).flat_map(|store| [(store, 1, "a"), (store, 2, "z")]) {

@@ -5,182 +5,59 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, compare, request_op,
+    Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, compare, request_op,
 };
 use braid_proto::key::user_key;
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{
-    Domain, HashRequest, Peer, ReadRequest, Refusal, Region, RegionEpoch, RegionRequest, RegionResponse,
-    SplitRegionRequest, TransferLeaderRequest, refusal, region_request, region_response,
+    HashRequest, Refusal, RegionEpoch, RegionRequest, RegionResponse, TransferLeaderRequest, refusal, region_request,
+    region_response,
 };
-use braid_store::{SpaceLimits, Store};
-use tempfile::TempDir;
+use braid_store::SpaceLimits;
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Site, UNLIMITED, close_all, create_regions};
+use crate::peers::cluster::{Cluster, DEADLINE, EPOCH, REPLICAS, read, read_at, text};
+use crate::support::UNLIMITED;
 
-const DEADLINE: Duration = Duration::from_secs(20);
-
-struct Cluster {
-    dirs: Vec<TempDir>,
-    stores: Vec<Option<Store>>,
-    site: Site,
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        close_all(self.stores.iter_mut().filter_map(Option::take));
-    }
-}
-
-impl Cluster {
-    async fn start() -> Self {
-        Self::start_with(UNLIMITED).await
-    }
-
-    async fn start_with(space: SpaceLimits) -> Self {
-        let dirs = (0..3).map(|_| tempfile::tempdir().expect("a temporary folder")).collect();
-        let mut cluster = Self { dirs, stores: vec![None, None, None], site: Site::new(space) };
-        for id in 1..=3 {
-            cluster.open(id).await;
-        }
-        for id in [2, 3, 1] {
-            create_regions(cluster.store(id), vec![whole()]).await;
-        }
-        cluster
-    }
-
-    async fn open(&mut self, id: u64) {
-        let (store, _) = self.site.open(id, &self.dirs[id as usize - 1]).await;
-        self.stores[id as usize - 1] = Some(store);
-    }
-
-    async fn close(&mut self, id: u64) {
-        self.site.registry.unregister(Domain::Store, id);
-        self.stores[id as usize - 1].take().expect("an open store").shutdown().await;
-    }
-
-    fn store(&self, id: u64) -> &Store {
-        self.stores[id as usize - 1].as_ref().expect("an open store")
-    }
-
-    /// Asks the region's leader. Like a proxy, this tries again after refusals, until the deadline.
-    async fn ask(&self, region: u64, epoch: RegionEpoch, op: region_request::Op) -> region_response::Result {
-        let deadline = Instant::now() + DEADLINE;
-        let mut store = 1;
-        loop {
-            if let Some(open) = self.stores[store as usize - 1].as_ref() {
-                let request = RegionRequest {
-                    region_id: region,
-                    epoch: Some(epoch),
-                    timeout_ms: 5_000,
-                    holds_locks: false,
-                    op: Some(op.clone()),
-                };
-                match open.local().call(request).await.result.expect("a result") {
-                    region_response::Result::Refusal(Refusal {
-                        reason: Some(refusal::Reason::NotLeader(_) | refusal::Reason::Busy(_)),
-                    }) => {}
-                    other => return other,
-                }
-            }
-            assert!(Instant::now() < deadline, "no leader of r{region}");
-            store = store % 3 + 1;
-            sleep(Duration::from_millis(20)).await;
-        }
-    }
-
-    async fn put(&self, key: &str, value: &str) -> i64 {
-        let put = PutRequest { key: bytes(key), value: bytes(value), ..Default::default() };
-        match self.ask(1, EPOCH, region_request::Op::Put(put)).await {
-            region_response::Result::Put(put) => put.header.expect("a header").revision,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    async fn get(&self, key: &str) -> Option<String> {
-        match self.ask(1, EPOCH, read(key, "", 0)).await {
-            region_response::Result::Range(range) => {
-                range.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).expect("text"))
-            }
-            other => panic!("{other:?}"),
-        }
-    }
-
-    /// The store that leads region 1.
-    async fn leader(&self) -> u64 {
-        let deadline = Instant::now() + DEADLINE;
-        while Instant::now() < deadline {
-            for id in (1..=3).filter(|id| self.stores[*id as usize - 1].is_some()) {
-                let request = RegionRequest {
-                    region_id: 1,
-                    epoch: Some(EPOCH),
-                    timeout_ms: 0,
-                    holds_locks: false,
-                    op: Some(read("x", "", 0)),
-                };
-                let answer = self.store(id).local().call(request).await;
-                if matches!(answer.result, Some(region_response::Result::Range(_))) {
-                    return id;
-                }
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-        panic!("no leader");
-    }
-}
-
-const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
-
-fn whole() -> Region {
-    let peers = (1..=3).map(|store| Peer::voter(10 + store, store)).collect();
-    Region { id: 1, epoch: Some(EPOCH), peers, ..Default::default() }
-}
-
-fn bytes(text: &str) -> bytes::Bytes {
-    text.as_bytes().to_vec().into()
-}
-
-fn read(key: &str, end: &str, revision: i64) -> region_request::Op {
-    let range = RangeRequest { key: bytes(key), range_end: bytes(end), revision, ..Default::default() };
-    region_request::Op::Read(ReadRequest { range: Some(range), ..Default::default() })
+async fn three_stores() -> Cluster {
+    Cluster::start_with(REPLICAS, UNLIMITED).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn puts_gets_deletes_and_transactions_have_etcds_revisions() {
-    let cluster = Cluster::start().await;
+    let cluster = three_stores().await;
     assert_eq!(cluster.put("a", "1").await, 2);
     assert_eq!(cluster.put("b", "2").await, 3);
-    assert_eq!(cluster.get("a").await.as_deref(), Some("1"));
-    assert_eq!(cluster.get("nothing").await, None);
+    assert_eq!(cluster.value("a").await.as_deref(), Some("1"));
+    assert_eq!(cluster.value("nothing").await, None);
     let guarded = |revision| {
         region_request::Op::Txn(TxnRequest {
             compare: vec![Compare {
                 target: compare::CompareTarget::Mod.into(),
-                key: bytes("a"),
+                key: text("a"),
                 target_union: Some(compare::TargetUnion::ModRevision(revision)),
                 ..Default::default()
             }],
             success: vec![RequestOp {
                 request: Some(request_op::Request::RequestPut(PutRequest {
-                    key: bytes("a"),
-                    value: bytes("new"),
+                    key: text("a"),
+                    value: text("new"),
                     ..Default::default()
                 })),
             }],
             failure: Vec::new(),
         })
     };
-    let region_response::Result::Txn(won) = cluster.ask(1, EPOCH, guarded(2)).await else { panic!() };
+    let region_response::Result::Txn(won) = cluster.ask(guarded(2)).await else { panic!() };
     assert_eq!((won.succeeded, won.header.unwrap_or_default().revision), (true, 4));
-    let region_response::Result::Txn(lost) = cluster.ask(1, EPOCH, guarded(2)).await else { panic!() };
+    let region_response::Result::Txn(lost) = cluster.ask(guarded(2)).await else { panic!() };
     assert_eq!((lost.succeeded, lost.header.unwrap_or_default().revision), (false, 4));
-    let delete = DeleteRangeRequest { key: bytes("a"), range_end: bytes("z"), ..Default::default() };
-    let deleted = cluster.ask(1, EPOCH, region_request::Op::DeleteRange(delete)).await;
+    let delete = DeleteRangeRequest { key: text("a"), range_end: text("z"), ..Default::default() };
+    let deleted = cluster.ask(region_request::Op::DeleteRange(delete)).await;
     let region_response::Result::DeleteRange(deleted) = deleted else { panic!("{deleted:?}") };
     assert_eq!((deleted.deleted, deleted.header.unwrap_or_default().revision), (2, 5));
     // A read at the earlier revision still finds what was there.
-    let then = cluster.ask(1, EPOCH, read("a", "z", 4)).await;
+    let then = cluster.ask(read_at("a", "z", 4)).await;
     let region_response::Result::Range(then) = then else { panic!("{then:?}") };
     assert_eq!((then.count, then.kvs[0].value.as_ref()), (2, b"new".as_ref()));
     assert_eq!(then.header.unwrap_or_default().revision, 5);
@@ -188,7 +65,7 @@ async fn puts_gets_deletes_and_transactions_have_etcds_revisions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writes_of_one_key_lose_nothing() {
-    let cluster = Arc::new(Cluster::start().await);
+    let cluster = Arc::new(three_stores().await);
     let writers = (0..32).map(|writer| {
         let cluster = Arc::clone(&cluster);
         tokio::spawn(async move {
@@ -206,21 +83,21 @@ async fn concurrent_writes_of_one_key_lose_nothing() {
     }
     all.sort_unstable();
     assert_eq!(all, (2..2 + 640).collect::<Vec<i64>>(), "dense and unique");
-    let now = cluster.ask(1, EPOCH, read("hot", "", 0)).await;
+    let now = cluster.ask(read("hot", "")).await;
     let region_response::Result::Range(now) = now else { panic!("{now:?}") };
     assert_eq!((now.kvs[0].version, now.kvs[0].create_revision, now.kvs[0].mod_revision), (640, 2, 641));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_store_costs_nothing_acknowledged_and_catches_up() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = three_stores().await;
     for i in 0..50 {
         cluster.put(&format!("k{i}"), "before").await;
     }
     let leader = cluster.leader().await;
     cluster.close(leader).await;
     for i in 0..50 {
-        assert_eq!(cluster.get(&format!("k{i}")).await.as_deref(), Some("before"));
+        assert_eq!(cluster.value(&format!("k{i}")).await.as_deref(), Some("before"));
         cluster.put(&format!("k{i}"), "after").await;
     }
     cluster.open(leader).await;
@@ -239,13 +116,13 @@ async fn a_lost_store_costs_nothing_acknowledged_and_catches_up() {
     }
     assert_eq!(cluster.leader().await, leader);
     for i in 0..50 {
-        assert_eq!(cluster.get(&format!("k{i}")).await.as_deref(), Some("after"));
+        assert_eq!(cluster.value(&format!("k{i}")).await.as_deref(), Some("after"));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_split_under_writes_loses_nothing_and_leaves_no_hole() {
-    let cluster = Arc::new(Cluster::start().await);
+    let cluster = Arc::new(three_stores().await);
     cluster.put("a", "0").await;
     let leader = cluster.leader().await;
     let writing = tokio::spawn({
@@ -258,35 +135,29 @@ async fn a_split_under_writes_loses_nothing_and_leaves_no_hole() {
             revisions
         }
     });
-    let split = SplitRegionRequest {
-        region_id: 1,
-        epoch: Some(EPOCH),
-        split_key: user_key(b"m"),
-        child_id: 2,
-        child_peer_ids: vec![21, 22, 23],
-        ..SplitRegionRequest::default()
-    };
-    let answer = cluster.store(leader).service().split_region(tonic::Request::new(split)).await;
-    let answer = answer.expect("an answer").into_inner();
-    assert_eq!((answer.invalid.as_str(), answer.refusal), ("", None));
-    assert_eq!(answer.right.expect("the right half").start, user_key(b"m"));
+    let [_, right] = cluster.split_at(leader, user_key(b"m")).await;
+    assert_eq!(right.start, user_key(b"m"));
     let revisions = writing.await.expect("the writer");
     assert_eq!(revisions, (3..403).collect::<Vec<i64>>(), "every write has the next number");
-    let stale = cluster.ask(1, EPOCH, read("x1", "", 0)).await;
+    let stale = cluster.ask(read("x1", "")).await;
     let mismatch = matches!(&stale, region_response::Result::Refusal(r) if matches!(r.reason, Some(refusal::Reason::EpochMismatch(_))));
     assert!(mismatch, "{stale:?}");
 }
 
 impl Cluster {
+    async fn value(&self, key: &str) -> Option<String> {
+        self.get(key).await.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).expect("text"))
+    }
+
     /// Puts `key` into region 1 or, once that is split, into the half that holds it.
     async fn put_anywhere(&self, key: &str) -> i64 {
-        let put = || region_request::Op::Put(PutRequest { key: bytes(key), value: bytes("v"), ..Default::default() });
+        let put = || region_request::Op::Put(PutRequest { key: text(key), value: text("v"), ..Default::default() });
         let halves = RegionEpoch { conf_ver: 1, version: 2 };
         let half = if key < "m" { 1 } else { 2 };
         let deadline = Instant::now() + DEADLINE;
         loop {
             for (region, epoch) in [(1, EPOCH), (half, halves)] {
-                match self.ask(region, epoch, put()).await {
+                match self.ask_leader(region, epoch, put()).await {
                     region_response::Result::Put(put) => return put.header.expect("a header").revision,
                     // A store that has not applied the split yet knows neither half.
                     region_response::Result::Refusal(Refusal {
@@ -303,11 +174,11 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_store_refuses_puts_but_not_deletes() {
-    let cluster = Cluster::start_with(SpaceLimits { quota_bytes: 1, free_bytes_min: 0 }).await;
+    let cluster = Cluster::start_with(REPLICAS, SpaceLimits { quota_bytes: 1, free_bytes_min: 0 }).await;
     let deadline = Instant::now() + DEADLINE;
     loop {
-        let put = PutRequest { key: bytes("a"), value: bytes("1"), ..Default::default() };
-        match cluster.ask(1, EPOCH, region_request::Op::Put(put)).await {
+        let put = PutRequest { key: text("a"), value: text("1"), ..Default::default() };
+        match cluster.ask(region_request::Op::Put(put)).await {
             region_response::Result::Error(error) => {
                 assert_eq!(error.message, "etcdserver: mvcc: database space exceeded");
                 break;
@@ -317,14 +188,14 @@ async fn a_full_store_refuses_puts_but_not_deletes() {
         }
         sleep(Duration::from_millis(50)).await;
     }
-    let delete = DeleteRangeRequest { key: bytes("a"), ..Default::default() };
-    let deleted = cluster.ask(1, EPOCH, region_request::Op::DeleteRange(delete)).await;
+    let delete = DeleteRangeRequest { key: text("a"), ..Default::default() };
+    let deleted = cluster.ask(region_request::Op::DeleteRange(delete)).await;
     assert!(matches!(deleted, region_response::Result::DeleteRange(_)), "{deleted:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_survives_a_stop_of_all_stores() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = three_stores().await;
     for i in 0..100 {
         cluster.put(&format!("k{i}"), "v").await;
     }
@@ -335,7 +206,7 @@ async fn what_was_acknowledged_survives_a_stop_of_all_stores() {
         cluster.open(id).await;
     }
     for i in 0..100 {
-        assert_eq!(cluster.get(&format!("k{i}")).await.as_deref(), Some("v"));
+        assert_eq!(cluster.value(&format!("k{i}")).await.as_deref(), Some("v"));
     }
     let response: RegionResponse = cluster.store(1).local().call(RegionRequest::default()).await;
     let unknown = matches!(response.result, Some(region_response::Result::Refusal(_)));
@@ -357,17 +228,13 @@ fn hash(revision: i64, start: &[u8], end: &[u8]) -> region_request::Op {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_is_hashed_once_it_has_everything_and_not_before() {
-    let cluster = Cluster::start().await;
+    let cluster = three_stores().await;
     for i in 0..20 {
         cluster.put(&format!("k{}", i % 7), &i.to_string()).await;
     }
     let newest = cluster.put("last", "v").await;
     let leader = cluster.leader().await;
-    let ask = async |store: u64, epoch: RegionEpoch, op| {
-        let request =
-            RegionRequest { region_id: 1, epoch: Some(epoch), timeout_ms: 5_000, holds_locks: false, op: Some(op) };
-        cluster.store(store).local().call(request).await.result.expect("a result")
-    };
+    let ask = |store, epoch, op| cluster.ask_region(store, 1, epoch, op);
     let whole = ask(leader, EPOCH, hash(newest, b"", b"")).await;
     let region_response::Result::Hash(expected) = whole else { panic!("{whole:?}") };
     assert_eq!((expected.keys, expected.versions), (8, 21));
@@ -401,10 +268,10 @@ async fn a_replica_is_hashed_once_it_has_everything_and_not_before() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_writes_of_a_batch_are_evaluated_at_its_end_and_in_order() {
-    let cluster = Cluster::start().await;
+    let cluster = three_stores().await;
     let leader = cluster.store(cluster.leader().await).local();
     let put = |key: &str, value: usize| {
-        let put = PutRequest { key: bytes(key), value: bytes(&value.to_string()), ..Default::default() };
+        let put = PutRequest { key: text(key), value: text(&value.to_string()), ..Default::default() };
         let op = Some(region_request::Op::Put(put));
         leader.call(RegionRequest { region_id: 1, epoch: Some(EPOCH), timeout_ms: 5_000, op, ..Default::default() })
     };
@@ -419,5 +286,5 @@ async fn the_writes_of_a_batch_are_evaluated_at_its_end_and_in_order() {
         let revision = put.header.expect("a header").revision;
         assert!(revision > std::mem::replace(&mut last, revision));
     }
-    assert_eq!((cluster.get("k").await.as_deref(), cluster.get("abandoned").await), (Some("150"), None));
+    assert_eq!((cluster.value("k").await.as_deref(), cluster.value("abandoned").await), (Some("150"), None));
 }

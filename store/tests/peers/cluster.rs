@@ -1,5 +1,6 @@
-//! Four stores in one process, with real raft, RocksDB and fsync. Region 1 begins on the first three. Requests always have its first epoch.
+//! Stores in one process, with real raft, RocksDB and fsync. Region 1 begins on the first three. Requests always have its first epoch.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,10 +11,10 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{
-    ChangePeersRequest, ChangePeersResponse, Peer, ReadRequest, Refusal, Region, RegionEpoch, RegionRequest,
-    TransferLeaderRequest, refusal, region_request, region_response,
+    ChangePeersRequest, ChangePeersResponse, Domain, NotLeader, Peer, ReadRequest, Refusal, Region, RegionEpoch,
+    RegionRequest, SplitRegionRequest, TransferLeaderRequest, refusal, region_request, region_response,
 };
-use braid_store::{RegionStoreService, Store};
+use braid_store::{RegionStoreService, SpaceLimits, Store};
 use braid_store_client::RegionClient;
 use bytes::Bytes;
 use tempfile::TempDir;
@@ -27,34 +28,37 @@ pub const DEADLINE: Duration = Duration::from_secs(30);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The first epoch of region 1.
 pub const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
-/// Stores of the cluster.
-pub const STORES: u64 = 4;
+/// The number of peers that region 1 begins with.
+pub const REPLICAS: u64 = 3;
 
 pub struct Cluster {
-    stores: Vec<Store>,
+    stores: BTreeMap<u64, Store>,
     /// How each store reaches the regions of the others.
-    ways: Vec<Arc<RegionClient>>,
-    _dirs: Vec<TempDir>,
+    ways: BTreeMap<u64, Arc<RegionClient>>,
+    dirs: Vec<TempDir>,
+    site: Site,
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        close_all(self.stores.drain(..));
+        close_all(std::mem::take(&mut self.stores).into_values());
     }
 }
 
 impl Cluster {
+    /// Starts a cluster with one spare store.
     pub async fn start() -> Self {
-        let site = Site::new(UNLIMITED);
-        let mut cluster = Self { stores: Vec::new(), ways: Vec::new(), _dirs: Vec::new() };
-        for id in 1..=STORES {
-            let dir = data_dir();
-            let (store, way) = site.open(id, &dir).await;
-            cluster.stores.push(store);
-            cluster.ways.push(way);
-            cluster._dirs.push(dir);
+        Self::start_with(REPLICAS + 1, UNLIMITED).await
+    }
+
+    pub async fn start_with(stores: u64, space: SpaceLimits) -> Self {
+        let site = Site::new(space);
+        let dirs = (0..stores).map(|_| data_dir()).collect();
+        let mut cluster = Self { stores: BTreeMap::new(), ways: BTreeMap::new(), dirs, site };
+        for id in 1..=stores {
+            cluster.open(id).await;
         }
-        let peers = (1..=3).map(|store| Peer::voter(10 + store, store)).collect();
+        let peers = (1..=REPLICAS).map(|store| Peer::voter(10 + store, store)).collect();
         let whole = Region { id: 1, epoch: Some(EPOCH), peers, ..Default::default() };
         for id in [2, 3, 1] {
             create_regions(cluster.store(id), vec![whole.clone()]).await;
@@ -62,10 +66,24 @@ impl Cluster {
         cluster
     }
 
+    /// Opens a store, for the first time or after it was closed.
+    pub async fn open(&mut self, id: u64) {
+        let (store, way) = self.site.open(id, &self.dirs[id as usize - 1]).await;
+        self.stores.insert(id, store);
+        self.ways.insert(id, way);
+    }
+
+    /// Shuts a store down. After [`Self::tell`], the other stores keep its directory locked.
+    pub async fn close(&mut self, id: u64) {
+        self.site.registry.unregister(Domain::Store, id);
+        self.ways.remove(&id);
+        self.stores.remove(&id).expect("an open store").shutdown().await;
+    }
+
     /// Tells the stores where regions are, as placement would.
     pub fn tell(&self, regions: &[Region]) {
-        for way in &self.ways {
-            for (store, id) in self.stores.iter().zip(1..) {
+        for way in self.ways.values() {
+            for (&id, store) in &self.stores {
                 way.add_local(StoreId(id), store.local());
             }
             way.router.learn(regions.to_vec());
@@ -73,7 +91,7 @@ impl Cluster {
     }
 
     pub fn store(&self, id: u64) -> &Store {
-        &self.stores[id as usize - 1]
+        &self.stores[&id]
     }
 
     pub fn service(&self, id: u64) -> RegionStoreService {
@@ -98,26 +116,27 @@ impl Cluster {
         self.store(store).local().call(request).await.result.expect("a result")
     }
 
-    /// Asks the leader of region 1. Only requests that certainly had no effect are repeated.
+    /// Asks the leader of region 1.
     pub async fn ask(&self, op: region_request::Op) -> region_response::Result {
+        self.ask_leader(1, EPOCH, op).await
+    }
+
+    /// Asks the leader of a region. Only requests that certainly had no effect are repeated.
+    pub async fn ask_leader(&self, region: u64, epoch: RegionEpoch, op: region_request::Op) -> region_response::Result {
         let deadline = Instant::now() + DEADLINE;
-        let mut store = 1;
-        loop {
-            match self.ask_store(store, op.clone()).await {
-                region_response::Result::Refusal(Refusal {
-                    reason:
-                        Some(
-                            refusal::Reason::NotLeader(_)
-                            | refusal::Reason::Busy(_)
-                            | refusal::Reason::RegionNotFound(_),
-                        ),
-                }) => {}
-                other => return other,
+        let has_spare = self.dirs.len() > REPLICAS as usize;
+        for &store in self.stores.keys().cycle() {
+            let answer = self.ask_region(store, region, epoch, op.clone()).await;
+            let region_response::Result::Refusal(Refusal { reason: Some(reason) }) = &answer else { return answer };
+            match reason {
+                refusal::Reason::NotLeader(_) | refusal::Reason::Busy(_) => {}
+                refusal::Reason::RegionNotFound(_) if has_spare => {}
+                _ => return answer,
             }
-            assert!(Instant::now() < deadline, "nobody leads");
-            store = store % STORES + 1;
+            assert!(Instant::now() < deadline, "no leader of r{region}");
             sleep(Duration::from_millis(2)).await;
         }
+        panic!("no store is open");
     }
 
     /// Puts a key; returns the revision.
@@ -160,10 +179,12 @@ impl Cluster {
     pub async fn leader(&self) -> u64 {
         let deadline = Instant::now() + DEADLINE;
         while Instant::now() < deadline {
-            for store in 1..=STORES {
+            for &store in self.stores.keys() {
                 let Some(epoch) = self.region(store).await.and_then(|region| region.epoch) else { continue };
-                let answer = self.ask_region(store, 1, epoch, read("a", "")).await;
-                if matches!(answer, region_response::Result::Range(_)) {
+                let op = Some(read("a", ""));
+                let request = RegionRequest { region_id: 1, epoch: Some(epoch), op, ..Default::default() };
+                let answer = self.store(store).local().call(request).await;
+                if matches!(answer.result, Some(region_response::Result::Range(_))) {
                     return store;
                 }
             }
@@ -180,6 +201,10 @@ impl Cluster {
                 mismatch.current.first().cloned()
             }
             region_response::Result::Refusal(Refusal { reason: Some(refusal::Reason::RegionNotFound(_)) }) => None,
+            // A store whose raft log stalls refuses before it checks the epoch (rule V2).
+            region_response::Result::Refusal(Refusal {
+                reason: Some(refusal::Reason::NotLeader(NotLeader { leader: None })),
+            }) => None,
             other => panic!("{other:?}"),
         }
     }
@@ -214,6 +239,22 @@ impl Cluster {
         self.service(store).change_peers(tonic::Request::new(request)).await.expect("an answer").into_inner()
     }
 
+    /// Has `leader` split region 2 off region 1 at an internal key. Returns both halves.
+    pub async fn split_at(&self, leader: u64, split_key: Bytes) -> [Region; 2] {
+        let request = SplitRegionRequest {
+            region_id: 1,
+            epoch: Some(EPOCH),
+            split_key,
+            child_id: 2,
+            child_peer_ids: vec![21, 22, 23],
+            ..SplitRegionRequest::default()
+        };
+        let answer = self.service(leader).split_region(tonic::Request::new(request)).await;
+        let answer = answer.expect("an answer").into_inner();
+        assert_eq!((answer.invalid.as_str(), answer.refusal), ("", None));
+        [answer.left.expect("a left half"), answer.right.expect("a right half")]
+    }
+
     /// Makes `store` the leader of region 1.
     pub async fn lead(&self, store: u64) {
         let deadline = Instant::now() + DEADLINE;
@@ -236,6 +277,10 @@ pub fn text(text: &str) -> Bytes {
 }
 
 pub fn read(key: &str, end: &str) -> region_request::Op {
-    let range = RangeRequest { key: text(key), range_end: text(end), ..Default::default() };
+    read_at(key, end, 0)
+}
+
+pub fn read_at(key: &str, end: &str, revision: i64) -> region_request::Op {
+    let range = RangeRequest { key: text(key), range_end: text(end), revision, ..Default::default() };
     region_request::Op::Read(ReadRequest { range: Some(range), ..Default::default() })
 }
