@@ -303,7 +303,7 @@ fn a_store_that_leads_dies_while_the_cluster_is_filled() {
         assert!(!restore.is_finished());
         cluster.process(name).kill().expect("it can be killed");
         let said = restore.join().expect("it ends");
-        assert!(said.contains(&format!("restored {KEYS} changes of keys")), "{said}");
+        assert!(said.contains(&format!("restored {KEYS} changes, ")), "{said}");
     });
     let server = Etcdctl::of(&cluster);
     let found = server.json(&["get", "k/", "--prefix", "--limit", "1"]);
