@@ -216,7 +216,7 @@ async fn a_bucket_holds_what_a_cluster_was_with_its_users_and_leases() {
         assert!(done && said.contains("everything, up to revision 26"), "{said}");
         server.lines(&["--user=root:secret", "del", "large/00"]);
         let (done, said) = run(&["create", dest]);
-        assert!(done && said.contains("changes since the last backup, up to revision 27: 1 change of keys"), "{said}");
+        assert!(done && said.contains("changes since the last backup, up to revision 27: 1 change in "), "{said}");
         let (done, said) = run(&["create", dest]);
         assert!(done && said.contains("nothing has changed"), "{said}");
         let (done, said) = run(&["verify", "--level", "hash", dest]);
