@@ -34,6 +34,8 @@ use queue::{FairQueue, Place};
 pub const BURST: usize = 256;
 /// A backlog is more than a burst once it is older than this part of a call's time.
 pub const BACKLOG_SHARE: u32 = 4;
+/// A flood's shortest queue is this part of the limit. A call that begins at once costs less CPU than one that is queued first.
+const FLOOD_QUEUE_SHARE: usize = 4;
 
 /// Calls of one class cost about the same, and wait for the same things.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,16 +102,19 @@ impl Admission {
         self.0.read().values().map(|lane| lane.state.lock().queue.len()).sum()
     }
 
-    /// How many more calls of `flow` and `class` would begin within so many `periods`.
-    pub fn room(&self, flow: Flow, periods: usize, class: Class) -> usize {
-        let (mut slots, mut ahead) = (0, 0);
+    /// How many more calls of a flooding `flow` and of `class` fill the free slots, and a queue of `stretch` times the shortest length.
+    pub fn room(&self, flow: Flow, stretch: usize, class: Class) -> usize {
+        let (mut slots, mut free, mut ahead) = (0, 0, 0);
         for lane in self.0.read().values().filter(|lane| lane.class == class) {
             let state = lane.state.lock();
-            if !state.queue.is_empty() {
-                (slots, ahead) = (slots + state.limit.calls_max, ahead + state.queue.ahead(flow));
+            if state.queued_since.is_some() {
+                slots += state.limit.calls_max;
+                free += state.limit.calls_max.saturating_sub(state.limit.running());
+                ahead += state.queue.ahead(flow);
             }
         }
-        (if slots == 0 { BURST } else { slots } * periods).saturating_sub(ahead)
+        let shortest = if slots == 0 { BURST } else { (slots / FLOOD_QUEUE_SHARE).max(LIMIT_MIN) };
+        (free + shortest * stretch).saturating_sub(ahead)
     }
 }
 

@@ -246,3 +246,16 @@ async fn light_connections_pass_a_full_lane_within_bounds() {
         [usize::MAX, 1].map(|calls| std::iter::from_fn(|| lane.try_enter(calls, deadline)).collect::<Vec<_>>());
     assert_eq!((heavy.len(), light.len()), (BURST, BURST / 8));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_may_fill_the_free_slots_and_a_short_queue() {
+    let (admission, flow, deadline) = (Admission::default(), Flow::new("host", 1), Instant::now() + SECOND);
+    let [lane, _idle] = [1, 2].map(|store| admission.lane(StoreId(store), Class::Write));
+    let mut slots: Vec<_> = std::iter::from_fn(|| lane.try_enter(usize::MAX, deadline)).collect();
+    let mut queued = Box::pin(lane.enter(flow, deadline, false));
+    assert!(futures::poll!(&mut queued).is_pending());
+    assert_eq!([1, 2].map(|stretch| admission.room(flow, stretch, Class::Write)), [63, 127]);
+    drop(queued);
+    slots.truncate(BURST - 100);
+    assert_eq!(admission.room(flow, 1, Class::Write), 164);
+}
