@@ -92,7 +92,7 @@ impl Proxy {
             lock_terms: LockTerms::default(),
             write_streak: Default::default(),
             crowd: Default::default(),
-            bound_timed_out: Default::default(),
+            get_bounds: Default::default(),
             page_counts: Default::default(),
             placement: Arc::clone(&placement),
             auth: Auth::new(&config.auth),

@@ -3,6 +3,7 @@
 pub(crate) mod admit;
 pub mod alarms;
 pub(crate) mod crowd;
+pub mod get_bounds;
 pub mod page_counts;
 pub mod seen_revision;
 pub mod watch_starts;
@@ -51,8 +52,7 @@ pub struct Shared {
     pub(crate) write_streak: WriteStreak,
     /// Whether there are many of them at once.
     pub(crate) crowd: Crowd,
-    /// When a get last waited in vain for the sequencer.
-    pub(crate) bound_timed_out: parking_lot::Mutex<Option<tokio::time::Instant>>,
+    pub(crate) get_bounds: get_bounds::GetBounds,
     /// Counts for the later pages of lists.
     pub page_counts: PageCounts,
     /// Placement's last response about proxies and itself.

@@ -13,7 +13,6 @@
 //! handled differently (`replicas`).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use braid_common::budget;
 use braid_proto::alarm::UNFINISHED_RESTORE;
@@ -27,7 +26,7 @@ use braid_proto::range::{ends_early, for_each_region, has_filters, merge};
 use braid_world::sabotage;
 use futures::future::{BoxFuture, try_join};
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
 use super::replicas;
@@ -43,10 +42,6 @@ use braid_store_client::route::Route;
 
 /// Regions that one request asks in parallel.
 const FANOUT: usize = 64;
-/// After this time a get leaves its bound to the store, which may reach the sequencer when the proxy does not.
-const SHARED_BOUND_TIMEOUT: Duration = Duration::from_millis(100);
-/// For how long later gets then do the same without waiting.
-const SHARED_BOUND_PAUSE: Duration = Duration::from_secs(10);
 
 /// A part of a range, with the region that has it.
 type Piece = (Arc<Route>, KeyRange);
@@ -81,7 +76,7 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeout
         && request.range_end.is_empty()
         && request.revision <= 0
         && !shared.regions.has_local()
-        && let Some(bound) = shared_bound(shared).await
+        && let Some(bound) = shared.get_bounds.take(|| bound::request(&shared.numbers), timeouts.deadline).await
     {
         match ask_one(shared, &span, request, At { read_at: bound.revision, floor: 0 }, timeouts).await {
             Ok(answer) => return Ok(answer),
@@ -108,15 +103,6 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeout
             Box::pin(at_a_bound(shared, &request, &span, timeouts)).await
         }
     }
-}
-
-/// A bound for a get, unless the sequencer is slow to answer this proxy.
-async fn shared_bound(shared: &Shared) -> Option<Bound> {
-    if shared.bound_timed_out.lock().is_some_and(|at| at.elapsed() < SHARED_BOUND_PAUSE) {
-        return None;
-    }
-    let answer = timeout(SHARED_BOUND_TIMEOUT, bound::request(&shared.numbers)).await;
-    answer.inspect_err(|_| *shared.bound_timed_out.lock() = Some(Instant::now())).ok()?.ok()
 }
 
 /// Whether `status` is this error of etcd's.

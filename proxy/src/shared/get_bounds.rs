@@ -1,0 +1,53 @@
+//! How long a busy proxy waits for the bound of a get. Without one, the store asks the sequencer, which it may reach when the proxy cannot.
+
+use std::time::Duration;
+
+use braid_store_client::bound::Bound;
+use braid_world::batch;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+const TIMEOUT: Duration = Duration::from_millis(100);
+/// For how long no bound is requested after a timeout.
+const PAUSE: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub struct GetBounds {
+    timed_out: Mutex<Option<Instant>>,
+}
+
+impl GetBounds {
+    /// The result of `request`, unless the sequencer is slow or a timeout would cost the get more than half of its time.
+    pub async fn take<F, E>(&self, request: impl FnOnce() -> F, deadline: Instant) -> Option<Bound>
+    where
+        F: Future<Output = Result<Bound, E>>,
+    {
+        let now = batch::now();
+        if deadline - now < 2 * TIMEOUT || self.timed_out.lock().is_some_and(|at| now - at < PAUSE) {
+            return None;
+        }
+        let answer = timeout(TIMEOUT, request()).await;
+        answer.inspect_err(|_| *self.timed_out.lock() = Some(Instant::now())).ok()?.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_sequencer_delays_only_the_first_get_that_has_time() {
+        let (bounds, start, bound) = (GetBounds::default(), Instant::now(), Bound { revision: 7, compacted: 0 });
+        let (silent, answers) = (pending::<Result<Bound, ()>>, || ready(Ok::<_, ()>(bound)));
+        let far = start + 9 * PAUSE;
+        assert_eq!((bounds.take(silent, start + TIMEOUT).await, start.elapsed()), (None, Duration::ZERO));
+        assert_eq!(bounds.take(answers, far).await, Some(bound));
+        for _ in 0..2 {
+            assert_eq!((bounds.take(silent, far).await, start.elapsed()), (None, TIMEOUT));
+        }
+        tokio::time::advance(PAUSE).await;
+        assert_eq!(bounds.take(answers, far).await, Some(bound));
+    }
+}
