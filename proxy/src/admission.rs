@@ -113,8 +113,9 @@ impl Admission {
                 ahead += state.queue.ahead(flow);
             }
         }
-        let shortest = if slots == 0 { BURST } else { (slots / FLOOD_QUEUE_SHARE).max(LIMIT_MIN) };
-        (free + shortest * stretch).saturating_sub(ahead)
+        let room = free + (slots / FLOOD_QUEUE_SHARE).max(LIMIT_MIN) * stretch;
+        // While nothing is queued, a small limit must not hold back calls to other stores.
+        if ahead == 0 { room.max(BURST * stretch) } else { room.saturating_sub(ahead) }
     }
 }
 

@@ -256,6 +256,7 @@ async fn a_flood_may_fill_the_free_slots_and_a_short_queue() {
     assert!(futures::poll!(&mut queued).is_pending());
     assert_eq!([1, 2].map(|stretch| admission.room(flow, stretch, Class::Write)), [63, 127]);
     drop(queued);
-    slots.truncate(BURST - 100);
-    assert_eq!(admission.room(flow, 1, Class::Write), 164);
+    assert_eq!(admission.room(flow, 1, Class::Write), BURST);
+    slots.truncate(BURST - 200);
+    assert_eq!(admission.room(flow, 1, Class::Write), 264);
 }

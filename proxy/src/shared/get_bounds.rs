@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use braid_store_client::bound::Bound;
+use braid_store_client::trace::{self, Phase};
 use braid_world::batch;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -26,6 +27,7 @@ impl GetBounds {
         if deadline - now < 2 * TIMEOUT || self.timed_out.lock().is_some_and(|at| now - at < PAUSE) {
             return None;
         }
+        let _wait = trace::wait(Phase::Number);
         let answer = timeout(TIMEOUT, request()).await;
         answer.inspect_err(|_| *self.timed_out.lock() = Some(Instant::now())).ok()?.ok()
     }
@@ -38,14 +40,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_sequencer_delays_only_the_first_get_that_has_time() {
+    async fn a_silent_sequencer_is_not_load_and_is_skipped_after_a_timeout_or_near_a_deadline() {
         let (bounds, start, bound) = (GetBounds::default(), Instant::now(), Bound { revision: 7, compacted: 0 });
         let (silent, answers) = (pending::<Result<Bound, ()>>, || ready(Ok::<_, ()>(bound)));
         let far = start + 9 * PAUSE;
         assert_eq!((bounds.take(silent, start + TIMEOUT).await, start.elapsed()), (None, Duration::ZERO));
         assert_eq!(bounds.take(answers, far).await, Some(bound));
-        for _ in 0..2 {
-            assert_eq!((bounds.take(silent, far).await, start.elapsed()), (None, TIMEOUT));
+        for waited_us in [100_000, 0] {
+            let (taken, trace) = trace::traced(|| bounds.take(silent, far)).await;
+            assert_eq!((taken, trace.phases.number_us, start.elapsed()), (None, waited_us, TIMEOUT));
         }
         tokio::time::advance(PAUSE).await;
         assert_eq!(bounds.take(answers, far).await, Some(bound));
