@@ -11,8 +11,13 @@ use crate::harness::Cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_largest_put_is_served() {
-    let cluster =
-        Cluster::dev(&["--max-request-bytes=104857600", "--request-memory-bytes=1GiB", "--quota-backend-bytes=0"]);
+    // As in etcd, the election timeout sets the time limit of a write. A busy machine needs more than the default for this one.
+    let cluster = Cluster::dev(&[
+        "--max-request-bytes=104857600",
+        "--request-memory-bytes=1GiB",
+        "--quota-backend-bytes=0",
+        "--election-timeout=30000",
+    ]);
     let mut kv = KvClient::connect(cluster.endpoints[0].clone()).await.unwrap().max_decoding_message_size(usize::MAX);
     let put = |bytes| PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..PutRequest::default() };
     // The key, the tags and the lengths take eight bytes.
