@@ -179,6 +179,13 @@ fn kinds_of_files(dir: &Path, kinds: &mut BTreeMap<String, Vec<PathBuf>>) {
     }
 }
 
+/// The length that the last sync has recorded for a write-ahead log. The sync's own empty write follows that, and may be lost.
+fn synced_length(log: &Path) -> usize {
+    let lengths = fs::read_to_string(log.with_file_name("LENGTHS")).expect("a sync has written it");
+    let mut files = lengths.lines().filter_map(|line| line.split_once(' '));
+    files.find(|(name, _)| log.ends_with(name)).and_then(|(_, bytes)| bytes.parse().ok()).expect("the log is listed")
+}
+
 /// Starts the only server. Returns whether it serves; otherwise it must have refused to start.
 fn serves(cluster: &mut Cluster) -> bool {
     cluster.process("n1").restart().expect("the program starts");
@@ -222,7 +229,7 @@ fn a_server_has_everything_or_refuses_to_start_whichever_file_is_lost() {
             eprintln!("seed {seed}: {left:?} bytes of {}", file.display());
             left.map_or_else(|| fs::remove_file(&file), |left| fs::write(&file, &bytes[..left]))
                 .expect("it can be changed");
-            if kind.ends_with("kv/.log") {
+            if kind.ends_with("kv/.log") && left.is_none_or(|left| left < synced_length(&file)) {
                 assert!(!serves(&mut cluster));
                 // The raft log still has what is lost.
                 fs::write(file.with_file_name("../ACCEPT-LOSS"), "").expect("it can be written");
