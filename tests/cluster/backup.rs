@@ -317,10 +317,15 @@ fn every_server_accepts_writes_as_soon_as_a_restore_is_complete() {
 fn keys_that_an_earlier_restore_has_left_keep_the_next_one_out() {
     let cluster = Cluster::dev(&CHEAP);
     let endpoint = cluster.endpoints[0].clone();
-    // A step is answered once its keys have arrived.
     let left = async {
         let mut client = RestorationClient::connect(endpoint.clone()).await.expect("a connection");
-        let step = futures::stream::iter([RestoreStep { part: Some(one_key()), again: false }]);
+        // Raises the alarm, as every restore and migration does first. Otherwise a heartbeat with the key's revision stops the sequencer.
+        let begun =
+            RestorePart { txns: vec![RestoredTxn { revision: 4, changes: Vec::new() }], ..RestorePart::default() };
+        let status = client.restore(futures::stream::iter([begun])).await.expect_err("it has no end");
+        assert_eq!(status.message(), "braid: the backup is incomplete");
+        // A step is answered once its keys have arrived.
+        let step = futures::stream::iter([RestoreStep { part: Some(one_key()), again: true }]);
         let mut answers = client.restore_steps(step).await.expect("a stream").into_inner();
         answers.message().await.expect("it is taken").expect("an answer")
     };
