@@ -196,16 +196,21 @@ impl Cluster {
     /// Region 1 as `store` has applied it.
     pub async fn region(&self, store: u64) -> Option<Region> {
         let elsewhere = RegionEpoch { version: 99, ..EPOCH };
-        match self.ask_region(store, 1, elsewhere, read("a", "")).await {
-            region_response::Result::Refusal(Refusal { reason: Some(refusal::Reason::EpochMismatch(mismatch)) }) => {
-                mismatch.current.first().cloned()
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            let answer = self.ask_region(store, 1, elsewhere, read("a", "")).await;
+            let region_response::Result::Refusal(Refusal { reason: Some(reason) }) = answer else {
+                panic!("{answer:?}")
+            };
+            match reason {
+                refusal::Reason::EpochMismatch(mismatch) => return mismatch.current.first().cloned(),
+                refusal::Reason::RegionNotFound(_) => return None,
+                // A store whose raft log stalls refuses before it checks the epoch (rule V2).
+                refusal::Reason::NotLeader(NotLeader { leader: None }) if Instant::now() < deadline => {
+                    sleep(POLL_INTERVAL).await
+                }
+                other => panic!("{other:?}"),
             }
-            region_response::Result::Refusal(Refusal { reason: Some(refusal::Reason::RegionNotFound(_)) }) => None,
-            // A store whose raft log stalls refuses before it checks the epoch (rule V2).
-            region_response::Result::Refusal(Refusal {
-                reason: Some(refusal::Reason::NotLeader(NotLeader { leader: None })),
-            }) => None,
-            other => panic!("{other:?}"),
         }
     }
 
