@@ -135,7 +135,8 @@ impl Lane {
             state.served = Some(now);
         }
         state.admit(now);
-        let has_room = state.limit.has_room() || (calls <= LIMIT_MIN && state.limit.take_extra());
+        let may_pass = |limit: &mut Limit| limit.has_room_within((deadline - now) / 2) || limit.take_extra();
+        let has_room = state.limit.has_room() || (calls <= LIMIT_MIN && may_pass(&mut state.limit));
         has_room.then(|| self.slot(state.limit.begin(), deadline))
     }
 
@@ -189,7 +190,7 @@ impl Lane {
 impl State {
     /// Gives the free slots to queued calls.
     fn admit(&mut self, now: Instant) {
-        self.limit.advance(now);
+        self.limit.advance(now, is_recent(self.rejected, now));
         while self.limit.has_room()
             && let Some(turn) = self.queue.pop()
         {

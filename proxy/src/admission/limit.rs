@@ -59,6 +59,8 @@ pub struct Limit {
     burst: usize,
     /// The shortest recent round trip to the store.
     round_trip: Duration,
+    /// The last one with few calls in progress. In a flood, the estimate hardly rises above it, so that it does not absorb the queue.
+    round_trip_unloaded: Duration,
     /// Calls in progress that began in this period, and in the previous one.
     running: [usize; 2],
     /// The number and the start of this period.
@@ -92,6 +94,7 @@ impl Limit {
             latency: Duration::ZERO,
             burst,
             round_trip: SAMPLE_MAX,
+            round_trip_unloaded: SAMPLE_MAX,
             running: [0; 2],
             period: 0,
             started: now,
@@ -109,6 +112,12 @@ impl Limit {
         self.sums.extra <= self.calls_max / 8
     }
 
+    /// Whether a call would fit under the lowest regular limit, and those in progress end within `time` even one after the other.
+    /// The limit itself may be lower, for calls with shorter deadlines.
+    pub fn has_room_within(&self, time: Duration) -> bool {
+        self.running() < LIMIT_MIN && self.latency * (self.running() as u32) < time
+    }
+
     /// Counts a call, and returns its period.
     pub fn begin(&mut self) -> u64 {
         self.running[0] += 1;
@@ -123,6 +132,9 @@ impl Limit {
         }
         if call.is_served && !call.round_trip.is_zero() {
             self.round_trip = self.round_trip.min(call.round_trip);
+            if self.running() < LIMIT_MIN {
+                self.round_trip_unloaded = call.round_trip;
+            }
         }
         let mut waiting = call.waiting + call.network.min(self.round_trip * call.requests);
         if call.is_served {
@@ -143,10 +155,14 @@ impl Limit {
     }
 
     /// Sets the next limit, if the period has lasted as long as the target and as its calls.
-    pub fn advance(&mut self, now: Instant) {
+    pub fn advance(&mut self, now: Instant, is_rejecting: bool) {
         let lasted = now - self.started;
         let latency = self.sums.latency.checked_div(self.sums.ended).unwrap_or(self.latency);
         if lasted < TARGET.max(latency) {
+            // A growing queue prolongs the period, so unused slots are withdrawn before it ends.
+            if self.sums.load > TARGET * self.sums.ended + self.sums.waiting {
+                self.calls_max = self.calls_max.min(self.sums.running_max.max(LIMIT_MIN));
+            }
             return;
         }
         let sums = std::mem::take(&mut self.sums);
@@ -170,7 +186,9 @@ impl Limit {
             let remembered = self.throughput_max * (1.0 - lasted.div_duration_f64(OVERLOAD_MEMORY));
             (self.throughput_max, self.is_loaded) = (self.throughput.max(remembered), !is_waiting);
         }
-        self.round_trip = SAMPLE_MAX.min(self.round_trip + lasted / ROUND_TRIP_INERTIA);
+        let is_queue = is_rejecting && self.round_trip >= self.round_trip_unloaded;
+        let inertia = if is_queue { ROUND_TRIP_INERTIA.pow(2) } else { ROUND_TRIP_INERTIA };
+        self.round_trip = SAMPLE_MAX.min(self.round_trip + lasted / inertia);
         self.sums.running_max = self.running();
         (self.period, self.started, self.running) = (self.period + 1, now, [0, self.running[0]]);
     }

@@ -260,3 +260,70 @@ async fn a_flood_may_fill_the_free_slots_and_a_short_queue() {
     slots.truncate(BURST - 200);
     assert_eq!(admission.room(flow, 1, Class::Write), 264);
 }
+
+#[tokio::test(start_paused = true)]
+async fn missed_short_deadlines_do_not_keep_out_a_light_client_that_has_time() {
+    let lane = Lane::new(Class::Write);
+    let missed = lane.try_enter(usize::MAX, Instant::now() + SECOND);
+    sleep(SECOND).await;
+    drop(missed);
+    let fill =
+        |seconds: u32| std::iter::from_fn(|| lane.try_enter(1, Instant::now() + seconds * SECOND)).collect::<Vec<_>>();
+    assert_eq!([1, 7].map(fill).each_ref().map(Vec::len), [2, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_growing_queue_at_the_store_withdraws_the_unused_slots_of_a_cold_lane() {
+    let (lane, deadline) = (Lane::new(Class::Write), Instant::now() + 5 * SECOND);
+    let fill = |calls| std::iter::from_fn(|| lane.try_enter(usize::MAX, deadline)).take(calls).collect::<Vec<_>>();
+    let mut slots = fill(40);
+    sleep(TARGET).await;
+    let _later = fill(40);
+    sleep(TARGET).await;
+    slots.remove(0).finish();
+    assert_eq!(fill(BURST).len(), 1);
+}
+
+/// Fills a limit with a flood for a minute, and returns its highest value in the second half. `round_trip` gets the time and the calls in progress.
+fn highest_limit(round_trip: impl Fn(Duration, u32) -> Duration) -> usize {
+    let (begun, mut elapsed, mut calls, mut highest) = (Instant::now(), Duration::ZERO, 1, 0);
+    let mut limit = Limit::new(BURST, begun);
+    let mut running = std::collections::VecDeque::from([limit.begin()]);
+    while elapsed < 60 * SECOND && calls < 1_000 {
+        let latency = round_trip(elapsed, calls as u32);
+        let call = Sample { is_served: true, latency, allowed: 5 * SECOND, requests: 1, ..Sample::default() };
+        limit.end(running.pop_front().expect("a call"), Sample { network: latency, round_trip: latency, ..call });
+        elapsed += latency / calls as u32;
+        limit.advance(begun + elapsed, true);
+        while limit.has_room() {
+            running.push_back(limit.begin());
+        }
+        calls = running.len();
+        highest = if elapsed < 30 * SECOND { calls } else { highest.max(calls) };
+    }
+    highest
+}
+
+#[test]
+fn a_lasting_queue_at_the_store_is_not_taken_for_a_longer_path() {
+    let highest = highest_limit(|_, calls| TICK * calls);
+    assert!(highest < 2 * LIMIT_MIN, "{highest}");
+}
+
+#[test]
+fn a_path_that_becomes_longer_under_load_is_learned() {
+    for ticks in [5, 7, 8, 10, 30] {
+        let highest = highest_limit(|time, calls| if time < SECOND { TICK * calls / 30 } else { TICK * ticks });
+        assert!(highest >= 1_000, "{ticks}: {highest}");
+    }
+}
+
+#[test]
+fn one_late_call_on_a_slow_disk_leaves_room_for_a_burst() {
+    let (now, waiting, latency) = (Instant::now(), 30 * TICK, 40 * TICK);
+    let mut limit = Limit::new(BURST, now);
+    let period = limit.begin();
+    limit.end(period, Sample { is_served: true, latency, waiting, allowed: SECOND, ..Sample::default() });
+    limit.advance(now + TARGET, false);
+    assert_eq!(limit.calls_max, BURST);
+}
