@@ -52,9 +52,10 @@ pub struct Limit {
     throughput: f64,
     /// The highest recent one.
     throughput_max: f64,
-    /// Whether the calls of the last period did more than wait, and their mean latency.
+    /// Whether the calls of the last period did more than wait, and their mean latency and allowed time.
     is_loaded: bool,
     latency: Duration,
+    allowed: Duration,
     /// The limit of an idle lane whose calls do not wait.
     burst: usize,
     /// The shortest recent round trip to the store.
@@ -92,6 +93,7 @@ impl Limit {
             throughput_max: 0.0,
             is_loaded: false,
             latency: Duration::ZERO,
+            allowed: Duration::ZERO,
             burst,
             round_trip: SAMPLE_MAX,
             round_trip_unloaded: SAMPLE_MAX,
@@ -112,10 +114,9 @@ impl Limit {
         self.sums.extra <= self.calls_max / 8
     }
 
-    /// Whether a call would fit under the lowest regular limit, and those in progress end within `time` even one after the other.
-    /// The limit itself may be lower, for calls with shorter deadlines.
+    /// Whether a call that has `time` may begin. A limit below [`LIMIT_MIN`] protects short deadlines, so it scales with the time.
     pub fn has_room_within(&self, time: Duration) -> bool {
-        self.running() < LIMIT_MIN && self.latency * (self.running() as u32) < time
+        self.running() < LIMIT_MIN && self.allowed * (self.running() as u32) < time * self.calls_max as u32
     }
 
     /// Counts a call, and returns its period.
@@ -169,11 +170,14 @@ impl Limit {
         if sums.ended > 0 {
             let window = TARGET + sums.waiting / sums.served.max(1);
             (self.throughput, self.latency) = (f64::from(sums.served) / lasted.as_secs_f64(), latency);
+            self.allowed = sums.allowed / sums.ended;
             let load = sums.load / sums.ended;
             let is_waiting = load < TARGET / 2 && load <= latency / 8;
+            // In a flood, every proxy fills new slots at once.
+            let step = if is_rejecting { self.served_within(TARGET).min(LIMIT_MIN) } else { LIMIT_MIN };
             let least = match load < TARGET / 2 {
-                false => self.served_within(sums.allowed / sums.ended).clamp(2, LIMIT_MIN),
-                true if sums.running_max >= self.calls_max => self.calls_max + LIMIT_MIN,
+                false => self.served_within(self.allowed).clamp(2, LIMIT_MIN),
+                true if sums.running_max >= self.calls_max => (self.calls_max + step).max(LIMIT_MIN),
                 true => (self.burst as f64 * window.div_duration_f64(TARGET)) as usize,
             };
             // Calls end in batches, so one period can overstate the throughput: the limit rises only halfway.

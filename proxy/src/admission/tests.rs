@@ -269,7 +269,7 @@ async fn missed_short_deadlines_do_not_keep_out_a_light_client_that_has_time() {
     drop(missed);
     let fill =
         |seconds: u32| std::iter::from_fn(|| lane.try_enter(1, Instant::now() + seconds * SECOND)).collect::<Vec<_>>();
-    assert_eq!([1, 7].map(fill).each_ref().map(Vec::len), [2, 2]);
+    assert_eq!([1, 7].map(fill).each_ref().map(Vec::len), [2, 5]);
 }
 
 #[tokio::test(start_paused = true)]
