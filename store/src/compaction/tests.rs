@@ -13,7 +13,8 @@ use super::*;
 use crate::engine::{Ahead, EVENTS, EngineOptions, HISTORY, Page, RegionData, Unread, column_families};
 use crate::tests::TestStore;
 
-const LIMIT: Duration = Duration::from_secs(20);
+/// Only ends a test that hangs. A pass rests four times as long as it works, so a busy machine prolongs it greatly.
+const LIMIT: Duration = Duration::from_secs(180);
 const MB: u64 = 1 << 20;
 
 #[test]

@@ -28,7 +28,7 @@ use tonic::{Request, Response, Streaming};
 use super::*;
 
 const VALUE_BYTES: usize = 1 << 20;
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(180);
 
 /// Answers with as many values of [`VALUE_BYTES`] as the region's id says.
 struct Values(Bytes);
