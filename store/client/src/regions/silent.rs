@@ -12,7 +12,7 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::{RegionResponse, Unknown, refusal, region_request, region_response};
 use braid_world::batch;
 use futures::future::{BoxFuture, Either, select};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until};
 
 use super::overdue::OVERDUE;
 use super::{NoAnswer, RegionClient, refusal_for, result_of, unknown_store};
@@ -60,7 +60,7 @@ impl RegionClient {
             if from == store {
                 let _wait = trace::wait(Phase::Network);
                 // Another request would only delay its answer to the first one.
-                sleep(POLL_INTERVAL).await;
+                sleep_until(timeouts.deadline.min(Instant::now() + POLL_INTERVAL)).await;
                 return Ok(silence());
             }
             self.put(route, store, question, &mut second, timeouts).await

@@ -19,6 +19,7 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
+use tokio::time::sleep;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
@@ -202,6 +203,18 @@ async fn the_first_answer_of_a_store_that_was_busy_counts() {
     let (answer, ()) = tokio::join!(read, speaks);
     assert!(matches!(answer, Ok(region_response::Result::Frontier(_))), "{answer:?}");
     assert_eq!(busy.asked.load(Ordering::SeqCst), 1, "it is asked once");
+}
+
+/// Otherwise the client's own timeout comes first, and hides the reason.
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_silent_store_ends_at_the_deadline() {
+    let (regions, _) = led_by(&Frozen::default()).await;
+    let route = regions.router.known(b"k").expect("known");
+    let op = region_request::Op::Frontier(FrontierRequest::default());
+    let mut in_hand = Some(InHand { store: FROZEN, answer: Box::pin(std::future::pending()) });
+    let question = Question { key: b"k", op: &op, kind: Kind::Read };
+    let attempt = regions.attempt(&route, FROZEN, question, &mut in_hand, Timeouts::within(POLL_INTERVAL / 10));
+    assert!(tokio::time::timeout(POLL_INTERVAL / 2, attempt).await.is_ok());
 }
 
 /// Its transaction would keep its other locks until there is another leader.
