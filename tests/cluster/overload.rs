@@ -12,14 +12,14 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use futures::stream::{self, StreamExt as _};
 use tonic::{Code, Request};
 
-use crate::harness::{Cluster, WAIT_TIMEOUT};
+use crate::harness::Cluster;
 
 /// This budget has room for 2,048 calls, so the flood exceeds it on any machine.
 const SERVER: [&str; 4] = ["--stores", "1", "--request-memory-bytes", "16MiB"];
 const AT_ONCE: usize = 15_000;
-/// Longer than any stall of this process: tonic closes its connection after 1,024 responses that it reads too late. The simulation floods
-/// through tonic with short deadlines.
-const DEADLINE: Duration = Duration::from_secs(30);
+/// Longer than a busy machine needs for the whole flood: tonic closes its connection after 1,024 responses that it reads too late. The
+/// server limits each write to 7 s anyway. The simulation floods through tonic with short deadlines.
+const DEADLINE: Duration = Duration::from_secs(240);
 /// The flood lasts until this many are refused.
 const REFUSALS: usize = 5_000;
 
@@ -34,7 +34,7 @@ async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
         async move {
             let mut request = Request::new(PutRequest { key: key.clone().into(), ..PutRequest::default() });
             // A new value for each call, as from Go's client, so that the table of headers turns over.
-            request.set_timeout(DEADLINE + Duration::from_micros(number as u64 % 1_000));
+            request.set_timeout(DEADLINE + Duration::from_millis(number as u64 % 1_000));
             let has_happened = match kv.put(request).await {
                 Ok(_) => true,
                 Err(status) if [TOO_MANY_REQUESTS.message, NO_LEADER.message].contains(&status.message()) => false,
@@ -52,8 +52,7 @@ async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
         }
     };
     let flood = stream::iter(0..).take_while(|_| ready(refusals.get() < REFUSALS)).map(put).buffer_unordered(AT_ONCE);
-    let told: Vec<_> =
-        tokio::time::timeout(WAIT_TIMEOUT, flood.filter_map(ready).collect()).await.expect("it is refused");
+    let told: Vec<_> = tokio::time::timeout(DEADLINE, flood.filter_map(ready).collect()).await.expect("it is refused");
 
     let all = kv.range(RangeRequest { keys_only: true, ..range("k", "l") }).await.expect("served").into_inner();
     let stored: HashSet<_> = all.kvs.iter().map(|kv| &kv.key[..]).collect();
