@@ -236,6 +236,8 @@ async fn what_a_store_leaves_open_is_asked_for_alone() {
 #[tokio::test]
 async fn a_busy_proxy_goes_on_renewing() {
     let cluster = spread(|config| config.max_in_flight = 1).await;
+    // A write waits for the first heartbeat. Before that, the proxy rejects calls with "no leader".
+    cluster.client().await.put("k", "0").await.expect("served");
     let leases = [1, 1_001, 2_001];
     leases.iter().for_each(|id| cluster.world.grant(*id, 10));
     let mut stream = KeepAlive::open(&cluster).await;
