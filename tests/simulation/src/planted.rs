@@ -27,8 +27,10 @@ const HOARDED_BYTES: usize = 256 << 10;
 /// What is wrong with the servers of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// The sequencer skips some numbers and gives them out later (rule R2).
+    /// The sequencer answers with numbers above its counter.
     NumbersAhead,
+    /// It reserves a number for each client's next write (rule R2).
+    Prefetches,
     /// It answers a question for the newest revision with an older one (rule N3).
     OldBound,
     /// A read gets the response to an earlier one (rule R5).
@@ -63,8 +65,9 @@ pub enum Bug {
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::NumbersAhead,
+        Self::Prefetches,
         Self::OldBound,
         Self::OldRead,
         Self::Unwritten,
@@ -90,9 +93,9 @@ impl Bug {
     /// What [`found`] has when the bug shows.
     pub fn symptom(self) -> &'static str {
         match self {
-            // Revisions above a number that was skipped wait for it.
+            // The sequencer stops when a client reports such a number (rule N3).
             Self::NumbersAhead => "no progress",
-            Self::OldBound | Self::OldRead => "real time",
+            Self::Prefetches | Self::OldBound | Self::OldRead => "real time",
             Self::Unwritten => "lost write",
             Self::DoneTwice => "repeated write",
             Self::HollowTxn | Self::LockTwice => "wrong answer",
@@ -153,10 +156,31 @@ pub struct Sequencer {
     pub bug: Bug,
     /// What it answered last.
     pub last: Mutex<Option<NumberAnswer>>,
+    /// Answers that were prepared in advance, by client.
+    pub reserved: Mutex<HashMap<u64, NumberAnswer>>,
+}
+
+impl Sequencer {
+    fn number_with_prefetch(&self, request: &NumberRequest) -> NumberAnswer {
+        let reserved = self.reserved.lock().remove(&request.client_id);
+        // A client ignores numbers that are not above what it has heard.
+        if let Some(reserved) = reserved.filter(|reserved| reserved.base >= request.heard_revision) {
+            return NumberAnswer { seq: request.seq, ..reserved };
+        }
+        let mut answer = self.real.number(&NumberRequest { count: 2, ..*request });
+        if answer.refusal.is_none() {
+            answer.count = 1;
+            self.reserved.lock().insert(request.client_id, NumberAnswer { base: answer.base + 1, ..answer.clone() });
+        }
+        answer
+    }
 }
 
 impl NumberService for Sequencer {
     fn number(&self, request: &NumberRequest) -> NumberAnswer {
+        if self.bug == Bug::Prefetches && request.count == 1 {
+            return self.number_with_prefetch(request);
+        }
         if self.bug == Bug::OldBound
             && request.count == 0
             && let Some(last) = self.last.lock().clone().filter(|_| shows())

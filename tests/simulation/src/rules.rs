@@ -76,7 +76,7 @@ const fn rare(name: &'static str, situation: fn(Setup) -> Setup, symptoms: Sympt
 /// All rules, each with its symptoms, and the first seed that has noticed its breach.
 pub const RULES: [Rule; 71] = [
     line("R1", &["repeated write", "repeated revision"]),
-    part("R2", Bug::NumbersAhead, &["real time"]).since(5),
+    part("R2", Bug::Prefetches, &["real time"]),
     rare("R3", restarts, HOLES),
     line("R4", &["snapshot:", UNLIKE_ETCD]),
     part("R5", Bug::OldRead, &["real time"]).since(2),

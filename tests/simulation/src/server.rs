@@ -445,7 +445,7 @@ impl Machine {
 
     fn sequencer(&self, real: Arc<dyn NumberService>) -> Arc<dyn NumberService> {
         match self.bug {
-            Some(bug) => Arc::new(planted::Sequencer { real, bug, last: Mutex::default() }),
+            Some(bug) => Arc::new(planted::Sequencer { real, bug, last: Mutex::default(), reserved: Mutex::default() }),
             None => real,
         }
     }
