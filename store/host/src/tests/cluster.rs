@@ -152,8 +152,14 @@ impl Cluster {
 
     pub fn try_start(&mut self, host: u64) -> Result<(), OpenError> {
         let kv = Arc::new(Kv::default());
-        let port = Arc::new(Port(Arc::clone(&self.net)));
-        let opened = Host::open_with(self.config(host), self.timing, Arc::clone(&kv) as _, port)?;
+        // A thread that still delivers a frame to the stopped host keeps that host's directory locked.
+        let opened = eventually(&format!("the directory of host {host} is unlocked"), || {
+            let port = Arc::new(Port(Arc::clone(&self.net)));
+            match Host::open_with(self.config(host), self.timing, Arc::clone(&kv) as _, port) {
+                Err(OpenError::Locked { .. }) => None,
+                opened => Some(opened),
+            }
+        })?;
         self.net.attach(host, opened.inbound());
         self.nodes.insert(host, Node { host: opened, kv });
         Ok(())
