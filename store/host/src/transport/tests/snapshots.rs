@@ -239,7 +239,8 @@ async fn failures_of_the_sender_are_told() {
     let transport = transport(&book(2, &process.address));
     let files = Files::of(&[10, 10]);
     let frame = snapshot_frame(2, &files.manifest());
-    let why = send(&transport, frame.clone(), files.ending(Err("unreadable".into()))).await.unwrap_err();
+    // With the final manifest in the first frame, the receiver could rightly accept the files, which are complete.
+    let why = send(&transport, estimate(), files.ending(Err("unreadable".into()))).await.unwrap_err();
     assert_eq!(why, "unreadable");
     until("the folder is removed", || received.folders() == 0).await;
 
