@@ -1,5 +1,6 @@
 //! The benchmark of growth at a tiny size: its counters exist, it follows a store that joins, and placement accepts its simulated stores.
 
+use std::path::Path;
 use std::time::Duration;
 
 use braid_loadtest::cluster::{Binary, System};
@@ -9,6 +10,10 @@ use braid_loadtest::scale::growth::{Bench, Part, Plan, Row};
 use crate::harness::turn;
 
 fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
+    measure_in(tempfile::tempdir().unwrap().path(), parts, stores).unwrap()
+}
+
+fn measure_in(folder: &Path, parts: &[Part], stores: usize) -> anyhow::Result<Vec<Row>> {
     let plan = Plan {
         stores: Some(vec![stores]),
         workloads: None,
@@ -31,11 +36,19 @@ fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
         traces: false,
     };
     let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
-    let (_turn, folder, mut rows) = (turn(), tempfile::tempdir().unwrap(), Vec::new());
-    let bench = Bench { binary: &binary, plan: &plan, folder: folder.path() };
-    tokio::runtime::Runtime::new().unwrap().block_on(bench.run(parts, &mut |row| rows.push(row))).unwrap();
+    let (_turn, mut rows) = (turn(), Vec::new());
+    let bench = Bench { binary: &binary, plan: &plan, folder };
+    tokio::runtime::Runtime::new().unwrap().block_on(bench.run(parts, &mut |row| rows.push(row)))?;
     assert_eq!(rows.len(), parts.len());
-    rows
+    Ok(rows)
+}
+
+#[test]
+fn scaling_is_not_measured_without_the_log_limit() {
+    // The dynamic loader splits LD_PRELOAD at spaces, and skips what it cannot find.
+    let directory = tempfile::TempDir::with_prefix("two words").unwrap();
+    let error = measure_in(directory.path(), &[Part::Scaling], 3).unwrap_err();
+    assert!(format!("{error:#}").contains("did not load slow_log.so"), "{error:#}");
 }
 
 #[test]

@@ -89,6 +89,9 @@ impl Cluster {
         cluster.check()?;
         ready?;
         cluster.stores_up().await?;
+        if setup.log_bytes_per_second.is_some() {
+            cluster.local.stores.iter().try_for_each(|store| slow_log::check_loaded(store.process.pid()))?;
+        }
         Ok(cluster)
     }
 
