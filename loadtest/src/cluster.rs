@@ -190,7 +190,7 @@ impl Cluster {
         for (number, (role, name)) in roles.into_iter().enumerate() {
             let home = folder.join(&name);
             if setup.peer_ports.is_none() || !home.is_dir() {
-                fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
+                fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
             }
             let data_dir = match setup.disks {
                 Some(medium) if role != Role::Proxy => {
@@ -367,7 +367,7 @@ fn start_store(
 ) -> anyhow::Result<Member> {
     ensure!(binary.system == System::Braid, "only braid has extra stores");
     let home = folder.join(&name);
-    fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
+    fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
     let (role, data_dir, listen) = (Role::Store, home.join("data"), url(free_port()?));
     let line = CommandLine {
         role,
@@ -404,14 +404,14 @@ fn url(port: u16) -> String {
 pub fn disk_folder(parent: Option<&Path>) -> anyhow::Result<tempfile::TempDir> {
     const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
     let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
-    let kind = rustix::fs::statfs(&parent).with_context(|| format!("cannot use the folder {}", parent.display()))?;
+    let kind = rustix::fs::statfs(&parent).with_context(|| format!("cannot use the directory {}", parent.display()))?;
     ensure!(
         kind.f_type != TMPFS_MAGIC,
-        "{} is in memory: give a folder on a real disk with --work-dir",
+        "{} is in memory: give a directory on a real disk with --work-dir",
         parent.display()
     );
     let folder = tempfile::Builder::new().prefix("loadtest-").tempdir_in(&parent);
-    folder.with_context(|| format!("cannot create a folder in {}", parent.display()))
+    folder.with_context(|| format!("cannot create a directory in {}", parent.display()))
 }
 
 #[cfg(test)]

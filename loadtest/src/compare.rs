@@ -344,7 +344,7 @@ fn run_on_pair(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> 
 /// Starts a side's cluster below `folder`, and waits until it is ready.
 fn start(options: &Options, side: usize, folder: &Path, runtime: &tokio::runtime::Runtime) -> anyhow::Result<Cluster> {
     let home = folder.join(&options.names[side]);
-    std::fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
+    std::fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
     let mut cluster = Cluster::start(&options.binaries[side], &options.setups[side], &home)?;
     runtime.block_on(cluster.ready(READY))?;
     // The client of a secure cluster may not move leaders.

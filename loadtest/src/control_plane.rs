@@ -117,7 +117,7 @@ pub async fn run(binary: &Binary, plan: &Plan, restores: bool, folder: &Path) ->
     // As kubeadm sets it, so that API servers learn soon that nothing has changed.
     let flags = vec![progress_flag(&version, 5)];
     let home = folder.join("cluster");
-    std::fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
+    std::fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
     let quota_bytes = Setup::default().quota_bytes.max(plan.nodes * plan.pods_per_node * POD_QUOTA_BYTES);
     let mut cluster = Cluster::start(binary, &Setup { flags, quota_bytes, ..Setup::default() }, &home)?;
     cluster.ready(READY).await?;

@@ -66,7 +66,7 @@ impl Disk {
 
     /// Mounts a new disk at a folder that does not exist yet.
     pub fn mount(folder: &Path, medium: Medium) -> anyhow::Result<Self> {
-        fs::create_dir(folder).with_context(|| format!("cannot create the folder {}", folder.display()))?;
+        fs::create_dir(folder).with_context(|| format!("cannot create the directory {}", folder.display()))?;
         let mut disk = Self { folder: folder.to_owned(), loop_root: None };
         match medium {
             Medium::Memory => {
@@ -148,7 +148,7 @@ impl Drop for Disk {
 /// Mounts a new loop device and opens its top folder. The kernel frees the device and its file when it is unmounted.
 fn mount_loop(folder: &Path) -> anyhow::Result<File> {
     let outside = fs::metadata(folder)?.dev();
-    let image = tempfile::NamedTempFile::new_in(folder.parent().context("a disk needs a folder around it")?)?;
+    let image = tempfile::NamedTempFile::new_in(folder.parent().context("a disk needs a parent directory")?)?;
     image.as_file().set_len(LOOP_SIZE)?;
     run("mkfs.ext4", &["-q", "-m", "0", "-E", "lazy_itable_init=1,lazy_journal_init=1"], image.path())?;
     run("mount", &[OsStr::new("-oloop,noinit_itable"), image.path().as_os_str()], folder)?;

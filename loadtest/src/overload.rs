@@ -169,7 +169,7 @@ pub async fn run(plan: &Plan, cores: Cores, folder: &Path, tell: impl Fn(&str)) 
             let closed = closed.with_context(|| format!("the closed loop on {name}"))?;
             let borne = closed.served;
             ensure!(borne > 0.0, "{name} served no request of the closed loop: {:?}", closed.notes);
-            tell(&format!("{round}/{} {name} bears {borne:.0} {}/s", plan.rounds, plan.request.plural()));
+            tell(&format!("{round}/{} {name} has a capacity of {borne:.0} {}/s", plan.rounds, plan.request.plural()));
             side.closed.push(Trial { borne, ..closed });
             for (Cell { load, deadline_seconds }, trials) in &mut side.cells {
                 let what = format!("{name} at {load}x, {deadline_seconds} s");

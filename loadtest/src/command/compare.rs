@@ -114,7 +114,7 @@ pub struct Compare {
     #[arg(long, value_name = "N", default_value_t = Setup::default().quota_bytes)]
     quota_backend_bytes: u64,
     /// Directory on a real disk for the data, removed at the end [default: the system's temporary directory]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     /// Write all measurements to this file
     #[arg(long, value_name = "FILE")]

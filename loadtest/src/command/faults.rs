@@ -117,7 +117,7 @@ pub struct Faults {
     #[arg(long, value_name = "PREFIX,..", value_delimiter = ',', default_value = "!a/,/b/,:c/,Fd/,Qe/,^f/,ig/,~h/")]
     prefixes: Vec<String>,
     /// Directory for the data of started members, removed at the end [default: the system's temporary directory]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     /// Seed of the faults and requests
     #[arg(long, value_name = "N", default_value_t = 1)]

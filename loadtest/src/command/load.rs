@@ -29,7 +29,7 @@ pub struct Load {
     #[arg(long, value_name = "N", default_value_t = 128, value_parser = clap::value_parser!(u16).range(1..))]
     clients: u16,
     /// Write the objects to this directory instead, as a backup for `braid restore`
-    #[arg(long, value_name = "FOLDER", conflicts_with = "version")]
+    #[arg(long, value_name = "DIR", conflicts_with = "version")]
     backup: Option<PathBuf>,
     /// With --backup: write empty values, for a very large number of keys
     #[arg(long, requires = "backup")]

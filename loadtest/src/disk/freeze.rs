@@ -36,7 +36,7 @@ impl Drop for Freeze {
     fn drop(&mut self) {
         // Waiting closes the shell's input.
         if !self.0.wait().is_ok_and(|status| status.success()) {
-            eprintln!("loadtest: a member's disk may still be frozen: run fsfreeze --unfreeze on its folder `disk`");
+            eprintln!("loadtest: a member's disk may still be frozen: run fsfreeze --unfreeze on its directory `disk`");
         }
     }
 }

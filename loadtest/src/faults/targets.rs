@@ -138,8 +138,9 @@ impl Targets {
                     format!("this needs --separate-roles, or three servers and --extra-stores {EXTRA_STORES_MIN}")
                 })
             }
-            (Self::Own(cluster), Fault::EmptyFolder) => (cluster.members.len() < 3)
-                .then(|| "this needs at least three members: with fewer, no other member has the folder's data".into()),
+            (Self::Own(cluster), Fault::EmptyFolder) => (cluster.members.len() < 3).then(|| {
+                "this needs at least three members: with fewer, no other member has the directory's data".into()
+            }),
             (Self::Own(cluster), Fault::FullDisk | Fault::HungDisk) => {
                 cluster.disks.is_empty().then(|| "the members were started without disks of their own".into())
             }

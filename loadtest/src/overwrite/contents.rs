@@ -33,7 +33,7 @@ impl Contents {
         let found: Self = serde_json::from_str(&text).with_context(|| format!("cannot read {}", path.display()))?;
         ensure!(
             found.peer_ports.len() == plan.servers && found.records == plan.records && found.keys <= plan.keys,
-            "{} holds other data: give another folder, or --servers {} --value-bytes {} --compressible-percent {} and \
+            "{} holds other data: give another directory, or --servers {} --value-bytes {} --compressible-percent {} and \
              at least --keys {}",
             folder.display(),
             found.peer_ports.len(),
@@ -53,8 +53,8 @@ impl Contents {
 
     fn create(folder: &Path, plan: &Plan) -> anyhow::Result<Self> {
         let files = fs::create_dir_all(folder).and_then(|()| fs::read_dir(folder));
-        let mut files = files.with_context(|| format!("cannot create the folder {}", folder.display()))?;
-        ensure!(files.next().is_none(), "{} has files of something else: give another folder", folder.display());
+        let mut files = files.with_context(|| format!("cannot create the directory {}", folder.display()))?;
+        ensure!(files.next().is_none(), "{} contains unrelated files: give another directory", folder.display());
         let peer_ports = (0..plan.servers).map(|_| free_port()).collect::<anyhow::Result<_>>()?;
         let contents = Self { peer_ports, records: plan.records, keys: 0 };
         contents.save(folder)?;

@@ -43,7 +43,7 @@ impl Limit {
         };
         let folder = parent.join(format!("loadtest-{}-{name}", std::process::id()));
         fs::create_dir(&folder)
-            .with_context(|| format!("cannot make the control group {}: {advice}", folder.display()))?;
+            .with_context(|| format!("cannot create the control group {}: {advice}", folder.display()))?;
         let group = Self { folder, version };
         let (limit, swap) = match version {
             Version::One => ("memory.limit_in_bytes", "memory.swappiness"),

@@ -418,7 +418,7 @@ impl Bench<'_> {
         let folder = tempfile::tempdir_in(self.folder)?;
         if let Some(all) = &self.plan.logs {
             let logs = std::fs::create_dir_all(all).and_then(|()| TempDir::with_prefix_in("cluster-", all));
-            let logs = logs.with_context(|| format!("--logs: cannot create a folder in {}", all.display()))?.keep();
+            let logs = logs.with_context(|| format!("--logs: cannot create a directory in {}", all.display()))?.keep();
             eprintln!("the logs are in {}", logs.display());
             setup.logs = Some(logs);
         }

@@ -40,7 +40,7 @@ pub struct Serializability {
     #[arg(long, requires = "kill_seconds")]
     pauses: bool,
     /// Directory for the data of started members, removed at the end [default: the system's temporary directory]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     /// How long the clients send requests
     #[arg(long, value_name = "S", default_value_t = 30.0)]

@@ -55,7 +55,7 @@ pub struct ControlPlane {
     #[arg(long, value_name = "S", default_value_t = 10.0)]
     rest_seconds: f64,
     /// Directory on a real disk for the data, removed at the end [default: the system's temporary directory]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     /// Seed of the objects
     #[arg(long, value_name = "N", default_value_t = 1)]

@@ -46,7 +46,7 @@ pub struct Growth {
     #[arg(long)]
     trace: bool,
     /// Keep server logs here, in one subdirectory per cluster
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     logs: Option<PathBuf>,
     /// Accepted for older scripts; has no effect
     #[arg(long, value_name = "PERCENT", hide = true)]

@@ -45,7 +45,7 @@ pub struct Juicefs {
     #[arg(long = "server-flag", value_name = "FLAG", allow_hyphen_values = true)]
     flags: Vec<String>,
     /// Directory for the data, removed at the end [default: the system's temporary directory]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     /// Format of the result
     #[arg(long, value_enum, default_value_t = Output::Human)]

@@ -59,7 +59,7 @@ pub struct Overload {
     #[arg(long = "server-flag", value_name = "FLAG", allow_hyphen_values = true)]
     server_flags: Vec<String>,
     /// Directory on a real disk for the data, removed at the end [default: the system's temporary directory]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     /// Write all measurements to this file, with the counts of every second
     #[arg(long, value_name = "FILE")]

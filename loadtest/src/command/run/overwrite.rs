@@ -126,7 +126,7 @@ impl Overwrite {
 
     async fn measure(&self, binary: &Binary, plan: &Plan) -> anyhow::Result<Report> {
         if let Some(keep) = &self.keep {
-            std::fs::create_dir_all(keep).with_context(|| format!("cannot create the folder {}", keep.display()))?;
+            std::fs::create_dir_all(keep).with_context(|| format!("cannot create the directory {}", keep.display()))?;
         }
         // This also refuses a folder to keep that is in memory.
         let temporary = disk_folder(self.keep.as_deref().or(self.work_dir.as_deref()))?;

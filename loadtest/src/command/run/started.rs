@@ -16,7 +16,7 @@ pub struct Started {
     #[arg(long, value_name = "FILE")]
     braid_bin: Option<PathBuf>,
     /// Directory for the data, removed at the end [default: the system's temporary directory]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     /// Members of the placement group
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
