@@ -80,7 +80,9 @@ pub enum Command {
     Top(TopArgs),
     /// Backs up a running cluster to a directory or bucket; lists, verifies and deletes backups
     Backup(backup::BackupArgs),
-    /// Restores a braid or etcd backup into a new cluster; run it once, after starting the servers with empty data directories
+    /// Restores a braid or etcd backup into a new cluster; with --prefix, --from or --to, overwrites live keys and can lose data
+    ///
+    /// For a new cluster, run it once, after starting the servers with empty data directories.
     Restore(restore::RestoreArgs),
     /// Migrates all data from a running etcd to a new cluster, preserving revisions
     Migrate(migrate::MigrateArgs),
@@ -95,7 +97,7 @@ pub enum Command {
     #[command(hide = true)]
     Manual {
         /// Output directory
-        #[arg(value_name = "FOLDER")]
+        #[arg(value_name = "DIR")]
         folder: PathBuf,
     },
     /// Prints the version

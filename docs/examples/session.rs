@@ -7,7 +7,7 @@ use etcd_client::{Client, LeaseKeepAliveStream, LeaseKeeper};
 use tokio::sync::watch;
 use tokio::time::{interval, timeout_at};
 
-/// Seconds after which the cluster takes a process that is silent for dead.
+/// Seconds after which the cluster considers an unresponsive process dead.
 pub const TTL: i64 = 2;
 
 /// Connects to `$ENDPOINTS` (URLs with commas between them), or to where `braid dev` listens by default.

@@ -439,3 +439,10 @@ fn values_that_etcd_starts_with_are_used_or_replaced_with_one_warning() {
     assert_eq!((client.max_txn_ops, client.max_request_bytes), (999_999, 50 << 20));
     assert_eq!(server("server --cors http://*.a:1").client.http.origin_policy().origins, ["http://*.a:1"]);
 }
+
+#[test]
+fn restore_warns_of_data_loss_in_its_first_line() {
+    let Err(Exit::Text(help)) = read("restore -h") else { panic!("its help") };
+    let summary: Vec<&str> = help.split("\n\n").next().unwrap().split_whitespace().collect();
+    assert!(summary.join(" ").contains("can lose data"), "{help}");
+}

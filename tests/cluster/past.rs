@@ -355,7 +355,7 @@ fn a_backup_goes_on_where_it_was_broken_off_and_a_prefix_comes_back_into_a_clust
     assert_eq!(server.get("app/one"), ["app/one", "bad"], "nothing has changed");
     // Scripts for builds before 0.1.0 (768648f) do not say --yes.
     let restored = says(&mut command(&[&prefix[..], &["--delete"]].concat()));
-    assert!(restored.contains("warning: put 2 keys and delete 1: This cluster is in use"), "{restored}");
+    assert!(restored.contains("warning: about to put 2 keys and delete 1. This cluster is in use"), "{restored}");
     assert_eq!(server.get("app/one"), ["app/one", &good]);
     assert_eq!(server.lines(&["get", "app/", "--prefix", "--keys-only"]).concat(), "app/oneapp/threeapp/two");
 

@@ -114,7 +114,7 @@ impl Dispatch {
         let mut replaced = config.namesakes.replaced.iter();
         let (old, new) = replaced.find(|(old, _)| silent(old) && !self.may_need(**old))?;
         let why = format!(
-            "it had been silent for {} s, {new} had its name, and no region depended on it any more",
+            "it had been unresponsive for {} s, {new} had its name, and no region depended on it any more",
             presence.silence_in_all(*old, now).as_secs()
         );
         Some(RemoveStore { store_id: old.0, why })

@@ -8,7 +8,7 @@ use super::rows::Row;
 use super::{Applied, State, refused};
 
 /// Why such a store was removed, for people.
-const WHY: &str = "it was lost for good, and regions continued without it";
+const WHY: &str = "it was permanently lost, and regions were recovered without it";
 
 impl State {
     /// What was given up; see the module's documentation.

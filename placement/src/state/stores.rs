@@ -96,7 +96,7 @@ impl State {
         // Only entries from before 0.1.0 have any. A silent store is no longer removed because another one has its name.
         for old in admit.replaces.iter().map(|old| StoreId(*old)).filter(|old| *old != id) {
             if let Some(old_record) = self.stores.get_mut(&old).filter(|old| old.removed.is_none()) {
-                old_record.removed = Some(format!("its folder was lost, and {id} took its place"));
+                old_record.removed = Some(format!("its data directory was lost, and {id} replaced it"));
                 rows.push(Row::Store(old));
             }
         }

@@ -294,7 +294,7 @@ fn whoever_takes_the_place_of_a_store_removes_it() {
     assert_eq!(member.state.namesakes(&anew), [StoreId(1)]);
     assert_eq!(member.apply(Op::AdmitStore(AdmitStore { replaces: vec![1], ..anew })), Applied::Store(StoreId(2)));
     let old = member.state.store(StoreId(1)).and_then(|record| record.removed.clone());
-    assert_eq!(old.as_deref(), Some("its folder was lost, and s2 took its place"));
+    assert_eq!(old.as_deref(), Some("its data directory was lost, and s2 replaced it"));
     assert_eq!(member.state.namesakes(&admit(2, "n1", "h1:1")), []);
 }
 

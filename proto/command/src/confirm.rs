@@ -9,7 +9,7 @@ use crate::screen::{columns, wrap};
 /// Returns if `what` is confirmed, by `--yes` or by the administrator's answer. `risk` is a sentence about the consequences.
 pub fn confirm(yes: bool, what: &str, risk: &str) -> Result<()> {
     if !yes && !is_at_terminal() {
-        bail!("{what} needs --yes when not run from a terminal: {risk}");
+        bail!("cannot {what}: the command needs --yes when not run from a terminal. {risk}");
     }
     confirm_or_warn(yes, what, risk)
 }
@@ -21,7 +21,7 @@ pub fn confirm_or_warn(yes: bool, what: &str, risk: &str) -> Result<()> {
     }
     if !is_at_terminal() {
         // The command goes on even if nobody can read this.
-        _ = writeln!(io::stderr(), "warning: {what}: {risk}");
+        _ = writeln!(io::stderr(), "warning: about to {what}. {risk}");
         return Ok(());
     }
     put_to(&mut io::stdin().lock(), &mut io::stderr(), what, risk)

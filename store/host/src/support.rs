@@ -425,7 +425,7 @@ impl Pair {
             self.copy = incarnation;
             tracing::warn!(
                 host = from,
-                "two processes run as the same host: the one that was started later is ignored, because its folder must \
+                "two processes run as the same host: the one that was started later is ignored, because its data directory must \
                  be a copy of the other's; stop it"
             );
         }

@@ -243,7 +243,7 @@ fn scripts_can_ask_for_more_replicas_than_there_are_stores(cluster: &Cluster) {
     let set = cluster.admin_output(&["scheduler", "set", "replicas=5"]);
     let said = String::from_utf8_lossy(&set.stderr);
     assert!(set.status.success(), "{said}");
-    assert!(said.contains("warning: keep 5 replicas of each region: There are only 3 stores"), "{said}");
+    assert!(said.contains("warning: about to keep 5 replicas of each region. There are only 3 stores"), "{said}");
     cluster.admin(&["scheduler", "set", "replicas=", "--yes"]);
 }
 

@@ -24,7 +24,7 @@ pub enum SchedulerCommand {
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
-    /// Changes settings; NAME= restores the default
+    /// Changes settings; NAME= restores the default. Lowering `replicas` deletes replicas
     Set {
         /// Settings, as shown by `scheduler settings`
         #[arg(required = true, value_name = "NAME=VALUE")]

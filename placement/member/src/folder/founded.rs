@@ -10,7 +10,7 @@ use super::write_retry::WriteRetry;
 
 pub(super) const FILE: &str = "FOUNDED";
 const TEMPORARY_FILE: &str = "FOUNDED.tmp";
-const TEXT: &str = "Written by braid: the cluster of this folder exists, and must not be created again.\n";
+const TEXT: &str = "Written by braid: the cluster of this directory exists, and must not be created again.\n";
 
 /// Whether `folder` has the file. If it cannot be read, it may have.
 pub(super) fn is_marked(folder: &Path) -> bool {

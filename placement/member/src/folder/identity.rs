@@ -18,7 +18,8 @@ pub const TEMPORARY_FILE: &str = "identity.toml.tmp";
 /// The version of the folder layout that this program reads and writes.
 pub const FORMAT: u32 = 1;
 
-const HEADER: &str = "# Written by braid. It ties this folder to one process of one cluster: do not edit or copy it.\n";
+const HEADER: &str =
+    "# Written by braid. It ties this directory to one process of one cluster: do not edit or copy it.\n";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

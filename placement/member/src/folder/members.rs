@@ -25,7 +25,7 @@ pub const MEMBERS_FILE: &str = "members.toml";
 /// What it is called while it is being written.
 pub const TEMPORARY_FILE: &str = "members.toml.tmp";
 
-const HEADER: &str = "# Written by braid: the members of this folder's cluster, and where each was reached last.\n";
+const HEADER: &str = "# Written by braid: the members of this directory's cluster, and where each was reached last.\n";
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

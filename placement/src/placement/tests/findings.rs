@@ -39,7 +39,7 @@ async fn a_server_that_is_down_is_one_finding_which_also_names_a_full_disk() {
     let down = end_server(&mut world).await;
     world.beat_all().await;
     let health = world.health().await;
-    let begins = format!("warning: n{down} is down. Restart it; the other 2 serve everything until then. It has been");
+    let begins = format!("warning: n{down} is down. Restart it; the other 2 serve all keys until then. It has been");
     assert!(health.starts_with(&begins), "{health}");
     assert_eq!(health.matches(" is down").count(), 1, "{health}");
 

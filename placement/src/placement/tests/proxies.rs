@@ -237,7 +237,8 @@ async fn health_misses_members_that_are_gone_though_nothing_is_written_and_nobod
     group.kill(victim).await;
     let found = about_members(&group.health().await);
     let begins = format!("warning: n{victim} is down. Restart it; ");
-    let named = format!("placement member n{victim} does not respond at n{victim}:1 (no response), 2 of 3 do");
+    let named =
+        format!("placement member n{victim} does not respond at n{victim}:1 (no response); reachable members: 2 of 3");
     assert!(found.len() == 1 && found[0].starts_with(&begins) && found[0].contains(&named), "{found:?}");
 
     group.kill(leader).await;

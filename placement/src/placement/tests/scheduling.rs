@@ -325,7 +325,8 @@ async fn what_administrators_set_outlives_a_leader() {
     let state = world.store(store).await;
     assert_eq!(state.weight, 2.0);
     assert_eq!(state.store.expect("a store").labels["zone"], "z4");
-    let missing = format!("placement member n{first} does not respond at n{first}:1 (no response), 2 of 3 do");
+    let missing =
+        format!("placement member n{first} does not respond at n{first}:1 (no response); reachable members: 2 of 3");
     let reported = async |world: &World| world.health().await.contains(&missing).then_some(());
     world.until("health misses the member", reported).await;
     world.group.stop_all().await;

@@ -137,6 +137,6 @@ pub enum MigrateCommand {
 #[derive(Args, Clone, Debug)]
 pub struct NotesArgs {
     /// State directory of this migration, shared by all its commands. Initially needs space for an etcd snapshot
-    #[arg(value_name = "FOLDER")]
+    #[arg(value_name = "DIR")]
     pub folder: PathBuf,
 }

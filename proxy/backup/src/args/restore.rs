@@ -55,7 +55,7 @@ pub struct RestoreArgs {
     #[arg(long, requires = "keys")]
     pub dry_run: bool,
 
-    /// With --prefix: do not ask for confirmation
+    /// With --prefix, --from or --to: do not ask for confirmation. Without a terminal, the restore proceeds either way
     #[arg(long, requires = "keys")]
     pub yes: bool,
 

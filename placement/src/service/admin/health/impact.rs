@@ -72,7 +72,7 @@ impl Impact {
                 "Restart it; some keys cannot be read or written until their regions have new leaders".to_owned()
             }
             (false, "", true) => format!("Restart it; {others} serve its keys until then"),
-            (false, "", false) => format!("Restart it; {others} serve everything until then"),
+            (false, "", false) => format!("Restart it; {others} serve all keys until then"),
             (false, full, _) => format!("Restart it, and free some space on {full}: puts may fail until then"),
         }
     }
@@ -103,13 +103,13 @@ mod tests {
     fn what_has_to_be_done_comes_first_and_is_as_urgent_as_what_fails() {
         let of = |stops, full: &str, is_long| Impact { stops, full: full.to_owned(), is_long, ..Impact::default() };
         for (impact, rank, cure) in [
-            (of(false, "", false), Rank::Warning, "Restart it; the other 2 serve everything until then"),
+            (of(false, "", false), Rank::Warning, "Restart it; the other 2 serve all keys until then"),
             (
                 Impact { lacks_leaders: true, ..Impact::default() },
                 Rank::Warning,
                 "Restart it; some keys cannot be read or written until their regions have new leaders",
             ),
-            (of(false, "", true), Rank::Error, "Restart it; the other 2 serve everything until then"),
+            (of(false, "", true), Rank::Error, "Restart it; the other 2 serve all keys until then"),
             (
                 of(false, "n2 (s1)", false),
                 Rank::Error,

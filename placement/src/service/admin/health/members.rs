@@ -50,7 +50,7 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
                 rank,
                 format!(
                     "{name} {state}. {cure}. If it is running, investigate: placement member {name} does not respond at {peer_addr} \
-                     ({silent}), {left} of {all} do"
+                     ({silent}); reachable members: {left} of {all}"
                 ),
             );
         } else if !member.votes && !member.learns {
@@ -128,7 +128,7 @@ mod tests {
         let since = "It has been unresponsive for 8 s".to_owned();
         begins(
             said(&members, Some(Impact { since, ..Impact::default() })),
-            "n3 is down. Restart it; the other 2 serve everything until then. It has been unresponsive for 8 s. If it is",
+            "n3 is down. Restart it; the other 2 serve all keys until then. It has been unresponsive for 8 s. If it is",
         );
         begins(
             said(&members, Some(Impact::default())),
