@@ -4,12 +4,18 @@ use std::convert::Infallible;
 use std::io;
 
 use braid_command::client::Client;
-use futures::stream::StreamExt as _;
+use braid_proto::etcd::etcdserverpb::kv_server::{Kv, KvServer};
+use braid_proto::etcd::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+};
+use futures::stream::{BoxStream, StreamExt as _};
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::transport::{Endpoint, Server, Uri};
+use tonic::{Request, Response, Status};
 use tower::service_fn;
 
 /// Buffer size of a connection.
@@ -29,4 +35,48 @@ pub fn serve(services: Routes) -> Client {
         }
     });
     Client::through(Endpoint::from_static("http://cluster").connect_with_connector_lazy(connect))
+}
+
+/// The part of the KV service that tests fake.
+pub trait FakeKv: Send + Sync + 'static {
+    fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status>;
+
+    fn range(&self, _: RangeRequest) -> Result<RangeResponse, Status> {
+        Err(Status::unimplemented("range"))
+    }
+}
+
+pub fn serve_kv(fake: impl FakeKv) -> Client {
+    serve(Routes::new(KvServer::new(Service(fake))))
+}
+
+struct Service<T>(T);
+
+#[tonic::async_trait]
+impl<T: FakeKv> Kv for Service<T> {
+    type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        self.0.txn(request.into_inner()).map(Response::new)
+    }
+
+    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+        self.0.range(request.into_inner()).map(Response::new)
+    }
+
+    async fn range_stream(&self, _: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
+        Err(Status::unimplemented("range_stream"))
+    }
+
+    async fn put(&self, _: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        Err(Status::unimplemented("put"))
+    }
+
+    async fn delete_range(&self, _: Request<DeleteRangeRequest>) -> Result<Response<DeleteRangeResponse>, Status> {
+        Err(Status::unimplemented("delete_range"))
+    }
+
+    async fn compact(&self, _: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
+        Err(Status::unimplemented("compact"))
+    }
 }

@@ -3,18 +3,14 @@
 use std::sync::Arc;
 
 use braid_proto::check;
-use braid_proto::etcd::etcdserverpb::kv_server::{Kv, KvServer};
-use braid_proto::etcd::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeResponse, PutResponse, RangeStreamResponse, ResponseHeader,
-    TxnResponse,
-};
+use braid_proto::etcd::etcdserverpb::{ResponseHeader, TxnResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
-use futures::stream::BoxStream;
 use parking_lot::Mutex;
+use tonic::Status;
 use tonic::service::Routes;
-use tonic::{Request as Asked, Response, Status};
 
 use super::*;
+use crate::tests::{FakeKv, serve_kv};
 
 /// An etcd that only takes puts of [`VOID`].
 #[derive(Clone)]
@@ -33,20 +29,17 @@ impl Contents {
     }
 }
 
-#[tonic::async_trait]
-impl Kv for Etcd {
-    type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
-
-    async fn range(&self, request: Asked<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let revision = request.get_ref().revision;
+impl FakeKv for Etcd {
+    fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let revision = request.revision;
         let held = self.0.lock();
         let version = held.voids.iter().filter(|at| revision == 0 || **at <= revision).count() as i64;
         let kvs = (version > 0).then(|| KeyValue { version, ..KeyValue::default() }).into_iter().collect();
-        Ok(Response::new(RangeResponse { kvs, ..RangeResponse::default() }))
+        Ok(RangeResponse { kvs, ..RangeResponse::default() })
     }
 
-    async fn txn(&self, request: Asked<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let compare = request.into_inner().compare.into_iter().next();
+    fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        let compare = request.compare.into_iter().next();
         let Some(TargetUnion::ModRevision(last)) = compare.and_then(|compare| compare.target_union) else {
             return Err(Status::unimplemented("only puts of one key"));
         };
@@ -55,30 +48,14 @@ impl Kv for Etcd {
             held.put_void();
         }
         let header = Some(ResponseHeader { revision: held.newest, ..ResponseHeader::default() });
-        Ok(Response::new(TxnResponse { header, ..TxnResponse::default() }))
-    }
-
-    async fn range_stream(&self, _: Asked<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        Err(Status::unimplemented("only puts of one key"))
-    }
-
-    async fn put(&self, _: Asked<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        Err(Status::unimplemented("only puts of one key"))
-    }
-
-    async fn delete_range(&self, _: Asked<DeleteRangeRequest>) -> Result<Response<DeleteRangeResponse>, Status> {
-        Err(Status::unimplemented("only puts of one key"))
-    }
-
-    async fn compact(&self, _: Asked<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        Err(Status::unimplemented("only puts of one key"))
+        Ok(TxnResponse { header, ..TxnResponse::default() })
     }
 }
 
 #[tokio::test]
 async fn revisions_are_used_up_exactly_and_a_foreign_write_is_noticed() {
     let etcd = Etcd(Arc::new(Mutex::new(Contents { newest: 10, voids: Vec::new() })));
-    let old = crate::tests::serve(Routes::new(KvServer::new(etcd.clone())));
+    let old = serve_kv(etcd.clone());
     void(&old, 10, 1_000).await.expect("nobody else writes");
     assert_eq!(etcd.0.lock().newest, 1_000);
     // From an attempt that was given up.
@@ -149,7 +126,7 @@ async fn keys_that_were_changed_twice_are_changed_again_as_etcd_accepts_it() {
 #[tokio::test]
 async fn keys_that_were_changed_twice_are_not_changed_again_after_a_lost_response() {
     let etcd = Etcd(Arc::new(Mutex::new(Contents { newest: 10, voids: Vec::new() })));
-    let old = crate::tests::serve(Routes::new(KvServer::new(etcd.clone())));
+    let old = serve_kv(etcd.clone());
     let change = |deleted| RestoredChange {
         kv: Some(KeyValue { key: "a".into(), version: 1, ..KeyValue::default() }),
         deleted,

@@ -2,17 +2,12 @@
 
 use std::mem;
 
-use braid_proto::etcd::etcdserverpb::kv_server::{Kv, KvServer};
-use braid_proto::etcd::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeResponse, PutResponse, RangeResponse, RangeStreamResponse,
-    ResponseOp,
-};
-use futures::stream::BoxStream;
+use braid_proto::etcd::etcdserverpb::{RangeResponse, ResponseOp};
 use parking_lot::Mutex;
-use tonic::service::Routes;
-use tonic::{Request as Asked, Response, Status};
+use tonic::Status;
 
 use super::*;
+use crate::tests::{FakeKv, serve_kv};
 
 /// A cluster with a single key.
 #[derive(Clone, Default)]
@@ -25,12 +20,9 @@ struct Contents {
     forgets: bool,
 }
 
-#[tonic::async_trait]
-impl Kv for Cluster {
-    type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
-
-    async fn txn(&self, request: Asked<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let TxnRequest { compare, success, .. } = request.into_inner();
+impl FakeKv for Cluster {
+    fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        let TxnRequest { compare, success, .. } = request;
         let mut held = self.0.lock();
         let now = held.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let succeeded = compare.iter().all(|compare| compare.target_union == Some(TargetUnion::ModRevision(now)));
@@ -47,34 +39,14 @@ impl Kv for Cluster {
         }
         let range = RangeResponse { kvs: held.kv.iter().cloned().collect(), ..RangeResponse::default() };
         let responses = vec![ResponseOp { response: Some(response_op::Response::ResponseRange(range)) }];
-        Ok(Response::new(TxnResponse { succeeded, responses, ..TxnResponse::default() }))
-    }
-
-    async fn range(&self, _: Asked<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        Err(Status::unimplemented("only transactions"))
-    }
-
-    async fn range_stream(&self, _: Asked<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        Err(Status::unimplemented("only transactions"))
-    }
-
-    async fn put(&self, _: Asked<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        Err(Status::unimplemented("only transactions"))
-    }
-
-    async fn delete_range(&self, _: Asked<DeleteRangeRequest>) -> Result<Response<DeleteRangeResponse>, Status> {
-        Err(Status::unimplemented("only transactions"))
-    }
-
-    async fn compact(&self, _: Asked<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        Err(Status::unimplemented("only transactions"))
+        Ok(TxnResponse { succeeded, responses, ..TxnResponse::default() })
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_change_whose_answer_is_lost_does_not_count_as_somebody_elses() {
     let cluster = Cluster::default();
-    let client = crate::tests::serve(Routes::new(KvServer::new(cluster.clone())));
+    let client = serve_kv(cluster.clone());
     let key = Bytes::from_static(b"k");
     let put = PutRequest { key: key.clone(), value: Bytes::from_static(b"old"), ..PutRequest::default() };
     let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
