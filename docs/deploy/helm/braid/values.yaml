@@ -85,5 +85,5 @@ monitoring:
   labels: {}                 # labels that your Prometheus selects
   runbooks: ""               # base URL of this repository's files, prepended to docs/operations/alerts.md
 
-ipv6: false                  # listen on [::]; only images up to 0.2.0 need it for IPv6
+ipv6: false                  # listen on [::]; only older images need it (see upgrade.md)
 token: ""                    # --initial-cluster-token; change it after total data loss
