@@ -1,19 +1,15 @@
 //! The benchmark of growth at a tiny size: its counters exist, it follows a store that joins, and placement accepts its simulated stores.
 
-use std::path::Path;
 use std::time::Duration;
 
 use braid_loadtest::cluster::{Binary, System};
 use braid_loadtest::keys::KeySpace;
+use braid_loadtest::scale::cluster::{Cluster, Setup};
 use braid_loadtest::scale::growth::{Bench, Part, Plan, Row};
 
 use crate::harness::turn;
 
 fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
-    measure_in(tempfile::tempdir().unwrap().path(), parts, stores).unwrap()
-}
-
-fn measure_in(folder: &Path, parts: &[Part], stores: usize) -> anyhow::Result<Vec<Row>> {
     let plan = Plan {
         stores: Some(vec![stores]),
         workloads: None,
@@ -36,19 +32,11 @@ fn measure_in(folder: &Path, parts: &[Part], stores: usize) -> anyhow::Result<Ve
         traces: false,
     };
     let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
-    let (_turn, mut rows) = (turn(), Vec::new());
-    let bench = Bench { binary: &binary, plan: &plan, folder };
-    tokio::runtime::Runtime::new().unwrap().block_on(bench.run(parts, &mut |row| rows.push(row)))?;
+    let (_turn, folder, mut rows) = (turn(), tempfile::tempdir().unwrap(), Vec::new());
+    let bench = Bench { binary: &binary, plan: &plan, folder: folder.path() };
+    tokio::runtime::Runtime::new().unwrap().block_on(bench.run(parts, &mut |row| rows.push(row))).unwrap();
     assert_eq!(rows.len(), parts.len());
-    Ok(rows)
-}
-
-#[test]
-fn scaling_is_not_measured_without_the_log_limit() {
-    // The dynamic loader splits LD_PRELOAD at spaces, and skips what it cannot find.
-    let directory = tempfile::TempDir::with_prefix("two words").unwrap();
-    let error = measure_in(directory.path(), &[Part::Scaling], 3).unwrap_err();
-    assert!(format!("{error:#}").contains("did not load slow_log.so"), "{error:#}");
+    rows
 }
 
 #[test]
@@ -70,4 +58,24 @@ fn puts_are_counted_while_a_store_joins() {
 #[test]
 fn simulated_stores_report_to_each_new_leader() {
     assert_eq!(measure(&[Part::Placement], 3)[0].measured.len(), 3);
+}
+
+#[test]
+fn a_cluster_whose_log_limit_has_no_effect_is_rejected() {
+    let setup = Setup {
+        placements: 1,
+        proxies: 1,
+        stores: 1,
+        replicas: 1,
+        placement_flags: Vec::new(),
+        store_flags: Vec::new(),
+        log_bytes_per_second: Some(100_000),
+        logs: None,
+    };
+    let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
+    // The dynamic loader splits LD_PRELOAD at spaces, and skips what it cannot find.
+    let (_turn, directory) = (turn(), tempfile::TempDir::with_prefix("two words").unwrap());
+    let started = tokio::runtime::Runtime::new().unwrap().block_on(Cluster::start(&binary, &setup, directory.path()));
+    let error = started.unwrap_err().to_string();
+    assert!(error.contains("did not load slow_log.so"), "{error}");
 }
