@@ -43,11 +43,28 @@ fn succeed(server: &mut Process, etcdctl: &Etcdctl, args: &[&str], input: &[u8])
     });
 }
 
+/// A delete that timed out may have committed. If it has paused for space, every retry waits behind it, so a read decides.
+fn delete_all(server: &mut Process, etcdctl: &Etcdctl) {
+    wait_for("the delete of k/", || {
+        must_run(server);
+        let is_acknowledged = etcdctl.output(&["del", "k/", "--prefix"], b"").status.success();
+        let left = etcdctl.output(&["get", "k/", "--prefix", "--keys-only"], b"");
+        assert!(!is_acknowledged || left.stdout.is_empty(), "deleted keys are still readable");
+        (left.status.success() && left.stdout.is_empty()).then_some(())
+    });
+}
+
+fn sst_bytes(data: &Path) -> u64 {
+    let paths = data.join("store-1/store/kv").read_dir().expect("listed").flatten().map(|entry| entry.path());
+    let tables = paths.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
+    tables.filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum()
+}
+
 #[test]
 fn a_delete_of_more_than_is_free_ends_after_its_compaction() {
     with_server(200, |disk, _, server, etcdctl| {
         disk.fill(120 << 20).expect("filled");
-        succeed(server, etcdctl, &["del", "k/", "--prefix"], b"");
+        delete_all(server, etcdctl);
         let revision = etcdctl.json(&["get", "other"])["header"]["revision"].to_string();
         etcdctl.lines(&["compaction", &revision]);
         succeed(server, etcdctl, &["put", "k/199", "again"], b"");
@@ -62,9 +79,13 @@ fn the_reserve_for_a_start_is_released_if_deleted_keys_cannot_be_freed_otherwise
         wait_for("the reserve", || (reserve() == 160).then_some(()));
         disk.fill(30 << 20).expect("filled");
         wait_for("its release", || (reserve() < 160).then_some(()));
-        // The filler takes most of that too.
+        // A later flush could leave less than the 48 MiB that a delete needs to start.
+        wait_for("the flush", || (sst_bytes(data) >= 150 << 20).then_some(()));
+        // The filler takes most of the released space too.
         disk.fill(52 << 20).expect("filled again");
-        succeed(server, etcdctl, &["del", "k/", "--prefix"], b"");
+        delete_all(server, etcdctl);
+        // A client's retry does not keep the space from being freed.
+        delete_all(server, etcdctl);
         let revision = etcdctl.json(&["get", "other"])["header"]["revision"].to_string();
         etcdctl.lines(&["compaction", &revision]);
         wait_for("the space of the keys", || {
