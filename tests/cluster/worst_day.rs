@@ -92,7 +92,7 @@ impl Manual {
 
     /// Runs cron's line again and again, whether it succeeds or not.
     fn run_scheduled(&self, is_over: &AtomicBool) {
-        let lines = self.commands("Make backups", "cron\n");
+        let lines = self.commands("Create backups", "cron\n");
         let line = lines[0].splitn(6, ' ').last().expect("a command follows the schedule");
         while !is_over.load(Ordering::Relaxed) {
             self.run(line);
@@ -102,7 +102,7 @@ impl Manual {
 
     /// Keeps the service running.
     fn run_service(&self, is_over: &AtomicBool) {
-        let lines = self.commands("Make backups", "sh\n");
+        let lines = self.commands("Create backups", "sh\n");
         let mut service = Process::start(Spec {
             name: "follow".to_owned(),
             program: "sh".into(),
@@ -202,12 +202,12 @@ async fn a_lost_cluster_comes_back_by_the_manual_while_its_backups_go_on() {
     drop(cluster);
 
     let _turn = turn();
-    manual.says(&manual.commands("Know when they stop", "sh\n").join("\n"));
+    manual.says(&manual.commands("Monitor backups", "sh\n").join("\n"));
     let age = std::fs::read_to_string(manual.folder.path().join("braid.prom")).expect("the manual has written it");
     let time =
         age.strip_prefix("braid_newest_backup_timestamp_seconds ").and_then(|time| time.trim().parse::<i64>().ok());
     assert!(time > Some(1_700_000_000), "{age}");
-    manual.commands("Check them", "sh\n").iter().for_each(|verify| _ = manual.says(verify));
+    manual.commands("Verify backups", "sh\n").iter().for_each(|verify| _ = manual.says(verify));
     branch(&[&manual.dest, "--cluster", &new], &[], |server| {
         assert_eq!(server.json(&["get", "", "--from-key"])["kvs"], keys);
     });
