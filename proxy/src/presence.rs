@@ -280,7 +280,7 @@ impl Presence {
     fn take_in(&self, answer: &ProxyHeartbeatResponse, asked: Instant) -> Arc<ClusterStatus> {
         let now = Instant::now();
         self.placement.know(&answer.placement);
-        self.placement.shun(answer.given_up.clone());
+        self.placement.generations().set_removed(answer.given_up.clone());
         self.backups.lock().hear(&answer.backups, now);
         self.status.rcu(|status| status.after(answer, asked, now));
         self.status()

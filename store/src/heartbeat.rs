@@ -189,7 +189,7 @@ impl Heartbeat {
     fn take_in(&mut self, answer: StoreHeartbeatResponse) -> bool {
         self.unled.doubted = answer.doubted;
         self.placement.know(&answer.placement);
-        self.placement.shun(answer.given_up);
+        self.placement.generations().set_removed(answer.given_up);
         if let Some(header) = answer.header.as_ref().filter(|_| answer.failed.is_empty()) {
             self.placement.generations().follow(Generation(header.generation));
         }

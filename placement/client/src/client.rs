@@ -294,11 +294,6 @@ impl PlacementClient {
         }
     }
 
-    /// Updates the addresses of servers that placement has given up.
-    pub fn shun(&self, addresses: Vec<String>) {
-        self.state.lock().faces.given_up = addresses;
-    }
-
     /// Makes `leader` the next member to ask.
     pub(crate) fn learn_leader(&self, leader: &str) {
         self.state.lock().members.learn(leader);

@@ -23,8 +23,6 @@ pub(crate) struct Leader {
 pub(crate) struct MemberIds {
     /// Only members of this cluster are accepted; invalid: those of any.
     pub(crate) cluster: ClusterId,
-    /// The addresses of servers that placement has given up.
-    pub(crate) given_up: Vec<String>,
     members: HashMap<String, u64>,
     strangers: HashMap<String, ClusterId>,
 }
@@ -64,7 +62,7 @@ impl MemberIds {
         generations: &Generations,
     ) -> Result<(), String> {
         let generation = Generation(header.generation);
-        if generation > generations.newest() && self.given_up.iter().any(|known| known == address) {
+        if generations.is_invalid(address, generation) {
             return Err(format!("{address} was permanently removed, and has recovered a separate placement group"));
         }
         if self.cluster.is_valid() && ClusterId(header.cluster_id) == self.cluster {
@@ -103,7 +101,8 @@ mod tests {
             (seen.is_ok(), generations.newest().0)
         };
         assert_eq!(see(&faces, "a:1", 8, 20), (true, 0), "the own cluster is not known yet");
-        (faces.cluster, faces.given_up) = (ClusterId(7), vec!["b:1".to_owned()]);
+        faces.cluster = ClusterId(7);
+        generations.set_removed(vec!["b:1".to_owned()]);
         assert_eq!(see(&faces, "a:1", 7, 9), (true, 9));
         assert_eq!(see(&faces, "b:1", 7, 12), (false, 9));
         assert_eq!(see(&faces, "c:1", 7, 1), (false, 9));

@@ -2,13 +2,15 @@
 //! G3).
 //!
 //! Calls to a store state their sender's generation, and the store refuses them unless it has the same. A call teaches the store nothing: a
-//! copy of a folder that was recovered for a test could otherwise end the cluster. But the caller learns from the refusal.
+//! copy of a folder that was recovered for a test could otherwise end the cluster. But the caller learns from the refusal, unless
+//! that store was permanently removed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use braid_world::sabotage;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
@@ -58,6 +60,7 @@ impl Generation {
 pub struct Generations {
     newest: watch::Sender<Generation>,
     followed: Arc<AtomicU64>,
+    removed: Arc<Mutex<Vec<String>>>,
 }
 
 impl Generations {
@@ -83,6 +86,16 @@ impl Generations {
         if generation > self.newest() {
             self.newest.send_modify(|newest| *newest = generation.max(*newest));
         }
+    }
+
+    /// Sets the addresses of permanently removed servers, whose recoveries do not count.
+    pub fn set_removed(&self, addresses: Vec<String>) {
+        *self.removed.lock() = addresses;
+    }
+
+    /// Whether `generation`, reported from `address`, is the recovery of a removed server.
+    pub fn is_invalid(&self, address: &str, generation: Generation) -> bool {
+        generation > self.newest() && self.removed.lock().iter().any(|removed| removed == address)
     }
 
     /// Whether a placement or a proxy of `generation` is out of date.
@@ -147,9 +160,13 @@ impl Service<Request<Body>> for Signed {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         request.headers_mut().insert(HEADER, self.generation.0.into());
         let (generations, response) = (self.generations.clone(), self.link.call(request));
+        let address = self.link.address().to_owned();
         Box::pin(async move {
             let response = response.await?;
-            generations.hear(Generation::stated(response.headers()).unwrap_or_default());
+            let stated = Generation::stated(response.headers()).unwrap_or_default();
+            if !generations.is_invalid(&address, stated) {
+                generations.hear(stated);
+            }
             Ok(response)
         })
     }

@@ -32,6 +32,10 @@ impl Link {
         Self { peer, channel, is_shared, who: None, deadline: None }
     }
 
+    pub(crate) fn address(&self) -> &str {
+        self.peer.address()
+    }
+
     /// Anybody but `who` refuses its calls.
     #[must_use]
     pub fn to(self, who: Who) -> Self {

@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
 use super::*;
+use crate::generation::{Generation, Generations};
 use braid_proto::id::{ClusterId, StoreId};
 
 const CLUSTER: ClusterId = ClusterId(7);
@@ -29,7 +30,7 @@ thread_local! {
     static AT_STORE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Store N runs at 10.0.0.N.
+/// Store N runs at 10.0.0.N, and follows generation N.
 struct Net {
     begun: Instant,
     /// What every name stands for, and how long a look-up takes; `None`: it fails.
@@ -87,9 +88,12 @@ impl Simulated for Net {
                 }
             }
         });
+        let generations = Generations::default();
+        generations.hear(Generation(store.into()));
         let answer = service_fn(move |call: Request<Body>| {
             AT_STORE.set(true);
             let refusal = precheck::refusal(&call, CLUSTER, |_, id| id == u64::from(store));
+            let refusal = refusal.or_else(|| generations.refusal(Generation::stated(call.headers())?));
             let answer = refusal.unwrap_or_else(|| precheck::stamped(Status::ok("").into_http::<Body>()));
             AT_STORE.set(false);
             ready(Ok::<_, Infallible>(answer))
@@ -209,4 +213,17 @@ fn pauses_grow_until_a_connection_has_stood_for_a_while() {
     assert_eq!(pauses, [50, 100, 200, 400, 800, 1_000, 1_000]);
     assert_eq!(pause.after(2 * SECOND), BACKOFF.pause());
     assert_eq!(pause.after(short), BACKOFF.pause() * 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g3_the_refusal_of_a_removed_store_does_not_advance_the_generation() {
+    let (_net, generations) = (Net::begin(), Generations::default());
+    let links = ["10.0.0.5:1", "10.0.0.9:1"].map(|address| generations.sign(Peer::at(address).link()));
+    generations.set_removed(vec!["10.0.0.9:1".to_owned()]);
+    for link in links {
+        let request = Request::post("/a/b").header("content-type", "application/grpc").body(Body::empty()).unwrap();
+        let refusal = link.oneshot(request).await.expect("a response");
+        assert!(Generation::stated(refusal.headers()).is_some());
+        assert_eq!(generations.newest(), Generation(5));
+    }
 }
