@@ -43,9 +43,21 @@ impl Map {
         // All regions begin on the store that was there first.
         let balanced = cluster.admin_output(&["rebalance", "--timeout", "80"]);
         assert!(balanced.status.success(), "{}", String::from_utf8_lossy(&balanced.stderr));
-        let listed = wait_for("every region to have its leader", || {
+        // Balancing counts regions, so it may leave a store without leases or without keys. Round-robin gives each store both.
+        cluster.admin(&["scheduler", "pause", "all"]);
+        let listed = wait_for("every region to be on its store", || {
             let regions = cluster.admin(&["region", "list"])["regions"].as_array()?.clone();
-            (regions.len() == 11 && regions.iter().all(is_whole)).then_some(regions)
+            let mut placed = 0;
+            for (region, store) in regions.iter().zip((1..=3).cycle()) {
+                let leader = region["leader_store"].as_u64()?;
+                if leader != store {
+                    let (id, from, to) = (region["id"].to_string(), leader.to_string(), store.to_string());
+                    cluster.admin_output(&["region", "move-peer", &id, "--from", &from, "--to", &to, "--wait"]);
+                } else if is_whole(region) && region["peers"].as_array()?.len() == 1 {
+                    placed += 1;
+                }
+            }
+            (placed == 11).then_some(regions)
         });
         let bound =
             |region: &serde_json::Value, end: &str| region[end]["internal_hex"].as_str().expect("a bound").to_owned();
