@@ -44,15 +44,18 @@ impl<'a> Past<'a> {
 
     /// Writes until half of the stores have had history in so many `levels` at once.
     pub fn fill(&mut self, levels: usize) {
-        loop {
-            let depths: Vec<usize> = databases(self.cluster.dir.path()).iter().map(|dir| depth(dir)).collect();
+        let dir = self.cluster.dir.path();
+        let filled = || {
+            let depths: Vec<usize> = databases(dir).iter().map(|dir| depth(dir)).collect();
             assert!(!depths.is_empty(), "the cluster has no store");
-            if 2 * depths.iter().filter(|depth| **depth >= levels).count() >= depths.len() {
-                return println!("{} versions have filled {depths:?} levels", self.versions);
-            }
-            assert!(self.versions < VERSIONS_MAX, "{} versions have filled only {depths:?} levels", self.versions);
+            (2 * depths.iter().filter(|depth| **depth >= levels).count() >= depths.len()).then_some(depths)
+        };
+        while filled().is_none() && self.versions < VERSIONS_MAX {
             self.write(AT_ONCE);
         }
+        // Compactions have low priority, so on a busy machine they lag behind the writes.
+        let depths = wait_for(&format!("compactions to fill {levels} levels"), filled);
+        println!("{} versions have filled {depths:?} levels", self.versions);
     }
 
     /// Writes so many more `versions`, at the same time.
