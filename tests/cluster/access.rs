@@ -68,7 +68,7 @@ const VISITORS: [(&str, &[&str], bool); 9] = [
 
 /// The paths of all calls in `proto/proto`.
 fn calls() -> Vec<String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto/proto");
+    let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("proto/proto");
     let files = ["braid", "etcd"].into_iter().flat_map(|folder| {
         let entries = fs::read_dir(root.join(folder)).expect("a folder of messages");
         entries.map(|entry| entry.expect("a file").path()).collect::<Vec<PathBuf>>()
