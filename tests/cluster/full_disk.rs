@@ -64,7 +64,7 @@ fn sst_bytes(data: &Path) -> u64 {
 fn a_delete_of_more_than_is_free_ends_after_its_compaction() {
     with_server(200, |disk, _, server, etcdctl| {
         disk.fill(120 << 20).expect("filled");
-        delete_all(server, etcdctl);
+        succeed(server, etcdctl, &["del", "k/", "--prefix"], b"");
         let revision = etcdctl.json(&["get", "other"])["header"]["revision"].to_string();
         etcdctl.lines(&["compaction", &revision]);
         succeed(server, etcdctl, &["put", "k/199", "again"], b"");
