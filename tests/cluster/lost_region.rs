@@ -39,7 +39,9 @@ const ANSWERS: usize = 20;
 struct Map(Vec<(u64, String, String, u64)>);
 
 impl Map {
-    fn of(cluster: &Cluster) -> Self {
+    fn of(cluster: &mut Cluster) -> Self {
+        // Store ids need not be consecutive: regions take theirs from the same allocator.
+        let stores = ["n1", "n2", LOST].map(|name| store_of(cluster, name));
         // All regions begin on the store that was there first.
         let balanced = cluster.admin_output(&["rebalance", "--timeout", "80"]);
         assert!(balanced.status.success(), "{}", String::from_utf8_lossy(&balanced.stderr));
@@ -48,7 +50,7 @@ impl Map {
         let listed = wait_for("every region to be on its store", || {
             let regions = cluster.admin(&["region", "list"])["regions"].as_array()?.clone();
             let mut placed = 0;
-            for (region, store) in regions.iter().zip((1..=3).cycle()) {
+            for (region, store) in regions.iter().zip(stores.into_iter().cycle()) {
                 let leader = region["leader_store"].as_u64()?;
                 if leader != store {
                     let (id, from, to) = (region["id"].to_string(), leader.to_string(), store.to_string());
@@ -165,7 +167,7 @@ fn put(key: &str) -> PutRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_needs_no_lost_region_goes_on() {
     let mut cluster = Cluster::servers(&["--replicas", "1", "--initial-regions", "6", "--initial-lease-regions", "6"]);
-    let map = Map::of(&cluster);
+    let map = Map::of(&mut cluster);
     let lost = store_of(&mut cluster, LOST);
     let client = Client::at(&cluster.endpoints[0]);
     let mut leases = Vec::new();
@@ -225,7 +227,7 @@ async fn what_needs_no_lost_region_goes_on() {
 async fn a_user_keeps_leases_of_which_a_key_is_lost() {
     let regions = ["--replicas", "1", "--initial-regions", "6", "--initial-lease-regions", "6"];
     let mut cluster = Cluster::servers(&[&regions[..], &["--bcrypt-cost", "4"]].concat());
-    let map = Map::of(&cluster);
+    let map = Map::of(&mut cluster);
     let lost = store_of(&mut cluster, LOST);
     let key_at = |is_lost: bool| {
         let mut keys = (b'!'..=b'~').map(|first| format!("{}key", char::from(first)));
