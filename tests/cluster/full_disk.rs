@@ -131,6 +131,28 @@ fn the_reserve_is_released_for_deletes() {
     });
 }
 
+/// A known limit: the part that is reserved for a restart is not released to start a delete.
+#[test]
+fn deletes_stall_if_the_released_space_is_taken_until_the_reserve_file_is_removed() {
+    with_server(3, |disk, data, server, etcdctl| {
+        let reserve = || data.join("RESERVE").metadata().map_or(0, |file| file.len() >> 20);
+        wait_for("the reserve", || (reserve() == 160).then_some(()));
+        // Paused, so that the store never sees the released space.
+        server.pause().expect("paused");
+        let file = std::fs::File::options().write(true).open(data.join("RESERVE"));
+        file.and_then(|file| file.set_len(96 << 20)).expect("only the part for a restart is left");
+        disk.fill(36 << 20).expect("filled");
+        server.resume().expect("resumed");
+        wait_for("a refused put", || (!etcdctl.output(&["put", "a", "1"], b"").status.success()).then_some(()));
+        assert!(!etcdctl.output(&["del", "k/", "--prefix"], b"").status.success());
+        assert_eq!(etcdctl.json(&["get", "k/", "--prefix", "--keys-only"])["count"], 3);
+        assert_eq!(reserve(), 96);
+
+        std::fs::remove_file(data.join("RESERVE")).expect("removed");
+        delete_all(server, etcdctl);
+    });
+}
+
 #[test]
 fn a_server_that_was_killed_while_it_wrote_serves_reads_from_a_full_disk() {
     with_server(0, |disk, data, server, etcdctl| {
