@@ -104,8 +104,8 @@ fn lose(cluster: &mut Cluster, names: &[&str]) {
     cluster.processes.retain(|process| !names.contains(&process.spec().name.as_str()));
 }
 
-/// Starts a member that has stopped with `--force-new-cluster`, and waits until it leads.
-fn force(cluster: &mut Cluster, name: &str) {
+/// Starts a member that has stopped with `--force-new-cluster`, and waits until it leads. The error is its refusal.
+fn force(cluster: &mut Cluster, name: &str) -> Result<(), String> {
     let mut spec = cluster.process(name).spec().clone();
     spec.args.push("--force-new-cluster".to_owned());
     let member = cluster.process(name);
@@ -113,12 +113,17 @@ fn force(cluster: &mut Cluster, name: &str) {
     wait_for("the member to continue alone", || {
         // Another survivor believes in its leader for an election timeout, and until then the flag is refused.
         if member.ended().expect("it can be asked").is_some() {
-            assert!(member.log_tail(10).contains("knows its leader"), "{}", member.log_tail(10));
+            let log = member.log_tail(10);
+            let refusal = log.lines().rfind(|line| line.starts_with("braid: ")).unwrap_or(&log);
+            if !refusal.contains("knows its leader") {
+                return Some(Err(refusal.to_owned()));
+            }
             *member = Process::start(member.spec().clone()).expect("it starts");
         }
-        member.log_tail(1_000).contains("is now the only one").then_some(())
-    });
+        member.log_tail(1_000).contains("is now the only one").then_some(Ok(()))
+    })?;
     wait_for("placement to have a leader", || cluster.admin_output(&["status"]).status.success().then_some(()));
+    Ok(())
 }
 
 /// Waits until `braid admin` with these arguments prints a JSON document for which `holds` is true.
@@ -135,7 +140,14 @@ fn a_second_survivor_is_a_member_again_after_the_first_has_continued_alone() {
     lose(&mut cluster, &["n3", "n4"]);
     cluster.endpoints.truncate(2);
     cluster.process("n1").kill().expect("it can be killed");
-    force(&mut cluster, "n1");
+    let usual = cluster.process("n1").spec().clone();
+    // Either survivor may have the newer log, and only that one may continue (rule G1).
+    if let Err(refusal) = force(&mut cluster, "n1") {
+        assert!(refusal.contains("start n2 with the flag"), "{refusal}");
+        cluster.process("n2").kill().expect("it can be killed");
+        *cluster.process("n1") = Process::start(usual).expect("it starts");
+        force(&mut cluster, "n2").expect("it has the newest log");
+    }
     wait_admin(&cluster, &["member", "list"], |list| {
         list["members"].as_array().is_some_and(|all| all.len() == 2 && all.iter().all(|member| member["votes"] == true))
     });
@@ -157,7 +169,7 @@ fn a_store_that_placement_has_forgotten_registers_again_without_a_restart() {
     let mut late = Process::start(late).expect("it starts");
     wait_for("the store to open", || late.log_tail(100).contains("the store is open").then_some(()));
     lose(&mut cluster, &["placement-2", "placement-3"]);
-    force(&mut cluster, "placement-1");
+    force(&mut cluster, "placement-1").expect("it is the only survivor");
     wait_admin(&cluster, &["store", "list"], |list| list["stores"].as_array().is_some_and(|all| all.len() == 3));
     assert_eq!(late.ended().expect("it can be asked"), None);
 }
