@@ -10,6 +10,8 @@ use std::time::Duration;
 use braid_common::budget::{Budget, Charge};
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::MemberListRequest;
+use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::admin_server::{Admin, AdminServer};
 use braid_proto::pb::change_members_request::Change;
@@ -51,9 +53,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// All stores in the proxy's process.
+    /// All stores in the proxy's process. Waits for placement's first heartbeat, which sets the term in response headers.
     pub async fn local(cuts: &[&str]) -> Self {
-        Self::start(World::new(cuts), &[1, 2, 3], HashMap::new(), |_| {}).await
+        let cluster = Self::start(World::new(cuts), &[1, 2, 3], HashMap::new(), |_| {}).await;
+        let mut members = ClusterClient::new(cluster.channel().await);
+        members.member_list(MemberListRequest { linearizable: true }).await.expect("placement answers");
+        cluster
     }
 
     /// All stores in the proxy's process, and watches hear from them.

@@ -21,12 +21,6 @@ use crate::world::Script;
 async fn headers_are_complete_and_carry_the_stores_revision() {
     let cluster = Cluster::local(&["m"]).await;
     let mut client = cluster.client().await;
-    let channel = cluster.channel().await;
-    // The term comes with placement's first heartbeat.
-    let mut members = braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient::new(channel);
-    let linearizable = braid_proto::etcd::etcdserverpb::MemberListRequest { linearizable: true };
-    members.member_list(linearizable).await.expect("placement answers");
-
     let header = |revision| Some(ResponseHeader { cluster_id: CLUSTER.0, member_id: MEMBER, revision, raft_term: 9 });
     assert_eq!(client.get("a").await.expect("served").header, header(1));
     assert_eq!(client.put("a", "1").await.expect("served").header, header(2));
