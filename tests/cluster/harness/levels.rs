@@ -50,11 +50,13 @@ impl<'a> Past<'a> {
             assert!(!depths.is_empty(), "the cluster has no store");
             (2 * depths.iter().filter(|depth| **depth >= levels).count() >= depths.len()).then_some(depths)
         };
-        while filled().is_none() && self.versions < VERSIONS_MAX {
+        let mut seen = filled();
+        while seen.is_none() && self.versions < VERSIONS_MAX {
             self.write(AT_ONCE);
+            seen = filled();
         }
         // Compactions have low priority, so on a busy machine they lag behind the writes.
-        let depths = wait_for(&format!("compactions to fill {levels} levels"), filled);
+        let depths = seen.unwrap_or_else(|| wait_for(&format!("compactions to fill {levels} levels"), filled));
         println!("{} versions have filled {depths:?} levels", self.versions);
     }
 
