@@ -54,7 +54,8 @@ impl Map {
                 let leader = region["leader_store"].as_u64()?;
                 if leader != store {
                     let (id, from, to) = (region["id"].to_string(), leader.to_string(), store.to_string());
-                    cluster.admin_output(&["region", "move-peer", &id, "--from", &from, "--to", &to, "--wait"]);
+                    let args = ["region", "move-peer", &id, "--from", &from, "--to", &to, "--wait"];
+                    eprint!("{}", String::from_utf8_lossy(&cluster.admin_output(&args).stderr));
                 } else if is_whole(region) && region["peers"].as_array()?.len() == 1 {
                     placed += 1;
                 }
