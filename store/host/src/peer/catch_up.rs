@@ -55,10 +55,17 @@ impl Peer {
     }
 
     /// Sends a backlog in small portions.
+    ///
+    /// A window that shrinks forgets its oldest appends. They may be lost, and raft frees only one slot per heartbeat response, so an
+    /// overfull window would block the follower for hundreds of heartbeats. Probing instead would resend them to one that is only slow.
     pub(super) fn limit_inflight(&mut self) {
         for peer in &self.members.peers {
             let most = if self.lacks_log(peer.id) { INFLIGHT_BEHIND_MAX } else { INFLIGHT_MAX };
-            self.raw.raft.adjust_max_inflight_msgs(peer.id, most);
+            let Some(progress) = self.raw.raft.mut_prs().get_mut(peer.id) else { continue };
+            while progress.ins.count() > most {
+                progress.ins.free_first_one();
+            }
+            progress.ins.set_cap(most);
         }
     }
 }

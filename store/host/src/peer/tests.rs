@@ -469,3 +469,20 @@ fn applied_data_wakes_the_worker_only_if_reads_or_entries_wait_for_it() {
     };
     assert_eq!([awaits_apply(true, false), awaits_apply(false, false), awaits_apply(true, true)], [false, true, true]);
 }
+
+#[test]
+fn first_heartbeat_response_resumes_replication_after_a_window_of_lost_appends() {
+    let Leader { env, mut peer, log } = Leader::new();
+    let term = peer.raw.raft.term;
+    for _ in 0..=catch_up::LAG_MAX {
+        peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ()));
+        pass(&mut peer, &log, Now(1), &env);
+    }
+    let progress = |peer: &Peer| peer.raw.raft.prs().get(LEADER.id).unwrap().clone();
+    assert_eq!(progress(&peer).ins.count(), catch_up::INFLIGHT_MAX);
+    peer.limit_inflight();
+    assert!(progress(&peer).is_paused(), "a follower that is only slow gets nothing more");
+    let response = Message { term, ..Follower::message(MessageType::MsgHeartbeatResponse) };
+    peer.step((LEADER, 2), 1, response, Now(1), &env);
+    assert!(peer.raw.raft.msgs.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
+}
