@@ -46,6 +46,7 @@ pub mod plan;
 pub mod preference;
 mod priority;
 mod propose;
+mod removal;
 mod repair;
 mod replicas;
 pub mod ring;
@@ -64,7 +65,9 @@ pub mod zones;
 pub use answer::Answer;
 pub use config::Config;
 pub use load::Left;
-pub use map::{Change, Gap, Gaps, Goal, Load, RegionMap, RegionNews, RegionView, StoreState, StoreView, Whole};
+pub use map::{
+    Change, Gap, Gaps, Goal, Load, RegionMap, RegionNews, RegionView, Removal, StoreState, StoreView, Whole,
+};
 pub use operator::{Operator, OperatorId, Order};
 pub use operators::{Ended, OperatorOutcome, Operators, Tally};
 pub use plan::{By, Plan, Priority};

@@ -60,7 +60,7 @@ use parts::Parts;
 pub use region::{Goal, REGION_BYTES_MIN, RegionView};
 use removed::Removed;
 pub use rest::Rest;
-pub use store::{StoreState, StoreView, Sums};
+pub use store::{Removal, StoreState, StoreView, Sums};
 pub use stores::{LOCATION_LABELS_MAX, WEIGHT_MIN};
 pub use teams::{FREE_STORES_MAX, Teams};
 pub use trend::{Forecast, Trend};

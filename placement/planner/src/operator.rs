@@ -9,7 +9,8 @@
 //!    for too long (`stall`). What an operator leaves behind, such as a learner or an extra voter, is repaired by the next plan.
 //! 4. A move waits for stores that restart. An operator that has no finished copy to lose is cancelled if its target is unavailable.
 //!
-//! An order is held back while it would leave the region without a quorum of healthy voters.
+//! An order is held back while it would leave the region without a quorum of healthy voters. The operator is cancelled if an order
+//! would make the quorum depend on stores that are removed or leaving (`removal`).
 //!
 //! While an operator is in progress, nothing else moves the region's leader, and copying a replica takes minutes. So the operator itself
 //! transfers leadership to another voter if the leader's store becomes full or slow: a full store refuses puts. If that voter
@@ -23,7 +24,7 @@ use braid_proto::pb::{Region, RegionEpoch};
 use super::map::{RegionMap, RegionView, StoreView};
 use super::plan::{By, Plan, Priority};
 use super::step::{Shape, SplitAt, Step};
-use super::{Config, choose};
+use super::{Config, choose, removal};
 
 mod stall;
 #[cfg(test)]
@@ -65,7 +66,7 @@ pub enum Progress {
     Done,
     /// It cannot continue. The text says why.
     Failed(String),
-    /// Its target is unavailable, so its scheduler should plan again. The text says why.
+    /// Its target is unavailable or leaving, so its scheduler should plan again. The text says why.
     Cancelled(String),
 }
 
@@ -150,6 +151,17 @@ impl Operator {
     pub(super) fn receivers(&self, region: &RegionView, map: &RegionMap) -> impl Iterator<Item = StoreId> {
         let stores = self.plan.goal.stores.iter().copied();
         stores.filter(move |id| self.left().iter().any(|step| step.brings(*id)) && !has_caught_up(region, map, *id))
+    }
+
+    /// The voters after a change that was ordered and is not reported as done. It may take effect at any time.
+    pub fn ordered_voters(&self) -> Option<Vec<StoreId>> {
+        self.next_voters().filter(|_| self.again_ms.is_some())
+    }
+
+    /// The voters after the next step, if it changes them.
+    fn next_voters(&self) -> Option<Vec<StoreId>> {
+        let Shape(peers) = self.shape.after(self.left().first().filter(|step| step.changes_voters())?);
+        Some(peers.iter().filter(|peer| !peer.learner).map(|peer| StoreId(peer.store_id)).collect())
     }
 
     /// Whether the next step splits the region.
@@ -292,9 +304,14 @@ impl Operator {
         if let Some(why) = unavailable.or_else(|| Some(format!("{} was lost, along with the new replica", lost?)))
             && !self.maybe_skip_transfer()
         {
-            return if self.plan.by == By::Admin { Progress::Failed(why) } else { Progress::Cancelled(why) };
+            return self.abort(why);
         }
         self.order_if_due(region, map, config, now_ms)
+    }
+
+    /// Ends a plan that is outdated. Only a scheduler plans again.
+    fn abort(&self, why: String) -> Progress {
+        if self.plan.by == By::Admin { Progress::Failed(why) } else { Progress::Cancelled(why) }
     }
 
     /// Orders the current step, unless its last order may still be under way.
@@ -309,6 +326,12 @@ impl Operator {
                 Some(why) => format!("will retry: {step}: {why}"),
                 None => format!("requested: {step}"),
             });
+        }
+        // Not before the last order has had its time: until then, removals must find it in `ordered_voters`.
+        if let Some(voters) = self.next_voters()
+            && let Err(why) = removal::check_voters(region, &voters, map, config, now_ms)
+        {
+            return self.abort(why);
         }
         match self.order(step, region, map, config, now_ms) {
             Ok(order) => {

@@ -13,13 +13,13 @@
 
 use std::collections::BTreeSet;
 
-use braid_proto::id::{PeerId, RegionId, StoreId};
+use braid_proto::id::{RegionId, StoreId};
 use braid_proto::text::counted;
 
-use super::choose;
-use super::map::{RegionView, StoreState, StoreView, around};
+use super::map::{RegionView, Removal, StoreState, StoreView, around};
 use super::plan::Plan;
 use super::scheduler::{CHECKED_MAX, Findings, Pass, Proposal};
+use super::{choose, removal};
 
 /// A replica that has lagged for less than this many milliseconds is not removed because of that: after a change of leader, all replicas
 /// seem to lag for a moment, except for one that has just died.
@@ -146,12 +146,7 @@ fn is_urgent(pass: &Pass, region: &RegionView) -> bool {
 
 /// Whether the region's replica on a store is given up.
 fn is_lost(pass: &Pass, region: &RegionView, store: StoreId) -> bool {
-    let down_ms_max = pass.config.store_down_ms_max;
-    let Some(known) = pass.map.store(store) else { return true };
-    let peer = region.news.region.peer_on(store).map(|peer| PeerId(peer.id));
-    let silent = region.down_since.iter().find(|(id, _)| Some(*id) == peer);
-    pass.config.gives_up(known, pass.now_ms)
-        || silent.is_some_and(|(_, since)| pass.now_ms.saturating_sub(*since) > down_ms_max)
+    removal::is_lost(region, store, pass.map, pass.config, pass.now_ms)
 }
 
 /// Healthy voters beyond a quorum; negative if the region has lost its quorum.
@@ -230,7 +225,11 @@ fn shrink(pass: &Pass, region: &RegionView, mut stores: Vec<StoreId>) -> Result<
         let surplus = surplus(pass, region, &stores, copied);
         stores.retain(|store| *store != surplus);
     }
-    let drops_healthy = region.stores().any(|id| !stores.contains(&id) && region.can_lead(pass.map, id));
+    removal::check_voters(region, &stores, pass.map, pass.config, pass.now_ms)?;
+    let has_quorum = stores.iter().filter(|id| is_well(pass, region, **id)).count() > replicas / 2;
+    // A voter on a removed store only raises the quorum once it is powered off, so it goes as soon as the others can do without it.
+    let is_useful = |id| region.can_lead(pass.map, id) && !(has_quorum && removal::of(pass.map, id) == Removal::Done);
+    let drops_healthy = region.stores().any(|id| !stores.contains(&id) && is_useful(id));
     // Within `LAGS_MS` it has caught up, or is the one to go.
     match stores.iter().find(|id| drops_healthy && !is_well(pass, region, **id)) {
         Some(id) => Err(format!("{} keeps its extra voter until the peer on {id} has caught up", region.id())),
@@ -287,8 +286,9 @@ fn towards(region: &RegionView, stores: &[StoreId], why: String) -> Result<(Plan
     Ok((plan, why))
 }
 
-/// The voter that can best be spared. The criteria, in this order: it is unhealthy, its store may disappear again, its store is being
-/// drained, it is close to other voters, it has not caught up, it was not just `copied`, it does not lead, its store is full.
+/// The voter that can best be spared. The criteria, in this order: its store is removed, it is unhealthy, its store is being removed,
+/// may disappear again or is being drained, it is close to other voters, it has not caught up, it was not just `copied`, it does not lead,
+/// its store is full.
 fn surplus(pass: &Pass, region: &RegionView, voters: &[StoreId], copied: Option<StoreId>) -> StoreId {
     let map = pass.map;
     let missed = |id: &&StoreId| {
@@ -302,7 +302,9 @@ fn surplus(pass: &Pass, region: &RegionView, voters: &[StoreId], copied: Option<
         let (caught_up, is_new) = (is_well(pass, region, **id), copied == Some(**id));
         let emptier = store.map_or(u64::MAX, |store| u64::MAX - store.fill() as u64);
         let leads = region.leader_store() == **id;
-        (well, lasts, stays, u64::MAX - map.crowding_added(&rest, **id), caught_up, is_new, leads, emptier, **id)
+        let removal = removal::of(map, **id);
+        let reliable = (removal != Removal::Done, well, removal == Removal::None, lasts, stays);
+        (reliable, u64::MAX - map.crowding_added(&rest, **id), caught_up, is_new, leads, emptier, **id)
     };
     *voters.iter().min_by_key(missed).expect("a region with too many voters has some")
 }

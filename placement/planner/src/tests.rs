@@ -10,6 +10,7 @@ mod idle;
 mod load;
 mod moves;
 mod places;
+mod removal;
 mod repair;
 mod rest;
 mod room;

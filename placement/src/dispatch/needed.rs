@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_planner::{RegionView, Whole};
+use braid_host::votes_old;
+use braid_planner::{Operator, RegionView, Whole};
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Peer, RemoveStore, UnledReplica};
 use tokio::time::Instant;
@@ -61,35 +62,35 @@ impl Dispatch {
 
     /// Checks that every region with a voter on `store` has a quorum of healthy voters without it, and without all that are `gone`.
     pub fn can_lose(&self, store: StoreId, gone: &BTreeSet<StoreId>) -> Result<(), Needed> {
-        let map = self.planner.map();
-        self.none_needs(&[store], |region| {
-            let stays = |peer: &Peer| {
-                peer.store_id != store.0 && !gone.contains(&StoreId(peer.store_id)) && region.is_well(map, peer)
-            };
-            votes_on(region, &[store]) && lacks_quorum(region, stays)
-        })
+        self.none_needs(&[store], |region| self.depends_on(region, &[store], gone))
     }
 
     /// Checks that every region with a voter on these stores has a quorum that responds. Without one it cannot even move elsewhere.
     pub fn can_empty(&self, stores: &[StoreId]) -> Result<(), Needed> {
         let map = self.planner.map();
         self.none_needs(stores, |region| {
-            votes_on(region, stores) && lacks_quorum(region, |peer| region.responds(map, peer))
+            lacks_quorum(region, &region.voter_stores(), stores, |peer| region.responds(map, peer))
         })
     }
 
     /// Checks that every region on these stores has a quorum of healthy voters without them, and without all that are `gone`. Names
     /// regions only when all are known.
     pub fn can_spare(&self, stores: &[StoreId], gone: &BTreeSet<StoreId>) -> Result<(), Needed> {
-        let map = self.planner.map();
-        let needs = |region: &RegionView| {
-            let stays = |peer: &Peer| {
-                let store = StoreId(peer.store_id);
-                !gone.contains(&store) && !stores.contains(&store) && region.is_well(map, peer)
-            };
-            (votes_on(region, stores) || region.news.joint) && lacks_quorum(region, stays)
-        };
+        let needs = |region: &RegionView| self.depends_on(region, stores, gone);
         self.whole().map_err(Needed::Unknown)?.none_needs(stores, needs).map_err(Needed::By)
+    }
+
+    /// Whether a region lacks a healthy quorum without `stores` and all that are `gone`: among its voters, the outgoing ones of a joint
+    /// configuration, or those of a change that is already ordered. The planner checks later changes.
+    fn depends_on(&self, region: &RegionView, stores: &[StoreId], gone: &BTreeSet<StoreId>) -> bool {
+        let stays = |peer: &Peer| {
+            let store = StoreId(peer.store_id);
+            !gone.contains(&store) && !stores.contains(&store) && region.is_well(self.planner.map(), peer)
+        };
+        let outgoing = region.peers().iter().filter(|peer| votes_old(peer)).map(|peer| StoreId(peer.store_id));
+        let ordered = self.planner.operators().on(region.id()).and_then(Operator::ordered_voters);
+        let mut configurations = [region.voter_stores(), outgoing.collect()].into_iter().chain(ordered);
+        configurations.any(|voters| lacks_quorum(region, &voters, stores, stays))
     }
 
     /// Like [`Whole::none_needs`], but also names regions while others are unknown.
@@ -121,11 +122,8 @@ impl Dispatch {
     }
 }
 
-fn votes_on(region: &RegionView, stores: &[StoreId]) -> bool {
-    region.voters().any(|peer| stores.contains(&StoreId(peer.store_id)))
-}
-
-/// Whether the voters that count are too few for a quorum.
-fn lacks_quorum(region: &RegionView, counts: impl Fn(&Peer) -> bool) -> bool {
-    region.voters().filter(|peer| counts(peer)).count() < region.quorum()
+/// Whether some of the `voters` are on `stores`, and those that count are too few for a quorum.
+fn lacks_quorum(region: &RegionView, voters: &[StoreId], stores: &[StoreId], counts: impl Fn(&Peer) -> bool) -> bool {
+    let counted = voters.iter().filter(|store| region.news.region.peer_on(**store).is_some_and(&counts));
+    voters.iter().any(|voter| stores.contains(voter)) && counted.count() <= voters.len() / 2
 }

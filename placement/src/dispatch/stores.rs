@@ -4,7 +4,7 @@
 //! silence are cancelled. Operators that would bring a replica to a silent store are cancelled if another store has its name.
 
 use braid_planner::namesakes::{Named, Namesakes};
-use braid_planner::{By, Kind, Operator, StoreView};
+use braid_planner::{By, Kind, Operator, Removal, StoreView};
 use braid_proto::id::{RegionId, StoreId};
 use tokio::time::Instant;
 
@@ -72,6 +72,11 @@ impl Dispatch {
         store.pace = presence.pace(id);
         // A removed store that comes back serves as long as regions depend on it, and is drained meanwhile.
         store.draining = if removed { speaks } else { emptied || record.drain.is_some() };
+        store.removal = match (removed, emptied) {
+            (true, _) => Removal::Done,
+            (false, true) => Removal::Pending,
+            (false, false) => Removal::None,
+        };
         if let Some(stats) = presence.stats(id) {
             map.set_space(id, stats.capacity_bytes, stats.available_bytes);
             map.set_full(id, &stats);

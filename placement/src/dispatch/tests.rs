@@ -1,9 +1,10 @@
-//! What a leader takes from the replicated state.
+//! What a leader takes from the replicated state, and which stores it can spare.
 
 use std::collections::HashMap;
 
+use braid_proto::id::PeerId;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{FirstRegions, SetScheduling};
+use braid_proto::pb::{FirstRegions, Peer, RegionEpoch, SetScheduling};
 
 use super::*;
 
@@ -30,4 +31,37 @@ fn the_leader_that_has_founded_the_cluster_knows_its_first_borders() {
     state.apply(Op::FirstRegions(FirstRegions { regions }));
     dispatch.sync(&state, &Presence::new(now), &setup.defaults);
     assert!(dispatch.planner().map().first_borders.contains(&b"m"[..]));
+}
+
+/// A leader that knows the only region, which the first of these peers leads.
+fn with_region(peers: Vec<Peer>) -> Dispatch {
+    let mut dispatch = Dispatch::new(&Setup::new(3), [], Instant::now());
+    for peer in &peers {
+        dispatch.planner.map_mut().put_store(StoreId(peer.store_id), BTreeMap::new(), 1.0);
+    }
+    let (leader, joint) = (PeerId(peers[0].id), peers.iter().any(|peer| peer.changing));
+    let region = Region { id: 9, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), peers, ..Region::default() };
+    let now_ms = dispatch.now_ms();
+    dispatch.planner.report(RegionNews { region, leader, joint, ..RegionNews::default() }, now_ms);
+    dispatch.ready = true;
+    dispatch
+}
+
+#[test]
+fn store_is_needed_by_a_change_of_voters_that_is_already_ordered() {
+    let mut dispatch = with_region(vec![Peer::voter(11, 1), Peer::voter(12, 2), Peer::voter(13, 3)]);
+    let can_spare = |dispatch: &Dispatch| [1, 2].map(|id| dispatch.can_spare(&[StoreId(id)], &BTreeSet::new()).is_ok());
+    assert_eq!(can_spare(&dispatch), [true, true]);
+    let plan = Plan::towards(dispatch.planner.map().region(RegionId(9)).unwrap(), &[StoreId(1)], None);
+    dispatch.start(plan.unwrap()).unwrap();
+    assert_eq!(can_spare(&dispatch), [false, true]);
+}
+
+#[test]
+fn store_is_needed_by_the_outgoing_voters_of_a_joint_configuration() {
+    for changing in [true, false] {
+        let [demoted, promoted] = [Peer::learner(13, 3), Peer::voter(14, 4)].map(|peer| Peer { changing, ..peer });
+        let dispatch = with_region(vec![Peer::voter(11, 1), Peer::voter(12, 2), demoted, promoted]);
+        assert_eq!(dispatch.can_spare(&[StoreId(2)], &[StoreId(3)].into()).is_err(), changing);
+    }
 }

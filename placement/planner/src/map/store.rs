@@ -31,8 +31,19 @@ pub enum StoreState {
         /// When it last responded.
         since_ms: u64,
     },
-    /// It was removed from the cluster. Its replicas are rebuilt at once.
+    /// It was removed from the cluster, and does not respond. Its replicas are rebuilt at once.
     Removed,
+}
+
+/// How far the removal of a store has progressed, whether or not its process still runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Removal {
+    /// The store stays, although it may be drained.
+    None,
+    /// Its member is leaving or is a learner. It can be removed as soon as no region needs it.
+    Pending,
+    /// It may be powered off at any time.
+    Done,
 }
 
 /// The sums over the regions on a store.
@@ -105,6 +116,7 @@ pub struct StoreView {
     /// When a replica last left it.
     pub replica_left_ms: Option<u64>,
     pub draining: bool,
+    pub removal: Removal,
     /// Regions with a peer on this store.
     pub replicas: BTreeSet<RegionId>,
     /// Regions led by this store.
@@ -152,6 +164,7 @@ impl StoreView {
             has_received: false,
             replica_left_ms: None,
             draining: false,
+            removal: Removal::None,
             replicas: BTreeSet::new(),
             leaders: BTreeSet::new(),
             held: Sums::default(),

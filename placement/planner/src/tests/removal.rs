@@ -1,0 +1,86 @@
+//! No quorum comes to depend on a store that is removed or leaving, although it still runs.
+
+use braid_proto::id::{PeerId, RegionId, StoreId};
+
+use super::sim::{Sim, config};
+use crate::{Config, Load, OperatorOutcome, Plan, Removal};
+
+const REGION: RegionId = RegionId(1);
+
+/// Five stores, and one region with these voters. The first one leads, and the last one is the newest.
+fn cluster(voters: &[u64], replicas: usize) -> Sim {
+    let mut sim = Sim::new(Config { replicas, ..config() }, 1);
+    sim.add_stores(1..=5);
+    sim.add_regions(1, |_, _| (voters.to_vec(), 1 << 20, Load::default()));
+    sim
+}
+
+fn drain(sim: &mut Sim, store: u64, removal: Removal) {
+    let store = sim.planner.map_mut().store_mut(StoreId(store));
+    (store.draining, store.removal) = (true, removal);
+}
+
+fn voters(sim: &Sim) -> Vec<u64> {
+    sim.regions[&REGION].region.peers.iter().filter(|peer| !peer.learner).map(|peer| peer.store_id).collect()
+}
+
+fn run_without_needing(sim: &mut Sim, store: u64) {
+    for _ in 0..60 {
+        sim.tick();
+        let voters = voters(sim);
+        assert!(voters.len() > 2 || !voters.contains(&store), "the quorum of {voters:?} needs s{store}");
+    }
+}
+
+#[test]
+fn lower_replication_factor_drops_the_voter_whose_removal_is_most_advanced() {
+    let stages = [(Removal::Done, Removal::Pending), (Removal::Done, Removal::None), (Removal::Pending, Removal::None)];
+    for (first, others) in stages {
+        for (replicas, order) in [(2, [1, 2, 3]), (1, [3, 2, 1])] {
+            let mut sim = cluster(&order, replicas);
+            for (store, removal) in [(1, others), (2, others), (3, first)] {
+                drain(&mut sim, store, removal);
+            }
+            run_without_needing(&mut sim, 3);
+            let voters = voters(&sim);
+            assert!(voters.len() == replicas && voters.iter().all(|store| *store > 3), "{voters:?}");
+        }
+    }
+}
+
+#[test]
+fn lagging_voter_is_not_dropped_in_favour_of_a_removed_or_leaving_store() {
+    for removal in [Removal::Done, Removal::Pending] {
+        let mut sim = cluster(&[1, 2, 3], 2);
+        drain(&mut sim, 3, removal);
+        sim.change(REGION, |news| news.catching_up.push(PeerId(news.region.peers[1].id)));
+        run_without_needing(&mut sim, 3);
+        sim.change(REGION, |news| news.catching_up.clear());
+        run_without_needing(&mut sim, 3);
+        assert_eq!(voters(&sim), [1, 2]);
+    }
+}
+
+#[test]
+fn extra_voter_on_a_removed_store_is_dropped_while_another_store_is_down() {
+    let mut sim = cluster(&[1, 2, 3, 4], 3);
+    drain(&mut sim, 4, Removal::Done);
+    sim.kill(2);
+    (0..10).for_each(|_| sim.tick());
+    assert_eq!(voters(&sim), [1, 2, 3]);
+}
+
+#[test]
+fn move_fails_if_its_target_is_removed_during_the_copy() {
+    for removal in [Removal::Done, Removal::Pending] {
+        let mut sim = cluster(&[1], 1);
+        sim.tick();
+        let plan = Plan::replace(sim.planner.map().region(REGION).unwrap(), StoreId(1), StoreId(2), None);
+        let (id, order) = sim.planner.start(plan.unwrap(), sim.now_ms).unwrap();
+        sim.at(1, order.unwrap());
+        drain(&mut sim, 2, removal);
+        run_without_needing(&mut sim, 2);
+        let why = "the quorum of r1 would depend on removed or leaving stores: s2".to_owned();
+        assert_eq!(sim.planner.operators().ended(id).unwrap().outcome, OperatorOutcome::Failed(why));
+    }
+}
