@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 
 use crate::log::memory::MemoryLog;
-use crate::meta::{CF_HOST, Key, PeerState, RegionState};
+use crate::meta::{ApplyState, CF_HOST, Key, PeerState, RegionState};
 
 /// A region as the peer on one disk has applied it.
 #[derive(Clone, Debug, PartialEq)]
@@ -113,6 +113,15 @@ impl MemoryDisk {
             Some(Replica { region: state.region?, is_gone, destroyed, absorbed: state.absorbed })
         };
         states.filter_map(replica).collect()
+    }
+
+    /// The applied index of each replica here, by region id.
+    pub fn applied_indexes(&self) -> BTreeMap<u64, u64> {
+        let indexes = self.host_rows().into_iter().filter_map(|(key, state)| {
+            let Some(Key::ApplyState(region)) = Key::decode(&key) else { return None };
+            Some((region, ApplyState::decode(&state)?.applied_index))
+        });
+        indexes.collect()
     }
 
     /// Another disk with the same content.

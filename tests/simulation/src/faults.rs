@@ -52,6 +52,8 @@ enum Trouble {
     Late,
     /// The server's store fails most puts.
     Failing(Address),
+    /// The server leaves the cluster, and is never restarted.
+    Retired(Address),
 }
 
 impl Trouble {
@@ -64,6 +66,7 @@ impl Trouble {
             | Self::Stuck(server)
             | Self::Stopping(server)
             | Self::Failing(server)
+            | Self::Retired(server)
             | Self::Vanished(server, _) => Some(*server),
             Self::Cut(_)
             | Self::Slow(..)
@@ -640,6 +643,7 @@ impl Struck<'_, '_> {
                 addresses::give(server, Some(ip));
                 self.start(server);
             }
+            Trouble::Retired(_) => {}
             Trouble::Stale(server) => addresses::publish(server),
             Trouble::Missed(_) => self.book.scene.falls_silent(false, self.computers.elapsed()),
             Trouble::Late => {

@@ -297,6 +297,9 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     clients.push(Box::pin(book.clone().audit(seed)));
     clients.push(Box::pin(book.clone().inspect(seed)));
     clients.push(Box::pin(book.clone().probe_watches(seed)));
+    if finish_timeout(setup, &book) == FINISH_TIMEOUT {
+        clients.push(Box::pin(book.clone().check_catch_up_after_faults()));
+    }
     clients.push(Box::pin(book.clone().witness()));
     start(computers, clients);
     book

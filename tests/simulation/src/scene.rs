@@ -281,6 +281,12 @@ impl Scene {
         self.machines.borrow().iter().flat_map(|machine| machine.folder.lock().disks[1].replicas()).collect()
     }
 
+    /// The applied indexes on the stores' disks, by store id and region id.
+    pub fn applied_indexes(&self) -> BTreeMap<u64, BTreeMap<u64, u64>> {
+        let applied = |server| self.machine(server).folder.lock().disks[1].applied_indexes();
+        self.servers_by_store().into_iter().map(|(store, server)| (store, applied(server))).collect()
+    }
+
     /// What is on the stores' disks now.
     pub fn truth(&self) -> Truth {
         Truth::from(self.replicas())

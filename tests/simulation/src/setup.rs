@@ -12,7 +12,10 @@ use crate::machine::Cpu;
 use crate::net::{Address, Late};
 use crate::planted::Bug;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
-use crate::situations::{flooded, handicapped, long_outage, long_work, reused_ids, slow_move, small_disks, unlucky};
+use crate::situations::{
+    flooded, handicapped, long_outage, long_work, partitioned_follower, reused_ids, scale_in, slow_move, small_disks,
+    unlucky,
+};
 
 /// Prefixes of the keys that clients use; the last third are accounts.
 const PREFIXES: [&str; 6] = ["a/", "b/", "c/", "d/", "x/", "y/"];
@@ -256,6 +259,10 @@ impl Setup {
             *self = reused_ids(self.clone());
         } else if random.below(60) == 0 {
             *self = slow_move(self.clone());
+        } else if random.below(60) == 0 {
+            *self = partitioned_follower(self.clone());
+        } else if random.below(40) == 0 {
+            *self = scale_in(self.clone());
         }
     }
 

@@ -262,6 +262,18 @@ pub fn slow_move(setup: Setup) -> Setup {
     Setup { servers: 4, cuts: Vec::new(), step: Duration::from_millis(5), ..unlucky(FaultScenario::SlowMove, setup) }
 }
 
+/// See [`FaultScenario::Partition`]. Puts are fast enough to fill raft's window before the connection times out.
+pub fn partitioned_follower(setup: Setup) -> Setup {
+    let fast = Duration::from_millis(1);
+    Setup { latency: fast, step: fast, ..unlucky(FaultScenario::Partition, setup) }
+}
+
+/// See [`FaultScenario::ScaleIn`].
+pub fn scale_in(setup: Setup) -> Setup {
+    let (servers, cuts) = (4 + setup.seed % 2, Setup::prefixes()[1..].to_vec());
+    Setup { servers, cuts, step: Duration::from_millis(5), ..unlucky(FaultScenario::ScaleIn, setup) }
+}
+
 /// The ids of leases are used again, under the faults of the seed.
 pub fn reused_ids(setup: Setup) -> Setup {
     Setup { reuses_ids: true, faults: setup.faults.or(Some(Duration::from_millis(1_500))), ..busy(setup) }

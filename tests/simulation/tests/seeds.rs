@@ -8,8 +8,8 @@ use braid_simulation::planted::{Bug, found};
 use braid_simulation::seen::Seen;
 use braid_simulation::server::FREE_BYTES_MIN;
 use braid_simulation::situations::{
-    crashed_founders, flooded, handicapped, long_outage, long_work, moved_server, moving_pods, no_folders, restarts,
-    reused_ids, saturated, slow_move, small_disks, unlucky,
+    crashed_founders, flooded, handicapped, long_outage, long_work, moved_server, moving_pods, no_folders,
+    partitioned_follower, restarts, reused_ids, saturated, scale_in, slow_move, small_disks, unlucky,
 };
 use braid_simulation::{Setup, apart, run};
 
@@ -158,6 +158,24 @@ fn a_move_that_takes_minutes_copies_once_although_the_placement_leader_changes()
     });
 }
 
+#[test]
+fn follower_catches_up_within_seconds_after_a_partition() {
+    let seeds: Vec<u64> = (0..seeds::count(1, 6)).collect();
+    apart::each(&seeds, |seed| {
+        let report = run(partitioned_follower(Setup::of(seeds::first() + seed)));
+        assert!(report.faults > 0 && report.is_well(), "{report}");
+    });
+}
+
+#[test]
+fn scale_in_never_depends_on_a_removed_server() {
+    let seeds: Vec<u64> = (0..seeds::count(2, 12)).collect();
+    apart::each(&seeds, |seed| {
+        let report = run(scale_in(Setup::of(seeds::first() + seed)));
+        assert!(report.faults > 0 && report.is_well(), "{report}");
+    });
+}
+
 fn is_found_without_its_rule(scenario: FaultScenario) {
     let (rule, symptom) = match scenario {
         FaultScenario::FailedNode => ("P1", "out of reach"),
@@ -167,7 +185,7 @@ fn is_found_without_its_rule(scenario: FaultScenario) {
         FaultScenario::LateRevocation => ("L5", "living lease"),
         FaultScenario::FailingStore => ("V4", "missed outage"),
         FaultScenario::Handover => ("K3", "false advice"),
-        FaultScenario::SlowMove => unreachable!("it tests no rule"),
+        FaultScenario::SlowMove | FaultScenario::Partition | FaultScenario::ScaleIn => unreachable!("it tests no rule"),
     };
     let report = run(Setup { broken: Some(rule), ..unlucky(scenario, Setup::of(1)) });
     assert!(report.findings().contains(symptom), "{scenario:?} without {rule}: {report}");

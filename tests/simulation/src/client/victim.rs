@@ -35,6 +35,8 @@ impl Book {
     pub async fn meet(self, seed: u64, scenario: FaultScenario) -> Outcome {
         let servers = [0, 1, 2].map(|place| 1 + (seed + place) % 3);
         match self.go_through(seed, scenario, servers).await {
+            // Most servers are gone.
+            Ok(()) if scenario == FaultScenario::ScaleIn => {}
             Ok(()) => self.see_health(&mut Random::new(seed, 26_000)).await,
             Err(text) => self.violated("out of reach", text),
         }
@@ -52,7 +54,7 @@ impl Book {
         })
         .await?;
         self.lead_placement(first).await?;
-        if scenario != FaultScenario::SlowMove {
+        if self.servers == 3 {
             self.lead_region(KEY, second).await?;
         }
         match scenario {
@@ -74,6 +76,8 @@ impl Book {
             }
             FaultScenario::Handover => return self.hand_over_placement(servers).await,
             FaultScenario::SlowMove => return self.move_slowly(seed, servers).await,
+            FaultScenario::Partition => return self.partition_follower(seed, servers).await,
+            FaultScenario::ScaleIn => return self.scale_in(seed).await,
         }
         for leader in servers {
             self.lead_placement(leader).await?;

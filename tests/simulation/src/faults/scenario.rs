@@ -8,7 +8,7 @@ use crate::addresses::{self, Dns};
 use crate::net::{self, Address, Late, Way};
 use crate::server::store_port;
 
-/// What happens to a cluster of three servers.
+/// What happens to a cluster, which has three servers unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultScenario {
     /// A follower vanishes in silence, and comes back at a new address.
@@ -29,6 +29,10 @@ pub enum FaultScenario {
     Handover,
     /// A replica moves to a fourth server. Its copy and its install take minutes, and placement's leader changes during both.
     SlowMove,
+    /// A follower is partitioned, and misses more appends than raft's in-flight window holds.
+    Partition,
+    /// Four or five servers shrink to one or two while moves are slow. Each removed server is powered off at a random later time.
+    ScaleIn,
 }
 
 impl FaultScenario {
@@ -50,7 +54,7 @@ impl FaultScenario {
 
     /// The longest time that it lasts.
     pub fn length(self) -> Duration {
-        if self == Self::SlowMove { 3 * Self::LENGTH } else { Self::LENGTH }
+        if matches!(self, Self::SlowMove | Self::ScaleIn) { 3 * Self::LENGTH } else { Self::LENGTH }
     }
 }
 
@@ -71,6 +75,10 @@ pub enum Blow {
     Delay(Address, Address, Duration),
     /// See [`FaultScenario::FailingStore`]. The store of this server fails for this long.
     FailPuts(Address, Duration),
+    /// This server is being removed, so it must not be restarted when its store is refused.
+    Retire(Address),
+    /// This server loses power for the rest of the scenario.
+    PowerOff(Address),
 }
 
 /// How long it takes until a pod is back.
@@ -113,6 +121,8 @@ impl Faults {
                 net::comes_late(Some(Late { to, from: Some(from), port, by: length.as_millis() as u64 }));
                 self.add(now + length, Trouble::Late);
             }
+            Blow::Retire(server) => self.add(Duration::MAX, Trouble::Retired(server)),
+            Blow::PowerOff(server) => on.vanish(server),
             Blow::FailPuts(server, length) => {
                 on.disturb(server, server);
                 on.machines[server as usize - 1].fails_puts.store(true, Ordering::Relaxed);
