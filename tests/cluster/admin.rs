@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, wait_for};
 
 mod bundle;
 mod commands;
@@ -44,7 +44,7 @@ fn start_key(region: &Value) -> &str {
 
 #[test]
 fn stores_and_regions_are_listed() {
-    let cluster = Cluster::dev(&["--stores", "3", "--split-keys", "g,p,\\xff\\x00"]);
+    let cluster = Cluster::dev(&["--stores", "3", "--split-keys", "g,p,\\xff\\x00", NO_FAILOVER]);
     let stores = wait_for("three stores with their figures", || {
         let answer = cluster.admin(&["store", "list"]);
         let stores = answer["stores"].as_array().unwrap().clone();
@@ -70,9 +70,14 @@ fn stores_and_regions_are_listed() {
 }
 
 #[test]
-fn a_region_is_split_where_asked_and_serves_on() {
-    let cluster = Cluster::dev(&["--stores", "3"]);
-    let etcdctl = Etcdctl::of(&cluster);
+fn transfer_leader_and_split_take_effect_where_asked() {
+    let cluster = Cluster::dev(&["--stores", "3", NO_FAILOVER]);
+    a_leader_moves_where_asked(&cluster);
+    a_region_is_split_where_asked_and_serves_on(&cluster);
+}
+
+fn a_region_is_split_where_asked_and_serves_on(cluster: &Cluster) {
+    let etcdctl = Etcdctl::of(cluster);
     for key in ["a", "m", "z"] {
         etcdctl.put(key, "1");
     }
@@ -80,7 +85,7 @@ fn a_region_is_split_where_asked_and_serves_on() {
     assert_eq!(start_key(&split["right"]), "m");
     assert_eq!(split["left"]["end"]["key"], "m");
     assert_ne!(split["left"]["id"], split["right"]["id"]);
-    wait_for("the list to show both regions", || (regions(&cluster).len() == 2).then_some(()));
+    wait_for("the list to show both regions", || (regions(cluster).len() == 2).then_some(()));
     for key in ["a", "m", "z"] {
         assert_eq!(etcdctl.get(key), [key, "1"]);
     }
@@ -102,20 +107,18 @@ fn transfer_leader(cluster: &Cluster, region: &str, store: &str) {
     });
 }
 
-#[test]
-fn a_leader_moves_where_asked() {
-    let cluster = Cluster::dev(&["--stores", "3"]);
-    let etcdctl = Etcdctl::of(&cluster);
+fn a_leader_moves_where_asked(cluster: &Cluster) {
+    let etcdctl = Etcdctl::of(cluster);
     etcdctl.put("k", "1");
     let (region, leader) = wait_for("the region to have a leader", || {
-        let region = regions(&cluster).remove(0);
+        let region = regions(cluster).remove(0);
         Some((region["id"].as_u64()?, region["leader_store"].as_u64()?))
     });
-    let target = (1..=3).find(|store| *store != leader).unwrap().to_string();
+    let target = stores_of(&regions(cluster)[0]).into_iter().find(|store| *store != leader).unwrap().to_string();
     let region = region.to_string();
-    transfer_leader(&cluster, &region, &target);
+    transfer_leader(cluster, &region, &target);
     wait_for("the list to show the new leader", || {
-        (regions(&cluster)[0]["leader_store"].as_u64()? == target.parse::<u64>().ok()?).then_some(())
+        (regions(cluster)[0]["leader_store"].as_u64()? == target.parse::<u64>().ok()?).then_some(())
     });
     etcdctl.put("k", "2");
     assert_eq!(etcdctl.get("k"), ["k", "2"]);

@@ -167,14 +167,11 @@ fn the_boundary_survives_placements_leader_stores_that_restart_and_one_that_was_
         (gauge(&metrics, "braid_store_compaction_boundary") >= newest).then_some(())
     });
     wait_for("a raft snapshot", || (gauge(&metrics, "braid_raft_snapshots_received_total") > 0).then_some(()));
-    let stores = cluster.admin(&["store", "list"])["stores"].as_array().expect("a list").clone();
-    let back = stores.iter().find(|store| store["peer_addr"].as_str().is_some_and(|addr| metrics.ends_with(addr)));
-    let back = back.and_then(|store| store["id"].as_u64()).expect("store 3 is listed").to_string();
     for region in cluster.admin(&["region", "list"])["regions"].as_array().expect("a list") {
         let id = region["id"].as_u64().expect("an id").to_string();
         // A store that still catches up is refused.
-        wait_for(&format!("store {back} to lead region {id}"), || {
-            let moved = cluster.admin_output(&["region", "transfer-leader", &id, "--to", &back]);
+        wait_for(&format!("store-3 to lead region {id}"), || {
+            let moved = cluster.admin_output(&["region", "transfer-leader", &id, "--to", "store-3"]);
             moved.status.success().then_some(())
         });
     }

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::etcdctl::{Etcdctl, is_late};
 use crate::harness::levels::{TINY_LEVELS, age, check_replicas, compare_replicas};
-use crate::harness::{Cluster, WAIT_TIMEOUT, stop, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, WAIT_TIMEOUT, stop, wait_for};
 use crate::kill::wait_whole;
 
 mod background;
@@ -79,7 +79,7 @@ fn every_endpoint_has_one_hash_through_splits_leader_changes_restarts_and_compac
         cluster.admin(&["region", "split", "--key", key]);
         same("a split");
     }
-    for target in ["1", "2", "3"] {
+    for target in ["n1", "n2", "n3"] {
         for region in regions(&cluster) {
             wait_for("a leader to move", || {
                 let order = ["region", "transfer-leader", &region.to_string(), "--to", target];
@@ -144,7 +144,7 @@ fn one_history_has_one_hash_however_it_is_cut_into_regions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_are_compared_at_one_moment_while_clients_write() {
-    let cluster = Cluster::servers(&["--initial-regions", "8"]);
+    let cluster = Cluster::servers(&["--initial-regions", "8", NO_FAILOVER]);
     wait_whole(&cluster, 8);
     let endpoints: Vec<Address> = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let prefixes = KEYS.iter().map(|key| format!("{key}/")).collect();
@@ -194,7 +194,7 @@ async fn replicas_are_compared_at_one_moment_while_clients_write() {
 
 #[test]
 fn a_region_of_several_pieces_has_the_hash_of_the_whole() {
-    let cluster = Cluster::servers(&["--initial-regions", "1"]);
+    let cluster = Cluster::servers(&["--initial-regions", "1", NO_FAILOVER]);
     wait_whole(&cluster, 1);
     let (etcdctl, value) = (Etcdctl::of(&cluster), "v".repeat(1 << 20));
     for key in KEYS {
@@ -226,15 +226,6 @@ fn damage(store: &str, key: &str) {
     db.flush_wal(true).expect("synced");
 }
 
-/// The id of the store in the process `name`.
-fn store_of(cluster: &mut Cluster, name: &str) -> u64 {
-    let address = cluster.metrics_of(name).replace("http://", "");
-    let list = cluster.admin(&["store", "list"]);
-    let stores = list["stores"].as_array().expect("a list");
-    let store = stores.iter().find(|store| store["peer_addr"] == address.as_str());
-    store.and_then(|store| store["id"].as_u64()).expect("a store of that address")
-}
-
 #[test]
 fn one_damaged_value_is_found_and_its_store_named() {
     let mut cluster = Cluster::servers(&["--initial-regions", "4"]);
@@ -244,7 +235,7 @@ fn one_damaged_value_is_found_and_its_store_named() {
     let sound = hash_of_all(&etcdctl, 3, 0).0;
     assert_eq!(cluster.admin(&["region", "check"])["same"], true);
 
-    let damaged = store_of(&mut cluster, "n2");
+    let damaged = cluster.store_id("n2");
     stop(cluster.process("n2"));
     damage(&cluster.path("n2"), "Qfive");
 
@@ -308,7 +299,7 @@ fn two_replicas_that_lack_history_are_rebuilt_from_the_third() {
     let etcdctl = Etcdctl::of(&cluster);
     fill(&etcdctl);
     let all = compare_replicas(&cluster);
-    let [first, second, right] = ["n1", "n2", "n3"].map(|name| store_of(&mut cluster, name));
+    let [first, second, right] = ["n1", "n2", "n3"].map(|name| cluster.store_id(name));
     for name in ["n1", "n2"] {
         stop(cluster.process(name));
         lose_a_row(&cluster.path(name), "history", IteratorMode::Start);

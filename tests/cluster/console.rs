@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::clients::output;
 use crate::gateway::Client;
-use crate::harness::{Cluster, http_get, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, http_get, wait_for};
 use crate::kill::wait_whole;
 use browser::Browser;
 
@@ -267,7 +267,7 @@ fn without_a_majority_it_says_what_is_wrong() {
 
 #[test]
 fn a_store_is_found_by_its_label_and_refused_calls_come_first() {
-    let cluster = Cluster::servers(&["--labels", "rack=r7"]);
+    let cluster = Cluster::servers(&["--labels", "rack=r7", NO_FAILOVER]);
     let dir = tempfile::tempdir().expect("a temporary folder");
     let (browser, url) = (Browser::start(dir.path()), &cluster.endpoints[0]);
     browser.open(&format!("{url}/console/#/stores?search=rack%3Dr7"));

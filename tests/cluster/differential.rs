@@ -18,7 +18,7 @@ use bytes::Bytes;
 use etcd_client::{Client, Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp, TxnOpResponse};
 
 use crate::harness::levels::{TINY_LEVELS, age, compare_replicas};
-use crate::harness::{Cluster, run as run_braid, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, run as run_braid, wait_for};
 
 /// Fifteen of the keys that programs use.
 const SIXTEEN: &str = "a/,a/a,a0,b,bb,c,c/2,d,f,k,m,p,s,x,\\xff";
@@ -91,7 +91,7 @@ fn uncut_keys() -> Vec<Bytes> {
 
 /// Runs programs and fails at the first answer that is not etcd's.
 async fn judge(case: &Case) {
-    let cluster = Cluster::dev(&[case.flags, &[TINY_LEVELS]].concat());
+    let cluster = Cluster::dev(&[case.flags, &[TINY_LEVELS, NO_FAILOVER]].concat());
     let regions = || cluster.admin(&["region", "list"])["regions"].as_array().map_or(0, Vec::len);
     wait_for("the regions", || (regions() == case.regions).then_some(()));
     age(&cluster);

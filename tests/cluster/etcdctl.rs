@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 use crate::clients;
-use crate::harness::{Cluster, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, wait_for};
 
 /// etcd's command line client: `$ETCDCTL`, else the package's, else the first one on the PATH.
 pub fn program() -> PathBuf {
@@ -95,26 +95,30 @@ impl Etcdctl {
     }
 }
 
-/// Eight regions, cut evenly over printable ASCII, on three store processes.
-fn eight_regions() -> (Cluster, Etcdctl) {
-    let cluster = Cluster::split(1, 3, 1, &["--initial-regions", "8"], &[]);
-    let regions = wait_for("eight regions with leaders", || {
-        let regions = cluster.admin(&["region", "list"])["regions"].as_array()?.clone();
-        (regions.len() == 8 && regions.iter().all(|region| region["leader_store"].is_u64())).then_some(regions)
-    });
-    assert!(regions.iter().all(|region| region["peers"].as_array().unwrap().len() == 3));
+/// The cases share one cluster, and each starts without keys.
+#[test]
+fn puts_gets_deletes_transactions_and_errors_over_eight_regions() {
+    let cluster = Cluster::split(1, 3, 1, &["--initial-regions", "8", NO_FAILOVER], &[]);
+    let regions = cluster.admin(&["region", "list"])["regions"].as_array().unwrap().clone();
+    assert!(regions.len() == 8 && regions.iter().all(|region| region["peers"].as_array().unwrap().len() == 3));
     let etcdctl = Etcdctl::of(&cluster);
-    (cluster, etcdctl)
+    for case in [
+        put_and_get_with_every_flag_over_eight_regions,
+        deletes_and_transactions_inside_a_region,
+        one_delete_takes_the_keys_of_every_region,
+        wrong_requests_get_etcds_own_errors,
+    ] {
+        case(&etcdctl);
+        etcdctl.lines(&["del", "", "--from-key"]);
+    }
 }
 
 /// One key for each of the eight regions, in key order.
 const SPREAD: [&str; 8] = ["!one", "/two", ":three", "Ffour", "Qfive", "^six", "iseven", "~eight"];
 
-#[test]
-fn put_and_get_with_every_flag_over_eight_regions() {
-    let (_cluster, etcdctl) = eight_regions();
+fn put_and_get_with_every_flag_over_eight_regions(etcdctl: &Etcdctl) {
     // A proxy without a store speaks for all of them, and stands for the leader, which serves no clients.
-    let status = &statuses(&etcdctl)[0];
+    let status = &statuses(etcdctl)[0];
     assert!(status["dbSize"].as_u64() >= Some(20 << 10), "{status}");
     assert_eq!(status["leader"], status["header"]["member_id"], "{status}");
 
@@ -171,29 +175,29 @@ fn put_and_get_with_every_flag_over_eight_regions() {
     assert!(error.contains("etcdserver: mvcc: required revision is a future revision"), "{error}");
 }
 
-#[test]
-fn deletes_and_transactions_inside_a_region() {
-    let (_cluster, etcdctl) = eight_regions();
+fn deletes_and_transactions_inside_a_region(etcdctl: &Etcdctl) {
+    let revision = || etcdctl.json(&["get", "/"])["header"]["revision"].as_i64().unwrap();
+    let first = revision() + 1;
     for key in ["/a", "/b", "/c", "/d"] {
         etcdctl.put(key, &format!("value of {key}"));
     }
 
     let txn = |input: &str| etcdctl.lines_with(&["txn"], input);
-    let taken = txn(
-        "mod(\"/a\") = \"2\"\nversion(\"/a\") = \"1\"\ncreate(\"/x\") = \"0\"\nvalue(\"/b\") = \"value of /b\"\n\n\
+    let taken = txn(&format!(
+        "mod(\"/a\") = \"{first}\"\nversion(\"/a\") = \"1\"\ncreate(\"/x\") = \"0\"\nvalue(\"/b\") = \"value of /b\"\n\n\
                      put /x new\nget /x\ndel /c\n\nget /a\n\n",
-    );
+    ));
     assert_eq!(taken, ["SUCCESS", "", "OK", "", "/x", "new", "", "1"]);
     let refused = txn("value(\"/x\") > \"newer\"\n\nput /x never\n\nget /a /c\n\n");
     assert_eq!(refused, ["FAILURE", "", "/a", "value of /a", "/b", "value of /b"]);
     let x = &etcdctl.json(&["get", "/x"])["kvs"][0];
-    assert_eq!((x["version"].as_i64(), x["mod_revision"].as_i64()), (Some(1), Some(6)));
+    assert_eq!((x["version"].as_i64(), x["mod_revision"].as_i64()), (Some(1), Some(first + 4)));
 
     assert_eq!(etcdctl.lines(&["del", "/b", "--prev-kv"]), ["1", "/b", "value of /b"]);
     assert_eq!(etcdctl.lines(&["del", "/b"]), ["0"]);
     assert_eq!(etcdctl.lines(&["del", "/", "--prefix"]), ["3"]);
     assert_eq!(etcdctl.lines(&["get", "/", "--prefix"]), Vec::<String>::new());
-    assert_eq!(etcdctl.json(&["get", "/"])["header"]["revision"].as_i64(), Some(8), "an empty delete takes no number");
+    assert_eq!(revision(), first + 6, "an empty delete takes no number");
 
     // "This instead of everything from here on", over all regions.
     ["/a", "/b", "~z"].iter().for_each(|key| etcdctl.put(key, "old"));
@@ -202,17 +206,13 @@ fn deletes_and_transactions_inside_a_region() {
     assert_eq!(etcdctl.lines(&["get", "", "--from-key"]), ["/a", "old", "/b", "new"]);
 }
 
-#[test]
-fn one_delete_takes_the_keys_of_every_region() {
-    let (_cluster, etcdctl) = eight_regions();
+fn one_delete_takes_the_keys_of_every_region(etcdctl: &Etcdctl) {
     SPREAD.iter().for_each(|key| etcdctl.put(key, "v"));
     assert_eq!(etcdctl.lines(&["del", "", "--from-key"]), ["8"]);
     assert_eq!(etcdctl.lines(&["get", "", "--from-key"]), [""; 0]);
 }
 
-#[test]
-fn wrong_requests_get_etcds_own_errors() {
-    let (_cluster, etcdctl) = eight_regions();
+fn wrong_requests_get_etcds_own_errors(etcdctl: &Etcdctl) {
     let cases: [(&[&str], Vec<u8>, &str); 5] = [
         (&["put", "", "v"], vec![], "etcdserver: key is not provided"),
         (&["put", "absent", "--ignore-value"], vec![], "etcdserver: key not found"),
@@ -292,7 +292,7 @@ fn three_servers_look_like_three_members() {
 
 #[test]
 fn two_servers_hold_two_copies() {
-    let cluster = Cluster::servers_of(2, &["--initial-regions", "2"]);
+    let cluster = Cluster::servers_of(2, &["--initial-regions", "2", NO_FAILOVER]);
     let etcdctl = Etcdctl::of(&cluster);
     for key in SPREAD {
         etcdctl.put(key, "v");

@@ -17,7 +17,10 @@ use tempfile::TempDir;
 use crate::clients::output;
 
 pub mod levels;
+mod settle;
 
+/// The flag for tests in which no leader fails, so that a busy machine causes no election. It also raises the minimum lease TTL to 8 s.
+pub const NO_FAILOVER: &str = "--election-timeout=5000";
 /// How long a cluster may take to become what a test waits for. Debug builds on two busy cores are slow.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pause between two checks of something that is waited for.
@@ -189,7 +192,7 @@ impl Cluster {
         Self::servers_of(3, flags)
     }
 
-    /// `count` `braid server`, each with `flags`.
+    /// `count` `braid server`, each with `flags`. Returns when the cluster has [settled](Self::wait_settled).
     pub fn servers_of(count: usize, flags: &[&str]) -> Self {
         let mut cluster = Self::empty();
         let peers: Vec<String> = (0..count).map(|_| free_url()).collect();
@@ -198,6 +201,8 @@ impl Cluster {
             cluster.server(&format!("n{}", i + 1), peer, &all.join(","), flags);
         }
         cluster.wait_healthy();
+        cluster.wait_stores(count);
+        cluster.wait_settled();
         cluster
     }
 
@@ -231,24 +236,26 @@ impl Cluster {
     }
 
     /// `placement` placement members, `stores` stores and `proxies` proxies, all processes of their own. `placement`
-    /// and `store` get these flags more.
+    /// and `store` get these flags more. [`NO_FAILOVER`] in `placement` applies to all processes. Returns when the cluster has settled.
     pub fn split(members: usize, stores: usize, proxies: usize, placement: &[&str], store: &[&str]) -> Self {
         let mut cluster = Self::empty();
         let peers: Vec<String> = (0..members).map(|_| free_url()).collect();
         let all: Vec<String> = peers.iter().enumerate().map(|(i, url)| format!("placement-{}={url}", i + 1)).collect();
         let all = all.join(",");
+        let common: &[&str] = if placement.contains(&NO_FAILOVER) { &[NO_FAILOVER] } else { &[] };
         let placement = [&["--initial-cluster", all.as_str()], placement].concat();
         for (i, peer) in peers.iter().enumerate() {
             cluster.start_role(Role::Placement, &format!("placement-{}", i + 1), peer, &peers, &placement);
         }
         for i in 1..=stores {
-            cluster.start_role(Role::Store, &format!("store-{i}"), &free_url(), &peers, store);
+            cluster.start_role(Role::Store, &format!("store-{i}"), &free_url(), &peers, &[common, store].concat());
         }
         for i in 1..=proxies {
-            cluster.start_role(Role::Proxy, &format!("proxy-{i}"), "", &peers, &[]);
+            cluster.start_role(Role::Proxy, &format!("proxy-{i}"), "", &peers, common);
         }
         cluster.wait_healthy();
         cluster.wait_stores(stores);
+        cluster.wait_settled();
         cluster
     }
 
@@ -278,6 +285,11 @@ impl Cluster {
     /// The process started as `name`.
     pub fn process(&mut self, name: &str) -> &mut Process {
         self.processes.iter_mut().find(|process| process.spec().name == name).expect("a process of that name")
+    }
+
+    /// The id of the store of that name. Ids differ between runs, because stores register in any order.
+    pub fn store_id(&self, name: &str) -> u64 {
+        self.admin(&["store", "show", name])["store"]["id"].as_u64().expect("a store has an id")
     }
 
     /// The name of the placement process that leads.
@@ -313,10 +325,7 @@ impl Cluster {
 
     /// What `braid admin ARGS --output json` answers.
     pub fn admin(&self, args: &[&str]) -> serde_json::Value {
-        let output = self.admin_output(&[args, &["--output", "json"]].concat());
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "braid admin {args:?}: {said}");
-        serde_json::from_slice(&output.stdout).expect("the answer is JSON")
+        self.try_admin(args).unwrap_or_else(|said| panic!("braid admin {args:?}: {said}"))
     }
 
     /// The one line with which `braid admin ARGS` refuses, without its `braid: `.

@@ -7,7 +7,7 @@ use braid_proto::etcd::etcdserverpb::PutRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use etcd_client::{Client, ConnectOptions, Permission, PutOptions};
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, NO_FAILOVER};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_largest_put_is_served() {
@@ -57,7 +57,7 @@ async fn a_users_own_keys_are_not_listed_to_check_its_right_to_a_lease() {
 /// Patroni takes a server with an older term for stale.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gets_have_the_new_term_at_every_server_once_the_leader_has_moved() {
-    let cluster = Cluster::servers(&[]);
+    let cluster = Cluster::servers(&[NO_FAILOVER]);
     let mut servers = Vec::new();
     for url in &cluster.endpoints {
         let mut client = Client::connect([url], None).await.unwrap();

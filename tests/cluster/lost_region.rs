@@ -39,12 +39,8 @@ const ANSWERS: usize = 20;
 struct Map(Vec<(u64, String, String, u64)>);
 
 impl Map {
-    fn of(cluster: &mut Cluster) -> Self {
-        // Store ids need not be consecutive: regions take theirs from the same allocator.
-        let stores = ["n1", "n2", LOST].map(|name| store_of(cluster, name));
-        // All regions begin on the store that was there first.
-        let balanced = cluster.admin_output(&["rebalance", "--timeout", "80"]);
-        assert!(balanced.status.success(), "{}", String::from_utf8_lossy(&balanced.stderr));
+    fn of(cluster: &Cluster) -> Self {
+        let stores = ["n1", "n2", LOST].map(|name| cluster.store_id(name));
         // Balancing counts regions, so it may leave a store without leases or without keys. Round-robin gives each store both.
         cluster.admin(&["scheduler", "pause", "all"]);
         let listed = wait_for("every region to be on its store", || {
@@ -78,14 +74,6 @@ impl Map {
         let found = self.0.iter().find(|(_, start, end, _)| holds(start, end)).expect("every key has a region");
         (found.0, found.3)
     }
-}
-
-/// The store of a server.
-fn store_of(cluster: &mut Cluster, name: &str) -> u64 {
-    let url = cluster.metrics_of(name);
-    let stores = cluster.admin(&["store", "list"])["stores"].as_array().expect("a list").clone();
-    let row = stores.iter().find(|row| url.ends_with(row["peer_addr"].as_str().expect("an address")));
-    row.expect("it is listed")["id"].as_u64().expect("a number")
 }
 
 /// One stream that renews many leases, over and over.
@@ -168,8 +156,8 @@ fn put(key: &str) -> PutRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_needs_no_lost_region_goes_on() {
     let mut cluster = Cluster::servers(&["--replicas", "1", "--initial-regions", "6", "--initial-lease-regions", "6"]);
-    let map = Map::of(&mut cluster);
-    let lost = store_of(&mut cluster, LOST);
+    let map = Map::of(&cluster);
+    let lost = cluster.store_id(LOST);
     let client = Client::at(&cluster.endpoints[0]);
     let mut leases = Vec::new();
     for _ in 0..LEASES {
@@ -228,8 +216,8 @@ async fn what_needs_no_lost_region_goes_on() {
 async fn a_user_keeps_leases_of_which_a_key_is_lost() {
     let regions = ["--replicas", "1", "--initial-regions", "6", "--initial-lease-regions", "6"];
     let mut cluster = Cluster::servers(&[&regions[..], &["--bcrypt-cost", "4"]].concat());
-    let map = Map::of(&mut cluster);
-    let lost = store_of(&mut cluster, LOST);
+    let map = Map::of(&cluster);
+    let lost = cluster.store_id(LOST);
     let key_at = |is_lost: bool| {
         let mut keys = (b'!'..=b'~').map(|first| format!("{}key", char::from(first)));
         keys.find(|key| (map.find(&user_key(key.as_bytes())).1 == lost) == is_lost).expect("regions lie on all stores")

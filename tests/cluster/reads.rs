@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::{
 use bytes::Bytes;
 use tokio_stream::StreamExt as _;
 
-use crate::harness::{Cluster, WAIT_TIMEOUT};
+use crate::harness::{Cluster, NO_FAILOVER, WAIT_TIMEOUT};
 use crate::kill::wait_whole;
 
 /// Larger than one message between processes was allowed to be: 80 MiB in few values.
@@ -44,7 +44,7 @@ async fn get_serializable(client: &mut Kv, key: &str) -> (Option<Bytes>, i64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_above_64_mib_come_from_every_server_and_hold_up_no_others() {
-    let cluster = Cluster::servers(&["--initial-regions", "1", "--max-request-bytes", "16777216"]);
+    let cluster = Cluster::servers(&["--initial-regions", "1", "--max-request-bytes", "16777216", NO_FAILOVER]);
     wait_whole(&cluster, 1);
     let mut clients = connect(&cluster).await;
     let values: Vec<Bytes> = (0..VALUES).map(|number| vec![b'0' + number as u8; VALUE_BYTES].into()).collect();
@@ -88,7 +88,7 @@ async fn answers_above_64_mib_come_from_every_server_and_hold_up_no_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn serializable_gets_see_what_their_server_has_acknowledged() {
-    let cluster = Cluster::servers(&["--initial-split-keys", "b,c,d,e,f"]);
+    let cluster = Cluster::servers(&["--initial-split-keys", "b,c,d,e,f", NO_FAILOVER]);
     wait_whole(&cluster, 6);
     let mut clients = connect(&cluster).await;
     let quiet = put(&mut clients[0], "a", "quiet").await;
@@ -127,7 +127,7 @@ async fn serializable_gets_see_what_their_server_has_acknowledged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_serializable_page_up_to_a_revision_from_another_server_has_that_revision() {
-    let cluster = Cluster::servers(&["--initial-regions", "1"]);
+    let cluster = Cluster::servers(&["--initial-regions", "1", NO_FAILOVER]);
     wait_whole(&cluster, 1);
     let mut clients = connect(&cluster).await;
     for reader in (0..60).map(|number| number / 20) {

@@ -124,7 +124,6 @@ fn one_of_three_servers_brings_everything_back() {
 #[test]
 fn a_server_does_not_continue_alone_while_it_has_a_majority() {
     let mut cluster = Cluster::servers(&[]);
-    cluster.wait_healthy();
     Etcdctl::of(&cluster).put("before", "v");
     cluster.process("n3").kill().expect("it can be killed");
     let usual = cluster.process("n1").spec().clone();
@@ -147,7 +146,6 @@ fn a_server_does_not_continue_alone_while_it_has_a_majority() {
 #[test]
 fn a_server_that_is_stopped_in_time_does_not_continue_alone() {
     let mut cluster = Cluster::servers(&[]);
-    cluster.wait_healthy();
     cluster.processes.iter_mut().for_each(|process| process.kill().expect("it can be killed"));
     let mut spec = cluster.process("n1").spec().clone();
     spec.args.extend(["--force-new-cluster", "--election-timeout=30000"].map(str::to_owned));
@@ -162,7 +160,6 @@ fn a_server_that_is_stopped_in_time_does_not_continue_alone() {
 #[test]
 fn of_two_servers_with_the_flag_at_most_one_continues_alone() {
     let mut cluster = Cluster::servers(&[]);
-    cluster.wait_healthy();
     cluster.processes.iter_mut().for_each(|process| process.kill().expect("it can be killed"));
     let names = ["n1", "n2"];
     for name in names {

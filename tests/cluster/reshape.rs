@@ -11,7 +11,7 @@ use braid_loadtest::writer::{self, Writer};
 use serde_json::Value;
 
 use crate::harness::levels::{LEVELS, Past, TINY_LEVELS, age, compare_replicas};
-use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, WAIT_TIMEOUT, wait_for};
 use crate::kill::{is_whole, prefixes, wait_whole};
 use crate::watch::tells_everything;
 use crate::watch::told::{Watching, everything};
@@ -113,7 +113,7 @@ async fn answers_are_strictly_serializable_while_regions_are_cut_moved_and_merge
 /// watch over everything tells each put once, in order, and nothing acknowledged is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_split_and_merge_by_themselves_and_a_watch_tells_everything() {
-    let cluster = Cluster::split(1, 4, 2, &["--initial-regions", "2"], &[TINY_LEVELS]);
+    let cluster = Cluster::split(1, 4, 2, &["--initial-regions", "2", NO_FAILOVER], &[TINY_LEVELS]);
     wait_whole(&cluster, 2);
     let old = age(&cluster);
     let watching = Watching::start(&cluster.endpoints[1], everything(2)).await;
@@ -138,7 +138,7 @@ async fn regions_split_and_merge_by_themselves_and_a_watch_tells_everything() {
 /// the next raft snapshot must have.
 #[test]
 fn the_only_replica_keeps_its_history_while_it_moves_back_and_forth() {
-    let cluster = Cluster::split(1, 2, 1, &["--replicas", "1", "--initial-regions", "1"], &[TINY_LEVELS]);
+    let cluster = Cluster::split(1, 2, 1, &["--replicas", "1", "--initial-regions", "1", NO_FAILOVER], &[TINY_LEVELS]);
     wait_whole(&cluster, 1);
     cluster.admin(&["scheduler", "pause", "all"]);
     let mut past = Past::new(&cluster);

@@ -12,7 +12,7 @@ use braid_loadtest::judges::durability::{History, Layout};
 use braid_loadtest::writer::{Plan, Writer};
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, WAIT_TIMEOUT, wait_for};
 use crate::kill::{SNAPSHOTS, TRUNCATIONS, counted, prefixes, wait_whole};
 use told::{Told, Watching, everything};
 
@@ -33,10 +33,10 @@ async fn a_watch_tells_everything_once_and_in_order_while_regions_fail_and_move(
     let mut writer = Writer::start(Plan { clients: 8, layout, ..Plan::new(endpoints) }).await.expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
-    for (number, victim) in [(1, "store-1"), (2, "store-2"), (3, "store-3")] {
+    for victim in ["store-1", "store-2", "store-3"] {
         cluster.process(victim).kill().expect("it can be killed");
         writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
-        let by_snapshot = number == 2;
+        let by_snapshot = victim == "store-2";
         if by_snapshot {
             writer.acked_more(3 * ROUND, WAIT_TIMEOUT).await.expect("the load runs");
             let others = [cluster.metrics_of("store-1"), cluster.metrics_of("store-3")];
@@ -53,7 +53,7 @@ async fn a_watch_tells_everything_once_and_in_order_while_regions_fail_and_move(
             wait_for("a snapshot", || (counted(&metrics, SNAPSHOTS)? > 0.0).then_some(()));
         }
         // What it knows by log or snapshot it must tell now.
-        lead(&cluster, number);
+        lead(&cluster, cluster.store_id(victim));
         writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("with {victim} back: {error:#}"));
     }
     cluster.admin(&["region", "split", "--key", "/b/0005"]);
@@ -108,7 +108,7 @@ fn lead(cluster: &Cluster, store: u64) {
 /// behind a compaction is cancelled, and nobody else is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transactions_are_told_at_once_and_a_compaction_ends_only_who_lags() {
-    let cluster = Cluster::servers(&["--initial-split-keys", "b,c,d"]);
+    let cluster = Cluster::servers(&["--initial-split-keys", "b,c,d", NO_FAILOVER]);
     wait_whole(&cluster, 4);
     let ctl = Etcdctl::of(&cluster);
     let watching = Watching::start(&cluster.endpoints[0], everything(2)).await;

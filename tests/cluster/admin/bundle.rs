@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::clients::output;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, free_url, run, texts, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, free_url, run, texts, wait_for};
 
 const KEY: &str = "/plantedkey/a";
 const BOUND: &str = "plantedbound";
@@ -149,7 +149,7 @@ fn a_password_goes_only_to_the_given_endpoints() {
 
 #[test]
 fn a_bundle_has_processes_of_every_role() {
-    let mut cluster = Cluster::split(1, 1, 2, &["--replicas", "1"], &[]);
+    let mut cluster = Cluster::split(1, 1, 2, &["--replicas", "1", NO_FAILOVER], &[]);
     let all = ["placement-1", "proxy-1", "proxy-2", "store-1"];
     wait_for("all processes", || (names(&bundle(&cluster, &cluster.endpoints[0], &[]).0) == all).then_some(()));
     let cluster_port = cluster.metrics_of("placement-1");

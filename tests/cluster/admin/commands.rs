@@ -31,9 +31,9 @@ fn what_is_set_outlives_a_leader_and_every_command_answers() {
     let ids = scheduled_regions(&cluster, 3);
 
     // What is kept of a store.
-    let labelled = cluster.admin(&["store", "label", "s1", "zone=a", "disk=ssd", "rack="]);
+    let labelled = cluster.admin(&["store", "label", "store-1", "zone=a", "disk=ssd", "rack="]);
     assert_eq!(labelled["store"]["labels"], serde_json::json!({"zone": "a", "disk": "ssd"}));
-    assert_eq!(cluster.admin(&["store", "weight", "s2", "2.5"])["store"]["weight"], 2.5);
+    assert_eq!(cluster.admin(&["store", "weight", "store-2", "2.5"])["store"]["weight"], 2.5);
     let paused = cluster.admin(&["scheduler", "pause", "balance-leaders", "merge"]);
     assert_eq!(named(&paused["schedulers"], "merge")["paused"], true);
     let set = cluster.admin(&["scheduler", "set", "split-bytes=1GiB", "hot-factor=3"]);
@@ -49,8 +49,8 @@ fn what_is_set_outlives_a_leader_and_every_command_answers() {
             .then_some(())
             .filter(|()| cluster.placement_leader() != leader)
     });
-    assert_eq!(store(&cluster, "s1")["labels"], serde_json::json!({"zone": "a", "disk": "ssd"}));
-    assert_eq!(store(&cluster, "s2")["weight"], 2.5);
+    assert_eq!(store(&cluster, "store-1")["labels"], serde_json::json!({"zone": "a", "disk": "ssd"}));
+    assert_eq!(store(&cluster, "store-2")["weight"], 2.5);
     assert_eq!(scheduler(&cluster, "balance-leaders")["paused"], true);
     assert_eq!(scheduler(&cluster, "repair")["paused"], false);
     assert_eq!(setting(&cluster, "hot-factor")["value"], "3");
@@ -72,9 +72,9 @@ fn what_is_set_outlives_a_leader_and_every_command_answers() {
     assert!(resumed["schedulers"].as_array().unwrap().iter().all(|scheduler| scheduler["paused"] == false));
     cluster.admin(&["scheduler", "set", "split-bytes=", "hot-factor="]);
     assert_eq!(setting(&cluster, "split-bytes")["value"], setting(&cluster, "split-bytes")["default"]);
-    cluster.admin(&["store", "label", "s1", "zone=", "disk="]);
-    assert_eq!(store(&cluster, "s1")["labels"], serde_json::json!({}));
-    cluster.admin(&["store", "weight", "s2", "1"]);
+    cluster.admin(&["store", "label", "store-1", "zone=", "disk="]);
+    assert_eq!(store(&cluster, "store-1")["labels"], serde_json::json!({}));
+    cluster.admin(&["store", "weight", "store-2", "1"]);
 
     lists_and_views(&cluster);
     regions_change(&cluster);
@@ -115,7 +115,7 @@ fn lists_and_views(cluster: &Cluster) {
     let middle = all[1]["start"]["key"].as_str().unwrap();
     assert_eq!(cluster.admin(&["region", "list", "--start", middle])["regions"].as_array().unwrap().len(), 2);
     assert_eq!(cluster.admin(&["region", "list", "--end", middle])["regions"].as_array().unwrap().len(), 1);
-    assert_eq!(cluster.admin(&["region", "list", "--store", "s1"])["regions"].as_array().unwrap().len(), 3);
+    assert_eq!(cluster.admin(&["region", "list", "--store", "store-1"])["regions"].as_array().unwrap().len(), 3);
     assert_eq!(cluster.admin(&["region", "at-key", middle])["region"]["id"], all[1]["id"]);
     wait_for("the cluster to be healthy", || cluster.admin_output(&["health"]).status.success().then_some(()));
     assert_eq!(cluster.admin(&["health"])["healthy"], true);
@@ -199,6 +199,7 @@ fn regions_change(cluster: &Cluster) {
 
 /// Each wrong use has an answer that says what to do.
 fn wrong_uses(cluster: &Cluster) {
+    let [one, two] = ["store-1", "store-2"].map(|name| cluster.store_id(name));
     let list = "`braid admin store list` shows the stores";
     let regions_are = "`braid admin region list` shows the regions";
     let first = regions(cluster)[0]["id"].to_string();
@@ -206,21 +207,24 @@ fn wrong_uses(cluster: &Cluster) {
     for (args, expect) in [
         (&["store", "show", "99"][..], list),
         (&["store", "label", "s99", "a=b"], list),
-        (&["store", "label", "s1", "a=b", "a="], "specified more than once"),
-        (&["store", "weight", "s1", "0"], "drain a store to empty it"),
-        (&["store", "drain", "s1"], "add a store first"),
+        (&["store", "label", "store-1", "a=b", "a="], "specified more than once"),
+        (&["store", "weight", "store-1", "0"], "drain a store to empty it"),
+        (&["store", "drain", "store-1"], "add a store first"),
         (&["store", "drain", "s99"], list),
-        (&["store", "remove", "s1"], "3 regions will have 2 of 3 replicas until the missing ones are rebuilt"),
-        (&["store", "remove", "s1", "--yes"], "braid admin store drain s1"),
+        (&["store", "remove", "store-1"], "3 regions will have 2 of 3 replicas until the missing ones are rebuilt"),
+        (&["store", "remove", "store-1", "--yes"], &format!("braid admin store drain s{one}")),
         (&["region", "show", "999"], regions_are),
         (&["region", "list", "--start", "b", "--end", "a"], "--start must sort before --end"),
         (&["region", "split", "--region", "999", "--by", "size"], regions_are),
         (&["region", "merge", &first, "--into", &last], "only adjacent regions can be merged"),
-        (&["region", "move-peer", &first, "--from", "s1", "--to", "s2"], "s2 already holds a peer"),
-        (&["region", "move-peer", &first, "--from", "s1", "--to", "s99"], list),
-        (&["region", "add-peer", &first, "--store", "s1"], "s1 already holds a peer"),
-        (&["region", "remove-peer", &first, "--store", "s1"], "keeps 2 of 3 replicas, on s"),
-        (&["region", "remove-peer", &first, "--store", "s1", "--yes"], "the repair scheduler would add one again"),
+        (
+            &["region", "move-peer", &first, "--from", "store-1", "--to", "store-2"],
+            &format!("s{two} already holds a peer"),
+        ),
+        (&["region", "move-peer", &first, "--from", "store-1", "--to", "s99"], list),
+        (&["region", "add-peer", &first, "--store", "store-1"], &format!("s{one} already holds a peer")),
+        (&["region", "remove-peer", &first, "--store", "store-1"], "keeps 2 of 3 replicas, on s"),
+        (&["region", "remove-peer", &first, "--store", "store-1", "--yes"], "the repair scheduler would add one again"),
         (&["region", "scatter", "999"], regions_are),
         (&["scheduler", "pause", "everything"], "choose from repair, "),
         (&["scheduler", "set", "split-bits=1"], "there is no setting split-bits"),

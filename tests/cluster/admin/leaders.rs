@@ -1,11 +1,11 @@
 //! Leaders go where an administrator wants them, and placement's leader with them.
 
 use super::regions;
-use crate::harness::{Cluster, http_get, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, http_get, wait_for};
 
 /// Waits until the server with this number leads placement and every region.
 fn must_lead_all(cluster: &Cluster, number: usize) {
-    let id = cluster.admin(&["store", "show", &format!("n{number}")])["store"]["id"].clone();
+    let id = cluster.store_id(&format!("n{number}"));
     wait_for(&format!("n{number} to lead everything"), || {
         let (_, metrics) = http_get(&cluster.endpoints[number - 1], "/metrics").ok()?;
         let leads = metrics.lines().any(|line| line == "braid_placement_is_leader 1");
@@ -15,7 +15,7 @@ fn must_lead_all(cluster: &Cluster, number: usize) {
 
 #[test]
 fn leaders_follow_zones_and_evictions() {
-    let cluster = Cluster::servers(&["--initial-regions", "4"]);
+    let cluster = Cluster::servers(&["--initial-regions", "4", NO_FAILOVER]);
     for (name, zone) in [("n1", "zone=a"), ("n2", "zone=b"), ("n3", "zone=c")] {
         cluster.admin(&["store", "label", name, zone]);
     }
@@ -33,7 +33,7 @@ fn leaders_follow_zones_and_evictions() {
 
 #[test]
 fn a_member_without_a_store_is_preferred_by_name() {
-    let cluster = Cluster::split(3, 3, 1, &[], &[]);
+    let cluster = Cluster::split(3, 3, 1, &[NO_FAILOVER], &[]);
     let other = if cluster.placement_leader() == "placement-1" { "placement-2" } else { "placement-1" };
     cluster.admin(&["scheduler", "set", &format!("leader-members={other}")]);
     wait_for("that member to lead", || (cluster.placement_leader() == other).then_some(()));

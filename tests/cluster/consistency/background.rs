@@ -42,7 +42,7 @@ fn a_damaged_value_is_reported_by_every_leader_until_it_is_mended() {
     etcdctl.put("Qfive", "sound");
     wait_for("all replicas to have it", || (ask(&cluster, &["region", "check"])["same"] == true).then_some(()));
     wait_pass(&cluster, 0);
-    let (store, region) = (store_of(&mut cluster, "store-2"), region_of(&cluster, "Qfive"));
+    let (store, region) = (cluster.store_id("store-2"), region_of(&cluster, "Qfive"));
 
     stop(cluster.process("store-2"));
     damage(&cluster.path("store-2"), "Qfive");
@@ -73,7 +73,8 @@ fn a_damaged_value_is_reported_by_every_leader_until_it_is_mended() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn splits_moves_merges_and_compactions_under_load_are_events_and_no_difference() {
-    let cluster = Cluster::dev(&["--stores", "4", "--regions", "2", "--corrupt-check-time", "1ms", TINY_LEVELS]);
+    let cluster =
+        Cluster::dev(&["--stores", "4", "--regions", "2", "--corrupt-check-time", "1ms", TINY_LEVELS, NO_FAILOVER]);
     wait_whole(&cluster, 2);
     age(&cluster);
     let etcdctl = Etcdctl::of(&cluster);
@@ -136,7 +137,7 @@ fn lost_events_and_lease_rows_are_differences() {
     etcdctl.lines(&["put", "a", "v", "--lease", granted.split(' ').nth(1).expect("an id")]);
     compare_replicas(&cluster);
     for (name, family, flaw) in [("n1", "events", "events"), ("n2", "attached", "index"), ("n3", "leases", "records")] {
-        let store = store_of(&mut cluster, name);
+        let store = cluster.store_id(name);
         stop(cluster.process(name));
         lose_a_row(&cluster.path(name), family, IteratorMode::End);
         cluster.process(name).restart().expect("it starts again");

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::browser::Browser;
 use crate::gateway::Client;
-use crate::harness::{Cluster, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, wait_for};
 use crate::kill::wait_whole;
 
 const MOCK: &str = include_str!("mock.js");
@@ -29,7 +29,7 @@ fn store_ids(cluster: &Cluster, count: usize) -> Vec<Value> {
 
 #[test]
 fn the_map_shows_replicas_leaders_and_moves_of_eight_regions() {
-    let cluster = Cluster::dev(&["--stores", "4", "--split-keys", "<img src=x>,b,c,d,e,f,g"]);
+    let cluster = Cluster::dev(&["--stores", "4", "--split-keys", "<img src=x>,b,c,d,e,f,g", NO_FAILOVER]);
     cluster.admin(&["scheduler", "pause", "all"]);
     wait_whole(&cluster, 8);
     let stores = store_ids(&cluster, 4);

@@ -37,7 +37,7 @@ fn the_first_screen_leads_to_each_of_four_troubles() {
     fill(&runtime, Client::at(url));
     runtime.spawn(work(Client::at(url)));
     let browser = Browser::start(Path::new(&cluster.path("")));
-    let [behind_link, on_disk] = ["store-1", "store-2"].map(|name| store_id(&cluster, name));
+    let [behind_link, on_disk] = ["store-1", "store-2"].map(|name| cluster.store_id(name));
     admin.await_vitals(on_disk, |vitals| {
         let figures = vitals.figures.unwrap_or_default();
         vitals.round_trips.len() == 2 && !vitals.threads.is_empty() && figures.sync_micros > 0 && figures.cache_hits > 0
@@ -97,12 +97,6 @@ fn start() -> (Cluster, SlowLink) {
     cluster.wait_stores(3);
     wait_whole(&cluster, 3);
     (cluster, link)
-}
-
-fn store_id(cluster: &Cluster, name: &str) -> u64 {
-    let listed = cluster.admin(&["store", "list"]);
-    let store = listed["stores"].as_array().and_then(|stores| stores.iter().find(|store| store["name"] == name));
-    store.and_then(|store| store["id"].as_u64()).unwrap_or_else(|| panic!("no {name} in {listed}"))
 }
 
 struct Admin<'a> {

@@ -64,7 +64,6 @@ fn members(endpoint: &str, count: usize) -> String {
 #[test]
 fn an_old_majority_that_has_a_leader_again_gives_way() {
     let mut cluster = Cluster::servers(&[]);
-    cluster.wait_healthy();
     kill(&mut cluster, &["n2", "n3"]);
     force(&mut cluster, "n1");
     members(&cluster.endpoints[0], 1);
@@ -91,7 +90,6 @@ fn an_old_majority_that_has_a_leader_again_gives_way() {
 #[test]
 fn a_member_is_not_recovered_beside_one_with_a_newer_log() {
     let mut cluster = Cluster::servers_of(5, &[]);
-    cluster.wait_healthy();
     let (usual, current) = (cluster.process("n1").spec().clone(), cluster.endpoints[1].clone());
     assert!(stop(cluster.process("n1")).success());
     // Without n3, the change needs n2.
@@ -119,7 +117,6 @@ fn a_member_is_not_recovered_beside_one_with_a_newer_log() {
 #[test]
 fn of_two_recoveries_the_later_one_counts() {
     let mut cluster = Cluster::servers(&[]);
-    cluster.wait_healthy();
     kill(&mut cluster, &["n2", "n3"]);
     force(&mut cluster, "n1");
     members(&cluster.endpoints[0], 1);
@@ -136,7 +133,6 @@ fn of_two_recoveries_the_later_one_counts() {
 #[test]
 fn an_old_copy_of_a_recovered_placement_stops_the_sequencer() {
     let mut cluster = Cluster::servers_of(1, &[]);
-    cluster.wait_healthy();
     let usual = cluster.process("n1").spec().clone();
     force(&mut cluster, "n1");
     put_at(&cluster.endpoints[0]);
@@ -161,7 +157,6 @@ fn an_old_copy_of_a_recovered_placement_stops_the_sequencer() {
 #[test]
 fn a_leader_makes_up_for_the_entries_that_a_follower_has_lost() {
     let mut cluster = Cluster::servers(&[]);
-    cluster.wait_healthy();
     let endpoint = cluster.endpoints[1].clone();
     kill(&mut cluster, &["n1"]);
     save_placement(&cluster);
@@ -185,7 +180,6 @@ fn a_leader_makes_up_for_the_entries_that_a_follower_has_lost() {
 #[test]
 fn a_server_that_was_given_up_ends_although_its_recovery_is_the_later_one() {
     let mut cluster = Cluster::servers(&[]);
-    cluster.wait_healthy();
     put_at(&cluster.endpoints[0]);
     kill(&mut cluster, &["n2", "n3"]);
     force(&mut cluster, "n1");
@@ -209,8 +203,7 @@ fn a_server_that_was_given_up_ends_although_its_recovery_is_the_later_one() {
 /// The client stands for a copy of n1 on which a recovery was rehearsed, and which still has the real cluster among its endpoints.
 #[test]
 fn calls_from_a_recovered_copy_change_nothing() {
-    let mut cluster = Cluster::servers_of(1, &[]);
-    cluster.wait_healthy();
+    let cluster = Cluster::servers_of(1, &[]);
     let [old, revision] = [(); 2].map(|()| put_at(&cluster.endpoints[0]));
     let etcdctl = Etcdctl::of(&cluster);
     let listed = etcdctl.json(&["member", "list"]);

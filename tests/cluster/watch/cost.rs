@@ -7,14 +7,14 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, WatchRequest};
 use tokio::time::timeout;
 
 use super::told::everything;
-use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
+use crate::harness::{Cluster, NO_FAILOVER, WAIT_TIMEOUT, wait_for};
 use crate::kill::{counted, wait_whole};
 
 const PUTS: u32 = 50;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watched_put_takes_at_most_two_requests_to_the_sequencer() {
-    let mut cluster = Cluster::split(1, 3, 1, &["--initial-regions", "9"], &[]);
+    let mut cluster = Cluster::split(1, 3, 1, &["--initial-regions", "9", NO_FAILOVER], &[]);
     wait_whole(&cluster, 9);
     wait_for("every store to lead", || {
         let listed = cluster.admin(&["store", "list"]);

@@ -22,15 +22,10 @@ async fn a_lost_region_ends_only_the_watches_of_its_own_keys() {
     let flags = ["--replicas", "1", "--initial-split-keys", "b,c,d,e,f,g,h"];
     let mut cluster = Cluster::split(1, 2, 1, &flags, &[]);
     wait_whole(&cluster, 8);
-    // All regions begin on the store that was there first.
-    let balanced = cluster.admin_output(&["rebalance", "--timeout", "80"]);
-    assert!(balanced.status.success(), "{}", String::from_utf8_lossy(&balanced.stderr));
     // What is looked up stays true.
     cluster.admin(&["scheduler", "pause", "all"]);
     let ctl = Etcdctl::of(&cluster);
-    // Stores get their ids in the order in which they come.
-    let stores = cluster.admin(&["store", "list"])["stores"].as_array().expect("a list").clone();
-    let lost_store = stores.iter().find(|store| store["name"] == "store-2").and_then(|store| store["id"].as_u64());
+    let lost_store = Some(cluster.store_id("store-2"));
     // First letters by the store that holds them.
     let (mut lost, mut kept) = (None, None);
     for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {

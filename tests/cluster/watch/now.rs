@@ -14,7 +14,7 @@ use tokio_stream::Stream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::harness::{Cluster, WAIT_TIMEOUT};
+use crate::harness::{Cluster, NO_FAILOVER, WAIT_TIMEOUT};
 use crate::kill::wait_whole;
 
 /// Watches that each server is asked for.
@@ -84,7 +84,7 @@ impl Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_gets_what_its_client_writes_right_after_asking_and_nothing_from_before() {
-    let cluster = Cluster::servers(&["--initial-split-keys", "h,p"]);
+    let cluster = Cluster::servers(&["--initial-split-keys", "h,p", NO_FAILOVER]);
     wait_whole(&cluster, 3);
     let mut clients = Vec::new();
     for endpoint in &cluster.endpoints {
