@@ -1,21 +1,25 @@
 //! Opens a host's database.
 
-use std::fs;
 use std::path::Path;
 use std::sync::Once;
+use std::time::Duration;
+use std::{fs, io};
 
-use braid_rows::{ColumnFamilyDescriptor, DB, Error, Options};
+use braid_rows::{ColumnFamilyDescriptor, DB, Error, Lengths, Options};
 use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, Env};
 
 use crate::StateMachine;
 use crate::config::HostConfig;
-use crate::error::OpenError;
+use crate::damage::{may_start_again, start_again};
+use crate::error::{OpenError, fatal};
 use crate::low_priority::blocking_at_low_priority;
 use crate::memory::MemoryDisk;
 use crate::meta::{CF_HOST, IDENT};
 
 /// Bytes of a file of RocksDB's messages (`LOG`), after which the next one begins.
 const MESSAGES_BYTES_MAX: usize = 16 << 20;
+/// How long an idle RocksDB may reject writes after space was freed. If it can resume, it tries every five seconds.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Opens or creates the database in `dir`.
 pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachine) -> Result<DB, OpenError> {
@@ -24,24 +28,37 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     }
     start_compaction_threads();
     DB::check_lengths(dir).map_err(|why| OpenError::engine(dir, why))?;
-    let db = open_rocksdb(config, dir, machine, true).or_else(|error| {
-        // RocksDB's check of its logs also fails in two states that have lost nothing. After a write has found the disk full, a log is
-        // shorter than the next one says; a column family is flushed beyond it only once it is synced. And an interrupted first start may
-        // leave no log at all.
-        let is_first_start = !config.dir.join(IDENT).exists();
-        match error.as_ref().contains("Column family inconsistency") || is_first_start {
-            true => open_rocksdb(config, dir, machine, false),
-            false => Err(error),
-        }
-    });
-    Ok(db.map_err(|error| OpenError::engine(dir, error))?.with_buffer(config.buffer).with_lanes(config.appliers))
+    if DB::discard_failed_write(dir).map_err(|error| OpenError::engine(dir, error))? {
+        tracing::info!(dir = %dir.display(), "discarded an incomplete write at the end of the write-ahead log");
+    }
+    if !config.dir.join(IDENT).exists() {
+        reset_if_half_created(dir).map_err(|error| OpenError::io(dir, error))?;
+    }
+    let db = open_rocksdb(config, dir, machine).map_err(|error| OpenError::engine(dir, error))?;
+    Ok(db.with_buffer(config.buffer).with_lanes(config.appliers).with_stuck_handler(RESUME_TIMEOUT, restart))
 }
 
-/// With `chains_logs`, each write-ahead log says where the one before it has ended.
-fn open_rocksdb(config: &HostConfig, dir: &Path, machine: &dyn StateMachine, chains_logs: bool) -> Result<DB, Error> {
+/// An interrupted first start may leave a database without a log or a table, which RocksDB would not open.
+fn reset_if_half_created(dir: &Path) -> io::Result<()> {
+    let (current, has_rows) = (dir.join("CURRENT"), |name: &str| name.ends_with(".log") || name.ends_with(".sst"));
+    if current.exists() && Lengths::measure(dir, has_rows)?.0.is_empty() {
+        fs::remove_file(current)?;
+    }
+    Ok(())
+}
+
+fn restart(dir: &Path) -> ! {
+    tracing::error!(dir = %dir.display(), "the disk has space again, but RocksDB accepts no writes until a restart");
+    if may_start_again() {
+        start_again();
+    }
+    fatal(format_args!("{} cannot be written: restart the process", dir.display()))
+}
+
+fn open_rocksdb(config: &HostConfig, dir: &Path, machine: &dyn StateMachine) -> Result<DB, Error> {
     // With fallocate, each new file takes its full size from the disk at once, which no measurement of the free space foresees.
     let settings = format!(
-        "allow_fallocate=false;avoid_flush_during_recovery={};track_and_verify_wals={chains_logs}",
+        "allow_fallocate=false;avoid_flush_during_recovery={};track_and_verify_wals=true",
         lacks_room_to_flush(dir)
     );
     let mut options = Options::default().get_options_from_string(settings).expect("RocksDB has these options");

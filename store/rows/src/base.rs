@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 
 use crate::batch::Change;
 use crate::memory::{Moment, Opened, Walk};
+use crate::no_space::StuckHandler;
 use crate::read::{Pinned, PinnedKind};
 use crate::{DiskWaits, Error, Lengths, ReadOptions, waits};
 
@@ -20,6 +21,7 @@ pub(crate) struct Files {
     pub names: Vec<String>,
     /// The lengths that were last recorded since it was opened. Locked during a sync.
     pub recorded: Mutex<Lengths>,
+    pub on_stuck: Option<StuckHandler>,
 }
 
 impl Files {

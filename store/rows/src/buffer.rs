@@ -22,7 +22,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::base::Base;
 use crate::batch::{Change, WriteBatch};
 use crate::read::PinnedKind;
-use crate::{DB, Error, Family, until_it_fits};
+use crate::{DB, Error, Family};
 use ahead::Ahead;
 use kept::Kept;
 use layer::Layer;
@@ -105,7 +105,7 @@ impl Buffer {
                 Change::DeleteRange { family, start, end } => (family, Stale::Range(start, end)),
             });
             let write = || base.write(batch.changes(), batch.size_in_bytes(), sync);
-            return self.bypass(base, changed, || until_it_fits(write))?;
+            return self.bypass(base, changed, || base.until_it_fits(write))?;
         }
         let limit = self.limit.load(Relaxed);
         loop {
@@ -184,7 +184,7 @@ impl Buffer {
         let discarded = layer.discarded.lock();
         let ranges =
             || discarded.iter().map(|(family, start, end)| Change::DeleteRange { family: *family, start, end });
-        until_it_fits(|| base.write(changes().chain(ranges()), layer.bytes(), false))?;
+        base.until_it_fits(|| base.write(changes().chain(ranges()), layer.bytes(), false))?;
         if discarded.iter().any(|(family, ..)| Some(*family) == self.kept_family) {
             self.kept.clear();
             return Ok(());

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::base::{Base, Files};
 use crate::buffer::Stale;
 use crate::salvage::journal;
-use crate::{DB, Error, Family, Options, memory, until_it_fits};
+use crate::{DB, Error, Family, Options, memory};
 
 /// Folder in the database's own, for files that are being added to it or made from it.
 pub(crate) const PASSING: &str = "passing";
@@ -93,7 +93,7 @@ impl DB {
     /// # Errors
     /// If it cannot be written, or is not such a file.
     pub fn take_in(&self, family: Family<'_>, file: &[u8]) -> Result<(), String> {
-        until_it_fits(|| {
+        self.base.until_it_fits(|| {
             let path = self.passing_file()?;
             std::fs::write(&path.0, file).map_err(|error| path.wrong(&error))?;
             self.ingest_cf(family, vec![path.0.clone()])

@@ -12,6 +12,7 @@ use std::path::Path;
 use crc32c::crc32c;
 use parking_lot::Mutex;
 
+use crate::wal::{ValidPrefix, log_number};
 use crate::{DB, Error, Options};
 
 const FILE: &str = "LENGTHS";
@@ -53,6 +54,19 @@ impl Lengths {
         file.write_all(self.encode().as_bytes())
     }
 
+    /// Truncates the file `name` in `dir` durably, so that it does not count as a loss.
+    pub(crate) fn truncate(dir: &Path, name: &str, bytes: u64) -> io::Result<()> {
+        let mut recorded = Self::recorded(dir)?;
+        if let Some(synced) = recorded.0.get_mut(name).filter(|synced| **synced > bytes) {
+            *synced = bytes;
+            recorded.record(dir)?;
+            File::open(dir.join(FILE))?.sync_data()?;
+        }
+        let file = OpenOptions::new().write(true).open(dir.join(name))?;
+        file.set_len(bytes)?;
+        file.sync_data()
+    }
+
     /// Describes the loss, if the file `name` is listed, and is missing or shorter `now`.
     pub fn loss(&self, now: &Self, name: &str) -> Option<String> {
         let synced = self.0.get(name)?;
@@ -92,8 +106,19 @@ impl DB {
         if synced.0.is_empty() {
             return Ok(());
         }
-        let now = Lengths::measure(dir, is_appended).map_err(unread)?;
+        let mut now = Lengths::measure(dir, is_appended).map_err(unread)?;
         lost(synced.loss(&now, &manifest(dir).map_err(unread)?))?;
+        // RocksDB skips zeroed blocks silently, so a log ends with its last valid record.
+        let listed: BTreeMap<_, _> = synced.0.keys().filter_map(|name| Some((log_number(name)?, name))).collect();
+        for name in listed.into_values().rev() {
+            let Some(bytes) = now.0.get_mut(name) else { break };
+            let valid = ValidPrefix::read(&dir.join(name)).map_err(unread)?;
+            *bytes = valid.bytes;
+            if valid.predecessor.is_none() {
+                // Older logs are those of an earlier process. Their recorded lengths include what its crash has left.
+                break;
+            }
+        }
         let logs = synced.0.keys().filter_map(|name| log_number(name).zip(synced.loss(&now, name)));
         let Some((number, what)) = logs.max() else { return Ok(()) };
         // RocksDB may have flushed its rows and deleted it since.
@@ -136,10 +161,6 @@ pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<Lengths>) -> Result<(), Er
 /// The name of the manifest in use.
 fn manifest(dir: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&fs::read(dir.join("CURRENT"))?).trim_end().to_owned())
-}
-
-fn log_number(name: &str) -> Option<u64> {
-    name.strip_suffix(".log")?.parse().ok()
 }
 
 fn is_appended(name: &str) -> bool {

@@ -27,6 +27,7 @@ mod scratch;
 #[cfg(test)]
 mod tests;
 mod waits;
+mod wal;
 
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
@@ -87,7 +88,7 @@ impl DB {
         let db = rocksdb::DB::open_cf_descriptors(options, &path, families)?;
         // Files that an earlier process has left there. If they cannot be deleted, they do no harm.
         _ = std::fs::remove_dir_all(path.as_ref().join(PASSING));
-        let files = Files { db, names, recorded: parking_lot::Mutex::default() };
+        let files = Files { db, names, recorded: parking_lot::Mutex::default(), on_stuck: None };
         // A full disk must not keep the database from opening. The first ingestion repeats this, and reports a failure.
         _ = salvage::journal::tidy(&files);
         Ok(Self::over(Base::Disk(files)))
@@ -214,7 +215,7 @@ impl DB {
     /// Spills the buffer and flushes the log. If `sync` is set, everything that was written survives a power failure.
     pub fn flush_wal(&self, sync: bool) -> Result<(), Error> {
         self.spill()?;
-        until_it_fits(|| self.base.write(std::iter::empty(), 0, sync))
+        self.base.until_it_fits(|| self.base.write(std::iter::empty(), 0, sync))
     }
 
     /// Iterates over rows in order, from where the caller seeks to.

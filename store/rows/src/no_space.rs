@@ -2,12 +2,27 @@
 //!
 //! RocksDB refuses all writes after such an error. Once there is room, it flushes its memtables and begins a new log by itself. So a write
 //! that succeeds later does not depend on the file that has failed.
+//!
+//! RocksDB never resumes if it could not create a log, or has exceeded a quota. Its errors do not tell these cases apart, so the database
+//! counts as stuck if writes keep failing although it is idle and has room.
 
 use std::fmt::Display;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 
 use braid_world::backoff::Backoff;
+use braid_world::world;
 
+use crate::base::{Base, Files};
+use crate::files::PASSING;
+use crate::wal::log_number;
+use crate::{DB, Lengths};
+
+/// Free space that a restart needs, beyond that for flushing the write-ahead logs.
+const RESTART_BYTES: u64 = 128 << 20;
 /// Pauses between attempts.
 const BACKOFF: Backoff = Backoff::from_millis(10, 500);
 
@@ -30,12 +45,71 @@ pub fn writes_wait_for_space() -> bool {
 ///
 /// # Errors
 /// Any other error of `write`.
+pub fn until_it_fits<T, E: Display>(write: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    retry(write, |_| {})
+}
+
+pub(crate) struct StuckHandler {
+    timeout: Duration,
+    call: fn(&Path) -> !,
+}
+
+impl DB {
+    /// A write that has found the database stuck for `timeout` calls `call` with its path. Only reopening it helps then.
+    pub fn with_stuck_handler(mut self, timeout: Duration, call: fn(&Path) -> !) -> Self {
+        if let Base::Disk(files) = &mut self.base {
+            files.on_stuck = Some(StuckHandler { timeout, call });
+        }
+        self
+    }
+}
+
+impl Base {
+    /// [`until_it_fits`] for writes to this database.
+    pub fn until_it_fits<T, E: Display>(&self, write: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+        let mut stuck_for = Duration::ZERO;
+        retry(write, |pause| {
+            let Self::Disk(Files { db, on_stuck: Some(handler), .. }) = self else { return };
+            stuck_for = match room_for_restart(db.path()).filter(|_| is_idle(db)) {
+                Some(_) if stuck_for < handler.timeout => stuck_for + pause,
+                Some(bytes) if probe_quota(db.path(), bytes).is_ok() => (handler.call)(db.path()),
+                _ => Duration::ZERO,
+            };
+        })
+    }
+}
+
+/// To resume, RocksDB waits for its compactions and then flushes, which may take any time.
+fn is_idle(db: &rocksdb::DB) -> bool {
+    let jobs = ["rocksdb.num-running-flushes", "rocksdb.num-running-compactions"];
+    jobs.into_iter().all(|count| db.property_int_value(count) == Ok(Some(0)))
+}
+
+/// The bytes that a restart needs, if they are free.
+fn room_for_restart(dir: &Path) -> Option<u64> {
+    let logs = Lengths::measure(dir, |name| log_number(name).is_some()).ok()?;
+    let needed = RESTART_BYTES + logs.0.values().sum::<u64>();
+    (world::disk(dir).ok()?.available >= needed).then_some(needed)
+}
+
+/// Writes and removes a file, because the free space reflects neither quotas nor a lack of inodes.
+fn probe_quota(dir: &Path, bytes: u64) -> io::Result<()> {
+    fs::create_dir_all(dir.join(PASSING))?;
+    let path = dir.join(PASSING).join("probe");
+    let mut file = File::create(&path)?;
+    fs::remove_file(path)?;
+    io::copy(&mut io::repeat(1).take(bytes), &mut file).map(drop)
+}
+
 #[allow(clippy::disallowed_methods, reason = "simulated writes do not fail")]
-pub fn until_it_fits<T, E: Display>(mut write: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+fn retry<T, E: Display>(
+    mut write: impl FnMut() -> Result<T, E>,
+    mut before_pause: impl FnMut(Duration),
+) -> Result<T, E> {
     let mut backoff = BACKOFF;
     loop {
         match write() {
-            Err(error) if is_no_space(&error) => {}
+            Err(error) if is_no_space(&error) => before_pause(backoff.pause()),
             ended => return ended,
         }
         WAITING.fetch_add(1, Relaxed);
@@ -47,6 +121,25 @@ pub fn until_it_fits<T, E: Display>(mut write: impl FnMut() -> Result<T, E>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    #[should_panic(expected = "the database is stuck")]
+    fn a_full_disk_at_a_wal_switch_calls_the_stuck_handler() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = crate::Options::default();
+        let options = options.get_options_from_string("create_if_missing=true;track_and_verify_wals=true").unwrap();
+        let family = crate::ColumnFamilyDescriptor::new("default", crate::Options::default());
+        let db = DB::open_cf_descriptors(&options, dir.path(), [family]).unwrap();
+        let db = db.with_stuck_handler(Duration::from_millis(50), |_| panic!("the database is stuck"));
+        let family = db.cf_handle("default").unwrap();
+        db.put_cf(family, "k", "v").unwrap();
+        for log in (1..50).map(|number| dir.path().join(format!("{number:06}.log"))).filter(|log| !log.exists()) {
+            std::os::unix::fs::symlink("/dev/full", log).unwrap();
+        }
+        assert!(is_no_space(&db.flush_cf(family).unwrap_err()));
+        db.put_cf(family, "k", "v").unwrap();
+    }
 
     #[test]
     fn only_a_full_disk_is_tried_again() {

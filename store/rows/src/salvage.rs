@@ -10,14 +10,13 @@
 
 use std::error::Error;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
-use crc32c::crc32c;
 use rocksdb::{BlockBasedOptions, DBCompressionType, Options, WriteBatch};
 
 use crate::files::PASSING;
-use crate::{DB, Lengths};
+use crate::{DB, Lengths, wal};
 
 pub(crate) mod journal;
 
@@ -25,10 +24,6 @@ use journal::{Ingestion, Journal};
 
 /// Exists from the first step to the last.
 const UNFINISHED: &str = "SALVAGING";
-/// A write-ahead log consists of blocks of this size, and no fragment of a record crosses their borders.
-const BLOCK_BYTES: usize = 32 << 10;
-/// Before each fragment: checksum, length and kind.
-const HEADER_BYTES: usize = 7;
 
 impl DB {
     /// Repairs the RocksDB in `path` from those of its files that can be read. The others are moved to its folder `lost`, and older data
@@ -116,7 +111,7 @@ fn rewrite(twin: &rocksdb::DB, file: &Path, ingestion: &Ingestion, log: &Path) -
         _ => Ok(()),
     };
     unless_damaged(twin.ingest_external_file_cf(from, vec![file]))?;
-    let mut log = Log { out: BufWriter::new(File::create(log)?), left: BLOCK_BYTES };
+    let mut log = wal::Writer::create(log)?;
     let mut rows = twin.raw_iterator_cf(from);
     rows.seek_to_first();
     while let Some((key, value)) = rows.item() {
@@ -127,45 +122,11 @@ fn rewrite(twin: &rocksdb::DB, file: &Path, ingestion: &Ingestion, log: &Path) -
         rows.next();
     }
     unless_damaged(rows.status())?;
-    log.out.flush()?;
-    Ok(log.out.get_ref().sync_data()?)
+    Ok(log.finish()?)
 }
 
 fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path())).collect()
-}
-
-/// A write-ahead log in RocksDB's format.
-struct Log {
-    out: BufWriter<File>,
-    /// Bytes up to the end of the block.
-    left: usize,
-}
-
-impl Log {
-    fn append(&mut self, mut record: &[u8]) -> io::Result<()> {
-        let mut is_first = true;
-        while !record.is_empty() {
-            if self.left < HEADER_BYTES {
-                self.out.write_all(&[0; HEADER_BYTES][..self.left])?;
-                self.left = BLOCK_BYTES;
-            }
-            let (fragment, rest) = record.split_at(record.len().min(self.left - HEADER_BYTES));
-            let kind: u8 = match (is_first, rest.is_empty()) {
-                (true, true) => 1,
-                (true, false) => 2,
-                (false, false) => 3,
-                (false, true) => 4,
-            };
-            let checked = [&[kind][..], fragment].concat();
-            self.out.write_all(&crc32c(&checked).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes())?;
-            self.out.write_all(&(fragment.len() as u16).to_le_bytes())?;
-            self.out.write_all(&checked)?;
-            self.left -= HEADER_BYTES + fragment.len();
-            (record, is_first) = (rest, false);
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]
@@ -183,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_lost_manifest_costs_no_row_and_brings_none_back() {
-        let (dir, long) = (tempfile::tempdir().expect("a folder"), vec![7_u8; 3 * BLOCK_BYTES]);
+        let (dir, long) = (tempfile::tempdir().expect("a folder"), vec![7_u8; 3 * wal::BLOCK_BYTES]);
         {
             let db = open(dir.path());
             let rows = db.cf_handle("rows").expect("opened");

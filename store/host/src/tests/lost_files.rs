@@ -9,6 +9,7 @@ use braid_scripts::dice::Dice;
 use super::cluster::{Cluster, eventually, get};
 use super::kv::{CF, Kv};
 use crate::database::open_db;
+use crate::error::OpenError;
 use crate::meta::CF_HOST;
 use crate::meta::IDENT;
 use crate::recover::{self};
@@ -92,10 +93,20 @@ fn a_host_has_everything_or_sets_its_directory_aside_whichever_file_is_lost() {
 
 /// The directory of a database without a host, and a function that opens it.
 fn database() -> (PathBuf, impl Fn() -> DB) {
+    let (kv, open) = fallible_database();
+    (kv, move || open().unwrap())
+}
+
+fn fallible_database() -> (PathBuf, impl Fn() -> Result<DB, OpenError>) {
     let mut cluster = Cluster::new(1);
     cluster.stop(1);
     let kv = cluster.folder(1).join("kv");
-    (kv.clone(), move || open_db(&Cluster::config(&cluster, 1), &kv, &Kv::default()).unwrap())
+    (kv.clone(), move || open_db(&Cluster::config(&cluster, 1), &kv, &Kv::default()))
+}
+
+fn newest_log(kv: &Path) -> (PathBuf, u64) {
+    let log = of_kind(kv, "log").pop().unwrap();
+    (log.clone(), fs::metadata(log).unwrap().len())
 }
 
 #[test]
@@ -119,20 +130,69 @@ fn a_power_failure_between_two_logs_leaves_a_prefix_of_the_writes() {
     }
 }
 
+/// What a kill leaves while RocksDB resumes after a full disk, also in 0.4.0: one column family is flushed beyond the failed write.
 #[test]
-fn a_log_that_lacks_a_failed_write_is_not_damaged() {
+fn a_wal_that_ends_in_a_failed_write_is_not_corrupt() {
     let (kv, open) = database();
     let db = open();
     put(&db, CF, "k");
     put(&db, CF_HOST, "flushed");
+    // Its empty write has the sequence number of the next one. So the next log names the same number as if that one had failed.
     db.flush_wal(true).unwrap();
-    let log = of_kind(&kv, "log").pop().unwrap();
-    let synced = fs::metadata(&log).unwrap().len();
-    put(&db, CF, "finds the disk full");
+    let (log, synced) = newest_log(&kv);
+    put(&db, CF, &"finds the disk full".repeat(5_000));
     flush(&db, CF_HOST);
     drop(db);
-    cut(&log, synced);
-    assert!(get(&open(), "k").is_some());
+    let whole = contents(&kv);
+    for left in [synced, synced + 3, synced + 100, 32 << 10, 70_000] {
+        put_back(&kv, &whole);
+        cut(&log, left);
+        (0..2).for_each(|_| assert!(get(&open(), "k").is_some(), "{left} bytes"));
+    }
+}
+
+#[test]
+fn corruption_that_only_rocksdb_detects_is_reported() {
+    let (kv, open) = fallible_database();
+    let db = open().unwrap();
+    put(&db, CF_HOST, "flushed");
+    let (log, before) = newest_log(&kv);
+    put(&db, CF, "lost");
+    let (_, after) = newest_log(&kv);
+    flush(&db, CF_HOST);
+    drop(db);
+    fs::remove_file(kv.join("LENGTHS")).unwrap();
+    let whole = contents(&kv);
+    for (valid, length) in [(0, 0), (0, after), (before, before), (before, after), (after - 1, after - 1)] {
+        put_back(&kv, &whole);
+        cut(&log, valid);
+        cut(&log, length);
+        let error = open().err().expect("a write is lost").to_string();
+        assert!(error.contains("Column family inconsistency"), "{valid} of {length} bytes: {error}");
+    }
+}
+
+/// RocksDB notices neither case: the lost write has the sequence number of the sync's empty one.
+#[test]
+fn a_zeroed_write_in_a_synced_wal_is_reported() {
+    for is_newest in [true, false] {
+        let (kv, open) = fallible_database();
+        let db = open().unwrap();
+        put(&db, CF_HOST, "flushed");
+        db.flush_wal(true).unwrap();
+        let (log, before) = newest_log(&kv);
+        put(&db, CF, "lost");
+        if !is_newest {
+            flush(&db, CF_HOST);
+        }
+        db.flush_wal(true).unwrap();
+        drop(db);
+        let length = fs::metadata(&log).unwrap().len();
+        cut(&log, before);
+        cut(&log, length);
+        let error = open().err().expect("a write is lost").to_string();
+        assert!(error.contains(&format!("ends at byte {before}")), "{error}");
+    }
 }
 
 #[test]
