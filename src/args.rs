@@ -195,12 +195,13 @@ fn read_role(
     let variables = if role == variables::ROLE { variables } else { &none };
     let flags = |command: &clap::Command| command.find_subcommand(role).expect("a role is a command").clone();
     let mut line = argv[..2].to_vec();
-    line.extend(go_flags::rewrite(&flags(&command), &argv[2..]));
+    let (words, mut remarks) = go_flags::rewrite(&flags(&command), &argv[2..]);
+    line.extend(words);
 
     let named = variables.config_file(&flags(&command));
     command = layers::with_defaults(command, role, named);
     let mut matches = command.clone().try_get_matches_from(&line).map_err(|error| Exit::of(&error, None))?;
-    let (mut remarks, mut etcds_file) = (Vec::new(), None);
+    let mut etcds_file = None;
     if let Some((_, path)) = layers::config_file(&matches) {
         let wrong = |error: file::FileError| Exit::Usage(error.to_string());
         let file = File::read(&path).map_err(wrong)?;
@@ -249,7 +250,7 @@ pub fn command() -> clap::Command {
         dev.mut_arg("log_level", |arg| arg.default_value("warn"))
             .mut_arg("listen_client_urls", |arg| arg.default_value("http://127.0.0.1:2379"))
     });
-    // As in etcd, the last one counts if a flag is given twice.
+    // If one of braid's own flags is repeated, lists add up, and otherwise the last value counts. `go_flags` handles etcd's.
     let as_etcd = |role: clap::Command| etcd::add(headings::sort(role).args_override_self(true));
     ROLES.into_iter().fold(command, |command, role| command.mut_subcommand(role, as_etcd))
 }

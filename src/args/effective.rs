@@ -66,7 +66,7 @@ fn is_secret(arg: &Arg) -> bool {
     arg.get_long().is_some_and(|flag| flag != NO_SECRET && SECRET_ENDINGS.iter().any(|ending| flag.ends_with(ending)))
 }
 
-fn is_hidden(arg: &Arg) -> bool {
+pub fn is_hidden(arg: &Arg) -> bool {
     is_secret(arg) || arg.get_value_names().unwrap_or_default().iter().any(|kind| HIDDEN_KINDS.contains(&kind.as_str()))
 }
 

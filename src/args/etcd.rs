@@ -14,11 +14,19 @@ use braid_proto::typed::whole_number;
 use clap::{Arg, ArgMatches, Command};
 use tracing::{info, warn};
 
-use super::layers::has_flag;
+use super::layers::{has_flag, names};
 
 mod flags;
 
 use flags::{FLAGS, MEMBERS, SETTINGS, TIMES};
+
+/// All flags of etcd, one per line.
+const NAMES: &str = include_str!("etcd/names.txt");
+
+/// Whether etcd has this flag too.
+pub fn is_etcd_flag(arg: &Arg) -> bool {
+    names(arg).any(|name| NAMES.lines().any(|known| known == name))
+}
 
 pub struct Flag {
     /// Its name in etcd 3.7, and older ones.

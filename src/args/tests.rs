@@ -289,6 +289,12 @@ fn old_cipher_suites_are_left_out_unless_there_are_no_others() {
 #[test]
 fn a_flag_that_is_given_twice_is_what_it_was_last() {
     assert_eq!(server("server --name a --name b").member.name, "b");
+    let args = server(
+        "server --listen-client-urls http://a:1 --labels zone=a --listen-client-urls https://a:1 --labels rack=7",
+    );
+    assert_eq!(args.client.listen_client_urls, ["https://a:1".parse().unwrap()]);
+    assert!(args.process.remarks.iter().any(|remark| remark.warns && remark.text.ends_with("ignoring http://a:1")));
+    assert_eq!(args.labels.labels.len(), 2, "braid's own lists add up");
 }
 
 #[test]

@@ -7,8 +7,6 @@ use super::*;
 use crate::args::usage::Exit;
 use crate::args::{Command as Wanted, parse_with};
 
-const NAMES: &str = include_str!("names.txt");
-
 /// The messages of a server that is started with `flag`, or why it does not start.
 fn start(flag: &str) -> Result<Vec<Remark>, String> {
     let line = ["braid", "server", flag].map(Into::into);
