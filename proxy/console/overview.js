@@ -89,10 +89,17 @@ const TITLES = { calls_fail: "Requests are failing", calls_refused: "Requests ar
 
 /** Failing calls come first, then the worst problem. The first is shown in the colour of the worst. @param {HealthResponse} health */
 function verdict(health, suspects) {
-  const findings = [...health.notices || [], ...health.findings || []];
+  const notices = (health.notices || []).filter((one) => !TITLES[one.kind]);
+  const findings = [...(health.notices || []).filter((one) => TITLES[one.kind]), ...health.findings || []];
+  const list = (rows, noun) => rows.length ? [
+    el("h2", {}, counted(rows.length, noun)),
+    paged(rows, (page) => table([["", (one) => tag(one.severity, one.severity)], ["", (one) => visible(one.text), "wide"]], page),
+      { name: "findings", length: 5 }),
+  ] : [];
   if (!findings.length) {
     return [el("section", { class: `verdict ${suspects ? "warning" : "good"}` },
-      el("h1", {}, suspects ? "Possible performance problem" : "Cluster is healthy"), el("p", {}, "All stores, regions and members are healthy.")), suspects];
+      el("h1", {}, suspects ? "Possible performance problem" : "Cluster is healthy"), el("p", {}, "All stores, regions and members are healthy.")), suspects,
+      ...list(notices, "notice")];
   }
   const [first, ...others] = findings;
   const isWrong = findings.some((one) => one.severity === "error");
@@ -103,9 +110,7 @@ function verdict(health, suspects) {
       el("p", {}, visible(first.text), failure.client && ["; most frequent client: ", clientLink(failure)],
         failure.prefix && ["; most frequent prefix: ", prefixLink(failure.prefix)])),
     suspects,
-    others.length ? el("h2", {}, counted(others.length, "other finding")) : null,
-    others.length > 0 && paged(others, (page) => table([["", (one) => tag(one.severity, one.severity)], ["", (one) => visible(one.text), "wide"]], page),
-      { name: "findings", length: 5 }),
+    ...list([...others, ...notices], "other finding"),
   ];
 }
 

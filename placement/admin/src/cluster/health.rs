@@ -26,7 +26,7 @@ pub const UNKNOWN: u8 = 2;
 pub struct Health {
     healthy: bool,
     pub findings: Vec<Finding>,
-    /// Clients' own mistakes. They are shown first, but the cluster counts as healthy.
+    /// What leaves the cluster healthy, such as clients' own mistakes.
     pub notices: Vec<Finding>,
     #[serde(skip_serializing_if = "Option::is_none")]
     replica_check: Option<Passes>,
@@ -73,6 +73,11 @@ impl Finding {
     pub fn is_error(&self) -> bool {
         self.severity == ERROR
     }
+
+    /// Whether it may be the first line. Of the notices, only rejected calls may.
+    pub fn is_headline(&self) -> bool {
+        self.severity != "notice" || self.kind == "calls_refused"
+    }
 }
 
 impl From<HealthFinding> for Finding {
@@ -89,7 +94,8 @@ impl Health {
 
     /// Notices and findings, in the order in which they are shown.
     pub fn shown(&self) -> Vec<&Finding> {
-        self.notices.iter().chain(&self.findings).collect()
+        let (first, last): (Vec<_>, Vec<_>) = self.notices.iter().partition(|notice| notice.is_headline());
+        first.into_iter().chain(&self.findings).chain(last).collect()
     }
 
     pub fn code(&self) -> u8 {
@@ -101,10 +107,11 @@ impl Health {
 
     fn findings_text(&self) -> String {
         let shown = self.shown();
-        let Some((first, others)) = shown.split_first() else {
-            return "healthy: nothing is wrong\n".to_owned();
+        let (first, others) = match shown.split_first() {
+            Some((first, others)) if first.is_headline() => (first.text.as_str(), others),
+            _ => ("healthy: nothing is wrong", &shown[..]),
         };
-        let first = wrap(&plain(&first.text), columns(io::stdout()).unwrap_or(usize::MAX)).join("\n");
+        let first = wrap(&plain(first), columns(io::stdout()).unwrap_or(usize::MAX)).join("\n");
         if others.is_empty() {
             return format!("{first}\n");
         }
@@ -160,7 +167,18 @@ mod tests {
     }
 
     #[test]
-    fn a_notice_is_the_first_line_and_leaves_the_cluster_healthy() {
+    fn a_rejected_handshake_is_not_the_headline() {
+        let text = |findings| {
+            let notices = vec![finding("notice", "handshake_refused", "rejected")];
+            Health::from(HealthResponse { findings, notices, ..HealthResponse::default() }).text()
+        };
+        let table = "\n\nSEVERITY  FINDING\nnotice    rejected\n";
+        assert_eq!(text(vec![]), format!("healthy: nothing is wrong{table}"));
+        assert_eq!(text(vec![finding("warning", "member_down", "n1 is down")]), format!("n1 is down{table}"));
+    }
+
+    #[test]
+    fn rejected_calls_are_the_headline_and_leave_the_cluster_healthy() {
         let notices = vec![finding("notice", "calls_refused", "all calls are refused")];
         let alone = Health::from(HealthResponse { notices: notices.clone(), ..HealthResponse::default() });
         assert_eq!((alone.code(), alone.healthy, alone.text().as_str()), (0, true, "all calls are refused\n"));

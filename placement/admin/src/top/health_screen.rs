@@ -38,9 +38,11 @@ fn plain() -> impl Iterator<Item = Tone> {
 /// Failing calls come first, and then the worst problem. The title has the colour of the worst.
 fn verdict(findings: &[&Finding], room: usize) -> Vec<Section> {
     let tone = |finding: &Finding| if finding.is_error() { Tone::Error } else { Tone::Warning };
-    let Some((first, others)) = findings.split_first() else {
+    let Some((first, others)) = findings.split_first().filter(|(first, _)| first.is_headline()) else {
         let well = "All stores, regions and members are healthy.";
-        return vec![Section::new(Tone::Good, "Healthy").with(Tone::Plain, well, room)];
+        let healthy = Section::new(Tone::Good, "Healthy").with(Tone::Plain, well, room);
+        let notices = findings.iter().map(|notice| format!("notice: {}", notice.text));
+        return vec![notices.fold(healthy, |section, text| section.with(Tone::Warning, &text, room))];
     };
     let worst = findings.iter().find(|finding| finding.is_error()).unwrap_or(first);
     let title = match first.kind.as_str() {
