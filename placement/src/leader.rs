@@ -123,6 +123,7 @@ pub struct Shared {
     pub founders: Vec<MemberConfig>,
     /// Replicas that each region should have if there are enough stores.
     pub replicas_max: usize,
+    pub has_peer_tls: bool,
     /// The plan for the first regions.
     pub plan: Plan,
     /// The initial configuration of the schedulers.
@@ -180,6 +181,7 @@ impl Shared {
         member: u64,
         founders: Vec<MemberConfig>,
         replicas_max: usize,
+        has_peer_tls: bool,
         plan: Plan,
         setup: Setup,
         replica: Arc<Replica>,
@@ -195,6 +197,7 @@ impl Shared {
             member,
             founders,
             replicas_max,
+            has_peer_tls,
             plan,
             setup,
             replica,

@@ -80,6 +80,8 @@ pub struct PlacementConfig {
     pub replicas: usize,
     /// In a growing cluster, how many replicas each region gets once there are enough stores, unless it has a setting of its own.
     pub replicas_max: usize,
+    /// Whether peer URLs have `https://`.
+    pub has_peer_tls: bool,
     /// The internal keys at which the key space is split when the cluster starts.
     pub split_keys: Vec<Bytes>,
     pub auto_compaction: AutoCompaction,
@@ -153,6 +155,7 @@ impl Placement {
             config.member_id,
             config.members.clone(),
             config.replicas_max,
+            config.has_peer_tls,
             plan,
             setup,
             Arc::clone(&replica),

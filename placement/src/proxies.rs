@@ -96,8 +96,9 @@ fn respond(shared: &Shared, term: Term, process: &Process<'_>) -> ProxyHeartbeat
     // A new leader may not have heard from its own proxy yet.
     let serves = members.contains_key(&shared.member) && memory.presence.proxy_silence(shared.member, now) < PROXY_DOWN;
     let leader_member = if serves { shared.member } else { stand_in(shared.member, &up) };
-    let (members, alarms) =
-        shared.replica.read(|state| (with_roll(state.roll(), members), state.roll().alarms.clone()));
+    let (members, alarms) = shared
+        .replica
+        .read(|state| (with_roll(state.roll(), members, shared.has_peer_tls), state.roll().alarms.clone()));
     ProxyHeartbeatResponse {
         members,
         is_whole: true,
@@ -123,10 +124,14 @@ fn is_off_the_roll(roll: &Roll, proxy: &ProxyMember) -> bool {
 }
 
 /// The list as clients see it: the proxies' own reports, completed and corrected by the roll.
-fn with_roll(roll: &Roll, mut proxies: BTreeMap<u64, ProxyMember>) -> Vec<ProxyMember> {
+fn with_roll(roll: &Roll, mut proxies: BTreeMap<u64, ProxyMember>, has_peer_tls: bool) -> Vec<ProxyMember> {
     proxies.retain(|_, proxy| !is_off_the_roll(roll, proxy));
     for member in &roll.members {
-        let RollMember { id, name, peer_urls, .. } = member.clone();
+        let RollMember { id, name, mut peer_urls, .. } = member.clone();
+        if has_peer_tls && !name.is_empty() {
+            // The entry may be older than the switch to TLS, and versions up to 0.4.0 stored `http://` regardless.
+            peer_urls.iter_mut().for_each(|url| *url = url.replacen("http://", "https://", 1));
+        }
         let new = ProxyMember { member_id: id, name, peer_urls: peer_urls.clone(), ..Default::default() };
         let proxy = proxies.entry(id).or_insert(new);
         proxy.is_learner = member.learner;
@@ -310,12 +315,20 @@ mod tests {
         let urls = |url: &str| vec![url.to_owned()];
         let server = |member_id, url| ProxyMember { peer_urls: urls(url), ..proxy(member_id) };
         let proxies = || [server(1, "a"), server(2, "b"), proxy(3)].map(|proxy| (proxy.member_id, proxy)).into();
-        assert_eq!(with_roll(&Roll::default(), proxies()), [server(1, "a"), server(2, "b"), proxy(3)]);
+        assert_eq!(with_roll(&Roll::default(), proxies(), false), [server(1, "a"), server(2, "b"), proxy(3)]);
         let moved = RollMember { id: 1, peer_urls: urls("c"), peer_urls_before: urls("a"), ..Default::default() };
         let added = RollMember { id: 9, peer_urls: urls("d"), learner: true, ..Default::default() };
         let roll = Roll { members: vec![moved, added], ..Default::default() };
         let learner = ProxyMember { is_learner: true, ..server(9, "d") };
-        assert_eq!(with_roll(&roll, proxies()), [server(1, "c"), proxy(3), learner]);
+        assert_eq!(with_roll(&roll, proxies(), false), [server(1, "c"), proxy(3), learner]);
+    }
+
+    #[test]
+    fn a_stored_http_peer_url_is_listed_as_https_with_tls() {
+        let member = RollMember { name: "n1".into(), peer_urls: vec!["http://h:1".into()], ..Default::default() };
+        let roll = Roll { members: vec![member], ..Default::default() };
+        let listed = [false, true].map(|has_tls| with_roll(&roll, BTreeMap::new(), has_tls)[0].peer_urls.concat());
+        assert_eq!(listed, ["http://h:1", "https://h:1"]);
     }
 
     #[test]

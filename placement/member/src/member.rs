@@ -90,6 +90,7 @@ impl Member {
             added: membership.is_first,
             replicas: layout.replicas,
             replicas_max: layout.replicas_max,
+            has_peer_tls: membership.me().url.has_tls(),
             split_keys: layout.cuts,
             auto_compaction,
             replica_check,

@@ -146,9 +146,11 @@ pub fn begin(shared: &Shared, roll: &mut Roll) {
     if !roll.members.is_empty() {
         return;
     }
+    let scheme = if shared.has_peer_tls { "https" } else { "http" };
     let member = |member: &MemberConfig| {
         let heard = shared.replica.read(|state| state.proxy(member.id).map(|proxy| proxy.peer_urls.clone()));
-        let peer_urls = heard.filter(|urls| !urls.is_empty()).unwrap_or(vec![format!("http://{}", member.peer_addr)]);
+        let peer_urls =
+            heard.filter(|urls| !urls.is_empty()).unwrap_or(vec![format!("{scheme}://{}", member.peer_addr)]);
         RollMember { id: member.id, name: member.name.clone(), peer_urls, ..Default::default() }
     };
     roll.members = shared.founders.iter().map(member).collect();

@@ -86,6 +86,7 @@ impl Group {
             added: false,
             replicas: 3,
             replicas_max: 3,
+            has_peer_tls: false,
             split_keys: vec![Bytes::from_static(b"\x20g"), Bytes::from_static(b"\x20p")],
             auto_compaction: AutoCompaction::Off,
             replica_check: Default::default(),
