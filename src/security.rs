@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use braid_proto::pb::{CertificateEnd, ClientBound};
+use braid_proto::pb::{CertificateEnd, ClientBound, Guard};
 use braid_proto::{certificate, limits_reached};
 use braid_tls::{
     Acceptor, Allowed, Credentials, Dialler, File, Identity, LoadError, Loaded, Protocol, ProtocolError, Settings,
@@ -66,6 +66,8 @@ pub struct Security {
     plain_peers: bool,
     /// Flags without effect, because none of their addresses uses TLS.
     idle: Vec<&'static str>,
+    /// Lists of ports that ask for no certificates.
+    ineffective: Vec<Guard>,
     /// Flags whose lists allow only certificates with empty names.
     nameless: Vec<&'static str>,
     /// The addresses that the process announces to clients.
@@ -79,6 +81,7 @@ impl Security {
     pub fn with_clients(mut self, client: &ClientArgs, protocol: &ProtocolArgs) -> Result<Self, SecurityError> {
         let (urls, tls) = (client.served(), &client.tls);
         let settings = clients(tls, protocol, &urls)?;
+        self.ineffective.extend(guards::ineffective(&settings, urls.iter().any(Url::has_tls), guards::CLIENTS));
         self.nameless.extend(nameless([
             ("--client-cert-allowed-cn", &tls.client_cert_allowed_cn),
             ("--client-cert-allowed-hostname", &tls.client_cert_allowed_hostname),
@@ -111,6 +114,9 @@ impl Security {
         let urls: Vec<&Url> = urls.into_iter().collect();
         let has_tls = urls.iter().find(|url| url.has_tls());
         let settings = peers(tls, protocol, &urls)?;
+        if listens {
+            self.ineffective.extend(guards::ineffective(&settings, has_tls.is_some(), guards::PEERS));
+        }
         self.nameless.extend(nameless([
             ("--peer-cert-allowed-cn", &tls.peer_cert_allowed_cn),
             ("--peer-cert-allowed-hostname", &tls.peer_cert_allowed_hostname),
@@ -169,6 +175,11 @@ impl Security {
         for flag in &self.nameless {
             warn!("{flag} accepts only certificates with an empty name: add a name, or remove the flag");
         }
+        for flag in self.ineffective.iter().map(Guard::flag) {
+            warn!(
+                "{flag} has no effect, because its port asks for no certificates: use https:// and a trusted CA file"
+            );
+        }
         if self.plain_peers {
             warn!(
                 "processes without certificates can act as members of this cluster: restart without \
@@ -176,10 +187,10 @@ impl Security {
             );
         }
         world::dial_with(Dialler::new(self.peers.clone()).with_plain(self.plain_peers));
+        self.tell();
         if self.all().next().is_none() {
             return;
         }
-        self.tell();
         let security = self.clone();
         tokio::spawn(async move {
             let mut ticks = tokio::time::interval(RELOAD_INTERVAL);
@@ -210,6 +221,9 @@ impl Security {
             metrics::gauge!("braid_certificate_expiry_timestamp_seconds", "file" => file.to_string()).set(*ends as f64);
         }
         let first = loaded.into_iter().min_by_key(|loaded| loaded.ends);
+        let first = first.map(|Loaded { file, ends }| (file.to_string(), ends));
+        // A process without certificates reports its ineffective lists too.
+        let first = first.or_else(|| (!self.ineffective.is_empty()).then(|| (String::new(), i64::MAX)));
         let clients = self.client_urls.iter().map(|url| (&self.clients, url));
         let (unnamed_host, unnamed_in) = clients
             .chain(self.peer_url.get().map(|url| (&self.peers, url)))
@@ -220,8 +234,8 @@ impl Security {
             .unwrap_or_default();
         let mut guards = self.guards(false);
         guards.lists.retain(|guard| guard.is_inherited);
-        certificate::tell(first.map(|Loaded { file, ends }| CertificateEnd {
-            file: file.to_string(),
+        certificate::tell(first.map(|(file, ends)| CertificateEnd {
+            file,
             ends,
             unnamed_host,
             unnamed_in,

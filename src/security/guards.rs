@@ -1,15 +1,26 @@
 //! The guards of this process: for each kind of port, a list of allowed names and one of revoked certificates.
 
 use braid_proto::pb::{Guard, GuardKind, Guards};
-use braid_tls::{Allowed, Credentials, Lists, LoadError};
+use braid_tls::{Allowed, Credentials, Lists, LoadError, Settings};
 
 use super::Security;
 
 /// The kinds for names and for revoked certificates.
 type Kinds = [GuardKind; 2];
 
-const PEERS: Kinds = [GuardKind::PeerNames, GuardKind::PeerRevoked];
-const CLIENTS: Kinds = [GuardKind::ClientNames, GuardKind::ClientRevoked];
+pub const PEERS: Kinds = [GuardKind::PeerNames, GuardKind::PeerRevoked];
+pub const CLIENTS: Kinds = [GuardKind::ClientNames, GuardKind::ClientRevoked];
+
+/// The guards that `settings` set in vain, because their port asks for no certificates.
+pub fn ineffective(settings: &Settings, has_tls: bool, [names, revoked]: Kinds) -> Vec<Guard> {
+    if has_tls && settings.require_client_cert {
+        return Vec::new();
+    }
+    let Allowed { common_names, hosts } = settings.allowed.clone();
+    let names = Guard { kind: names.into(), common_names, hosts, ..Guard::default() };
+    let revoked = settings.revoked.as_ref().map(|_| Guard { kind: revoked.into(), ..Guard::default() });
+    Some(names).filter(|names| names.has_names() && !names.allows_all()).into_iter().chain(revoked).collect()
+}
 
 impl Security {
     /// The guards in force, as other processes are told.
@@ -40,6 +51,7 @@ impl Security {
         }
         let peers = self.peers.iter().flat_map(|_| PEERS);
         let clients = self.checking().filter(|(_, kinds)| *kinds == CLIENTS).flat_map(|_| CLIENTS);
+        let clients = clients.chain(self.ineffective.iter().filter(|guard| guard.is_for_clients()).map(Guard::kind));
         let lacking = peers.chain(clients).filter(|kind| lists.iter().all(|guard| guard.kind() != *kind));
         let ports = [("client", &self.clients), ("peer", &self.peers)].into_iter();
         let refusals = ports.filter_map(|(port, credentials)| {
@@ -50,6 +62,8 @@ impl Security {
             lists,
             is_tls_optional: self.plain_peers,
             refusals: refusals.collect(),
+            reload_errors: self.all().flat_map(|credentials| credentials.reload_errors()).collect(),
+            ineffective_flags: self.ineffective.iter().map(|guard| guard.flag().to_owned()).collect(),
         }
     }
 

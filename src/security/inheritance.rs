@@ -10,6 +10,7 @@
 //! Members do not follow each other and do not save their flags, because one flag would become a permanent setting of the cluster.
 //! Version 0.3.0 did both. What it has saved stays in force until a flag replaces it.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use braid_placement_client::{CLUSTER_KEY, PlacementClient};
 use braid_proto::elections::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Guard, GuardKind, Guards};
-use braid_tls::error_text;
+use braid_tls::{error_text, merge_crls};
 use braid_world::backoff::Backoff;
 use futures::future::join_all;
 use prost::Message as _;
@@ -263,6 +264,8 @@ impl Inheritance {
 /// 1. That of the first member with a flag. For peer names, the union of all flags, because members may each list only the others.
 /// 2. The one that is held, unless it follows the members and none of them has the flag any more.
 /// 3. One that a member has saved.
+///
+/// In cases 1 and 3, revocation lists are [merged](union_of_crls) instead.
 fn choose(held: Option<&Guard>, offered: &[&Guard], is_complete: bool) -> Option<Guard> {
     // A member of 0.2.0 cannot send its revocation lists.
     let usable = offered.iter().copied().filter(|guard| guard.has_names() || guard.digest != 0);
@@ -276,7 +279,9 @@ fn choose(held: Option<&Guard>, offered: &[&Guard], is_complete: bool) -> Option
         return held.cloned();
     }
     let first = *flagged.first().or(saved.first())?;
-    let first = held.filter(|held| held.digest != 0 && held.digest == first.digest).unwrap_or(first);
+    if !first.has_names() {
+        return Some(union_of_crls(held, &[flagged, saved].concat(), is_complete));
+    }
     let mut chosen = first.clone();
     for guard in flagged.into_iter().filter(|guard| guard.kind() == GuardKind::PeerNames) {
         for (all, more) in [(&mut chosen.common_names, &guard.common_names), (&mut chosen.hosts, &guard.hosts)] {
@@ -285,6 +290,30 @@ fn choose(held: Option<&Guard>, offered: &[&Guard], is_complete: bool) -> Option
         }
     }
     Some(Guard { is_inherited: true, follows_members: true, ..chosen })
+}
+
+/// Revokes what any member revokes. Held revocations stay while a member is missing, because it may be the only one that has them.
+///
+/// The digest identifies the `offered` lists, so that they are fetched only after a change. It is inverted if held lists were added.
+fn union_of_crls(held: Option<&Guard>, offered: &[&Guard], is_complete: bool) -> Guard {
+    let digests: BTreeSet<u64> = offered.iter().map(|guard| guard.digest).collect();
+    let digest = digests.into_iter().fold(0, u64::wrapping_add);
+    let mut union =
+        Guard { kind: offered[0].kind, digest, is_inherited: true, follows_members: true, ..Guard::default() };
+    if let Some(held) = held.filter(|held| held.digest == digest || held.digest == !digest && !is_complete) {
+        return Guard { revoked: held.revoked.clone(), digest: held.digest, ..union };
+    }
+    if offered.iter().copied().any(lacks_contents) {
+        return union;
+    }
+    union.revoked.clone_from(&offered[0].revoked);
+    offered[1..].iter().for_each(|guard| merge_crls(&mut union.revoked, &guard.revoked));
+    if let Some(held) = held.filter(|_| !is_complete) {
+        let count = union.revoked.len();
+        merge_crls(&mut union.revoked, &held.revoked);
+        union.digest = if union.revoked.len() > count { !digest } else { digest };
+    }
+    union
 }
 
 /// Whether it stands for revocation lists that were not sent.
@@ -329,6 +358,25 @@ mod tests {
         for (one, other, expect) in [("a,b", "b,c", "a,b,c"), ("*", "a", "a"), ("a", "*", "a"), ("*", "*", "*")] {
             assert_eq!(choose(None, &[&flag(one), &flag(other)], false), Some(followed(expect)));
         }
+    }
+
+    #[test]
+    fn a_revocation_is_inherited_until_all_members_answer_without_it() {
+        let ca = braid_tls::Authority::new("ca").unwrap();
+        let [a, b] = ["a", "b"].map(|name| ca.certificate(name, &[], 1).unwrap().certificate);
+        let list = |digest, revoked: &[&str]| {
+            let der = braid_tls::pem::revocation_lists(ca.revoke(revoked).unwrap().as_bytes()).unwrap()[0].to_vec();
+            Guard { kind: GuardKind::ClientRevoked.into(), digest, revoked: vec![der.into()], ..Guard::default() }
+        };
+        let (one, other, newest) = (list(1, &[&a]), list(2, &[&b]), list(4, &[&a, &b]));
+        let union = choose(None, &[&one, &other], true).unwrap();
+        assert_eq!(union.revoked, [&one.revoked[..], &other.revoked].concat());
+        let kept = choose(Some(&union), &[&one], false).unwrap();
+        assert_eq!(kept.revoked, union.revoked, "the other member is down");
+        let unsent = Guard { revoked: Vec::new(), ..one.clone() };
+        assert_eq!(choose(Some(&kept), &[&unsent], false).unwrap(), kept, "nothing is fetched again");
+        assert_eq!(choose(Some(&kept), &[&newest], false).unwrap().revoked, newest.revoked, "lists do not pile up");
+        assert_eq!(choose(Some(&kept), &[&one], true).unwrap().revoked, one.revoked);
     }
 
     #[test]

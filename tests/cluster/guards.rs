@@ -345,3 +345,44 @@ fn a_store_learns_names_that_changed_while_it_was_stopped() {
     wait_served(&files, &disk, "renamed");
     assert!(files.refusal(&disk, &files.client("peer")).contains(NOT_ALLOWED));
 }
+
+#[test]
+fn health_reports_a_failed_reload_and_ineffective_allowed_names() {
+    let (files, mut cluster) = (Files::new(), Cluster::empty());
+    files.sign("peer", 100);
+    let [(n1, _)] = servers(&mut cluster, &files, [&["--client-cert-allowed-cn=peer"]]);
+    let mut args = texts(&["proxy", "--placement-endpoints", &n1, "--listen-client-urls", &free_tls_url()]);
+    args.extend(texts(&["--auto-tls", "--client-cert-allowed-cn=peer"]));
+    args.extend(files.flags("peer-", "peer"));
+    cluster.spawn("x1", args);
+    wait_findings(&cluster, &["certificate_list", "certificate_list_ineffective"]);
+    fs::remove_file(files.path("peer-key")).unwrap();
+    wait_findings(&cluster, &["certificate_reload"]);
+}
+
+#[test]
+fn health_reports_allowed_names_without_tls() {
+    let (mut cluster, url) = (Cluster::empty(), free_url());
+    let args =
+        ["dev", "--client-cert-allowed-cn=app", "--listen-client-urls", &url, "--data-dir", &cluster.path("dev")];
+    cluster.spawn("dev", texts(&args));
+    cluster.endpoints.push(url);
+    wait_findings(&cluster, &["certificate_list_ineffective"]);
+}
+
+#[test]
+fn member_add_prints_https_for_a_placement_member_with_tls() {
+    let (files, mut cluster) = (Files::new(), Cluster::empty());
+    files.sign("peer", 100);
+    let ([n1, n2, disk], proxy) = (std::array::from_fn(|_| free_tls_url()), free_url());
+    let mut args = texts(&["placement", "--name=n1", "--replicas=1", "--data-dir", &cluster.path("n1")]);
+    args.extend(texts(&["--listen-peer-urls", &n1, &format!("--initial-cluster=n1={n1}")]));
+    args.extend(files.flags("peer-", "peer"));
+    cluster.spawn("n1", args);
+    start(&mut cluster, &files, "store", "disk", &["--placement-endpoints", &n1, "--listen-peer-urls", &disk]);
+    start(&mut cluster, &files, "proxy", "x1", &["--placement-endpoints", &n1, "--listen-client-urls", &proxy]);
+    cluster.endpoints.push(proxy);
+    cluster.wait_healthy();
+    let printed = Etcdctl::of(&cluster).lines(&["member", "add", "n2", "--peer-urls", &n2]).concat();
+    assert!(printed.contains(&format!("n1={n1}")), "{printed}");
+}

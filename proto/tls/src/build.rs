@@ -73,8 +73,8 @@ pub fn build(settings: &Settings, contents: &Contents, now: i64) -> Result<Built
     let trusted = match (&settings.authorities, &contents.authorities) {
         (Some(file), Some(bytes)) => {
             let trusted = certificates(file, bytes)?;
-            // A bundle may still have authorities that have expired. It is useless only when all have.
-            loaded.push(Loaded { file: file.clone(), ends: trusted.iter().map(end).max().unwrap_or(i64::MAX) });
+            let ends = ca_expiry(&provider, &trusted, me.iter().chain(&dials_as), now);
+            loaded.push(Loaded { file: file.clone(), ends });
             trusted
         }
         _ => contents.listed.clone(),
@@ -111,6 +111,24 @@ fn lists(settings: &Settings, contents: &Contents) -> Result<(InForce, Revoked),
     let mut digest = DefaultHasher::new();
     lists.revoked.hash(&mut digest);
     Ok((InForce { lists, revoked_digest: digest.finish().max(1) }, revoked))
+}
+
+/// When the first of the process's `own` certificates loses its last trusted CA. If other CAs have issued them, any trusted one may be in
+/// use, so the next to expire counts.
+fn ca_expiry<'a>(
+    provider: &CryptoProvider,
+    trusted: &[CertificateDer<'_>],
+    own: impl Iterator<Item = &'a CertifiedKey>,
+    now: i64,
+) -> i64 {
+    let verifier = Lenient::new(&[], provider.signature_verification_algorithms);
+    let of_chain = |own: &CertifiedKey| {
+        let issuers = trusted.iter().filter(|ca| own.cert.iter().any(|der| verifier.is_issued_by(der, ca)));
+        issuers.map(end).max()
+    };
+    let ends = || trusted.iter().map(end);
+    let next = || ends().filter(|end| *end >= now).min().or_else(|| ends().max());
+    own.filter_map(of_chain).min().or_else(next).unwrap_or(i64::MAX)
 }
 
 /// When a certificate expires, in seconds since 1970.
@@ -190,30 +208,23 @@ impl Trust<'_> {
         Ok(Arc::new(config))
     }
 
-    /// The authorities that have not expired, because rustls does not check that. If all have, health reports it, and the last one to
-    /// expire still counts: a running cluster is not stopped for that.
-    fn roots(&self) -> Result<Arc<RootCertStore>, LoadError> {
-        let counts_from = self.trusted.iter().map(end).max().unwrap_or(i64::MAX).min(self.now);
-        let counting = self.trusted.iter().filter(|der| end(der) >= counts_from);
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(counting.cloned());
-        if roots.is_empty() {
-            // Those that have not expired cannot be used.
-            roots.add_parsable_certificates(self.trusted.iter().cloned());
-        }
+    /// The CAs that have not expired, because rustls does not check that. `None`: all have.
+    fn roots(&self) -> Result<Option<Arc<RootCertStore>>, LoadError> {
+        let (mut roots, has_expired) = (RootCertStore::empty(), |der: &CertificateDer<'_>| end(der) < self.now);
+        roots.add_parsable_certificates(self.trusted.iter().filter(|der| !has_expired(der)).cloned());
         match (roots.len(), &self.settings.authorities) {
+            (0, _) if self.trusted.iter().any(has_expired) => Ok(None),
             (0, Some(file)) => Err(LoadError::NoAuthority { file: file.clone() }),
             (0, None) => Err(LoadError::NoList),
-            _ => Ok(Arc::new(roots)),
+            _ => Ok(Some(Arc::new(roots))),
         }
     }
 
     fn callers(&self) -> Result<Callers, LoadError> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, Arc::clone(self.provider))
-            .build()
-            .map_err(unusable)?;
+        let verifier = |roots| WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(self.provider)).build();
         Ok(Callers {
-            verifier,
+            verifier: self.roots()?.map(verifier).transpose().map_err(unusable)?,
+            algorithms: self.provider.signature_verification_algorithms,
             lenient: self.lenient(),
             trusted: self.trusted.clone(),
             revoked: Arc::clone(&self.revoked),
@@ -240,9 +251,10 @@ impl Trust<'_> {
     fn judge(&self) -> Result<Judge, LoadError> {
         let roots = match self.roots() {
             // Not an error: many processes never make connections with these settings.
-            Err(LoadError::NoList) => return Ok(Judge::Nobody),
+            Err(LoadError::NoList) => None,
             roots => roots?,
         };
+        let Some(roots) = roots else { return Ok(Judge::Nobody) };
         let verifier =
             WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(self.provider)).build().map_err(unusable)?;
         Ok(Judge::By(verifier))
@@ -262,7 +274,7 @@ mod tests {
 
     use super::*;
     use crate::certificate::now;
-    use crate::issue::{Authority, Pair};
+    use crate::issue::{Authority, Pair, self_signed};
 
     /// Whether a port accepts a caller with this certificate. The arguments are the contents of files.
     fn judged(trusted: &str, revoked: &str, shown: &Pair) -> Result<(), rustls::Error> {
@@ -329,17 +341,36 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_that_has_expired_counts_only_if_no_other_is_left() {
+    fn an_expired_ca_admits_nobody() {
         let [old, new] = ["old", "new"].map(|name| Authority::new(name).unwrap());
         let [lost, shown] = ["lost", "someone"].map(|name| old.certificate(name, &[], 1).unwrap());
         let list = old.revoke(&[&lost.certificate]).unwrap();
         let own = old.pair().certificate.clone();
         let both = format!("{own}{}", new.certificate("trusted itself", &[], 5_000).unwrap().certificate);
         let later = now() + 4_000 * 86_400;
-        assert_eq!((judged(&both, &list, &shown), judged_at(later, &own, &list, &shown)), (Ok(()), Ok(())));
-        assert_eq!(judged_at(later, &both, &list, &shown), Err(CertificateError::UnknownIssuer.into()));
+        assert_eq!(judged(&both, &list, &shown), Ok(()));
         let unusable = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-        assert_eq!(judged_at(later, &format!("{own}{unusable}"), &list, &shown), Ok(()));
+        for trusted in [format!("{own}{unusable}"), own, both] {
+            assert_eq!(judged_at(later, &trusted, &list, &shown), Err(CertificateError::UnknownIssuer.into()));
+        }
+    }
+
+    #[test]
+    fn ca_expiry_follows_the_chain_in_use() {
+        let (provider, ca) = (crate::provider(), Authority::new("ca").unwrap());
+        let der = |pair: &Pair| pem::certificates(pair.certificate.as_bytes()).unwrap().remove(0);
+        let own = ca.certificate("me", &[], 1).unwrap();
+        let key = provider.key_provider.load_private_key(pem::key(own.key.as_bytes()).unwrap()).unwrap();
+        let (own, issuer) = ([CertifiedKey::new(vec![der(&own)], key)], der(ca.pair()));
+        let [expired, earlier, later] = [-1, 5, 5_000].map(|days| der(&self_signed("ca", &[], days).unwrap()));
+        for (trusted, expected) in [
+            (vec![&earlier, &issuer, &later], &issuer),
+            (vec![&expired, &earlier, &later], &earlier),
+            (vec![&expired], &expired),
+        ] {
+            let trusted: Vec<_> = trusted.into_iter().cloned().collect();
+            assert_eq!(ca_expiry(&provider, &trusted, own.iter(), now()), end(expected));
+        }
     }
 
     #[test]

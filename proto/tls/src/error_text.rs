@@ -79,7 +79,7 @@ pub fn of_certificate(error: &CertificateError) -> String {
         CertificateError::NotValidYet => "is not valid yet: check both clocks".to_owned(),
         CertificateError::Revoked => "has been revoked".to_owned(),
         CertificateError::UnknownIssuer => {
-            "is signed by an unknown CA: use a certificate from a trusted CA, or add its CA to the trusted CA file"
+            "is signed by an unknown CA, or an expired one: use another certificate, or update the trusted CA file"
                 .to_owned()
         }
         CertificateError::BadSignature => {

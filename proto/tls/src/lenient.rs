@@ -95,6 +95,18 @@ impl Lenient {
         Some(verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms))
     }
 
+    /// Whether `issuer` has signed `der`, regardless of dates and purposes.
+    pub fn is_issued_by(&self, der: &[u8], issuer: &[u8]) -> bool {
+        let verify = || {
+            let (certificate, issuer) = (parse(der)?, parse(issuer)?.tbs_certificate);
+            let (algorithm, signature) =
+                (content(&certificate.signature_algorithm)?, certificate.signature.as_bytes()?);
+            let is_named = issuer.subject == certificate.tbs_certificate.issuer;
+            Some(is_named && self.has_signed(&issuer.subject_public_key_info, &algorithm, signed_part(der)?, signature))
+        };
+        verify().unwrap_or(false)
+    }
+
     fn has_signed(&self, key: &SubjectPublicKeyInfoOwned, algorithm: &[u8], signed: &[u8], signature: &[u8]) -> bool {
         let Some(kind) = content(&key.algorithm) else { return false };
         let fits = self.algorithms.all.iter().filter(|known| {

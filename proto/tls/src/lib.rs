@@ -7,8 +7,8 @@
 //! ```
 //!
 //! - Files are accepted in all forms in which people save them ([`pem`]). An error names the flag of the file, and says what to do.
-//! - [`Credentials`] reads them again while the process runs. New connections use the new certificates, existing ones continue. If the new
-//!   files cannot be used, nothing changes.
+//! - [`Credentials`] reads them again while the process runs. New connections use the new certificates, existing ones continue. A file that
+//!   cannot be used keeps its previous contents.
 //! - [`error_text`] turns TLS errors into messages that tell an administrator what to do.
 //!
 //! Callers' addresses are deliberately not compared with the names in their certificates.
@@ -39,6 +39,7 @@ pub use certificate::{Certificate, date};
 pub use dial::{Dialled, Dialler};
 pub use issue::{Authority, IssueError, Pair};
 pub use reload::{Credentials, InForce, LoadError, Loaded};
+pub use revoked::merge_crls;
 pub use settings::{Allowed, File, Identity, Lists, Protocol, ProtocolError, Settings, Version};
 pub use socket::{Listener, Socket, SocketFile};
 

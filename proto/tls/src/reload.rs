@@ -4,8 +4,8 @@
 //!    and before a handshake if the metadata of a file has changed.
 //! 2. If they have changed, a trusted authority has expired, or the clock was set back, it builds a new configuration for the next
 //!    handshakes. Existing connections keep the old one.
-//! 3. If the new files cannot be used, the old configuration stays. The files may just be being copied, so an error is logged only if it is
-//!    still there at the next check, and only once.
+//! 3. A file that cannot be used keeps its previous contents, and does not hold up the others. It may just be being copied, so its error is
+//!    reported only if it is still there at the next check.
 //!
 //! Where the settings have no list of names or of revoked certificates, [`Credentials::inherit`] supplies that of another process.
 
@@ -110,34 +110,45 @@ pub struct Contents {
     pub inherited: Lists,
 }
 
+/// Files that are reloaded together.
+#[derive(Clone, Copy)]
+enum FileGroup {
+    Identity,
+    OutgoingIdentity,
+    Cas,
+    Crls,
+}
+
+impl FileGroup {
+    const ALL: [Self; 4] = [Self::Identity, Self::OutgoingIdentity, Self::Cas, Self::Crls];
+}
+
 impl Contents {
-    /// Reads them. A certificate that the process has made itself is taken from `before`, unless it expires soon.
-    fn read(settings: &Settings, before: Option<&Self>) -> Result<Self, LoadError> {
-        let identity = match &settings.identity {
-            Identity::Nobody => None,
-            Identity::Files { certificate, key } => Some([read(certificate)?, read(key)?]),
-            Identity::Own { hosts, days } => {
-                let kept = before.and_then(|before| before.identity.clone()).filter(|[pem, _]| counts_on(pem));
-                Some(match kept {
-                    Some(kept) => kept,
-                    None => {
+    /// Reads one group. A certificate that the process has made itself is kept, unless it expires soon.
+    fn read(&mut self, settings: &Settings, group: FileGroup) -> Result<(), LoadError> {
+        match group {
+            FileGroup::Identity => match &settings.identity {
+                Identity::Nobody => {}
+                Identity::Files { certificate, key } => self.identity = Some([read(certificate)?, read(key)?]),
+                Identity::Own { hosts, days } => {
+                    if !self.identity.as_ref().is_some_and(|[pem, _]| counts_on(pem)) {
                         let made = self_signed("braid", hosts, *days)?;
-                        [made.certificate.into_bytes(), made.key.into_bytes()]
+                        self.identity = Some([made.certificate.into_bytes(), made.key.into_bytes()]);
                     }
-                })
+                }
+            },
+            FileGroup::OutgoingIdentity => {
+                if let Some((certificate, key)) = &settings.dials_as {
+                    self.dials_as = Some([read(certificate)?, read(key)?]);
+                }
             }
-        };
-        let dials_as = settings.dials_as.as_ref();
-        Ok(Self {
-            identity,
-            dials_as: dials_as
-                .map(|(certificate, key)| Ok::<_, LoadError>([read(certificate)?, read(key)?]))
-                .transpose()?,
-            authorities: settings.authorities.as_ref().map(read).transpose()?,
-            listed: listed(settings, before),
-            revoked: settings.revoked.as_ref().map(read).transpose()?,
-            inherited: before.map(|before| before.inherited.clone()).unwrap_or_default(),
-        })
+            FileGroup::Cas => {
+                self.authorities = settings.authorities.as_ref().map(read).transpose()?;
+                self.listed = listed(settings, self);
+            }
+            FileGroup::Crls => self.revoked = settings.revoked.as_ref().map(read).transpose()?,
+        }
+        Ok(())
     }
 }
 
@@ -165,15 +176,12 @@ fn stamps(settings: &Settings) -> Stamps {
 
 /// The machine's own list of authorities, if the process needs it. While it cannot be read, because it is being replaced, the previous one
 /// counts.
-fn listed(settings: &Settings, before: Option<&Contents>) -> Vec<CertificateDer<'static>> {
+fn listed(settings: &Settings, before: &Contents) -> Vec<CertificateDer<'static>> {
     if settings.authorities.is_some() || settings.trusts_anybody && !settings.require_client_cert {
         return Vec::new();
     }
     let listed = rustls_native_certs::load_native_certs().certs;
-    match before {
-        Some(before) if listed.is_empty() => before.listed.clone(),
-        _ => listed,
-    }
+    if listed.is_empty() { before.listed.clone() } else { listed }
 }
 
 fn counts_on(certificate: &[u8]) -> bool {
@@ -181,18 +189,13 @@ fn counts_on(certificate: &[u8]) -> bool {
     read.is_some_and(|certificate| certificate.ends > now() + RENEWED_BEFORE_SECONDS)
 }
 
-/// The error of the last check.
-#[derive(Debug, PartialEq, Eq)]
-struct Trouble {
-    why: String,
-    logged: bool,
-}
-
 /// Certificates that are kept up to date.
 pub struct Credentials {
     settings: Settings,
     built: ArcSwap<Built>,
-    seen: Mutex<(Contents, Option<Trouble>)>,
+    /// The contents in use, and the errors of the last check. Locked while files are read.
+    seen: Mutex<(Contents, Vec<String>)>,
+    reload_errors: ArcSwap<Vec<String>>,
     /// When the last [`Self::refresh`] began, and what it found.
     refreshed: Arc<tokio::sync::Mutex<(Instant, Stamps)>>,
     /// When the last incoming handshake was refused, with the caller and the reason.
@@ -206,9 +209,17 @@ impl Credentials {
     /// If one of them cannot be used, or they do not belong together.
     pub fn load(settings: Settings) -> Result<Self, LoadError> {
         let refreshed = Arc::new((Instant::now(), stamps(&settings)).into());
-        let contents = Contents::read(&settings, None)?;
+        let mut contents = Contents::default();
+        FileGroup::ALL.into_iter().try_for_each(|group| contents.read(&settings, group))?;
         let built = ArcSwap::from_pointee(build(&settings, &contents, now())?);
-        Ok(Self { settings, built, seen: Mutex::new((contents, None)), refreshed, refusal: Mutex::default() })
+        Ok(Self {
+            settings,
+            built,
+            seen: Mutex::new((contents, Vec::new())),
+            reload_errors: ArcSwap::default(),
+            refreshed,
+            refusal: Mutex::default(),
+        })
     }
 
     /// Reads the files again. Blocks while it reads from disk.
@@ -255,6 +266,11 @@ impl Credentials {
         Arc::clone(&self.built.load().in_force)
     }
 
+    /// Why files could not be used at the last two checks.
+    pub fn reload_errors(&self) -> Vec<String> {
+        self.reload_errors.load().to_vec()
+    }
+
     /// The caller and the reason of the last refused handshake, if that was recent.
     pub fn recent_refusal(&self) -> Option<String> {
         let (at, refusal) = self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
@@ -273,44 +289,46 @@ impl Credentials {
     }
 
     fn check_at(&self, now: i64) {
-        let (since, until) = {
-            let built = self.built.load();
-            (built.since, built.until)
-        };
-        let has_expired = now > until;
-        // A clock that was ahead has made certificates look expired.
-        let is_in_time = !has_expired && now >= since;
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let (contents, trouble) = &mut *seen;
-        let loaded_anew = Contents::read(&self.settings, Some(contents)).and_then(|new| {
-            let is_same = new == *contents && is_in_time;
-            let built = if is_same { None } else { Some(build(&self.settings, &new, now)?) };
-            Ok((new, built))
-        });
-        match loaded_anew {
-            Ok((new, built)) => {
-                // The machine's own list always has some that expire soon, and its updates replace them.
-                if has_expired && let Some(file) = &self.settings.authorities {
-                    tracing::warn!(%file, "a certificate in this file has expired; it is ignored if the file contains others");
+        let (contents, last_errors) = &mut *seen;
+        let (mut next, mut built, mut errors) = (contents.clone(), None, Vec::new());
+        for group in FileGroup::ALL {
+            let reloaded = next.read(&self.settings, group).and_then(|()| {
+                if next != *contents {
+                    built = Some(build(&self.settings, &next, now)?);
+                    contents.clone_from(&next);
                 }
-                if new != *contents {
-                    tracing::info!(files = self.names(), "reloaded certificates for new connections");
-                }
-                if let Some(built) = built {
-                    self.built.store(Arc::new(built));
-                }
-                (*contents, *trouble) = (new, None);
-            }
-            Err(error) => {
-                let why = error.to_string();
-                let again = trouble.take().filter(|trouble| trouble.why == why);
-                let is_logged = again.as_ref().is_some_and(|trouble| trouble.logged);
-                if again.is_some() && !is_logged {
-                    tracing::error!(%error, "failed to reload certificates; keeping the previous ones");
-                }
-                *trouble = Some(Trouble { logged: again.is_some(), why });
+                Ok(())
+            });
+            if let Err(error) = reloaded {
+                errors.push(error.to_string());
+                next.clone_from(contents);
             }
         }
+        let Built { since, until, .. } = **self.built.load();
+        // The machine's own list always has some that expire soon, and its updates replace them.
+        if now > until
+            && let Some(file) = &self.settings.authorities
+        {
+            tracing::warn!(%file, "a CA in this file has expired; the certificates that it has issued are rejected");
+        }
+        if built.is_some() {
+            tracing::info!(files = self.names(), "reloaded certificates for new connections");
+        } else if !(since..=until).contains(&now) {
+            built = build(&self.settings, contents, now).map_err(|error| errors.push(error.to_string())).ok();
+        }
+        if let Some(built) = built {
+            self.built.store(Arc::new(built));
+        }
+        self.report(errors.iter().filter(|error| last_errors.contains(error)).cloned().collect());
+        *last_errors = errors;
+    }
+
+    fn report(&self, errors: Vec<String>) {
+        for error in errors.iter().filter(|error| !self.reload_errors.load().contains(error)) {
+            tracing::error!(%error, "failed to reload certificates; keeping the previous ones");
+        }
+        self.reload_errors.store(Arc::new(errors));
     }
 
     fn names(&self) -> String {
@@ -407,6 +425,41 @@ mod tests {
         fs::remove_file(dir.path().join("ca")).unwrap();
         credentials.reload_changed();
         assert!(credentials.server().is_some());
+    }
+
+    #[test]
+    fn an_unusable_file_is_reported_and_blocks_no_other_reload() {
+        for broken in ["key", "ca", "crl"] {
+            let [old, new] = ["old", "new"].map(|name| Authority::new(name).unwrap());
+            let (dir, settings) = folder(&old);
+            let put = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
+            let (client, renewed) = (old.certificate("app", &[], 1).unwrap(), new.certificate("me", &[], 20).unwrap());
+            write(&dir, &old.certificate("me", &[], 10).unwrap());
+            put("crl", &old.revoke(&[]).unwrap());
+            let revoked = Some(File { flag: "--client-crl-file", path: dir.path().join("crl") });
+            let credentials = Credentials::load(Settings { revoked, ..settings }).unwrap();
+            let replace_all = || {
+                write(&dir, &renewed);
+                put("ca", &new.pair().certificate);
+                put("crl", &old.revoke(&[&client.certificate]).unwrap());
+            };
+            replace_all();
+            put(broken, "words");
+            for errors in [0, 1] {
+                credentials.reload_changed();
+                assert_eq!(credentials.reload_errors().len(), errors, "{broken}");
+            }
+            let ca = credentials.seen.lock().unwrap().0.authorities.clone().unwrap();
+            let is_revoked =
+                credentials.check(&pem::certificates(client.certificate.as_bytes()).unwrap()[0], &[]).is_err();
+            let reloaded = [days_left(&credentials) == 20, ca == new.pair().certificate.as_bytes(), is_revoked];
+            assert_eq!(reloaded, ["key", "ca", "crl"].map(|name| name != broken));
+            credentials.check_at(now() + 4_000 * 86_400);
+            assert_eq!(credentials.built.load().until, i64::MAX, "the CA expires all the same");
+            replace_all();
+            credentials.reload_changed();
+            assert!(credentials.reload_errors().is_empty());
+        }
     }
 
     #[test]

@@ -53,6 +53,20 @@ impl Revoked {
     }
 }
 
+/// Appends those `others` to the DER `lists` that revoke a further certificate.
+pub fn merge_crls<T: AsRef<[u8]> + Clone>(lists: &mut Vec<T>, others: &[T]) {
+    let mut revoked = Revoked::default();
+    let mut adds = |der: &T| {
+        let Some(list) = list_of(der.as_ref()) else { return false };
+        let serials = revoked.0.entry(list.issuer.to_vec()).or_default();
+        let before = serials.len();
+        serials.extend(list.serials);
+        serials.len() > before
+    };
+    lists.iter().for_each(|der| _ = adds(der));
+    lists.extend(others.iter().filter(|der| adds(der)).cloned());
+}
+
 /// The contents of a revocation list.
 struct List<'a> {
     issuer: &'a [u8],

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -62,7 +62,9 @@ fn trusted_itself(
 
 #[derive(Debug)]
 pub struct Callers {
-    pub verifier: Arc<dyn ClientCertVerifier>,
+    /// `None`: all CAs have expired.
+    pub verifier: Option<Arc<dyn ClientCertVerifier>>,
+    pub algorithms: WebPkiSupportedAlgorithms,
     pub lenient: Lenient,
     pub trusted: Vec<CertificateDer<'static>>,
     pub revoked: Arc<Revoked>,
@@ -71,7 +73,7 @@ pub struct Callers {
 
 impl ClientCertVerifier for Callers {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.verifier.root_hint_subjects()
+        self.verifier.as_ref().map_or(&[], |verifier| verifier.root_hint_subjects())
     }
 
     fn verify_client_cert(
@@ -83,7 +85,10 @@ impl ClientCertVerifier for Callers {
         let judged = trusted_itself(&self.trusted, end_entity, now);
         match judged.or_else(|| Some(self.lenient.judge(end_entity, lenient::CLIENT_AUTH, now)?.map_err(Error::from))) {
             Some(judged) => judged?,
-            None => _ = self.verifier.verify_client_cert(end_entity, intermediates, now)?,
+            None => {
+                let verifier = self.verifier.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+                verifier.verify_client_cert(end_entity, intermediates, now)?;
+            }
         }
         self.revoked.check(end_entity, intermediates)?;
         self.allowed.check(end_entity).map(|()| ClientCertVerified::assertion())
@@ -96,7 +101,7 @@ impl ClientCertVerifier for Callers {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let shown = self.lenient.has_key_tls12(message, cert, dss);
-        shown.unwrap_or_else(|| self.verifier.verify_tls12_signature(message, cert, dss))
+        shown.unwrap_or_else(|| verify_tls12_signature(message, cert, dss, &self.algorithms))
     }
 
     fn verify_tls13_signature(
@@ -106,11 +111,11 @@ impl ClientCertVerifier for Callers {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let shown = self.lenient.has_key_tls13(message, cert, dss);
-        shown.unwrap_or_else(|| self.verifier.verify_tls13_signature(message, cert, dss))
+        shown.unwrap_or_else(|| verify_tls13_signature(message, cert, dss, &self.algorithms))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.verifier.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 
@@ -119,7 +124,7 @@ impl ClientCertVerifier for Callers {
 pub enum Judge {
     /// All are accepted.
     Anybody,
-    /// None is accepted, except for those that are themselves trusted, because no authority is known.
+    /// None is accepted, except for those that are themselves trusted, because no CA is known or all have expired.
     Nobody,
     /// By their authorities.
     By(Arc<WebPkiServerVerifier>),

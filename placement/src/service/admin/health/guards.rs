@@ -1,4 +1,5 @@
-//! Lists of allowed names and of revoked certificates that are missing, differ, have no flag or can be bypassed, and refused handshakes.
+//! Lists of allowed names and of revoked certificates that are missing, differ, have no flag or can be bypassed; refused handshakes, and
+//! files that cannot be reloaded.
 //!
 //! Stores and proxies report what they lack in their heartbeats. Members are asked, and so are stores before 0.3.0.
 
@@ -162,6 +163,19 @@ fn judge(Process { who, guards, is_proxy }: &Process<'_>, lists: &[MemberGuard<'
         if lists.iter().all(|(listed, _)| listed.kind != guard.kind) {
             report_saved(who, guard, found);
         }
+    }
+    for error in &guards.reload_errors {
+        let text = format!(
+            "{who} cannot reload a file, and uses its previous contents: {error}. Replace it before the next restart"
+        );
+        found.warning(Kind::CertificateReload, text);
+    }
+    for flag in &guards.ineffective_flags {
+        let text = format!(
+            "{flag} has no effect on {who}, whose port accepts callers without a certificate: restart it with \
+             https:// and a trusted CA file, or without that flag"
+        );
+        found.warning(Kind::CertificateListIneffective, text);
     }
     if guards.is_tls_optional {
         let text = format!(

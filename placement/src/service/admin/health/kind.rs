@@ -61,6 +61,8 @@ kinds! {
     BrokenInvariant = "broken_invariant",
     CertificateExpiry = "certificate_expiry",
     CertificateName = "certificate_name",
+    CertificateReload = "certificate_reload",
+    CertificateListIneffective = "certificate_list_ineffective",
     CertificateList = "certificate_list",
     CertificateListsDiffer = "certificate_lists_differ",
     CertificateListSaved = "certificate_list_saved",
