@@ -54,7 +54,7 @@ mod size;
 mod snapshot;
 mod stored_counts;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod versions;
 
 pub use apply::{READERS_MAX, Superseded, read_ahead};

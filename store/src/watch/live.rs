@@ -264,9 +264,10 @@ struct Before<'a> {
 }
 
 impl Before<'_> {
-    /// The record that `change` has superseded. `None` if nobody wants it, if there was none, or if it is compacted.
+    /// The record that `change` has superseded. `None` if nobody wants it, or if there was none. What apply has read is valid
+    /// even below the compaction floor, which can overtake a large delete.
     fn of(&self, change: &Change, revision: i64, sub: u32) -> Result<Option<Record>, Damaged> {
-        if !self.wanted || change.supersedes == 0 || revision - 1 < self.data.floor() {
+        if !self.wanted || change.supersedes == 0 {
             return Ok(None);
         }
         match self.superseded.get(revision, sub) {
@@ -303,4 +304,34 @@ fn single(range: &KeyRange) -> Option<Bytes> {
     let (start, end) = (&range.start, &range.end);
     let one = end.len() == start.len() + 1 && end.starts_with(start) && end.ends_with(&[0]);
     one.then(|| start.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::key::user_key;
+    use braid_proto::pb::Region;
+    use braid_rows::WriteBatch;
+
+    use super::*;
+    use crate::engine::Boundary;
+    use crate::engine::tests::open;
+
+    #[test]
+    fn live_event_keeps_prev_kv_when_compaction_overtakes_apply() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (db, boundary) = (open(&dir), Arc::new(Boundary::default()));
+        boundary.open(&db).expect("readable");
+        let data = RegionData::open(db, &Region { id: 1, ..Region::default() }, Arc::clone(&boundary));
+        let apply = |revision, change: &Change| {
+            let txn = TxnEffect { revision, changes: vec![change.clone()], subs: Vec::new() };
+            data.apply_keeping(&[txn], &[], &[], WriteBatch::default(), &|_| true).expect("applied")
+        };
+        let key = Change { key: user_key(b"k"), ..Change::default() };
+        apply(2, &Change { create_revision: 2, version: 1, value: "old".into(), ..key.clone() });
+        boundary.raise(3).expect("written");
+        let delete = Change { supersedes: 2, delete: true, ..key };
+        let before = Before { data: &data, superseded: &apply(3, &delete), wanted: true };
+        let sent = event(&before, &delete, 3, 0).expect("readable");
+        assert_eq!(sent.and_then(|sent| sent.event?.prev_kv).expect("a previous value").value, "old");
+    }
 }
