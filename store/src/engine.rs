@@ -30,6 +30,7 @@ mod boundary;
 mod changes;
 mod compaction_filter;
 mod copies;
+mod count_cache;
 mod counts;
 mod events;
 mod hash;

@@ -148,6 +148,10 @@ impl Inner {
         published.applied = published.applied.max(newest);
         published.sound_upto = i64::MAX;
         published.changes += changes.len() as u64;
+        let cached_below = published.cached_below();
+        if changes.iter().any(|change| change.revision < cached_below) {
+            published.count_cache = Arc::default();
+        }
         let mut grown = Vec::new();
         for change in changes {
             published.recent.push(*change);

@@ -243,6 +243,7 @@ impl Published {
 
     /// The counts are wrong. They are built again.
     fn drop_counts(&mut self, facts: fmt::Arguments<'_>) {
+        self.count_cache = Arc::default();
         invariant::broken(Invariant::KeyCounts, facts);
         (self.counts, self.counts_were_wrong) = (None, true);
     }

@@ -192,6 +192,7 @@ impl RegionData {
         published.sound_upto = i64::MAX;
         published.recent = Recent::new(newest);
         published.counts = None;
+        published.count_cache = Arc::default();
         Ok(())
     }
 

@@ -86,6 +86,7 @@ impl RegionData {
         inner.deltas = None;
         let published = Arc::make_mut(&mut inner.published);
         published.join_counts(theirs.as_deref());
+        published.count_cache = Arc::default();
         published.range = merged.range();
         published.applied = published.applied.max(newest);
         published.sound_upto = i64::MAX;

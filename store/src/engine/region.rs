@@ -21,6 +21,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::boundary::Boundary;
 use super::changes::ChangeKind;
+use super::count_cache::CountCache;
 use super::key::{self, EVENTS, HISTORY, LATEST, StoredKey};
 use super::locks::Locks;
 use super::recent::Recent;
@@ -52,6 +53,15 @@ pub struct Published {
     pub counts_are_used: bool,
     /// Whether they have ever contradicted the data. The stored ones may be wrong too, then.
     pub counts_were_wrong: bool,
+    /// Counts at revisions below [`Self::cached_below`].
+    pub count_cache: Arc<CountCache>,
+}
+
+impl Published {
+    /// Counts below this revision need the disk, and are cached. It never decreases while the same cache is in use.
+    pub(super) fn cached_below(&self) -> i64 {
+        self.recent.complete_above().max(self.events_mark)
+    }
 }
 
 /// Keys that were created or deleted, in order.
@@ -129,6 +139,7 @@ impl RegionData {
             counts: None,
             counts_are_used: false,
             counts_were_wrong: false,
+            count_cache: Arc::default(),
         };
         Self {
             db,

@@ -12,6 +12,7 @@ use braid_store_core::view::{BaseView, Damaged, Pass, Visit};
 use bytes::Bytes;
 
 use super::boundary::Boundary;
+use super::count_cache::CachedCount;
 use super::read_view::quick_records_max;
 use super::region::Published;
 use super::scan::Reader;
@@ -88,13 +89,37 @@ impl Snapshot {
         if self.published.applied <= revision {
             return self.count(range, &[]).map(Some);
         }
-        let walk = || self.reader().count_versions(range, revision).map(Some);
-        let Some(counts) = &self.published.counts else { return walk() };
+        if revision >= self.published.cached_below() || range.is_empty() {
+            return self.recount(range, revision, None);
+        }
+        let cache = &self.published.count_cache;
+        let previous = cache.enclosing(range, revision, self.range());
+        let keys = match &previous {
+            Some(previous) if previous.range == *range => Some(previous.keys),
+            previous => self.recount(range, revision, previous.as_ref())?,
+        };
+        Ok(keys.inspect(|keys| cache.insert(range, revision, *keys, previous.as_ref())))
+    }
+
+    /// Counts in the cheapest way: from the changes since `revision`, from the `previous` count of a larger range, or key by key.
+    fn recount(&self, range: &KeyRange, revision: i64, previous: Option<&CachedCount>) -> Result<Option<u64>, Damaged> {
+        let walk = |part: &KeyRange| self.reader().count_versions(part, revision);
+        let Some(counts) = &self.published.counts else { return walk(range).map(Some) };
         // Looking at a change costs less than walking a key, so this at most doubles the cost of the walk that it may save.
-        let most = counts.total().max(GROWTH_CHANGES_MIN);
-        match self.growth(range, revision, usize::try_from(most).unwrap_or(usize::MAX))? {
-            Some(growth) => Ok(self.count(range, &[])?.checked_add_signed(-growth)),
-            None => walk(),
+        let mut most = counts.total().max(GROWTH_CHANGES_MIN);
+        let mut difference = None;
+        if let Some(previous) = previous {
+            let estimate = |part: &KeyRange| counts.count(part, &mut |_| Ok::<_, Damaged>(0));
+            let excess = previous.excess(range);
+            let (outside, inside) = (estimate(&excess)?, estimate(range)?);
+            // Every page of a list would repeat a failed attempt, so it is shorter.
+            most = outside.min(inside) / 4;
+            difference = (outside <= inside).then_some((previous.keys, excess));
+        }
+        match (self.growth(range, revision, usize::try_from(most).unwrap_or(usize::MAX))?, difference) {
+            (Some(growth), _) => Ok(self.count(range, &[])?.checked_add_signed(-growth)),
+            (None, Some((keys, excess))) => Ok(keys.checked_sub(walk(&excess)?)),
+            (None, None) => walk(range).map(Some),
         }
     }
 }

@@ -24,6 +24,7 @@ mod audit;
 mod caches;
 mod compacted;
 mod concurrent;
+mod count_cache;
 mod damage;
 mod deep;
 mod efforts;
