@@ -63,7 +63,7 @@ pub use boundary::Boundary;
 pub use changes::{Change, ChangeKind, Completeness};
 pub use compaction_filter::{Fate, fate};
 pub use copies::{each_live, live_record, mark_piece, next_attached};
-pub use events::{Ahead, Cursor, Moment, Page, PastEvent, known, page_changes, shown};
+pub use events::{Ahead, Cursor, Moment, Page, PastEvent, Quota, known, page_changes, shown};
 pub use hash::Unhashed;
 pub use key::{ATTACHED, CountsPart, EVENTS, HISTORY, LATEST, LEASES, LOCKS, StoredKey};
 pub use lease_index::{collect, forget, is_indexed};

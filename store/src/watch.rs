@@ -20,6 +20,7 @@ mod hearing;
 pub mod live;
 mod promises;
 mod ranges;
+mod read_ahead;
 mod service;
 
 use std::collections::BTreeMap;
@@ -46,6 +47,7 @@ use crate::request_scope::RequestScope;
 use feed::{Feed, Follow};
 use handover::Handover;
 use hearing::Hearing;
+use read_ahead::ReadAheadCache;
 
 pub use flushes::run;
 pub use service::RegionWatchService;
@@ -68,6 +70,7 @@ pub struct Publisher {
     unrest: Arc<Unrest<RegionId>>,
     flushes: Mutex<flushes::Flushes>,
     hearing: Mutex<Hearing>,
+    read_ahead: Mutex<ReadAheadCache>,
 }
 
 /// Why an order is rejected: the proxy violates the protocol.
@@ -86,6 +89,7 @@ impl Publisher {
     pub fn new(numbers: Arc<Numbers>, unrest: Arc<Unrest<RegionId>>, budget: Budget) -> Arc<Self> {
         Arc::new(Self {
             numbers,
+            read_ahead: Mutex::new(ReadAheadCache::new(budget.clone())),
             budget,
             regions: OnceLock::new(),
             feeds: Mutex::default(),
@@ -218,7 +222,7 @@ fn wake(publisher: &Arc<Publisher>, feed: &Arc<Feed>, revision: i64) {
 }
 
 fn follow(publisher: &Arc<Publisher>, feed: &Arc<Feed>, order: FollowOrder) -> Result<(), BadOrder> {
-    let left = |refusal, compacted| feed.push_left(Left { id: order.id, refusal, compacted });
+    let left = |refusal, compacted| feed.push_left(Left { id: order.id, refusal, compacted, next_revision: 0 });
     let Some(region) = publisher.region(order.region_id) else {
         left(Some(publisher.missing(order.region_id)), 0);
         return Ok(());
@@ -264,7 +268,7 @@ fn follow(publisher: &Arc<Publisher>, feed: &Arc<Feed>, order: FollowOrder) -> R
         publisher.kick();
         return Ok(());
     }
-    tokio::spawn(read_past(Arc::clone(publisher), region, follow));
+    tokio::spawn(catch_up::run(Arc::clone(publisher), region, follow, order.limit));
     Ok(())
 }
 
@@ -279,7 +283,7 @@ fn join(feed: &Arc<Feed>, region: &Arc<RegionPeer>, follow: &Arc<Follow>) -> Res
         feed.push_left(Left {
             id: follow.id,
             refusal: Some(busy("the proxy has too many watch subscriptions")),
-            compacted: 0,
+            ..Left::default()
         });
         return Ok(false);
     }
@@ -290,11 +294,6 @@ fn join(feed: &Arc<Feed>, region: &Arc<RegionPeer>, follow: &Arc<Follow>) -> Res
     metrics::gauge!("braid_watch_follows").increment(1.0);
     feed.push_joined(follow);
     Ok(true)
-}
-
-async fn read_past(publisher: Arc<Publisher>, region: Arc<RegionPeer>, follow: Arc<Follow>) {
-    catch_up::run(region, &follow).await;
-    publisher.kick();
 }
 
 /// The term in which this peer leads the region, if the region can be followed as requested.

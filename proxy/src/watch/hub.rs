@@ -196,7 +196,10 @@ impl Hub {
                         // This fails only if the hub has stopped.
                         _ = self.jobs.send(PlacerJob::Place { piece, range, attempt, trouble });
                     }
-                    Effect::Follow { store, order } => {
+                    Effect::Follow { store, mut order } => {
+                        if let Some(limit) = &mut order.limit {
+                            limit.heard = self.newest();
+                        }
                         let id = order.id;
                         if !self.send(state, store, watch_order::Order::Follow(order)) {
                             state.merge.left(store, id, Trouble::Lost(store));
@@ -419,6 +422,9 @@ impl Listener for Hub {
                 Some(watch_news::News::Joined(joined)) => merge.joined(store, joined.id, joined.frontier),
                 Some(watch_news::News::Left(left)) if left.compacted > 0 => {
                     merge.left_compacted(store, left.id, left.compacted);
+                }
+                Some(watch_news::News::Left(left)) if left.next_revision > 0 => {
+                    merge.left_at_limit(store, left.id, left.next_revision);
                 }
                 Some(watch_news::News::Left(left)) => {
                     let trouble = Trouble::Refused(store, left.refusal.unwrap_or_default());

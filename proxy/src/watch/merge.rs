@@ -17,7 +17,7 @@
 //!    together.
 //! 4. The cost of a frontier depends on the number of groups that are waiting for it, not of those that exist.
 //! 5. If a receiver has no room, it is behind. The group stores what it misses, within limits. Beyond them, the receiver is parked, and
-//!    gets a private group when it has room.
+//!    gets a private group when it has room. If all are behind, the group waits for them instead (`flow_control`).
 //! 6. An event at or below its store's promise is an error. It is reported, and delivered to those who can still receive it in order
 //!    (`late_events`).
 //! 7. Events that were delayed for a while are delivered gradually (`pace`).
@@ -25,6 +25,7 @@
 //! 9. The amount of waiting events is limited by [`Limits`] (`bounds`), and they are stored encoded (`waiting`).
 
 mod bounds;
+mod flow_control;
 pub mod group;
 mod lags;
 mod late_events;
@@ -41,8 +42,8 @@ use std::time::Duration;
 use braid_common::budget::Budget;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Follow, Refusal, RegionEpoch, RegionEvents, StoreFrontier};
-use braid_world::sabotage;
+use braid_proto::pb::{Follow, HistoryLimit, Refusal, RegionEpoch, RegionEvents, StoreFrontier};
+use braid_world::{sabotage, world};
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 
@@ -67,6 +68,8 @@ pub struct Limits {
     pub backlog_bytes: usize,
     /// Bytes that all groups store for members that are behind.
     pub backlogs_bytes: usize,
+    /// The most history that one follow asks for.
+    pub page_bytes: usize,
     /// How many revisions ago a subscription may start and still create a shared group. The group receives that much history before others
     /// in it, which only want new events, receive anything.
     pub recent: i64,
@@ -90,8 +93,10 @@ impl Limits {
             // A revision has to fit twice while it is delivered, and into one message.
             memory_bytes: (budget / 8 * 3).min(3 << 30),
             backlog_events: 4_096,
-            backlog_bytes: (budget / 8).min(4 << 20),
+            // Below the total, so that a group blocks before its members are parked, which refetches its backlog.
+            backlog_bytes: (budget / 16).min(4 << 20),
             backlogs_bytes: budget / 8,
+            page_bytes: world::limit(2_048) << 10,
             recent: 1_000,
             at_once: 64,
         }
@@ -164,7 +169,7 @@ pub struct Counts {
     /// Subscriptions.
     pub watches: usize,
     pub waiting_events: usize,
-    /// How often a piece was followed again, in total.
+    /// How often a piece was followed again, except after a pause.
     pub refollows: u64,
 }
 
@@ -180,6 +185,8 @@ pub struct Merge {
     streams: FxHashMap<StoreId, Stream>,
     /// Groups with pieces that no store is reporting on.
     silent: FxHashSet<u64>,
+    /// Groups that divide the memory for history among them. Those that have caught up stay until the next check.
+    catching_up: FxHashSet<u64>,
     lags: lags::Lags,
     /// Groups that are delivering delayed events gradually.
     handovers: FxHashSet<u64>,
@@ -216,6 +223,7 @@ impl Merge {
             pieces: FxHashMap::default(),
             streams: FxHashMap::default(),
             silent: FxHashSet::default(),
+            catching_up: FxHashSet::default(),
             lags: lags::Lags::default(),
             handovers: FxHashSet::default(),
             now: Duration::ZERO,
@@ -236,6 +244,7 @@ impl Merge {
     pub fn check(&mut self, heard: i64) {
         self.check_leaders();
         self.check_lags(heard);
+        self.release_windows();
     }
 
     /// Asks all stores for a frontier that have not sent one since this process heard of `revision`.
@@ -303,7 +312,14 @@ impl Merge {
                     && group.members[index].behind
                     && self.account(name, |group| group.resume(index))
                 {
-                    self.after_delivery(name);
+                    match self.groups.get_mut(&name).filter(|group| group.private) {
+                        Some(group) => {
+                            group.target = newest;
+                            self.heat(name);
+                            self.advance(name);
+                        }
+                        None => self.after_delivery(name),
+                    }
                 }
             }
             Some(Home::Parked(_)) => {
@@ -326,7 +342,7 @@ impl Merge {
                 let group = self.groups.get_mut(name)?;
                 // While nothing waits in a group, its frontier is only computed on demand.
                 if group.waiting_events == 0 {
-                    let reached = group.reckon(&self.streams, false);
+                    let reached = group.reckon(&self.streams);
                     group.frontier = group.frontier.max(reached);
                 }
                 let index = group.member(id).ok()?;
@@ -376,15 +392,17 @@ impl Merge {
     /// Follows a piece at the given places. `tiles` cover it, in key order. Ignored if the piece is not being placed.
     pub fn placed(&mut self, piece: u64, tiles: Vec<Tile>) {
         let Some((name, index)) = self.find(piece) else { return };
-        let Some(group) = self.groups.get_mut(&name) else { return };
-        let old = &group.tiling.pieces()[index];
-        if old.place != Place::Nowhere || tiles.is_empty() {
+        let group = &self.groups[&name];
+        if group.tiling.pieces()[index].place != Place::Nowhere || tiles.is_empty() {
             return;
         }
+        let page_bytes = self.page_bytes(group, index, tiles.len());
+        let Some(group) = self.groups.get_mut(&name) else { return };
+        let old = &group.tiling.pieces()[index];
         // What the group has delivered need not be sent again.
         let delivered = old.frontier.max(group.frontier);
         sabotage!(R6, let delivered = 0);
-        let (frontier, attempt, silence) = (delivered, old.attempt, old.silence);
+        let (frontier, attempt, silence, is_resumed) = (delivered, old.attempt, old.silence, old.is_resumed);
         self.pieces.remove(&piece);
         let mut pieces = Vec::with_capacity(tiles.len());
         for Tile { range, region, epoch, store } in tiles {
@@ -399,10 +417,12 @@ impl Merge {
                 end: range.end.clone(),
                 after: frontier,
                 prev_kv: group.prev_kv,
+                // The hub adds what was heard.
+                limit: Some(HistoryLimit { bytes: page_bytes as u64, required: group.frontier + 1, heard: 0 }),
             };
             self.effects.push(Effect::Follow { store, order });
             let (place, silence) = (Place::Asked { store, region }, Silence { region, ..silence });
-            pieces.push(Piece { id, range, frontier, attempt, place, silence, cut: i64::MAX });
+            pieces.push(Piece { id, range, frontier, attempt, place, silence, cut: i64::MAX, page_bytes, is_resumed });
         }
         group.tiling.retile(index, pieces);
         self.note_silence(name);
@@ -508,10 +528,12 @@ impl Merge {
             let Some(group) = self.groups.get(&name) else { continue };
             let piece = &group.tiling.pieces()[index];
             // Skips what was already received before the piece was followed there.
-            if piece.place.store() != Some(store)
-                || txn.revision <= piece.frontier.max(group.skipped)
-                || txn.revision > piece.cut
-            {
+            if piece.place.store() != Some(store) || txn.revision <= piece.frontier.max(group.skipped) {
+                continue;
+            }
+            if txn.revision > piece.cut {
+                // Even a blocked group needs the next frontier, to pause the piece.
+                self.streams.entry(store).or_default().hot.insert(name);
                 continue;
             }
             let promised = piece.reached(&self.streams).max(group.frontier);
@@ -522,6 +544,10 @@ impl Merge {
                 if !self.pass_by(name, revision) {
                     continue;
                 }
+            } else if self.outruns(group, piece, txn.revision) {
+                self.pause(name, index, promised);
+                self.advance(name);
+                continue;
             }
             if !self.account(name, |group| group.hold(index, txn.revision, &txn.events)) {
                 continue;
@@ -601,6 +627,9 @@ impl Merge {
             None if member.next + self.limits.recent > newest => self.found(key, member.next - 1, None),
             _ => self.found(key, member.next - 1, Some(newest)),
         };
+        if member.next <= newest {
+            self.catching_up.insert(name);
+        }
         self.settle_in(name, member, waits);
     }
 
@@ -640,6 +669,7 @@ impl Merge {
         let Some(group) = self.groups.remove(&name) else { return };
         self.silent.remove(&name);
         self.handovers.remove(&name);
+        self.catching_up.remove(&name);
         self.totals.waiting_events -= group.waiting_events;
         self.totals.waiting_bytes -= group.waiting_bytes;
         self.totals.backlogs_bytes -= group.backlog_bytes();
@@ -660,15 +690,16 @@ impl Merge {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let piece = &group.tiling.pieces()[index];
         let attempt = if piece.is_settled(&self.streams) { 0 } else { piece.attempt.saturating_add(1) };
-        let attempt = if piece.place == Place::Paused { 0 } else { attempt };
+        let is_resumed = piece.place.is_paused();
+        let attempt = if is_resumed { 0 } else { attempt };
         let reached = piece.reached(&self.streams);
         leave(&mut self.streams, piece.place);
         let (old, id) = (piece.id, self.next_id);
         self.next_id += 1;
-        self.refollows += 1;
+        self.refollows += u64::from(!is_resumed);
         group.tiling.change(index, |piece| {
             (piece.id, piece.frontier, piece.attempt, piece.place) = (id, reached, attempt, Place::Nowhere);
-            piece.cut = i64::MAX;
+            (piece.cut, piece.is_resumed) = (i64::MAX, is_resumed);
             piece.silence.why = trouble.why().unwrap_or(piece.silence.why);
         });
         let range = group.tiling.pieces()[index].range.clone();
@@ -714,10 +745,12 @@ impl Merge {
     fn advance(&mut self, name: u64) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let delivered = group.frontier;
-        let reached = group.reckon(&self.streams, false).max(delivered);
+        let reached = group.reckon(&self.streams).max(delivered);
         let through = self.pace(name, reached);
         if through > delivered {
-            self.account(name, |group| group.deliver(through));
+            let limits = self.limits;
+            self.account(name, |group| group.deliver(through, &limits));
+            self.make_private_if_blocked(name);
         }
         if self.groups.get(&name).is_some_and(|group| group.paused && group.handover.is_none()) {
             self.go_on(name);
@@ -734,7 +767,8 @@ impl Merge {
             self.account(name, Group::trim_backlog);
         }
         if overflows(self) {
-            self.park_behind(name);
+            self.make_private_if_blocked(name);
+            self.park_members(name, Group::take_slowest);
         }
         self.shed_backlogs();
         let Some(group) = self.groups.get_mut(&name) else { return };
@@ -769,7 +803,7 @@ impl Merge {
     fn shared(&mut self, key: &(KeyRange, bool)) -> Option<(u64, i64, i64)> {
         let name = *self.shared.get(key)?;
         let group = self.groups.get_mut(&name)?;
-        let reached = group.reckon(&self.streams, false).max(group.frontier);
+        let reached = group.reckon(&self.streams).max(group.frontier);
         Some((name, group.frontier, reached))
     }
 
@@ -809,11 +843,11 @@ impl Merge {
         waits.into_iter().map(|(_, revision)| revision).collect()
     }
 
-    /// Parks the members of a group that are behind, and removes what it stores for them.
-    fn park_behind(&mut self, name: u64) {
+    /// Parks the members of a group that `take` removes from it.
+    fn park_members(&mut self, name: u64, take: fn(&mut Group) -> Vec<Member>) {
         let Some(group) = self.groups.get(&name) else { return };
         let (range, prev_kv) = (group.range.clone(), group.prev_kv);
-        for member in self.account(name, Group::take_behind) {
+        for member in self.account(name, take) {
             let waits = self.take_waits(name, member.id);
             self.park(range.clone(), prev_kv, member, waits, None);
         }

@@ -48,7 +48,7 @@ impl Shards {
         let (count, whole) = (count.max(1), Limits::within(regions.budget().limit()));
         let limits = Limits {
             total_bytes: (whole.total_bytes / count).max(whole.group_bytes),
-            backlogs_bytes: (whole.backlogs_bytes / count).max(whole.backlog_bytes),
+            backlogs_bytes: (whole.backlogs_bytes / count).max(2 * whole.backlog_bytes),
             ..whole
         };
         let start = |_| Hub::start(Arc::clone(regions), Arc::clone(numbers), cluster_id, limits);

@@ -20,6 +20,7 @@ use std::ops::ControlFlow;
 use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use braid_proto::key::{KeyRange, strip_user};
+use braid_proto::pb::HistoryLimit;
 use braid_store_core::record::Record;
 use braid_store_core::view::Damaged;
 use braid_world::world;
@@ -47,6 +48,9 @@ const FEW_VERSIONS: usize = 512;
 /// Events that one page looks at, wanted or not. Then other watches get their turn.
 const PAGE_EVENTS_READ_MAX: usize = 32_768;
 
+/// What an event counts towards a [`HistoryLimit`] besides its encoding.
+const EVENT_OVERHEAD_BYTES: u64 = 256;
+
 /// A position in a region's past: revision and sub. Everything up to it, inclusive, is known.
 pub type Cursor = (i64, u32);
 
@@ -71,6 +75,36 @@ pub enum Page {
     },
     /// History begins at this revision, and some of the requested events may be gone.
     Compacted(i64),
+}
+
+/// How much more of a past may be read.
+#[derive(Debug, Default)]
+pub struct Quota {
+    /// What is left. `None`: everything may be read.
+    pub limit: Option<HistoryLimit>,
+    /// The first revision that did not fit.
+    pub exceeded_at: Option<i64>,
+}
+
+impl Quota {
+    /// Counts an event of a page that began at `cursor`. Returns false if the page must end before the event's revision. A revision that an
+    /// earlier page began is always completed.
+    fn take(&mut self, cursor: Cursor, revision: i64, bytes: usize) -> bool {
+        let Some(limit) = &mut self.limit else { return true };
+        let bytes = bytes as u64 + EVENT_OVERHEAD_BYTES;
+        if bytes > limit.bytes && revision > limit.required.max(cursor.0) && revision <= limit.heard {
+            self.exceeded_at = Some(revision);
+            return false;
+        }
+        limit.bytes = limit.bytes.saturating_sub(bytes);
+        true
+    }
+
+    /// How many changes to look up for the page at `cursor`: just enough to exceed the limit, unless a revision has to be completed.
+    fn changes_max(&self, cursor: Cursor) -> usize {
+        let limit = self.limit.as_ref().filter(|_| cursor.1 == u32::MAX);
+        limit.map_or(usize::MAX, |limit| (limit.bytes / EVENT_OVERHEAD_BYTES) as usize + 2).min(page_changes())
+    }
 }
 
 /// Changes that were found together with those of the last page, so that the next pages need not look for them again.
@@ -145,8 +179,8 @@ impl RegionData {
 }
 
 impl Snapshot {
-    /// The next events in `range` after `cursor`, up to revision `upto`. `ahead` is kept between the pages of one past. It may come from an
-    /// earlier moment, because nothing is added to what was final then.
+    /// [`Self::past_within`] without a limit.
+    #[cfg(test)]
     pub fn past(
         &self,
         range: &KeyRange,
@@ -155,12 +189,26 @@ impl Snapshot {
         prev_kv: bool,
         ahead: &mut Ahead,
     ) -> Result<Page, Damaged> {
-        let (changes, mut next) = self.changes_behind(range, cursor, upto, ahead)?;
+        self.past_within(range, cursor, upto, prev_kv, ahead, &mut Quota::default())
+    }
+
+    /// The next events in `range` after `cursor`, up to revision `upto`. `ahead` is kept between the pages of one past. It may come from an
+    /// earlier moment, because nothing is added to what was final then.
+    pub fn past_within(
+        &self,
+        range: &KeyRange,
+        cursor: Cursor,
+        upto: i64,
+        prev_kv: bool,
+        ahead: &mut Ahead,
+        quota: &mut Quota,
+    ) -> Result<Page, Damaged> {
+        let (changes, mut next) = self.changes_behind(range, cursor, upto, quota.changes_max(cursor), ahead)?;
         let floor = self.floor();
         if known(cursor) < floor - 1 {
             return Ok(Page::Compacted(floor));
         }
-        let mut events = Vec::with_capacity(changes.len());
+        let mut events: Vec<PastEvent> = Vec::with_capacity(changes.len());
         let mut bytes = 0;
         let last = changes.last().map(|change| change.place);
         for change in changes {
@@ -173,7 +221,13 @@ impl Snapshot {
             };
             let Some(event) = event else { continue };
             let (revision, sub) = change.place;
-            bytes += prost::Message::encoded_len(&event);
+            let size = prost::Message::encoded_len(&event);
+            if !quota.take(cursor, revision, size) {
+                events.truncate(events.partition_point(|event| event.revision < revision));
+                next = (revision - 1, u32::MAX);
+                break;
+            }
+            bytes += size;
             events.push(PastEvent { revision, sub, event });
             if bytes >= PAGE_BYTES && Some(change.place) != last {
                 next = change.place;
@@ -213,10 +267,11 @@ impl Snapshot {
         range: &KeyRange,
         cursor: Cursor,
         upto: i64,
+        most: usize,
         ahead: &mut Ahead,
     ) -> Result<(Vec<Owned>, Cursor), Damaged> {
         if !ahead.is_empty() {
-            return Ok(ahead.page(upto));
+            return Ok(ahead.page(upto, most));
         }
         let published = self.published();
         let mut found = Lowest::default();
@@ -231,16 +286,22 @@ impl Snapshot {
         } else if published.events_mark <= known(cursor) {
             if ahead.is_large || !self.versions_behind(range, (cursor, upto), world::limit(FEW_VERSIONS), &mut found)? {
                 ahead.is_large = true;
-                return self.rows_behind(range, cursor, upto);
+                return self.rows_behind(range, cursor, upto, most);
             }
         } else {
             self.versions_behind(range, (cursor, upto), usize::MAX, &mut found)?;
         }
         *ahead = found.finish(upto);
-        Ok(ahead.page(upto))
+        Ok(ahead.page(upto, most))
     }
 
-    fn rows_behind(&self, range: &KeyRange, cursor: Cursor, upto: i64) -> Result<(Vec<Owned>, Cursor), Damaged> {
+    fn rows_behind(
+        &self,
+        range: &KeyRange,
+        cursor: Cursor,
+        upto: i64,
+        most: usize,
+    ) -> Result<(Vec<Owned>, Cursor), Damaged> {
         let (mut start, mut end) = (Vec::new(), Vec::new());
         key::event_key(&mut start, self.region(), cursor.0.max(0), cursor.1);
         // After every event of the region: revisions never use their highest bit.
@@ -250,7 +311,7 @@ impl Snapshot {
         options.set_iterate_upper_bound(end);
         let mut rows = reader.rows(EVENTS, options);
         rows.seek(start);
-        let (mut found, mut bytes, page) = (Vec::new(), 0, page_changes());
+        let (mut found, mut bytes) = (Vec::new(), 0);
         let (mut last, mut events_left) = (cursor, world::limit(PAGE_EVENTS_READ_MAX));
         while let Some((row, value)) = rows.item()? {
             let change = Change::decode(row, value)?;
@@ -258,7 +319,7 @@ impl Snapshot {
                 break;
             }
             if (change.revision, change.sub) > cursor {
-                if found.len() >= page || bytes >= PAGE_BYTES || events_left == 0 {
+                if found.len() >= most || bytes >= PAGE_BYTES || events_left == 0 {
                     return Ok((found, last));
                 }
                 (last, events_left) = ((change.revision, change.sub), events_left - 1);
@@ -314,10 +375,30 @@ impl Ahead {
         self.changes.is_empty()
     }
 
+    /// Prepares it for a later follow, which starts a new turn. Keeps the first changes, up to `bytes_max`, and returns their memory.
+    pub fn shrink_to(&mut self, bytes_max: usize) -> usize {
+        let (mut kept, mut bytes) = (0, 0);
+        for size in self.changes.iter().map(|change| size_of::<Owned>() + change.key.len()) {
+            if bytes + size > bytes_max {
+                break;
+            }
+            (kept, bytes) = (kept + 1, bytes + size);
+        }
+        if kept < self.changes.len() {
+            self.changes.truncate(kept);
+            self.upto = self.changes.back().map_or_else(Cursor::default, |last| last.place);
+        }
+        if self.changes.capacity() > kept + kept / 4 {
+            self.changes.shrink_to_fit();
+        }
+        self.pages = 0;
+        bytes
+    }
+
     /// The changes of the next page, and where the page after it continues. `upto` can be lower than when they were found: the floor of a
     /// new lock may be below what is applied.
-    fn page(&self, upto: i64) -> (Vec<Owned>, Cursor) {
-        let next = self.changes.iter().take(page_changes()).take_while(|change| change.place.0 <= upto);
+    fn page(&self, upto: i64, most: usize) -> (Vec<Owned>, Cursor) {
+        let next = self.changes.iter().take(most).take_while(|change| change.place.0 <= upto);
         let page: Vec<Owned> = next.cloned().collect();
         let last = page.last().filter(|_| page.len() < self.changes.len()).map(|last| last.place);
         (page, last.unwrap_or(self.upto))

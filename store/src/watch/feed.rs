@@ -44,8 +44,7 @@ fn past_news_max() -> usize {
     world::limit(1 << 14)
 }
 
-/// Messages that can wait for one proxy. A whole page of the past must fit behind those: a follow that is ended in the middle of a page
-/// starts with the same page again.
+/// Messages that can wait for one proxy. Pages of the past must leave room for new events.
 fn news_max() -> usize {
     4 * past_news_max().max(page_changes())
 }
@@ -146,11 +145,13 @@ impl Feed {
         })
     }
 
-    /// Queues past events, if there is room.
-    pub fn push_past(&self, to: &Follow, events: RegionEvents) -> Result<(), Full> {
-        self.push_live(std::iter::once(to), events)?;
-        self.flush();
-        Ok(())
+    /// Queues past events of any size. The caller has [waited for room](Self::wait_for_room), which bounds them.
+    pub fn push_past(&self, to: &Follow, events: RegionEvents) {
+        let bytes = events.encoded_len();
+        let mut queue = self.queue.lock();
+        queue.last_frontier.check(std::iter::once(to), events.revision);
+        self.push_events(&mut queue, events, bytes);
+        self.let_go(&mut queue);
     }
 
     /// Queues new events, if there is room. They are taken together with the frontier that follows at once, or after [`Self::flush`]. `to`
@@ -163,13 +164,17 @@ impl Feed {
         if full && !queue.closed {
             return Err(Full);
         }
+        self.push_events(&mut queue, events, bytes);
+        Ok(())
+    }
+
+    fn push_events(&self, queue: &mut Queue, events: RegionEvents, bytes: usize) {
         metrics::counter!("braid_watch_events_total").increment(events.events.len() as u64);
         if !queue.closed {
             self.dues.sent(events.revision);
             queue.push(watch_news::News::Events(events), bytes);
             queue.count(&self.budget);
         }
-        Ok(())
     }
 
     /// Waits until there is room for past events. Returns false once `wanted` does, or if the proxy is gone.
@@ -425,14 +430,20 @@ impl Follow {
     }
 
     /// Queues past events. Returns false if it has ended.
-    pub fn tell_past(&self, events: RegionEvents) -> Result<bool, Full> {
-        let queued = self.out.past(|| self.feed.push_past(self, events)).transpose()?;
-        Ok(queued.is_some())
+    pub fn tell_past(&self, events: RegionEvents) -> bool {
+        self.out.past(|| self.feed.push_past(self, events)).is_some()
     }
 
     /// Ends it with a message to the proxy, if it has not ended yet. The caller removes it from the lists of the region and the feed.
     pub fn leave(&self, refusal: Option<Refusal>, compacted: i64) {
-        self.out.end(|| self.feed.push_left(Left { id: self.id, refusal, compacted }));
+        self.out.end(|| self.feed.push_left(Left { id: self.id, refusal, compacted, next_revision: 0 }));
+    }
+
+    /// Ends it because its limit is reached. All events below `next_revision` are queued.
+    pub fn end_at_limit(&self, next_revision: i64) {
+        self.out.end(|| self.feed.push_left(Left { id: self.id, next_revision, ..Left::default() }));
+        self.end();
+        self.feed.forget(self);
     }
 
     /// Ends it without a message, and removes it from its region's list.

@@ -118,6 +118,9 @@ pub async fn run(publisher: Arc<Publisher>, mut stop: watch::Receiver<bool>) {
             _ = ticks.tick() => true,
             () = publisher.kicked.notified() => false,
         };
+        if ticked {
+            publisher.read_ahead.lock().expire();
+        }
         let pause = {
             let mut flushes = publisher.flushes.lock();
             let begun = Instant::now();

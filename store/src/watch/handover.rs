@@ -89,17 +89,13 @@ impl<E> Handover<E> {
         true
     }
 
-    /// The past is queued. Queues what has happened since by calling `tell`, and the follow is live. Returns false if it has ended.
-    ///
-    /// # Errors
-    /// Those of `tell`. The caller then ends the follow.
-    pub fn go_live<F>(&self, tell: impl FnMut(E) -> Result<(), F>) -> Result<bool, F> {
+    /// The past is queued. Queues what has happened since by calling `tell`, and the follow is live, unless it has ended.
+    pub fn go_live(&self, tell: impl FnMut(E)) {
         let mut phase = self.phase.lock();
-        let Phase::Joining { waiting, .. } = &mut *phase else { return Ok(false) };
-        std::mem::take(waiting).into_iter().try_for_each(tell)?;
+        let Phase::Joining { waiting, .. } = &mut *phase else { return };
+        std::mem::take(waiting).into_iter().for_each(tell);
         *phase = Phase::Live;
         self.queued.store(i64::MAX, Ordering::SeqCst);
-        Ok(true)
     }
 
     /// Something has happened. If it has to be kept, `event` creates the events and returns their size.

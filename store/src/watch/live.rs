@@ -20,7 +20,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 
-use super::feed::{Follow, Full, Name};
+use super::feed::{Follow, Name};
 use super::handover::Event as Happened;
 use super::ranges::Ranges;
 use crate::engine::{Moment, RegionData, Superseded, shown};
@@ -105,9 +105,9 @@ impl FollowsGuard<'_> {
         Ok(follow.out.join().then_some(moment))
     }
 
-    /// The past of `follow` is queued. Queues what has happened since, and the follow is live. Returns `Full` if there is no room for that.
-    pub fn go_live(&mut self, follow: &Follow) -> Result<(), Full> {
-        follow.out.go_live(|events| follow.feed.push_past(follow, events)).map(drop)
+    /// The past of `follow` is queued. Queues what has happened since, and the follow is live.
+    pub fn go_live(&mut self, follow: &Follow) {
+        follow.out.go_live(|events| follow.feed.push_past(follow, events));
     }
 
     /// Whether anyone wants the previous value of `key` when it changes.
@@ -252,7 +252,7 @@ fn without_prev_kv(mut shown: RegionEvent) -> RegionEvent {
 }
 
 /// Ends a follow because its proxy does not take what it is sent. The caller removes it from the lists.
-pub fn fell_behind(follow: &Follow) {
+fn fell_behind(follow: &Follow) {
     metrics::counter!("braid_watch_overflows_total").increment(1);
     follow.leave(Some(busy("the proxy fell behind")), 0);
 }

@@ -50,10 +50,7 @@ impl Region {
             _ = self.follow.past(|| self.tell(revision));
         }
         let _applied = self.applied.lock();
-        _ = self.follow.go_live(|revision| {
-            self.tell(revision);
-            Ok::<_, ()>(())
-        });
+        self.follow.go_live(|revision| self.tell(revision));
     }
 }
 
@@ -135,10 +132,7 @@ impl Locked {
             self.follow.read(revision, frontier);
         }
         let _applied = self.applied.lock();
-        _ = self.follow.go_live(|revision| {
-            self.tell(revision);
-            Ok::<_, ()>(())
-        });
+        self.follow.go_live(|revision| self.tell(revision));
     }
 }
 

@@ -55,7 +55,7 @@ impl Listener {
         let id = self.next_id;
         self.next_id += 1;
         let (start, end) = range;
-        let follow = Follow { id, region_id: region, epoch: Some(epoch), start, end, after, prev_kv };
+        let follow = Follow { id, region_id: region, epoch: Some(epoch), start, end, after, prev_kv, limit: None };
         self.follows.insert(id, FollowState { region, frontier: after, ..FollowState::default() });
         self.order(watch_order::Order::Follow(follow));
         id

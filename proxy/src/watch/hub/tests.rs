@@ -123,7 +123,7 @@ fn frontier(revision: i64) -> Result<WatchFeed, Status> {
 fn left(id: u64, leader: u64) -> watch_news::News {
     let leader = Some(Peer::voter(leader, leader));
     let refusal = Refusal { reason: Some(refusal::Reason::NotLeader(NotLeader { leader })) };
-    watch_news::News::Left(Left { id, refusal: Some(refusal), compacted: 0 })
+    watch_news::News::Left(Left { id, refusal: Some(refusal), ..Left::default() })
 }
 
 /// The gRPC side of a store.

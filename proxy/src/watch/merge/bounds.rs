@@ -3,7 +3,7 @@
 //! 1. If more events are waiting than [`Limits`] allow, a group drops the later half of them, from whatever piece they came.
 //! 2. Pieces that are ahead pause at the cut. A lagging piece continues to be followed, because the group is waiting for its events. Its
 //!    events above the cut are dropped too, and it pauses when it has reached the cut.
-//! 3. A paused piece is followed again, from the cut, when the others have reached it.
+//! 3. A paused piece is followed again, from the cut, when the group has reached it.
 //!
 //! At least one revision stays in each group. If that is still too much, all groups but the largest are given up, and their members ask again
 //! later. Watches end if a revision is too large by itself.
@@ -12,7 +12,7 @@
 
 use super::group::{Group, Member};
 use super::tiling::{Piece, Place};
-use super::{Effect, Limits, Merge, Trouble, leave};
+use super::{Effect, Limits, Merge, leave};
 
 /// What all groups hold together.
 #[derive(Default)]
@@ -41,32 +41,34 @@ impl Merge {
         let there: Vec<(usize, i64)> =
             pieces.filter(|(_, piece)| is_there(piece)).map(|(index, piece)| (index, piece.cut)).collect();
         there.into_iter().for_each(|(index, cut)| self.pause(name, index, cut));
-        let Some(group) = self.groups.get_mut(&name) else { return };
-        let others = group.reckon(&self.streams, true);
-        let goes_on = |piece: &Piece| piece.place == Place::Paused && piece.frontier <= others;
-        let waits = |piece: &Piece| piece.cut < i64::MAX || piece.place == Place::Paused && !goes_on(piece);
-        group.paused = group.tiling.pieces().iter().any(waits);
-        let pieces = group.tiling.pieces().iter().enumerate();
-        let ready: Vec<usize> = pieces.filter(|(_, piece)| goes_on(piece)).map(|(index, _)| index).collect();
-        ready.into_iter().for_each(|index| self.place_again(name, index, Trouble::None));
+        self.resume_pieces(name);
     }
 
     /// Stops following a piece. It will receive everything after `cut` again.
-    fn pause(&mut self, name: u64, index: usize, cut: i64) {
+    pub(super) fn pause(&mut self, name: u64, index: usize, cut: i64) {
+        let Some(group) = self.groups.get(&name) else { return };
+        let piece = &group.tiling.pieces()[index];
+        if let Some(store) = piece.place.store() {
+            self.effects.push(Effect::Unfollow { store, id: piece.id });
+        }
+        self.set_paused(name, index, cut, cut);
+    }
+
+    /// Records that a piece is no longer followed, and has all events up to `frontier`.
+    pub(super) fn set_paused(&mut self, name: u64, index: usize, frontier: i64, resume_at: i64) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let piece = &group.tiling.pieces()[index];
         leave(&mut self.streams, piece.place);
         let (old, id) = (piece.id, self.next_id);
         self.next_id += 1;
-        if let Some(store) = piece.place.store() {
-            self.effects.push(Effect::Unfollow { store, id: old });
-        }
         let start = piece.range.start.clone();
         self.pieces.remove(&old);
         self.pieces.insert(id, (name, start));
         group.tiling.change(index, |piece| {
-            (piece.id, piece.frontier, piece.place, piece.cut) = (id, cut, Place::Paused, i64::MAX);
+            (piece.id, piece.frontier, piece.place, piece.cut) = (id, frontier, Place::Paused { resume_at }, i64::MAX);
         });
+        group.paused = true;
+        self.catching_up.insert(name);
     }
 
     /// Frees space if too much is waiting: in the group `name`, or in the largest groups.
@@ -111,6 +113,11 @@ impl Merge {
             if self.totals.waiting_bytes <= most / 4 * 3 {
                 break;
             }
+            if self.groups.get(&name).is_some_and(|group| group.is_blocked(&self.limits)) {
+                // It would keep its memory for as long as its clients do not read.
+                self.park_members(name, Group::take_behind);
+                continue;
+            }
             let too_large = self.groups.get(&name).filter(|group| size(group) > most).and_then(Group::first_waiting);
             if too_large.is_some() || *goes_on.get_or_insert(name) != name {
                 self.give_up_group(name, too_large);
@@ -143,7 +150,7 @@ impl Merge {
             if self.totals.backlogs_bytes <= self.limits.backlogs_bytes / 4 * 3 {
                 break;
             }
-            self.park_behind(name);
+            self.park_members(name, Group::take_behind);
         }
     }
 

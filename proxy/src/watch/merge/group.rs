@@ -77,7 +77,7 @@ pub struct Group {
     pub range: KeyRange,
     /// Whether events include the previous value.
     pub prev_kv: bool,
-    /// Whether it is for a single subscription that is catching up. All others are shared.
+    /// Whether it is for subscriptions that are catching up, usually one. New subscriptions join only the others, which are shared.
     pub private: bool,
     /// If there is no shared group to join, a private one becomes shared when it has reached this revision.
     pub target: i64,
@@ -130,9 +130,9 @@ impl Group {
         }
     }
 
-    /// How far its pieces are, without paused ones if `running`. See `Tiling::reckon`.
-    pub fn reckon(&mut self, streams: &FxHashMap<StoreId, Stream>, running: bool) -> i64 {
-        self.tiling.reckon(streams, running, self.frontier)
+    /// How far its pieces are. See `Tiling::reckon`.
+    pub fn reckon(&mut self, streams: &FxHashMap<StoreId, Stream>) -> i64 {
+        self.tiling.reckon(streams, self.frontier)
     }
 
     /// Adds events of one revision, received by the piece at `index`. Returns true if at least one of them is now waiting.
@@ -176,9 +176,25 @@ impl Group {
         event.max(self.waits.iter().map(|(_, revision)| *revision).max())
     }
 
+    pub fn is_waiting(&self, revision: i64) -> bool {
+        self.waiting.contains_key(&revision)
+    }
+
     /// Whether it needs frontiers at the moment.
     pub fn is_hot(&self) -> bool {
-        self.private || self.paused || !self.waiting.is_empty() || !self.waits.is_empty()
+        match self.private {
+            true => !self.all_behind(),
+            false => self.paused || !self.waiting.is_empty() || !self.waits.is_empty(),
+        }
+    }
+
+    /// Whether it delivers nothing until a member has room. A shared group fills its backlog first.
+    pub fn is_blocked(&self, limits: &Limits) -> bool {
+        (self.private || self.backlog_overflows(limits)) && self.all_behind()
+    }
+
+    fn all_behind(&self) -> bool {
+        self.members.iter().all(|member| member.behind)
     }
 
     /// Drops the later half of the waiting events. Returns the last revision of the earlier half, and the pieces that are beyond it: they
@@ -235,16 +251,17 @@ impl Group {
         self.skipped = self.skipped.max(revision);
     }
 
-    /// Delivers waiting events up to `revision`, which becomes the frontier. Returns true if a member has fallen behind.
-    pub fn deliver(&mut self, revision: i64) -> bool {
-        let mut refused = false;
-        while let Some(delivery) = self.next_delivery(revision) {
+    /// Delivers waiting events up to `revision`, or until it is blocked, and advances the frontier that far.
+    pub fn deliver(&mut self, revision: i64, limits: &Limits) {
+        while !self.is_blocked(limits)
+            && let Some(delivery) = self.next_delivery(revision)
+        {
             self.waiting_events -= delivery.events;
             self.waiting_bytes -= delivery.bytes;
-            refused |= self.tell(delivery);
+            self.tell(delivery);
         }
-        self.frontier = self.frontier.max(revision);
-        refused
+        let delivered = self.first_waiting().map_or(revision, |first| revision.min(first - 1));
+        self.frontier = self.frontier.max(delivered);
     }
 
     /// Removes the first revisions of the waiting events up to `revision`.
@@ -330,10 +347,22 @@ impl Group {
         self.backlog.as_ref().map_or(0, |backlog| backlog.bytes)
     }
 
-    /// Whether the backlog is too large. Then it must be removed, together with the members that are behind.
+    /// Whether the backlog is too large.
     pub fn backlog_overflows(&self, limits: &Limits) -> bool {
         let backlog = self.backlog.as_ref();
         backlog.is_some_and(|backlog| backlog.events > limits.backlog_events || backlog.bytes > limits.backlog_bytes)
+    }
+
+    /// Removes the members for which an overflowing backlog is kept. If all are behind, the group waits for the foremost instead, and keeps
+    /// those within the same batch.
+    pub fn take_slowest(&mut self) -> Vec<Member> {
+        let Some(backlog) = self.backlog.as_ref().filter(|_| self.all_behind()) else { return self.take_behind() };
+        let foremost = self.members.iter().map(|member| member.next).max().unwrap_or(0);
+        let ends = backlog.deliveries.iter().map(|delivery| delivery.batch.last());
+        let passed = ends.take_while(|last| *last < foremost).last().unwrap_or(0);
+        let slowest = self.members.extract_if(.., |member| member.next <= passed).collect();
+        self.trim_backlog();
+        slowest
     }
 
     /// Removes the members that are behind, and the backlog.

@@ -38,7 +38,10 @@ impl Merge {
         };
         for piece in self.silent.iter().filter_map(|name| self.groups.get(name)).flat_map(|group| group.tiling.silent())
         {
-            note(piece.silence.region, piece.frontier, piece.silence.why);
+            // Each page of history is briefly without a store.
+            if !piece.is_resumed || piece.silence.checks > 1 {
+                note(piece.silence.region, piece.frontier, piece.silence.why);
+            }
         }
         for stream in self.streams.values() {
             stream.lower.iter().for_each(|(region, reached)| note(*region, *reached, Why::Unfinished));

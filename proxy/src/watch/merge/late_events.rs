@@ -54,7 +54,8 @@ impl Merge {
         if !self.groups.get(&name).is_some_and(is_late) {
             return false;
         }
-        self.account(name, |group| group.deliver(group.frontier));
+        let limits = self.limits;
+        self.account(name, |group| group.deliver(group.frontier, &limits));
         self.after_delivery(name);
         true
     }

@@ -1,5 +1,6 @@
 //! Scripts for single rules. Random schedules are in [`random`].
 
+mod flow_control;
 mod lags;
 mod late_events;
 mod leaderless;

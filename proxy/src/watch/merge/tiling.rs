@@ -31,6 +31,10 @@ pub struct Piece {
     /// Inclusive. Set if too many events were waiting: events above it are dropped, and received again when the group has reached it.
     /// `i64::MAX` if nothing is dropped.
     pub cut: i64,
+    /// The limit of its current follow.
+    pub page_bytes: usize,
+    /// Whether the current attempt continues after a pause.
+    pub is_resumed: bool,
 }
 
 /// The state of a piece that no store is reporting on.
@@ -49,8 +53,11 @@ pub struct Silence {
 pub enum Place {
     /// Its store is being looked up.
     Nowhere,
-    /// It was ahead when too many events were waiting. It continues when the others have caught up.
-    Paused,
+    /// It is ahead of its group, and not followed.
+    Paused {
+        /// It may continue when the group has reached this revision. At most its own frontier.
+        resume_at: i64,
+    },
     /// A follow was requested.
     Asked {
         store: StoreId,
@@ -73,16 +80,20 @@ impl Place {
         matches!(self, Place::Nowhere | Place::Asked { .. })
     }
 
+    pub fn is_paused(self) -> bool {
+        matches!(self, Place::Paused { .. })
+    }
+
     pub fn store(self) -> Option<StoreId> {
         match self {
-            Place::Nowhere | Place::Paused => None,
+            Place::Nowhere | Place::Paused { .. } => None,
             Place::Asked { store, .. } | Place::Joined { store, .. } => Some(store),
         }
     }
 
     pub fn region(self) -> Option<RegionId> {
         match self {
-            Place::Nowhere | Place::Paused => None,
+            Place::Nowhere | Place::Paused { .. } => None,
             Place::Asked { region, .. } | Place::Joined { region, .. } => Some(region),
         }
     }
@@ -95,6 +106,12 @@ impl Piece {
             Place::Joined { store, since, .. } => streams.get(&store).is_some_and(|stream| stream.count > since),
             _ => false,
         }
+    }
+
+    /// Whether its store has reported that it is not catching up.
+    pub fn is_live(&self, streams: &FxHashMap<StoreId, Stream>) -> bool {
+        let Place::Joined { store, since, .. } = self.place else { return false };
+        streams.get(&store).is_some_and(|stream| stream.count > since && !stream.late.contains_key(&self.id))
     }
 
     /// Its frontier, including its store's as far as nothing was dropped.
@@ -135,7 +152,8 @@ impl Tiling {
     pub fn new(range: KeyRange, frontier: i64, piece: u64) -> Self {
         let silence = Silence { checks: 0, region: RegionId::INVALID, why: Why::Sought };
         let (attempt, place, cut) = (0, Place::Nowhere, i64::MAX);
-        let whole = Piece { id: piece, range, frontier, attempt, place, silence, cut };
+        let whole =
+            Piece { id: piece, range, frontier, attempt, place, silence, cut, page_bytes: 0, is_resumed: false };
         Self { pieces: vec![whole], silent: 1, stores: Vec::new(), summary: None, holder: 0 }
     }
 
@@ -214,12 +232,11 @@ impl Tiling {
         }
     }
 
-    /// The lowest frontier of all pieces; without paused ones if `running`. If it is not above `frontier`, the group's own, the frontier
-    /// of some piece that is not.
+    /// The lowest frontier of all pieces. If it is not above `frontier`, the group's own, the frontier of some piece that is not.
     ///
     /// It starts with the piece that limited the frontier last time, and ends at the first one that does. So while many pieces join one
     /// after the other, most computations look at a single piece.
-    pub fn reckon(&mut self, streams: &FxHashMap<StoreId, Stream>, running: bool, frontier: i64) -> i64 {
+    pub fn reckon(&mut self, streams: &FxHashMap<StoreId, Stream>, frontier: i64) -> i64 {
         if self.summary.is_some() {
             return self.reckon_by_store(streams, frontier);
         }
@@ -227,12 +244,13 @@ impl Tiling {
         let from = self.holder.min(self.pieces.len());
         for index in (from..self.pieces.len()).chain(0..from) {
             let piece = &self.pieces[index];
-            let is_skipped = running && piece.place == Place::Paused;
-            sabotage!(F3, let is_skipped = is_skipped || piece.place.is_silent());
-            if is_skipped {
-                settled = false;
-                continue;
-            }
+            sabotage!(
+                F3,
+                if piece.place.is_silent() {
+                    settled = false;
+                    continue;
+                }
+            );
             let reached = piece.reached(streams);
             if reached <= frontier {
                 self.holder = index;

@@ -250,3 +250,32 @@ fn the_past_begins_at_the_boundary() {
     }
     drop((data, reopened, child, db, dir));
 }
+
+#[test]
+fn limited_history_ends_between_revisions_and_continues_without_gaps() {
+    let Scene { dir, db, boundary, data, history, made } = scene(500);
+    let reopened = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
+    let child = RegionData::open(Arc::clone(&db), &Region { id: 8, ..region() }, Arc::clone(&boundary));
+    let mut random = Dice(5);
+    for data in [&data, &reopened, &child] {
+        let snapshot = data.snapshot().expect("readable");
+        let (mut all, mut next, mut ahead) = (Vec::new(), Some((1, u32::MAX)), Ahead::default());
+        while let Some((after, _)) = next {
+            let (bytes, required) = (random.below(4_000), after + random.below(2) as i64);
+            let limit = Some(pb::HistoryLimit { bytes, required, heard: history.revision });
+            let (mut quota, before) = (Quota { limit, exceeded_at: None }, all.len());
+            while let (Some(cursor), None) = (next, quota.exceeded_at) {
+                let page = snapshot.past_within(&all_keys(), cursor, i64::MAX, true, &mut ahead, &mut quota);
+                let Ok(Page::Events { events, next: end }) = page else { panic!("{page:?}") };
+                all.extend(events);
+                next = end;
+            }
+            assert_eq!(next, quota.exceeded_at.map(|revision| (revision - 1, u32::MAX)));
+            assert!(quota.exceeded_at.is_none_or(|revision| revision > required));
+            assert!(all.len() - before <= bytes as usize / 256 + 3, "at most one revision beyond the limit");
+            ahead.shrink_to(random.below(20_000) as usize);
+        }
+        assert_eq!(all, wanted(&history, &made, &all_keys(), 1, 0));
+    }
+    drop((data, reopened, child, db, dir));
+}

@@ -43,6 +43,7 @@ enum Word {
     Joined(u64, i64),
     Left(u64),
     Compacted(u64, i64),
+    Limited(u64, i64),
     Events(RegionEvents),
     Frontier(StoreFrontier),
 }
@@ -147,6 +148,7 @@ impl World {
             total_bytes: 1_500,
             backlog_events: 3,
             backlogs_bytes: 500,
+            page_bytes: 3,
             recent: 5,
             at_once: 1,
             ..Limits::default()
@@ -291,9 +293,16 @@ impl World {
                     return store.words.push_back(Word::Compacted(follow.id, self.compacted));
                 }
                 store.words.push_back(Word::Joined(follow.id, follow.after));
+                // An event counts as one byte. The last store ignores limits, like version 0.4.0.
+                let (limit, mut sent) = (follow.limit.filter(|_| id.0 < STORES), 0);
                 for (revision, deed) in region.applied.range(follow.after + 1..) {
                     let part = within(&follow, deed);
                     if !part.is_empty() {
+                        sent += part.len() as u64;
+                        let is_final = region.in_flight.keys().all(|other| other > revision);
+                        if is_final && limit.is_some_and(|limit| sent > limit.bytes && *revision > limit.required) {
+                            return store.words.push_back(Word::Limited(follow.id, *revision));
+                        }
                         store.words.push_back(Word::Events(tell(vec![follow.id], *revision, &part)));
                     }
                 }
@@ -326,6 +335,7 @@ impl World {
             Word::Joined(follow, frontier) => self.merge.joined(id, follow, frontier),
             Word::Left(follow) => self.merge.left(id, follow, Trouble::Lost(id)),
             Word::Compacted(follow, compacted) => self.merge.left_compacted(id, follow, compacted),
+            Word::Limited(follow, next_revision) => self.merge.left_at_limit(id, follow, next_revision),
             Word::Events(events) => self.merge.events(id, &events),
             Word::Frontier(frontier) => self.merge.store_frontier(id, &frontier),
         }
