@@ -133,7 +133,9 @@ impl Snapshot {
         most: usize,
     ) -> Result<Option<BTreeSet<Bytes>>, Damaged> {
         let mut keys = BTreeSet::new();
-        let mut budget = visits(most);
+        // Changes on disk cost more, and every page of a list reads them again.
+        let is_on_disk = after < self.published().recent.complete_above();
+        let mut budget = if is_on_disk { most.saturating_add(1) } else { visits(most) };
         let complete = self.changes_after(after, &mut |change| {
             budget -= 1;
             if range.contains(change.key) && !keys.contains(change.key) {
