@@ -22,6 +22,9 @@ mod background;
 /// One key for each of eight regions.
 const KEYS: [&str; 8] = ["!one", "/two", ":three", "Ffour", "Qfive", "^six", "iseven", "~eight"];
 
+/// Each ends in the little-endian CRC-32C of the rest, so no CRC-32C tells them apart.
+pub const SAME_CRC: [&str; 2] = ["record 0640 LITW", "record 0768 ArjX"];
+
 /// Puts, overwrites, deletes, and transactions over several regions; always the same.
 fn fill(etcdctl: &Etcdctl) {
     for round in 0..3 {
@@ -218,10 +221,14 @@ fn database_of(store: &str) -> DB {
 
 /// Changes one byte of the live value of `key` in a store that does not run.
 fn damage(store: &str, key: &str) {
+    edit_record(store, key, |record| *record.last_mut().expect("a record") ^= 0x20);
+}
+
+fn edit_record(store: &str, key: &str, edit: impl FnOnce(&mut Vec<u8>)) {
     let db = database_of(store);
     let latest = db.cf_handle("latest").expect("the family of live records");
     let mut value = db.get_cf(latest, user_key(key.as_bytes())).expect("readable").expect("the key is live here");
-    *value.last_mut().expect("a record") ^= 0x20;
+    edit(&mut value);
     db.put_cf(latest, user_key(key.as_bytes()), value).expect("written");
     db.flush_wal(true).expect("synced");
 }
@@ -280,6 +287,27 @@ fn one_damaged_value_is_found_and_its_store_named() {
     // An operator who has only etcd's tools sees it too: each endpoint speaks for the store beside it.
     let all: Vec<u64> = hashes(&etcdctl, 0).into_iter().map(|(hash, ..)| hash).collect();
     assert_eq!(all.iter().filter(|hash| **hash == sound).count(), 2, "{all:?}");
+}
+
+#[test]
+fn region_check_finds_a_wrong_value_that_ends_in_its_own_crc() {
+    let mut cluster = Cluster::servers(&["--initial-regions", "1"]);
+    wait_whole(&cluster, 1);
+    let [right, wrong] = SAME_CRC;
+    Etcdctl::of(&cluster).put("record", right);
+    compare_replicas(&cluster);
+    let damaged = cluster.store_id("n2");
+    stop(cluster.process("n2"));
+    edit_record(&cluster.path("n2"), "record", |record| {
+        record.truncate(record.len() - right.len());
+        record.extend(wrong.bytes());
+    });
+    cluster.process("n2").restart().expect("it starts again");
+    cluster.wait_healthy();
+    let region = check_replicas(&cluster).remove(0);
+    let replicas = region["replicas"].as_array().expect("a list");
+    assert!(replicas.iter().all(|replica| replica["hash"] == replicas[0]["hash"]), "{region}");
+    assert_eq!(region["differing_stores"], serde_json::json!([damaged]), "{region}");
 }
 
 /// Deletes the row at one `end` of a column family, in a store that does not run.

@@ -7,6 +7,8 @@
 //! Each replica also audits the rows that the hash does not cover, unless its version is older than 0.4.0. Lease records have no revision,
 //! so they are compared only if no entry has changed them between the indexes at which the replicas have read them.
 //!
+//! Equal CRCs do not prove equal data, so the SHA-256 digests are compared too, between the replicas that send one: 0.4.0 does not.
+//!
 //! The pieces of a region share one revision. So followers ask their leader once how far it is, and nothing is added to its log.
 //!
 //! In the background, pieces are small and paced, and wait for the end of a restore. On request, a whole region is compared at
@@ -119,7 +121,7 @@ impl Attempt {
         if stores.is_empty() { self.flaws().into_keys().collect() } else { stores }
     }
 
-    /// What is wrong with the rows that the hash does not cover, by store.
+    /// What is wrong that the hashes do not show, by store.
     pub fn flaws(&self) -> BTreeMap<u64, String> {
         let audits = || self.audits.iter().map(|(store, audit)| (*store, audit));
         let (changed, read) =
@@ -128,7 +130,13 @@ impl Attempt {
             changed <= read && self.pieces.windows(2).all(|two| two[0].1.next_key == two[1].1.next_key);
         let leases: Vec<_> = audits().filter(|_| are_comparable).map(|(store, it)| (store, it.leases_crc)).collect();
         let leases = minority(&leases).into_iter().map(|store| (store, "its lease records differ".to_owned()));
+        let hashes_match = minority(&self.pieces).is_empty();
+        let digests = audits().filter(|(_, it)| hashes_match && !it.digest.is_empty());
+        let digests: Vec<_> = digests.map(|(store, it)| (store, &it.digest)).collect();
         leases
+            .chain(
+                minority(&digests).into_iter().map(|store| (store, "its keys or values differ (SHA-256)".to_owned())),
+            )
             .chain(audits().filter(|(_, it)| !it.flaw.is_empty()).map(|(store, it)| (store, it.flaw.clone())))
             .collect()
     }
@@ -446,6 +454,8 @@ fn concatenate(first: HashedPiece, next: HashedPiece) -> HashedPiece {
         applied_index: first.applied_index.min(next.applied_index),
         flaw: if first.flaw.is_empty() { next.flaw } else { first.flaw },
         events: next.events,
+        // Equal replicas have the same pieces. The result is empty if the store ran 0.4.0 for one of them.
+        digest: first.digest.iter().zip(&next.digest).map(|(first, next)| first ^ next).collect(),
     });
     HashedPiece { hash: Some(hash), audit: audit.map(Box::new), ..next }
 }
@@ -453,6 +463,23 @@ fn concatenate(first: HashedPiece, next: HashedPiece) -> HashedPiece {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn digests_of_all_pieces_are_compared_between_the_replicas_that_have_them() {
+        let differing = |replicas: [[&'static str; 2]; 3]| {
+            let piece = |digest: &'static str| {
+                let audit = Audit { digest: digest.into(), ..Audit::default() };
+                HashedPiece { audit: Some(Box::new(audit)), ..HashedPiece::default() }
+            };
+            let audits = replicas.map(|[first, next]| *concatenate(piece(first), piece(next)).audit.expect("an audit"));
+            let pieces = (1..=3).map(|store| (store, HashedPiece::default())).collect();
+            Attempt { pieces, audits: (1..).zip(audits).collect(), ..Attempt::default() }.differing()
+        };
+        assert_eq!(differing([["a", "b"], ["x", "b"], ["a", "b"]]), [2]);
+        assert_eq!(differing([["a", "b"], ["", ""], ["a", "x"]]), [1, 3]);
+        assert!(differing([["a", "b"], ["", ""], ["", ""]]).is_empty(), "two run 0.4.0");
+        assert!(differing([["a", "b"], ["a", "b"], ["", "b"]]).is_empty(), "one was upgraded meanwhile");
+    }
 
     #[test]
     fn lease_records_differ_only_between_replicas_that_have_applied_the_same_changes() {

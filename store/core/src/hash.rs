@@ -7,6 +7,7 @@
 //!   has a fixed length, or its length comes before it, so different sequences of versions are never the same bytes.
 //! - Versions are hashed in key order, newest first. The CRC-32C of two neighbouring ranges can be combined into that of both
 //!   ([`RangeHash::then`]), so the result does not depend on the boundaries of regions.
+//! - Equal CRCs do not prove equal data: values of one length that end in their own CRC all have the same. So audits add a SHA-256.
 
 use braid_proto::pb::HashResponse;
 
@@ -48,6 +49,17 @@ impl Window {
     }
 }
 
+/// The bytes that are hashed before a version's key and value.
+pub fn version_header(key: &[u8], head: &Head, value: &[u8], end: i64) -> [u8; FIXED_BYTES] {
+    let mut fixed = [0; FIXED_BYTES];
+    let numbers =
+        [key.len() as i64, value.len() as i64, head.create_revision, head.mod_revision, head.version, head.lease, end];
+    for (place, number) in fixed.chunks_exact_mut(8).zip(numbers) {
+        place.copy_from_slice(&number.to_le_bytes());
+    }
+    fixed
+}
+
 /// The hash of a range. By default, that of an empty range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RangeHash {
@@ -62,20 +74,7 @@ pub struct RangeHash {
 impl RangeHash {
     /// Adds the next version in key order, newest first. `end` comes from [`Window::end_of`].
     pub fn add(&mut self, key: &[u8], head: &Head, value: &[u8], end: i64) {
-        let mut fixed = [0; FIXED_BYTES];
-        let numbers = [
-            key.len() as i64,
-            value.len() as i64,
-            head.create_revision,
-            head.mod_revision,
-            head.version,
-            head.lease,
-            end,
-        ];
-        for (place, number) in fixed.chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
-        }
-        for part in [&fixed[..], key, value] {
+        for part in [&version_header(key, head, value, end)[..], key, value] {
             self.crc = crc32c::crc32c_append(self.crc, part);
             self.bytes += part.len() as u64;
         }

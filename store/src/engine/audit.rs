@@ -1,4 +1,4 @@
-//! Checks the rows that the hash does not cover, in the same walk.
+//! Checks the rows that the hash does not cover, in the same walk, and computes a SHA-256 of those that it covers.
 //!
 //! Events, the index of leases and the counts differ between sound replicas, but follow from the keys and their versions. So each replica
 //! compares them with its own keys. Lease records follow from nothing, and get a checksum of their own.
@@ -12,8 +12,9 @@ use braid_proto::pb::{Audit, EventsBalance, HashRequest, HashedPiece};
 use braid_store_core::buckets::Buckets;
 use braid_store_core::record::Head;
 use braid_store_core::view::Damaged;
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use crc32c::crc32c_append;
+use ring::digest::{self, SHA256};
 
 use super::changes::{Change, ChangeKind};
 use super::events::Cursor;
@@ -39,7 +40,8 @@ impl RegionData {
         let (mut events, mut is_indexed) = (Events::new(snapshot, range, request), true);
         let bytes_max = if request.piece_bytes == 0 { u64::MAX } else { request.piece_bytes };
         let window = (request.boundary, request.revision);
-        let mut piece = snapshot.hash_visiting(range, window, bytes_max, go_on, &mut |version| {
+        let mut digest = digest::Context::new(&SHA256);
+        let mut piece = snapshot.hash_visiting(range, window, bytes_max, go_on, Some(&mut digest), &mut |version| {
             events.add(version);
             if version.superseded.0 == 0 && version.made.0 <= published.sound_upto {
                 counts.iter_mut().for_each(|counts| counts.add(version.key));
@@ -59,18 +61,16 @@ impl RegionData {
         if snapshot.floor() > request.boundary {
             return Err(Unhashed::Compacted);
         }
+        let is_balanced = events.sum == 0 && events.digest_sum.unwrap_or(0) == 0;
         let checks = [
-            (
-                !is_last || events.sum == 0 || snapshot.floor() > events.after,
-                "its events do not match its keys' versions",
-            ),
+            (!is_last || is_balanced || snapshot.floor() > events.after, "its events do not match its keys' versions"),
             (is_indexed, "its lease index lacks keys"),
             (is_counted, "its key counts are wrong"),
         ];
         let flaws: Vec<&str> = checks.into_iter().filter(|(holds, _)| !holds).map(|(_, flaw)| flaw).collect();
         let leases_crc = leases_crc(snapshot, &keys)?;
-        piece.audit =
-            Some(Box::new(Audit { flaw: flaws.join(", "), events: Some(events), leases_crc, ..Audit::default() }));
+        let (flaw, digest) = (flaws.join(", "), Bytes::copy_from_slice(digest.finish().as_ref()));
+        piece.audit = Some(Box::new(Audit { flaw, events: Some(events), leases_crc, digest, ..Audit::default() }));
         Ok(piece)
     }
 }
@@ -80,9 +80,9 @@ struct Events {
     balance: EventsBalance,
     /// How many changes the piece has added.
     added: usize,
-    /// The key of the last version, the sum before that key, and the position of that version.
+    /// The key of the last version, the sums before that key, and the position of that version.
     key: Vec<u8>,
-    sum_before: u32,
+    sums_before: (u32, Option<u64>),
     newer: Option<Cursor>,
 }
 
@@ -95,22 +95,33 @@ impl Events {
         let balance = continued.unwrap_or_else(|| {
             let (KeyRange { start, end }, after) = (range.clone(), complete_above.max(request.boundary));
             let upto = request.revision;
-            EventsBalance { region_id, start, end, after, upto, next_revision: after + 1, ..EventsBalance::default() }
+            EventsBalance {
+                region_id,
+                start,
+                end,
+                after,
+                upto,
+                next_revision: after + 1,
+                digest_sum: Some(0),
+                ..EventsBalance::default()
+            }
         });
-        Self { sum_before: balance.sum, balance, added: 0, key: Vec::new(), newer: None }
+        Self { sums_before: (balance.sum, balance.digest_sum), balance, added: 0, key: Vec::new(), newer: None }
     }
 
     /// Adds the put of `version`, and the delete that has ended it.
     fn add(&mut self, version: &Version<'_>) {
         if self.key != version.key {
             version.key.clone_into(&mut self.key);
-            (self.sum_before, self.newer) = (self.balance.sum, None);
+            (self.sums_before, self.newer) = ((self.balance.sum, self.balance.digest_sum), None);
         }
         let delete =
             (self.newer.replace(version.made) != Some(version.superseded)).then_some((version.superseded, true));
         for (position, is_delete) in delete.into_iter().chain([(version.made, false)]) {
             if self.balance.after < position.0 && position.0 <= self.balance.upto {
-                self.balance.sum = self.balance.sum.wrapping_add(checksum(position, is_delete, version.key));
+                let (crc, digest) = checksums(position, is_delete, version.key);
+                self.balance.sum = self.balance.sum.wrapping_add(crc);
+                self.balance.digest_sum = self.balance.digest_sum.map(|sum| sum.wrapping_add(digest));
                 self.added += 1;
             }
         }
@@ -124,9 +135,12 @@ impl Events {
         go_on: &dyn Fn() -> bool,
     ) -> Result<EventsBalance, Unhashed> {
         // Any other piece has ended within the rows of the next one's first key.
-        let (sum, share) =
-            if piece.next_key.is_empty() { (self.balance.sum, usize::MAX) } else { (self.sum_before, self.added) };
-        let mut balance = EventsBalance { sum, next_key: piece.next_key.clone(), ..self.balance };
+        let ((sum, digest_sum), share) = if piece.next_key.is_empty() {
+            ((self.balance.sum, self.balance.digest_sum), usize::MAX)
+        } else {
+            (self.sums_before, self.added)
+        };
+        let mut balance = EventsBalance { sum, digest_sum, next_key: piece.next_key.clone(), ..self.balance };
         let keys = KeyRange { start: balance.start.clone(), end: balance.end.clone() };
         let (mut start, mut end) = (Vec::new(), Vec::new());
         key::event_key(&mut start, snapshot.region(), balance.next_revision, balance.next_sub);
@@ -142,7 +156,9 @@ impl Events {
             piece.read_bytes += (row.len() + value.len()) as u64;
             let Change { revision, sub, kind, key } = Change::decode(row, value)?;
             if keys.contains(key) {
-                balance.sum = balance.sum.wrapping_sub(checksum((revision, sub), kind == ChangeKind::Deleted, key));
+                let (crc, digest) = checksums((revision, sub), kind == ChangeKind::Deleted, key);
+                balance.sum = balance.sum.wrapping_sub(crc);
+                balance.digest_sum = balance.digest_sum.map(|sum| sum.wrapping_sub(digest));
                 subtracted += 1;
             }
             (balance.next_revision, balance.next_sub) =
@@ -210,8 +226,12 @@ fn leases_crc(snapshot: &Snapshot, keys: &KeyRange) -> Result<u32, Damaged> {
     Ok(crc)
 }
 
-fn checksum((revision, sub): Cursor, is_delete: bool, key: &[u8]) -> u32 {
-    [&revision.to_le_bytes()[..], &sub.to_le_bytes(), &[is_delete.into()], key].into_iter().fold(0, crc32c_append)
+/// The CRC-32C of a change, which version 0.4.0 can continue with, and the start of its SHA-256.
+fn checksums((revision, sub): Cursor, is_delete: bool, key: &[u8]) -> (u32, u64) {
+    let parts = [&revision.to_le_bytes()[..], &sub.to_le_bytes(), &[is_delete.into()], key];
+    let mut digest = digest::Context::new(&SHA256);
+    parts.iter().for_each(|part| digest.update(part));
+    (parts.into_iter().fold(0, crc32c_append), digest.finish().as_ref().get_u64_le())
 }
 
 /// The rows from `start` to `end`, which is unbounded if it is empty. They do not go into the block cache.

@@ -12,10 +12,11 @@ use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::HashedPiece;
-use braid_store_core::hash::{RangeHash, Window};
+use braid_store_core::hash::{RangeHash, Window, version_header};
 use braid_store_core::record::Head;
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
+use ring::digest;
 use thiserror::Error;
 
 use super::events::Cursor;
@@ -63,16 +64,18 @@ impl Snapshot {
         bytes_max: u64,
         go_on: &dyn Fn() -> bool,
     ) -> Result<HashedPiece, Unhashed> {
-        self.hash_visiting(range, (boundary, revision), bytes_max, go_on, &mut |_| Ok(()))
+        self.hash_visiting(range, (boundary, revision), bytes_max, go_on, None, &mut |_| Ok(()))
     }
 
     /// The same, and visits every row of the piece, also those outside of the window. It may visit the newest rows of the next key, too.
+    /// `digest` receives the same bytes as the CRC.
     pub(super) fn hash_visiting(
         &self,
         range: &KeyRange,
         (boundary, revision): (i64, i64),
         bytes_max: u64,
         go_on: &dyn Fn() -> bool,
+        mut digest: Option<&mut digest::Context>,
         visit: &mut dyn FnMut(&Version<'_>) -> Result<(), Damaged>,
     ) -> Result<HashedPiece, Unhashed> {
         let window = Window::new(boundary, revision).ok_or(Unhashed::Compacted)?;
@@ -99,6 +102,11 @@ impl Snapshot {
                 newest_key.extend_from_slice(key);
             }
             hash.add(key, &head, value, end);
+            if let Some(digest) = &mut digest {
+                for part in [&version_header(key, &head, value, end)[..], key, value] {
+                    digest.update(part);
+                }
+            }
             Ok(ControlFlow::Continue(()))
         })?;
         if stopped.is_break() && next_key.is_empty() {

@@ -1,6 +1,6 @@
 //! Audits find every row that is lost beside the keys, and nothing in a sound replica, however the keys are divided into pieces.
 
-use braid_proto::pb::HashRequest;
+use braid_proto::pb::{EventsBalance, HashRequest};
 use braid_rows::IteratorMode;
 
 use super::*;
@@ -27,6 +27,16 @@ fn replica(seed: u64) -> RegionData {
 }
 
 fn flaws(data: &RegionData, boundary: i64, revision: i64, piece_bytes: u64) -> String {
+    flaws_through(data, (boundary, revision), piece_bytes, |balance| balance)
+}
+
+/// `relay` passes the balance from each piece to the next.
+fn flaws_through(
+    data: &RegionData,
+    (boundary, revision): (i64, i64),
+    piece_bytes: u64,
+    relay: fn(EventsBalance) -> EventsBalance,
+) -> String {
     let snapshot = data.snapshot().expect("readable");
     let (mut rest, mut flaws) = (snapshot.range().clone(), Vec::new());
     let mut request = HashRequest { boundary, revision, piece_bytes, ..Default::default() };
@@ -34,7 +44,7 @@ fn flaws(data: &RegionData, boundary: i64, revision: i64, piece_bytes: u64) -> S
         let piece = data.audit(&snapshot, &rest, &request, &|| true).expect("audited");
         let audit = piece.audit.expect("an audit");
         flaws.push(audit.flaw);
-        (rest.start, request.audit) = (piece.next_key, audit.events.map(Box::new));
+        (rest.start, request.audit) = (piece.next_key, audit.events.map(relay).map(Box::new));
         if rest.start.is_empty() {
             return flaws.concat();
         }
@@ -73,4 +83,31 @@ fn a_lost_event_a_lost_index_row_and_a_wrong_count_are_found() {
     counts[0] ^= 1;
     db.put_cf(family(EVENTS), row, counts).expect("written");
     assert_found("counts");
+}
+
+#[test]
+fn a_balance_relayed_by_version_0_4_0_raises_no_false_alarm() {
+    let data = replica(1);
+    let relay = |balance| EventsBalance { digest_sum: None, ..balance };
+    assert_eq!(flaws_through(&data, (0, data.max_applied()), 700, relay), "");
+}
+
+#[test]
+fn an_event_with_another_key_of_the_same_crc_is_found() {
+    let [right, wrong] = [b"right", b"wrong"].map(|text| [&text[..], &crc32c::crc32c(text).to_le_bytes()].concat());
+    let data = replica(1);
+    let revision = data.max_applied() + 1;
+    let put = pb::Change { key: user_key(&right), create_revision: revision, version: 1, ..Default::default() };
+    let txn = TxnEffect { revision, changes: vec![put], subs: Vec::new() };
+    data.apply(&[txn], &[], &[], WriteBatch::new()).expect("applied");
+    assert_eq!(flaws(&data, 0, revision, 0), "");
+    let (db, mut row) = (data.database(), Vec::new());
+    let events = db.cf_handle(EVENTS).expect("a family");
+    crate::engine::key::event_key(&mut row, data.region(), revision, 0);
+    let event = db.get_cf(events, &row).expect("readable").expect("stored");
+    let kind = event.strip_suffix(&right[..]).expect("an event ends with its key");
+    db.put_cf(events, row, [kind, &wrong].concat()).expect("written");
+    for piece_bytes in [0, 700] {
+        assert!(flaws(&data, 0, revision, piece_bytes).contains("events"));
+    }
 }
