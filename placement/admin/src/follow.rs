@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use braid_command::client::Denied;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{HumanDuration, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::MissedTickBehavior;
 
 use super::connection::Connection;
@@ -22,6 +22,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two lines of output without a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
+/// An unchanged line is repeated after this time. Estimates start after it too.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Resolution of the progress bar.
 const STEPS: u64 = 1_000;
 /// Tasks that end sooner show no bar, because it would only flicker.
@@ -155,22 +157,33 @@ fn below(said: &str, room: usize) -> String {
     lines.join("\n")
 }
 
-/// Prints a line for each new state, at most once per [`LINE_INTERVAL`].
+/// Prints a line for each new state, at most once per [`LINE_INTERVAL`], with the rate and the time left.
 #[derive(Default)]
 pub struct Lines {
     last: Option<(Instant, String)>,
     share: f64,
+    /// The first share that was known.
+    first: Option<(Instant, f64)>,
 }
 
 impl Lines {
     fn next(&mut self, share: Option<f64>, said: &str, now: Instant) -> Option<String> {
         self.share = share.unwrap_or(self.share);
         let line = format!("{:>3.0} %  {said}", self.share.clamp(0.0, 1.0) * 100.0);
-        if self.last.as_ref().is_some_and(|(at, last)| *last == line || now.duration_since(*at) < LINE_INTERVAL) {
+        self.first = self.first.or(share.map(|share| (now, share)));
+        let interval = |last: &str| if last == line { REPEAT_INTERVAL } else { LINE_INTERVAL };
+        if self.last.as_ref().is_some_and(|(at, last)| now.duration_since(*at) < interval(last)) {
             return None;
         }
         self.last = Some((now, line.clone()));
-        Some(line)
+        Some(line + &self.estimate(now).unwrap_or_default())
+    }
+
+    fn estimate(&self, now: Instant) -> Option<String> {
+        let (since, first) = self.first.filter(|(since, _)| now - *since >= REPEAT_INTERVAL && self.share < 1.0)?;
+        let rate = (self.share - first) / (now - since).as_secs_f64();
+        let left = Duration::try_from_secs_f64((1.0 - self.share) / rate).ok()?;
+        Some(format!(" ({:.1} %/min, {} left)", rate * 6_000.0, HumanDuration(left)))
     }
 }
 
@@ -213,8 +226,9 @@ mod tests {
         assert_eq!(at(0, Some(0.0), "a").as_deref(), Some("  0 %  a"));
         assert_eq!(at(500, Some(0.1), "b"), None, "too soon");
         assert_eq!(at(2_000, Some(0.255), "b").as_deref(), Some(" 26 %  b"));
-        assert_eq!(at(60_000, Some(0.255), "b"), None, "nothing new");
-        assert_eq!(at(61_000, None, "no answer").as_deref(), Some(" 26 %  no answer"));
+        assert_eq!(at(9_000, Some(0.255), "b"), None, "nothing new");
+        assert_eq!(at(9_500, None, "no answer").as_deref(), Some(" 26 %  no answer"));
+        assert_eq!(at(60_000, None, "no answer").as_deref(), Some(" 26 %  no answer (25.5 %/min, 3 minutes left)"));
         assert_eq!(at(64_000, Some(7.0), "c").as_deref(), Some("100 %  c"));
     }
 }

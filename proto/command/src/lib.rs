@@ -4,6 +4,7 @@ pub mod client;
 pub mod confirm;
 pub mod duration;
 pub mod key_text;
+pub mod progress;
 pub mod screen;
 pub mod security;
 pub mod stop;

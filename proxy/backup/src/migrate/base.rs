@@ -6,29 +6,26 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use braid_command::client::Client;
+use braid_command::progress;
 use braid_proto::etcd::etcdserverpb::SnapshotRequest;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::pb::RestoredTxn;
 use braid_snapshot::saved::{Saved, Summary};
 use braid_world::durable::BulkWriter;
-use indicatif::{ProgressBar, ProgressStyle};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::sides::OLD;
 
-/// The progress bar.
-const TAKEN: &str = "{bytes} of the snapshot, {bytes_per_sec}";
 /// Parts that are read ahead of sending.
 const PARTS_READY: usize = 2;
 
 /// Saves a snapshot at `place`. The file appears only if it is complete and its hash is correct.
 pub async fn take(client: &Client, place: &Path) -> Result<Saved> {
     let part = place.with_extension("part");
-    // Draws nothing without a terminal.
-    let taken = ProgressBar::no_length().with_style(ProgressStyle::with_template(TAKEN)?);
+    let taken = progress::bytes("downloading the snapshot", None);
     let saved = client.ask(async |session| {
-        taken.set_position(0);
+        taken.reset();
         let mut maintenance = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pieces = maintenance.snapshot(session.request(SnapshotRequest {})).await?.into_inner();
         let mut out = match File::create(&part) {
@@ -37,6 +34,7 @@ pub async fn take(client: &Client, place: &Path) -> Result<Saved> {
         };
         while let Some(piece) = pieces.message().await? {
             taken.inc(piece.blob.len() as u64);
+            taken.set_length(taken.position() + piece.remaining_bytes);
             if let Err(error) = out.write_all(&piece.blob) {
                 return Ok(Err(error));
             }
@@ -46,6 +44,7 @@ pub async fn take(client: &Client, place: &Path) -> Result<Saved> {
     let saved = saved.await.context(OLD)?;
     taken.finish_and_clear();
     saved.with_context(|| format!("cannot write {}", part.display()))?;
+    let _hashing = progress::waiting("verifying the hash of the snapshot");
     let whole = part.clone();
     let saved = tokio::task::spawn_blocking(move || Saved::open(&whole, false)).await?;
     let saved = saved.with_context(|| format!("the snapshot of {OLD} cannot be used"))?;
@@ -55,7 +54,13 @@ pub async fn take(client: &Client, place: &Path) -> Result<Saved> {
 
 /// Reads the whole snapshot once, before anything is done with it. The result's compacted revision is the one for the new side.
 pub async fn check(saved: Saved) -> Result<Summary> {
-    let read = tokio::task::spawn_blocking(move || saved.read(&mut |_| true));
+    let bar = progress::items("verifying the snapshot's changes", None);
+    let read = tokio::task::spawn_blocking(move || {
+        saved.read(&mut |part| {
+            bar.inc(count_changes(&part.txns));
+            true
+        })
+    });
     let summary = read.await?.with_context(|| format!("the snapshot of {OLD} cannot be used"))?;
     // Unlike a restore, a move cannot skip a revision to compact it: the old side may still assign that one.
     let compacted = summary.compacted_when_restored().min(summary.revision);
@@ -70,17 +75,25 @@ pub struct Parts {
     pub reading: JoinHandle<Result<()>>,
 }
 
-pub fn read(place: &Path, revision: i64) -> Parts {
+/// Reads what follows `revision`. `changes` is the total in the snapshot, if known.
+pub fn read(place: &Path, revision: i64, changes: Option<u64>) -> Parts {
+    let bar = progress::items("copying the snapshot's changes", changes);
     let (parts, ready) = mpsc::channel(PARTS_READY);
     let place = place.to_owned();
     let reading = tokio::task::spawn_blocking(move || {
         // The hash was checked when the snapshot was saved.
         let saved = Saved::open(&place, true)?;
         saved.read(&mut |part| {
-            let newer = part.txns.into_iter().filter(|txn| txn.revision > revision).collect::<Vec<_>>();
+            let (newer, copied): (Vec<_>, Vec<_>) = part.txns.into_iter().partition(|txn| txn.revision > revision);
+            bar.dec_length(count_changes(&copied));
+            bar.inc(count_changes(&newer));
             newer.is_empty() || parts.blocking_send(newer).is_ok()
         })?;
         Ok(())
     });
     Parts { ready, reading }
+}
+
+fn count_changes(txns: &[RestoredTxn]) -> u64 {
+    txns.iter().map(|txn| txn.changes.len() as u64).sum()
 }

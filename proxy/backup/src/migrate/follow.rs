@@ -13,7 +13,7 @@ use braid_proto::text::counted;
 use braid_proto::url::Url;
 use braid_world::backoff::Backoff;
 use braid_world::world;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_stream::StreamExt as _;
 
@@ -39,8 +39,6 @@ const WAITING_BYTES: usize = 64 << 20;
 const BACKOFF: Backoff = Backoff::from_millis(500, 4_000);
 /// Time between two messages about that.
 const SAY_AGAIN: Duration = Duration::from_secs(60);
-/// The progress bar for the snapshot.
-const FILLED: &str = "{pos} snapshot changes copied to the new cluster, {per_sec}";
 
 /// When to stop following.
 #[derive(Clone, Copy, Debug)]
@@ -150,6 +148,7 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
         from: old.cluster,
         to: new.cluster,
         base: summary.revision.max(1),
+        base_changes: Some(summary.changes),
         compacted: summary.compacted,
         revision: 0,
         opened: 0,
@@ -278,16 +277,12 @@ async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Int
 /// Copies the snapshot to the new side.
 async fn fill(filling: &mut Filling, notes: &mut Notes) -> Result<(), Interruption> {
     let (place, base) = (notes.path(SNAPSHOT), notes.state()?.base);
-    let Parts { mut ready, reading } = base::read(&place, notes.state()?.revision);
-    // Draws nothing without a terminal.
-    let filled =
-        ProgressBar::no_length().with_style(ProgressStyle::with_template(FILLED).map_err(anyhow::Error::from)?);
+    let Parts { mut ready, reading } = base::read(&place, notes.state()?.revision, notes.state()?.base_changes);
     let mut goes_on = true;
     while goes_on || filling.is_busy() {
         tokio::select! {
             txns = ready.recv(), if goes_on && filling.has_room() => match txns {
                 Some(txns) => {
-                    filled.inc(txns.iter().map(|txn| txn.changes.len() as u64).sum());
                     // The last transaction may continue in the next part.
                     let before = txns.last().map_or(0, |txn| txn.revision - 1);
                     filling.begin_step(RestorePart { txns, ..RestorePart::default() }, before).await;
@@ -297,7 +292,6 @@ async fn fill(filling: &mut Filling, notes: &mut Notes) -> Result<(), Interrupti
             done = filling.done(), if filling.is_busy() => notes.reached(done?)?,
         }
     }
-    filled.finish_and_clear();
     let read = reading.await.map_err(anyhow::Error::from)?;
     read.with_context(|| format!("{} cannot be read", place.display()))?;
     notes.reached(base)?;

@@ -28,6 +28,9 @@ pub struct MoveState {
     pub to: u64,
     /// Revision of the snapshot.
     pub base: i64,
+    /// The number of changes in it.
+    #[serde(default)]
+    pub base_changes: Option<u64>,
     /// The revision at which the cut-over compacts the new side, according to the snapshot; 0 if there is none.
     pub compacted: i64,
     /// The new side has everything up to this revision.
@@ -218,6 +221,7 @@ mod tests {
             from: 1,
             to: 2,
             base: 10,
+            base_changes: None,
             compacted: 3,
             revision: 10,
             opened: 0,
