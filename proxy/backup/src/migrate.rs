@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  follow    old side ─ snapshot ─► file ─► new side ◄─ every change, at its own revision ─ watch ─ old side
-//!  cut-over  old side refuses writes ─► the last changes ─► both sides compared ─► leases, users ─► new side opens
+//!  cut-over  all keys compared ─► old side refuses writes ─► last changes copied and compared ─► leases, users ─► new side opens
 //!            if the old side is lost before that: new side opens with what it has
 //!  undo      new side refuses writes ─► no client has written to it? ─► old side opens again, also if the new side is gone
 //!
@@ -24,6 +24,7 @@ mod alive;
 mod back;
 mod base;
 mod change_log;
+mod changed_keys;
 mod claim;
 mod compare;
 mod cut_over;
@@ -36,6 +37,7 @@ mod gate;
 mod interruption;
 mod leases;
 mod notes;
+mod reads;
 mod replay;
 mod seen;
 mod servers;

@@ -102,8 +102,8 @@ pub enum MigrateCommand {
         #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
         listen_metrics_urls: Vec<Url>,
     },
-    /// Switches writes to the new cluster; may lose writes with --old-side-is-gone. First blocks writes to etcd for a few seconds, copies
-    /// the last changes and compares both sides
+    /// Switches writes to the new cluster; may lose writes with --old-side-is-gone. Compares all keys, then briefly blocks writes to etcd
+    /// to copy and compare the last changes
     CutOver {
         /// The state directory.
         #[command(flatten)]

@@ -16,10 +16,10 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_command::client::{Client, Session};
 use braid_command::stop::Stop;
 use braid_proto::pb::RestoredTxn;
-use braid_proto::text::counted;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
-use super::compare::{Mismatch, Same};
+use super::changed_keys::Source;
+use super::compare::{Comparison, Mismatch};
 use super::distance::Distance;
 use super::events::{ChangeBatch, Events};
 use super::follow::{Goal, retry_unanswered, through};
@@ -27,7 +27,7 @@ use super::interruption::Interruption;
 use super::notes::{MoveState, Notes, Stage};
 use super::replay::{Diverged, compact, must_be_at, replay, void};
 use super::sides::{self, NEW, OLD, Sides};
-use super::{alive, claim, compare, fence, gate, leases, servers, undo};
+use super::{alive, claim, fence, gate, leases, servers, undo};
 use crate::backup::{history, say};
 
 /// Time between two queries for the new side's revision.
@@ -40,11 +40,20 @@ const PAUSED: Duration = Duration::from_secs(1);
 const MOMENT: Duration = Duration::from_millis(500);
 /// A lag of this many revisions takes only a moment to replay, even if each takes a round trip over a slow line.
 const NEAR: i64 = 200;
+/// How long keys are compared at one revision. The replay pauses meanwhile, and needs a new watch afterwards.
+const SCAN_TIME: Duration = Duration::from_secs(20);
 /// TTL in seconds of a lease that has already ended on the new side. Its keys are about to be deleted.
 const ENDED_TTL: i64 = 60;
 /// What follows once something else has written to the old side.
 const DIVERGED: &str = "the old side can no longer be kept in sync, and rejects writes again; to roll back, restore a snapshot of the \
      new side, or discard its later writes with braid migrate undo --lose-writes";
+
+/// How far the old side is replayed and compared.
+pub struct SyncState {
+    /// Its revision.
+    at: i64,
+    comparison: Comparison,
+}
 
 /// Changes the old side from refusing all writes to accepting only ours. Returns connections that can write to it. Idempotent.
 pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<Sides> {
@@ -77,8 +86,8 @@ async fn lock(sides: &Sides, notes: &Notes) -> Result<()> {
     alive::lower_fence(&sides.old, state.id).await
 }
 
-/// Keeps the old side in sync until `goal` is reached. Returns the result of the first comparison.
-pub async fn follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<Same> {
+/// Keeps the old side in sync until `goal` is reached.
+pub async fn follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<SyncState> {
     let followed = retry_unanswered(async || alive::during(sides, compare_and_follow(sides, notes, goal)).await).await;
     fence_if_diverged(sides, notes, followed).await
 }
@@ -96,21 +105,40 @@ async fn fence_if_diverged<T>(sides: &Sides, notes: &mut Notes, result: Result<T
     }
 }
 
-async fn compare_and_follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<Same> {
+async fn compare_and_follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<SyncState> {
     let at = sides::now(&sides.old).await.context(OLD)?.revision;
     must_be_at(at.min(sides::now(&sides.new).await.context(NEW)?.revision), at)?;
-    let same = compare::are_the_same((&sides.old, at), (&sides.new, at), &Same::default()).await;
-    let same = same.context("cannot keep the old side in sync")?;
-    say(format_args!("both sides have the same {} at revision {at}", counted(same.keys, "key", "keys")));
-    until(sides, notes, goal).await?;
-    Ok(same)
+    let mut sync = SyncState { at, comparison: Comparison::new(Source::New) };
+    say(compare(sides, notes, &mut sync).await.context("cannot keep the old side in sync")?);
+    if matches!(goal, Goal::Never) {
+        // Closes its watch, which nothing would read.
+        sync.comparison = Comparison::new(Source::New);
+    }
+    until(sides, notes, &mut sync.at, goal).await?;
+    compare(sides, notes, &mut sync).await?;
+    until(sides, notes, &mut sync.at, goal).await?;
+    Ok(sync)
 }
 
-async fn until(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<()> {
-    let at = sides::now(&sides.old).await.context(OLD)?.revision;
+/// Compares and replays in turn, until both sides are known to be equal at the old side's revision.
+async fn compare(sides: &Sides, notes: &mut Notes, sync: &mut SyncState) -> Result<String> {
+    loop {
+        if let Some(same) = sync.comparison.round(sides, (sync.at, sync.at), SCAN_TIME).await? {
+            return Ok(same);
+        }
+        let newest = sides::now(&sides.new).await.context(NEW)?.revision;
+        until(sides, notes, &mut sync.at, Goal::Revision(newest)).await?;
+    }
+}
+
+/// Replays from `at`, where the old side must still be, and advances it. A comparison of the new side's changes would miss other writes.
+async fn until(sides: &Sides, notes: &mut Notes, at: &mut i64, goal: Goal) -> Result<()> {
+    must_be_at(*at, sides::now(&sides.old).await.context(OLD)?.revision)?;
     let leases = leases::ids(&sides.old).await.context(OLD)?;
-    let mut replaying = Replaying { sides, notes, old: &sides.old, new: &sides.new, at, leases, compacted: 0 };
-    through(sides, async || replaying.session(goal).await).await
+    let mut replaying = Replaying { sides, notes, old: &sides.old, new: &sides.new, at: *at, leases, compacted: 0 };
+    through(sides, async || replaying.session(goal).await).await?;
+    *at = replaying.at;
+    Ok(())
 }
 
 struct Replaying<'r> {
@@ -130,7 +158,8 @@ impl Replaying<'_> {
     async fn session(&mut self, goal: Goal) -> Result<(), Interruption> {
         let session = self.new.session().await.map_err(Interruption::New)?;
         let mut events = Events::of_new(&session, self.at).await?;
-        let (mut distance, mut next_sweep) = (Distance::begin(&self.sides.behind), Instant::now() + SWEEP_EVERY);
+        let (mut distance, mut next_sweep) =
+            (Distance::towards(goal, &self.sides.behind), Instant::now() + SWEEP_EVERY);
         let mut ticks = interval(ASK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !goal.is_reached(self.at, distance.newest()) {
@@ -200,9 +229,9 @@ impl Replaying<'_> {
 /// Moves clients back to an old side that was kept in sync, without losing a write.
 pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Stop) -> Result<()> {
     let moving = async {
-        let before = prepare(sides, notes).await?;
+        let mut sync = prepare(sides, notes).await?;
         let begun = Instant::now();
-        let went = timeout(at_most, go(sides, notes, &before)).await;
+        let went = timeout(at_most, go(sides, notes, &mut sync)).await;
         went.unwrap_or_else(|_| Err(anyhow!("it took longer than --at-most {at_most:?}")))?;
         anyhow::Ok(begun.elapsed().as_secs_f64())
     };
@@ -237,7 +266,7 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
 }
 
 /// Does whatever takes long while clients still write to the new side.
-async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<Same> {
+async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<SyncState> {
     sides.must_be_old(notes.state()?).await?;
     // The command that started this may have been killed before.
     lock(sides, notes).await?;
@@ -262,8 +291,8 @@ async fn must_have_no_users(sides: &Sides) -> Result<()> {
     Ok(())
 }
 
-async fn go(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
-    let closed = alive::during(sides, close(sides, notes, before)).await;
+async fn go(sides: &Sides, notes: &mut Notes, sync: &mut SyncState) -> Result<()> {
+    let closed = alive::during(sides, close(sides, notes, sync)).await;
     fence_if_diverged(sides, notes, closed).await?;
     notes.is_at(Stage::Reopening)?;
     claim::new_must_be_closed(sides, notes.state()?).await?;
@@ -271,7 +300,7 @@ async fn go(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
 }
 
 /// Makes the new side refuse writes, and brings the rest to the old one.
-async fn close(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
+async fn close(sides: &Sides, notes: &mut Notes, sync: &mut SyncState) -> Result<()> {
     let state = notes.state()?.clone();
     say("the new side rejects writes from now on");
     fence::raise(&sides.new, state.id).await.context(NEW)?;
@@ -281,9 +310,8 @@ async fn close(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
     sleep(MOMENT).await;
     let mut last = sides::now(&sides.new).await.context(NEW)?.revision;
     loop {
-        until(sides, notes, Goal::Revision(last)).await?;
-        let Same { keys, .. } = compare::are_the_same((&sides.old, last), (&sides.new, last), before).await?;
-        say(format_args!("both sides have the same {} at revision {last}", counted(keys, "key", "keys")));
+        until(sides, notes, &mut sync.at, Goal::Revision(last)).await?;
+        say(compare(sides, notes, sync).await?);
         leases::copy_back(sides).await?;
         sleep_until(settled).await;
         let asked = Instant::now();

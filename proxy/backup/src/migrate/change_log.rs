@@ -222,12 +222,32 @@ pub struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    pub fn after(revision: i64, change_log: &'a mut Option<ChangeLog>, session: &'a Session) -> Result<Self> {
+    /// `paused` is from [`Self::into_watch`].
+    pub async fn after(
+        revision: i64,
+        change_log: &'a mut Option<ChangeLog>,
+        paused: Option<Events>,
+        session: &'a Session,
+    ) -> Result<Self, Interruption> {
         let file = change_log.as_ref().map(|change_log| {
             let opened = Reader::open(&change_log.place, revision);
             opened.with_context(|| format!("cannot read {}", change_log.place.display()))
         });
-        Ok(Self { change_log, session, file: file.transpose()?, live: None, after: revision })
+        let live = match paused {
+            _ if file.is_some() => None,
+            Some(paused) if paused.revision() <= revision => Some(paused),
+            _ => Some(Events::of_old(session, revision).await?),
+        };
+        Ok(Self { change_log, session, file: file.transpose()?, live, after: revision })
+    }
+
+    /// Whether the file has been read, and the watch is open.
+    pub fn is_live(&self) -> bool {
+        self.file.is_none() && self.live.is_some()
+    }
+
+    pub fn into_watch(self) -> Option<Events> {
+        self.live
     }
 
     /// Asks the old side for its progress, once the file has been read.

@@ -1,191 +1,225 @@
-//! Checks that both sides have the same keys, with the same values, revisions, versions and leases.
+//! Checks that both sides have the same keys, with the same values, revisions, versions and leases. Both are read and compared byte by
+//! byte: HashKV is a CRC, which proves no equality.
 //!
-//! The new side hashes its own keys. The old side uses another hash function, so its keys are read and hashed here in braid's way. Only if
-//! the hashes differ are both sides read, to name a key.
+//! Clients keep writing and compacting, so the comparison runs in short rounds, each at the revision that replication has reached:
+//!
+//! 1. Keys that were compared, and have [changed](super::changed_keys) since, are compared again.
+//! 2. The scan of all keys continues. The new side's pages bound those of etcd, which would otherwise count all remaining keys each time.
+//! 3. After the scan, the numbers of keys are compared. The source is counted once, and its changes keep that number up to date.
+//!
+//! So once the scan is complete, a round costs only as much as the changes since the one before.
 
 use std::cmp::Ordering;
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::pin::pin;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use braid_command::client::Client;
-use braid_command::key_text;
-use braid_proto::etcd::etcdserverpb::RangeRequest;
-use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use anyhow::{Context as _, Result, ensure};
+use braid_command::{key_text, progress};
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::key::user_key;
-use braid_store_core::hash::{RangeHash, never_zero};
-use braid_store_core::record::Head;
+use braid_proto::text::counted;
 use bytes::Bytes;
-use futures::future::try_join_all;
-use prost::Message as _;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use indicatif::ProgressBar;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
-use super::replay::VOID;
-use super::sides::{NEW, OLD};
-use crate::calls;
+use super::changed_keys::{ChangedKeys, MissedChanges, Source};
+use super::reads::{Compacted, FIRST, PAGE_BYTES, View};
+use super::sides::{NEW, OLD, Sides};
+use crate::backup::say;
 
-/// The first possible key. As the end of a range, etcd takes it for "no end".
-const FIRST: &[u8] = &[0];
-const END: &[u8] = FIRST;
-/// Ranges of the old side that are read in parallel.
+/// Pages or batches that are compared in parallel.
 const AT_ONCE: usize = 4;
-/// Approximate bytes per page.
-const PAGE_BYTES: usize = 4 << 20;
-/// Keys in the first page, and the maximum for any page.
-const PAGE_KEYS: i64 = 100;
-const PAGE_KEYS_MAX: i64 = 10_000;
+/// Changed keys per transaction: etcd's default limit.
+const BATCH_KEYS: usize = 128;
 
 /// Both sides have answered, and their data is not the same.
 #[derive(Debug, thiserror::Error)]
 #[error("the two sides differ: {0}")]
 pub struct Mismatch(String);
 
-/// What both sides have.
-#[derive(Default)]
-pub struct Same {
-    pub keys: u64,
-    /// Some of the keys, sorted, with roughly equal amounts of data in between.
-    marks: Vec<Bytes>,
-}
-
-/// Fails unless both sides have the same data, each at the given revision. `before` is the result of an earlier comparison, and shows how
-/// to divide the work.
-pub async fn are_the_same(old: (&Client, i64), new: (&Client, i64), before: &Same) -> Result<Same> {
-    let (here, there) = tokio::join!(read_and_hash(old, before), calls::hash(new.0, new.1));
-    let (here, marks) = here.context(OLD)?;
-    let there = there.context(NEW)?.with_context(|| format!("{NEW}: revision {} was compacted meanwhile", new.1))?;
-    if never_zero(here.crc) == never_zero(there) {
-        return Ok(Same { keys: here.keys, marks });
-    }
-    let [mut old, mut new] = [old, new].map(Keys::all);
-    bail!(Mismatch(difference(&mut old, &mut new).await?))
-}
-
-async fn read_and_hash(moment: (&Client, i64), before: &Same) -> Result<(RangeHash, Vec<Bytes>)> {
-    let every = before.marks.len().div_ceil(AT_ONCE).max(1);
-    let cuts = before.marks.iter().skip(every).step_by(every).cloned();
-    let mut starts: Vec<Bytes> = std::iter::once(Bytes::from_static(FIRST)).chain(cuts).collect();
-    starts.dedup();
-    let ends = starts.iter().skip(1).cloned().chain([Bytes::from_static(END)]);
-    let parts = starts.iter().cloned().zip(ends).map(|ends| read_part(Keys::at(moment, ends)));
-    let (mut hash, mut marks) = (RangeHash::default(), Vec::new());
-    for (next, more) in try_join_all(parts).await? {
-        hash = hash.then(next);
-        marks.extend(more);
-    }
-    Ok((hash, marks))
-}
-
-async fn read_part(mut keys: Keys<'_>) -> Result<(RangeHash, Vec<Bytes>)> {
-    let mut hash = RangeHash::default();
-    while let Some(KeyValue { key, value, create_revision, mod_revision, version, lease }) = keys.next().await? {
-        hash.add(&user_key(&key), &Head { create_revision, mod_revision, version, lease }, &value, 0);
-        hash.keys += 1;
-    }
-    Ok((hash, keys.begun))
-}
-
-/// Finds the first key that differs.
-async fn difference(old: &mut Keys<'_>, new: &mut Keys<'_>) -> Result<String> {
-    loop {
-        let (here, there) = (old.next().await?, new.next().await?);
-        let (here, there) = match (here, there) {
-            (None, None) => {
-                return Ok(
-                    "only in their hashes, not in what reads return; check the new side with braid admin region check"
-                        .to_owned(),
-                );
-            }
-            (Some(only), None) => return Ok(format!("only the old side has {}", key_text::escape(&only.key))),
-            (None, Some(only)) => return Ok(format!("only the new side has {}", key_text::escape(&only.key))),
-            (Some(here), Some(there)) => (here, there),
-        };
-        match here.key.cmp(&there.key) {
-            Ordering::Less => return Ok(format!("only the old side has {}", key_text::escape(&here.key))),
-            Ordering::Greater => return Ok(format!("only the new side has {}", key_text::escape(&there.key))),
-            Ordering::Equal if here == there => {}
-            Ordering::Equal => {
-                return Ok(format!(
-                    "{} has revision {} on the old side, and {} on the new side{}",
-                    key_text::escape(&here.key),
-                    here.mod_revision,
-                    there.mod_revision,
-                    if here.value == there.value { "" } else { ", and the values differ" }
-                ));
-            }
-        }
-    }
-}
-
-/// The keys of a cluster at one revision, in order.
-pub struct Keys<'r> {
-    client: &'r Client,
+/// How far a comparison has come.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// The keys before this one are equal, unless they have changed after `revision`. `None`: all keys.
+    next_key: Option<Vec<u8>>,
     revision: i64,
-    /// The start of the next page; `None` after the last one.
-    next: Option<Bytes>,
-    end: Bytes,
-    page: VecDeque<KeyValue>,
-    limit: i64,
-    /// The start keys of the pages so far.
-    begun: Vec<Bytes>,
+    /// How many keys the scan has passed.
+    scanned: u64,
 }
 
-impl<'r> Keys<'r> {
-    pub fn all(moment: (&'r Client, i64)) -> Self {
-        Self::at(moment, (Bytes::from_static(FIRST), Bytes::from_static(END)))
-    }
+pub struct Comparison {
+    source: Source,
+    /// As in [`Checkpoint`].
+    next_key: Option<Bytes>,
+    scanned: u64,
+    /// `None` before the first round.
+    changed: Option<ChangedKeys>,
+    /// The source's number of keys before the pending changes.
+    count: Option<i64>,
+    /// The revision of the last round that a compaction has interrupted.
+    interrupted_at: Option<i64>,
+    bar: Option<ProgressBar>,
+}
 
-    fn at((client, revision): (&'r Client, i64), (start, end): (Bytes, Bytes)) -> Self {
-        let (page, begun) = (VecDeque::new(), Vec::new());
-        Self { client, revision, next: Some(start), end, page, limit: PAGE_KEYS, begun }
-    }
-
-    /// The next key; `None` after the last one.
-    pub async fn next(&mut self) -> Result<Option<KeyValue>> {
-        while self.page.is_empty() {
-            let Some(key) = self.next.take() else { return Ok(None) };
-            // A copy, because a slice would keep the whole page in memory.
-            self.begun.push(Bytes::copy_from_slice(&key));
-            let request = RangeRequest {
-                key,
-                range_end: self.end.clone(),
-                revision: self.revision,
-                limit: self.limit,
-                ..RangeRequest::default()
-            };
-            let asked = self.client.ask(async |session| {
-                let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-                Ok(kv.range(session.request(request.clone())).await?.into_inner())
-            });
-            let answer = asked.await?;
-            self.limit = next_limit(self.limit, answer.encoded_len());
-            let last = answer.kvs.last().filter(|_| answer.more);
-            self.next = last.map(|last| [&last.key[..], &[0]].concat().into());
-            // Only the old side has this key, which belongs to the move.
-            self.page = answer.kvs.into_iter().filter(|kv| kv.key != VOID).collect();
+impl Comparison {
+    pub fn new(source: Source) -> Self {
+        Self {
+            source,
+            next_key: Some(FIRST.into()),
+            scanned: 0,
+            changed: None,
+            count: None,
+            interrupted_at: None,
+            bar: None,
         }
-        Ok(self.page.pop_front())
     }
-}
 
-/// The number of keys for the next page, if the last `limit` keys had `bytes`.
-fn next_limit(limit: i64, bytes: usize) -> i64 {
-    let wanted = limit.saturating_mul(PAGE_BYTES as i64) / (bytes.max(1) as i64);
-    wanted.clamp(1, (limit * 4).min(PAGE_KEYS_MAX))
-}
+    pub fn resume(source: Source, Checkpoint { next_key, revision, scanned }: Checkpoint) -> Self {
+        let changed = Some(ChangedKeys::after(source, revision));
+        Self { next_key: next_key.map(Bytes::from), scanned, changed, ..Self::new(source) }
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    pub fn checkpoint(&self) -> Option<Checkpoint> {
+        let next_key = self.next_key.as_deref().map(<[u8]>::to_vec);
+        Some(Checkpoint { next_key, revision: self.changed.as_ref()?.done(), scanned: self.scanned })
+    }
 
-    #[test]
-    fn pages_come_to_the_size_that_is_wanted() {
-        let mut limit = PAGE_KEYS;
-        for _ in 0..20 {
-            limit = next_limit(limit, limit as usize * 1_000);
+    /// Continues with the old and the new side at these revisions, at which they must be equal. Scans for about `scan_time`. Returns the
+    /// result, for people, once all keys are known to be equal.
+    pub async fn round(
+        &mut self,
+        sides: &Sides,
+        (old, new): (i64, i64),
+        scan_time: Duration,
+    ) -> Result<Option<String>> {
+        let views = [
+            View { client: &sides.old, side: OLD, revision: old },
+            View { client: &sides.new, side: NEW, revision: new },
+        ];
+        let why = match self.advance(views, scan_time).await {
+            Ok(keys) => {
+                return Ok(keys.map(|keys| {
+                    format!("both sides have the same {} at revision {old}", counted(keys, "key", "keys"))
+                }));
+            }
+            Err(why) => why,
+        };
+        // Only a newer revision can help.
+        if !(why.is::<Compacted>() || why.is::<MissedChanges>()) || self.interrupted_at.replace(old) == Some(old) {
+            return Err(why);
         }
-        assert!((4_000..4_400).contains(&limit), "{limit} keys of a kilobyte");
-        assert_eq!(next_limit(limit, 100 * PAGE_BYTES), limit / 100, "at once where they are larger");
-        assert_eq!(next_limit(1, 10 * PAGE_BYTES), 1);
-        assert_eq!(next_limit(PAGE_KEYS_MAX, 0), PAGE_KEYS_MAX);
+        if why.is::<MissedChanges>() {
+            say(format_args!("{why:#}; comparing all keys again"));
+            *self = Self::new(self.source);
+        }
+        Ok(None)
     }
+
+    /// Returns the number of keys if the scan is complete.
+    async fn advance(&mut self, [old, new]: [View<'_>; 2], scan_time: Duration) -> Result<Option<u64>> {
+        let (source, target) = if self.source == Source::Old { (old, new) } else { (new, old) };
+        self.compare_changed(source, [old, new]).await?;
+        self.scan([old, new], scan_time).await?;
+        if self.next_key.is_some() {
+            return Ok(None);
+        }
+        self.bar = None;
+        let expected = match self.count {
+            Some(count) => count,
+            None => *self.count.insert(source.count().await?),
+        };
+        let found = target.count().await?;
+        ensure!(
+            found == expected,
+            Mismatch(format!("{} has {expected} keys, and {} has {found}", source.side, target.side))
+        );
+        Ok(Some(found.unsigned_abs()))
+    }
+
+    async fn compare_changed(&mut self, source: View<'_>, views: [View<'_>; 2]) -> Result<()> {
+        let changed = self.changed.get_or_insert_with(|| ChangedKeys::after(self.source, source.revision));
+        loop {
+            changed.receive(source.client, source.revision).await.context(source.side)?;
+            let due = changed.pending.partition_point(|change| change.revision <= source.revision);
+            if due == 0 {
+                return Ok(());
+            }
+            let scanned = changed
+                .pending
+                .range(..due)
+                .filter(|change| self.next_key.as_ref().is_none_or(|next| change.key < next));
+            compare_keys(views, scanned.map(|change| (change.key.clone(), change.bytes)).collect()).await?;
+            let delta: i64 = changed.pending.drain(..due).map(|change| change.count_delta).sum();
+            self.count = self.count.map(|count| count + delta);
+        }
+    }
+
+    async fn scan(&mut self, [old, new]: [View<'_>; 2], scan_time: Duration) -> Result<()> {
+        let Some(start) = self.next_key.clone() else { return Ok(()) };
+        let bar = match &self.bar {
+            Some(bar) => bar,
+            None => {
+                let left = new.count().await?.unsigned_abs().saturating_sub(self.scanned);
+                self.bar.insert(progress::items("comparing keys", Some(left)))
+            }
+        };
+        let (begun, mut is_over) = (Instant::now(), false);
+        let pages =
+            new.pages(start).take_while(|_| ready(!std::mem::replace(&mut is_over, begun.elapsed() >= scan_time)));
+        let compared = pages.map_ok(|page| async move {
+            must_match(&old.counterpart(&page).await?, &page.kvs)?;
+            Ok((page.end, page.kvs.len() as u64))
+        });
+        let mut compared = pin!(compared.try_buffered(AT_ONCE));
+        while let Some((end, keys)) = compared.try_next().await? {
+            (self.next_key, self.scanned) = (end, self.scanned + keys);
+            bar.inc(keys);
+        }
+        Ok(())
+    }
+}
+
+/// Compares single keys. Each comes with its approximate size.
+async fn compare_keys([old, new]: [View<'_>; 2], keys: BTreeMap<Bytes, usize>) -> Result<()> {
+    let (mut batches, mut bytes) = (Vec::<Vec<Bytes>>::new(), 0);
+    for (key, size) in keys {
+        bytes += size;
+        match batches.last_mut().filter(|last| last.len() < BATCH_KEYS && bytes <= PAGE_BYTES) {
+            Some(last) => last.push(key),
+            None => {
+                batches.push(vec![key]);
+                bytes = size;
+            }
+        }
+    }
+    let compared = stream::iter(batches).map(|keys| async move {
+        let (old, new) = tokio::try_join!(old.get_all(&keys), new.get_all(&keys))?;
+        anyhow::Ok(must_match(&old, &new)?)
+    });
+    compared.buffer_unordered(AT_ONCE).try_collect().await
+}
+
+/// Names the first key that differs between two sorted lists.
+fn must_match(old: &[KeyValue], new: &[KeyValue]) -> Result<(), Mismatch> {
+    let equal = old.iter().zip(new).take_while(|(old, new)| old == new).count();
+    let only = |side: &str, kv: &KeyValue| format!("only the {side} side has {}", key_text::escape(&kv.key));
+    Err(Mismatch(match (old.get(equal), new.get(equal)) {
+        (None, None) => return Ok(()),
+        (Some(old), None) => only("old", old),
+        (None, Some(new)) => only("new", new),
+        (Some(old), Some(new)) => match old.key.cmp(&new.key) {
+            Ordering::Less => only("old", old),
+            Ordering::Greater => only("new", new),
+            Ordering::Equal => format!(
+                "{} has revision {} on the old side, and {} on the new side{}",
+                key_text::escape(&old.key),
+                old.mod_revision,
+                new.mod_revision,
+                if old.value == new.value { "" } else { ", and the values differ" }
+            ),
+        },
+    }))
 }

@@ -1,11 +1,11 @@
 //! `braid migrate cut-over`: moves clients from the old side to the new one.
 //!
-//! Whatever takes long is done in advance, while clients use the old side: users are read, and both sides are compared. The rest takes
-//! seconds:
+//! Whatever takes long is done in advance, while clients use the old side: users are read, and all keys are compared. The rest
+//! depends only on the last changes and on the leases:
 //!
 //! 1. The old side starts to refuse writes.
 //! 2. The new side receives everything up to that revision, and shows it to reads.
-//! 3. Both sides are compared.
+//! 3. The keys that have changed since the comparison, and the numbers of keys, are compared.
 //! 4. The new side receives the leases, each with its full TTL, and the users.
 //! 5. The new side accepts writes.
 //!
@@ -17,22 +17,27 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_command::client::Unanswered;
 use braid_proto::pb::{RestoreEnd, RestorePart, RestoredLease, UserChange};
-use braid_proto::text::counted;
+use prost::Message as _;
 use tokio::time::{Instant, timeout};
 
-use super::compare::Same;
+use super::changed_keys::Source;
+use super::compare::Comparison;
 use super::filling::one_step;
 use super::follow::{self, Goal};
 use super::notes::{MoveState, Notes, Stage};
 use super::sides::{self, NEW, OLD, Sides};
 use super::undo::GivenUp;
 use super::users::Users;
-use super::{alive, claim, compare, fence, leases, servers, take_over, undo, users};
+use super::{alive, claim, fence, leases, servers, take_over, undo, users};
 use crate::Program;
 use crate::backup::say;
 
-/// Leases per step.
-const LEASES: usize = 10_000;
+/// Approximate bytes of leases and their keys per step.
+const LEASE_BYTES: usize = 4 << 20;
+/// How long keys are compared at one revision. Replication pauses meanwhile.
+const SCAN_TIME: Duration = Duration::from_secs(2);
+/// A round of the comparison that is this short leaves few changes for the one behind the fence.
+const SHORT_ROUND: Duration = Duration::from_millis(200);
 /// A lag of this many revisions takes only a moment to copy.
 const NEAR: i64 = 1_000;
 
@@ -71,7 +76,7 @@ pub async fn run(
         true => why.context("cannot reach both clusters; if etcd is permanently lost, use --old-side-is-gone"),
         false => why,
     });
-    let (users, before) = match was_killed {
+    let (users, mut comparison) = match was_killed {
         true => prepared.context(
             "a cut-over was interrupted, and the old side may still reject writes: run braid migrate undo, or \
              cut-over again",
@@ -81,7 +86,7 @@ pub async fn run(
 
     let begun = Instant::now();
     let moved = tokio::select! {
-        moved = timeout(at_most, go(sides, notes, &users, &before)) => {
+        moved = timeout(at_most, go(sides, notes, &users, &mut comparison)) => {
             moved.unwrap_or_else(|_| Err(anyhow!("it took longer than --at-most {at_most:?}")))
         }
         () = stop.wanted() => Err(anyhow!("it was stopped")),
@@ -118,10 +123,10 @@ pub async fn run(
     }
 }
 
-/// Does whatever takes long while clients use the old side. Returns its users, and what both sides have.
-async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<(Users, Same)> {
+/// Does whatever takes long while clients use the old side. Returns its users, and the comparison so far.
+async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<(Users, Comparison)> {
     let is_first = match notes.state()?.stage {
-        Stage::Opening => return Ok((Users::default(), Same::default())),
+        Stage::Opening => return Ok((Users::default(), Comparison::new(Source::Old))),
         Stage::Moving | Stage::Granting => {
             sides.must_be(notes.state()?).await?;
             claim::take_old(sides, notes.state()?.id).await?;
@@ -135,10 +140,17 @@ async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<(Users, Same)> {
     follow::until(sides, notes, Goal::Near(NEAR)).await?;
     let users = Users::take(sides, notes).await?;
     servers::note(&sides.new, notes).await?;
-    let before = if is_first { rehearse(sides, notes).await? } else { Same::default() };
-    // The preparation may have taken long.
-    follow::until(sides, notes, Goal::Near(NEAR)).await?;
-    Ok((users, before))
+    let mut comparison = match notes.state()?.compared.clone() {
+        Some(checkpoint) => {
+            say("resuming the comparison");
+            Comparison::resume(Source::Old, checkpoint)
+        }
+        None => Comparison::new(Source::Old),
+    };
+    if is_first {
+        compare_in_advance(sides, notes, &mut comparison).await?;
+    }
+    Ok((users, comparison))
 }
 
 /// Lets clients write to the new side again if an undo that was killed has closed it.
@@ -154,18 +166,32 @@ async fn reopen(sides: &Sides, state: &MoveState) -> Result<()> {
     Ok(())
 }
 
-/// Compares both sides while clients keep working. A difference found now costs clients nothing, and the comparison makes the next one
-/// faster.
-async fn rehearse(sides: &Sides, notes: &Notes) -> Result<Same> {
-    let (begun, revision) = (Instant::now(), notes.state()?.revision);
-    let newest = show(sides, revision, 0).await?;
-    let same = compare::are_the_same((&sides.old, revision), (&sides.new, newest), &Same::default()).await?;
-    let seconds = begun.elapsed().as_secs_f64();
-    say(format_args!(
-        "both sides have the same {} at revision {revision}; comparing them takes {seconds:.1} s",
-        counted(same.keys, "key", "keys")
-    ));
-    Ok(same)
+/// Compares all keys while clients keep working, and then their changes, for as long as the rounds get shorter.
+async fn compare_in_advance(sides: &Sides, notes: &mut Notes, comparison: &mut Comparison) -> Result<()> {
+    let begun = Instant::now();
+    let same = compare(sides, notes, comparison, 0).await?;
+    let (mut before, mut last) = (Duration::MAX, begun.elapsed());
+    say(format_args!("{same}; comparing them took {:.1} s", last.as_secs_f64()));
+    while SHORT_ROUND < last && last < before {
+        let begun = Instant::now();
+        compare(sides, notes, comparison, 0).await?;
+        (before, last) = (last, begun.elapsed());
+    }
+    Ok(())
+}
+
+/// Replicates and compares in turn, until both sides are known to be equal at a revision that is no older than this call. The new side is
+/// compacted at `compacted` first.
+async fn compare(sides: &Sides, notes: &mut Notes, comparison: &mut Comparison, compacted: i64) -> Result<String> {
+    loop {
+        let revision = follow::catch_up(sides, notes).await?;
+        let newest = show(sides, revision, compacted).await?;
+        let same = comparison.round(sides, (revision, newest), SCAN_TIME).await?;
+        notes.set_compared(comparison.checkpoint())?;
+        if let Some(same) = same {
+            return Ok(same);
+        }
+    }
 }
 
 /// Makes the data of the new side visible to reads. Returns its newest revision.
@@ -175,7 +201,7 @@ pub async fn show(sides: &Sides, revision: i64, compacted: i64) -> Result<i64> {
 }
 
 /// Does the cut-over. The old side is fenced from the start.
-async fn go(sides: &Sides, notes: &mut Notes, users: &Users, before: &Same) -> Result<()> {
+async fn go(sides: &Sides, notes: &mut Notes, users: &Users, comparison: &mut Comparison) -> Result<()> {
     if notes.state()?.stage != Stage::Opening {
         if notes.state()?.stage != Stage::Granting {
             notes.is_at(Stage::Moving)?;
@@ -184,12 +210,8 @@ async fn go(sides: &Sides, notes: &mut Notes, users: &Users, before: &Same) -> R
         fence::raise(&sides.old, notes.state()?.id).await.context(OLD)?;
         // Behind the fence, the claim cannot change hands.
         claim::take_old(sides, notes.state()?.id).await?;
-        let last = sides::now(&sides.old).await.context(OLD)?.revision;
-        follow::until(sides, notes, Goal::Revision(last)).await?;
-
-        let newest = show(sides, last, notes.state()?.compacted).await?;
-        let Same { keys, .. } = compare::are_the_same((&sides.old, last), (&sides.new, newest), before).await?;
-        say(format_args!("both sides have the same {} at revision {last}", counted(keys, "key", "keys")));
+        let compacted = notes.state()?.compacted;
+        say(compare(sides, notes, comparison, compacted).await?);
         ensure!(users.are_those_of(&sides.old).await?, "users or roles have changed in the meantime: run it again");
         // Those that exist on the new side already would keep their passwords and rights.
         ensure!(
@@ -232,13 +254,38 @@ async fn grant(sides: &Sides, leases: Vec<RestoredLease>, users: Vec<UserChange>
 
 /// Grants leases on the new side, unless they exist there.
 pub async fn grant_leases(sides: &Sides, leases: &[RestoredLease]) -> Result<()> {
-    for leases in leases.chunks(LEASES) {
+    for leases in lease_steps(leases) {
         step(sides, RestorePart { leases: leases.to_vec(), ..RestorePart::default() }).await?;
     }
     Ok(())
 }
 
+/// Divides leases by their size, because a step with too many keys would be rejected.
+fn lease_steps(mut leases: &[RestoredLease]) -> impl Iterator<Item = &[RestoredLease]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = leases.iter().take_while(|lease| {
+            bytes += lease.encoded_len();
+            bytes <= LEASE_BYTES
+        });
+        let count = fitting.count().max(1);
+        leases.split_off(..count)
+    })
+}
+
 /// Sends one step to the new side. Returns the newest revision that reads see.
 async fn step(sides: &Sides, part: RestorePart) -> Result<i64> {
     sides.new.ask(async |session| one_step(&session, part.clone()).await).await.context(NEW)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_steps_are_bounded_by_the_size_of_their_keys() {
+        let leases =
+            [1, 2, 2, 9, 0, 0].map(|mib| RestoredLease { id: 1, ttl: 1, keys: vec![vec![0; mib << 20].into()] });
+        assert_eq!(lease_steps(&leases).map(<[_]>::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
+    }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::follow::Goal;
 use crate::backup::{now, say};
 use crate::behind::Behind;
 
@@ -22,8 +23,14 @@ pub struct Distance {
 
 impl Distance {
     /// The first message is printed immediately.
-    pub fn begin(behind: &Behind) -> Self {
+    fn begin(behind: &Behind) -> Self {
         Self { behind: behind.clone(), ahead: VecDeque::new(), newest: None, next: Instant::now(), reported: None }
+    }
+
+    /// The same, but a short catch-up to a given revision prints nothing.
+    pub fn towards(goal: Goal, behind: &Behind) -> Self {
+        let delay = if matches!(goal, Goal::Revision(_)) { SAY_EVERY } else { Duration::ZERO };
+        Self { next: Instant::now() + delay, ..Self::begin(behind) }
     }
 
     /// The newest revision of the other side, if known.

@@ -6,20 +6,37 @@
 //!
 //! A watch that has to catch up gets a thousand revisions in one response, which may be larger than a gigabyte. So it is requested in
 //! fragments, and the last transaction of a fragment is held back until it is known to be complete.
+//!
+//! A task reads ahead while the caller is busy, because etcd cancels a watch that has fallen behind a compaction.
+
+use std::sync::Arc;
 
 use anyhow::anyhow;
 use braid_command::client::Session;
+use braid_proto::etcd::etcdserverpb::WatchResponse;
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::{RestoredChange, RestoredTxn};
 use prost::Message as _;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::interruption::Interruption;
 use crate::calls::{WatchAll, cancelled};
 
+/// Maximum bytes of responses that are read ahead.
+const READ_AHEAD_BYTES: usize = 32 << 20;
+/// Approximate memory of a decoded response or event, besides its keys and values.
+const OVERHEAD_BYTES: usize = 256;
+
+/// A response, and its share of [`READ_AHEAD_BYTES`].
+type Buffered = Result<(WatchResponse, OwnedSemaphorePermit), Status>;
+
 /// A watch.
 pub struct Events {
-    stream: WatchAll,
+    responses: mpsc::UnboundedReceiver<Buffered>,
+    wants_progress: Arc<Notify>,
+    _reader: JoinSet<()>,
     /// Events of a transaction that may continue in the next fragment.
     held: Vec<Event>,
     after: i64,
@@ -62,17 +79,25 @@ impl Events {
         advice: &'static str,
     ) -> Result<Self, Interruption> {
         let stream = WatchAll::start(session, start_revision).await.map_err(broken)?;
-        Ok(Self { stream, held: Vec::new(), after: start_revision - 1, broken, advice })
+        let ((sender, responses), wants_progress) = (mpsc::unbounded_channel(), Arc::default());
+        let _reader = JoinSet::from_iter([read_ahead(stream, Arc::clone(&wants_progress), sender)]);
+        Ok(Self { responses, wants_progress, _reader, held: Vec::new(), after: start_revision - 1, broken, advice })
     }
 
     /// Asks the side for its progress.
     pub fn ask(&self) {
-        self.stream.request_progress();
+        self.wants_progress.notify_one();
+    }
+
+    /// The revision of the last change that was returned, or the one before the start.
+    pub fn revision(&self) -> i64 {
+        self.after
     }
 
     /// The next changes. Cancel-safe.
     pub async fn next(&mut self) -> Result<ChangeBatch, Interruption> {
-        let answer = self.stream.next().await.map_err(self.broken)?;
+        let buffered = self.responses.recv().await.unwrap_or_else(|| Err(Status::unavailable("the watch has ended")));
+        let (answer, _) = buffered.map_err(self.broken)?;
         // If braid gives a reason, such as a lack of memory or rights, the changes still exist.
         if answer.canceled && answer.compact_revision > 0 && answer.cancel_reason.is_empty() {
             return Err(Interruption::Ended(anyhow!(
@@ -94,6 +119,24 @@ impl Events {
         let newest = answer.header.map_or(0, |header| header.revision).max(self.after);
         Ok(ChangeBatch { txns, newest, bytes, is_report })
     }
+}
+
+async fn read_ahead(mut stream: WatchAll, wants_progress: Arc<Notify>, responses: mpsc::UnboundedSender<Buffered>) {
+    let room = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
+    let failure = loop {
+        tokio::select! {
+            () = wants_progress.notified() => stream.request_progress(),
+            response = stream.next() => match response {
+                Ok(response) => {
+                    let bytes = response.encoded_len() + OVERHEAD_BYTES * (1 + response.events.len());
+                    let share = Arc::clone(&room).acquire_many_owned(bytes.min(READ_AHEAD_BYTES) as u32).await;
+                    _ = responses.send(Ok((response, share.expect("the semaphore is never closed"))));
+                }
+                Err(status) => break status,
+            },
+        }
+    };
+    _ = responses.send(Err(failure));
 }
 
 /// The position of the first event of the last transaction.

@@ -14,7 +14,8 @@ use braid_proto::url::Url;
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use indicatif::ProgressBar;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::StreamExt as _;
 
 use super::base::{self, Parts};
@@ -72,6 +73,8 @@ pub async fn run(program: &dyn Program, sides: &Sides, notes: &mut Notes, pages:
                 return back::follow(&back::begin(sides, notes).await?, notes, Goal::Never).await.map(drop);
             }
             begin(sides, notes).await?;
+            // The next cut-over may be days away.
+            notes.set_compared(None)?;
             until(sides, notes, Goal::Never).await
         } => ended?,
         () = stop.wanted() => {}
@@ -158,6 +161,7 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
         password: format!("{:016x}{:016x}", world::draw(), world::draw()),
         has_diverged: false,
         seen: None,
+        compared: None,
         stage: Stage::Begun,
     };
     say(format_args!(
@@ -179,6 +183,30 @@ pub async fn until(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<()> {
     }
     through(sides, async || session(sides, notes, goal).await).await?;
     notes.write()
+}
+
+/// After [`until`], copies what the old side has now. Returns the exact revision at which the new side then is.
+pub async fn catch_up(sides: &Sides, notes: &mut Notes) -> Result<i64> {
+    // Each attempt needs a new goal, because a failed one may have copied more than it has recorded.
+    let attempt = async || {
+        let newest = now(&sides.old).await.context(OLD)?.revision;
+        session(sides, notes, Goal::Revision(newest)).await
+    };
+    through(sides, attempt).await?;
+    Ok(notes.state()?.revision)
+}
+
+/// Keeps following during `work`, which may outlast a compaction.
+pub async fn during<T>(sides: &Sides, notes: &mut Notes, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let done = Notify::new();
+    let following = async {
+        while timeout(ASK_EVERY, done.notified()).await.is_err() {
+            catch_up(sides, notes).await?;
+        }
+        Ok(())
+    };
+    let work = async { work.await.inspect(|_| done.notify_one()) };
+    Ok(tokio::try_join!(work, following)?.0)
 }
 
 /// Repeats `session` through whichever endpoints answer, until it succeeds.
@@ -227,15 +255,17 @@ async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Int
         fill(&mut filling, notes).await?;
     }
     let mut change_log = sides.change_log.lock().await;
-    let mut events = Changes::after(notes.state()?.revision, &mut change_log, &old)?;
+    let mut paused = sides.paused_watch.lock().await;
+    let mut events = Changes::after(notes.state()?.revision, &mut change_log, paused.take(), &old).await?;
     let (mut waiting, mut bytes, mut ready) = (Vec::<RestoredTxn>::new(), 0, VecDeque::new());
-    let mut distance = Distance::begin(&sides.behind);
+    let mut distance = Distance::towards(goal, &sides.behind);
     let mut ticks = interval(ASK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // braid's headers are as old as their events, so the old side is asked directly. Failures are left to the watch.
     let mut newest = pin!(
         tokio_stream::iter(std::iter::repeat(())).throttle(ASK_EVERY).then(|()| now(&sides.old)).filter_map(Result::ok)
     );
+    let mut is_ending = false;
     loop {
         if filling.has_room() {
             // Everything that has arrived in the meantime is sent together.
@@ -248,15 +278,16 @@ async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Int
             }
         }
         let revision = notes.state()?.revision;
-        if goal.is_reached(revision, distance.newest()) {
-            while filling.is_busy() {
-                notes.reached(filling.done().await?)?;
-            }
+        is_ending |= events.is_live() && goal.is_reached(revision, distance.newest());
+        // All that was received has been copied, so the next session can continue with the same watch.
+        if is_ending && !filling.is_busy() {
+            events.reached(revision);
+            *paused = events.into_watch();
             return Ok(());
         }
         distance.tells("the new side", revision);
         tokio::select! {
-            told = events.next(), if bytes < WAITING_BYTES => {
+            told = events.next(), if !is_ending && bytes < WAITING_BYTES => {
                 let told = told?;
                 if distance.newest().is_some() {
                     distance.hears(told.newest);

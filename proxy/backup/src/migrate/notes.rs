@@ -10,6 +10,8 @@ use braid_world::durable;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant};
 
+use super::compare::Checkpoint;
+
 const NOTES: &str = "migration.json";
 /// Locked while a command is running.
 const LOCK: &str = "lock";
@@ -54,6 +56,9 @@ pub struct MoveState {
     /// Set by an undo if clients may have seen revisions that the old side does not have.
     #[serde(default)]
     pub seen: Option<ClosedRevisions>,
+    /// How far an interrupted cut-over has compared both sides.
+    #[serde(default)]
+    pub compared: Option<Checkpoint>,
     pub stage: Stage,
 }
 
@@ -176,6 +181,10 @@ impl Notes {
         self.set_state(state)
     }
 
+    pub fn set_compared(&mut self, compared: Option<Checkpoint>) -> Result<()> {
+        self.set_state(MoveState { compared, ..self.state()?.clone() })
+    }
+
     /// Records the revision up to which the new side has everything. Synced only from time to time.
     pub fn reached(&mut self, revision: i64) -> Result<()> {
         if let Some(state) = self.state.as_mut().filter(|state| state.revision < revision) {
@@ -231,6 +240,7 @@ mod tests {
             password: String::new(),
             has_diverged: false,
             seen: None,
+            compared: None,
             stage: Stage::Following,
         }
     }

@@ -11,6 +11,7 @@ use tokio::sync::{Mutex, RwLock};
 use tonic::{Code, Status};
 
 use super::change_log::ChangeLog;
+use super::events::Events;
 use super::gate::ROOT;
 use super::notes::MoveState;
 use crate::args::backup::ConnectionArgs;
@@ -35,6 +36,8 @@ pub struct Sides {
     pub behind: Behind,
     /// Changes of the old side that the new one cannot receive yet.
     pub change_log: Mutex<Option<ChangeLog>>,
+    /// The watch on the old side, which stays open while replication pauses.
+    pub paused_watch: Mutex<Option<Events>>,
     /// Locked for writing while leases of the old side are renewed, and for reading while one is revoked. Otherwise a revoked lease would
     /// look like an expired one.
     pub leases: RwLock<()>,
@@ -65,6 +68,7 @@ impl Sides {
             new,
             behind: Behind::begin(),
             change_log: Mutex::default(),
+            paused_watch: Mutex::default(),
             leases: RwLock::default(),
             args: args.clone(),
         })

@@ -10,15 +10,18 @@
 //! Every step is idempotent.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 
 use anyhow::{Context as _, Result, ensure};
+use braid_command::progress;
 use braid_proto::pb::RestoredLease;
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 
-use super::compare::Keys;
 use super::cut_over::{grant_leases, open, show};
 use super::follow::SNAPSHOT;
 use super::notes::{Notes, Stage};
+use super::reads::{FIRST, View};
 use super::sides::{NEW, OLD, Sides};
 use super::{alive, leases, servers};
 use crate::backup::say;
@@ -48,7 +51,7 @@ pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
 
     let revision = state.revision + SKIPPED;
     let newest = show(sides, revision, revision).await?;
-    let leases = lost_leases(sides, newest).await.context(NEW)?;
+    let leases = lost_leases(sides, newest).await?;
     grant_leases(sides, &leases).await?;
     // A command that was killed may have granted some of them long ago.
     let granted = leases::ids(&sides.new).await.context(NEW)?;
@@ -66,10 +69,13 @@ pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
 
 /// The leases that keys of the new side belong to, and that it does not have.
 async fn lost_leases(sides: &Sides, revision: i64) -> Result<Vec<RestoredLease>> {
-    let known = leases::ids(&sides.new).await?;
-    let (mut keys, mut lost) = (Keys::all((&sides.new, revision)), BTreeMap::<i64, Vec<Bytes>>::new());
-    while let Some(kv) = keys.next().await? {
-        if kv.lease != 0 && !known.contains(&kv.lease) {
+    let known = leases::ids(&sides.new).await.context(NEW)?;
+    let new = View { client: &sides.new, side: NEW, revision };
+    let bar = progress::items("reading the leases of keys", Some(new.count().await?.unsigned_abs()));
+    let (mut pages, mut lost) = (pin!(new.pages(FIRST.into())), BTreeMap::<i64, Vec<Bytes>>::new());
+    while let Some(page) = pages.try_next().await? {
+        bar.inc(page.kvs.len() as u64);
+        for kv in page.kvs.iter().filter(|kv| kv.lease != 0 && !known.contains(&kv.lease)) {
             // A copy, because a slice would keep the whole page in memory.
             lost.entry(kv.lease).or_default().push(Bytes::copy_from_slice(&kv.key));
         }

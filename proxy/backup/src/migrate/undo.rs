@@ -225,7 +225,7 @@ pub async fn reopen(sides: &Sides, notes: &mut Notes) -> Result<()> {
     }
     if matches!(state.stage, Stage::Begun | Stage::Following | Stage::Moving) {
         // The new side has no leases yet, so it can continue to follow.
-        return notes.is_at(Stage::Following);
+        return notes.set_state(MoveState { compared: None, stage: Stage::Following, ..state });
     }
     if let Some(seen) = state.seen {
         match alive::during(sides, seen::pass(&sides.old, seen)).await {

@@ -13,9 +13,9 @@ use braid_proto::pb::UserChange;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::base;
 use super::notes::Notes;
 use super::sides::{OLD, Sides};
+use super::{base, follow};
 
 /// Name of the file for the snapshot.
 const SNAPSHOT: &str = "users";
@@ -32,7 +32,7 @@ pub struct Users {
 
 impl Users {
     /// Reads them from the old side. Takes a snapshot if there are any.
-    pub async fn take(sides: &Sides, notes: &Notes) -> Result<Self> {
+    pub async fn take(sides: &Sides, notes: &mut Notes) -> Result<Self> {
         let revision = revision(&sides.old).await.context(OLD)?;
         let any = sides.old.ask(async |session| {
             let mut client = AuthClient::new(session.channel.clone());
@@ -44,7 +44,7 @@ impl Users {
             return Ok(Self { changes: Vec::new(), revision });
         }
         let place = notes.path(SNAPSHOT);
-        let saved = base::take(&sides.old, &place).await?;
+        let saved = follow::during(sides, notes, base::take(&sides.old, &place)).await?;
         let changes = tokio::task::spawn_blocking(move || saved.users()).await?;
         _ = fs::remove_file(place);
         Ok(Self { changes: changes.with_context(|| format!("users of {OLD}"))?, revision })
