@@ -4,15 +4,17 @@
 //! 2. `objects` loads whatever keys are missing.
 //! 3. `traffic` runs while `phase` performs each [`Phase`]. A failed phase does not stop the run.
 //! 4. `ledger` compares the watch's events with the writes, and `objects` reads every key back.
+//! 5. `backup` restores a new cluster in place of the old one, and every key is read back again.
 
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use tokio::time::Instant;
 
 use crate::cluster::Binary;
 
+mod backup;
 mod ledger;
 mod objects;
 mod phase;
@@ -20,6 +22,7 @@ mod report;
 mod servers;
 mod traffic;
 
+use ledger::Ledger;
 use objects::Objects;
 pub use objects::Shape;
 pub use phase::Phase;
@@ -42,6 +45,10 @@ pub struct Plan {
     pub steady: Duration,
     /// A wait fails after this long without progress.
     pub stall_timeout: Duration,
+    /// History older than this is compacted, at this interval.
+    pub compaction_interval: Option<Duration>,
+    /// Kill `backup create` and `restore` once each, and run them again.
+    pub interrupt: bool,
     /// Scheduler settings, as `NAME=VALUE`.
     pub settings: Vec<String>,
     pub store_flags: Vec<String>,
@@ -58,12 +65,19 @@ pub async fn run(
     let servers = Servers::start(binary, plan, directory).await?;
     (report.version, report.shape) = (binary.version()?, servers.manifest.shape);
     let phases = Phase::select(plan.phases.as_deref(), report.shape.replicas)?;
+    let (restores, only_restores) = (phases.contains(&Phase::Restore), phases == [Phase::Restore]);
+    ensure!(
+        only_restores || !servers.manifest.needs_restore,
+        "the last restore did not succeed: repeat it with --phases restore"
+    );
+    let has_backup = phases.contains(&Phase::Backup) || servers.manifest.backed_up.is_some();
+    ensure!(has_backup || !restores, "--phases: restore needs backup");
     let mut run = Run { plan, servers, objects: Objects::new(report.shape), report, on_row };
     let must_load = (run.servers.manifest.loaded_regions.len() as u64) < run.report.shape.regions;
     if must_load {
         run.load().await?;
     }
-    if !phases.is_empty() {
+    if !phases.is_empty() && !only_restores {
         if must_load {
             // Without a restart, the schedulers would move regions because of the load's rates.
             run.servers.shut_down().await?;
@@ -71,6 +85,10 @@ pub async fn run(
             run.servers = Servers::start(binary, plan, directory).await?;
         }
         run.phases(&phases).await?;
+    }
+    // A cluster with wrong keys is kept as evidence.
+    if restores && run.servers.manifest.backed_up.is_some() && run.report.violations.is_empty() {
+        run.restore().await?;
     }
     run.servers.shut_down().await?;
     run.report.check()
@@ -108,22 +126,57 @@ impl Run<'_> {
         let mut traffic = Traffic::start(self.servers.endpoint(), &self.objects, self.plan).await?;
         self.servers.idle(self.plan.steady / 6).await?;
         self.servers.settle(self.plan.stall_timeout).await?;
-        for &phase in phases.iter().filter(|phase| **phase != Phase::Verify) {
+        let mut backup_revision = None;
+        for &phase in phases.iter().filter(|phase| phase.has_traffic()) {
             let row = self.measure(phase, &mut traffic).await;
+            let has_succeeded = row.error.is_none();
             self.add(row);
+            if phase == Phase::Backup && phases.contains(&Phase::Restore) {
+                backup_revision = has_succeeded.then(|| backup::revision(&self.servers)).transpose()?;
+            } else if phase == Phase::Backup {
+                backup::delete(&mut self.servers)?;
+            }
         }
         self.servers.restart_exited().await?;
         let mut ledger = traffic.finish().await?;
+        if let Some(revision) = backup_revision {
+            self.servers.manifest.backed_up = Some(ledger.contents_at(revision));
+            self.servers.save()?;
+        }
         self.report.events_checked = ledger.check_events();
         if phases.contains(&Phase::Verify) {
-            let before = self.begin(Phase::Verify).await;
-            let pool = self.servers.pool();
-            let outcome = self.servers.supervise(self.objects.verify(&pool, &mut ledger)).await;
-            self.report.keys_checked = *outcome.as_ref().unwrap_or(&0);
-            let row = self.end(Phase::Verify, &before, outcome.map(|_| Instant::now())).await;
-            self.add(row);
+            self.report.keys_checked = self.verify(&mut ledger).await;
         }
         self.report.violations = ledger.violations;
+        Ok(())
+    }
+
+    /// Returns the number of keys that were found, or 0 if the phase has failed.
+    async fn verify(&mut self, ledger: &mut Ledger) -> u64 {
+        let before = self.begin(Phase::Verify).await;
+        let pool = self.servers.pool();
+        let outcome = self.servers.supervise(self.objects.verify(&pool, ledger)).await;
+        let found = *outcome.as_ref().unwrap_or(&0);
+        let row = self.end(Phase::Verify, &before, outcome.map(|_| Instant::now())).await;
+        self.add(row);
+        found
+    }
+
+    /// The backup is kept, so that a later run can repeat this.
+    async fn restore(&mut self) -> anyhow::Result<()> {
+        let mut ledger = Ledger::restored(self.servers.manifest.backed_up.clone().context("there is no backup")?);
+        self.servers.activity = "before restore".to_owned();
+        self.servers.replace_cluster().await?;
+        let before = self.begin(Phase::Restore).await;
+        let outcome = backup::restore(&mut self.servers).await;
+        let row = self.end(Phase::Restore, &before, outcome.map(|()| Instant::now())).await;
+        self.servers.manifest.needs_restore = row.error.is_some();
+        self.add(row);
+        self.servers.save()?;
+        if !self.servers.manifest.needs_restore {
+            self.report.restored_keys_checked = self.verify(&mut ledger).await;
+        }
+        self.report.violations.extend(ledger.violations);
         Ok(())
     }
 
@@ -164,6 +217,8 @@ impl Run<'_> {
             start_seconds: (before.at - self.servers.started).as_secs_f64(),
             seconds: length.as_secs_f64(),
             cost: self.servers.read().await.since(before),
+            footprint: self.servers.footprint().await.ok(),
+            commands: std::mem::take(&mut self.servers.command_runs),
             error: error.map(|error| format!("{error:#}")),
             ..Row::default()
         }

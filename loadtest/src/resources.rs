@@ -153,6 +153,11 @@ pub fn bytes_from_disk(pid: u32) -> anyhow::Result<u64> {
     proc_number(pid, "io", "read_bytes")
 }
 
+/// Bytes that a process has read from files since its start, including those from the kernel's cache.
+pub fn bytes_read(pid: u32) -> anyhow::Result<u64> {
+    proc_number(pid, "io", "rchar")
+}
+
 fn status_bytes(pid: u32, field: &str) -> anyhow::Result<u64> {
     Ok(proc_number(pid, "status", field)? * 1024)
 }

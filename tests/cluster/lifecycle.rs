@@ -18,6 +18,8 @@ fn plan(shape: Shape, phases: Option<&[Phase]>) -> Plan {
         rate: 15,
         steady: Duration::from_secs(1),
         stall_timeout: Duration::from_secs(180),
+        compaction_interval: None,
+        interrupt: false,
         settings: Vec::new(),
         store_flags: Vec::new(),
     }
@@ -51,9 +53,26 @@ fn a_loaded_directory_is_reused_and_missing_keys_are_detected() {
 }
 
 #[test]
+fn a_backup_under_traffic_is_restored_into_a_new_cluster_and_the_restore_can_be_repeated() {
+    let (directory, shape) = (tempfile::tempdir().unwrap(), Shape { replicas: 1, regions: 1, ..TINY });
+    // The writes of the steady phase are not in the backup.
+    let report = run(&plan(shape, Some(&[Phase::Backup, Phase::Steady, Phase::Restore])), directory.path()).unwrap();
+    assert_eq!(phases(&report), ["load", "backup", "steady", "restore", "verify"]);
+    assert_eq!(report.restored_keys_checked, shape.keys);
+    for row in [&report.rows[1], &report.rows[3]] {
+        assert!(matches!(row.commands[..], [run] if !run.killed && run.backup_bytes > 0), "{row:?}");
+        assert!(row.footprint.as_ref().is_some_and(|it| it.disk_bytes > 0 && it.memory_bytes > 0), "{row:?}");
+    }
+    let report = run(&plan(shape, Some(&[Phase::Restore])), directory.path()).unwrap();
+    assert_eq!((phases(&report), report.restored_keys_checked), (vec!["restore", "verify"], shape.keys));
+}
+
+#[test]
 fn every_phase_succeeds_and_keeps_all_keys_and_events() {
     let report = run(&plan(TINY, None), tempfile::tempdir().unwrap().path()).unwrap();
-    let all = ["load", "steady", "join", "lost", "restart", "backup", "drain", "check", "move", "verify"];
+    let all = [
+        "load", "steady", "join", "lost", "restart", "backup", "drain", "check", "move", "verify", "restore", "verify",
+    ];
     assert_eq!((phases(&report), report.keys_checked), (all.to_vec(), TINY.keys));
     for row in report.rows.iter().filter(|row| ["join", "lost", "drain", "move"].contains(&row.phase.as_str())) {
         assert!(row.cost.copies > 0 && row.cost.bytes_moved > 0, "{row:?}");

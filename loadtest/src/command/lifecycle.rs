@@ -15,6 +15,7 @@ use crate::scale::unless_interrupted;
 const AFTER: &str = "Examples:
   loadtest lifecycle --size 4GB --chart lifecycle.svg
   loadtest lifecycle --size 100GB --replicas 1 --data-dir large --phases load
+  loadtest lifecycle --keys 1000000 --value-bytes 100 --compact-seconds 300 --interrupt --phases backup,restore
   loadtest lifecycle --data-dir large --phases steady,join,verify --output json";
 const NEW_CLUSTER: &str = "Data (ignored if --data-dir holds a cluster)";
 
@@ -43,6 +44,12 @@ pub struct Lifecycle {
     /// A wait fails after this long without progress
     #[arg(long, value_name = "S", default_value_t = 300, value_parser = value_parser!(u32).range(1..))]
     stall_seconds: u32,
+    /// At this interval, compact the history that is older than it, as Kubernetes does [default: never]
+    #[arg(long, value_name = "S", value_parser = value_parser!(u64).range(1..=3_600))]
+    compact_seconds: Option<u64>,
+    /// Kill `braid backup create` and `braid restore` once each, midway, and run the same command again
+    #[arg(long)]
+    interrupt: bool,
     /// Change a scheduler setting; may be repeated
     #[arg(long = "set", value_name = "NAME=VALUE")]
     settings: Vec<String>,
@@ -58,6 +65,9 @@ pub struct Lifecycle {
     /// Total size of the values, before compression and replication
     #[arg(long, value_name = "BYTES", default_value = "1GB", value_parser = size, help_heading = NEW_CLUSTER)]
     size: u64,
+    /// Number of keys, instead of --size
+    #[arg(long, value_name = "N", conflicts_with = "size", help_heading = NEW_CLUSTER)]
+    keys: Option<u64>,
     /// Size of a value
     #[arg(long, value_name = "BYTES", default_value = "1000", value_parser = size, help_heading = NEW_CLUSTER)]
     value_bytes: u64,
@@ -96,7 +106,10 @@ impl Lifecycle {
         self.output.print(&report, |report| {
             println!("\n{}", Row::HEADER);
             report.rows.iter().for_each(|row| println!("{row}"));
-            println!("checked {} keys and {} events", report.keys_checked, report.events_checked);
+            println!(
+                "checked {} keys, {} events and {} restored keys",
+                report.keys_checked, report.events_checked, report.restored_keys_checked
+            );
         })?;
         if let Some(path) = &self.chart {
             std::fs::write(path, report.svg()).with_context(|| format!("cannot write {}", path.display()))?;
@@ -106,7 +119,7 @@ impl Lifecycle {
 
     fn plan(&self) -> Plan {
         let shape = Shape {
-            keys: self.size / self.value_bytes.max(1),
+            keys: self.keys.unwrap_or(self.size / self.value_bytes.max(1)),
             value_bytes: self.value_bytes as usize,
             incompressible: self.incompressible,
             regions: 0,
@@ -119,6 +132,8 @@ impl Lifecycle {
             rate: self.rate,
             steady: Duration::from_secs(self.steady_seconds.into()),
             stall_timeout: Duration::from_secs(self.stall_seconds.into()),
+            compaction_interval: self.compact_seconds.map(Duration::from_secs),
+            interrupt: self.interrupt,
             settings: self.settings.clone(),
             store_flags: self.store_flags.clone(),
         }

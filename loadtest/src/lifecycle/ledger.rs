@@ -3,14 +3,23 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use serde::{Deserialize, Serialize};
+
 const VIOLATIONS_MAX: usize = 20;
 
 /// An intact value, as a server returned it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Version {
     pub key: u64,
     pub write: u64,
     pub revision: i64,
+}
+
+/// What a cluster had at one revision. The fields are those of [`Ledger`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Contents {
+    base_revision: i64,
+    newest: BTreeMap<u64, Version>,
 }
 
 #[derive(Debug, Default)]
@@ -41,6 +50,24 @@ struct Write {
 impl Ledger {
     pub fn new(base_revision: i64) -> Self {
         Self { base_revision, last_revision: base_revision, ..Self::default() }
+    }
+
+    /// For checking the pages of a restored cluster, at its newest revision.
+    pub fn restored(Contents { base_revision, newest }: Contents) -> Self {
+        Self { base_revision, newest, ..Self::default() }
+    }
+
+    /// Must be called before [`Self::check_events`], which discards the writes.
+    pub fn contents_at(&self, last_revision: i64) -> Contents {
+        let events = self.writes.iter().flat_map(|(&write, Write { events, .. })| {
+            events.iter().map(move |&(key, revision)| Version { key, write, revision })
+        });
+        let mut events: Vec<_> = events.filter(|event| event.revision <= last_revision).collect();
+        events.sort_by_key(|event| event.revision);
+        Contents {
+            base_revision: self.base_revision,
+            newest: events.into_iter().map(|event| (event.key, event)).collect(),
+        }
     }
 
     /// Records a write before it is sent. Returns its id, which is never 0.
@@ -139,6 +166,23 @@ mod tests {
         events.iter().for_each(|event| ledger.on_event(*event));
         ledger.check_events();
         ledger
+    }
+
+    #[test]
+    fn a_restored_key_must_have_its_version_at_the_revision_of_the_backup() {
+        let mut ledger = Ledger::new(10);
+        for event in [FIRST, SECOND[0]] {
+            ledger.begin_write(&[0]);
+            ledger.on_event(event);
+        }
+        let violations = |revision| {
+            [version(0, 0, 5), FIRST, SECOND[0]].map(|found| {
+                let mut restored = Ledger::restored(ledger.contents_at(revision));
+                restored.check_page(0..1, [found].into_iter());
+                restored.violations.len()
+            })
+        };
+        assert_eq!([10, 11, 12].map(violations), [[0, 1, 1], [1, 0, 1], [1, 1, 0]]);
     }
 
     #[test]

@@ -58,10 +58,16 @@ impl Shape {
         by_size.max(self.keys / 1_000_000).max(15).min(self.keys)
     }
 
+    /// A low estimate of the data's size after compression: the random part of each value, and its key's number.
+    pub(super) fn compressed_bytes_min(self) -> u64 {
+        let unique_percent = if self.incompressible { 100 } else { UNIQUE_PERCENT };
+        self.keys * ((self.value_bytes - HEADER_BYTES) * unique_percent / 100 + size_of::<u64>()) as u64
+    }
+
     pub(super) fn check(self) -> anyhow::Result<()> {
         let is_valid = (HEADER_BYTES..=VALUE_BYTES_MAX).contains(&self.value_bytes);
         ensure!(is_valid, "--value-bytes: give {HEADER_BYTES} to {VALUE_BYTES_MAX}");
-        ensure!(self.keys >= 2, "--size: give at least two values' worth");
+        ensure!(self.keys >= 2, "--size or --keys: give at least two values' worth");
         ensure!((1..=self.keys).contains(&self.regions), "--regions: give 1 to {}, the number of keys", self.keys);
         ensure!(matches!(self.replicas, 1 | 3), "--replicas: give 1 or 3");
         self.space().check()

@@ -7,6 +7,7 @@ use braid_proto::pb::StoreState;
 use clap::ValueEnum;
 use tokio::time::Instant;
 
+use super::backup;
 use super::servers::{INITIAL_STORES, Servers};
 
 /// One step of the life cycle.
@@ -22,7 +23,7 @@ pub enum Phase {
     Lost,
     /// Rolling restart of the stores
     Restart,
-    /// `braid backup create` to the same disk; the backup is then deleted
+    /// `braid backup create` to the same disk; the backup is then deleted, unless it is to be restored
     Backup,
     /// The fullest store is drained
     Drain,
@@ -30,13 +31,19 @@ pub enum Phase {
     Check,
     /// One replica of the largest region moves while the schedulers are paused
     Move,
-    /// Read every key back. Runs last
+    /// Read every key back. Runs after the traffic has stopped
     Verify,
+    /// The cluster is deleted, `braid restore` fills a new one from the backup, and every key is read back. Runs last
+    Restore,
 }
 
 impl Phase {
     pub(super) fn name(self) -> String {
         format!("{self:?}").to_lowercase()
+    }
+
+    pub(super) fn has_traffic(self) -> bool {
+        !matches!(self, Self::Load | Self::Verify | Self::Restore)
     }
 
     /// The phases that follow the load.
@@ -75,7 +82,7 @@ impl Phase {
     /// Returns the time at which the phase ended.
     pub(super) async fn perform(self, servers: &mut Servers<'_>) -> anyhow::Result<Instant> {
         match self {
-            Self::Load | Self::Verify => unreachable!("{self:?} runs without traffic"),
+            Self::Load | Self::Verify | Self::Restore => unreachable!("{self:?} runs without traffic"),
             Self::Join => return join(servers).await,
             Self::Lost => return lose_store(servers).await,
             Self::Drain => return drain(servers).await,
@@ -87,11 +94,7 @@ impl Phase {
                 }
                 return servers.balanced(|_| true).await;
             }
-            Self::Backup => {
-                let backup = tempfile::TempDir::with_prefix_in("backup-", servers.directory)?;
-                servers.command(&["backup", "create", &backup.path().to_string_lossy()]).await?;
-                return Ok(Instant::now());
-            }
+            Self::Backup => backup::create(servers).await?,
             Self::Steady => servers.idle(servers.plan.steady).await?,
             Self::Check => servers.command(&["admin", "region", "check"]).await?,
         }

@@ -19,6 +19,7 @@ pub struct Report {
     pub shape: Shape,
     pub rows: Vec<Row>,
     pub keys_checked: u64,
+    pub restored_keys_checked: u64,
     pub events_checked: u64,
     /// The first few wrong keys, gets and events.
     pub violations: Vec<String>,
@@ -46,8 +47,40 @@ pub struct Row {
     pub cost: Cost,
     /// Of a single move: the CPU of all stores, including the steady load.
     pub cpu_seconds_per_gib: Option<f64>,
+    /// None if a server has exited.
+    pub footprint: Option<Footprint>,
+    /// The runs of `backup create` or `restore`: two if it was interrupted.
+    pub commands: Vec<CommandRun>,
     /// Why the phase failed.
     pub error: Option<String>,
+}
+
+/// What all stores occupy after a phase. Figures per key are for one replica.
+#[derive(Debug, Default, Serialize)]
+pub struct Footprint {
+    /// Including raft logs and preallocated space.
+    pub disk_bytes: u64,
+    pub disk_bytes_per_key: f64,
+    pub database_bytes: u64,
+    /// Resident, without the page cache.
+    pub memory_bytes: u64,
+    pub memory_bytes_per_key: f64,
+    /// Of each server, since its start.
+    pub peak_memory_bytes: BTreeMap<String, u64>,
+    pub compacted_revision: u64,
+}
+
+/// What one run of a command has used.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct CommandRun {
+    pub killed: bool,
+    pub seconds: f64,
+    pub cpu_seconds: f64,
+    pub peak_memory_bytes: u64,
+    /// From files, cached or not.
+    pub read_bytes: u64,
+    /// The size of the backup afterwards.
+    pub backup_bytes: u64,
 }
 
 /// What the servers did in a phase and in the compactions after it.
@@ -87,7 +120,7 @@ impl Report {
 
     /// Draws the phases that ran under traffic.
     pub fn svg(&self) -> String {
-        let without_traffic = [Phase::Load, Phase::Verify].map(Phase::name);
+        let without_traffic = [Phase::Load, Phase::Verify, Phase::Restore].map(Phase::name);
         let rows = self.rows.iter().filter(|row| !without_traffic.contains(&row.phase));
         let origin = rows.clone().next().map_or(0.0, |row| row.start_seconds);
         let line = |name: &str, points: &[(f64, f64)]| {
@@ -133,6 +166,18 @@ impl fmt::Display for Row {
         write!(f, "{:>9.1}", cost.cpu_seconds)?;
         if let Some(seconds) = self.cpu_seconds_per_gib {
             write!(f, "\n  {seconds:.1} CPU seconds per GiB moved, on all stores, including the steady load")?;
+        }
+        for run in &self.commands {
+            let [memory, read, backup] =
+                [run.peak_memory_bytes, run.read_bytes, run.backup_bytes].map(|bytes| bytes as f64 / MIB);
+            let ending = if run.killed { "was killed" } else { "finished" };
+            write!(f, "\n  the command {ending} after {:.1} s: {:.1} CPU seconds, ", run.seconds, run.cpu_seconds)?;
+            write!(f, "peak memory {memory:.0} MiB, read {read:.0} MiB; the backup has {backup:.0} MiB")?;
+        }
+        let shows_footprint = [Phase::Load, Phase::Verify].map(Phase::name).contains(&self.phase);
+        if let Some(footprint) = self.footprint.as_ref().filter(|_| shows_footprint) {
+            let (disk, memory) = (footprint.disk_bytes_per_key, footprint.memory_bytes_per_key);
+            write!(f, "\n  per key and replica, the stores use {disk:.0} bytes of disk and {memory:.1} of memory")?;
         }
         for (error, count) in self.request_errors.iter().take(5) {
             write!(f, "\n  {count} failed with: {error}")?;

@@ -17,8 +17,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Plan;
+use super::backup::remove_directory;
+use super::ledger::Contents;
 use super::objects::{BATCH_KEYS, Shape};
-use super::report::{Cost, MIB};
+use super::report::{CommandRun, Cost, Footprint, MIB};
 use crate::admin::Admin;
 use crate::client::Address;
 use crate::cluster::{Binary, CommandLine, Role, System};
@@ -46,6 +48,12 @@ pub(super) struct Manifest {
     pub loaded_regions: BTreeSet<u64>,
     /// By name, without lost stores.
     pub store_ports: BTreeMap<String, u16>,
+    /// What the backup in the directory has.
+    #[serde(default)]
+    pub backed_up: Option<Contents>,
+    /// The cluster was deleted, and only that backup has all keys.
+    #[serde(default)]
+    pub needs_restore: bool,
     placement_port: u16,
     stores_created: usize,
 }
@@ -61,6 +69,8 @@ pub(super) struct Servers<'a> {
     pub activity: String,
     /// For each store: seconds since `started`, and the size of its database.
     pub store_mib: BTreeMap<String, Vec<(f64, f64)>>,
+    /// Of the current phase's backup or restore.
+    pub command_runs: Vec<CommandRun>,
     binary: &'a Binary,
     endpoint: Address,
     running: BTreeMap<String, Server>,
@@ -99,6 +109,7 @@ impl<'a> Servers<'a> {
             started: now,
             activity: "start".to_owned(),
             store_mib: BTreeMap::new(),
+            command_runs: Vec::new(),
             binary,
             endpoint,
             running: BTreeMap::new(),
@@ -106,17 +117,47 @@ impl<'a> Servers<'a> {
             sampled: now,
             printed: now,
         };
-        servers.start_server(Role::Placement, "placement", servers.manifest.placement_port)?;
-        servers.start_server(Role::Proxy, "proxy", proxy_port)?;
-        for (name, port) in servers.manifest.store_ports.clone() {
-            servers.start_server(Role::Store, &name, port)?;
-        }
-        servers.add_stores(INITIAL_STORES.saturating_sub(servers.manifest.stores_created)).await?;
-        servers.ready("proxy").await?;
-        for setting in &plan.settings {
-            servers.command(&["admin", "scheduler", "set", setting]).await?;
+        if !servers.manifest.needs_restore {
+            servers.start_all(proxy_port).await?;
         }
         Ok(servers)
+    }
+
+    /// Deletes the cluster, and starts an empty one with a proxy for each store.
+    pub async fn replace_cluster(&mut self) -> anyhow::Result<()> {
+        self.running.clear();
+        self.counters.clear();
+        self.manifest.needs_restore = true;
+        self.save()?;
+        for name in self.manifest.store_ports.keys().map(String::as_str).chain(["placement"]) {
+            remove_directory(&self.directory.join(name))?;
+        }
+        self.manifest.store_ports.clear();
+        (self.manifest.placement_port, self.manifest.stores_created) = (free_port()?, 0);
+        resources::evict(self.directory)?;
+        let proxy_port = free_port()?;
+        self.endpoint = address(proxy_port);
+        self.admin = Admin::connect_lazy(&self.endpoint);
+        self.start_all(proxy_port).await?;
+        for name in (2..=INITIAL_STORES).map(|number| format!("proxy-{number}")) {
+            self.start_server(Role::Proxy, &name, free_port()?)?;
+            self.ready(&name).await?;
+        }
+        Ok(())
+    }
+
+    async fn start_all(&mut self, proxy_port: u16) -> anyhow::Result<()> {
+        self.start_server(Role::Placement, "placement", self.manifest.placement_port)?;
+        self.start_server(Role::Proxy, "proxy", proxy_port)?;
+        for (name, port) in self.manifest.store_ports.clone() {
+            self.start_server(Role::Store, &name, port)?;
+        }
+        self.add_stores(INITIAL_STORES.saturating_sub(self.manifest.stores_created)).await?;
+        self.ready("proxy").await?;
+        for setting in &self.plan.settings {
+            self.command(&["admin", "scheduler", "set", setting]).await?;
+        }
+        Ok(())
     }
 
     pub fn endpoint(&self) -> &Address {
@@ -205,15 +246,67 @@ impl<'a> Servers<'a> {
 
     /// Runs a command of braid for as long as it takes.
     pub async fn command(&mut self, args: &[&str]) -> anyhow::Result<()> {
-        let line = args.iter().copied().chain(["--endpoints", self.endpoint.url()]).map(str::to_owned);
+        self.command_until(args, &|_| Ok(false)).await.map(drop)
+    }
+
+    /// The same, but kills it once `must_kill` holds.
+    pub async fn command_until(
+        &mut self,
+        args: &[&str],
+        must_kill: &dyn Fn(&Self) -> anyhow::Result<bool>,
+    ) -> anyhow::Result<CommandRun> {
+        let proxies = self.running.values().filter(|server| server.role == Role::Proxy);
+        let endpoints = proxies.map(|server| server.address.url()).collect::<Vec<_>>().join(",");
+        let line = args.iter().copied().chain(["--endpoints", &endpoints]).map(str::to_owned);
         let (_limit, mut process) = self.spawn(&format!("command-{}", self.activity), line.collect())?;
+        let (began, mut checked, mut run) = (Instant::now(), Instant::now(), CommandRun::default());
         loop {
+            // An exited process keeps its CPU time until it is reaped, but not its other counters.
+            run.cpu_seconds = resources::cpu_time(process.pid())?.as_secs_f64();
+            run.peak_memory_bytes = resources::peak_resident_bytes(process.pid()).unwrap_or(run.peak_memory_bytes);
+            run.read_bytes = resources::bytes_read(process.pid()).unwrap_or(run.read_bytes);
+            run.seconds = began.elapsed().as_secs_f64();
             if let Some(status) = process.ended()? {
                 ensure!(status.success(), "`braid {}` failed ({status}); {}", args.join(" "), process.log_tail(3));
-                return Ok(());
+                return Ok(run);
+            }
+            // The check walks directories, which grow with the time.
+            if checked.elapsed() >= began.elapsed() / 50 {
+                if must_kill(self)? {
+                    process.kill()?;
+                    return Ok(CommandRun { killed: !process.ended()?.is_some_and(|status| status.success()), ..run });
+                }
+                checked = Instant::now();
             }
             self.idle(POLL_INTERVAL / 5).await?;
         }
+    }
+
+    /// Bytes in the stores' databases, without their raft logs.
+    pub fn database_bytes(&self) -> anyhow::Result<u64> {
+        let bytes = |name| resources::written_bytes(&self.directory.join(name).join("store/kv"));
+        self.manifest.store_ports.keys().map(bytes).sum()
+    }
+
+    pub async fn footprint(&self) -> anyhow::Result<Footprint> {
+        let mut total = Footprint { database_bytes: self.database_bytes()?, ..Footprint::default() };
+        for (name, Server { role, address, process, .. }) in &self.running {
+            total.peak_memory_bytes.insert(name.clone(), resources::peak_resident_bytes(process.pid())?);
+            match role {
+                Role::Store | Role::Server => {
+                    total.disk_bytes += resources::disk_bytes(&self.directory.join(name))?;
+                    total.memory_bytes += resources::heap_bytes(process.pid())?;
+                }
+                Role::Placement => {
+                    total.compacted_revision = Page::read(address).await?.sum("braid_compacted_revision")
+                }
+                Role::Proxy => {}
+            }
+        }
+        let copies = (self.manifest.shape.keys * u64::from(self.manifest.shape.replicas)) as f64;
+        total.disk_bytes_per_key = total.disk_bytes as f64 / copies;
+        total.memory_bytes_per_key = total.memory_bytes as f64 / copies;
+        Ok(total)
     }
 
     /// Waits until the cluster is balanced and its stores satisfy `is_done`. Returns the time since which that holds.
@@ -338,7 +431,12 @@ impl<'a> Servers<'a> {
         match role {
             Role::Placement => {
                 args.extend([format!("--initial-cluster={name}={address}"), format!("--replicas={}", shape.replicas)]);
-                args.extend(shape.space().split_flags(shape.regions));
+                // A restore has to choose the regions itself.
+                if !self.manifest.needs_restore {
+                    args.extend(shape.space().split_flags(shape.regions));
+                }
+                let interval = self.plan.compaction_interval;
+                args.extend(interval.map(|interval| format!("--auto-compaction-retention={}s", interval.as_secs())));
             }
             Role::Proxy => args.push(format!("--max-txn-ops={BATCH_KEYS}")),
             Role::Store | Role::Server => args.extend_from_slice(&self.plan.store_flags),
