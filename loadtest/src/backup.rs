@@ -68,7 +68,7 @@ pub fn write(dest: &Path, count: u64, entry: impl Fn(u64) -> (Bytes, Bytes)) -> 
         let (_, seal) = file.finish().with_context(failed)?;
         let [from, to] = [at.checked_sub(1), Some(at)]
             .map(|at| at.and_then(|at| cuts.get(at)).map_or_else(String::new, |cut| hex(cut)));
-        manifest.files.push(Part { name: file_name(at), bytes: seal.bytes, check: seal.check, from, to });
+        manifest.files.push(Part { name: file_name(at), bytes: seal.bytes, check: seal.check, from, to, by_key: None });
     }
     fs::write(folder.join(MANIFEST), manifest.encode()).with_context(failed)?;
     Ok(Written { folder, bytes })

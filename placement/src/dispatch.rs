@@ -25,6 +25,7 @@ use braid_planner::{
     Answer, Change, Config, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
 };
 use braid_proto::admin::TOO_EARLY;
+use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{AbsorbedRegion, LonelyPeer, Region, StoreHeartbeatRequest};
 use braid_world::{sabotage, world};
@@ -279,6 +280,7 @@ impl Dispatch {
     pub fn sync(&mut self, state: &State, presence: &Presence, defaults: &Settings) {
         self.sync_settings(state, defaults);
         self.sync_stores(state, presence);
+        self.planner.map_mut().is_restoring = state.roll().alarms.contains(&UNFINISHED_RESTORE);
         if self.planner.map().first_borders.is_empty() {
             self.planner.map_mut().first_borders = state.first_regions().map(|region| region.start.clone()).collect();
         }

@@ -31,6 +31,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
+mod backup_state;
 pub mod bootstrap;
 mod check_schedule;
 mod chronicle;

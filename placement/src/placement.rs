@@ -14,6 +14,7 @@ use braid_host::{Host, Inbound, Transport};
 use braid_planner::REPLICAS_MAX;
 use braid_proto::id::{ClusterId, PeerId, Term};
 use braid_proto::pb::admin_server::AdminServer;
+use braid_proto::pb::backup_state_server::BackupStateServer;
 use braid_proto::pb::comparison_server::ComparisonServer;
 use braid_proto::pb::insight_server::InsightServer;
 use braid_proto::pb::members_server::MembersServer;
@@ -217,6 +218,7 @@ impl Placement {
             ))
             .add_service(self.shared.last_hour.thread().serve(InsightServer::new(PlacementService::new(shared()))))
             .add_service(self.planning.serve(ComparisonServer::new(PlacementService::new(shared()))))
+            .add_service(self.planning.serve(BackupStateServer::new(PlacementService::new(shared()))))
             .add_service(SequencerServer::new(SequencerService::new(Arc::clone(&self.shared.sequencer))))
             .add_service(self.planning.serve(UsersServer::new(PlacementService::new(shared()))))
             .add_service(self.planning.serve(admin.max_encoding_message_size(MESSAGE_BYTES_MAX)))

@@ -2,6 +2,7 @@
 //! address.
 
 pub(crate) mod admin;
+mod backup_state;
 mod comparison;
 mod insight;
 mod members;

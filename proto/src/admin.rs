@@ -12,6 +12,10 @@ pub const TOO_EARLY: &str = "try again in a moment";
 /// token is valid for nothing else.
 pub const DIAGNOSIS_LOGIN: &str = "braid-diagnosis";
 
+/// Metadata key of a watch stream whose watches may start below the compacted revision, as far as stores still hold that history. It needs
+/// the role root.
+pub const HELD_HISTORY: &str = "braid-held-history";
+
 /// The error of a server that knows no users yet. It tells anyone which members are missing.
 /// Commands of other versions compare this text, so it must not change.
 pub const USERS_UNKNOWN: &str = "braid: this server has not heard from a leader since it started, so it cannot check rights; \

@@ -6,8 +6,7 @@
 //!  hold R ──────┘ leases, users and roles ─────────────────────┴───────────────────────────────────┘
 //! ```
 //!
-//! 1. Take a bound R. From then on, the stores are repeatedly asked to keep what reads at R need, so a backup may take longer than history
-//!    is kept.
+//! 1. Take a bound R. From then on, a hold keeps what reads at R need, so a backup may take longer than history is kept.
 //! 2. Read all versions of all keys up to R, from several regions in parallel and from any replica. Changes of the regions do not matter,
 //!    because a read at R returns the same everywhere.
 //! 3. etcd sorts versions by revision, so they are sorted on disk (`spool`), with memory for a single run.
@@ -31,7 +30,7 @@ use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_world::low_priority::at_low_priority;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -45,6 +44,7 @@ use crate::store_response::unexpected;
 pub mod archival;
 mod book;
 mod file;
+pub(crate) mod hold;
 pub(crate) mod settings;
 
 use file::Contents;
@@ -54,10 +54,6 @@ pub type Answers = BoxStream<'static, Result<SnapshotResponse, Status>>;
 
 /// See [`timeouts`].
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval for asking each store to keep history. Several fit into the time for which it does.
-const HOLD_EVERY: Duration = Duration::from_secs(15);
-/// Time limit for the store's response.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Regions that are read in parallel. Fewer are enough to keep the disk under the spool busy.
 const FANOUT: usize = 4;
 /// Pages waiting for the spool, in addition to those being read.
@@ -115,7 +111,7 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     let (mut leases, users, spooled) = tokio::select! {
         biased;
         read = read => read?,
-        never = hold(shared, bound.revision) => match never {},
+        never = hold::keep(shared, bound.revision, false) => match never {},
     };
     for id in spooled.leases() {
         leases.entry(id as u64).or_insert(ENDED_TTL);
@@ -195,7 +191,7 @@ async fn read_piece(
             Ok(other) => return Err(unexpected(other)),
             Err(NoAnswer::Failed(status)) => return Err(status),
             Err(NoAnswer::Spread | NoAnswer::TooLarge) => {
-                return spread(shared, piece, before, revision, pages).await.map(|it| it.max(floor));
+                return read_in_order(shared, piece, before, revision, pages).await.map(|it| it.max(floor));
             }
         };
         floor = floor.max(page.floor);
@@ -212,8 +208,8 @@ async fn read_piece(
     }
 }
 
-/// Continues after the region was split. The first part has the key that was partly read.
-fn spread<'a>(
+/// Reads one region after the other, so that versions arrive in key order. `before` is as in [`read_piece`].
+fn read_in_order<'a>(
     shared: &'a Shared,
     piece: KeyRange,
     before: Option<VersionPlace>,
@@ -229,28 +225,6 @@ fn spread<'a>(
         }
         Ok(floor)
     })
-}
-
-/// Keeps every store from dropping what reads at `revision` need, until it is cancelled.
-pub(crate) async fn hold(shared: &Shared, revision: i64) -> std::convert::Infallible {
-    let op = region_request::Op::Versions(VersionsRequest { revision, hold: true, ..VersionsRequest::default() });
-    loop {
-        let timeouts = Timeouts::within(HOLD_TIMEOUT);
-        // One region per store is enough, because the request applies to the whole store.
-        let mut stores = BTreeMap::new();
-        for (route, _) in shared.regions.pieces(&KeyRange::default(), timeouts).await.unwrap_or_default() {
-            for peer in &route.peers {
-                stores.entry(peer.store_id).or_insert_with(|| Arc::clone(&route));
-            }
-        }
-        let op = &op;
-        join_all(stores.into_iter().map(async |(store, route)| {
-            // If a store does not respond, other stores have its data; otherwise the pages do not arrive either.
-            _ = shared.regions.ask_replica(&route, braid_proto::id::StoreId(store), op, timeouts).await;
-        }))
-        .await;
-        tokio::time::sleep(HOLD_EVERY).await;
-    }
 }
 
 /// All leases with their TTLs. `used` are the leases of keys in the backup, including those that have ended since the bound,

@@ -109,6 +109,7 @@ pub const ROWS: &[Row] = &[
     row("/braid.Sequencer/", &[Cluster], Refused, Nothing),
     row("/braid.Placement/", &[Cluster], Refused, Nothing),
     row("/braid.Insight/", &[Cluster], Refused, Nothing),
+    row("/braid.BackupState/", &[Cluster], Refused, Nothing),
     row("/braid.Comparison/", &[Cluster], Refused, Nothing),
     row("/braid.Users/", &[Cluster], Refused, Nothing),
     row("/braid.Members/", &[Cluster], Refused, Nothing),

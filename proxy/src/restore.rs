@@ -16,6 +16,7 @@
 //! that ends it often causes that. So before the first key is sent, placement always stores that a restore is unfinished. Until it is
 //! complete, all proxies refuse changes and backups, and `/health` refuses clients.
 //!
+//! `braid restore` does this in many calls, with a checkpoint in placement ([`resumable`]); before 0.5.0 it made a single one.
 //! `braid migrate` does the same step by step while the other cluster is in use ([`RestoreService::restore_steps`]).
 
 use std::collections::HashMap;
@@ -34,7 +35,8 @@ use braid_proto::pb::change_members_request::Change as MembersChange;
 use braid_proto::pb::restoration_server::Restoration;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{
-    ChangeUsersRequest, CompactRequest, GrantLeaseRequest, LeaseRange, RaisedAlarm, RestoreDone, RestoreEnd,
+    BeginRestoreRequest, BeginRestoreResponse, ChangeUsersRequest, CompactRequest, FinishRestoreRequest,
+    GrantLeaseRequest, LeaseRange, LoadRestoreRequest, LoadRestoreResponse, RaisedAlarm, RestoreDone, RestoreEnd,
     RestorePart, RestoreRequest, RestoreStep, RestoredChange, RestoredLease, RestoredSetting, RestoredTxn, UserChange,
     region_request, region_response,
 };
@@ -63,6 +65,7 @@ mod blank;
 mod divide;
 mod groups;
 mod lanes;
+mod resumable;
 
 use groups::Groups;
 use lanes::{Lanes, Load, Next};
@@ -77,6 +80,8 @@ const SILENT: Duration = Duration::from_secs(15);
 pub const PART_BYTES_MAX: usize = braid_proto::check::REQUEST_BYTES_MAX + (1 << 20);
 /// Leases that are granted in parallel.
 const LEASES_AT_ONCE: usize = 64;
+const WRITTEN: &str = "braid: there were writes to the cluster during the restore; start again with empty data \
+                       directories, and keep clients disconnected until the restore completes";
 
 pub struct RestoreService {
     shared: Arc<Shared>,
@@ -114,6 +119,7 @@ impl RestoreService {
             restoring.settings.extend(part.settings);
             if let Some(end) = part.end {
                 restoring.arrive().await?;
+                must_be_unwritten(&self.shared, restoring.begun).await?;
                 return restoring.end(end).await;
             }
         }
@@ -126,6 +132,33 @@ const ANSWERS_READY: usize = 4;
 #[tonic::async_trait]
 impl Restoration for RestoreService {
     type RestoreStepsStream = BoxStream<'static, Result<RestoreDone, Status>>;
+
+    async fn begin_restore(
+        &self,
+        request: Request<BeginRestoreRequest>,
+    ) -> Result<Response<BeginRestoreResponse>, Status> {
+        self.shared.root(&request).await?;
+        resumable::begin(&self.shared, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn load_restore(
+        &self,
+        request: Request<LoadRestoreRequest>,
+    ) -> Result<Response<LoadRestoreResponse>, Status> {
+        self.shared.root(&request).await?;
+        resumable::load(&self.shared, request.into_inner()).await?;
+        Ok(Response::new(LoadRestoreResponse {}))
+    }
+
+    async fn finish_restore(
+        &self,
+        request: Request<Streaming<FinishRestoreRequest>>,
+    ) -> Result<Response<RestoreDone>, Status> {
+        self.shared.root(&request).await?;
+        let restored = Box::pin(resumable::finish(&self.shared, request.into_inner())).await?;
+        self.shared.presence.news().await;
+        Ok(Response::new(restored))
+    }
 
     async fn restore(&self, request: Request<Streaming<RestorePart>>) -> Result<Response<RestoreDone>, Status> {
         self.shared.root(&request).await?;
@@ -193,31 +226,8 @@ struct SentPart {
 impl<'s> Restoring<'s> {
     /// Starts in an empty cluster.
     async fn begin(shared: &'s Arc<Shared>) -> Result<Self, Status> {
-        let timeouts = timeouts();
-        let bound = bound::take(&shared.numbers, timeouts).await?;
-        let begun = (shared.numbers.heard().0, bound.revision);
-        let everything = RangeRequest {
-            key: vec![0].into(),
-            range_end: vec![0].into(),
-            count_only: true,
-            ..RangeRequest::default()
-        };
-        let keys = range::range(shared, everything, timeouts).await?.count;
-        let leases: usize =
-            list::list_in(shared, all_leases(), timeouts).await?.iter().map(|answer| answer.leases.len()).sum();
-        let users = crate::backup::users(shared).await?.user_names().len();
-        // At the first revision there is nothing yet that a compaction could discard.
-        let is_compacted = bound.compacted > Revision::INITIAL.0;
-        if keys > 0 || leases > 0 || users > 0 || is_compacted {
-            return Err(Status::failed_precondition(format!(
-                "braid: this cluster is in use: it has {keys} keys, {leases} leases and {users} users at revision \
-                 {}{}. A backup can only be restored into a new cluster, whose servers start with empty data \
-                 directories",
-                bound.revision,
-                if is_compacted { ", and earlier history was compacted" } else { "" }
-            )));
-        }
-        blank::must_be_blank(shared, bound.revision).await?;
+        let begun = must_be_empty(shared).await?;
+        resumable::clear(shared).await?;
         if shared.presence.status().alarms.contains(&UNFINISHED_RESTORE) {
             // An earlier restore ended before any key had arrived.
             mark_unfinished(shared, MembersChange::Lower).await?;
@@ -284,7 +294,7 @@ impl<'s> Restoring<'s> {
         while let Some(Next { lane, load, again }) = self.lanes.next() {
             let Load { txns, by_key, once_more } = load;
             let request = RestoreRequest { txns, again: self.again || again, by_key, once_more };
-            self.under_way.spawn(put_in(Arc::clone(&self.shared.regions), lane, request));
+            self.under_way.spawn(put_in(Arc::clone(&self.shared.regions), lane, request, self.again));
         }
     }
 
@@ -344,14 +354,6 @@ impl<'s> Restoring<'s> {
             self.change_users(change).await?;
         }
         let bound = bound::take(&self.shared.numbers, timeouts()).await?;
-        // A new sequencer starts above the previous one, even if there were no writes.
-        let (epoch, revision) = self.begun;
-        if self.shared.numbers.heard().0 == epoch && bound.revision != revision {
-            return Err(Status::aborted(
-                "braid: there were writes to the cluster during the restore; start again with empty data directories, \
-                 and keep clients disconnected until the restore completes",
-            ));
-        }
         let revision = self.show(RestoreEnd { revision: end.revision.max(bound.revision + 1), ..end }).await?;
         let leases = std::mem::take(&mut self.leases);
         self.grant_all(leases).await?;
@@ -441,6 +443,42 @@ impl<'s> Restoring<'s> {
     }
 }
 
+/// Fails unless the cluster is new. Returns the sequencer's epoch and newest revision.
+async fn must_be_empty(shared: &Arc<Shared>) -> Result<(u64, i64), Status> {
+    let timeouts = timeouts();
+    let bound = bound::take(&shared.numbers, timeouts).await?;
+    let begun = (shared.numbers.heard().0, bound.revision);
+    let everything =
+        RangeRequest { key: vec![0].into(), range_end: vec![0].into(), count_only: true, ..RangeRequest::default() };
+    let keys = range::range(shared, everything, timeouts).await?.count;
+    let leases: usize =
+        list::list_in(shared, all_leases(), timeouts).await?.iter().map(|answer| answer.leases.len()).sum();
+    let users = crate::backup::users(shared).await?.user_names().len();
+    // At the first revision there is nothing yet that a compaction could discard.
+    let is_compacted = bound.compacted > Revision::INITIAL.0;
+    if keys > 0 || leases > 0 || users > 0 || is_compacted {
+        return Err(Status::failed_precondition(format!(
+            "braid: this cluster is in use: it has {keys} keys, {leases} leases and {users} users at revision \
+                 {}{}. A backup can only be restored into a new cluster, whose servers start with empty data \
+                 directories",
+            bound.revision,
+            if is_compacted { ", and earlier history was compacted" } else { "" }
+        )));
+    }
+    blank::must_be_blank(shared, bound.revision).await?;
+    Ok(begun)
+}
+
+/// Fails if a client has written since [`must_be_empty`] returned these.
+async fn must_be_unwritten(shared: &Shared, (epoch, revision): (u64, i64)) -> Result<(), Status> {
+    let bound = bound::take(&shared.numbers, timeouts()).await?;
+    // A new sequencer starts above the previous one, even if there were no writes.
+    if shared.numbers.heard().0 == epoch && bound.revision != revision {
+        return Err(Status::aborted(WRITTEN));
+    }
+    Ok(())
+}
+
 /// The grant of a permission whose range of keys is empty. Old versions of etcd have accepted such grants and keep them; neither braid nor
 /// newer versions do.
 fn grants_nothing(change: &UserChange) -> Option<&AuthRoleGrantPermissionRequest> {
@@ -463,8 +501,14 @@ async fn skip_to(numbers: &Numbers, revision: i64) -> Result<(), Status> {
     }
 }
 
-/// Sends one part to a region. Retries if the outcome is unknown because the region's leader has changed.
-async fn put_in(regions: Arc<RegionClient>, lane: Bytes, request: RestoreRequest) -> Result<SentPart, Status> {
+/// Sends one part to a region. Retries if the outcome is unknown because the region's leader has changed. `may_repeat`: an earlier
+/// call may have sent some of it.
+async fn put_in(
+    regions: Arc<RegionClient>,
+    lane: Bytes,
+    request: RestoreRequest,
+    may_repeat: bool,
+) -> Result<SentPart, Status> {
     let keys =
         || request.txns.iter().flat_map(|txn| &txn.changes).filter_map(|change| change.kv.as_ref()).map(|kv| &kv.key);
     let Some(anchor) = keys().min().cloned() else { return Ok(SentPart { lane, left: None }) };
@@ -478,6 +522,15 @@ async fn put_in(regions: Arc<RegionClient>, lane: Bytes, request: RestoreRequest
         let region_request::Op::Restore(request) = &mut op else { unreachable!("built above") };
         match asked {
             Ok(region_response::Result::Restore(_)) => return Ok(SentPart { lane, left: None }),
+            // Files can be ingested only where there are no keys. Otherwise the region adds what it lacks, change by change.
+            Ok(region_response::Result::Error(error))
+                if may_repeat
+                    && request.by_key
+                    && !request.once_more
+                    && error.message.starts_with(blank::NOT_RESTORED) =>
+            {
+                request.once_more = true;
+            }
             Ok(other) => return Err(unexpected(other)),
             Err(NoAnswer::Spread | NoAnswer::TooLarge) => {
                 tracing::debug!("a region was split during the restore");
@@ -734,7 +787,7 @@ mod tests {
         };
         let txns = keys.iter().map(txn).collect();
         let request = RestoreRequest { txns, by_key: true, ..RestoreRequest::default() };
-        (put_in(regions, Bytes::new(), request.clone()).await.expect("it is taken"), request)
+        (put_in(regions, Bytes::new(), request.clone(), false).await.expect("it is taken"), request)
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Serves backups: pages with all versions of keys ([`crate::engine::Snapshot::versions`]). Any replica can serve them.
 //!
-//! History that a backup needs is kept for as long as the backup continues to ask: see [`crate::engine::Boundary::hold`].
+//! Placement tells all stores which history backups need. A request also holds it in this store alone
+//! ([`crate::engine::Boundary::hold`]), for replica checks and for clusters with processes before 0.5.0.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::region::{RegionPeer, etcd_error};
 use crate::regions::Regions;
 use crate::replica::{self, ReadParams};
 
-/// How long history is kept after the last request. A backup asks each store several times a minute.
+/// How long history is kept after the last request. Callers ask several times a minute.
 pub const HOLD: Duration = Duration::from_secs(60);
 /// Pages that are read at the same time, in all stores of a process. Each takes milliseconds.
 const PAGES_MAX: usize = 2;

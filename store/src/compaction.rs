@@ -9,8 +9,8 @@
 //! ```
 //!
 //! The delay in step 2 is for open watches: if a region has just lost its leader, they have not received its latest events yet, and etcd
-//! takes nothing away from an open watch. A backup in progress makes the delay longer. Both are ignored for a compaction whose disk space
-//! somebody waits for, and in a full store.
+//! takes nothing away from an open watch. Placement's holds make the delay longer. Both are ignored for a compaction whose disk space
+//! somebody waits for, and in a full store. The hold of an interrupted backup is ignored as soon as space is short.
 //!
 //! RocksDB's own compactions run between two rewrites, where the thread also rests longer than it worked. All stores hear of a boundary in
 //! the same second, so each waits for a different time before it begins: a write needs only a majority of the replicas, and is not delayed
@@ -22,7 +22,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use braid_proto::elections::Elections;
-use braid_proto::pb::Shortage;
+use braid_proto::pb::{HeldRevisions, Shortage};
 use braid_rows::DB;
 use braid_world::world;
 use parking_lot::{Condvar, Mutex};
@@ -91,6 +91,7 @@ struct Inner {
 #[derive(Default)]
 struct State {
     heard: ClusterRevisions,
+    held: HeldRevisions,
     notifications: u64,
     stopped: bool,
 }
@@ -145,6 +146,11 @@ impl Compaction {
         };
         state.notifications += 1;
         self.inner.changed.notify_one();
+    }
+
+    /// Replaces the holds. Call it before [`Self::notify`] with the same response.
+    pub fn set_held(&self, held: HeldRevisions) {
+        self.inner.state.lock().held = held;
     }
 
     /// The boundary below which all history has been dropped; 0: none.
@@ -255,8 +261,9 @@ impl Inner {
         if want >= Want::WasFull {
             let_go(self.boundary.get())?;
         }
+        let floor_max = floor_max(self.state.lock().held, want);
         while let Some((since, boundary)) = waiting.front().copied().filter(|(since, _)| now - *since >= self.grace) {
-            let free = self.boundary.up_to_held(boundary, now);
+            let free = self.boundary.up_to_held(boundary.min(floor_max), now);
             if free < boundary {
                 let_go(free)?;
                 break;
@@ -295,6 +302,12 @@ impl Inner {
         let mut state = self.state.lock();
         while !state.stopped && !self.changed.wait_until(&mut state, until.into_std()).timed_out() {}
     }
+}
+
+/// The highest floor that placement's holds allow.
+fn floor_max(held: HeldRevisions, want: Want) -> i64 {
+    let interrupted = held.interrupted.filter(|_| want == Want::Nothing);
+    held.active.into_iter().chain(interrupted).min().unwrap_or(i64::MAX)
 }
 
 fn failed(why: &Failure) {

@@ -206,6 +206,7 @@ impl Heartbeat {
         self.destroy(&answer.gone);
         force::obey(&self.host, &answer.forced);
         self.unled.leases.begin(answer.check_leases, &self.host, &self.regions);
+        self.compaction.set_held(answer.held.unwrap_or_default());
         self.notify_compaction(answer.compacted, answer.drop_below);
         crate::readiness::hear(self.store_id, answer.readiness.as_ref());
         self.times.hear(answer.times, Instant::now());

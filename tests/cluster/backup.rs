@@ -257,7 +257,7 @@ fn a_backup_of_the_empty_cluster_is_not_continued_after_a_restore() {
     assert!(done, "{said}");
     let said = backup(&["create"]);
     assert!(said.contains("the cluster differs from the last backup"), "{said}");
-    // The same history is recognised: by the hash after a full backup, and then by the last changes.
+    // The same history is recognised by its last changes.
     let server = Etcdctl::of(&cluster);
     for change in ["\nput b 1\ndel a\nput c 1\n\n\n", "\ndel b\n\n\n", "\nput d 1\n\n\n"] {
         server.lines_with(&["txn"], change);

@@ -42,6 +42,17 @@ pub struct Faults {
     pub refuses_parts: bool,
     /// It says that there is no upload where it has just completed one, as if that was asked for again after a lost answer.
     pub loses_answers: bool,
+    /// It rejects requests that lack the headers for this.
+    pub requires: Option<Encryption>,
+}
+
+/// Server-side encryption with this key.
+#[derive(Clone, Copy, Debug)]
+pub enum Encryption {
+    /// Named when a file is created.
+    Kms(&'static str),
+    /// Also sent with every part and every read.
+    CustomerKey(&'static str),
 }
 
 impl Bucket {
@@ -160,6 +171,18 @@ async fn answer(
     let part = query.get("partNumber").map(|part| part.parse::<u32>().expect("a number"));
     if let Some(refusal) = bucket.refuses(&method, &headers, part) {
         return refusal;
+    }
+    let creates = query.contains_key("uploads") || method == Method::PUT && part.is_none();
+    let reads = matches!(method, Method::GET | Method::HEAD) && !name.is_empty();
+    let required = match bucket.faults.lock().requires {
+        Some(Encryption::Kms(key)) if creates => Some(("x-amz-server-side-encryption-aws-kms-key-id", key)),
+        Some(Encryption::CustomerKey(key)) if creates || reads || part.is_some() => {
+            Some(("x-amz-server-side-encryption-customer-key", key))
+        }
+        _ => None,
+    };
+    if required.is_some_and(|(name, key)| headers.get(name).is_none_or(|sent| sent != key)) {
+        return StatusCode::FORBIDDEN.into_response();
     }
     match (method, part, query.get("uploadId")) {
         (Method::GET, ..) if name.is_empty() => {

@@ -23,6 +23,7 @@
 //! - `backup`: what braid saves is an etcd's, and what either has saved fills a new cluster.
 //! - `pairs`: two commands of administrators at once: what each said it did is true afterwards.
 //! - `past`: braid's own backups, in a folder and in a `bucket`: any moment of the past comes back.
+//! - `backup_resume`: interrupted backups and restores continue, through compactions and restarts.
 //! - `backups_at_once`: several backup commands in one folder or bucket, killed at any moment.
 //! - `worst_day`: all data is lost, and the manual brings it back from a backup while others are made.
 //! - `migrate`: a running etcd moves to a new cluster, and back.
@@ -62,6 +63,7 @@ mod applications;
 mod as_etcd;
 mod auth;
 mod backup;
+mod backup_resume;
 mod backups_at_once;
 mod bucket;
 mod clients;

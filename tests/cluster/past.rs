@@ -17,7 +17,7 @@ use etcd_client::{Client, Txn, TxnOp};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::bucket::{Bucket, Faults, KEY_ID};
+use crate::bucket::{Bucket, Encryption, Faults, KEY_ID};
 use crate::clients;
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, braid, free_url, http_get, spec, stop, texts, turn, wait_for};
@@ -48,7 +48,7 @@ pub fn command(args: &[&str]) -> Command {
 }
 
 /// Whether the command has done it, and what it said.
-fn said(command: &mut Command) -> (bool, String) {
+pub fn said(command: &mut Command) -> (bool, String) {
     let output = clients::output(command, b"");
     let said = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&said).into_owned())
@@ -145,7 +145,8 @@ async fn any_moment_of_the_past_comes_back_as_clients_were_told() {
         writer.abort();
     }
     let verified = says(&mut command(&["backup", "verify", "--level", "hash", &dest]));
-    assert_eq!(verified.matches("the keys have the same hash as in the cluster").count(), 3, "{verified}");
+    assert_eq!(verified.matches("the keys have the same hash as in the cluster").count(), 1, "{verified}");
+    assert_eq!(verified.matches("all checksums match").count(), 2, "{verified}");
 
     let (acked, ends, _turn) = (acked.lock().clone(), ends(&dest), turn());
     assert_eq!(ends.len(), 3);
@@ -220,7 +221,8 @@ async fn a_bucket_holds_what_a_cluster_was_with_its_users_and_leases() {
         let (done, said) = run(&["create", dest]);
         assert!(done && said.contains("nothing has changed"), "{said}");
         let (done, said) = run(&["verify", "--level", "hash", dest]);
-        assert!(done && said.matches("the keys have the same hash as in the cluster").count() == 2, "{said}");
+        assert!(done && said.matches("the keys have the same hash as in the cluster").count() == 1, "{said}");
+        assert!(said.contains("1 change, all checksums match"), "{said}");
         assert!(bucket.names().iter().all(|name| name.starts_with("of/braid/")), "{:?}", bucket.names());
         (values, lease)
     };
@@ -238,9 +240,66 @@ async fn a_bucket_holds_what_a_cluster_was_with_its_users_and_leases() {
     });
     let file = bucket.names().into_iter().find(|name| name.contains("keys-00")).expect("a file with keys");
     bucket.damage(&file);
-    let restore = ["restore", dest, "--endpoints", &free_url()];
+    let cluster = Cluster::dev(&[]);
+    let restore = ["restore", dest, "--endpoints", &cluster.endpoints[0]];
     let (done, said) = said(command(&restore).envs(env.iter().cloned()));
     assert!(!done && said.contains("it is damaged"), "{said}");
+    Etcdctl::of(&cluster).put("still", "usable");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_use_server_side_encryption() {
+    const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
+    let cluster = Cluster::dev(&[]);
+    // Compressed, that is still more than one part of an upload.
+    let value = noise(1, 1_000_000);
+    for key in 0..18 {
+        Etcdctl::of(&cluster).lines_with(&["put", &key.to_string()], &value);
+    }
+    for (kind, variable, encryption) in [
+        ("aws:kms", "AWS_SSE_KMS_KEY_ID", Encryption::Kms(KEY)),
+        ("sse-c", "AWS_SSE_CUSTOMER_KEY_BASE64", Encryption::CustomerKey(KEY)),
+    ] {
+        let bucket = Bucket::default();
+        bucket.suffer(Faults { requires: Some(encryption), ..Faults::default() });
+        let mut env = bucket_at(bucket.serve().await);
+        let create = ["backup", "create", "s3://backups", "--endpoints", &cluster.endpoints[0]];
+        assert!(!said(command(&create).envs(env.clone())).0, "the bucket accepts unencrypted files");
+        env.extend(
+            [("AWS_SERVER_SIDE_ENCRYPTION", kind), (variable, KEY)].map(|(name, value)| (name.into(), value.into())),
+        );
+        says(command(&create).envs(env.clone()));
+        branch(&["s3://backups"], &env, |server| assert!(server.get("17")[1] == value));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prefix_restore_tells_values_with_the_same_crc_apart() {
+    // Each ends with its own CRC-32C.
+    let (old, new) = (b"a\x30\x43\xd0\xc1", b"b\xc4\xb0\x80\xd2");
+    let cluster = Cluster::dev(&[]);
+    let (url, dest) = (&cluster.endpoints[0], cluster.path("backups"));
+    let mut client = Client::connect([url], None).await.expect("a connection");
+    client.put("k", old, None).await.expect("a put");
+    says(&mut command(&["backup", "create", &dest, "--endpoints", url]));
+    client.put("k", new, None).await.expect("a put");
+    says(&mut command(&["restore", &dest, "--endpoints", url, "--prefix", "k"]));
+    assert_eq!(client.get("k", None).await.expect("a get").kvs()[0].value(), old);
+}
+
+/// Released versions have written these, with the same changes.
+#[test]
+fn backups_of_every_format_verify_and_restore() {
+    let _turn = turn();
+    for (format, hashes) in [(1, 2), (2, 1)] {
+        let dest = format!("proxy/backup/archive/tests/format-{format}");
+        let verified = says(&mut command(&["backup", "verify", "--level", "hash", &dest]));
+        assert_eq!(verified.matches("the same hash as in the cluster").count(), hashes, "{verified}");
+        branch(&[&dest], &[], |server| {
+            assert_eq!(server.lines(&["get", "", "--from-key"]), ["leased", "value", "z", "3", "zz", "last"]);
+            assert_eq!(server.lines(&["get", "", "--from-key", "--rev=4"]), ["gone", "soon", "kept", "two"]);
+        });
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -272,7 +331,7 @@ async fn backups_get_into_a_bucket_with_faults_and_leave_nothing_unseen() {
 }
 
 /// Text without a pattern, always the same of one seed.
-fn noise(seed: u64, length: usize) -> String {
+pub fn noise(seed: u64, length: usize) -> String {
     Dice::new(seed).text(length)
 }
 
@@ -483,7 +542,7 @@ fn tell_that_it_is_behind(url: &str, place: &str) {
 }
 
 /// All files under a folder.
-fn files(dest: &str) -> Vec<String> {
+pub fn files(dest: &str) -> Vec<String> {
     let entries = std::fs::read_dir(dest).into_iter().flatten().filter_map(Result::ok).map(|entry| entry.path());
     let below = |path: PathBuf| {
         if path.is_dir() { files(&path.display().to_string()) } else { vec![path.display().to_string()] }

@@ -15,6 +15,7 @@ use braid_common::pool::{Link, Peer, explain};
 use braid_proto::elections::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::admin_client::AdminClient;
+use braid_proto::pb::backup_state_client::BackupStateClient;
 use braid_proto::pb::comparison_client::ComparisonClient;
 use braid_proto::pb::insight_client::InsightClient;
 use braid_proto::pb::members_client::MembersClient;
@@ -218,6 +219,10 @@ impl PlacementClient {
         compact(Grpc, CompactRequest, IfNotDone) -> CompactResponse;
         /// Waits until every live store has deleted the history that a compaction released.
         await_dropped(Grpc, AwaitDroppedRequest, Freely) -> AwaitDroppedResponse;
+        /// Creates, renews or releases a hold on history.
+        hold_history(BackupStateClient, pb::HoldHistoryRequest, Freely) -> pb::HoldHistoryResponse;
+        /// Reads or changes the checkpoint of a restore.
+        checkpoint_restore(BackupStateClient, pb::CheckpointRestoreRequest, Freely) -> pb::CheckpointRestoreResponse;
         /// Returns the state of placement.
         get_status(Grpc, StatusRequest, Freely) -> StatusResponse;
         /// Changes users or roles. Not repeated once it may have been executed, because the second time it is an error.

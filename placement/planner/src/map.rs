@@ -95,6 +95,8 @@ pub struct RegionMap {
     newest_id: u64,
     /// The first keys of the regions that the cluster started with.
     pub first_borders: BTreeSet<Bytes>,
+    /// Whether a restore is unfinished. It may have created regions hours before it fills them.
+    pub is_restoring: bool,
     /// Regions that an administrator wants scattered.
     pub wishes: super::intent::Wishes,
     /// The stores that administrators have made leaders of regions, as long as they lead them.

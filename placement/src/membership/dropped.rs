@@ -12,6 +12,7 @@ use braid_proto::pb::{JoinRequest, StateSummary};
 use crc32c::crc32c_append;
 use prost::Message as _;
 
+use crate::backup_state;
 use crate::chronicle::event;
 use crate::leader::Shared;
 use crate::state::State;
@@ -36,11 +37,12 @@ pub fn report(shared: &Shared, term: Term, request: &JoinRequest) {
     }
 }
 
-/// Leaves out what changes without an administrator: token keys, the planner's notes, and the list of stores.
+/// Leaves out what changes without an administrator: token keys, the planner's notes, the state of backups, and the list of stores.
 fn summarize(state: &State, applied_index: u64) -> StateSummary {
     let users = state.users().rows().into_iter().filter(|row| Name::from_key(&row.name) != Some(Name::Settings));
     let scheduling = state.scheduling();
-    let paused = scheduling.paused.iter().filter(|name| !name.starts_with(notes::PREFIX));
+    let is_note = |name: &str| name.starts_with(notes::PREFIX) || name.starts_with(backup_state::PREFIX);
+    let paused = scheduling.paused.iter().filter(|name| !is_note(name));
     let mut settings: Vec<String> = paused.cloned().collect();
     settings.extend(scheduling.settings.iter().map(|(name, value)| format!("{name}={value}")));
     for record in state.stores() {

@@ -14,10 +14,12 @@ use braid_proto::pb::{
     ProxyHeartbeatRequest, ProxyHeartbeatResponse, RegisterStoreRequest, RegisterStoreResponse, RouteRequest,
     RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
+use braid_world::world;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use crate::backup_state;
 use crate::chronicler::observe;
 use crate::compaction::{self, Failed};
 use crate::founding;
@@ -42,7 +44,7 @@ const LEADER_CHANGED: &str = "the placement leader has changed";
 /// Why a store has to register again, later.
 const NO_MAJORITY: &str = "the placement group has not responded in time; is a majority of its members up?";
 
-/// Also implements the `Users`, `Comparison` and `Insight` services.
+/// Also implements the `Users`, `BackupState`, `Comparison` and `Insight` services.
 pub struct PlacementService {
     pub(super) shared: Arc<Shared>,
 }
@@ -409,7 +411,11 @@ impl Placement for PlacementService {
         self.describe(term, id, stores_version, &mut answer);
         answer.placement = self.shared.addresses();
         answer.given_up = self.shared.given_up_addresses();
-        answer.compacted = self.shared.replica.read(|state| state.marks().boundary());
+        self.shared.replica.read(|state| {
+            answer.compacted = state.marks().boundary();
+            let holds = backup_state::load(state.scheduling()).holds;
+            answer.held = Some(backup_state::held_revisions(&holds, world::unix_ms()));
+        });
         Ok(Response::new(answer))
     }
 

@@ -29,6 +29,7 @@ mod https;
 mod list;
 pub mod moment;
 mod others;
+mod part;
 pub mod place;
 mod planted;
 mod prune;

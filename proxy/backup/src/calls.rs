@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use braid_command::client::{Client, Session};
+use braid_proto::admin::HELD_HISTORY;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
@@ -11,6 +12,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 
 /// A watch over all keys. Large responses arrive in fragments.
@@ -21,6 +23,11 @@ pub struct WatchAll {
 
 impl WatchAll {
     pub async fn start(session: &Session, start_revision: i64) -> Result<Self, Status> {
+        Self::open(session, start_revision, false).await
+    }
+
+    /// `is_held`: the caller holds the history, so the watch may start below the compacted revision.
+    pub async fn open(session: &Session, start_revision: i64, is_held: bool) -> Result<Self, Status> {
         let (requests, queued) = mpsc::channel(2);
         let create = WatchCreateRequest {
             key: vec![0].into(),
@@ -31,7 +38,11 @@ impl WatchAll {
         };
         _ = requests.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
         let mut client = WatchClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        let responses = client.watch(session.request(ReceiverStream::new(queued))).await?.into_inner();
+        let mut request = session.request(ReceiverStream::new(queued));
+        if is_held {
+            request.metadata_mut().insert(HELD_HISTORY, MetadataValue::from_static("true"));
+        }
+        let responses = client.watch(request).await?.into_inner();
         Ok(Self { requests, responses })
     }
 

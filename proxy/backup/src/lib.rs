@@ -14,6 +14,7 @@ mod behind;
 mod calls;
 mod migrate;
 mod restore;
+mod sort;
 #[cfg(test)]
 mod tests;
 

@@ -9,6 +9,8 @@ use braid_proto::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
+use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::pb::RestoredChange;
 use futures::stream::{BoxStream, StreamExt as _};
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
@@ -20,6 +22,12 @@ use tower::service_fn;
 
 /// Buffer size of a connection.
 const PIPE: usize = 1 << 16;
+
+/// A put of a value of this size.
+pub fn put(key: &str, bytes: usize) -> RestoredChange {
+    let kv = KeyValue { key: key.to_owned().into(), value: vec![0; bytes].into(), ..KeyValue::default() };
+    RestoredChange { kv: Some(kv), ..RestoredChange::default() }
+}
 
 /// A cluster whose only server has these services. It ends with the runtime.
 pub fn serve(services: Routes) -> Client {

@@ -103,6 +103,8 @@ pub struct Saved {
     file: File,
     /// Size of the database.
     bytes: u64,
+    /// Whether the hash at its end was checked.
+    is_checked: bool,
 }
 
 impl Saved {
@@ -111,7 +113,7 @@ impl Saved {
         let file = File::open(path).map_err(Unreadable::from)?;
         let whole = file.metadata().map_err(Unreadable::from)?.len();
         let has_hash = whole % BLOCK == HASH;
-        let saved = Self { file, bytes: if has_hash { whole - HASH } else { whole } };
+        let saved = Self { file, bytes: if has_hash { whole - HASH } else { whole }, is_checked: !skip_hash };
         // Whether it is a database is checked first, because that gives the better error.
         if let Err(why) = Database::open(&saved.file, saved.bytes) {
             let packed = if matches!(why, Unreadable::Foreign) { packed(&saved.file) } else { None };
@@ -125,7 +127,16 @@ impl Saved {
         Ok(saved)
     }
 
+    /// The SHA-256 of the database.
+    pub fn hash(&self) -> io::Result<Vec<u8>> {
+        if self.is_checked { self.stored_hash() } else { self.compute_hash() }
+    }
+
     fn compare_hash(&self) -> io::Result<bool> {
+        Ok(self.compute_hash()? == self.stored_hash()?)
+    }
+
+    fn compute_hash(&self) -> io::Result<Vec<u8>> {
         let (mut hash, mut buffer, mut place) = (digest::Context::new(&digest::SHA256), vec![0; 1 << 20], 0);
         while place < self.bytes {
             let piece = usize::try_from(self.bytes - place).unwrap_or(usize::MAX).min(buffer.len());
@@ -133,9 +144,13 @@ impl Saved {
             hash.update(&buffer[..piece]);
             place += piece as u64;
         }
-        let mut stored = [0; HASH as usize];
+        Ok(hash.finish().as_ref().to_vec())
+    }
+
+    fn stored_hash(&self) -> io::Result<Vec<u8>> {
+        let mut stored = vec![0; HASH as usize];
         self.file.read_at(&mut stored, self.bytes)?;
-        Ok(hash.finish().as_ref() == stored)
+        Ok(stored)
     }
 
     /// Passes everything to `take`, in order, until that returns false.

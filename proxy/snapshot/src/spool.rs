@@ -110,22 +110,9 @@ impl Drop for Run {
 }
 
 impl Spool {
-    /// An empty spool with its files in `folder`, whose disk a store may be using.
-    pub fn new(folder: PathBuf) -> Self {
-        Self::sparing(folder, free_space::SPOOL_LEAVES)
-    }
-
-    /// The same on a machine without stores.
-    pub fn beside_nobody(folder: PathBuf) -> Self {
-        Self::sparing(folder, 0)
-    }
-
-    pub fn with_runs_of(self, run_bytes: usize) -> Self {
-        Self { run_bytes, ..self }
-    }
-
-    fn sparing(path: PathBuf, free_bytes_kept: u64) -> Self {
-        let folder = Folder { path, free_bytes_kept };
+    /// An empty spool with its files in `path`, whose disk a store may be using.
+    pub fn new(path: PathBuf) -> Self {
+        let folder = Folder { path, free_bytes_kept: free_space::SPOOL_LEAVES };
         Self {
             folder,
             heads: Vec::new(),
@@ -134,6 +121,10 @@ impl Spool {
             tiers: Vec::new(),
             leases: HashSet::new(),
         }
+    }
+
+    pub fn with_runs_of(self, run_bytes: usize) -> Self {
+        Self { run_bytes, ..self }
     }
 
     pub fn add(&mut self, versions: Vec<KeyVersion>) -> io::Result<()> {

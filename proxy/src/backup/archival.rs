@@ -1,6 +1,6 @@
 //! braid's Archival service on the client port, with which `braid backup` reads the whole cluster, in parts that it chooses.
 //!
-//! It reads like [`super`], but without a spool and a file, because the client sorts and stores the data. Each message waits until the
+//! It reads like [`super`], but without a spool and a file, because the client stores the data. Each message waits until the
 //! client has taken the previous one, so a slow client slows down the reading.
 
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use std::sync::Arc;
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::archival_server::Archival;
 use braid_proto::pb::{
-    FollowedRequest, FollowedResponse, KeepHistoryRequest, KeepHistoryResponse, ReadOthersRequest, ReadVersionsRequest,
-    ReadVersionsResponse, RestorePart, RestoredLease,
+    FollowedRequest, FollowedResponse, HoldHistoryRequest, KeepHistoryRequest, KeepHistoryResponse, ReadOthersRequest,
+    ReadVersionsRequest, ReadVersionsResponse, RestorePart, RestoredLease,
 };
 use braid_store_client::bound;
 use bytes::Bytes;
@@ -18,11 +18,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{PAGES_READY, hold, leases, must_be_whole, overtaken, timeouts, users, versions};
+use super::{PAGES_READY, hold, leases, must_be_whole, overtaken, read_in_order, timeouts, users, versions};
 use crate::backup::settings;
 use crate::shared::Shared;
 
-/// Maximum number of parts. A restore holds one block of each in memory.
+/// Maximum number of parts in format 1, whose readers hold one block of each in memory.
 const PARTS_MAX: usize = 64;
 /// Maximum length of the name of a backup's place, in bytes.
 const PLACE_BYTES_MAX: usize = 1_024;
@@ -52,19 +52,23 @@ impl Archival for ArchivalService {
         must_be_whole(&self.shared).await?;
         let shared = Arc::clone(&self.shared);
         let bound = bound::take(&shared.numbers, timeouts()).await?;
-        let revision = if request.get_ref().revision == 0 { bound.revision } else { request.get_ref().revision };
+        let KeepHistoryRequest { revision, resumable, release } = request.into_inner();
+        let revision = if revision == 0 { bound.revision } else { revision };
         if revision < 0 || revision > bound.revision {
             return Err(Status::invalid_argument(format!(
                 "braid: there is no revision {revision} yet, the newest is {}; is this the cluster of the backup?",
                 bound.revision
             )));
         }
+        if resumable || release {
+            hold::send(&shared, HoldHistoryRequest { revision, resumable, release }).await;
+        }
         let answer = KeepHistoryResponse {
             cluster_id: shared.config.cluster_id.0,
             revision,
             newest: bound.revision,
             compacted: bound.compacted,
-            cuts: cuts(&shared).await?,
+            cuts: cuts(&shared, if resumable { usize::MAX } else { PARTS_MAX }).await?,
         };
         let (answers, sent) = mpsc::channel(1);
         _ = answers.try_send(Ok(answer));
@@ -72,7 +76,7 @@ impl Archival for ArchivalService {
             tokio::select! {
                 biased;
                 () = answers.closed() => {}
-                never = hold(&shared, revision) => match never {},
+                never = hold::keep(&shared, revision, resumable) => match never {},
             }
         });
         Ok(Response::new(ReceiverStream::new(sent).boxed()))
@@ -83,7 +87,7 @@ impl Archival for ArchivalService {
         request: Request<ReadVersionsRequest>,
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
         self.shared.root(&request).await?;
-        let ReadVersionsRequest { revision, start, end } = request.into_inner();
+        let ReadVersionsRequest { revision, start, end, ordered } = request.into_inner();
         if start.is_empty() {
             self.shared.presence.begin_backup(revision);
         }
@@ -96,20 +100,24 @@ impl Archival for ArchivalService {
             // Ends when the receiver is dropped.
             let passing = async move {
                 while let Some(versions) = read.recv().await {
-                    if taken.send(Ok(ReadVersionsResponse { versions, floor: None })).await.is_err() {
+                    if taken.send(Ok(ReadVersionsResponse { versions, floor: None, ordered })).await.is_err() {
                         return;
                     }
                 }
             };
             let reading = async {
-                let floor = versions(&shared, KeyRange::user(&start, &end), revision, &pages).await;
+                let span = KeyRange::user(&start, &end);
+                let floor = match ordered {
+                    true => read_in_order(&shared, span, None, revision, &pages).await,
+                    false => versions(&shared, span, revision, &pages).await,
+                };
                 drop(pages);
                 floor
             };
             let (floor, ()) = tokio::join!(reading, passing);
             let floor =
                 floor.and_then(|floor| if floor > revision { Err(overtaken(revision, floor)) } else { Ok(floor) });
-            let last = floor.map(|floor| ReadVersionsResponse { versions: Vec::new(), floor: Some(floor) });
+            let last = floor.map(|floor| ReadVersionsResponse { versions: Vec::new(), floor: Some(floor), ordered });
             _ = answers.send(last).await;
         });
         Ok(Response::new(ReceiverStream::new(sent).boxed()))
@@ -140,8 +148,8 @@ impl Archival for ArchivalService {
 }
 
 /// The start keys of regions, or only some of them if there would be too many parts.
-async fn cuts(shared: &Shared) -> Result<Vec<Bytes>, Status> {
+async fn cuts(shared: &Shared, parts_max: usize) -> Result<Vec<Bytes>, Status> {
     let found = shared.regions.pieces(&KeyRange::user(b"", &[0]), timeouts()).await?;
-    let in_each = found.len().div_ceil(PARTS_MAX).max(1);
+    let in_each = found.len().div_ceil(parts_max).max(1);
     Ok(found.iter().skip(in_each).step_by(in_each).filter_map(|(_, piece)| strip_user(&piece.start)).collect())
 }

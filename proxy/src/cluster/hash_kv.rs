@@ -21,7 +21,7 @@ use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_core::hash::{RangeHash, never_zero};
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -39,8 +39,6 @@ const UNLIMITED: Duration = Duration::from_secs(30 * 24 * 3_600);
 pub(crate) const HASHING_MAX: Duration = Duration::from_secs(3_600);
 /// Regions that are asked in parallel. Stores compute few hashes at once, so this only keeps several stores busy.
 const FANOUT: usize = 8;
-/// After this time, stores are asked to keep the history. They keep it for far longer than that unasked (rule C1).
-const HOLD_AFTER: Duration = Duration::from_secs(2);
 /// What etcd returns if nothing was ever compacted.
 const NEVER_COMPACTED: i64 = -1;
 
@@ -69,7 +67,7 @@ pub async fn hash_kv(
         let hashed = tokio::select! {
             biased;
             hashed = hash(shared, KeyRange::user(b"", &[0]), revision, overall) => hashed,
-            never = tokio::time::sleep(HOLD_AFTER).then(|()| hold(shared, revision)) => match never {},
+            never = hold::keep(shared, revision, false) => match never {},
         };
         match hashed {
             Ok(hash) => {

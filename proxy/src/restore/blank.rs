@@ -21,7 +21,7 @@ use crate::store_response::unexpected;
 const TAIL_BYTES: usize = 64;
 
 /// How a region begins its refusal of keys where there are, or were, others.
-const NOT_RESTORED: &str = "braid: not restored: ";
+pub const NOT_RESTORED: &str = "braid: not restored: ";
 
 /// Fails unless all regions are blank. `revision` is the newest one that reads have seen.
 ///

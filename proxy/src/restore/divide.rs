@@ -14,8 +14,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Maximum number of splits. Larger regions are split when they have grown.
 const CUTS_MAX: usize = 1_024;
-/// Time limit for all of it.
+/// Time limit for all of it, and what each split adds to that.
 const DIVIDE_TIMEOUT: Duration = Duration::from_secs(30);
+const TIME_PER_CUT: Duration = Duration::from_millis(500);
 /// Regions that are split in parallel.
 const AT_ONCE: usize = 32;
 /// Interval for checking whether all regions have been moved.
@@ -23,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Splits the key space at `cuts`, which are sorted.
 pub async fn divide(placement: &Arc<PlacementClient>, cuts: &[Bytes]) {
-    let until = Instant::now() + DIVIDE_TIMEOUT;
     let (cuts, places) = (&cuts[..cuts.len().min(CUTS_MAX)], Semaphore::new(AT_ONCE));
+    let until = Instant::now() + DIVIDE_TIMEOUT + TIME_PER_CUT * cuts.len() as u32;
     let spread = async {
         halve(placement, cuts, &places, until).await;
         let all = ScatterRequest { start: user_key(b""), ..ScatterRequest::default() };

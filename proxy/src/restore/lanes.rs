@@ -65,9 +65,9 @@ struct Lane {
 }
 
 impl Lanes {
-    /// Whether more can be added, in a process whose budget has this size. Loads take as much memory as writes, and get half.
+    /// Whether more can be added, in a process whose budget has this size.
     pub fn has_room(&self, budget: usize) -> bool {
-        self.held.is_empty() && self.bytes < BYTES_MAX.min(budget / WRITE_COPIES / 2)
+        self.held.is_empty() && self.bytes < bytes_max(budget)
     }
 
     pub fn add(&mut self, range: &KeyRange, load: Load) {
@@ -144,6 +144,11 @@ impl Lanes {
     pub fn released(&mut self) -> VecDeque<Load> {
         if self.lanes.is_empty() { std::mem::take(&mut self.held) } else { VecDeque::new() }
     }
+}
+
+/// Maximum bytes in progress with a budget of this size. Loads take as much memory as writes, and get half.
+pub fn bytes_max(budget: usize) -> usize {
+    BYTES_MAX.min(budget / WRITE_COPIES / 2)
 }
 
 /// Whether everything in `more` happened after `load`.

@@ -16,6 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use braid_common::budget::Budget;
+use braid_proto::admin::HELD_HISTORY;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, WatchRequest};
 use braid_proto::pb::ClientBound;
@@ -74,6 +75,11 @@ pub trait Outside: Send + Sync + 'static {
     /// What a client with these headers, and with this name in its certificate, may see. `None` means everything.
     fn viewer(&self, _: &HeaderMap, _: Option<&CommonName>) -> BoxFuture<'static, Result<Option<Viewer>, Status>> {
         Box::pin(std::future::ready(Ok(None)))
+    }
+
+    /// Fails unless the caller has the role root.
+    fn require_root(&self, _: tonic::Request<()>) -> BoxFuture<'static, Result<(), Status>> {
+        Box::pin(std::future::ready(Err(error::PERMISSION_DENIED.into())))
     }
 }
 
@@ -158,8 +164,12 @@ impl WatchService {
         }
         let viewer = parts.outside.viewer(request.metadata().as_ref(), request.extensions().get()).await?;
         let ticket = parts.resting.begin().ok_or_else(|| too_many(ClientBound::Resting))?;
-        let requests = request.into_inner().boxed();
-        Ok(WatchStream::new(parts, requests, viewer, require_leader, ticket))
+        let (metadata, extensions, requests) = request.into_parts();
+        let reads_held_history = metadata.contains_key(HELD_HISTORY);
+        if reads_held_history {
+            parts.outside.require_root(tonic::Request::from_parts(metadata, extensions, ())).await?;
+        }
+        Ok(WatchStream::new(parts, requests.boxed(), viewer, require_leader, reads_held_history, ticket))
     }
 }
 
@@ -253,6 +263,11 @@ impl Outside for Proxy {
             shared.auth.heard(RightsAge::Known, shared.timeouts(&metadata)).await?;
             Ok(Some(Viewer::new(Arc::clone(&shared.auth), credentials)))
         })
+    }
+
+    fn require_root(&self, request: tonic::Request<()>) -> BoxFuture<'static, Result<(), Status>> {
+        let shared = Arc::clone(&self.0);
+        Box::pin(async move { shared.root(&request).await.map(drop) })
     }
 
     fn find_leader(&self) -> BoxFuture<'static, bool> {

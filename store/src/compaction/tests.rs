@@ -227,3 +227,26 @@ fn a_wait_for_the_disk_gives_up_only_what_it_waits_for() {
     assert_eq!(scene.compaction.dropped_below(), 12);
     assert_eq!((scene.data.boundary(), scene.data.floor()), (15, 12), "watches and backups may need the rest");
 }
+
+#[test]
+fn floor_stops_at_a_hold_until_it_is_released() {
+    let scene = Scene::new(20, 10);
+    let mut floor = 0;
+    for (active, expected) in [(Some(7), 7), (None, 15)] {
+        scene.compaction.set_held(HeldRevisions { active, interrupted: None });
+        scene.compaction.notify(ClusterRevisions { compacted: 15, drop_below: 0, newest: 20 });
+        let begin = Instant::now();
+        while scene.boundary.floor() == floor {
+            assert!(begin.elapsed() < LIMIT, "the floor is not raised");
+            std::thread::yield_now();
+        }
+        floor = scene.boundary.floor();
+        assert_eq!(floor, expected);
+    }
+}
+
+#[test]
+fn hold_of_an_interrupted_backup_yields_before_the_disk_is_full() {
+    let held = HeldRevisions { active: Some(9), interrupted: Some(5) };
+    assert_eq!([Want::Nothing, Want::Short].map(|want| floor_max(held, want)), [5, 9]);
+}

@@ -30,6 +30,13 @@ fn a_row_of_empty_regions_needs_only_one_rest() {
 }
 
 #[test]
+fn empty_regions_are_not_merged_during_a_restore() {
+    let mut sim = cluster(&[0; 4]);
+    sim.planner.map_mut().is_restoring = true;
+    assert_eq!(regions_after(&mut sim, 2 * REST_TICKS), 4);
+}
+
+#[test]
 fn regions_with_keys_stay_apart() {
     assert_eq!(regions_after(&mut cluster(&[1, 1, 0, 1]), 3 * REST_TICKS), 3);
 }

@@ -3,11 +3,12 @@
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::AlarmType;
+use braid_proto::pb::backup_state_server::BackupState as _;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::{
-    AwaitDroppedRequest, ChangeMembersRequest, CompactRequest, CompactResponse, EtcdError, NumberAnswer, NumberRequest,
-    RaisedAlarm,
+    AwaitDroppedRequest, ChangeMembersRequest, CompactRequest, CompactResponse, EtcdError, HoldHistoryRequest,
+    NumberAnswer, NumberRequest, RaisedAlarm,
 };
 
 use super::*;
@@ -207,5 +208,16 @@ async fn nothing_is_compacted_by_itself_while_changes_are_refused() {
         change(Change::Lower(UNFINISHED_RESTORE)).await;
     }
     eventually("a compaction", async || (group.status().await.compacted > 0).then_some(())).await;
+    group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_hold_reaches_a_store_that_joins_later() {
+    let mut group = Group::start(1).await;
+    let hold = HoldHistoryRequest { revision: 1, resumable: true, release: false };
+    group.leader().await.service().hold_history(Request::new(hold)).await.expect("it is committed");
+    group.register(newcomer("s1")).await;
+    let beat = StoreHeartbeatRequest { cluster_id: CLUSTER.0, store_id: 1, incarnation: 1, ..Default::default() };
+    assert_eq!(group.beat(beat).await.held.and_then(|held| held.active), Some(1));
     group.stop_all().await;
 }

@@ -5,19 +5,23 @@
 //! ```
 //!
 //! Numbers are little endian: compressed size, uncompressed size, CRC-32C. Each checksum continues from the previous one, so a missing or
-//! misplaced block is detected like a damaged one; the end repeats the checksum of the last block. Transactions are in revision order; a
-//! long one may continue in the next block.
+//! misplaced block is detected like a damaged one; the end repeats the checksum of the last block. Changes are in revision order in
+//! format 1, and in key order in format 2. A transaction may continue in the next block.
 
 use std::io::{self, Read, Write};
 
 use braid_proto::pb::{RestorePart, RestoredChange, RestoredTxn};
+use bytes::Bytes;
 use prost::Message as _;
 use zstd::bulk::{Compressor, Decompressor};
 
 use crate::Unreadable;
+use crate::order::Order;
 
 /// The first word of every file and manifest. The number is that of the format.
 pub const FORMAT: &str = "braid-backup-1";
+/// The same for files in key order, and for manifests that list any.
+pub const FORMAT_2: &str = "braid-backup-2";
 /// The same without the number.
 const ANY_FORMAT: &str = "braid-backup-";
 /// A block ends after this many uncompressed bytes. A restore holds one block of each file in memory.
@@ -48,15 +52,19 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Starts a file.
-    pub fn begin(mut out: W) -> io::Result<Self> {
-        let first = format!("{FORMAT}\n");
+    /// Starts a file in revision order.
+    pub fn begin(out: W) -> io::Result<Self> {
+        Self::in_order(out, Order::Revision)
+    }
+
+    pub fn in_order(mut out: W, order: Order) -> io::Result<Self> {
+        let first = format!("{}\n", format_of(order));
         out.write_all(first.as_bytes())?;
         let seal = Seal { bytes: first.len() as u64, check: 0 };
         Ok(Self { out, seal, packer: Compressor::new(LEVEL)?, part: RestorePart::default(), part_bytes: 0 })
     }
 
-    /// Adds a change. It must be newer than all earlier ones, or have the same revision as the last one.
+    /// Adds the next change in the file's order.
     pub fn change(&mut self, revision: i64, change: RestoredChange) -> io::Result<()> {
         self.part_bytes += change.encoded_len();
         match self.part.txns.last_mut().filter(|txn| txn.revision == revision) {
@@ -122,13 +130,23 @@ impl<W: Write> Writer<W> {
         Ok(self.seal)
     }
 
+    /// What has been written so far.
+    pub fn seal(&self) -> Seal {
+        self.seal
+    }
+
     pub fn out(&self) -> &W {
         &self.out
+    }
+
+    pub fn out_mut(&mut self) -> &mut W {
+        &mut self.out
     }
 }
 
 pub struct Reader<R> {
     from: R,
+    order: Order,
     seal: Seal,
     unpacker: Decompressor<'static>,
     ended: bool,
@@ -148,12 +166,16 @@ impl<R: Read> Reader<R> {
                 bytes => read += bytes,
             }
         }
-        must_be_known(&first)?;
+        let order = must_be_known(&first)?;
         let seal = Seal { bytes: first.len() as u64, check: 0 };
-        Ok(Self { from, seal, unpacker: Decompressor::new()?, ended: false })
+        Ok(Self { from, order, seal, unpacker: Decompressor::new()?, ended: false })
     }
 
-    /// The next block; `None` if the file is complete.
+    pub fn order(&self) -> Order {
+        self.order
+    }
+
+    /// The next block; `None` if the file is complete. Its keys and values share one buffer, so copy those that are kept for long.
     ///
     /// # Errors
     /// It has changed since it was written, or reading failed.
@@ -178,7 +200,7 @@ impl<R: Read> Reader<R> {
             return Err(damaged("invalid length"));
         }
         // Grows as bytes arrive, so that a damaged length does not allocate memory at once.
-        let mut packed = Vec::new();
+        let mut packed = Vec::with_capacity(length.min(BLOCK_BYTES));
         if self.from.by_ref().take(length as u64).read_to_end(&mut packed)? < length {
             return Err(Unreadable::CutOff);
         }
@@ -186,7 +208,7 @@ impl<R: Read> Reader<R> {
             return Err(damaged("checksum mismatch"));
         }
         let part = self.unpacker.decompress(&packed, bytes).ok().filter(|part| part.len() == bytes);
-        let part = part.and_then(|part| RestorePart::decode(&part[..]).ok());
+        let part = part.and_then(|part| RestorePart::decode(Bytes::from(part)).ok());
         let part = part.ok_or_else(|| damaged("a block that cannot be decompressed"))?;
         self.seal = Seal { bytes: self.seal.bytes + length as u64, check };
         Ok(Some(part))
@@ -198,13 +220,22 @@ impl<R: Read> Reader<R> {
     }
 }
 
-/// Checks that `first`, the start of a file, has a supported format.
+pub(crate) fn format_of(order: Order) -> &'static str {
+    match order {
+        Order::Revision => FORMAT,
+        Order::Key => FORMAT_2,
+    }
+}
+
+/// Checks that `first`, the start of a file, has a supported format. Returns the order of that format.
 ///
 /// # Errors
 /// It does not.
-pub fn must_be_known(first: &[u8]) -> Result<(), Unreadable> {
-    if first.starts_with(FORMAT.as_bytes()) && first.get(FORMAT.len()).is_some_and(|next| b" \n".contains(next)) {
-        return Ok(());
+pub fn must_be_known(first: &[u8]) -> Result<Order, Unreadable> {
+    for order in [Order::Revision, Order::Key] {
+        if let Some([b' ' | b'\n', ..]) = first.strip_prefix(format_of(order).as_bytes()) {
+            return Ok(order);
+        }
     }
     if !is_ours(first) {
         return Err(Unreadable::Foreign);

@@ -12,6 +12,8 @@
 //! | [`manifest`] | the file that makes a backup complete; it is written last |
 //! | [`chain`] | which backups are needed for a revision, and which can be deleted |
 //! | [`timeline`] | leases, users, roles and settings at each moment of a backup |
+//! | [`order`] | how the changes in a file are sorted |
+//! | [`tail`] | the last changes of a backup, which identify its history |
 //! | [`merge`] | reads many sorted files as one |
 //! | [`hash`] | the hash that the cluster reports for the same keys |
 //!
@@ -23,6 +25,8 @@ pub mod hash;
 pub mod manifest;
 pub mod merge;
 pub mod name;
+pub mod order;
+pub mod tail;
 pub mod timeline;
 
 use std::io;

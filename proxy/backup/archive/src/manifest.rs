@@ -1,13 +1,15 @@
 //! The file that makes a backup complete: a line with the format and a checksum, followed by readable JSON.
 //!
-//! Readers of format 1 ignore unknown fields.
+//! Readers ignore unknown fields.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::block::{FORMAT, Seal, must_be_known};
+use crate::block::{Seal, format_of, must_be_known};
+use crate::order::Order;
+use crate::tail::Tail;
 use crate::{Unreadable, name};
 
 /// Name of the file.
@@ -28,12 +30,15 @@ pub struct Manifest {
     pub compacted: i64,
     /// Number of changes of keys.
     pub changes: u64,
-    /// The cluster's own HashKV at `revision`, if it was requested.
+    /// The HashKV at `revision`, if it was requested. Since 0.5.0, only full backups have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash: Option<u32>,
-    /// Of a backup with changes: a checksum of those at `revision`, if there are any. It shows whether a cluster still has this history.
+    /// Shows whether a cluster still has this history. Absent before 0.5.0, and in backups without keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last: Option<u32>,
+    pub tail: Option<Tail>,
+    /// The cluster had later changes at `time`, which were left to the next backup because of their size.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
     /// Its moments, in order. There are several if it grew for a while.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moments: Vec<Moment>,
@@ -65,7 +70,7 @@ impl Moment {
 }
 
 /// A file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
     /// Its name in the backup.
     pub name: String,
@@ -79,6 +84,18 @@ pub struct Part {
     /// All its keys are before this one; empty means up to the last key.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub to: String,
+    /// Set if it is in key order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by_key: Option<PartCounts>,
+}
+
+/// What a resumed restore needs to know about a file in order to skip it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartCounts {
+    pub changes: u64,
+    /// Those of them that are deletes, and puts with a lease.
+    pub deletes: u64,
+    pub leased: u64,
 }
 
 impl Part {
@@ -89,9 +106,14 @@ impl Part {
 }
 
 impl Manifest {
+    /// The order of its files with keys.
+    pub fn order(&self) -> Order {
+        if self.files.iter().any(|part| part.by_key.is_some()) { Order::Key } else { Order::Revision }
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         let json = serde_json::to_string_pretty(self).expect("text and numbers are JSON");
-        format!("{}\n{json}\n", first_line(&json)).into_bytes()
+        format!("{}\n{json}\n", first_line(self.order(), &json)).into_bytes()
     }
 
     /// The manifest in `bytes`.
@@ -99,12 +121,12 @@ impl Manifest {
     /// # Errors
     /// It is none, of a later format, or has changed.
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
-        must_be_known(bytes)?;
+        let order = must_be_known(bytes)?;
         let damaged = |what: String| Unreadable::Damaged(what);
         let text = std::str::from_utf8(bytes).map_err(|error| damaged(error.to_string()))?;
         let (first, json) = text.split_once('\n').ok_or(Unreadable::CutOff)?;
         let json = json.strip_suffix('\n').ok_or(Unreadable::CutOff)?;
-        if first != first_line(json) {
+        if first != first_line(order, json) {
             return Err(damaged("checksum mismatch".to_owned()));
         }
         serde_json::from_str(json).map_err(|error| damaged(error.to_string()))
@@ -134,8 +156,8 @@ impl Manifest {
 }
 
 /// The line above `json`.
-fn first_line(json: &str) -> String {
-    format!("{FORMAT} manifest {:08x}", crc32c::crc32c(json.as_bytes()))
+fn first_line(order: Order, json: &str) -> String {
+    format!("{} manifest {:08x}", format_of(order), crc32c::crc32c(json.as_bytes()))
 }
 
 /// Writes each byte as two hexadecimal digits.
@@ -155,7 +177,7 @@ mod tests {
 
     #[test]
     fn what_has_changed_is_found_and_what_is_new_is_passed_over() {
-        let part = Part { name: "keys-00".into(), bytes: 7, check: 9, from: String::new(), to: "6d".into() };
+        let part = Part { name: "keys-00".into(), bytes: 7, check: 9, to: "6d".into(), ..Part::default() };
         let manifest = Manifest { revision: 42, changes: 3, files: vec![part], ..Manifest::default() }.made_at(0);
         let bytes = manifest.encode();
         assert_eq!(Manifest::decode(&bytes).expect("whole"), manifest);
@@ -166,15 +188,14 @@ mod tests {
             assert!(Manifest::decode(&bytes[..at]).is_err(), "cut at {at}");
         }
         let json = r#"{"time":"","revision":1,"changes":0,"files":[],"later":{"x":[1]}}"#;
-        let later = format!("{}\n{json}\n", first_line(json));
+        let later = format!("{}\n{json}\n", first_line(Order::Revision, json));
         assert_eq!(Manifest::decode(later.as_bytes()).expect("known").revision, 1);
-        assert!(matches!(Manifest::decode(b"braid-backup-2 manifest"), Err(Unreadable::Later(_))));
+        assert!(matches!(Manifest::decode(b"braid-backup-3 manifest"), Err(Unreadable::Later(_))));
     }
 
     #[test]
     fn a_file_that_is_missing_or_has_another_length_is_named() {
-        let part =
-            |name: &str, bytes| Part { name: name.into(), bytes, check: 0, from: String::new(), to: String::new() };
+        let part = |name: &str, bytes| Part { name: name.into(), bytes, ..Part::default() };
         let manifest = Manifest { files: vec![part("keys", 7), part("others", 3)], ..Manifest::default() };
         let lacks = |files: &[(&str, u64)]| {
             manifest.lacks(&files.iter().map(|(name, bytes)| ((*name).to_owned(), *bytes)).collect())

@@ -1,19 +1,23 @@
-//! Reads sorted files as one: changes in order of revision, and of their index within it.
+//! Reads files with the same order as one, and checks that order.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::io::Read;
 
 use braid_proto::pb::{RestorePart, RestoredChange};
+use bytes::Bytes;
 
 use crate::Unreadable;
 use crate::block::{Reader, Seal};
 
+/// See [`crate::order::Order::sort_key`].
+type SortKey = (Bytes, i64, u32);
+
 /// The files of one backup.
 pub struct Merge<R> {
     files: Vec<Open<R>>,
-    /// The next change of each file, by revision and index.
-    next: BinaryHeap<Reverse<(i64, u32, usize)>>,
+    /// The next change of each file.
+    next: BinaryHeap<Reverse<(SortKey, usize)>>,
     others: RestorePart,
 }
 
@@ -22,8 +26,6 @@ struct Open<R> {
     /// The expected seal at its end.
     seal: Seal,
     changes: VecDeque<(i64, RestoredChange)>,
-    /// Revision and index of the last change.
-    last: (i64, u32),
 }
 
 /// Adds `more` leases, users and settings.
@@ -40,8 +42,8 @@ impl<R: Read> Merge<R> {
         let mut merge = Self { files: Vec::new(), next: BinaryHeap::new(), others: RestorePart::default() };
         for (at, (file, seal)) in files.into_iter().enumerate() {
             let reader = Reader::begin(file)?;
-            merge.files.push(Open { reader, seal, changes: VecDeque::new(), last: (0, 0) });
-            merge.advance(at)?;
+            merge.files.push(Open { reader, seal, changes: VecDeque::new() });
+            merge.advance(at, None)?;
         }
         Ok(merge)
     }
@@ -51,9 +53,9 @@ impl<R: Read> Merge<R> {
     /// # Errors
     /// One of the files cannot be read.
     pub fn next_change(&mut self) -> Result<Option<(i64, RestoredChange)>, Unreadable> {
-        let Some(Reverse((.., at))) = self.next.pop() else { return Ok(None) };
+        let Some(Reverse((last, at))) = self.next.pop() else { return Ok(None) };
         let change = self.files[at].changes.pop_front();
-        self.advance(at)?;
+        self.advance(at, Some(last))?;
         Ok(change)
     }
 
@@ -62,7 +64,7 @@ impl<R: Read> Merge<R> {
         self.others
     }
 
-    fn advance(&mut self, at: usize) -> Result<(), Unreadable> {
+    fn advance(&mut self, at: usize, last: Option<SortKey>) -> Result<(), Unreadable> {
         let file = &mut self.files[at];
         while file.changes.is_empty() {
             let Some(part) = file.reader.next_part()? else {
@@ -77,13 +79,13 @@ impl<R: Read> Merge<R> {
                 file.changes.extend(txn.changes.into_iter().map(|change| (txn.revision, change)));
             }
         }
-        if let Some((revision, change)) = file.changes.front() {
-            let place = (*revision, change.sub);
-            if place < file.last {
-                return Err(Unreadable::Damaged(format!("@{revision} is out of order")));
+        if let Some(version) = file.changes.front() {
+            let (key, revision, sub) = file.reader.order().sort_key(version);
+            let next = (key.clone(), revision, sub);
+            if last.is_some_and(|last| next < last) {
+                return Err(Unreadable::Damaged(format!("@{} is out of order", version.0)));
             }
-            file.last = place;
-            self.next.push(Reverse((place.0, place.1, at)));
+            self.next.push(Reverse((next, at)));
         }
         Ok(())
     }

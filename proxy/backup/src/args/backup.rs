@@ -72,7 +72,7 @@ pub enum BackupCommand {
         /// Create a new full backup, even if complete or interrupted backups exist
         #[arg(long)]
         full: bool,
-        /// Skip the cluster's hash, which reads all data; verify --level hash then has nothing to compare with
+        /// Store no hash of the keys in a full backup; verify --level hash then has nothing to compare with
         #[arg(long)]
         no_hash: bool,
         /// Make braid admin health warn if no run with this option succeeds within this time, such as 2h
@@ -161,7 +161,7 @@ pub enum Level {
     Files,
     /// Also read all files and verify their checksums
     Checksums,
-    /// Also compare the keys with the hash computed by the cluster
+    /// Also compare the keys of full backups with the hash that they had in the cluster
     Hash,
 }
 

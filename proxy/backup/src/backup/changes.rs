@@ -1,12 +1,11 @@
 //! The changes since a backup, read from a watch over all keys. They are in order, so every revision in between can be restored too.
 //!
 //! A watch can be asked how far it is, and answers with a revision up to which it has sent everything. At that point the file is a complete
-//! backup, and can still grow afterwards. If the watch breaks, a new one starts at the last revision seen, and events that were received
+//! backup, and can still grow afterwards. If the watch breaks, a new one starts at the last change seen, and events that were received
 //! before are skipped.
 //!
 //! A revision does not identify a history: a cluster that continues from an older copy of its folders assigns revisions a second time, and
-//! a restore or a move can add keys below the newest revision. So the skipped events must be the same as before. If it is not known which
-//! they were, the cluster's hash of its keys must be. That is the second choice, because it reads all data.
+//! a restore or a move can add keys below the newest revision. So the skipped events must be the same as before ([`Tail`]).
 
 use std::fs::File;
 use std::io::{self, BufWriter};
@@ -17,12 +16,14 @@ use anyhow::{Context as _, Result, bail};
 use braid_archive::block::{Seal, Writer, end_of};
 use braid_archive::manifest::{Manifest, Part};
 use braid_archive::name::Name;
+use braid_archive::tail::{Tail, TailBuilder};
 use braid_archive::timeline::Timeline;
 use braid_command::client::Session;
+use braid_command::progress;
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::RestoredChange;
-use braid_store_core::hash::never_zero;
 use braid_world::durable::BulkWriter;
+use indicatif::ProgressBar;
 use prost::Message as _;
 use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
@@ -31,6 +32,7 @@ use tonic::Status;
 use super::full::{self, Work};
 use super::history::{History, OtherCluster, cluster_at};
 use super::others::{self, Reading};
+use super::read;
 use crate::calls::{WatchAll, cancelled, is_auth_failure};
 
 /// Prefix of the names of files with changes.
@@ -38,6 +40,9 @@ const CHANGES: &str = "changes";
 
 /// Time between two progress requests to the watch.
 const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// `braid backup create` ends a backup at this size and begins the next, which bounds its temporary file and what an interruption loses.
+pub const INCREMENT_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
 
 /// Changes on this machine's disk.
 struct Log {
@@ -54,10 +59,20 @@ pub struct Changes {
     cluster: u64,
     /// Revision of the last change received, and its index within that revision.
     written: (i64, u32),
-    /// Checksum of the changes received for that revision; `None` if there are none, or they are not known.
-    last: Option<u32>,
-    /// A revision that is already backed up and too large for a watch, so a new watch starts after it.
-    too_large: Option<i64>,
+    /// The last changes up to there. A new watch starts at their revision.
+    tail: TailBuilder,
+    /// Otherwise the first watch tells them.
+    is_tail_known: bool,
+    /// Whether the cluster holds the history for this backup.
+    is_held: bool,
+    /// Beyond this size, [`Self::take_until`] returns early.
+    bytes_max: u64,
+    /// Whether it has done so.
+    is_partial: bool,
+    /// Whether the cluster has shown that it has this history, or need not do so.
+    is_compared: bool,
+    /// Counts revisions.
+    bar: ProgressBar,
     all: Log,
     /// The changes since the last backup; `None`: there was none, so these are all.
     recent: Option<Log>,
@@ -75,8 +90,8 @@ struct Watch {
     stream: WatchAll,
     /// Revision and index of the last change received.
     heard: (i64, u32),
-    /// Checksum of the changes that were skipped; `None` once it has been compared.
-    skipped: Option<u32>,
+    /// The changes that were skipped; `None` once they have been compared.
+    skipped: Option<TailBuilder>,
 }
 
 /// Why changes cannot follow a backup.
@@ -122,14 +137,14 @@ impl Log {
         self.writer.pause().context(SpoolError)
     }
 
-    /// Makes a backup, whose newest revision is `revision`. `last` is the checksum of the changes at that revision.
+    /// Makes a backup, whose newest revision is `revision`.
     async fn put(
         &mut self,
         work: &Work,
         cluster: u64,
         revision: i64,
-        last: Option<u32>,
-        with_hash: bool,
+        tail: Tail,
+        is_partial: bool,
     ) -> Result<(Name, Manifest)> {
         let time = self.timeline.moments().last().map_or_else(super::now, |moment| moment.time);
         let name = Name { cluster, revision, after: self.after, time };
@@ -137,16 +152,14 @@ impl Log {
         let run = full::word();
         let file = format!("{CHANGES}-{run}");
         work.place.put_file(name, &file, &self.file, seal.bytes - end.len() as u64, &end).await?;
-        let nothing = String::new;
-        let changes = Part { name: file, bytes: seal.bytes, check: seal.check, from: nothing(), to: nothing() };
+        let changes = Part { name: file, bytes: seal.bytes, check: seal.check, ..Part::default() };
         let others = others::put(work, name, &run, self.timeline.others().clone()).await?;
-        let hash = if with_hash { full::hash(&work.client, revision).await? } else { None };
         let manifest = Manifest {
             revision,
             after: self.after,
             changes: self.count,
-            hash,
-            last,
+            tail: Some(tail),
+            is_partial,
             moments: self.timeline.moments().to_vec(),
             files: vec![changes, others],
             ..Manifest::default()
@@ -160,13 +173,28 @@ impl Log {
 impl Changes {
     pub fn after(cluster: u64, revision: i64) -> Result<Self> {
         let (written, all) = ((revision, u32::MAX), Log::after(revision)?);
-        Ok(Self { cluster, written, last: None, too_large: None, all, recent: None, watch: None, reading: None })
+        let tail = TailBuilder::new(Tail::empty(revision));
+        Ok(Self {
+            cluster,
+            written,
+            tail,
+            is_tail_known: false,
+            is_held: false,
+            bytes_max: u64::MAX,
+            is_partial: false,
+            is_compared: true,
+            bar: ProgressBar::hidden(),
+            all,
+            recent: None,
+            watch: None,
+            reading: None,
+        })
     }
 
     /// Starts again with later changes. The watch stays open.
     pub fn next(self) -> Result<Self> {
-        let Self { cluster, written, last, too_large, watch, .. } = self;
-        Ok(Self { last, too_large, watch, ..Self::after(cluster, written.0)? })
+        let Self { cluster, written, tail, is_tail_known, is_held, bytes_max, watch, .. } = self;
+        Ok(Self { tail, is_tail_known, is_held, bytes_max, watch, ..Self::after(cluster, written.0)? })
     }
 
     /// The revision up to which the changes are complete, as of the last progress response.
@@ -201,7 +229,6 @@ impl Changes {
         if revision < self.written.0 {
             bail!("the watch revision went backwards from {} to {revision}; is this the same cluster?", self.written.0);
         }
-        self.last = self.last.filter(|_| revision == self.written.0);
         self.written = (revision, u32::MAX);
         let reading = others::read(work, self.cluster, revision).await?;
         self.logs().for_each(|log| log.timeline.add(reading.moment, &reading.others));
@@ -244,14 +271,17 @@ impl Changes {
                 answer = watch.stream.next() => answer?,
             };
             if answer.canceled && answer.compact_revision > 0 && !is_auth_failure(&answer.cancel_reason) {
-                if answer.cancel_reason.is_empty() {
-                    return Ok(Ok(WatchOutcome::Gap(Gap::Compacted)));
+                let (gap, start_max) = match answer.cancel_reason.is_empty() {
+                    true if self.is_compared => (Gap::Compacted, self.written.0),
+                    true => return Ok(Ok(WatchOutcome::Gap(Gap::Compacted))),
+                    false => (Gap::TooLarge, self.written.0 + i64::from(self.written.1 == u32::MAX)),
+                };
+                let start = answer.compact_revision;
+                if watch.skipped.is_none() || start <= self.start_revision() || start > start_max {
+                    return Ok(Ok(WatchOutcome::Gap(gap)));
                 }
-                // After a full backup at that revision, its events are needed neither for the file nor for a comparison.
-                if self.written != (answer.compact_revision - 1, u32::MAX) || self.last.is_some() {
-                    return Ok(Ok(WatchOutcome::Gap(Gap::TooLarge)));
-                }
-                self.too_large = Some(self.written.0);
+                // The unavailable events are backed up, and were only to be compared.
+                self.tail = TailBuilder::new(Tail::empty(start));
                 (watch, asked) = (self.begin(session).await?, false);
                 continue;
             }
@@ -264,12 +294,18 @@ impl Changes {
                 return Ok(Ok(WatchOutcome::UpTo(revision)));
             }
             let is_report = asked && !answer.created && answer.events.is_empty();
+            let ends_revision = !answer.events.is_empty() && !answer.fragment;
             for event in answer.events {
                 match self.take(&mut watch, event) {
                     Ok(true) => {}
                     Ok(false) => return Ok(Ok(WatchOutcome::Gap(Gap::OtherHistory))),
                     Err(error) => return Ok(Err(error)),
                 }
+            }
+            self.bar.set_position(self.written.0.abs_diff(self.all.after));
+            if ends_revision && watch.skipped.is_none() && self.all.writer.seal().bytes > self.bytes_max {
+                self.is_partial = true;
+                return Ok(Ok(WatchOutcome::UpTo(self.written.0)));
             }
             if is_report {
                 if revision >= self.written.0 && !self.is_continued_by(&mut watch) {
@@ -281,15 +317,14 @@ impl Changes {
         }
     }
 
-    /// Where a new watch starts: at the last revision if possible, because some of its changes may be missing, and a watch that started at
-    /// the next one would stay silent until then.
+    /// Where a new watch starts. It is beyond the last revision only if that is too large for a watch.
     fn start_revision(&self) -> i64 {
-        self.written.0 + i64::from(self.too_large == Some(self.written.0))
+        self.tail.revision()
     }
 
     async fn begin(&self, session: &Session) -> Result<Watch, Status> {
-        let stream = WatchAll::start(session, self.start_revision()).await?;
-        Ok(Watch { stream, heard: (0, 0), skipped: Some(0) })
+        let stream = WatchAll::open(session, self.start_revision(), self.is_held).await?;
+        Ok(Watch { stream, heard: (0, 0), skipped: Some(TailBuilder::new(Tail::empty(self.start_revision()))) })
     }
 
     /// Returns false if the event does not follow the changes received before.
@@ -300,23 +335,31 @@ impl Changes {
         // A watch over all keys sends all changes of a transaction, in order.
         watch.heard = if watch.heard.0 == revision { (revision, watch.heard.1 + 1) } else { (revision, 0) };
         let kv = if deleted { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
+        let change = RestoredChange { kv: Some(kv), sub: watch.heard.1, deleted };
         if watch.heard <= self.written {
-            watch.skipped = watch.skipped.map(|before| checksum(before, &kv));
+            if let Some(skipped) = &mut watch.skipped {
+                skipped.add(revision, &change);
+            }
             return Ok(true);
         }
         if !self.is_continued_by(watch) {
             return Ok(false);
         }
-        let before = self.last.filter(|_| revision == self.written.0).unwrap_or(0);
-        (self.written, self.last) = (watch.heard, Some(checksum(before, &kv)));
-        let change = RestoredChange { kv: Some(kv), sub: watch.heard.1, deleted };
+        self.written = watch.heard;
+        self.tail.add(revision, &change);
         self.logs().try_for_each(|log| log.add(revision, change.clone()))?;
         Ok(true)
     }
 
     /// Whether the watch began with the changes that were received last. Call it when all of those must have been skipped.
-    fn is_continued_by(&self, watch: &mut Watch) -> bool {
-        watch.skipped.take().zip(self.last).is_none_or(|(skipped, last)| skipped == last)
+    fn is_continued_by(&mut self, watch: &mut Watch) -> bool {
+        let Some(skipped) = watch.skipped.take() else { return true };
+        if self.is_tail_known {
+            self.is_compared = skipped.tail() == self.tail.tail();
+            return self.is_compared;
+        }
+        (self.tail, self.is_tail_known) = (skipped, true);
+        true
     }
 
     fn logs(&mut self) -> impl Iterator<Item = &mut Log> {
@@ -324,33 +367,21 @@ impl Changes {
     }
 
     /// Makes a backup of all changes received so far. Call it after [`Self::take_until`].
-    pub async fn put(&mut self, work: &Work, with_hash: bool) -> Result<(Name, Manifest)> {
-        let made = self.all.put(work, self.cluster, self.written.0, self.last, with_hash).await?;
+    pub async fn put(&mut self, work: &Work) -> Result<(Name, Manifest)> {
+        let made = self.all.put(work, self.cluster, self.written.0, self.tail.tail(), self.is_partial).await?;
         if let Some(recent) = &mut self.recent {
             *recent = Log::after(made.0.revision)?;
         }
         Ok(made)
     }
 
-    /// Whether only a hash can tell later runs that the cluster still has this history: the newest revision is a hole.
-    pub fn needs_hash(&self) -> bool {
-        self.last.is_none()
-    }
-
     /// Makes a backup of the changes since the last one.
     pub async fn put_recent(&mut self, work: &Work) -> Result<(Name, Manifest)> {
-        let with_hash = self.needs_hash();
         let recent = self.recent.as_mut().unwrap_or(&mut self.all);
-        let made = recent.put(work, self.cluster, self.written.0, self.last, with_hash).await?;
+        let made = recent.put(work, self.cluster, self.written.0, self.tail.tail(), self.is_partial).await?;
         self.recent = Some(Log::after(made.0.revision)?);
         Ok(made)
     }
-}
-
-/// Continues the checksum of a revision's changes with one more. A delete has version 0.
-fn checksum(before: u32, kv: &KeyValue) -> u32 {
-    let parts: [&[u8]; 3] = [&kv.key, &kv.version.to_le_bytes(), &kv.value];
-    parts.into_iter().fold(before, crc32c::crc32c_append)
 }
 
 /// The result of backing up what changed after a backup.
@@ -363,27 +394,52 @@ pub enum Since {
     Gap(Gap),
 }
 
-/// Backs up what has changed since `last`. `known` is the manifest of a backup with that revision, if the cluster is to be compared with it.
-pub async fn since(work: &Work, last: Name, known: Option<&Manifest>, with_hash: bool) -> Result<Since> {
+/// Backs up what has changed since `last`, or the first [`INCREMENT_BYTES`] of that.
+/// `known` is a backup with that revision to compare the cluster with; `None` if this run has made `last`.
+pub async fn since(work: &Work, last: Name, known: Option<&(Name, Manifest)>) -> Result<Since> {
     let history = History::keep(&work.client, last.revision).await?;
-    if !history.is_there() {
+    // Below the compacted revision, only this run's own hold proves that history is complete: a restore may have left some out.
+    if known.is_some() && history.said.compacted > last.revision {
         return Ok(Since::Gap(Gap::Compacted));
     }
-    if let Some(&Manifest { last: None, hash: Some(then), .. }) = known.filter(|_| with_hash)
-        && full::hash(&work.client, last.revision).await?.is_some_and(|now| never_zero(now) != never_zero(then))
-    {
-        return Ok(Since::Gap(Gap::OtherHistory));
+    let bar = progress::items("backing up revisions", Some(history.said.newest.abs_diff(last.revision)));
+    let mut changes =
+        Changes { is_held: true, bytes_max: INCREMENT_BYTES, bar, ..Changes::after(last.cluster, last.revision)? };
+    if let Some((name, manifest)) = known {
+        let tail = match manifest.tail {
+            Some(tail) => tail,
+            None => read_tail(work, *name, manifest.clone()).await?,
+        };
+        (changes.tail, changes.is_tail_known, changes.is_compared) = (TailBuilder::new(tail), true, false);
     }
-    let mut changes = Changes::after(last.cluster, last.revision)?;
-    changes.last = known.and_then(|known| known.last);
     if let Some(gap) = changes.take_until(work, Instant::now()).await? {
         return Ok(Since::Gap(gap));
     }
     if let Some(reading) = changes.reading.take_if(|reading| reading.moment.revision == last.revision) {
         return Ok(Since::NoKeys(reading));
     }
-    let (name, manifest) = changes.put(work, with_hash).await?;
+    changes.is_partial &= changes.revision() < history.said.newest;
+    let (name, manifest) = changes.put(work).await?;
     Ok(Since::Made(name, manifest))
+}
+
+/// The tail of a backup from before 0.5.0, whose manifest has only a CRC.
+async fn read_tail(work: &Work, name: Name, manifest: Manifest) -> Result<Tail> {
+    let (place, none) = (work.place.clone(), Tail::empty(manifest.compacted.max(manifest.after + 1)));
+    let tails = tokio::task::spawn_blocking(move || {
+        read::in_parallel(&read::groups(&manifest), |group| {
+            let mut tail = TailBuilder::default();
+            for version in read::versions(&place, name, group)? {
+                let (revision, change) = version?;
+                tail.add(revision, &change);
+            }
+            Ok(tail.tail())
+        })
+    });
+    let tails = tails
+        .await?
+        .context("cannot continue the last backup; braid backup create --full backs up everything again")?;
+    Ok(tails.into_iter().fold(none, Tail::join))
 }
 
 #[cfg(test)]

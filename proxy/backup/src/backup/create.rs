@@ -25,7 +25,7 @@ use bytes::Bytes;
 use super::alive::is_written;
 use super::changes::{self, Gap, Since};
 use super::full::{self, Work};
-use super::history::History;
+use super::history::{self, History};
 use super::others::Stored;
 use super::place::{Files, Place};
 use super::planted::sabotage;
@@ -77,7 +77,18 @@ pub struct CreateOutcome {
 }
 
 /// Makes the missing backups, and prints a line about each.
-pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<CreateOutcome> {
+pub async fn make(work: &Arc<Work>, full: bool, with_hash: bool) -> Result<CreateOutcome> {
+    let mut held = Vec::new();
+    let outcome = make_missing(work, full, with_hash, &mut held).await?;
+    // Only now, because the changes after a resumed backup need its history too.
+    for revision in held {
+        history::release(&work.client, revision).await;
+    }
+    Ok(outcome)
+}
+
+/// Adds the revisions of new full backups to `held`.
+async fn make_missing(work: &Arc<Work>, mut full: bool, with_hash: bool, held: &mut Vec<i64>) -> Result<CreateOutcome> {
     let now = keep_history(work, full).await?.said.clone();
     let cluster = now.cluster_id;
     let (mut is_new, mut told) = (false, BTreeSet::new());
@@ -100,7 +111,7 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<C
             }
             // A backup that this run has just made needs no comparison.
             let known = links.iter().rfind(|(name, _)| !name.is_without_keys()).filter(|_| !is_new);
-            let made = match changes::since(work, last, known.map(|(_, known)| known), with_hash).await? {
+            let made = match changes::since(work, last, known).await? {
                 Since::Made(name, manifest) => Ok(Some((name, manifest))),
                 Since::NoKeys(reading) => match Stored::of(&work.place, last, manifest, choice.newest).await? {
                     Some(mut stored) => Ok(stored.update(work, &reading).await?),
@@ -111,7 +122,12 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<C
             match made {
                 Ok(Some((last, manifest))) => {
                     say(line(work, last, &manifest));
-                    return Ok(CreateOutcome { last, is_new: true });
+                    is_new = true;
+                    // The limit ends this run even if clients write faster than it reads.
+                    if last.revision < now.revision {
+                        continue;
+                    }
+                    return Ok(CreateOutcome { last, is_new });
                 }
                 Ok(None) => return Ok(CreateOutcome { last, is_new }),
                 Err(found) => gap = Some(found),
@@ -136,6 +152,7 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<C
         }
         let interrupted = unfinished.as_ref().map(|(name, _)| *name);
         let (name, manifest) = full::make(work, cluster, choice.newest, unfinished, with_hash).await?;
+        held.push(name.revision);
         fresh = Some(name).filter(|name| Some(*name) != interrupted);
         say(line(work, name, &manifest));
         (is_new, full) = (true, false);

@@ -291,8 +291,7 @@ async fn put(work: &Work, changes: &mut Changes, written: &mut BackupProgress) -
 
 /// Replaces the parts by one backup of all changes.
 async fn join(work: &Work, changes: &mut Changes, written: &mut BackupProgress) -> Result<()> {
-    let with_hash = changes.needs_hash();
-    let whole = changes.put(work, with_hash).await?;
+    let whole = changes.put(work).await?;
     // The other run's backup lacks the moments of the parts.
     ensure!(work.place.has(whole.0, &whole.1).await?, "another run has also written {}", work.place.shown(whole.0));
     written.stored.newest.time = written.stored.newest.time.max(whole.0.time);

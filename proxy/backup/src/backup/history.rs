@@ -1,6 +1,7 @@
 //! Has the cluster keep the history that a backup reads, regardless of compactions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use braid_command::client::{Client, Session};
@@ -11,8 +12,10 @@ use thiserror::Error;
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
 
-/// Pauses before asking another endpoint. Stores keep the history for a minute after the last request.
+/// Pauses before asking another endpoint. A hold lasts for a minute after its last renewal.
 const BACKOFF: Backoff = Backoff::from_millis(500, 4_000);
+
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The history is kept until this is dropped.
 pub struct History {
@@ -37,14 +40,18 @@ pub struct OtherCluster {
 impl History {
     /// Keeps the history from `revision` on; 0 means from the newest revision on.
     pub async fn keep(client: &Arc<Client>, revision: i64) -> Result<Self> {
-        let (said, answers) = client.ask(async |session| ask(&session, revision).await).await?;
-        let asking = tokio::spawn(go_on(Arc::clone(client), answers, said.revision));
-        Ok(Self { said, asking })
+        Self::request(client, KeepHistoryRequest { revision, ..KeepHistoryRequest::default() }).await
     }
 
-    /// Whether reads at that revision still work.
-    pub fn is_there(&self) -> bool {
-        self.said.compacted <= self.said.revision
+    /// The same for a full backup. The hold outlasts this process, until it expires or is [`release`]d.
+    pub async fn keep_resumable(client: &Arc<Client>, revision: i64) -> Result<Self> {
+        Self::request(client, KeepHistoryRequest { revision, resumable: true, release: false }).await
+    }
+
+    async fn request(client: &Arc<Client>, request: KeepHistoryRequest) -> Result<Self> {
+        let (said, answers) = client.ask(async |session| ask(&session, request).await).await?;
+        let request = KeepHistoryRequest { revision: said.revision, ..request };
+        Ok(Self { said, asking: tokio::spawn(go_on(Arc::clone(client), answers, request)) })
     }
 }
 
@@ -54,14 +61,23 @@ impl Drop for History {
     }
 }
 
+/// Tells the cluster that the backup at `revision` will not be resumed. If that fails, the hold expires.
+pub async fn release(client: &Client, revision: i64) {
+    let request = KeepHistoryRequest { revision, resumable: false, release: true };
+    let released = client.ask(async |session| ask(&session, request).await);
+    if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, released).await, Ok(Ok(_))) {
+        tracing::debug!(revision, "cannot release the hold on history");
+    }
+}
+
 pub async fn cluster_at(session: &Session) -> Result<u64, Status> {
-    Ok(ask(session, 0).await?.0.cluster_id)
+    Ok(ask(session, KeepHistoryRequest::default()).await?.0.cluster_id)
 }
 
 /// Fails if another cluster than `cluster` answers at `session` by now. Requests are repeated for so long that a lost cluster can be replaced
 /// in the meantime, and nothing of the new one belongs into the backup. Returns the newest revision.
 pub async fn must_be(cluster: u64, session: &Session) -> Result<i64, Status> {
-    let (said, _) = ask(session, 0).await?;
+    let (said, _) = ask(session, KeepHistoryRequest::default()).await?;
     match said.cluster_id {
         same if same == cluster => Ok(said.newest),
         other => Err(Status::failed_precondition(OtherCluster { cluster, other }.to_string())),
@@ -70,27 +86,27 @@ pub async fn must_be(cluster: u64, session: &Session) -> Result<i64, Status> {
 
 /// The revision at which the cluster at `session` is compacted; 0 if it never was.
 pub async fn compacted_at(session: &Session) -> Result<i64, Status> {
-    Ok(ask(session, 0).await?.0.compacted)
+    Ok(ask(session, KeepHistoryRequest::default()).await?.0.compacted)
 }
 
 type Answers = Streaming<KeepHistoryResponse>;
 
-async fn ask(session: &Session, revision: i64) -> Result<(KeepHistoryResponse, Answers), Status> {
+async fn ask(session: &Session, request: KeepHistoryRequest) -> Result<(KeepHistoryResponse, Answers), Status> {
     let mut client = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-    let mut answers = client.keep_history(session.request(KeepHistoryRequest { revision })).await?.into_inner();
+    let mut answers = client.keep_history(session.request(request)).await?.into_inner();
     let said = answers.message().await?.ok_or_else(|| Status::unavailable("no response"))?;
     Ok((said, answers))
 }
 
 /// Whenever the call ends, because its endpoint has gone, starts it again at another one.
-async fn go_on(client: Arc<Client>, mut answers: Answers, revision: i64) {
+async fn go_on(client: Arc<Client>, mut answers: Answers, request: KeepHistoryRequest) {
     loop {
         while let Ok(Some(_)) = answers.message().await {}
         let mut backoff = BACKOFF;
         answers = loop {
             client.pass_over();
             if let Ok(session) = client.session().await
-                && let Ok((_, answers)) = ask(&session, revision).await
+                && let Ok((_, answers)) = ask(&session, request).await
             {
                 break answers;
             }

@@ -102,6 +102,11 @@ impl Others {
         Ok(others)
     }
 
+    /// Whether the lease is restored even without keys.
+    pub fn has_lease(&self, id: i64) -> bool {
+        self.leases.contains(&id)
+    }
+
     /// The leases to grant again. `used` are those of live keys, which would otherwise stay for ever.
     pub fn leases(&self, used: &BTreeSet<i64>) -> Vec<RestoredLease> {
         let ttl = |id: i64| self.ttls.get(&id).copied().unwrap_or(UNKNOWN_TTL);

@@ -52,7 +52,7 @@ pub async fn put(work: &Work, backup: Name, run: &str, others: RestorePart) -> R
     let (bytes, seal) = writer.finish()?;
     let name = format!("{OTHERS}-{run}");
     work.place.put(backup, &name, bytes).await?;
-    Ok(Part { name, bytes: seal.bytes, check: seal.check, from: String::new(), to: String::new() })
+    Ok(Part { name, bytes: seal.bytes, check: seal.check, ..Part::default() })
 }
 
 /// What `backup` has besides keys; `None` if it was deleted. The inner error is about the file's content.

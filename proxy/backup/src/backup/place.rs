@@ -1,6 +1,6 @@
 //! The folder or bucket with the backups, behind one interface. Files appear as a whole or not at all.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::env;
 use std::fs::File;
 use std::io::{self, Read, Write as _};
@@ -31,7 +31,9 @@ use super::https;
 use super::upload::{GivenUp, Upload};
 
 /// Bytes per read or write.
-const CHUNK: u64 = 512 << 10;
+const CHUNK: u64 = 1 << 20;
+/// Reads of one file that are in flight, so that the latency of a bucket does not limit its rate.
+const READS_AHEAD: usize = 4;
 /// Prefix of a bucket's URL.
 const S3: &str = "s3://";
 /// Credentials come from the variables of one of these lines. Roles of the machine are not queried, because that takes minutes on machines
@@ -319,8 +321,9 @@ impl Place {
     /// Returns a reader for a large file, for threads that may block.
     pub fn read(&self, backup: Name, name: &str, bytes: u64) -> Object {
         let from = Some((Arc::clone(&self.store), path(backup, name)));
-        let mut object = Object { from, bytes, asked: 0, chunk: Bytes::new(), next: None, on: Handle::current() };
-        object.fetch();
+        let mut object =
+            Object { from, bytes, asked: 0, chunk: Bytes::new(), next: VecDeque::new(), on: Handle::current() };
+        (0..READS_AHEAD).for_each(|_| object.fetch());
         object
     }
 
@@ -489,7 +492,7 @@ impl Bucket {
     }
 }
 
-/// A large file, read in order. The next piece is fetched while the current one is used.
+/// A large file, read in order. The next pieces are fetched while the current one is used.
 pub struct Object {
     /// `None` if all of it is in `chunk`.
     from: Option<(Arc<dyn ObjectStore>, Path)>,
@@ -497,21 +500,21 @@ pub struct Object {
     /// The position up to which data was requested.
     asked: u64,
     chunk: Bytes,
-    next: Option<JoinHandle<object_store::Result<Bytes>>>,
+    next: VecDeque<JoinHandle<object_store::Result<Bytes>>>,
     on: Handle,
 }
 
 impl Object {
     /// A file that is already in memory.
     pub fn of(file: Bytes) -> Self {
-        Self { from: None, bytes: 0, asked: 0, chunk: file, next: None, on: Handle::current() }
+        Self { from: None, bytes: 0, asked: 0, chunk: file, next: VecDeque::new(), on: Handle::current() }
     }
 
     fn fetch(&mut self) {
         let end = (self.asked + CHUNK).min(self.bytes);
         let Some((store, path)) = self.from.clone().filter(|_| self.asked < end) else { return };
         let piece = self.asked..end;
-        self.next = Some(self.on.spawn(async move { store.get_range(&path, piece).await }));
+        self.next.push_back(self.on.spawn(async move { store.get_range(&path, piece).await }));
         self.asked = end;
     }
 }
@@ -519,7 +522,7 @@ impl Object {
 impl Read for Object {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
-            let Some(next) = self.next.take() else { return Ok(0) };
+            let Some(next) = self.next.pop_front() else { return Ok(0) };
             self.chunk = self.on.block_on(next).map_err(io::Error::other)?.map_err(io::Error::other)?;
             if self.chunk.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());

@@ -1,22 +1,37 @@
 //! Reads a chain of backups: a full one, and the changes after it.
 
-use std::collections::{BTreeSet, HashMap};
-use std::ops::ControlFlow;
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 
 use anyhow::{Context as _, Result, bail};
+use braid_archive::block::Seal;
 use braid_archive::chain::Chain;
 use braid_archive::manifest::{Manifest, Part, unhex};
 use braid_archive::merge::Merge;
 use braid_archive::name::{Name, shown};
+use braid_archive::order::{NewestFilter, Order};
 use braid_proto::pb::RestoredChange;
 use braid_proto::text::counted;
 use bytes::Bytes;
+use tokio::runtime::Handle;
 
+use super::full::has_keys;
 use super::moment::{self, Others};
 use super::place::{Listing, Object, Place};
 use super::planted::sabotage;
 use super::size;
 use super::whole::{self, Choice, CompleteChain};
+use crate::sort::{RUN_BYTES, Sorter, Versions};
+
+/// Small files are read together, up to this many bytes and files, so that their requests overlap.
+const GROUP_BYTES: u64 = 8 << 20;
+const GROUP_FILES: usize = 16;
+/// Groups that are read in parallel.
+const GROUPS_AT_ONCE: usize = 4;
+/// Incremental backups that are requested ahead of the one being read.
+const LINKS_AHEAD: usize = 8;
 
 /// The newest files are held in memory, up to this many bytes. That is more than `braid backup follow` replaces.
 const HELD_BYTES: u64 = 64 << 20;
@@ -119,93 +134,129 @@ impl Past {
         self.last().revision == self.revision
     }
 
-    /// Passes every change to `take`, in order, until that breaks. Skips files without keys in `range`, which is etcd's `[start, end)`; an
-    /// empty end means up to the last key. Blocks while it waits for files, so do not call it from async code. Returns whether it has
-    /// read everything.
-    pub fn read(
-        &self,
-        range: (&[u8], &[u8]),
-        take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>,
-    ) -> Result<bool> {
-        self.read_links(&self.links, 0, range, take)
+    /// Passes changes to `take` that yield the restored state if they are applied in that order. Skips files without keys in `range`,
+    /// which is etcd's `[start, end)`; an empty end means up to the last key. Blocks, like the other reads.
+    pub fn read(&self, range: (&[u8], &[u8]), take: &mut dyn FnMut(i64, RestoredChange)) -> Result<()> {
+        for group in self.full_groups() {
+            let files: Vec<Part> = group.iter().filter(|part| overlaps(part, range)).cloned().collect();
+            let mut newest = NewestFilter::default();
+            for version in self.read_group(&files)? {
+                let (revision, change) = version?;
+                if newest.accept(revision, &change) {
+                    take(revision, change);
+                }
+            }
+        }
+        self.read_increments(0, &mut |revision, change| {
+            take(revision, change);
+            Ok(())
+        })
     }
 
-    /// The files of the full backup, in groups of about `bytes`. No key is in more than one group.
-    pub fn full_groups(&self, bytes: u64) -> Vec<&[Part]> {
-        groups(&self.links[0].1.files, bytes)
+    /// See [`groups`].
+    pub fn full_groups(&self) -> Vec<&[Part]> {
+        groups(&self.links[0].1)
     }
 
-    /// Like [`Self::read`], for one group.
-    pub fn read_group(
-        &self,
-        group: &[Part],
-        take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>,
-    ) -> Result<bool> {
-        self.read_files(self.links[0].0, group, 0, (&[], &[]), take)
+    /// The versions in files of the full backup, up to the restored revision.
+    pub fn read_group(&self, group: &[Part]) -> Result<Versions> {
+        let (full, last) = (self.links[0].0, self.revision);
+        let all = versions(&self.place, full, group)?;
+        if full.revision <= last {
+            return Ok(all);
+        }
+        let kept = all.filter(move |version| !matches!(version, Ok((revision, _)) if *revision > last));
+        // Few may be left of each block, and would keep all of it in memory.
+        Ok(Box::new(kept.map(|version| version.map(|(revision, change)| (revision, copied(change))))))
     }
 
-    /// Like [`Self::read`], for the changes after the full backup, over all keys.
-    pub fn read_after_full(&self, take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>) -> Result<bool> {
-        self.read_links(&self.links[1..], self.links[0].0.revision, (&[], &[]), take)
+    /// The same in key order.
+    pub fn read_group_by_key(&self, group: &[Part]) -> Result<Versions> {
+        match self.links[0].1.order() {
+            Order::Key => self.read_group(group),
+            Order::Revision => Sorter::new(Order::Key, RUN_BYTES).sort(self.read_group(group)?),
+        }
     }
 
-    fn read_links(
-        &self,
-        links: &[(Name, Manifest)],
-        mut done: i64,
-        range: (&[u8], &[u8]),
-        take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>,
-    ) -> Result<bool> {
-        for (name, manifest) in links {
-            if !self.read_files(*name, &manifest.files, done, range, take)? {
-                return Ok(false);
+    /// Passes the changes after both the full backup and the revision `after` to `take`, as they happened.
+    pub fn read_increments(&self, after: i64, take: &mut dyn FnMut(i64, RestoredChange) -> Result<()>) -> Result<()> {
+        let open = |(name, manifest): &(Name, Manifest)| {
+            let file = |part: &Part| match self.held.get(&(*name, part.name.clone())) {
+                Some(bytes) => (Object::of(bytes.clone()), part.seal()),
+                None => (self.place.read(*name, &part.name, part.bytes), part.seal()),
+            };
+            (*name, manifest.files.iter().filter(|part| has_keys(part)).map(file).collect::<Vec<_>>())
+        };
+        let mut links = self.links[1..].iter().filter(|(name, _)| name.revision > after).map(open);
+        let mut opened: VecDeque<_> = links.by_ref().take(LINKS_AHEAD).collect();
+        let mut done = after.max(self.links[0].0.revision);
+        while let Some((name, files)) = opened.pop_front() {
+            opened.extend(links.next());
+            for version in merge(&self.place, name, files)? {
+                let (revision, change) = version?;
+                // Backups may overlap. The rest of the last one is read in any case, because its checksum comes at the end.
+                if revision > done && revision <= self.revision {
+                    take(revision, change)?;
+                }
             }
             done = name.revision;
         }
-        Ok(true)
-    }
-
-    /// Reads the files of one backup as a single sequence. Changes up to `done` are skipped.
-    fn read_files(
-        &self,
-        name: Name,
-        files: &[Part],
-        done: i64,
-        range: (&[u8], &[u8]),
-        take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>,
-    ) -> Result<bool> {
-        let failed = || format!("{} cannot be read", self.place.shown(name));
-        let files = files.iter().filter(|part| overlaps(part, range));
-        let files = files.map(|part| {
-            let held = self.held.get(&(name, part.name.clone()));
-            let file =
-                held.map_or_else(|| self.place.read(name, &part.name, part.bytes), |bytes| Object::of(bytes.clone()));
-            (file, part.seal())
-        });
-        let mut changes = Merge::of(files).with_context(failed)?;
-        while let Some((revision, change)) = changes.next_change().with_context(failed)? {
-            // Backups may overlap. The rest of the last one is read in any case, because its checksum comes at the end.
-            if revision > done && revision <= self.revision && take(revision, change).is_break() {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        Ok(())
     }
 }
 
-/// Groups neighbouring files until each group has `bytes`.
-fn groups(mut files: &[Part], bytes: u64) -> Vec<&[Part]> {
+fn copied(mut change: RestoredChange) -> RestoredChange {
+    if let Some(kv) = &mut change.kv {
+        (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::copy_from_slice(&kv.value));
+    }
+    change
+}
+
+/// Reads files of one backup as a single sequence, in their order.
+pub fn versions(place: &Place, name: Name, files: &[Part]) -> Result<Versions> {
+    merge(place, name, files.iter().map(|part| (place.read(name, &part.name, part.bytes), part.seal())).collect())
+}
+
+fn merge(place: &Place, name: Name, files: Vec<(Object, Seal)>) -> Result<Versions> {
+    let failed = format!("{} cannot be read", place.shown(name));
+    let mut merge = Merge::of(files).with_context(|| failed.clone())?;
+    Ok(Box::new(std::iter::from_fn(move || merge.next_change().with_context(|| failed.clone()).transpose())))
+}
+
+/// Calls `read` for several groups at a time, until one fails. Returns the results in the order of the groups.
+pub fn in_parallel<T: Send>(groups: &[&[Part]], read: impl Fn(&[Part]) -> Result<T> + Sync) -> Result<Vec<T>> {
+    let (next, runtime) = (AtomicUsize::new(0), Handle::current());
+    let work = || {
+        let (_runtime, mut results) = (runtime.enter(), Vec::new());
+        loop {
+            let at = next.fetch_add(1, Ordering::Relaxed);
+            let Some(group) = groups.get(at) else { return results };
+            results.push((at, read(group).inspect_err(|_| next.store(groups.len(), Ordering::Relaxed))));
+        }
+    };
+    let mut results: Vec<(usize, Result<T>)> = thread::scope(|scope| {
+        let threads: Vec<_> = (0..GROUPS_AT_ONCE.min(groups.len())).map(|_| scope.spawn(work)).collect();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
+    });
+    results.sort_by_key(|(at, _)| *at);
+    results.into_iter().map(|(_, result)| result).collect()
+}
+
+/// The files with keys, in groups of neighbours. No key is in more than one group.
+pub fn groups(manifest: &Manifest) -> Vec<&[Part]> {
     let mut groups = Vec::new();
-    while !files.is_empty() {
-        let mut sum = 0;
-        let has_room = |file: &&Part| {
-            let has_room = sum < bytes;
-            sum += file.bytes;
-            has_room
-        };
-        let (group, rest) = files.split_at(files.iter().take_while(has_room).count());
-        groups.push(group);
-        files = rest;
+    for mut files in manifest.files.split(|part| !has_keys(part)) {
+        while !files.is_empty() {
+            let mut sum = 0;
+            let has_room = |file: &&Part| {
+                let has_room = sum < GROUP_BYTES;
+                sum += file.bytes;
+                has_room
+            };
+            let (group, rest) = files.split_at(files.iter().take(GROUP_FILES).take_while(has_room).count());
+            groups.push(group);
+            files = rest;
+        }
     }
     groups
 }
@@ -288,43 +339,19 @@ fn chain_at(whole: &[Name], revision: i64, time: i64) -> Option<Chain> {
     exact.or_else(|| Chain::to(whole, revision))
 }
 
-/// The leases of live keys. Keys whose lease has ended since the backup must not stay for ever.
-#[derive(Default)]
-pub struct LiveLeases(HashMap<Bytes, i64>);
-
-impl LiveLeases {
-    /// Records a change. It must be newer than all earlier ones.
-    pub fn take(&mut self, change: &RestoredChange) {
-        let Some(kv) = &change.kv else { return };
-        if kv.lease != 0 && !change.deleted {
-            self.0.insert(kv.key.clone(), kv.lease);
-        } else if !self.0.is_empty() {
-            self.0.remove(&kv.key);
-        }
-    }
-
-    /// Adds the records of `other`, which are about other keys.
-    pub fn join(&mut self, other: Self) {
-        self.0.extend(other.0);
-    }
-
-    /// The ids of the leases, without duplicates.
-    pub fn ids(&self) -> std::collections::BTreeSet<i64> {
-        self.0.values().copied().collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn small_files_are_read_together_and_none_is_left_out() {
-        let part = |bytes| Part { name: String::new(), bytes, check: 0, from: String::new(), to: String::new() };
-        let sizes = |files: &[Part]| -> Vec<Vec<u64>> {
-            groups(files, 10).into_iter().map(|group| group.iter().map(|file| file.bytes).collect()).collect()
+        let sizes = |mib: &[u64]| -> Vec<Vec<u64>> {
+            let files = mib.iter().map(|mib| Part { bytes: mib << 20, ..Part::default() }).collect();
+            let manifest = Manifest { files, ..Manifest::default() };
+            groups(&manifest).into_iter().map(|group| group.iter().map(|file| file.bytes >> 20).collect()).collect()
         };
-        assert_eq!(sizes(&[3, 7, 30, 1, 2].map(part)), [vec![3, 7], vec![30], vec![1, 2]]);
+        assert_eq!(sizes(&[3, 7, 30, 1, 2]), [vec![3, 7], vec![30], vec![1, 2]]);
+        assert_eq!(sizes(&[0; GROUP_FILES + 1]).len(), 2);
         assert!(sizes(&[]).is_empty());
     }
 }

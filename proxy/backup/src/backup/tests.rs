@@ -4,13 +4,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use braid_archive::chain::Chain;
+use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::Name;
 use braid_command::client::Client;
 use braid_command::security::SecurityArgs;
@@ -275,7 +275,6 @@ fn read(past: &Past) -> Result<Keys> {
             true => _ = keys.remove(&kv.key),
             false => _ = keys.insert(kv.key, (kv.value, revision)),
         }
-        ControlFlow::Continue(())
     })?;
     Ok(keys)
 }
@@ -519,6 +518,45 @@ fn another_history_up_to_the_same_revision_is_not_taken_for_backed_up() {
         world.cluster.change("k2", Some("other".into()));
         world.create(world.place(&dice), false).await.expect("it is there");
         world.restore(world.place(&dice), Target::Newest, world.cluster.newest()).await.expect("it is whole");
+    });
+}
+
+/// Manifests before 0.5.0 have no tail.
+#[test]
+fn rollback_is_detected_after_a_full_backup_with_or_without_a_tail() {
+    for (has_tail, is_rolled_back) in [(true, true), (false, true), (false, false)] {
+        simulated(1, |dice: SharedDice| async move {
+            let world = World::new();
+            let (copied, place) = (world.cluster.newest(), world.place(&dice));
+            world.cluster.change("k1", Some("first".into()));
+            world.create(place.clone(), false).await.expect("it is there");
+            let (name, manifest) =
+                Past::find(place.clone(), None, Target::Newest).await.expect("a backup").links.remove(0);
+            let manifest = Manifest { tail: manifest.tail.filter(|_| has_tail), ..manifest };
+            place.put(name, MANIFEST, manifest.encode()).await.expect("there is room");
+            if is_rolled_back {
+                world.cluster.go_back_to(copied);
+            }
+            ["other", "later"].into_iter().for_each(|value| world.cluster.change("k1", Some(value.into())));
+            let made = create::make(&world.work(place), false, false).await.expect("it is there");
+            assert_eq!(made.last.is_full(), is_rolled_back, "{has_tail}");
+        });
+    }
+}
+
+#[test]
+fn large_increment_is_split_into_several_backups() {
+    simulated(1, |dice: SharedDice| async move {
+        let world = World::new();
+        world.create(world.place(&dice), false).await.expect("it is there");
+        for _ in 0..6 * super::changes::INCREMENT_BYTES / 4_096 {
+            world.cluster.change("k1", Some((0..512).flat_map(|_| dice.draw().to_le_bytes()).collect()));
+        }
+        world.create(world.place(&dice), false).await.expect("it is there");
+        let past = Past::find(world.place(&dice), None, Target::Newest).await.expect("a backup");
+        let partial: Vec<bool> = past.links.iter().map(|(_, manifest)| manifest.is_partial).collect();
+        assert!(matches!(partial[..], [false, true, .., false]), "{:?}", past.links);
+        world.restore_listed(&dice, usize::MAX).await.expect("each is whole");
     });
 }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use braid_command::security::Dial;
 use braid_proto::url::{Target, Url};
+use tonic::transport::Endpoint;
 
 use super::source::Source;
 use crate::Program;
@@ -21,7 +23,8 @@ pub async fn run(program: &dyn Program, mut args: RestoreArgs, source: Arc<Sourc
     args.connection.endpoints = vec![Target::Url(url.clone())];
     let filled = async {
         // It listens before it is ready, and answers once it is.
-        while super::connect(&args.connection).await.is_err() {
+        let (urls, dial) = Dial::of(&args.connection.endpoints, &args.connection.security)?;
+        while dial.to(&urls[0]).connect(Endpoint::from_shared(urls[0].to_string())?).await.is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         super::fill(&args, source).await?;

@@ -1,124 +1,102 @@
-//! Sorts changes by key. Servers write keys that arrive with their whole history as sorted files, several times faster than one transaction
-//! at a time.
+//! Divides versions in key order into parts. Servers ingest keys that arrive with their whole history as sorted files, several times faster
+//! than one transaction at a time.
 
-use braid_proto::pb::{RestorePart, RestoredChange, RestoredTxn};
-use bytes::Bytes;
-use prost::Message as _;
+use anyhow::Result;
+use braid_archive::order::{Order, Version, key_of};
+use braid_proto::pb::{RestorePart, RestoredTxn};
 
 use super::parts::Parts;
 use super::source::Take;
+use crate::sort::{RUN_BYTES, Sorter, Versions, memory_of};
 
-const PART_BYTES: usize = 12 << 20;
-
-/// All changes of some keys. Changes of the same key must be added in order.
-#[derive(Default)]
-pub struct ByKey(Vec<(i64, RestoredChange)>);
-
-impl ByKey {
-    pub fn add(&mut self, revision: i64, change: RestoredChange) {
-        self.0.push((revision, change));
-    }
-
-    /// Passes everything to `take` until that returns false.
-    pub fn hand_on(self, take: Take<'_>) -> bool {
-        self.hand_on_by(PART_BYTES, take)
-    }
-
-    fn hand_on_by(self, part_bytes: usize, take: Take<'_>) -> bool {
-        let mut changes = self.0;
-        changes.sort_by(|(_, one), (_, other)| key_of(one).cmp(&key_of(other)));
-        let mut changes = changes.into_iter().peekable();
-        let (mut part, mut bytes, mut past) = (Vec::new(), 0, Vec::new());
-        while let Some(first) = changes.next() {
-            past.push(first);
-            while let Some(next) = changes.next_if(|(_, next)| key_of(next) == key_of(&past[0].1)) {
-                past.push(next);
-            }
-            let past_bytes: usize = past.iter().map(|(_, change)| change.encoded_len()).sum();
-            if bytes + past_bytes > part_bytes && !part.is_empty() && !take(by_key(std::mem::take(&mut part))) {
-                return false;
-            }
-            if part.is_empty() {
-                bytes = 0;
-            }
-            if past_bytes > part_bytes {
-                // The history of one key is larger than what a region writes at once.
-                if !hand_on_in_order(past.drain(..), take) {
-                    return false;
-                }
-                continue;
-            }
-            bytes += past_bytes;
-            part.extend(past.drain(..).map(|(revision, change)| RestoredTxn { revision, changes: vec![change] }));
+/// Passes the keys from `start` on to `take`, in parts that need about `part_bytes` of memory.
+pub fn divide(versions: Versions, start: &[u8], part_bytes: usize, take: Take<'_>) -> Result<()> {
+    let mut versions =
+        versions.skip_while(|next| matches!(next, Ok((_, change)) if &key_of(change)[..] < start)).peekable();
+    let (mut txns, mut bytes, mut history) = (Vec::new(), 0, Vec::new());
+    while let Some(newest) = versions.next().transpose()? {
+        let (key, mut history_bytes) = (key_of(&newest.1).clone(), memory_of(&newest.1));
+        history.push(newest);
+        // An error counts as a version, so that a partial history is never passed on.
+        let mut older =
+            std::iter::from_fn(|| versions.next_if(|next| !matches!(next, Ok((_, next)) if *key_of(next) != key)));
+        while history_bytes <= part_bytes
+            && let Some(version) = older.next().transpose()?
+        {
+            history_bytes += memory_of(&version.1);
+            history.push(version);
         }
-        part.is_empty() || take(by_key(part))
+        if bytes + history_bytes > part_bytes && !txns.is_empty() {
+            take(RestorePart { txns: std::mem::take(&mut txns), by_key: true, ..RestorePart::default() })?;
+            bytes = 0;
+        }
+        if history_bytes > part_bytes {
+            replay(history.drain(..).map(Ok).chain(older), take)?;
+            continue;
+        }
+        bytes += history_bytes;
+        txns.extend(history.drain(..).rev().map(|(revision, change)| RestoredTxn { revision, changes: vec![change] }));
     }
+    if txns.is_empty() { Ok(()) } else { take(RestorePart { txns, by_key: true, ..RestorePart::default() }) }
 }
 
-fn key_of(change: &RestoredChange) -> Option<&Bytes> {
-    change.kv.as_ref().map(|kv| &kv.key)
-}
-
-fn by_key(txns: Vec<RestoredTxn>) -> RestorePart {
-    RestorePart { txns, by_key: true, ..RestorePart::default() }
-}
-
-fn hand_on_in_order(past: impl Iterator<Item = (i64, RestoredChange)>, take: Take<'_>) -> bool {
+/// Passes on a history that is larger than a part, as transactions.
+fn replay(history: impl Iterator<Item = Result<Version>>, take: Take<'_>) -> Result<()> {
     let mut parts = Parts::default();
-    for (revision, change) in past {
-        if !parts.add(revision, change).is_none_or(take) {
-            return false;
-        }
+    for version in Sorter::new(Order::Revision, RUN_BYTES).sort(history)? {
+        let (revision, change) = version?;
+        parts.add(revision, change).map_or(Ok(()), &mut *take)?;
     }
-    parts.rest().is_none_or(take)
+    parts.rest().map_or(Ok(()), take)
 }
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::etcd::mvccpb::KeyValue;
-    use parking_lot::Mutex;
+    use anyhow::{anyhow, ensure};
 
     use super::*;
+    use crate::tests::put;
 
-    fn change(key: &str, bytes: usize) -> RestoredChange {
-        let kv = KeyValue { key: key.to_owned().into(), value: vec![0; bytes].into(), ..KeyValue::default() };
-        RestoredChange { kv: Some(kv), ..RestoredChange::default() }
-    }
-
-    #[test]
-    fn a_key_comes_once_with_its_whole_past_and_a_long_one_by_itself() {
-        let mut all = ByKey::default();
-        for (revision, (key, bytes)) in
-            (1..).zip([("c", 10), ("a", 10), ("b", 60), ("a", 10), ("d", 10), ("b", 60), ("c", 10)])
-        {
-            all.add(revision, change(key, bytes));
-        }
-        let parts = Mutex::new(Vec::new());
-        assert!(all.hand_on_by(100, &|part| {
-            let changes = part.txns.iter().flat_map(|txn| txn.changes.iter().map(|change| (txn.revision, change)));
-            let changes = changes.map(|(revision, change)| (key_of(change).expect("a key")[0], revision));
-            parts.lock().push((part.by_key, changes.collect::<Vec<_>>()));
-            true
-        }));
-        let expected = [
-            (true, vec![(b'a', 2), (b'a', 4)]),
-            (false, vec![(b'b', 3), (b'b', 6)]),
-            (true, vec![(b'c', 1), (b'c', 7), (b'd', 5)]),
+    fn versions() -> Versions {
+        let all = [
+            ("a", 4, 10),
+            ("a", 2, 10),
+            ("b", 8, 600),
+            ("b", 6, 600),
+            ("b", 3, 600),
+            ("c", 7, 10),
+            ("c", 1, 10),
+            ("d", 5, 10),
         ];
-        assert_eq!(parts.into_inner(), expected);
+        Box::new(all.into_iter().map(|(key, revision, bytes)| Ok((revision, put(key, bytes)))))
     }
 
     #[test]
-    fn it_ends_when_nobody_takes_it() {
-        for takes in 0..3 {
-            let mut all = ByKey::default();
-            ["a", "b", "c", "d"].into_iter().for_each(|key| all.add(1, change(key, 50)));
-            let taken = Mutex::new(0);
-            let ended = all.hand_on_by(60, &|_| {
-                *taken.lock() += 1;
-                *taken.lock() <= takes
-            });
-            assert!(!ended && taken.into_inner() == takes + 1, "{takes}");
+    fn key_comes_with_its_whole_history_and_a_long_one_by_itself() {
+        let expected = [(true, vec![2, 4]), (false, vec![3, 6, 8]), (true, vec![1, 7, 5])];
+        for (skipped, start) in ["", "b", "bb", "e"].into_iter().enumerate() {
+            let mut parts = Vec::new();
+            let mut take = |part: RestorePart| {
+                parts.push((part.by_key, part.txns.iter().map(|txn| txn.revision).collect::<Vec<_>>()));
+                Ok(())
+            };
+            divide(versions(), start.as_bytes(), 1_000, &mut take).expect("all is taken");
+            assert_eq!(parts, expected[skipped..]);
         }
+    }
+
+    #[test]
+    fn first_error_ends_it() {
+        for accepted in 0..3 {
+            let mut offered = 0;
+            let ended = divide(versions(), b"", 1_000, &mut |_| {
+                offered += 1;
+                ensure!(offered <= accepted);
+                Ok(())
+            });
+            assert!(ended.is_err() && offered == accepted + 1, "{accepted}");
+        }
+        let truncated = Box::new(versions().take(4).chain([Err(anyhow!("it is truncated"))]));
+        assert!(divide(truncated, b"b", 1_000, &mut |_| panic!("the history is incomplete")).is_err());
     }
 }

@@ -24,6 +24,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::text::counted;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use tokio::sync::mpsc;
 
 use super::source::Source;
@@ -38,20 +39,17 @@ const AT_ONCE: usize = 32;
 struct OldState {
     /// Revision of its last change, and the change's index within that revision.
     place: (i64, u32),
-    value: Value,
+    value: ValueDigest,
     leased: bool,
 }
 
-/// Enough to tell whether a value is the same, without storing it.
+/// The SHA-256 of a value. A CRC is not enough: it is the same for all values that end with their own.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Value {
-    bytes: usize,
-    check: u32,
-}
+struct ValueDigest([u8; SHA256_OUTPUT_LEN]);
 
-impl Value {
+impl ValueDigest {
     fn of(value: &[u8]) -> Self {
-        Self { bytes: value.len(), check: crc32c::crc32c(value) }
+        Self(digest(&SHA256, value).as_ref().try_into().expect("SHA-256 has this length"))
     }
 }
 
@@ -127,7 +125,8 @@ fn keys(source: &Source, range: (&[u8], &[u8])) -> Result<BTreeMap<Bytes, OldSta
         if change.deleted {
             keys.remove(&kv.key);
         } else {
-            let then = OldState { place: (revision, change.sub), value: Value::of(&kv.value), leased: kv.lease != 0 };
+            let then =
+                OldState { place: (revision, change.sub), value: ValueDigest::of(&kv.value), leased: kv.lease != 0 };
             // A copy, because a slice would keep the whole part in memory.
             keys.insert(Bytes::copy_from_slice(&kv.key), then);
         }
@@ -156,7 +155,7 @@ async fn compare(
         let next = answer.kvs.last().map(|last| [&last.key[..], &[0]].concat());
         for KeyValue { key, value, mod_revision, lease, .. } in answer.kvs {
             match then.remove(&key) {
-                Some(then) if then.leased || then.value == Value::of(&value) => {}
+                Some(then) if then.leased || then.value == ValueDigest::of(&value) => {}
                 // If a client attaches a lease later, the revision changes, and the key is skipped as well.
                 _ if lease != 0 => found.leased += 1,
                 Some(then) => _ = found.puts.insert(key, Put { place: then.place, seen: mod_revision }),

@@ -65,6 +65,8 @@ pub struct WatchStream {
     inner: Arc<Inner>,
     source: Arc<dyn Source>,
     outside: Arc<dyn Outside>,
+    /// Whether only the stores decide which history is gone.
+    reads_held_history: bool,
     /// `None` after the client's last message. It still receives events.
     requests: Option<BoxStream<'static, Result<WatchRequest, Status>>>,
     work: FuturesUnordered<BoxFuture<'static, Done>>,
@@ -202,6 +204,7 @@ impl WatchStream {
         requests: BoxStream<'static, Result<WatchRequest, Status>>,
         viewer: Option<Viewer>,
         require_leader: bool,
+        reads_held_history: bool,
         ticket: Ticket,
     ) -> Self {
         let rights = viewer.as_ref().map(|viewer| changes(viewer.changes()).boxed());
@@ -220,6 +223,7 @@ impl WatchStream {
             source: Arc::clone(&parts.source),
             outside: Arc::clone(&parts.outside),
             requests: Some(requests),
+            reads_held_history,
             work: FuturesUnordered::new(),
             over: over(parts.stopped.clone()).boxed(),
             leader,
@@ -265,6 +269,9 @@ impl WatchStream {
         while let Poll::Ready(Some(done)) = self.work.poll_next_unpin(context) {
             busy = true;
             self.inner.with(|session| match done {
+                Done::Bound(question, bound) if self.reads_held_history => {
+                    session.bound(question, Bound { compacted: 0, ..bound })
+                }
                 Done::Bound(question, bound) => session.bound(question, bound),
                 Done::Reached(purpose, revision, reached) => session.reached(purpose, revision, &reached),
                 Done::Paused => session.paused(),

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use braid_archive::block::{FORMAT, Reader, Seal, Writer, end_of};
 use braid_archive::chain::{self, Chain};
-use braid_archive::hash::Keys;
 use braid_archive::manifest::{self, Manifest};
 use braid_archive::merge::Merge;
 use braid_archive::name::Name;
@@ -30,7 +29,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let names: Vec<_> =
         names.map(|((after, revision), time)| Name { cluster: 1, revision, after, time }.to_string()).collect();
     let mut seeds = vec![[&[NAMES], names.join("\n").as_bytes()].concat()];
-    for fixtures in ["format-1", "format-1-steps"] {
+    for fixtures in ["format-1", "format-1-steps", "format-2"] {
         add_seeds(&Path::new("proxy/backup/archive/tests").join(fixtures), &mut seeds);
     }
     seeds
@@ -71,13 +70,14 @@ fn file_of(part: &[u8]) -> Vec<u8> {
 }
 
 fn check_blocks(file: &[u8]) -> Option<()> {
+    let order = Reader::begin(file).ok()?.order();
     let read = |file: &[u8], copies: usize| {
         let seal = Seal { bytes: file.len() as u64, check: u32::from_le_bytes(*file.last_chunk()?) };
         let (mut merge, mut changes) = (Merge::of(vec![(file, seal); copies]).ok()?, Vec::new());
         while let Some(change) = merge.next_change().ok()? {
             changes.push(change);
         }
-        assert!(changes.is_sorted_by_key(|(revision, change)| (*revision, change.sub)), "changes are out of order");
+        assert!(changes.is_sorted_by_key(|version| order.sort_key(version)), "changes are out of order");
         Some((changes, merge.into_others()))
     };
     let (changes, others) = read(file, 1)?;
@@ -85,16 +85,12 @@ fn check_blocks(file: &[u8]) -> Option<()> {
     assert!(read(&file[..file.len() - 1], 1).is_none(), "a missing end is not noticed");
     assert!(timeline::leases_at(&others, 0).len() + timeline::users_at(&others, 0).users.len() <= others.encoded_len());
 
-    let (mut writer, mut keys) = (Writer::begin(Vec::new()).expect("memory"), [Keys::default(), Keys::default()]);
+    let mut writer = Writer::in_order(Vec::new(), order).expect("memory");
     for (revision, change) in &changes {
         writer.change(*revision, change.clone()).expect("memory");
-        keys.iter_mut().for_each(|keys| keys.take(change.clone()));
     }
     writer.others(others.clone()).expect("memory");
     assert_eq!(read(&writer.finish().expect("memory").0, 1), Some((changes, others)), "a copy differs");
-    let [full, mut newer] = keys;
-    let [low, high] = [&b"m"[..], b""].map(|end| Keys::default().hash(&mut newer, end));
-    assert_eq!(full.hash(&mut Keys::default(), b""), low.then(high), "the hash depends on where files end");
     Some(())
 }
 

@@ -1,27 +1,37 @@
 //! A restore that is under way or was not completed, and backups that have fallen behind, have never worked, or whose command no longer
-//! runs: `braid backup follow`, and `create --next-within`.
+//! runs: `braid backup follow`, and `create --next-within`. Also history that is held for a backup.
 
 use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::pb::HistoryHold;
+use braid_world::world;
 
-use super::{Findings, Kind, Scene};
+use super::{Findings, Kind, Rank, Scene};
+use crate::backup_state::{self, is_active, time_left};
 
 pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    if scene.memory.presence.is_restoring(scene.now) {
+    let (stored, is_unfinished, compacted) = scene.shared.replica.read(|state| {
+        let is_unfinished = state.roll().alarms.contains(&UNFINISHED_RESTORE);
+        (backup_state::load(state.scheduling()), is_unfinished, state.marks().boundary())
+    });
+    let is_recent = scene.memory.presence.may_be_restoring(scene.now);
+    if scene.memory.presence.is_restoring(scene.now) || is_unfinished && is_recent && stored.restore.is_some() {
         found.warning(
             Kind::Restore,
             "a backup is being restored: the data is incomplete, and /health fails until the restore finishes"
                 .to_owned(),
         );
-    } else if scene.shared.replica.read(|state| state.roll().alarms.contains(&UNFINISHED_RESTORE)) {
-        let advice = match scene.memory.presence.may_be_restoring(scene.now) {
-            true => "it may still be in progress, so check again in a few seconds",
-            false => "start again with empty data directories",
+    } else if is_unfinished {
+        let advice = match &stored.restore {
+            Some(restore) => format!("unless `braid restore` is running, run it again to resume {:?}", restore.source),
+            None if is_recent => "it may still be in progress, so check again in a few seconds".to_owned(),
+            None => "start again with empty data directories".to_owned(),
         };
         found.outage(
             Kind::Restore,
             format!("all writes are rejected, because a restore into this cluster was not completed: {advice}"),
         );
     }
+    check_holds(&stored.holds, compacted, found);
     for late in scene.memory.presence.backups.late(scene.now) {
         let (place, minutes) = (late.place, late.by.as_secs() / 60);
         let what = match late.is_empty {
@@ -36,4 +46,20 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             ),
         );
     }
+}
+
+/// Reports the oldest hold if it delays a compaction.
+fn check_holds(holds: &[HistoryHold], compacted: i64, found: &mut Findings) {
+    let now_ms = world::unix_ms();
+    let delaying = holds.iter().filter(|hold| hold.revision < compacted && !time_left(hold, now_ms).is_zero());
+    let Some(hold) = delaying.min_by_key(|hold| hold.revision) else { return };
+    let reason = match is_active(hold, now_ms) {
+        true => "for a backup or a hash, until a minute after its end".to_owned(),
+        false => format!(
+            "for another {} min, so that `braid backup create` can resume an interrupted backup",
+            time_left(hold, now_ms).as_secs().div_ceil(60)
+        ),
+    };
+    let text = format!("compacted history from revision {} on stays on disk {reason}", hold.revision);
+    found.add(Kind::HistoryHeld, Rank::Notice, text);
 }

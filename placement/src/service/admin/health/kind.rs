@@ -69,6 +69,7 @@ kinds! {
     HandshakeRefused = "handshake_refused",
     TlsOptional = "tls_optional",
     Restore = "restore",
+    HistoryHeld = "history_held",
     BackupLate = "backup_late",
     SchedulersPaused = "schedulers_paused",
     Drain = "drain",

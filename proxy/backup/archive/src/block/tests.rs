@@ -92,7 +92,7 @@ fn whatever_has_changed_or_is_missing_is_found() {
 fn others_files_are_told_apart() {
     assert!(matches!(Reader::begin(&b"milk, bread and butter"[..]), Err(Unreadable::Foreign)));
     assert!(matches!(Reader::begin(&b""[..]), Err(Unreadable::Foreign)));
-    assert!(matches!(Reader::begin(&b"braid-backup-2\n........"[..]), Err(Unreadable::Later(_))));
+    assert!(matches!(Reader::begin(&b"braid-backup-3\n........"[..]), Err(Unreadable::Later(_))));
     assert!(is_ours(b"braid-backup-12\n") && !is_ours(b"\0\0\0\0"));
 }
 

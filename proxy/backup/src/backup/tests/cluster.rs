@@ -219,9 +219,15 @@ impl Archival for Cluster {
         &self,
         request: Request<ReadVersionsRequest>,
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
-        let ReadVersionsRequest { revision, start, end } = request.into_inner();
-        let versions = versions(&self.held.lock(), revision, &start, &end);
-        Ok(Response::new(stream::iter([Ok(ReadVersionsResponse { versions, floor: Some(0) })]).boxed()))
+        let ReadVersionsRequest { revision, start, end, ordered } = request.into_inner();
+        let mut versions = versions(&self.held.lock(), revision, &start, &end);
+        // One of the two parts comes from a server before 0.5.0.
+        let ordered = ordered && start.is_empty();
+        if ordered {
+            versions.reverse();
+            versions.sort_by_key(|version| version.kv.as_ref().map(|kv| kv.key.clone()));
+        }
+        Ok(Response::new(stream::iter([Ok(ReadVersionsResponse { versions, floor: Some(0), ordered })]).boxed()))
     }
 
     async fn read_others(&self, _: Request<ReadOthersRequest>) -> Result<Response<RestorePart>, Status> {
@@ -294,8 +300,10 @@ impl Cluster {
             let revision = self.newest();
             let events = self.events(next, revision);
             next = revision + 1;
-            if !events.is_empty() && answers.send(Ok(WatchResponse { events, ..answer(revision) })).await.is_err() {
-                return;
+            for events in events.chunks(64) {
+                if answers.send(Ok(WatchResponse { events: events.to_vec(), ..answer(revision) })).await.is_err() {
+                    return;
+                }
             }
             if is_question && answers.send(Ok(answer(revision))).await.is_err() {
                 return;

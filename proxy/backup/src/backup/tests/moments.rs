@@ -13,7 +13,6 @@ use braid_archive::name::Name;
 use braid_command::stop::Stop;
 use braid_judges::seeds;
 use braid_proto::pb::{RestorePart, UsersAndSettings};
-use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::Keys;
@@ -26,6 +25,7 @@ use crate::backup::planted::{Bug, PLANTED};
 use crate::backup::read::{Past, Target};
 use crate::backup::{follow, now, prune};
 use crate::behind::Behind;
+use crate::restore::scan::scan;
 use crate::restore::source::Source;
 
 mod cases;
@@ -69,9 +69,6 @@ impl Restored {
                 }
             }
         }
-        self.leases.extend(part.leases.iter().map(|lease| (lease.id, lease.ttl)));
-        self.users.users.extend(part.users);
-        self.users.settings.extend(part.settings);
     }
 }
 
@@ -208,17 +205,19 @@ impl Trial {
 
     async fn restore(&self, target: Target) -> Result<Restored> {
         let past = Past::find(self.place(), None, target).await?;
-        let restored = Mutex::new(Restored { revision: past.revision, time: past.time, ..Restored::default() });
+        let mut restored = Restored { revision: past.revision, time: past.time, ..Restored::default() };
         let others = Box::new(past.others().await?);
         let source = Source::Own(past, others);
         let reading = tokio::task::spawn_blocking(move || {
-            source.read(&|part| {
-                restored.lock().add(part);
-                true
-            })?;
-            let restored = restored.into_inner();
-            let leases: Vec<i64> = restored.leases.keys().copied().collect();
-            anyhow::Ok(Restored { warnings: source.doubts(&leases).join("\n"), ..restored })
+            let scan = scan(&source, &Default::default(), true)?;
+            let mut take = |part| {
+                restored.add(part);
+                Ok(())
+            };
+            source.tasks(&Default::default()).iter().try_for_each(|task| source.read_task(task, 4_000, &mut take))?;
+            source.read_increments(0, &mut take)?;
+            let leases = scan.leases.iter().map(|lease| (lease.id, lease.ttl)).collect();
+            anyhow::Ok(Restored { leases, users: scan.users, warnings: scan.warnings.join("\n"), ..restored })
         });
         reading.await?
     }

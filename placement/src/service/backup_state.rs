@@ -1,0 +1,97 @@
+//! Changes holds on history and the checkpoint of a restore for proxies.
+
+use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::id::Term;
+use braid_proto::pb::backup_state_server::BackupState;
+use braid_proto::pb::checkpoint_restore_request::Change;
+use braid_proto::pb::placement_command::Op;
+use braid_proto::pb::{
+    ChangeMembersRequest, CheckpointRestoreRequest, CheckpointRestoreResponse, HoldHistoryRequest, HoldHistoryResponse,
+    StoredBackupState, change_members_request,
+};
+use braid_world::world;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::PlacementService;
+use crate::backup_state;
+use crate::membership::change::{self, Failed};
+use crate::state::{State, StoreRecord};
+
+impl PlacementService {
+    /// Commits what `edit` changes, one change at a time. All of them can be repeated.
+    async fn edit_backup_state(
+        &self,
+        term: Term,
+        edit: impl FnOnce(&mut StoredBackupState, &State),
+    ) -> Result<(), Status> {
+        let turn = self.shared.turn().await.map_err(Status::unavailable)?;
+        let command = self.shared.replica.read(|state| {
+            let mut stored = backup_state::load(state.scheduling());
+            edit(&mut stored, state);
+            backup_state::save(state.scheduling(), &stored)
+        });
+        let Some(command) = command else { return Ok(()) };
+        let committed = self.shared.commit_in_turn(turn, term, Op::SetScheduling(command)).await;
+        committed.map(drop).map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    async fn close_for_restore(&self, term: Term) -> Result<(), Status> {
+        let raise = Some(change_members_request::Change::Raise(UNFINISHED_RESTORE));
+        match change::change(&self.shared, term, ChangeMembersRequest { change: raise, ..Default::default() }).await {
+            Ok(_) => Ok(()),
+            Err(Failed::Judged(error)) => Err(error.into()),
+            Err(Failed::NotLeader) => Err(Status::unavailable("the placement leader has changed")),
+            Err(Failed::NotDone(why) | Failed::Unknown(why)) => Err(Status::unavailable(why)),
+        }
+    }
+}
+
+fn is_unfinished(state: &State) -> bool {
+    state.roll().alarms.contains(&UNFINISHED_RESTORE)
+}
+
+#[tonic::async_trait]
+impl BackupState for PlacementService {
+    async fn hold_history(
+        &self,
+        request: Request<HoldHistoryRequest>,
+    ) -> Result<Response<HoldHistoryResponse>, Status> {
+        let ((header, term), request) = (self.shared.header(), request.into_inner());
+        if let Some(term) = term {
+            let now_ms = world::unix_ms();
+            self.edit_backup_state(term, |stored, _| backup_state::hold(&mut stored.holds, request, now_ms)).await?;
+        }
+        let is_old =
+            |record: &StoreRecord| matches!(record.store.version.get(..4), Some("0.1." | "0.2." | "0.3." | "0.4."));
+        let has_old_stores = self.shared.replica.read(|state| state.present_stores().any(is_old));
+        Ok(Response::new(HoldHistoryResponse { header: Some(header), has_old_stores }))
+    }
+
+    async fn checkpoint_restore(
+        &self,
+        request: Request<CheckpointRestoreRequest>,
+    ) -> Result<Response<CheckpointRestoreResponse>, Status> {
+        let (header, term) = self.shared.header();
+        if let Some((term, change)) = term.zip(request.into_inner().change) {
+            self.shared.memory(term).presence.note_restore(Instant::now());
+            let begins = matches!(change, Change::Begin(_));
+            self.edit_backup_state(term, |stored, state| {
+                match (change, stored.restore.as_mut().filter(|_| is_unfinished(state))) {
+                    (Change::Begin(new), None) => stored.restore = Some(new),
+                    (Change::Advance(reported), Some(checkpoint)) => backup_state::advance(checkpoint, reported),
+                    (Change::Clear(_), _) => stored.restore = None,
+                    (Change::Begin(_), Some(_)) | (Change::Advance(_), None) => {}
+                }
+            })
+            .await?;
+            // CRASH: a checkpoint without the alarm. Safe: no key is loaded without both, and the next restore replaces it.
+            if begins {
+                self.close_for_restore(term).await?;
+            }
+        }
+        let read = |state: &State| (backup_state::load(state.scheduling()).restore, is_unfinished(state));
+        let (checkpoint, is_unfinished) = self.shared.replica.read(read);
+        Ok(Response::new(CheckpointRestoreResponse { header: Some(header), checkpoint, is_unfinished }))
+    }
+}

@@ -1,0 +1,164 @@
+//! Copies one key range of a full backup from the cluster into a file, page by page, and hashes it on the way.
+
+use anyhow::{Context as _, Result};
+use braid_archive::block::Writer;
+use braid_archive::hash::KeyHasher;
+use braid_archive::manifest::{Part, PartCounts, unhex};
+use braid_archive::name::Name;
+use braid_archive::order::{Order, Version};
+use braid_archive::tail::{Tail, TailBuilder};
+use braid_command::client::Session;
+use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::pb::archival_client::ArchivalClient;
+use braid_proto::pb::{KeyVersion, ReadVersionsRequest, ReadVersionsResponse, RestoredChange};
+use braid_store_core::hash::RangeHash;
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tonic::{Code, Status};
+
+use super::full::Work;
+use super::growing::GrowingFile;
+use super::history::must_be;
+use crate::sort::{RUN_BYTES, Sorter, Versions};
+
+/// Compressed bytes per write.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// A store has dropped history that the backup needs.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Overtaken(String);
+
+/// A part that has been written.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FinishedPart {
+    pub part: Part,
+    /// Versions that were replaced at or before this revision may be missing.
+    pub floor: i64,
+    pub tail: Tail,
+    crc: u32,
+    hashed_bytes: u64,
+}
+
+impl FinishedPart {
+    pub fn hash(&self) -> RangeHash {
+        RangeHash { crc: self.crc, bytes: self.hashed_bytes, ..RangeHash::default() }
+    }
+}
+
+/// What the parts of one backup share.
+pub struct PartCopier<'a> {
+    pub work: &'a Work,
+    pub backup: Name,
+    /// The compacted revision when the backup began.
+    pub compacted: i64,
+    /// Called with the size of each page.
+    pub on_page: &'a dyn Fn(usize),
+}
+
+impl PartCopier<'_> {
+    /// Each `turn` uses another endpoint, because servers read from their own replicas.
+    pub async fn copy(&self, part: Part, turn: usize) -> Result<FinishedPart> {
+        let copied = self.work.client.ask_in_turn(turn, async |session| {
+            match self.attempt(&session, &part).await.map_err(anyhow::Error::downcast::<Status>) {
+                Ok(done) => Ok(Ok(done)),
+                Err(Ok(status)) if status.code() == Code::OutOfRange => {
+                    Ok(Err(Overtaken(status.message().to_owned()).into()))
+                }
+                Err(Ok(status)) => Err(status),
+                Err(Err(local)) => Ok(Err(local)),
+            }
+        });
+        copied.await?
+    }
+
+    /// Errors of the cluster are a [`Status`].
+    async fn attempt(&self, session: &Session, part: &Part) -> Result<FinishedPart> {
+        must_be(self.backup.cluster, session).await?;
+        let (start, end) = (unhex(&part.from), unhex(&part.to));
+        let request = ReadVersionsRequest { revision: self.backup.revision, start, end, ordered: true };
+        let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut pages = archival.read_versions(session.request(request)).await?.into_inner();
+        let mut file = self.work.place.begin(self.backup, &part.name)?;
+        let (mut encoder, mut unordered) = (PartEncoder::new()?, Sorter::new(Order::Key, RUN_BYTES));
+        let (compacted, mut last_floor) = (self.compacted, None);
+        while let Some(page) = pages.message().await? {
+            let bytes = page.encoded_len();
+            (self.on_page)(bytes);
+            self.work.pace.took(bytes).await;
+            let ReadVersionsResponse { versions, floor, ordered } = page;
+            last_floor = last_floor.max(floor);
+            let mut versions = versions.into_iter().filter_map(move |version| visible(version, compacted));
+            if ordered {
+                encoder = encoder.write(Box::new(versions.map(Ok)), &mut file).await?;
+            } else {
+                // Servers before 0.5.0 interleave the pages of several regions.
+                let add = move || versions.try_for_each(|version| unordered.add(version)).map(|()| unordered);
+                unordered = spawn_blocking(add).await??;
+            }
+        }
+        let floor = last_floor.ok_or_else(|| Status::unavailable("the response was truncated"))?;
+        let encoder = encoder.write(spawn_blocking(|| unordered.finish()).await??, &mut file).await?;
+        let (rest, seal) = encoder.writer.finish().context("cannot compress")?;
+        file.add(rest.into()).await?;
+        file.end().await?;
+        let part = Part { bytes: seal.bytes, check: seal.check, by_key: Some(encoder.counts), ..part.clone() };
+        let hash = encoder.hasher.hash();
+        Ok(FinishedPart { part, floor, tail: encoder.tail.tail(), crc: hash.crc, hashed_bytes: hash.bytes })
+    }
+}
+
+/// The version, if reads or watches can return it after a compaction at `compacted`.
+fn visible(KeyVersion { kv, sub, deleted, until }: KeyVersion, compacted: i64) -> Option<Version> {
+    let kv = kv?;
+    let revision = kv.mod_revision;
+    let (is_visible, kv) = match deleted {
+        true => (revision >= compacted, KeyValue { key: kv.key, ..KeyValue::default() }),
+        false => (until == 0 || until > compacted, kv),
+    };
+    is_visible.then_some((revision, RestoredChange { kv: Some(kv), sub, deleted }))
+}
+
+struct PartEncoder {
+    writer: Writer<Vec<u8>>,
+    hasher: KeyHasher,
+    tail: TailBuilder,
+    counts: PartCounts,
+}
+
+impl PartEncoder {
+    fn new() -> Result<Self> {
+        let writer = Writer::in_order(Vec::new(), Order::Key)?;
+        Ok(Self { writer, hasher: KeyHasher::default(), tail: TailBuilder::default(), counts: PartCounts::default() })
+    }
+
+    /// Encodes on another thread, so that parts use several cores.
+    async fn write(mut self, mut versions: Versions, file: &mut GrowingFile) -> Result<Self> {
+        loop {
+            (self, versions) = spawn_blocking(move || self.fill(&mut versions).map(|()| (self, versions))).await??;
+            if !self.is_full() {
+                return Ok(self);
+            }
+            file.add(std::mem::take(self.writer.out_mut()).into()).await?;
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.writer.out().len() >= WRITE_BYTES
+    }
+
+    fn fill(&mut self, versions: &mut Versions) -> Result<()> {
+        while !self.is_full()
+            && let Some((revision, change)) = versions.next().transpose()?
+        {
+            self.hasher.add(revision, &change);
+            self.tail.add(revision, &change);
+            self.counts.changes += 1;
+            self.counts.deletes += u64::from(change.deleted);
+            self.counts.leased += u64::from(change.kv.as_ref().is_some_and(|kv| kv.lease != 0));
+            self.writer.change(revision, change).context("cannot compress")?;
+        }
+        Ok(())
+    }
+}

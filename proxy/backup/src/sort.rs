@@ -1,0 +1,127 @@
+//! Sorts versions in bounded memory: runs that do not fit are compressed into unnamed temporary files, and merged.
+//!
+//! Full backups of format 2 arrive sorted. This is for etcd's snapshots, format 1, servers before 0.5.0, and very long histories of one key.
+
+use std::fs::File;
+use std::io::{BufReader, BufWriter, Seek as _};
+
+use anyhow::{Context as _, Result};
+use braid_archive::block::{Seal, Writer};
+use braid_archive::merge::Merge;
+use braid_archive::order::{Order, Version};
+use braid_proto::pb::RestoredChange;
+use braid_world::durable::BulkWriter;
+
+/// Memory for a run, where several sorts run in parallel.
+pub const RUN_BYTES: usize = 32 << 20;
+/// Runs that are merged into one. Each needs memory for a block.
+const RUNS_MERGED: usize = 32;
+/// Memory of a decoded change besides its key and value.
+const CHANGE_BYTES: usize = 192;
+const FAILED: &str = "cannot sort on local disk; set TMPDIR to use another directory";
+
+/// Reading them may block.
+pub type Versions = Box<dyn Iterator<Item = Result<Version>> + Send>;
+
+type Run = (BufReader<File>, Seal);
+
+pub fn memory_of(change: &RestoredChange) -> usize {
+    CHANGE_BYTES + change.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())
+}
+
+pub struct Sorter {
+    order: Order,
+    run_bytes_max: usize,
+    run: Vec<Version>,
+    run_bytes: usize,
+    /// Runs on disk, by how often they were merged.
+    tiers: Vec<Vec<Run>>,
+}
+
+impl Sorter {
+    pub fn new(order: Order, run_bytes_max: usize) -> Self {
+        Self { order, run_bytes_max, run: Vec::new(), run_bytes: 0, tiers: Vec::new() }
+    }
+
+    pub fn add(&mut self, version: Version) -> Result<()> {
+        self.run_bytes += memory_of(&version.1);
+        self.run.push(version);
+        if self.run_bytes >= self.run_bytes_max { self.spill().context(FAILED) } else { Ok(()) }
+    }
+
+    /// Adds `versions`, and returns everything in order.
+    pub fn sort(mut self, versions: impl IntoIterator<Item = Result<Version>>) -> Result<Versions> {
+        versions.into_iter().try_for_each(|version| self.add(version?))?;
+        self.finish()
+    }
+
+    pub fn finish(mut self) -> Result<Versions> {
+        if self.tiers.is_empty() {
+            return Ok(self.take_run());
+        }
+        self.spill().context(FAILED)?;
+        merge(self.tiers.into_iter().flatten().collect())
+    }
+
+    fn take_run(&mut self) -> Versions {
+        let mut run = std::mem::take(&mut self.run);
+        run.sort_unstable_by(|one, other| self.order.sort_key(one).cmp(&self.order.sort_key(other)));
+        self.run_bytes = 0;
+        Box::new(run.into_iter().map(Ok))
+    }
+
+    fn spill(&mut self) -> Result<()> {
+        let mut run = write(self.take_run(), self.order)?;
+        for tier in &mut self.tiers {
+            tier.push(run);
+            if tier.len() < RUNS_MERGED {
+                return Ok(());
+            }
+            run = write(merge(std::mem::take(tier))?, self.order)?;
+        }
+        self.tiers.push(vec![run]);
+        Ok(())
+    }
+}
+
+fn write(versions: Versions, order: Order) -> Result<Run> {
+    let mut file = tempfile::tempfile()?;
+    let mut writer = Writer::in_order(BufWriter::new(BulkWriter::new(file.try_clone()?)), order)?;
+    for version in versions {
+        let (revision, change) = version?;
+        writer.change(revision, change)?;
+    }
+    let (_, seal) = writer.finish()?;
+    file.rewind()?;
+    Ok((BufReader::new(file), seal))
+}
+
+fn merge(runs: Vec<Run>) -> Result<Versions> {
+    let mut merge = Merge::of(runs).context(FAILED)?;
+    Ok(Box::new(std::iter::from_fn(move || merge.next_change().context(FAILED).transpose())))
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_archive::order::key_of;
+    use braid_scripts::dice::Dice;
+
+    use super::*;
+    use crate::tests::put;
+
+    #[test]
+    fn versions_are_sorted_in_memory_and_over_several_tiers() {
+        for run_bytes in [RUN_BYTES, 100 * CHANGE_BYTES, 5 * CHANGE_BYTES] {
+            let mut dice = Dice::new(run_bytes as u64);
+            let by_revision: Vec<Version> = (1..400).map(|at| (at, put(&dice.roll(50).to_string(), 3))).collect();
+            let mut by_key: Vec<Version> = by_revision.iter().rev().cloned().collect();
+            by_key.sort_by_key(|(_, change)| key_of(change).clone());
+            for (order, input, expected) in
+                [(Order::Key, &by_revision, &by_key), (Order::Revision, &by_key, &by_revision)]
+            {
+                let sorted = Sorter::new(order, run_bytes).sort(input.iter().cloned().map(Ok)).expect("room");
+                assert_eq!(sorted.collect::<Result<Vec<_>>>().expect("readable"), *expected);
+            }
+        }
+    }
+}
