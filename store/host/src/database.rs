@@ -29,7 +29,7 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     start_compaction_threads();
     DB::check_lengths(dir).map_err(|why| OpenError::engine(dir, why))?;
     if DB::discard_failed_write(dir).map_err(|error| OpenError::engine(dir, error))? {
-        tracing::info!(dir = %dir.display(), "discarded an incomplete write at the end of the write-ahead log");
+        tracing::warn!(dir = %dir.display(), "discarded an incomplete write at the end of the write-ahead log");
     }
     if !config.dir.join(IDENT).exists() {
         reset_if_half_created(dir).map_err(|error| OpenError::io(dir, error))?;

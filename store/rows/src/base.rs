@@ -21,12 +21,13 @@ pub(crate) struct Files {
     pub names: Vec<String>,
     /// The lengths that were last recorded since it was opened. Locked during a sync.
     pub recorded: Mutex<Lengths>,
+    pub kept_logs: Lengths,
     pub on_stuck: Option<StuckHandler>,
 }
 
 impl Files {
     pub fn sync(&self) -> Result<(), Error> {
-        crate::lengths::sync(&self.db, &self.recorded)
+        crate::lengths::sync(&self.db, &self.recorded, &self.kept_logs)
     }
 
     pub fn family(&self, family: usize) -> &rocksdb::ColumnFamily {

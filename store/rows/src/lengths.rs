@@ -39,6 +39,17 @@ impl Lengths {
         Ok(lengths)
     }
 
+    /// The valid lengths of the write-ahead logs that the newly opened RocksDB in `dir` has kept. A crash may have left anything after them.
+    pub(crate) fn of_kept_logs(dir: &Path) -> io::Result<Self> {
+        let mut logs = Self::measure(dir, |name| log_number(name).is_some())?;
+        let newest = logs.0.keys().filter_map(|name| log_number(name)).max();
+        logs.0.retain(|name, _| log_number(name) != newest);
+        for (name, bytes) in &mut logs.0 {
+            *bytes = unless_missing(ValidPrefix::read(&dir.join(name)))?.map_or(0, |valid| valid.bytes);
+        }
+        Ok(logs)
+    }
+
     /// The lengths that were recorded in `dir`; none if the list is missing or torn.
     pub fn recorded(dir: &Path) -> io::Result<Self> {
         let bytes = unless_missing(fs::read(dir.join(FILE)))?.unwrap_or_default();
@@ -107,18 +118,15 @@ impl DB {
             return Ok(());
         }
         let mut now = Lengths::measure(dir, is_appended).map_err(unread)?;
-        lost(synced.loss(&now, &manifest(dir).map_err(unread)?))?;
-        // RocksDB skips zeroed blocks silently, so a log ends with its last valid record.
-        let listed: BTreeMap<_, _> = synced.0.keys().filter_map(|name| Some((log_number(name)?, name))).collect();
-        for name in listed.into_values().rev() {
-            let Some(bytes) = now.0.get_mut(name) else { break };
+        // RocksDB skips zeroed blocks silently, so a file ends with its last valid record.
+        for (name, bytes) in now.0.iter_mut().filter(|(name, _)| synced.0.contains_key(*name)) {
             let valid = ValidPrefix::read(&dir.join(name)).map_err(unread)?;
-            *bytes = valid.bytes;
-            if valid.predecessor.is_none() {
-                // Older logs are those of an earlier process. Their recorded lengths include what its crash has left.
-                break;
+            // An incomplete last record is no loss: a recorded length may include a write that has found the disk full.
+            if valid.precedes_corruption {
+                *bytes = valid.bytes;
             }
         }
+        lost(synced.loss(&now, &manifest(dir).map_err(unread)?))?;
         let logs = synced.0.keys().filter_map(|name| log_number(name).zip(synced.loss(&now, name)));
         let Some((number, what)) = logs.max() else { return Ok(()) };
         // RocksDB may have flushed its rows and deleted it since.
@@ -137,7 +145,7 @@ impl DB {
 }
 
 /// Syncs the write-ahead logs, and records their lengths and that of the manifest.
-pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<Lengths>) -> Result<(), Error> {
+pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<Lengths>, kept: &Lengths) -> Result<(), Error> {
     let (dir, mut recorded) = (db.path(), recorded.lock());
     let lengths = Lengths::measure(dir, is_appended);
     // Waits for writes and changes of the log that are in progress, so that the sync covers all that was measured. And if the log has
@@ -145,8 +153,9 @@ pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<Lengths>) -> Result<(), Er
     db.write(rocksdb::WriteBatch::default())?;
     db.flush_wal(true)?;
     // If this fails, the rows are durable all the same, and the next sync tries again.
-    _ = lengths.and_then(|lengths| {
-        for (name, bytes) in &lengths.0 {
+    _ = lengths.and_then(|mut lengths| {
+        for (name, bytes) in &mut lengths.0 {
+            *bytes = kept.0.get(name).copied().unwrap_or(*bytes);
             // RocksDB does not sync logs that it has kept from before the start.
             let is_synced = log_number(name).is_some() && !recorded.0.is_empty();
             if !is_synced && recorded.0.get(name) != Some(bytes) {
@@ -177,6 +186,37 @@ fn unless_missing<T>(read: io::Result<T>) -> io::Result<Option<T>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn open_without_flush(dir: &Path) -> DB {
+        let settings = "create_if_missing=true;track_and_verify_wals=true;avoid_flush_during_recovery=true";
+        let options = Options::default().get_options_from_string(settings).unwrap();
+        DB::open_cf_descriptors(&options, dir, [crate::ColumnFamilyDescriptor::new("default", Options::default())])
+            .unwrap()
+    }
+
+    #[test]
+    fn zeros_in_a_kept_log_or_the_manifest_are_a_loss_only_where_they_were_synced() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let put = || {
+            let db = open_without_flush(dir);
+            db.put_cf(db.cf_handle("default").unwrap(), "k", "v").unwrap();
+            db.flush_wal(true).unwrap();
+        };
+        put();
+        let (log, bytes) = Lengths::measure(dir, is_appended).unwrap().0.pop_first().unwrap();
+        // A power failure has kept the length of an unsynced write, but not its data.
+        OpenOptions::new().write(true).open(dir.join(&log)).unwrap().set_len(bytes + 100).unwrap();
+        put();
+        DB::check_lengths(dir).unwrap();
+        for name in [log, manifest(dir).unwrap()] {
+            let whole = fs::read(dir.join(&name)).unwrap();
+            fs::write(dir.join(&name), vec![0; whole.len()]).unwrap();
+            let error = DB::check_lengths(dir).unwrap_err();
+            assert!(error.contains(&format!("{name} ends at byte 0")), "{error}");
+            fs::write(dir.join(&name), whole).unwrap();
+        }
+    }
 
     #[test]
     fn a_torn_list_is_the_old_one_the_new_one_or_none() {

@@ -88,7 +88,9 @@ impl DB {
         let db = rocksdb::DB::open_cf_descriptors(options, &path, families)?;
         // Files that an earlier process has left there. If they cannot be deleted, they do no harm.
         _ = std::fs::remove_dir_all(path.as_ref().join(PASSING));
-        let files = Files { db, names, recorded: parking_lot::Mutex::default(), on_stuck: None };
+        // If they cannot be read, their whole lengths count, which only makes the next check stricter.
+        let kept_logs = Lengths::of_kept_logs(path.as_ref()).unwrap_or_default();
+        let files = Files { db, names, recorded: parking_lot::Mutex::default(), kept_logs, on_stuck: None };
         // A full disk must not keep the database from opening. The first ingestion repeats this, and reports a failure.
         _ = salvage::journal::tidy(&files);
         Ok(Self::over(Base::Disk(files)))

@@ -1,7 +1,7 @@
 //! RocksDB's write-ahead log format, and the removal of a write that a full disk has interrupted.
 //!
 //! A log is a series of blocks. A record is one write batch, in fragments that do not cross blocks. Every log but the first of a process
-//! begins with a [`Predecessor`].
+//! begins with a [`Predecessor`]. The manifest has the same blocks and fragments.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read as _, Write as _};
@@ -24,7 +24,7 @@ const LAST: u8 = 4;
 const PREDECESSOR: u8 = 130;
 
 /// How the previous log ended.
-pub struct Predecessor {
+struct Predecessor {
     number: u64,
     /// May include a failed write.
     bytes: u64,
@@ -35,11 +35,11 @@ pub struct Predecessor {
 /// A log up to its first incomplete or corrupt record.
 #[derive(Default)]
 pub struct ValidPrefix {
-    pub predecessor: Option<Predecessor>,
+    predecessor: Option<Predecessor>,
     pub bytes: u64,
     last_sequence: u64,
     /// Whether what follows is anything but the beginning of a record.
-    precedes_corruption: bool,
+    pub precedes_corruption: bool,
 }
 
 impl ValidPrefix {
