@@ -81,7 +81,7 @@ impl Security {
     pub fn with_clients(mut self, client: &ClientArgs, protocol: &ProtocolArgs) -> Result<Self, SecurityError> {
         let (urls, tls) = (client.served(), &client.tls);
         let settings = clients(tls, protocol, &urls)?;
-        self.ineffective.extend(guards::ineffective(&settings, urls.iter().any(Url::has_tls), guards::CLIENTS));
+        self.ineffective.extend(guards::ineffective(&settings, guards::needs_tls(&urls), guards::CLIENTS));
         self.nameless.extend(nameless([
             ("--client-cert-allowed-cn", &tls.client_cert_allowed_cn),
             ("--client-cert-allowed-hostname", &tls.client_cert_allowed_hostname),

@@ -1,6 +1,9 @@
 //! The guards of this process: for each kind of port, a list of allowed names and one of revoked certificates.
 
+use std::net::IpAddr;
+
 use braid_proto::pb::{Guard, GuardKind, Guards};
+use braid_proto::url::Url;
 use braid_tls::{Allowed, Credentials, Lists, LoadError, Settings};
 
 use super::Security;
@@ -10,6 +13,13 @@ type Kinds = [GuardKind; 2];
 
 pub const PEERS: Kinds = [GuardKind::PeerNames, GuardKind::PeerRevoked];
 pub const CLIENTS: Kinds = [GuardKind::ClientNames, GuardKind::ClientRevoked];
+
+/// Whether clients on other machines need TLS. A local plaintext listener beside one with TLS is usual, and intended.
+pub fn needs_tls(urls: &[Url]) -> bool {
+    let is_loopback = |host: &str| host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    urls.iter().any(Url::has_tls)
+        && urls.iter().all(|url| url.has_tls() || url.host() == "localhost" || is_loopback(url.host()))
+}
 
 /// The guards that `settings` set in vain, because their port asks for no certificates.
 pub fn ineffective(settings: &Settings, has_tls: bool, [names, revoked]: Kinds) -> Vec<Guard> {
@@ -52,6 +62,10 @@ impl Security {
         let peers = self.peers.iter().flat_map(|_| PEERS);
         let clients = self.checking().filter(|(_, kinds)| *kinds == CLIENTS).flat_map(|_| CLIENTS);
         let clients = clients.chain(self.ineffective.iter().filter(|guard| guard.is_for_clients()).map(Guard::kind));
+        // A port without a CA cannot inherit names. With `*`, that is intended.
+        let open = self.clients.iter().map(|clients| clients.settings());
+        let open = open.filter(|settings| !settings.require_client_cert && settings.allowed.is_empty());
+        let clients = clients.chain(open.map(|_| GuardKind::ClientNames));
         let lacking = peers.chain(clients).filter(|kind| lists.iter().all(|guard| guard.kind() != *kind));
         let ports = [("client", &self.clients), ("peer", &self.peers)].into_iter();
         let refusals = ports.filter_map(|(port, credentials)| {
@@ -93,5 +107,17 @@ impl Security {
         let peers = self.peers.as_deref().filter(|peers| peers.settings().require_client_cert || !self.listens);
         let clients = self.clients.as_deref().filter(|clients| clients.settings().require_client_cert);
         peers.map(|peers| (peers, PEERS)).into_iter().chain(clients.map(|clients| (clients, CLIENTS)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_local_plaintext_listener_leaves_lists_in_effect() {
+        let beside_tls = |url: &str| needs_tls(&["https://0.0.0.0:1", url].map(|url| url.parse().unwrap()));
+        assert!(["http://127.0.0.1:2", "http://[::1]:2", "http://localhost:2"].into_iter().all(beside_tls));
+        assert!(!beside_tls("http://0.0.0.0:2"));
     }
 }

@@ -361,6 +361,18 @@ fn health_reports_a_failed_reload_and_ineffective_allowed_names() {
 }
 
 #[test]
+fn health_reports_a_proxy_that_cannot_inherit_allowed_names() {
+    let (files, mut cluster) = (Files::new(), Cluster::empty());
+    files.sign("peer", 100);
+    let [(n1, _)] = servers(&mut cluster, &files, [&["--client-cert-allowed-cn=peer"]]);
+    let mut args =
+        texts(&["proxy", "--placement-endpoints", &n1, "--listen-client-urls", &free_tls_url(), "--auto-tls"]);
+    args.extend(files.flags("peer-", "peer"));
+    cluster.spawn("x1", args);
+    wait_findings(&cluster, &["certificate_list"]);
+}
+
+#[test]
 fn health_reports_allowed_names_without_tls() {
     let (mut cluster, url) = (Cluster::empty(), free_url());
     let args =

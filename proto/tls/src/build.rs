@@ -10,7 +10,7 @@ use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientV
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, InconsistentKeys, RootCertStore, ServerConfig};
 
-use crate::certificate::Certificate;
+use crate::certificate::{Certificate, parse};
 use crate::lenient::{self, Lenient};
 use crate::pem;
 use crate::reload::{Contents, InForce, LoadError, Loaded};
@@ -126,7 +126,14 @@ fn ca_expiry<'a>(
         let issuers = trusted.iter().filter(|ca| own.cert.iter().any(|der| verifier.is_issued_by(der, ca)));
         issuers.map(end).max()
     };
-    let ends = || trusted.iter().map(end);
+    // A CA that was renewed with the same name and key lasts as long as its latest copy.
+    let identity = |der: &CertificateDer<'_>| {
+        parse(der).map(|ca| (ca.tbs_certificate.subject, ca.tbs_certificate.subject_public_key_info))
+    };
+    let copies: Vec<_> = trusted.iter().map(|der| (identity(der), end(der))).collect();
+    let ends = || {
+        copies.iter().filter_map(|(ca, _)| copies.iter().filter(|(other, _)| other == ca).map(|(_, end)| *end).max())
+    };
     let next = || ends().filter(|end| *end >= now).min().or_else(|| ends().max());
     own.filter_map(of_chain).min().or_else(next).unwrap_or(i64::MAX)
 }
