@@ -1,12 +1,12 @@
 //! What is below the write buffer: RocksDB, or rows in memory.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::batch::Change;
 use crate::memory::{Moment, Opened, Walk};
-use crate::no_space::StuckHandler;
 use crate::read::{Pinned, PinnedKind};
 use crate::{DiskWaits, Error, Lengths, ReadOptions, waits};
 
@@ -23,6 +23,11 @@ pub(crate) struct Files {
     pub recorded: Mutex<Lengths>,
     pub kept_logs: Lengths,
     pub on_stuck: Option<StuckHandler>,
+}
+
+pub(crate) struct StuckHandler {
+    pub timeout: Duration,
+    pub call: fn(&Path) -> !,
 }
 
 impl Files {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use braid_world::backoff::Backoff;
 use braid_world::world;
 
-use crate::base::{Base, Files};
+use crate::base::{Base, Files, StuckHandler};
 use crate::files::PASSING;
 use crate::wal::log_number;
 use crate::{DB, Lengths};
@@ -47,11 +47,6 @@ pub fn writes_wait_for_space() -> bool {
 /// Any other error of `write`.
 pub fn until_it_fits<T, E: Display>(write: impl FnMut() -> Result<T, E>) -> Result<T, E> {
     retry(write, |_| {})
-}
-
-pub(crate) struct StuckHandler {
-    timeout: Duration,
-    call: fn(&Path) -> !,
 }
 
 impl DB {
