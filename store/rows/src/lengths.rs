@@ -119,12 +119,16 @@ impl DB {
         }
         let mut now = Lengths::measure(dir, is_appended).map_err(unread)?;
         // RocksDB skips zeroed blocks silently, so a file ends with its last valid record.
-        for (name, bytes) in now.0.iter_mut().filter(|(name, _)| synced.0.contains_key(*name)) {
+        let mut files: Vec<_> = now.0.iter_mut().filter(|(name, _)| synced.0.contains_key(*name)).collect();
+        files.sort_by_key(|(name, _)| log_number(name));
+        let mut is_of_last_process = true;
+        for (name, bytes) in files.into_iter().rev() {
             let valid = ValidPrefix::read(&dir.join(name)).map_err(unread)?;
-            // An incomplete last record is no loss: a recorded length may include a write that has found the disk full.
-            if valid.precedes_corruption {
+            // The recorded length of the manifest, or of a log that 0.4.0 has kept, may include an incomplete write.
+            if valid.precedes_corruption || is_of_last_process && log_number(name).is_some() {
                 *bytes = valid.bytes;
             }
+            is_of_last_process &= valid.predecessor.is_some();
         }
         lost(synced.loss(&now, &manifest(dir).map_err(unread)?))?;
         let logs = synced.0.keys().filter_map(|name| log_number(name).zip(synced.loss(&now, name)));
@@ -216,6 +220,20 @@ mod tests {
             assert!(error.contains(&format!("{name} ends at byte 0")), "{error}");
             fs::write(dir.join(&name), whole).unwrap();
         }
+    }
+
+    #[test]
+    fn a_corrupt_record_length_is_not_taken_for_an_incomplete_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = open_without_flush(dir.path());
+        db.put_cf(db.cf_handle("default").unwrap(), "k", "v").unwrap();
+        db.flush_wal(true).unwrap();
+        drop(db);
+        let log = dir.path().join(Lengths::measure(dir.path(), is_appended).unwrap().0.pop_first().unwrap().0);
+        let mut bytes = fs::read(&log).unwrap();
+        bytes[5] ^= 0x10;
+        fs::write(log, bytes).unwrap();
+        assert!(DB::check_lengths(dir.path()).unwrap_err().contains("ends at byte 0"));
     }
 
     #[test]

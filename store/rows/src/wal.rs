@@ -24,7 +24,7 @@ const LAST: u8 = 4;
 const PREDECESSOR: u8 = 130;
 
 /// How the previous log ended.
-struct Predecessor {
+pub struct Predecessor {
     number: u64,
     /// May include a failed write.
     bytes: u64,
@@ -35,7 +35,7 @@ struct Predecessor {
 /// A log up to its first incomplete or corrupt record.
 #[derive(Default)]
 pub struct ValidPrefix {
-    predecessor: Option<Predecessor>,
+    pub predecessor: Option<Predecessor>,
     pub bytes: u64,
     last_sequence: u64,
     /// Whether what follows is anything but the beginning of a record.
