@@ -468,6 +468,7 @@ fn a_cluster_that_compacts_while_everything_is_backed_up_is_followed() {
     });
     let revision = server.revision_of("small");
     wait_for("the last put to be backed up", || (*ends(&dest).last()? >= revision).then_some(()));
+    wait_for("a progress line", || follow.log_tail(20).contains(&format!("(saved revision {revision} ")).then_some(()));
     assert!(stop(&mut follow).success());
     let full = says(&mut command(&["backup", "list", &dest])).matches("  full\n").count();
     assert_eq!(full, 1, "one was enough");

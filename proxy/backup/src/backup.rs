@@ -19,6 +19,7 @@ use crate::Program;
 use crate::args::backup::{BackupArgs, BackupCommand};
 
 mod alive;
+mod catch_up;
 mod changes;
 mod create;
 mod follow;

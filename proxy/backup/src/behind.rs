@@ -1,13 +1,11 @@
-//! Shows how far a follower lags behind a cluster, on `/metrics` and on a terminal.
+//! Shows how far a follower lags behind a cluster, on `/metrics`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_archive::name::shown;
 use braid_command::stop::Stop;
 use braid_proto::url::Url;
-use indicatif::ProgressBar;
 use parking_lot::Mutex;
 
 use crate::Program;
@@ -28,15 +26,8 @@ impl Behind {
         Self { at: Arc::new(Mutex::new((0, now()))) }
     }
 
-    /// Starts serving `braid_WHAT_behind_seconds` and `braid_WHAT_revision` on `pages`, and keeps `line` up to date.
-    pub async fn show(
-        &self,
-        program: &dyn Program,
-        what: &str,
-        pages: &[Url],
-        line: ProgressBar,
-        stop: &Stop,
-    ) -> Result<()> {
+    /// Starts serving `braid_WHAT_behind_seconds` and `braid_WHAT_revision` on `pages`.
+    pub async fn show(&self, program: &dyn Program, what: &str, pages: &[Url], stop: &Stop) -> Result<()> {
         if !pages.is_empty() {
             program.start_metrics(pages, stop).await?;
         }
@@ -51,7 +42,6 @@ impl Behind {
                 let behind = now() - time;
                 seconds.set(behind as f64);
                 revisions.set(revision as f64);
-                line.set_message(format!("revision {revision} of {}, {behind} s ago", shown(time)));
             }
         });
         Ok(())

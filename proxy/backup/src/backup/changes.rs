@@ -41,7 +41,7 @@ const CHANGES: &str = "changes";
 /// Time between two progress requests to the watch.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// `braid backup create` ends a backup at this size and begins the next, which bounds its temporary file and what an interruption loses.
+/// A backup ends at this size and the next one begins, which bounds its temporary file and what an interruption loses.
 pub const INCREMENT_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
 
 /// Changes on this machine's disk.
@@ -64,15 +64,16 @@ pub struct Changes {
     /// Otherwise the first watch tells them.
     is_tail_known: bool,
     /// Whether the cluster holds the history for this backup.
-    is_held: bool,
-    /// Beyond this size, [`Self::take_until`] returns early.
-    bytes_max: u64,
-    /// Whether it has done so.
+    pub is_held: bool,
+    /// Whether the changes have reached [`INCREMENT_BYTES`].
+    is_at_limit: bool,
+    /// Whether the cluster had later revisions by then.
     is_partial: bool,
     /// Whether the cluster has shown that it has this history, or need not do so.
     is_compared: bool,
-    /// Counts revisions.
+    /// Counts the revisions after `bar_start`.
     bar: ProgressBar,
+    bar_start: i64,
     all: Log,
     /// The changes since the last backup; `None`: there was none, so these are all.
     recent: Option<Log>,
@@ -171,7 +172,7 @@ impl Log {
 }
 
 impl Changes {
-    pub fn after(cluster: u64, revision: i64) -> Result<Self> {
+    pub fn after(cluster: u64, revision: i64, bar: ProgressBar) -> Result<Self> {
         let (written, all) = ((revision, u32::MAX), Log::after(revision)?);
         let tail = TailBuilder::new(Tail::empty(revision));
         Ok(Self {
@@ -180,10 +181,11 @@ impl Changes {
             tail,
             is_tail_known: false,
             is_held: false,
-            bytes_max: u64::MAX,
+            is_at_limit: false,
             is_partial: false,
             is_compared: true,
-            bar: ProgressBar::hidden(),
+            bar,
+            bar_start: revision,
             all,
             recent: None,
             watch: None,
@@ -193,8 +195,8 @@ impl Changes {
 
     /// Starts again with later changes. The watch stays open.
     pub fn next(self) -> Result<Self> {
-        let Self { cluster, written, tail, is_tail_known, is_held, bytes_max, watch, .. } = self;
-        Ok(Self { tail, is_tail_known, is_held, bytes_max, watch, ..Self::after(cluster, written.0)? })
+        let Self { cluster, written, tail, is_tail_known, is_held, bar, bar_start, watch, .. } = self;
+        Ok(Self { tail, is_tail_known, is_held, bar_start, watch, ..Self::after(cluster, written.0, bar)? })
     }
 
     /// The revision up to which the changes are complete, as of the last progress response.
@@ -212,8 +214,16 @@ impl Changes {
         self.all.file.metadata().map_or(0, |file| file.len()) + self.all.timeline.step_bytes() as u64
     }
 
-    /// Receives changes until `then`, and then everything that had happened by that time. Returns the gap, if there is one.
+    /// Whether no more changes are received before [`Self::next`], so that newer ones may be missing.
+    pub fn is_at_limit(&self) -> bool {
+        self.is_at_limit
+    }
+
+    /// Receives changes until `then`, and then everything that had happened by that time, up to the size limit. Returns the gap, if any.
     pub async fn take_until(&mut self, work: &Work, then: Instant) -> Result<Option<Gap>> {
+        if self.is_at_limit && self.reading().is_some_and(|reading| reading.moment.revision == self.revision()) {
+            return Ok(None);
+        }
         let taken = work.client.ask(async |session| {
             let taken = self.listen(work, &session, then).await;
             if !matches!(taken, Ok(Ok(WatchOutcome::UpTo(_)))) {
@@ -232,6 +242,7 @@ impl Changes {
         self.written = (revision, u32::MAX);
         let reading = others::read(work, self.cluster, revision).await?;
         self.logs().for_each(|log| log.timeline.add(reading.moment, &reading.others));
+        self.is_partial = self.is_at_limit && reading.moment.read_by > Some(revision);
         self.reading = Some(reading);
         Ok(None)
     }
@@ -243,6 +254,9 @@ impl Changes {
         session: &Session,
         then: Instant,
     ) -> Result<io::Result<WatchOutcome>, Status> {
+        if self.is_at_limit {
+            return Ok(Ok(WatchOutcome::UpTo(self.written.0)));
+        }
         let mut watch = match self.watch.take() {
             Some(watch) => watch,
             None => {
@@ -302,9 +316,9 @@ impl Changes {
                     Err(error) => return Ok(Err(error)),
                 }
             }
-            self.bar.set_position(self.written.0.abs_diff(self.all.after));
-            if ends_revision && watch.skipped.is_none() && self.all.writer.seal().bytes > self.bytes_max {
-                self.is_partial = true;
+            self.bar.set_position(self.written.0.abs_diff(self.bar_start));
+            if ends_revision && watch.skipped.is_none() && self.all.writer.seal().bytes > INCREMENT_BYTES {
+                self.is_at_limit = true;
                 return Ok(Ok(WatchOutcome::UpTo(self.written.0)));
             }
             if is_report {
@@ -403,8 +417,7 @@ pub async fn since(work: &Work, last: Name, known: Option<&(Name, Manifest)>) ->
         return Ok(Since::Gap(Gap::Compacted));
     }
     let bar = progress::items("backing up revisions", Some(history.said.newest.abs_diff(last.revision)));
-    let mut changes =
-        Changes { is_held: true, bytes_max: INCREMENT_BYTES, bar, ..Changes::after(last.cluster, last.revision)? };
+    let mut changes = Changes { is_held: true, ..Changes::after(last.cluster, last.revision, bar)? };
     if let Some((name, manifest)) = known {
         let tail = match manifest.tail {
             Some(tail) => tail,

@@ -181,7 +181,7 @@ fn why_everything(gap: Gap, revision: i64) -> String {
 ///
 /// If there are only backups of other clusters, a cluster without keys is most likely the new one that they are to be restored into. So it
 /// is refused, unless `full` is given explicitly.
-pub async fn keep_history(work: &Work, full: bool) -> Result<History> {
+async fn keep_history(work: &Work, full: bool) -> Result<History> {
     let history = History::keep(&work.client, 0).await?;
     if full {
         return Ok(history);

@@ -4,29 +4,28 @@
 //! has a certain size or age. It does not replace every single one, because buckets with versions keep what was deleted. The latest changes
 //! are always written by themselves first, so they are safe even if there is no room for the backup that joins them with others.
 //!
-//! The watch starts before the full backup, because a compaction does not affect an open watch, and the cluster may compact several times
-//! during a full backup.
+//! The watch starts after the full backup. Until it has caught up, the cluster holds the history ([`CatchUpHold`]).
 //!
 //! Changes are worth nothing without the backups before them. So those are checked regularly, and made again if some are gone.
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_archive::chain::Chain;
 use braid_archive::manifest::Manifest;
-use braid_archive::name::Name;
+use braid_archive::name::{Name, shown};
 use braid_archive::timeline;
+use braid_command::progress;
 use braid_command::stop::Stop;
 use braid_proto::url::Url;
-use indicatif::ProgressBar;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::catch_up::CatchUpHold;
 use super::changes::{Changes, Gap, SpoolError};
 use super::create::{self, line};
 use super::full::Work;
-use super::history::OtherCluster;
+use super::history::{History, OtherCluster};
 use super::others::Stored;
 use super::planted::sabotage;
 use super::whole::ManifestCache;
@@ -73,7 +72,7 @@ pub async fn run(
 ) -> Result<()> {
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     let behind = Behind::begin();
-    behind.show(program, "backup", pages, ProgressBar::new_spinner(), &stop).await?;
+    behind.show(program, "backup", pages, &stop).await?;
     let client = Arc::new(args.client()?);
     // First of all, so that the cluster also misses a backup that fails from the start.
     tell(report::announce(&client, dest, Duration::ZERO)).await;
@@ -97,24 +96,19 @@ async fn tell(report: impl Future<Output = Result<()>>) {
 pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behind, stop: &Stop) -> Result<()> {
     let mut restart_reason = None;
     loop {
-        let history = create::keep_history(work, false).await?;
-        let mut changes = Changes::after(history.said.cluster_id, history.said.revision)?;
-        let Some(last) = copy(work, &mut changes, every, stop).await? else {
+        let base = tokio::select! {
+            base = make_base(work) => Some(base?),
+            () = stop.wanted() => None,
+        };
+        let Some((last, history)) = base else {
             if let Some(reason) = restart_reason {
                 bail!("{reason}: run braid backup create");
             }
             say("stopped before the first backup was complete; run braid backup create to complete it");
             return Ok(());
         };
-        drop(history);
-        let end = match last {
-            Ok(last) => {
-                behind.is_at(last.revision, last.time);
-                follow(work, dest, last, changes, every, behind, stop).await?
-            }
-            Err(gap) => End::Gap(gap),
-        };
-        let reason = match end {
+        behind.is_at(last.revision, last.time);
+        let reason = match follow(work, dest, last, history, every, behind, stop).await? {
             End::Stopped => return Ok(()),
             End::Gap(Gap::Compacted) => OVERTAKEN,
             End::Gap(Gap::TooLarge) => "a revision has too many changes for the server's memory",
@@ -126,31 +120,11 @@ pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behi
     }
 }
 
-/// Makes a full backup while `changes` receives new changes. The inner error is a gap in those. `None`: stopped before the backup was made.
-async fn copy(
-    work: &Arc<Work>,
-    changes: &mut Changes,
-    every: Duration,
-    stop: &Stop,
-) -> Result<Option<Result<Name, Gap>>> {
-    let made = Cell::new(None);
-    let watching = async {
-        while made.get().is_none() {
-            if let Some(gap) = changes.take_until(work, Instant::now() + every).await? {
-                return Ok(Some(gap));
-            }
-        }
-        anyhow::Ok(None)
-    };
-    let copying = async {
-        made.set(Some(create::make(work, false, true).await?.last));
-        Ok(())
-    };
-    let gap = tokio::select! {
-        both = async { tokio::try_join!(copying, watching) } => both?.1,
-        () = stop.wanted() => None,
-    };
-    Ok(made.get().map(|last| gap.map_or(Ok(last), Err)))
+/// Does what `braid backup create` does. Returns the newest backup, and a hold on the history after it.
+async fn make_base(work: &Arc<Work>) -> Result<(Name, History)> {
+    let _held_meanwhile = History::keep(&work.client, 0).await?;
+    let last = create::make(work, false, true).await?.last;
+    Ok((last, History::keep(&work.client, last.revision).await?))
 }
 
 /// What is backed up of the changes that are being followed.
@@ -163,21 +137,27 @@ struct BackupProgress {
     checked: ManifestCache,
 }
 
-/// Backs up `changes`, which include everything after `last`, until stopped or until there is a gap.
+/// Backs up the changes after `last`, until stopped or until there is a gap.
 async fn follow(
     work: &Work,
     dest: &str,
     last: Name,
-    mut changes: Changes,
+    history: History,
     every: Duration,
     behind: &Behind,
     stop: &Stop,
 ) -> Result<End> {
+    let bar = progress::items("following revisions", Some(history.said.newest.abs_diff(last.revision)));
+    let (mut changes, mut hold) =
+        (Changes::after(last.cluster, last.revision, bar.clone())?, CatchUpHold::new(history));
     let stored = Stored { newest: last, users: None };
     let mut written = BackupProgress { parts: Vec::new(), stored, checked: ManifestCache::default() };
     let (mut begun, mut next_check) = (Instant::now(), Instant::now());
     let mut rewrite_pauses = REWRITE_PAUSES.into_iter();
+    let mut stopped = None;
     loop {
+        hold.expire_if_stalled();
+        changes.is_held = hold.is_held();
         if Instant::now() >= next_check {
             match check(work, &mut written).await {
                 Ok(true) => next_check = Instant::now() + CHECK_EVERY,
@@ -191,13 +171,18 @@ async fn follow(
         let (taken, is_last) = tokio::select! {
             taken = changes.take_until(work, then) => (taken, false),
             () = stop.wanted() => {
+                stopped.get_or_insert_with(Instant::now);
                 let last = timeout(DRAIN_TIMEOUT, changes.take_until(work, Instant::now())).await;
                 (last.unwrap_or_else(|_| Err(anyhow!("the cluster does not report its latest changes"))), true)
             }
         };
-        let ends = is_last || changes.bytes() > FILE_BYTES || begun.elapsed() > FILE_LASTS;
+        let is_behind = changes.is_at_limit();
+        let ends = is_last || is_behind || changes.bytes() > FILE_BYTES || begun.elapsed() > FILE_LASTS;
         let put = match taken {
-            Ok(None) => put(work, &mut changes, &mut written).await,
+            Ok(None) => {
+                hold.advance(work, &changes).await;
+                put(work, &mut changes, &mut written).await
+            }
             Ok(Some(gap)) => return Ok(End::Gap(gap)),
             Err(error) => Err(error),
         };
@@ -211,7 +196,9 @@ async fn follow(
                 continue;
             }
         }
-        if let Some(last) = changes.reading().map(|reading| reading.moment).filter(|_| is_checked) {
+        if let Some(last) = changes.reading().map(|reading| reading.moment).filter(|_| is_checked && !is_behind) {
+            bar.unset_length();
+            bar.set_message(format!("(saved revision {} of {})", last.revision, shown(last.time)));
             behind.is_at(last.revision, last.time);
             tell(report::is_at(&work.client, dest, last.time, Duration::ZERO)).await;
         }
@@ -234,7 +221,13 @@ async fn follow(
             written.parts.clear();
             (changes, begun) = (changes.next()?, Instant::now());
         }
-        if is_last {
+        if is_behind {
+            ensure!(
+                stopped.is_none_or(|stopped| stopped.elapsed() < DRAIN_TIMEOUT),
+                "stopped while catching up, at revision {}: run braid backup create",
+                changes.revision()
+            );
+        } else if is_last {
             let users = written.stored.users.clone();
             ensure!(check(work, &mut written).await?, "{UNLINKED}: run braid backup create");
             // A missing backup without keys breaks no chain. If it had the latest users, one more round writes them again.

@@ -32,6 +32,7 @@ use super::{follow, prune, report, verify, whole};
 use crate::args::backup::{ConnectionArgs, Level};
 use crate::behind::Behind;
 
+mod catch_up;
 mod cluster;
 mod dice;
 mod model;
@@ -384,7 +385,8 @@ fn somebody_who_follows_writes_each_change_only_a_few_times() {
 fn changes_are_backed_up_where_there_is_no_room_to_join_them() {
     let restored = simulated(1, |dice: SharedDice| async move {
         let world = World::new();
-        let steps = Steps::new(&world.store, dice.fork()).with_room_for(30 * BYTES as u64);
+        let steps = Steps::new(&world.store, dice.fork());
+        steps.set_room(30 * BYTES as u64);
         follow_changes(&world.cluster, &dice, &steps).await?;
         world.restore(world.place(&dice), Target::Newest, world.cluster.newest()).await?;
         world.restore_listed(&dice, usize::MAX).await

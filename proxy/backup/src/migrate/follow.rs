@@ -13,7 +13,6 @@ use braid_proto::text::counted;
 use braid_proto::url::Url;
 use braid_world::backoff::Backoff;
 use braid_world::world;
-use indicatif::ProgressBar;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::StreamExt as _;
@@ -66,7 +65,7 @@ impl Goal {
 /// Runs the command until it is stopped. `pages` serve the metrics.
 pub async fn run(program: &dyn Program, sides: &Sides, notes: &mut Notes, pages: &[Url]) -> Result<()> {
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
-    sides.behind.show(program, "migrate", pages, ProgressBar::hidden(), &stop).await?;
+    sides.behind.show(program, "migrate", pages, &stop).await?;
     tokio::select! {
         ended = async {
             if notes.begun().is_some_and(|state| matches!(state.stage, Stage::Moved | Stage::Returning)) {

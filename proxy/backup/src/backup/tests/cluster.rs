@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::ready;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::routing::post;
+use braid_proto::admin::HELD_HISTORY;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::watch_server::{Watch, WatchServer};
@@ -60,6 +61,10 @@ struct Contents {
     id: u64,
     changes: Vec<Change>,
     compacted: i64,
+    /// The oldest revision for a watch of held history.
+    floor: i64,
+    /// Each lasts as long as its call.
+    holds: Vec<Weak<i64>>,
     /// How often it has gone back. That ends all watches.
     restarts: u64,
     users: Vec<UserChange>,
@@ -117,9 +122,15 @@ impl Cluster {
         self.held.lock().users.push(UserChange { change: Some(user_change::Change::AddUser(add)) });
     }
 
-    /// Compacts everything before the newest revision, except for reads and watches that have already started.
+    /// Compacts everything before the newest revision, except for held history, and for reads and watches that have already started.
     pub fn compact(&self) {
-        self.held.lock().compacted = self.newest();
+        let floor = self.oldest_hold().unwrap_or(self.newest());
+        let mut held = self.held.lock();
+        (held.compacted, held.floor) = (self.newest(), held.floor.max(floor));
+    }
+
+    pub fn oldest_hold(&self) -> Option<i64> {
+        self.held.lock().holds.iter().filter_map(Weak::upgrade).map(|revision| *revision).min()
     }
 
     /// The keys as they were at `revision`.
@@ -212,7 +223,13 @@ impl Archival for Cluster {
         let revision = if request.get_ref().revision == 0 { newest } else { request.get_ref().revision };
         let cuts = vec![Bytes::from_static(CUT)];
         let answer = KeepHistoryResponse { cluster_id, revision, newest, compacted, cuts };
-        Ok(Response::new(stream::iter([Ok(answer)]).chain(stream::pending()).boxed()))
+        let hold = Arc::new(revision);
+        self.held.lock().holds.push(Arc::downgrade(&hold));
+        let holding = stream::once(async move {
+            let _hold = hold;
+            std::future::pending().await
+        });
+        Ok(Response::new(stream::iter([Ok(answer)]).chain(holding).boxed()))
     }
 
     async fn read_versions(
@@ -259,20 +276,26 @@ impl Watch for Cluster {
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
         let (answers, told) = mpsc::channel(16);
         let cluster = self.clone();
-        tokio::spawn(async move { cluster.tell(request.into_inner(), answers).await });
+        tokio::spawn(async move { cluster.tell(request, answers).await });
         Ok(Response::new(ReceiverStream::new(told).boxed()))
     }
 }
 
 impl Cluster {
     /// Serves one watch over all keys until its client disconnects.
-    async fn tell(&self, mut asked: Streaming<WatchRequest>, answers: mpsc::Sender<Result<WatchResponse, Status>>) {
+    async fn tell(
+        &self,
+        request: Request<Streaming<WatchRequest>>,
+        answers: mpsc::Sender<Result<WatchResponse, Status>>,
+    ) {
+        let (is_held, mut asked) = (request.metadata().contains_key(HELD_HISTORY), request.into_inner());
         let Ok(Some(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })) = asked.message().await
         else {
             return;
         };
         let (mut next, mut newest) = (create.start_revision, self.newest.subscribe());
-        let Contents { id: cluster_id, compacted: compact_revision, restarts, .. } = *self.held.lock();
+        let Contents { id: cluster_id, compacted, floor, restarts, .. } = *self.held.lock();
+        let compact_revision = if is_held { floor } else { compacted };
         let is_late = next < compact_revision;
         let answer = |revision| {
             let header = Some(ResponseHeader { revision, cluster_id, ..ResponseHeader::default() });

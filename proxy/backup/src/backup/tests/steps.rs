@@ -30,18 +30,18 @@ pub struct Steps {
     /// How many bytes were written.
     written: Arc<AtomicU64>,
     /// Larger files are refused.
-    file_bytes_max: u64,
+    file_bytes_max: Arc<AtomicU64>,
 }
 
 impl Steps {
     /// Access to `store` for a command with its own `dice`.
     pub fn new(store: &Arc<InMemory>, dice: SharedDice) -> Self {
-        Self { store: Arc::clone(store), dice, written: Arc::default(), file_bytes_max: u64::MAX }
+        Self { store: Arc::clone(store), dice, written: Arc::default(), file_bytes_max: Arc::new(u64::MAX.into()) }
     }
 
-    /// The same on a disk that is so full that larger files fail.
-    pub fn with_room_for(self, file_bytes_max: u64) -> Self {
-        Self { file_bytes_max, ..self }
+    /// From now on, the disk is so full that larger files fail.
+    pub fn set_room(&self, file_bytes_max: u64) {
+        self.file_bytes_max.store(file_bytes_max, Ordering::Relaxed);
     }
 
     /// How many bytes this command has written, deleted ones included.
@@ -74,7 +74,7 @@ macro_rules! in_steps {
 impl ObjectStore for Steps {
     async fn put_opts(&self, path: &Path, bytes: PutPayload, how: PutOptions) -> Result<PutResult> {
         let length = bytes.content_length() as u64;
-        if length > self.file_bytes_max {
+        if length > self.file_bytes_max.load(Ordering::Relaxed) {
             return Err(Error::Generic { store: "steps", source: "the disk is full".into() });
         }
         self.written.fetch_add(length, Ordering::Relaxed);
