@@ -14,8 +14,12 @@ use braid_world::durable::BulkWriter;
 
 /// Memory for a run, where several sorts run in parallel.
 pub const RUN_BYTES: usize = 32 << 20;
-/// Runs that are merged into one. Each needs memory for a block.
-const RUNS_MERGED: usize = 32;
+/// The same for an etcd snapshot, which is a single sort.
+pub const SNAPSHOT_RUN_BYTES: usize = 192 << 20;
+/// Runs that are merged into one, unless the memory for a run suffices for more.
+const RUNS_MERGED_MIN: usize = 32;
+/// Memory per run in a merge: one decoded block of small changes.
+const MERGE_BYTES: usize = 3 << 20;
 /// Memory of a decoded change besides its key and value.
 const CHANGE_BYTES: usize = 192;
 const FAILED: &str = "cannot sort on local disk; set TMPDIR to use another directory";
@@ -74,7 +78,7 @@ impl Sorter {
         let mut run = write(self.take_run(), self.order)?;
         for tier in &mut self.tiers {
             tier.push(run);
-            if tier.len() < RUNS_MERGED {
+            if tier.len() < RUNS_MERGED_MIN.max(self.run_bytes_max / MERGE_BYTES) {
                 return Ok(());
             }
             run = write(merge(std::mem::take(tier))?, self.order)?;
@@ -108,6 +112,15 @@ mod tests {
 
     use super::*;
     use crate::tests::put;
+
+    #[test]
+    fn runs_of_an_8_gib_snapshot_are_written_once() {
+        let (mut sorter, change) = (Sorter::new(Order::Key, SNAPSHOT_RUN_BYTES), put("k", 1_024));
+        for _ in 0..(memory_of(&change) << 23).div_ceil(SNAPSHOT_RUN_BYTES) {
+            sorter.spill().expect("room");
+        }
+        assert_eq!(sorter.tiers.len(), 1);
+    }
 
     #[test]
     fn versions_are_sorted_in_memory_and_over_several_tiers() {

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use braid_archive::block::is_ours;
 use braid_archive::manifest::{Part, hex, unhex};
 use braid_archive::name::shown;
-use braid_archive::order::{Order, Version};
+use braid_archive::order::{Order, Version, key_of};
 use braid_command::progress;
 use braid_proto::pb::{RestorePart, RestoreProgress, RestoredChange, RestoredTxn};
 use braid_proto::text::counted;
@@ -22,10 +22,7 @@ use crate::args::restore::RestoreArgs;
 use crate::backup::moment::Others;
 use crate::backup::place::{Place, dest_around};
 use crate::backup::read::{Past, Target};
-use crate::sort::{Sorter, Versions};
-
-/// Memory for sorting a file in etcd's format. A smaller one needs no temporary files.
-const SNAPSHOT_RUN_BYTES: usize = 192 << 20;
+use crate::sort::{SNAPSHOT_RUN_BYTES, Sorter, Versions};
 
 /// Receives parts, until it fails.
 pub type Take<'t> = &'t mut dyn FnMut(RestorePart) -> Result<()>;
@@ -126,7 +123,7 @@ impl Source {
     /// Passes the keys of `task` to `take`, in order. Blocks.
     pub fn read_task(&self, task: &LoadTask, part_bytes: usize, take: Take<'_>) -> Result<()> {
         let versions = match self {
-            Self::Etcds(saved) => sort_snapshot(saved)?,
+            Self::Etcds(saved) => sort_snapshot(saved, &task.start)?,
             Self::Own(past, _) => past.read_group_by_key(&task.files)?,
         };
         by_key::divide(versions, &task.start, part_bytes, take)
@@ -173,14 +170,33 @@ fn versions_of(part: RestorePart) -> impl Iterator<Item = Version> {
     part.txns.into_iter().flat_map(versions)
 }
 
-fn sort_snapshot(saved: &Saved) -> Result<Versions> {
+/// The versions of the keys from `start` on.
+fn sort_snapshot(saved: &Saved, start: &Bytes) -> Result<Versions> {
     let (mut sorter, mut added) = (Sorter::new(Order::Key, SNAPSHOT_RUN_BYTES), Ok(()));
     let read = saved.read(&mut |part| {
-        added = versions_of(part).try_for_each(|version| sorter.add(version));
+        let mut left = versions_of(part).filter(|(_, change)| key_of(change) >= start);
+        added = left.try_for_each(|version| sorter.add(version));
         added.is_ok()
     });
     // If the sorter has failed, the reader only knows that it was stopped.
     added?;
     read?;
     sorter.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resumed_restore_sorts_only_the_rest_of_a_snapshot() {
+        let saved = Saved::open(Path::new("../tests/fixtures/etcd-3.7.1.snapshot"), false).expect("a snapshot");
+        let sorted = |start: &'static str| -> Vec<Version> {
+            sort_snapshot(&saved, &start.into()).and_then(Iterator::collect).expect("readable")
+        };
+        let all = sorted("");
+        let loaded = all.iter().position(|(_, change)| key_of(change) == "leased").expect("it has the key");
+        assert!(loaded > 0);
+        assert_eq!(sorted("leased"), all[loaded..]);
+    }
 }
