@@ -102,6 +102,33 @@ fn backup_resumes_after_a_compaction_unless_that_was_physical() {
     }
 }
 
+#[test]
+fn verify_resumes_at_a_file_and_reports_what_it_skips() {
+    const FIXTURE: &str = "proxy/backup/archive/tests/format-2";
+    const FULL: &str = "f73c49d8ae82a701/20270101T194834Z-7-full";
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dest = dir.path().display().to_string();
+    for file in files(FIXTURE) {
+        let (mut bytes, copy) = (std::fs::read(&file).expect("it is there"), file.replace(FIXTURE, &dest));
+        bytes[30] ^= u8::from(file.contains("keys-00"));
+        std::fs::create_dir_all(Path::new(&copy).parent().expect("a directory")).expect("there is room");
+        std::fs::write(copy, bytes).expect("there is room");
+    }
+    for (level, position, succeeds, expected) in [
+        ("checksums", format!("{FULL}/keys-00-2ffdb54a"), false, "NOT WHOLE"),
+        ("checksums", format!("{FULL}/keys-01-2ffdb54a"), true, "-full: 1 file skipped, not verified"),
+        ("checksums", format!("{FULL}/unknown"), false, "NOT WHOLE"),
+        ("hash", format!("{FULL}/keys-01-2ffdb54a"), false, "NOT WHOLE"),
+        ("hash", FULL.replace("34Z-7-full", "35Z-10-after-7"), true, "1 earlier backup skipped, not verified"),
+        ("hash", FULL.replace("-7-", "-11-"), false, "there is no backup at or after"),
+        ("hash", "keys-01".to_owned(), false, "expected a position"),
+    ] {
+        let (done, output) =
+            said(&mut command(&["backup", "verify", &dest, "--level", level, "--resume-from", &position]));
+        assert!(done == succeeds && output.contains(expected), "{level} from {position}: {output}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watching_held_history_needs_root() {
     let cluster = Cluster::dev(&["--bcrypt-cost", "4"]);

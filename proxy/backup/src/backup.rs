@@ -57,7 +57,9 @@ pub async fn run(program: &dyn Program, args: BackupArgs) -> Result<()> {
             follow::run(program, &args.connection, &dest.dest, every, pace.rate, &listen_metrics_urls).await
         }
         BackupCommand::List { dest, simple } => list::run(&dest.dest, simple).await,
-        BackupCommand::Verify { dest, level } => verify::run(&dest.dest, level).await,
+        BackupCommand::Verify { dest, level, resume_from } => {
+            verify::run(&dest.dest, level, resume_from.as_ref()).await
+        }
         BackupCommand::Forget { dest } => report::forget(&args.connection, &dest.dest).await,
         BackupCommand::Prune { dest, keep, older_than, dry_run } => {
             prune::run(&dest.dest, keep as usize, older_than, dry_run).await

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use braid_archive::name::Name;
 use braid_command::client::{Client, User};
 use braid_command::duration::duration;
 use braid_command::security::SecurityArgs;
@@ -114,6 +115,9 @@ pub enum BackupCommand {
         /// Verification level
         #[arg(long, value_enum, default_value_t = Level::Checksums)]
         level: Level,
+        /// Skip everything before this position, as shown in the progress of an interrupted run
+        #[arg(long, value_name = "CLUSTER/BACKUP[/FILE]", value_parser = position)]
+        resume_from: Option<VerifyPosition>,
     },
     /// Clears overdue-backup warnings for DEST until the next run there; deletes nothing
     Forget {
@@ -163,6 +167,22 @@ pub enum Level {
     Checksums,
     /// Also compare the keys of full backups with the hash that they had in the cluster
     Hash,
+}
+
+/// Where `braid backup verify` resumes.
+#[derive(Clone, Debug)]
+pub struct VerifyPosition {
+    /// The first backup to check.
+    pub backup: Name,
+    /// The first of its files to read.
+    pub file: Option<String>,
+}
+
+fn position(text: &str) -> Result<VerifyPosition, String> {
+    let mut words = text.splitn(3, '/');
+    let backup = words.next().zip(words.next()).and_then(|(cluster, folder)| Name::parse(cluster, folder));
+    let backup = backup.ok_or("expected a position such as 619ae9db3c334798/20261230T090529Z-4-full")?;
+    Ok(VerifyPosition { backup, file: words.next().map(str::to_owned) })
 }
 
 fn rate(text: &str) -> Result<u64, String> {

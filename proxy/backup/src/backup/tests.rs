@@ -158,7 +158,7 @@ impl World {
                 pruning.is_done = true;
                 pruned.context("prune")
             }
-            6 if self.promised() > 0 => verify::verify(&place, Level::Checksums).await.context("verify"),
+            6 if self.promised() > 0 => verify::verify(&place, Level::Checksums, None).await.context("verify"),
             _ => {
                 let (promised, prunes) = (self.promised(), self.prunes.get());
                 let restored = self.restore(place, Target::Newest, promised).await;
@@ -298,7 +298,7 @@ async fn run(dice: SharedDice) -> Result<()> {
     if promised > 0 {
         world.restore(world.place(&dice), Target::Newest, promised).await?;
         world.restore_promises(&dice).await?;
-        verify::verify(&world.place(&dice), Level::Checksums).await?;
+        verify::verify(&world.place(&dice), Level::Checksums, None).await?;
     }
     // If there is nothing else to back up, this is backed up alone.
     world.cluster.add_user("ann");

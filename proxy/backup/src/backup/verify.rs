@@ -4,44 +4,87 @@
 //! 2. All files can be read, and their checksums and order are correct.
 //! 3. The resulting keys have the hash that those of the cluster had at that revision. Incremental backups before 0.5.0 have hashes too.
 //!    Each costs a pass over its whole chain, so only the last one of a chain is compared.
+//!
+//! Nothing is stored, because the backups may be read-only. Instead, the progress shows where another run can resume.
 
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_archive::chain::Chain;
 use braid_archive::hash::KeyHasher;
-use braid_archive::manifest::Manifest;
+use braid_archive::manifest::{Manifest, Part};
 use braid_archive::name::Name;
 use braid_archive::order::{Order, Version, key_of};
 use braid_command::progress;
 use braid_proto::text::counted;
 use braid_store_core::hash::{RangeHash, never_zero};
+use parking_lot::Mutex;
 
 use super::full::has_keys;
 use super::place::{Listing, Place, State};
 use super::read::{self, Past};
 use super::{say, whole};
-use crate::args::backup::Level;
+use crate::args::backup::{Level, VerifyPosition};
 use crate::sort::{RUN_BYTES, Sorter};
 
-pub async fn run(dest: &str, level: Level) -> Result<()> {
-    verify(&Place::open(dest, false)?, level).await
+/// What to check of one backup.
+#[derive(Clone)]
+struct Scope {
+    name: Name,
+    level: Level,
+    /// Files with keys before this one are skipped, unless the hash needs them.
+    first_file: Option<String>,
+    /// The first backup that has failed in this run.
+    first_failed: Option<Name>,
+}
+
+impl Scope {
+    /// Where to resume if the files before `unread` are intact. It never passes a failure, which the next run would not report.
+    fn resume_hint(&self, unread: Option<&Part>) -> String {
+        match (self.first_failed, unread) {
+            (None, Some(file)) if self.level < Level::Hash => format!("(--resume-from {}/{})", self.name, file.name),
+            (failed, _) => format!("(--resume-from {})", failed.unwrap_or(self.name)),
+        }
+    }
+
+    /// Removes the skipped files and their changes from `manifest`. Returns their number.
+    fn skip_files(&self, manifest: &mut Manifest) -> usize {
+        let first = self.first_file.as_ref().filter(|_| self.level < Level::Hash);
+        let before = manifest.files.iter().position(|file| Some(&file.name) == first).unwrap_or(0);
+        // Format 1 has no counts per file, so its total can only be checked as a whole.
+        let counts: Vec<u64> = manifest.files[..before].iter().map_while(|file| Some(file.by_key?.changes)).collect();
+        manifest.files.drain(..counts.len());
+        manifest.changes = manifest.changes.saturating_sub(counts.iter().sum());
+        counts.len()
+    }
+}
+
+pub async fn run(dest: &str, level: Level, start: Option<&VerifyPosition>) -> Result<()> {
+    verify(&Place::open(dest, false)?, level, start).await
 }
 
 /// Like [`run`], for an open folder or bucket.
-pub async fn verify(place: &Place, level: Level) -> Result<()> {
+pub async fn verify(place: &Place, level: Level, start: Option<&VerifyPosition>) -> Result<()> {
     let found = place.find().await?;
     let covered = if level == Level::Hash { hashed_later(place, &found).await? } else { BTreeSet::new() };
-    let (mut whole, mut wrong) = (0, 0);
-    for name in found.finished() {
+    let (skipped, names): (Vec<Name>, Vec<Name>) =
+        found.finished().into_iter().partition(|name| start.is_some_and(|start| *name < start.backup));
+    if !skipped.is_empty() {
+        ensure!(!names.is_empty(), "there is no backup at or after --resume-from in {}", place.called());
+        say(format_args!("{} skipped, not verified", counted(skipped.len(), "earlier backup", "earlier backups")));
+    }
+    let (mut whole, mut wrong, mut first_failed) = (0, 0, None);
+    for name in names {
         let level = if covered.contains(&name) { Level::Checksums } else { level };
-        let checked = check(place, &found, name, level).await;
+        let first_file = start.filter(|start| start.backup == name).and_then(|start| start.file.clone());
+        let checked = check(place, &found, Scope { name, level, first_file, first_failed }).await;
         let said = match checked {
             Ok(said) => said,
             // `braid backup follow` constantly replaces its newest backup, and a prune may be running.
             Err(_) if place.state(name, found.files(name)).await? == State::Gone => continue,
             Err(error) => {
                 wrong += 1;
+                first_failed.get_or_insert(name);
                 format!("NOT WHOLE: {error:#}")
             }
         };
@@ -71,8 +114,9 @@ async fn hashed_later(place: &Place, found: &Listing) -> Result<BTreeSet<Name>> 
     Ok(covered)
 }
 
-async fn check(place: &Place, found: &Listing, name: Name, level: Level) -> Result<String> {
-    let manifest = match place.state(name, found.files(name)).await? {
+async fn check(place: &Place, found: &Listing, scope: Scope) -> Result<String> {
+    let Scope { name, level, .. } = scope;
+    let mut manifest = match place.state(name, found.files(name)).await? {
         State::Whole(manifest) => manifest,
         State::Broken(why) => bail!(why),
         State::Unfinished | State::Gone => bail!("it was deleted"),
@@ -82,13 +126,18 @@ async fn check(place: &Place, found: &Listing, name: Name, level: Level) -> Resu
     if level == Level::Files {
         return Ok("all files are present".to_owned());
     }
+    let skipped = scope.skip_files(&mut manifest);
     let is_hashed_at_once = level == Level::Hash && manifest.order() == Order::Key;
     let (changes, mut hash) = {
-        let (place, manifest) = (place.clone(), manifest.clone());
-        tokio::task::spawn_blocking(move || read_files(&place, name, &manifest, is_hashed_at_once)).await??
+        let (place, scope, manifest) = (place.clone(), scope.clone(), manifest.clone());
+        tokio::task::spawn_blocking(move || read_files(&place, &scope, &manifest, is_hashed_at_once)).await??
     };
     let found = counted(changes, "change", "changes");
     ensure!(changes == manifest.changes, "it has {found} instead of {}", manifest.changes);
+    if skipped > 0 {
+        let skipped = counted(skipped, "file", "files");
+        return Ok(format!("{skipped} skipped, not verified; the rest has {found}, and its checksums match"));
+    }
     let (Level::Hash, Some(said)) = (level, manifest.hash) else {
         let without = if level == Level::Hash && name.is_full() {
             "; it has no hash from the cluster to compare with"
@@ -99,7 +148,7 @@ async fn check(place: &Place, found: &Listing, name: Name, level: Level) -> Resu
     };
     if !is_hashed_at_once {
         let past = Past::to(place.clone(), name.cluster, &|whole| Chain::to(whole, name.revision)).await?;
-        hash = tokio::task::spawn_blocking(move || hash_chain(&past)).await??;
+        hash = tokio::task::spawn_blocking(move || hash_chain(&past, &scope)).await??;
     }
     if never_zero(hash) != never_zero(said) {
         bail!("its keys have the hash {hash:08x}, but those of the cluster had {said:08x}");
@@ -107,20 +156,28 @@ async fn check(place: &Place, found: &Listing, name: Name, level: Level) -> Resu
     Ok(format!("{found}, and the keys have the same hash as in the cluster"))
 }
 
-/// Reads the whole backup. Returns the number of changes, and the hash if it is asked for, which needs key order.
-fn read_files(place: &Place, name: Name, manifest: &Manifest, with_hash: bool) -> Result<(u64, u32)> {
+/// Reads the files of `manifest`. Returns the number of changes, and the hash if it is asked for, which needs key order.
+fn read_files(place: &Place, scope: &Scope, manifest: &Manifest, with_hash: bool) -> Result<(u64, u32)> {
     let bar = progress::items("verifying changes", Some(manifest.changes));
     let mut groups = read::groups(manifest);
     groups.extend(manifest.files.iter().filter(|part| !has_keys(part)).map(std::slice::from_ref));
+    let unread = Mutex::new(groups.iter().map(|group| &group[0]).collect::<Vec<_>>());
+    bar.set_message(scope.resume_hint(manifest.files.first()));
     let read = read::in_parallel(&groups, |group| {
         let (mut changes, mut hasher) = (0, KeyHasher::default());
-        for version in read::versions(place, name, group)? {
+        for version in read::versions(place, scope.name, group)? {
             let (revision, change) = version?;
             if with_hash {
                 hasher.add(revision, &change);
             }
             changes += 1;
             bar.inc(1);
+        }
+        // Groups finish in any order.
+        let mut unread = unread.lock();
+        unread.retain(|file| file.name != group[0].name);
+        if let Some(first) = unread.first() {
+            bar.set_message(scope.resume_hint(Some(first)));
         }
         Ok((changes, hasher.hash()))
     })?;
@@ -129,8 +186,9 @@ fn read_files(place: &Place, name: Name, manifest: &Manifest, with_hash: bool) -
 }
 
 /// The hash of the keys at the end of `past`.
-fn hash_chain(past: &Past) -> Result<u32> {
+fn hash_chain(past: &Past, scope: &Scope) -> Result<u32> {
     let bar = progress::items("hashing changes", Some(past.links.iter().map(|(_, manifest)| manifest.changes).sum()));
+    bar.set_message(scope.resume_hint(None));
     let mut newer = Sorter::new(Order::Key, RUN_BYTES);
     past.read_increments(0, &mut |revision, change| newer.add((revision, change)))?;
     let (mut newer, mut hasher) = (newer.finish()?.peekable(), KeyHasher::default());
@@ -149,4 +207,19 @@ fn hash_chain(past: &Past) -> Result<u32> {
     }
     newer.try_for_each(|new| new.map(&mut add))?;
     Ok(hasher.hash().crc)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resume_position_passes_neither_a_failure_nor_a_part_of_a_hash() {
+        let [failed, name] = [5, 9].map(|revision| Name { cluster: 7, revision, after: 0, time: 0 });
+        let file = Part { name: "keys-03".to_owned(), ..Part::default() };
+        let hint = |level, first_failed| Scope { name, level, first_file: None, first_failed }.resume_hint(Some(&file));
+        assert_eq!(hint(Level::Checksums, None), format!("(--resume-from {name}/keys-03)"));
+        assert_eq!(hint(Level::Hash, None), format!("(--resume-from {name})"));
+        assert_eq!(hint(Level::Checksums, Some(failed)), format!("(--resume-from {failed})"));
+    }
 }
