@@ -11,7 +11,10 @@ use braid_proto::etcd::etcdserverpb::AuthUserAddRequest;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{RestoreEnd, RestorePart, RestoreStep, RestoredChange, RestoredTxn, UserChange};
+use braid_proto::pb::{
+    BeginRestoreRequest, FinishRestoreRequest, LoadRestoreRequest, RestoreEnd, RestorePart, RestoreStep,
+    RestoredChange, RestoredTxn, UserChange,
+};
 use braid_snapshot::saved::Saved;
 use etcd_client::{Client, Txn, TxnOp};
 use parking_lot::Mutex;
@@ -288,6 +291,37 @@ fn a_restarted_cluster_whose_restore_was_interrupted_is_not_used() {
     let refused = run(&["backup", "create", &cluster.path("backups"), "--endpoints", &endpoint]);
     let why = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && why.contains("a backup is being restored"), "{why}");
+}
+
+/// A restart raises the revision too, so the write can no longer be detected after it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_stays_aborted_after_a_foreign_write_and_a_restart() {
+    let mut cluster = Cluster::dev(&[]);
+    let (endpoint, source) = (cluster.endpoints[0].clone(), "a backup".to_owned());
+    let connect = async || RestorationClient::connect(endpoint.clone()).await.expect("a connection");
+    let end =
+        |revision| Some(RestorePart { end: Some(RestoreEnd { revision, compacted: 0 }), ..RestorePart::default() });
+    let must_abort = |status: tonic::Status| assert!(status.message().contains("there were writes"), "{status}");
+    let begin = BeginRestoreRequest { source: source.clone(), dry_run: false };
+    let load = LoadRestoreRequest { source: source.clone(), part: Some(one_key()), progress: None };
+    let mut client = connect().await;
+    client.begin_restore(begin.clone()).await.expect("the cluster is empty");
+    client.load_restore(load.clone()).await.expect("nothing was written");
+    // Takes a revision, like a put at a proxy that has not heard of the restore yet.
+    let step = futures::stream::iter([RestoreStep { part: end(2), again: true }]);
+    client.restore_steps(step).await.expect("a stream").into_inner().message().await.expect("it is taken");
+    must_abort(client.load_restore(load.clone()).await.expect_err("the revision has moved"));
+
+    crash(&mut cluster);
+    let server = Etcdctl::of(&cluster);
+    wait_for("reads to be served", || server.output(&["get", "b"], b"").status.success().then_some(()));
+    let mut client = connect().await;
+    let refused = client.begin_restore(begin).await.expect_err("it cannot be resumed");
+    assert!(refused.message().contains("empty data directories"), "{refused}");
+    must_abort(client.load_restore(load).await.expect_err("it cannot continue"));
+    let finish = futures::stream::iter([FinishRestoreRequest { source, part: end(5), spans: Vec::new() }]);
+    must_abort(client.finish_restore(finish).await.expect_err("it cannot be completed"));
+    assert!(server.error(&["put", "b", "1"], b"").contains("a restore was not completed"));
 }
 
 /// The other servers hear of its end only with their next heartbeats.

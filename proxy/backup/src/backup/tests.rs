@@ -546,6 +546,24 @@ fn rollback_is_detected_after_a_full_backup_with_or_without_a_tail() {
     }
 }
 
+/// All later changes are available, but nothing shows that they continue the backup's history.
+#[test]
+fn compacted_last_change_forces_a_full_backup() {
+    for is_compacted in [false, true] {
+        simulated(1, |dice: SharedDice| async move {
+            let world = World::new();
+            if is_compacted {
+                world.cluster.skip_revision();
+            }
+            world.create(world.place(&dice), false).await.expect("it is there");
+            world.cluster.compact_physically();
+            world.cluster.change("k1", Some("later".into()));
+            let made = create::make(&world.work(world.place(&dice)), false, false).await.expect("it is there");
+            assert_eq!(made.last.is_full(), is_compacted, "{}", made.last);
+        });
+    }
+}
+
 #[test]
 fn large_increment_is_split_into_several_backups() {
     simulated(1, |dice: SharedDice| async move {

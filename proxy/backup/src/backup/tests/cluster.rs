@@ -129,6 +129,17 @@ impl Cluster {
         (held.compacted, held.floor) = (self.newest(), held.floor.max(floor));
     }
 
+    /// Ends all holds, and compacts.
+    pub fn compact_physically(&self) {
+        self.held.lock().holds.clear();
+        self.compact();
+    }
+
+    /// Leaves a revision without changes, as a new sequencer does.
+    pub fn skip_revision(&self) {
+        self.newest.send_modify(|newest| *newest += 1);
+    }
+
     pub fn oldest_hold(&self) -> Option<i64> {
         self.held.lock().holds.iter().filter_map(Weak::upgrade).map(|revision| *revision).min()
     }
