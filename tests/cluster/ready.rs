@@ -123,6 +123,8 @@ fn a_server_that_does_not_reach_the_others_soon_says_so() {
     let known = || etcdctl.lines(&["get", "k", "--consistency=s"]);
     etcdctl.put("k", "1");
     assert_eq!(known(), ["k", "1"]);
+    // The leader may have served that read (rule Q4). The check waits until every replica has applied the put.
+    assert_eq!(cluster.admin(&["region", "check", "--command-timeout", "60"])["same"], true);
     for name in ["n2", "n3"] {
         cluster.process(name).kill().expect("it can be killed");
     }
