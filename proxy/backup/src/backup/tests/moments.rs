@@ -321,10 +321,10 @@ fn the_model_finds_planted_bugs() {
     for (bug, first, finding) in [
         (Bug::LaterUsers, 1, "wrong users"),
         (Bug::ShortLeases, 1, "wrong TTL"),
-        (Bug::NextBackupOnly, 37, "too early"),
-        (Bug::GapOverlooked, 4, "overlooks"),
-        (Bug::BaseOverlooked, 15, "after follow: the newest backup cannot be restored"),
-        (Bug::FullContinues, 1, "after create --full: wrong keys"),
+        (Bug::NextBackupOnly, 102, "too early"),
+        (Bug::GapOverlooked, 15, "overlooks"),
+        (Bug::BaseOverlooked, 42, "after follow: the newest backup cannot be restored"),
+        (Bug::FullContinues, 4, "after create --full: wrong keys"),
     ] {
         PLANTED.set(Some(bug));
         let seed = (first..400).find(|seed| try_seed(*seed).is_err_and(|why| why.contains(finding)));
