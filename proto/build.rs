@@ -23,6 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Few messages have phases or audits, and all would have to carry their size.
         let mut builder = builder()
             .boxed(".braid.RegionResponse.phases")
+            .boxed(".braid.DecideRequest.last_agent")
             .boxed(".braid.HashRequest.audit")
             .boxed(".braid.HashedPiece.audit");
         for package in ETCD_PACKAGES {

@@ -88,6 +88,7 @@ impl RegionRequest {
     pub fn room(&self) -> Room {
         match &self.op {
             Some(Op::Lock(lock)) => lock.room(),
+            Some(Op::Decide(decide)) if decide.last_agent.is_some() => Room::Owner,
             Some(Op::Decide(_) | Op::Release(_) | Op::Commit(_) | Op::Hold(_) | Op::Outcome(_)) => Room::Ending,
             Some(Op::KeepLease(keep)) if !keep.ids.is_empty() => Room::Ending,
             // A lease that is asked for alone may be ending, and then the answer waits.

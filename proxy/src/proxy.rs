@@ -60,7 +60,7 @@ use crate::watch::Source;
 use crate::watch::service::WatchService;
 use crate::watch::shards::Shards;
 use braid_store_client::RegionClient;
-use braid_store_client::locks::LockTerms;
+use braid_store_client::locks::{LastAgents, LockTerms};
 
 /// A running proxy. It serves clients wherever [`Proxy::serve`] is called.
 pub struct Proxy {
@@ -90,6 +90,7 @@ impl Proxy {
         let shared = Arc::new(Shared {
             regions,
             lock_terms: LockTerms::default(),
+            last_agents: LastAgents::default(),
             write_streak: Default::default(),
             crowd: Default::default(),
             get_bounds: Default::default(),

@@ -29,7 +29,7 @@ use crate::requests::Requests;
 use braid_store_client::RegionClient;
 use braid_store_client::bound::{self, unheard};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::locks::LockTerms;
+use braid_store_client::locks::{LastAgents, LockTerms};
 use crowd::Crowd;
 use page_counts::PageCounts;
 use seen_revision::SeenRevision;
@@ -48,6 +48,7 @@ pub struct Shared {
     pub placement: Arc<PlacementClient>,
     /// The terms in which leaders of regions last took a lock of ours, as far as known.
     pub lock_terms: LockTerms,
+    pub last_agents: LastAgents,
     /// Whether transactions over several regions usually write.
     pub(crate) write_streak: WriteStreak,
     /// Whether there are many of them at once.

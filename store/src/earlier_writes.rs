@@ -6,13 +6,13 @@ use std::sync::Arc;
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_store_client::trace::{self, Phase};
-use braid_store_core::pipeline::{Blocker, Woken};
+use braid_store_core::pipeline::{Blocker, Pipeline, Woken};
 use braid_world::backoff::Backoff;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::multi;
-use crate::region::RegionPeer;
+use crate::region::{RegionPeer, Requester, Waker};
 
 /// How long to wait for a lock before asking its primary. Most locks are gone by then. The wait grows while the primary does not answer:
 /// if its region is lost, each question fails at once.
@@ -31,6 +31,17 @@ pub async fn wait_for_earlier_writes(
     (revision, term): (i64, Term),
     masked: bool,
 ) -> Option<Vec<KeyRange>> {
+    wait_unless(region, spans, (revision, term), masked, |_| false).await
+}
+
+/// The same, but returns early if no lock is in the way and the caller `is_served` by a write in flight.
+pub async fn wait_unless(
+    region: &Arc<RegionPeer>,
+    spans: &[KeyRange],
+    (revision, term): (i64, Term),
+    masked: bool,
+    mut is_served: impl FnMut(&Pipeline<Requester, Waker>) -> bool,
+) -> Option<Vec<KeyRange>> {
     let mut unanswered = 0;
     loop {
         let noted = region.with(|pipeline, effects| {
@@ -46,6 +57,7 @@ pub async fn wait_for_earlier_writes(
             let (sender, receiver) = oneshot::channel();
             match (&locked, in_flight) {
                 (None, None) => return Ok((wiped, None)),
+                (None, Some(_)) if wiped.is_empty() && is_served(pipeline) => return Ok((wiped, None)),
                 (Some(Blocker::InFlight(seq)), _) => pipeline.wait_applied(*seq, sender, effects),
                 (None, Some(seq)) => pipeline.wait_applied(seq, sender, effects),
                 (Some(Blocker::Share(token) | Blocker::Lock { token, .. }), _) => {

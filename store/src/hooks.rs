@@ -77,6 +77,10 @@ impl RegionHooks for RegionPeer {
         });
     }
 
+    fn poll(&self, token: LockToken, txn: TxnId, primary: Bytes) {
+        self.shared().runtime.spawn(multi::poll(self.weak(), multi::Question { token, txn, primary, read_at: 0 }));
+    }
+
     fn register(&self, question: u64, lease: i64, range: KeyRange) {
         self.shared().runtime.spawn(leases::register(self.weak(), question, lease, range));
     }

@@ -121,7 +121,8 @@ fn is_clients(op: &Op) -> bool {
     let of_leases = matches!(op, Op::GrantLease(_) | Op::RevokeLease(_) | Op::KeepLease(_) | Op::LeaseState(_));
     // Reads that come together are counted one by one.
     let is_read = matches!(op, Op::Read(read) if read.together.is_empty());
-    of_leases || is_read || matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Lock(_))
+    let is_last_agent = matches!(op, Op::Decide(decide) if decide.last_agent.is_some());
+    of_leases || is_read || is_last_agent || matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Lock(_))
 }
 
 /// A key that the request touches. If there are several, they take turns.
@@ -135,6 +136,10 @@ fn key_of(op: &Op, turn: u64) -> Option<Bytes> {
             let compares = txn.compare.iter().map(|compare| &compare.key);
             let keys: Vec<&Bytes> = compares.chain(txn.success.iter().filter_map(key_of_op)).collect();
             user_key(keys.get(one_of(keys.len()))?)
+        }
+        Op::Decide(decide) => {
+            let ranges = &decide.last_agent.as_ref()?.ranges;
+            ranges.get(one_of(ranges.len()))?.start.clone()
         }
         Op::Lock(lock) => lock.ranges.get(one_of(lock.ranges.len()))?.start.clone(),
         Op::GrantLease(grant) => lease_key(grant.id),

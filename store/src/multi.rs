@@ -30,6 +30,8 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a failed attempt to deliver a share: its region had no leader for [`DELIVER_TIMEOUT`]. It stays short, because the share's
 /// keys are locked until it is delivered.
 const DELIVER_BACKOFF: Backoff = Backoff::from_millis(200, 2_000);
+/// Pause before each question about a lock that blocks writes.
+const POLL_BACKOFF: Backoff = Backoff::from_millis(10, 100);
 
 /// Ticks every region that has locks or leases, until `stop` is set.
 pub async fn tick(regions: Arc<Regions>, mut stop: watch::Receiver<bool>) {
@@ -73,6 +75,7 @@ pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, rev
     }
 }
 
+#[derive(Clone)]
 pub struct Question {
     pub token: LockToken,
     pub txn: TxnId,
@@ -85,9 +88,13 @@ pub struct Question {
 /// Asks the primary for the outcome of a transaction, and tells the pipeline. Returns whether it has answered.
 pub async fn ask(region: &RegionPeer, question: Question) -> bool {
     let Question { token, txn, primary, read_at } = question;
-    let (region_id, region_version) =
-        region.with(|pipeline, _| (pipeline.region().id, pipeline.region().region_epoch().version));
-    let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(txn), read_at, region_id, region_version });
+    let op = region_request::Op::Outcome(region.with(|pipeline, _| OutcomeRequest {
+        txn: Some(txn),
+        read_at,
+        region_id: pipeline.region().id,
+        region_version: pipeline.region().region_epoch().version,
+        expects_decision: pipeline.expects_decision(token),
+    }));
     let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
     let answer = region.shared().cluster.ask(ask, Timeouts::within(ASK_TIMEOUT)).await;
     let Ok(region_response::Result::Outcome(answer)) = answer else {
@@ -103,9 +110,20 @@ pub async fn ask(region: &RegionPeer, question: Question) -> bool {
     true
 }
 
+/// Repeats a question about a lock that blocks writes. Most locks are gone before the first one.
+pub async fn poll(region: Weak<RegionPeer>, question: Question) {
+    let mut backoff = POLL_BACKOFF;
+    loop {
+        tokio::time::sleep(backoff.advance()).await;
+        let Some(region) = region.upgrade().filter(|region| region.pipeline().needs_polling(question.token)) else {
+            return;
+        };
+        ask(&region, question.clone()).await;
+    }
+}
+
 /// Answers such a question as the primary's leader. The state is sampled first, and leadership is checked last.
 pub async fn outcome(region: Arc<RegionPeer>, question: OutcomeRequest, epoch: RegionEpoch) -> RegionResponse {
-    let txn = question.txn.unwrap_or_default();
     loop {
         let asked = region.with(|pipeline, effects| {
             // A frozen region answers the one that is yet to absorb it, which may wait for this. Others may ask about a record that the
@@ -115,7 +133,7 @@ pub async fn outcome(region: Arc<RegionPeer>, question: OutcomeRequest, epoch: R
             });
             let frozen = pipeline.frozen_term().filter(|_| is_awaited && epoch::serves(pipeline.region(), epoch));
             let term = frozen.map_or_else(|| pipeline.speaks(epoch, |_| true), Ok)?;
-            let outcome = pipeline.outcome(txn);
+            let outcome = pipeline.resolve(&question, effects);
             let waiting = match outcome {
                 TxnOutcome::Wait(seq) => {
                     let (sender, receiver) = oneshot::channel();
@@ -144,14 +162,14 @@ pub async fn outcome(region: Arc<RegionPeer>, question: OutcomeRequest, epoch: R
     }
 }
 
-/// Records that a coordinator is still at work.
+/// Records that a coordinator is still at work, and names this leader.
 pub async fn hold(region: Arc<RegionPeer>, hold: HoldRequest, epoch: RegionEpoch) -> RegionResponse {
-    let held =
-        region.lead(RequestScope { epoch, keys: &[] }, |pipeline, _| pipeline.hold(hold.txn.unwrap_or_default()));
+    let held = region.lead(RequestScope { epoch, keys: &[] }, |pipeline, _| HoldResponse {
+        over: !pipeline.hold(hold.txn.unwrap_or_default()),
+        leader: pipeline.leader_token(),
+    });
     match held {
-        Ok((term, held)) => {
-            region.judged(term, epoch, region_response::Result::Hold(HoldResponse { over: !held })).await
-        }
+        Ok((term, held)) => region.judged(term, epoch, region_response::Result::Hold(held)).await,
         Err(refused) => *refused,
     }
 }

@@ -17,19 +17,22 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::budget::kv_bytes;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{ReadRequest, RegionEpoch, RegionResponse, region_response};
+use braid_proto::range::finish;
 use braid_store_client::bound::Bound;
 use braid_store_client::deadline::request_timeout;
-use braid_store_core::pipeline::busy;
+use braid_store_core::eval::key_value;
+use braid_store_core::pipeline::{Pipeline, busy};
 use braid_world::sabotage;
 
-use crate::earlier_writes::wait_for_earlier_writes;
+use crate::earlier_writes::wait_unless;
 use crate::engine::{Effort, ReadView};
 use crate::frontier;
-use crate::region::{RegionPeer, etcd_error, refusal};
+use crate::region::{RegionPeer, Requester, Waker, etcd_error, refusal};
 use crate::request_scope::{RequestScope, Unanswered};
 
 mod at_length;
@@ -103,16 +106,39 @@ async fn linearizable(
     let compacted = bound.compacted.max(region.data().boundary());
     sabotage!(C2, let compacted = 0);
     let revision = Bound { compacted, ..bound }.read_at(range.revision).map_err(etcd_error)?;
-    let Some(wiped) = waited(timeout, wait_for_earlier_writes(region, asked.keys, (revision, term), true)).await?
-    else {
+    let mut committed = None;
+    let written = wait_unless(region, asked.keys, (revision, term), true, |pipeline| {
+        committed = from_share(region, pipeline, range, &asked.keys[0], revision);
+        committed.is_some()
+    });
+    let Some(wiped) = waited(timeout, written).await? else {
         return Err(region.refuse_not_leader().into());
     };
-    let mut answer = collect(region, range, asked, (revision, bound.revision), wiped, timeout).await?;
+    let mut answer = match committed {
+        Some(answer) => {
+            RangeResponse { header: Some(ResponseHeader { revision: bound.revision, ..Default::default() }), ..*answer }
+        }
+        None => collect(region, range, asked, (revision, bound.revision), wiped, timeout).await?,
+    };
     if read_at == 0 {
         // The proxy may not have heard of the sequencer that gave the bound.
         answer.header.get_or_insert_default().raft_term = region.shared().numbers.term();
     }
     waited(timeout, region.judged(term, asked.epoch, region_response::Result::Range(answer))).await
+}
+
+/// Answers a get from the share of a committed transaction, which then need not be applied first (rule Q2).
+fn from_share(
+    region: &RegionPeer,
+    pipeline: &Pipeline<Requester, Waker>,
+    range: &RangeRequest,
+    span: &KeyRange,
+    revision: i64,
+) -> Option<Box<RangeResponse>> {
+    let version = pipeline.committed(&span.start, revision).filter(|_| span.is_single())?;
+    let mut kvs: Vec<_> = version.record.iter().map(|record| key_value(&span.start, record)).collect();
+    region.shared().cluster.budget().try_take(kvs.iter().map(kv_bytes).sum())?.attach_to_keys(&mut kvs);
+    Some(Box::new(finish(range, kvs, i64::from(version.record.is_some()))))
 }
 
 /// Waits for others on behalf of a read. A `timeout` above that of a request is for reading a page, and does not make waits longer.

@@ -23,7 +23,7 @@ use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::{self, Region, RegionEpoch, RegionResponse, Shortage, StoredLease, region_request};
 use braid_rows::DB;
 use braid_store_core::epoch;
-use braid_store_core::pipeline::{Effect, LeaseWork, Pipeline, Woken, Work};
+use braid_store_core::pipeline::{Decision, Effect, LeaseWork, Pipeline, Woken, Work};
 use braid_store_core::view::Damaged;
 use braid_world::batch;
 use parking_lot::Mutex;
@@ -188,7 +188,7 @@ impl RegionPeer {
         {
             return self.judge(reply, term, answer);
         }
-        if matches!(work, Work::Evaluate(_))
+        if matches!(work, Work::Evaluate(_) | Work::LastAgent(_))
             && batch::is_open()
             && let Some(me) = self.me.upgrade()
         {
@@ -354,6 +354,10 @@ fn without_room(work: &Work, shortage: Shortage) -> Option<RegionResponse> {
     if adds(work) {
         return Some(etcd_error(error::NO_SPACE));
     }
+    if shortage == Shortage::Deletes && matches!(work, Work::LastAgent(_)) {
+        // It must not wait for space while it holds locks.
+        return Some(RegionResponse { result: Some(Decision::OVER), phases: None });
+    }
     (shortage == Shortage::Deletes && matches!(work, Work::Evaluate(_) | Work::Lock(_))).then(|| {
         let what = "deletes are waiting for disk space: compact to the latest revision".to_owned();
         refusal(pb::Refusal { reason: Some(pb::refusal::Reason::Busy(pb::Busy { what, retry_after_ms: 1_000 })) })
@@ -365,6 +369,7 @@ fn adds(work: &Work) -> bool {
     match work {
         Work::Evaluate(request) => request.puts(),
         Work::Lock(lock) => lock.puts,
+        Work::LastAgent(decision) => decision.request.puts(),
         Work::Restore(_) | Work::Load(_) => true,
         Work::Lease(lease) => matches!(lease, LeaseWork::Grant { .. } | LeaseWork::Restore { .. }),
         _ => false,

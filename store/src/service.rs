@@ -1,6 +1,7 @@
 //! How proxies and placement reach this store's regions: in the same process, or over gRPC.
 
 mod connection;
+mod coordinator;
 mod outgoing;
 mod together;
 
@@ -14,17 +15,17 @@ use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{
-    Busy, ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, GrantLeaseRequest,
-    LeaseRange, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Refusal, RegionEpoch, RegionRequest,
-    RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse, TransferLeaderRequest,
-    TransferLeaderResponse, WatchFeed, WatchOrder, region_request,
+    Busy, ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, DecideRequest,
+    GrantLeaseRequest, LeaseRange, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Refusal,
+    RegionEpoch, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse,
+    TransferLeaderRequest, TransferLeaderResponse, WatchFeed, WatchOrder, region_request,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_proto::span::{txn_within, txn_writes};
 use braid_store_client::operation::rule;
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::eval::Request;
-use braid_store_core::pipeline::{LeaseWork, Work, busy};
+use braid_store_core::pipeline::{Decision, LeaseWork, Work, busy};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use prost::Message as _;
@@ -96,6 +97,9 @@ impl RegionService for LocalRegions {
                 once_counted(region, timeout, move |region| self::lock(region, epoch, timeout, lock))
             }
             Some(region_request::Op::Lock(lock)) => self::lock(region, epoch, timeout, lock),
+            Some(region_request::Op::Decide(DecideRequest { txn, last_agent: Some(sent), .. })) => {
+                decide_as_last_agent(region, epoch, timeout, Box::new(Decision::new(txn.unwrap_or_default(), *sent)))
+            }
             Some(region_request::Op::Decide(decide)) => {
                 let span_ok = decide.shares.first().is_some_and(|own| holds(&region, &own.key));
                 work(&region, epoch, Work::Decide(decide), span_ok)
@@ -230,6 +234,7 @@ fn lock_in_turn(
 ) -> BoxFuture<RegionResponse> {
     // A leader that may have lost its quorum should not attract a decision, whose outcome would be unknown to the client.
     lock.early = lock.early && region.handle().lease(region.handle().term());
+    lock.timeout_ms = timeout.as_millis() as u32;
     let key_ranges = lock.ranges.iter().map(|range| (&range.start, &range.end));
     let reads = lock.reads.iter().map(|read| (&read.start, &read.end));
     let range = region.handle().region().range();
@@ -241,6 +246,32 @@ fn lock_in_turn(
     let locked = in_turn(region, turn, work);
     // This may wait a long time for others. A caller that has stopped waiting must not get a lock.
     Box::pin(async move { tokio::time::timeout(timeout, locked).await.unwrap_or_else(|_| refusal(unheard())) })
+}
+
+fn decide_as_last_agent(
+    region: Arc<RegionPeer>,
+    epoch: RegionEpoch,
+    timeout: Duration,
+    decision: Box<Decision>,
+) -> BoxFuture<RegionResponse> {
+    // If this leader has lost its quorum, the outcome would be unknown to the client. A lock request can be repeated instead.
+    if !region.handle().lease(region.handle().term()) && region.leads() {
+        return ready(RegionResponse { result: Some(Decision::OVER), phases: None });
+    }
+    once_cached(
+        region,
+        timeout,
+        decision,
+        |decision| decision.accesses.iter().map(|(span, _)| span.clone()).collect(),
+        move |region, left, decision| {
+            let turn = region.shared().flow.admit(left, || added_bytes(&decision.request));
+            in_turn(region, turn, move |region, reply| {
+                let range = region.handle().region().range();
+                let span_ok = decision.accesses.iter().all(|(span, _)| range.contains_range(span));
+                region.work(Work::LastAgent(decision), epoch, span_ok, reply);
+            })
+        },
+    )
 }
 
 fn write(
@@ -263,17 +294,22 @@ fn spans_of(request: &Request) -> Vec<KeyRange> {
     }
 }
 
+/// What `request` counts for flow control.
+fn added_bytes(request: &Request) -> usize {
+    match request {
+        Request::Put(put) => put.encoded_len(),
+        Request::Txn(txn) if request.puts() => txn.encoded_len(),
+        Request::Txn(_) | Request::DeleteRange(_) => 0,
+    }
+}
+
 fn write_in_turn(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
     request: Request,
 ) -> BoxFuture<RegionResponse> {
-    let turn = region.shared().flow.admit(timeout, || match &request {
-        Request::Put(put) => put.encoded_len(),
-        Request::Txn(txn) if request.puts() => txn.encoded_len(),
-        Request::Txn(_) | Request::DeleteRange(_) => 0,
-    });
+    let turn = region.shared().flow.admit(timeout, || added_bytes(&request));
     in_turn(region, turn, move |region, reply| {
         let range = region.handle().region().range();
         let span_ok = match &request {
@@ -400,9 +436,13 @@ impl RegionStore for RegionStoreService {
             self.check(frame)?;
         }
         let (answers, outgoing) = mpsc::channel(connection::FRAMES_READY);
-        let local = Arc::clone(&self.local);
+        let local = Arc::new(coordinator::CoordinatorConnection::new(Arc::clone(&self.local)));
         let budget = self.regions.shared().cluster.budget().clone();
-        tokio::spawn(connection::serve(local, budget, first, frames, answers));
+        let regions = Arc::clone(&self.regions);
+        tokio::spawn(async move {
+            connection::serve(local.clone(), budget, first, frames, answers).await;
+            local.abort_transactions(&regions);
+        });
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
     }
 

@@ -419,7 +419,8 @@ async fn a_frozen_source_tells_only_its_target_that_a_transaction_is_over() {
         _ = world.faults.stopped() => {}
     }
     let is_told = async |region_id, region_version| {
-        let question = OutcomeRequest { txn: Some(TxnId { high: 1, low: 1 }), read_at: 0, region_id, region_version };
+        let question =
+            OutcomeRequest { txn: Some(TxnId { high: 1, low: 1 }), region_id, region_version, ..Default::default() };
         let frozen = Some(RegionEpoch { version: EPOCH.version + 1, ..EPOCH });
         let op = Some(region_request::Op::Outcome(question));
         let request = RegionRequest { region_id: 2, epoch: frozen, timeout_ms: 5_000, holds_locks: false, op };

@@ -32,6 +32,7 @@ use super::apart::{self, Own};
 use super::attach::{KnownLeases, attach_leases};
 use super::compared;
 use super::fetched::Fetched;
+use super::last_agent;
 use super::locks;
 use super::plan::{self, Part, Plan, PlannedRead, ReadKind, by_region, surely_writes};
 use super::wipe::Segments;
@@ -98,6 +99,11 @@ pub async fn run(
     reachable(shared, plan, timeouts).await?;
     let read_took = begun.elapsed();
     let known = attach_leases(shared, request, &mut parts, timeouts).await?;
+    if known.leases().missing.is_empty()
+        && let Some(answer) = last_agent::run(shared, request, plan, &parts, timeouts).await?
+    {
+        return Ok(answer);
+    }
     let Locked { locks, taken, bound, outcome } =
         Box::pin(with_locks(shared, request, plan, &parts, &known, taken_before, timeouts)).await?;
     if matches!(request, Request::Txn(_)) && !surely_writes(request) {

@@ -27,12 +27,24 @@ pub async fn take(
     puts: bool,
     timeouts: Timeouts,
 ) -> Result<(Locks, Vec<GrantedLock>), Failed> {
+    // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
+    let deferrable = shared.crowd.exists() && !shared.lock_terms.is_wanted(parts[0].key());
+    let (parts, brief) = prepare(shared, parts, puts, deferrable, timeouts).await?;
+    Ok(Locks::take(&shared.regions, &shared.lock_terms, &parts, brief).await?)
+}
+
+/// Waits until the regions of `parts` respond. Returns the lock requests, and their timeouts.
+pub async fn prepare(
+    shared: &Shared,
+    parts: &[Part],
+    puts: bool,
+    deferrable: bool,
+    timeouts: Timeouts,
+) -> Result<(Vec<locks::Part>, Timeouts), Failed> {
     let begun = Instant::now();
     for part in parts {
         shared.regions.ready(&part.route, timeouts).await?;
     }
-    // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
-    let deferrable = shared.crowd.exists() && !shared.lock_terms.is_wanted(parts[0].key());
     let part = |part: &Part| locks::Part {
         region: part.route.region,
         ranges: part.ranges.clone(),
@@ -46,7 +58,7 @@ pub async fn take(
     let parts: Vec<locks::Part> = parts.iter().map(part).collect();
     // A region that has just taken long to answer is only slow. It gets as long again, or no attempt would ever succeed.
     let brief = Timeouts { lost_after: Some(HELD_UP + begun.elapsed()), ..timeouts };
-    Ok(Locks::take(&shared.regions, &shared.lock_terms, &parts, brief).await?)
+    Ok((parts, brief))
 }
 
 /// Releases the locks of a transaction that ends without a decision. Fails if they have not existed until now: then others may have changed

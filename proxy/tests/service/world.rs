@@ -364,6 +364,11 @@ struct FakeStore {
 
 impl RegionService for FakeStore {
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
+        // Like those of version 0.4.0, these stores cannot be last agents.
+        if matches!(request.op, Some(region_request::Op::Hold(hold)) if hold.txn.is_none()) {
+            let result = Some(region_response::Result::Hold(HoldResponse::default()));
+            return Box::pin(std::future::ready(RegionResponse { result, phases: None }));
+        }
         let mut state = self.world.state.lock();
         let name = op_name(request.op.as_ref());
         let locks = if request.holds_locks { " under locks" } else { "" };
@@ -512,7 +517,7 @@ impl State {
             }
             Some(region_request::Op::Hash(hash)) => self.hash(&region, &hash),
             Some(region_request::Op::Versions(_)) => region_response::Result::Versions(Default::default()),
-            Some(region_request::Op::Hold(_)) => region_response::Result::Hold(HoldResponse { over: false }),
+            Some(region_request::Op::Hold(_)) => region_response::Result::Hold(HoldResponse::default()),
             Some(op) => self.lease_op(&region, op),
             None => panic!("a request without an operation"),
         }

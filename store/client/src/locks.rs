@@ -16,6 +16,8 @@
 //!    region's keys alone, and tell the caller to start again.
 //!
 //! Meanwhile, the primary gets signs of life. The caller finds out what changes under the locks, and ends with [`Locks::decide`].
+//!
+//! Small transactions on single keys try [`LastAgents::commit`] first, which leaves one region unlocked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,10 +39,12 @@ use tonic::Status;
 use crate::deadline::Timeouts;
 use crate::regions::{Ask, NoAnswer, RegionClient};
 
+mod last_agent;
 mod taking;
 mod terms;
 #[cfg(test)]
 mod tests;
+pub use last_agent::{LastAgentOutcome, LastAgents};
 use taking::Taking;
 pub use terms::LockTerms;
 
@@ -130,6 +134,8 @@ pub struct Locks {
     primary: Bytes,
     /// Whether the primary's lock may end with its leader, at any time.
     early: bool,
+    /// Whether the primary is not locked (rule M10).
+    has_last_agent: bool,
     /// A key in each region where a lock may be held or waited for, and may be released from here.
     asked: Vec<Bytes>,
     /// The primary's lock, while it is unknown whether the primary has got the decision.
@@ -184,6 +190,7 @@ impl Locks {
             begun: Moment::now(),
             primary: parts[0].key().clone(),
             early: parts[0].early,
+            has_last_agent: false,
             asked: Vec::new(),
             in_doubt: None,
             holding: None,
@@ -221,7 +228,7 @@ impl Locks {
     pub async fn decide(mut self, shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, NotDecided> {
         let asked = std::mem::take(&mut self.asked);
         self.in_doubt = self.only_lock_of_primary(&shares);
-        let op = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares });
+        let op = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares, last_agent: None });
         let ask = Ask { anchor: &self.primary, within: |_: &_| true, op: &op };
         let why = match self.regions.ask(ask, timeouts).await {
             Ok(region_response::Result::Decide(DecideResponse { over: false, revision })) => {
@@ -295,6 +302,8 @@ impl Locks {
             decided,
             early: part.early,
             deferrable: part.deferrable,
+            last_agent: self.has_last_agent,
+            ..LockRequest::default()
         });
         let within = |range: &KeyRange| part.lies_in(range);
         let ask = Ask { anchor: part.key(), within, op: &op };

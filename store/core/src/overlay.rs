@@ -47,6 +47,8 @@ struct Item {
     /// The newest revision that this process had heard of before requesting the write's number. The number is greater. Exclusive.
     floor: i64,
     numbered: bool,
+    /// Its transaction has committed, whatever becomes of this write.
+    committed: bool,
     keys: SmallVec<[Bytes; 1]>,
 }
 
@@ -86,13 +88,14 @@ impl Overlay {
                 }
             }
         }
-        self.items.push_back(Item { seq, floor: heard, numbered: false, keys });
+        self.items.push_back(Item { seq, floor: heard, numbered: false, committed: false, keys });
     }
 
     /// Like [`Self::push`], for changes whose revision is known already: a transaction over several regions has happened at `revision`.
     pub fn push_known(&mut self, seq: u64, revision: i64, changes: &[Change]) {
         self.push(seq, revision - 1, changes);
         self.resolve(seq, revision);
+        self.items.back_mut().expect("pushed above").committed = true;
     }
 
     /// Write `seq` has got its number, `revision`.
@@ -166,8 +169,13 @@ impl Overlay {
 
     /// The newest write in flight that changes a key of `range` at or below `revision`, or may do so because its number is unknown.
     pub fn touches_at(&self, range: &KeyRange, revision: i64) -> Option<u64> {
-        let matters = |version: &&Version| version.revision <= revision || version.revision >= PENDING;
-        self.versions(range).filter_map(|(_, versions)| Some(versions.iter().rev().find(matters)?.seq)).max()
+        self.versions(range).filter_map(|(_, versions)| Some(newest_at(versions, revision)?.seq)).max()
+    }
+
+    /// The version of `key` that [`Self::touches_at`] finds, if it came from [`Self::push_known`].
+    pub fn committed_at(&self, key: &[u8], revision: i64) -> Option<&Version> {
+        let version = newest_at(self.keys.get(key)?, revision)?;
+        self.items[self.position(version.seq)?].committed.then_some(version)
     }
 
     /// The number of write `seq` is not known yet, but greater than this.
@@ -217,4 +225,9 @@ impl Overlay {
             entry.remove();
         }
     }
+}
+
+/// The newest of `versions` that is, or may be, at or below `revision`.
+fn newest_at(versions: &[Version], revision: i64) -> Option<&Version> {
+    versions.iter().rev().find(|version| version.revision <= revision || version.revision >= PENDING)
 }

@@ -48,6 +48,7 @@ use braid_proto::pb::{self, Peer, Refusal, Region, RegionEpoch, refusal};
 
 use crate::commit_groups::Requests;
 use crate::epoch;
+use crate::overlay::Version;
 use crate::view::{BaseView, Damaged};
 
 mod answers;
@@ -80,7 +81,7 @@ pub use leases::{
     EXPIRING_MAX, Keep, LeaseState, LeaseTable, LeaseWork, Registered, checkpoint_ms, extension_ms, lease_keys_at_once,
     revocation_continues,
 };
-pub use multi::{ASK_TICKS, Blocker, FINISHED_WAIT_MS, LOCKS_MAX, SILENT_TICKS_MAX, TxnOutcome};
+pub use multi::{ASK_TICKS, Blocker, Decision, FINISHED_WAIT_MS, LOCKS_MAX, SILENT_TICKS_MAX, TxnOutcome};
 use queue::Queued;
 use reign::Reign;
 pub use reign::ReignId;
@@ -270,8 +271,11 @@ impl<R, W> Pipeline<R, W> {
     pub fn at(&mut self, now: u64) {
         let passed = now.saturating_sub(self.lasting.now);
         self.lasting.now += passed;
-        if self.state.reign().is_some_and(|reign| reign.unproposed.is_asking()) {
-            self.lasting.numbers_ms += passed;
+        if let Some(reign) = self.state.reign_mut() {
+            reign.queue.now_ms = self.lasting.now;
+            if reign.unproposed.is_asking() {
+                self.lasting.numbers_ms += passed;
+            }
         }
         if !self.lasting.entries.is_empty() {
             self.lasting.entries_ms += passed;
@@ -345,6 +349,12 @@ impl<R, W> Pipeline<R, W> {
     /// The newest write in flight that a read of `range` at `revision` must wait for, if there is one (rule Q2).
     pub fn in_flight(&self, range: &KeyRange, revision: i64) -> Option<u64> {
         self.state.reign()?.overlay.touches_at(range, revision)
+    }
+
+    /// The version of `key` at `revision`, if it belongs to a share in flight. Its transaction has committed, so a read need not wait
+    /// until the share is applied (rule Q2). Check [`Self::locked`] at the same moment.
+    pub fn committed(&self, key: &[u8], revision: i64) -> Option<&Version> {
+        self.state.reign()?.overlay.committed_at(key, revision)
     }
 
     /// Wakes `reader` when write `seq` is applied.

@@ -7,7 +7,7 @@
 //! | `Judge`, `Reply`, `Wake`, `Drained` | notifying the caller | |
 //! | `Resume` | a task of its own | `resume` |
 //! | `Broken` | raft, which begins a new term | |
-//! | `Deliver`, `Ask` | modules that know other regions: [`RegionHooks`] | `delivered`, `on_outcome` |
+//! | `Deliver`, `Ask`, `Poll` | modules that know other regions: [`RegionHooks`] | `delivered`, `on_outcome` |
 //! | `Register`, `Revoke` | the same | `registered`, `lease_keys_gone`, `lease_keys_stay` |
 
 use std::sync::Arc;
@@ -39,6 +39,9 @@ pub trait RegionHooks {
 
     /// Asks for the outcome of a transaction that has locks here. See [`Effect::Ask`].
     fn ask(&self, lock: LockToken, txn: TxnId, primary: Bytes);
+
+    /// The same at short intervals. See [`Effect::Poll`].
+    fn poll(&self, lock: LockToken, txn: TxnId, primary: Bytes);
 
     /// Has this region's range added to the record of a lease, for a put. See [`Effect::Register`].
     fn register(&self, question: u64, lease: i64, range: KeyRange);
@@ -135,6 +138,7 @@ impl RegionPeer {
             }
             Effect::Deliver { token, txn, revision, share } => self.deliver(token, txn, revision, share),
             Effect::Ask { token, txn, primary } => self.ask(token, txn, primary),
+            Effect::Poll { token, txn, primary } => self.poll(token, txn, primary),
             Effect::Register { question, lease, range } => self.register(question, lease, range),
             Effect::Revoke { lease, ranges } => self.revoke(lease, ranges),
         }

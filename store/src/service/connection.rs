@@ -129,6 +129,7 @@ fn call(local: &dyn RegionService, budget: &Budget, request: RegionRequest) -> B
     let bytes = match &request.op {
         Some(region_request::Op::Put(put)) => put.key.len() + put.value.len(),
         Some(region_request::Op::Txn(txn)) => txn.encoded_len(),
+        Some(region_request::Op::Decide(decide)) if decide.last_agent.is_some() => decide.encoded_len(),
         _ => 0,
     };
     if bytes * WRITE_COPIES < UNCOUNTED_BYTES {

@@ -10,9 +10,9 @@ use std::time::Duration;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{
-    Change, CommitRequest, DecideRequest, DecideResponse, HoldRequest, LockRange, LockRead, LockRequest, LockResponse,
-    LockToken, LockedData, OutcomeRequest, OutcomeResponse, ReleaseRequest, Share, TxnId, Wipe, outcome_response,
-    region_request, region_response,
+    Change, CommitRequest, DecideRequest, DecideResponse, HoldRequest, LastAgent, LockRange, LockRead, LockRequest,
+    LockResponse, LockToken, LockedData, OutcomeRequest, OutcomeResponse, Participant, ReleaseRequest, Share, TxnId,
+    Wipe, outcome_response, region_request, region_response,
 };
 use braid_store_core::pipeline::SILENT_TICKS_MAX;
 use braid_store_core::placeholder::OWN;
@@ -79,6 +79,8 @@ pub struct Coordinator {
     beside: (u64, u64),
     /// Whether the primary may respond before its lock is in the log, and every step may wait for company.
     pub early: bool,
+    /// The leader of the first part, if that is not locked and decides as the last agent.
+    last_agent: Option<LockToken>,
     /// The revisions at which its keys were put before.
     pub seeded: Vec<i64>,
     holding: Option<JoinHandle<()>>,
@@ -105,6 +107,7 @@ impl Coordinator {
             taken: BTreeMap::new(),
             beside: (0, 0),
             early: false,
+            last_agent: None,
             seeded,
             holding: None,
         }
@@ -118,7 +121,7 @@ impl Coordinator {
 
     /// Locks all parts that are left.
     pub async fn lock_all(&mut self) {
-        while self.taken.len() < self.parts.len() {
+        while self.last_agent.is_none() && self.taken.len() < self.parts.len() {
             self.lock().await;
         }
     }
@@ -143,6 +146,16 @@ impl Coordinator {
             self.taken.clear();
             self.txn.high += 2;
             self.lock_others().await;
+        }
+    }
+
+    /// Locks all parts but the first, whose leader becomes the last agent.
+    pub async fn lock_for_last_agent(&mut self) {
+        let answer = self.world.ask(&self.anchor(0), region_request::Op::Hold(HoldRequest::default()), LIMIT).await;
+        let region_response::Result::Hold(answer) = answer else { panic!("{}: {answer:?}", self.name) };
+        self.last_agent = Some(answer.leader.expect("a leader of this version"));
+        for part in 1..self.parts.len() {
+            assert!(self.try_lock(part).await, "{}: part {part} is not locked", self.name);
         }
     }
 
@@ -214,6 +227,9 @@ impl Coordinator {
             region_response::Result::Decide(DecideResponse { over: true, .. }) => Ok(DecisionResult::Over),
             region_response::Result::Decide(decide) => {
                 Ok(DecisionResult::Revision(self.world.sequencer.uses(decide.revision)))
+            }
+            region_response::Result::Txn(txn) => {
+                Ok(DecisionResult::Revision(self.world.sequencer.uses(txn.header.expect("a header").revision)))
             }
             other => Err(other),
         }
@@ -309,13 +325,22 @@ impl Coordinator {
         let (txn, primary, puts) = (Some(self.txn), self.anchor(0), true);
         let lock =
             LockRequest { txn, primary, ranges, reads, wait, puts, primary_region, primary_term, ..Default::default() };
-        region_request::Op::Lock(LockRequest { early: self.early, deferrable: self.early, ..lock })
+        region_request::Op::Lock(LockRequest {
+            early: self.early,
+            deferrable: self.early,
+            last_agent: self.last_agent.is_some(),
+            ..lock
+        })
     }
 
     /// Decides to do nothing but the wipes, as a large DeleteRange does. Returns the revision.
     pub async fn decide_wipes(&self) -> i64 {
         let shares = self.shares().into_iter().map(|share| Share { changes: Vec::new(), subs: Vec::new(), ..share });
-        let decide = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares: shares.collect() });
+        let decide = region_request::Op::Decide(DecideRequest {
+            txn: Some(self.txn),
+            shares: shares.collect(),
+            last_agent: None,
+        });
         match self.world.ask_once(&self.anchor(0), decide, LIMIT).await {
             region_response::Result::Decide(decided) if !decided.over => self.world.sequencer.uses(decided.revision),
             other => panic!("{}: {other:?}", self.name),
@@ -323,7 +348,32 @@ impl Coordinator {
     }
 
     fn decide_op(&self) -> region_request::Op {
-        region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares: self.shares() })
+        let last_agent = self.last_agent.map(|leader| Box::new(self.for_last_agent(leader)));
+        let shares =
+            if last_agent.is_some() { vec![Share { key: self.anchor(0), ..Share::default() }] } else { self.shares() };
+        region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares, last_agent })
+    }
+
+    fn for_last_agent(&self, leader: LockToken) -> LastAgent {
+        let keys =
+            self.parts.iter().flat_map(|part| [absent(part.letter, &self.name), existing(part.letter, &self.name)]);
+        let put = |key: String| PutRequest { key: text(&key), value: text("new"), ..Default::default() };
+        let success = keys.map(|key| RequestOp { request: Some(request_op::Request::RequestPut(put(key))) }).collect();
+        let locked = |range: KeyRange| LockRange { start: range.start, end: range.end, exclusive: true };
+        let ranges = |part| self.ranges(part).into_iter().map(locked).collect();
+        let participants = self.taken.iter().map(|(part, taken)| Participant {
+            token: Some(taken.token),
+            ranges: ranges(*part),
+            attaches: Vec::new(),
+            kvs: taken.data.iter().flat_map(|data| data.kvs.clone()).collect(),
+        });
+        LastAgent {
+            txn: Some(TxnRequest { success, ..Default::default() }),
+            leader: Some(leader),
+            ranges: ranges(0),
+            participants: participants.collect(),
+            ..LastAgent::default()
+        }
     }
 
     fn shares(&self) -> Vec<Share> {

@@ -58,6 +58,12 @@ pub enum Step {
     AllLockedAtOnce,
     /// It has begun like that, but the primary is not locked.
     OthersLocked,
+    /// It has locked all regions but its last agent.
+    LastAgentReady,
+    /// It has sent the last agent the transaction, and ignores the answer.
+    LastAgentSent,
+    /// The last agent has committed, but no other region knows of it.
+    LastAgentDecided,
     /// It has released its locks, but only the primary got that message.
     PrimaryReleased,
     /// It has released its locks, but only a participant got that message.
@@ -255,6 +261,9 @@ impl Run {
         match point.step {
             Step::OthersLocked => coordinator.lock_others().await,
             Step::AllLockedAtOnce => coordinator.lock_at_once().await,
+            Step::LastAgentReady | Step::LastAgentSent | Step::LastAgentDecided => {
+                coordinator.lock_for_last_agent().await
+            }
             _ => coordinator.lock().await,
         }
         if point.then != Then::Dies && point.then != Then::WakesUpTooLate {
@@ -268,12 +277,12 @@ impl Run {
         }
         match point.step {
             Step::PrimaryLocked | Step::SomeLocked | Step::AllLocked | Step::AllLockedEarly => {}
-            Step::OthersLocked | Step::AllLockedAtOnce => {}
+            Step::OthersLocked | Step::AllLockedAtOnce | Step::LastAgentReady => {}
             Step::PrimaryReleased => coordinator.release(0).await,
             Step::ParticipantReleased => coordinator.release(1).await,
-            Step::DecisionSent | Step::WipeSent => coordinator.send_decision(),
+            Step::DecisionSent | Step::WipeSent | Step::LastAgentSent => coordinator.send_decision(),
             Step::WipeDecided => decided = coordinator.decide().await,
-            Step::DecidedNotDelivered => {
+            Step::DecidedNotDelivered | Step::LastAgentDecided => {
                 let arrived = world.faults.arrived();
                 decided = coordinator.decide().await;
                 assert_eq!(world.faults.arrived(), arrived, "{}: no share has arrived", point.name);

@@ -74,7 +74,7 @@ const fn rare(name: &'static str, situation: fn(Setup) -> Setup, symptoms: Sympt
 }
 
 /// All rules, each with its symptoms, and the first seed that has noticed its breach.
-pub const RULES: [Rule; 71] = [
+pub const RULES: [Rule; 72] = [
     line("R1", &["repeated write", "repeated revision"]),
     part("R2", Bug::Prefetches, &["real time"]),
     rare("R3", restarts, HOLES),
@@ -111,6 +111,7 @@ pub const RULES: [Rule; 71] = [
     line("M7", &["split transaction", "frontier_said"]),
     rare("M8", long_work, WRONG),
     line("M9", &["wrong answer", UNLIKE_ETCD]),
+    line("M10", SUPERSEDES),
     part("F1", Bug::HastyPromise, &["frontier_heard"]),
     line("F2", &["frontier_said"]),
     line("F3", &["frontier_heard", "lost event"]).since(12),

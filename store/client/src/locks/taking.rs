@@ -178,4 +178,4 @@ impl<'a> Taking<'a> {
 }
 
 /// Why a transaction must be evaluated again before it locks anything.
-const FAILS: &str = "compare";
+pub const FAILS: &str = "compare";

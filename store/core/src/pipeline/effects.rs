@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::barrier::BarrierId;
 use super::leases::LeaseWork;
+use super::multi::Decision;
 use crate::eval::Request;
 
 /// Identifies a numbering request of a pipeline. Only answers to the newest one count.
@@ -93,6 +94,8 @@ pub enum Effect<R, W> {
         /// Its primary key.
         primary: Bytes,
     },
+    /// Work waits for this undecided lock. Ask its primary at short intervals while [`super::Pipeline::needs_polling`].
+    Poll { token: LockToken, txn: TxnId, primary: Bytes },
     /// Make sure that `range` is in the record of `lease`, if the lease exists, then call [`super::Pipeline::registered`].
     Register {
         /// The id to pass to it.
@@ -129,6 +132,8 @@ pub enum Work {
     Evaluate(Request),
     Lock(pb::LockRequest),
     Decide(pb::DecideRequest),
+    /// Evaluate and decide a transaction that has locked only the other regions.
+    LastAgent(Box<Decision>),
     /// Release everything that a transaction has locked here.
     Release(TxnId),
     /// Release this lock, while its transaction continues.
@@ -151,6 +156,7 @@ impl Work {
     pub(super) fn room(&self) -> Room {
         match self {
             Self::Lock(lock) => lock.room(),
+            Self::LastAgent(_) => Room::Owner,
             Self::Decide(_) | Self::Release(_) | Self::GiveBack(_) | Self::Commit(_) | Self::Step(_) | Self::Tidy => {
                 Room::Ending
             }

@@ -36,9 +36,14 @@ impl<R, W> Evaluator<'_, R, W> {
         let mut all_read = Ok(());
         while !is_stopped
             && self.reign.unproposed.bytes() + self.lasting.entries.bytes() < IN_FLIGHT_BYTES_MAX
-            && let Some(head) = self.reign.queue.pop()
+            && let Some(mut head) = self.reign.queue.pop()
         {
+            let (contended, position, before) = (head.contended.take(), head.position, self.reign.locks.len());
             all_read = all_read.and(self.evaluate(head));
+            if let Some(keys) = contended.filter(|_| self.reign.locks.len() == before) {
+                let Reign { queue, locks, .. } = &mut *self.reign;
+                queue.unpark_behind(position, *keys, |accesses| locks.conflict_with(accesses));
+            }
         }
         all_read
     }
@@ -49,8 +54,10 @@ impl<R, W> Evaluator<'_, R, W> {
         {
             (self.lasting.on_unparked)(to, self.lasting.wait_times());
         }
-        let needs_caller =
-            matches!(head.work, Work::Evaluate(_) | Work::Lease(LeaseWork::Keys { .. } | LeaseWork::Detach(_)));
+        let needs_caller = matches!(
+            head.work,
+            Work::Evaluate(_) | Work::LastAgent(_) | Work::Lease(LeaseWork::Keys { .. } | LeaseWork::Detach(_))
+        );
         if needs_caller && head.to.as_ref().is_some_and(self.lasting.is_gone) {
             // With a slow disk, most clients may give up before it is their turn. Their requests would delay those who still wait.
             return Ok(());
@@ -130,7 +137,7 @@ impl<R, W> Evaluator<'_, R, W> {
         }
     }
 
-    fn block(&mut self, head: Queued<R>, awaited: Awaited) {
+    pub fn block(&mut self, head: Queued<R>, awaited: Awaited) {
         let has_happened = match awaited {
             Awaited::Number(seq) => self.reign.numbers.knows(seq) || seq <= self.reign.applied,
             Awaited::Applied(seq) => seq <= self.reign.applied,
@@ -144,6 +151,7 @@ impl<R, W> Evaluator<'_, R, W> {
     /// Parks `head` until a lock that blocks its `accesses` is released. If too many wait already, it is refused, and its sender repeats
     /// it. So the queue keeps room for requests that need not wait.
     pub fn park(&mut self, head: Queued<R>, accesses: Vec<(KeyRange, bool)>) {
+        self.poll_primaries(&accesses);
         match !head.was_parked && head.work.room() == Room::Usual && self.reign.queue.parked().len() >= PARKED_MAX {
             true => self.refuse(head.to, busy("too many requests are waiting for locks")),
             false => self.reign.queue.park(head, accesses),

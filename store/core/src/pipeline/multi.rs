@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | coordinator | lock | writes a row through the log, and returns the data under the lock; the primary at once (`taking`) |
 //! | coordinator | decide (primary) | takes a number, and writes the own share and a record of all others in one entry (`deciding`) |
+//! | coordinator | decide (last agent) | the same without a lock here: evaluates the transaction itself (`last_agent`) |
 //! | coordinator | release | ends undecided locks: all of the transaction, or one |
 //! | primary | commit | writes a share and unlocks, in one entry |
 //! | itself | step | deletes the next keys of a large share (`wiping`) |
@@ -28,8 +29,10 @@ mod deciding;
 mod denied;
 mod finished;
 mod holders;
+mod last_agent;
 mod lock;
 mod locks;
+mod resolving;
 mod taking;
 mod wants;
 mod wiping;
@@ -37,9 +40,11 @@ mod wiping;
 pub use deciding::fill_row;
 pub use denied::Denied;
 pub use finished::{FINISHED_WAIT_MS, FinishedRecords};
+pub use last_agent::Decision;
 pub use lock::Lock;
 pub use locks::{ASK_TICKS, LOCKS_MAX, LockTable, OVERDUE_TICKS, SILENT_TICKS_MAX};
 use taking::{MayLock, wanted};
+pub use wants::Wants;
 #[cfg(test)]
 pub use wiping::{PROGRESS_TICKS, WIPE_KEYS};
 pub use wiping::{is_wipe_full, wipe_bytes, wiped_at_once};
@@ -217,7 +222,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 let wanted = wanted(&request);
                 let Reign { barrier, locks, .. } = &mut *self.reign;
                 let passed = barrier.take_if(|barrier| barrier.lets_through(&request, &wanted, locks));
-                let may_lock = self.may_lock(to.as_ref(), &request, &wanted, passed.as_ref());
+                let may_lock = self.may_lock(to.as_ref(), head.position, &request, &wanted, passed.as_ref());
                 self.reign.barrier = self.reign.barrier.take().or(passed);
                 match may_lock {
                     MayLock::Now => self.lock(to, request, &wanted)?,
@@ -230,6 +235,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 }
             }
             Work::Decide(request) => self.decide(to, request),
+            work @ Work::LastAgent(_) => return self.decide_as_last_agent(Queued { to, work, ..head }),
             Work::Release(txn) => self.release(to, txn),
             Work::GiveBack(token) => self.give_up(to, |lock| lock.token() == token),
             Work::Commit(request) => self.commit(to, request),

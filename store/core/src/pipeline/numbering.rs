@@ -5,7 +5,7 @@ use braid_world::sabotage;
 
 use super::answers::{refuse, reply, timed_out, unknown};
 use super::entries::Entry;
-use super::multi::fill_row;
+use super::multi::{Decision, fill_row};
 use super::reign::Reign;
 use super::terms::State;
 use super::unproposed::{Batch, Item, Numbering};
@@ -106,6 +106,10 @@ impl<R, W> Reign<R, W> {
         for mut item in batch.items {
             let (own, before) = match item.numbering {
                 Numbering::Bound => {
+                    // The keys of an aborted transaction may have changed below the bound (rule M1).
+                    if item.under_locks.as_deref().is_some_and(|(txn, seq)| !self.led.denied.allows(*txn, *seq)) {
+                        item.response = Decision::OVER;
+                    }
                     let bound = counter;
                     sabotage!(N1, let bound = base - 1);
                     eval::fill(&mut item.response, &|seq| self.numbers.of(seq), None, bound);

@@ -5,15 +5,16 @@
 //!
 //! Two kinds of work delay nobody. Work is set aside while it needs a bound, which it needs only once, or while it waits for its turn
 //! to read the keys of a lease. Work that meets a lock is parked. When the lock is released, the work that waited for it is evaluated again,
-//! before everything that came later (rule M2).
+//! before everything that came later (rule M2). Of the transactions that wait to lock the same keys, only the first is woken.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
-use braid_proto::pb::{RegionEpoch, TxnId};
+use braid_proto::pb::{LockRequest, RegionEpoch, TxnId};
 
 use super::leases::Listing;
+use super::multi::Wants;
 use super::numbers::Numbers;
 use super::{BatchId, Work};
 
@@ -29,6 +30,12 @@ pub struct Queued<R> {
     pub is_bounded: bool,
     /// Whether it has waited for a lock. Then it waits for no turn, or later locks could pass it every time (rule M2).
     pub was_parked: bool,
+    /// Its place among parked work, which it keeps if it is parked again.
+    pub position: Position,
+    /// When it becomes [`Priority::Late`], once it is parked.
+    pub late_at_ms: u64,
+    /// Its keys, if others stay parked because it is about to lock them. They must be woken if it does not.
+    pub contended: Option<Box<KeySet>>,
     /// The keys of a lease that it has listed so far.
     pub listing: Option<Box<Listing>>,
     /// For a list of a lease's keys: the newest seq when it was first evaluated. It does not wait for later locks.
@@ -45,10 +52,32 @@ impl<R> Queued<R> {
             missing: Vec::new(),
             is_bounded: false,
             was_parked: false,
+            position: Position::NEW,
+            late_at_ms: u64::MAX,
+            contended: None,
             listing: None,
             arrived: None,
         }
     }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    /// The decision of a last agent. It holds locks elsewhere, and takes none here.
+    Decision,
+    Normal,
+    /// The first lock of a transaction that has used two thirds of its time. In order of arrival, an overloaded key would go only to
+    /// transactions that time out before they commit.
+    Late,
+}
+
+/// Orders parked work by priority, then by arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position(Priority, u64);
+
+impl Position {
+    /// Of work that was never parked.
+    const NEW: Self = Self(Priority::Normal, u64::MAX);
 }
 
 /// Work that waits for locks to be released.
@@ -56,6 +85,22 @@ pub struct Parked<R> {
     pub queued: Queued<R>,
     /// What it reads or, if the flag is set, writes. New locks there must not overtake it.
     pub accesses: Vec<(KeyRange, bool)>,
+}
+
+impl<R> Parked<R> {
+    fn keys(&self) -> impl Iterator<Item = KeyRange> {
+        self.accesses.iter().map(|(span, _)| span.clone())
+    }
+
+    fn overlaps(&self, keys: &KeySet) -> bool {
+        self.accesses.iter().any(|(span, _)| keys.overlaps(span))
+    }
+}
+
+/// The request, if `work` waits for the first lock of its transaction.
+fn first_lock(work: &Work) -> Option<&LockRequest> {
+    let Work::Lock(lock) = work else { return None };
+    (lock.wait && lock.ranges.first().is_some_and(|first| first.start == lock.primary)).then_some(lock)
 }
 
 /// A write in flight that work may wait for.
@@ -74,13 +119,23 @@ pub struct Queue<R> {
     blocked: Option<Awaited>,
     /// Work that is set aside, by id.
     aside: BTreeMap<u64, Queued<R>>,
-    /// Work that waits for locks to be released, in order of arrival.
+    /// Work that waits for locks to be released, by position.
     parked: Vec<Parked<R>>,
+    /// How much work was ever parked.
+    arrivals: u64,
+    pub now_ms: u64,
 }
 
 impl<R> Queue<R> {
     pub fn new() -> Self {
-        Self { line: VecDeque::new(), blocked: None, aside: BTreeMap::new(), parked: Vec::new() }
+        Self {
+            line: VecDeque::new(),
+            blocked: None,
+            aside: BTreeMap::new(),
+            parked: Vec::new(),
+            arrivals: 0,
+            now_ms: 0,
+        }
     }
 
     /// The amount of waiting work, wherever it waits.
@@ -152,28 +207,89 @@ impl<R> Queue<R> {
     }
 
     /// Parks work until a lock that blocks its `accesses` is released.
-    pub fn park(&mut self, queued: Queued<R>, accesses: Vec<(KeyRange, bool)>) {
-        self.parked.push(Parked { queued: Queued { was_parked: true, ..queued }, accesses });
+    pub fn park(&mut self, mut queued: Queued<R>, accesses: Vec<(KeyRange, bool)>) {
+        if queued.position == Position::NEW {
+            self.arrivals += 1;
+            let priority =
+                if matches!(queued.work, Work::LastAgent(_)) { Priority::Decision } else { Priority::Normal };
+            queued.position = Position(priority, self.arrivals);
+            if let Some(lock) = first_lock(&queued.work).filter(|lock| lock.timeout_ms > 0) {
+                queued.late_at_ms = self.now_ms + u64::from(lock.timeout_ms) * 2 / 3;
+            }
+        }
+        let at = self.parked.partition_point(|parked| parked.queued.position < queued.position);
+        self.parked.insert(at, Parked { queued: Queued { was_parked: true, ..queued }, accesses });
     }
 
-    /// Work that waits for locks to be released, in order of arrival.
+    /// Work that waits for locks to be released, by position.
     pub fn parked(&self) -> impl ExactSizeIterator<Item = &Parked<R>> {
         self.parked.iter()
     }
 
-    /// Locks on `keys` were released. Work that waits there is evaluated again, and so is work that waits behind it. `None`: work anywhere
-    /// may have waited for them.
+    pub fn parked_before(&self, position: Position) -> impl Iterator<Item = &Parked<R>> {
+        self.parked.iter().take_while(move |parked| parked.queued.position < position)
+    }
+
+    /// Locks on `keys` were released. Work that waits there is evaluated again, and so is work that waits behind it, except for first locks
+    /// that would only meet the next owner. `None`: work anywhere may have waited for them.
     pub fn unpark_at(&mut self, keys: Option<KeySet>) {
+        let demoted = self.demote_late();
         let Some(mut keys) = keys else { return self.unpark() };
-        let waits = |parked: &mut Parked<R>| {
-            let waits = parked.accesses.iter().any(|(span, _)| keys.overlaps(span));
-            if waits {
-                keys.extend(parked.accesses.iter().map(|(span, _)| span.clone()));
+        keys.extend(demoted);
+        let mut next_owner: Option<Wants> = None;
+        let wakes = |parked: &mut Parked<R>| {
+            if !parked.overlaps(&keys) {
+                return false;
             }
-            waits
+            if first_lock(&parked.queued.work).is_some() {
+                if next_owner.as_ref().is_some_and(|wants| wants.meet(&parked.accesses)) {
+                    return false;
+                }
+                next_owner = Some(Wants::of(&parked.accesses));
+                parked.queued.contended = Some(Box::new(parked.keys().collect()));
+            }
+            keys.extend(parked.keys());
+            true
         };
-        let again = self.parked.extract_if(.., waits).map(|parked| parked.queued).collect();
+        let again = self.parked.extract_if(.., wakes).map(|parked| parked.queued).collect();
         self.put_first(again);
+    }
+
+    /// The request at `position` has not locked `keys`. Work that waits behind it is evaluated again, unless it `is_blocked` by a lock.
+    pub fn unpark_behind(
+        &mut self,
+        position: Position,
+        mut keys: KeySet,
+        is_blocked: impl Fn(&[(KeyRange, bool)]) -> bool,
+    ) {
+        let wakes = |parked: &mut Parked<R>| {
+            let wakes = parked.queued.position > position && parked.overlaps(&keys) && !is_blocked(&parked.accesses);
+            if wakes {
+                keys.extend(parked.keys());
+            }
+            wakes
+        };
+        let mut again: Vec<_> = self.parked.extract_if(.., wakes).map(|parked| parked.queued).collect();
+        if !again.is_empty() {
+            // Work that was woken with that request keeps its order among them.
+            let woken = self.line.iter().take_while(|queued| queued.was_parked).count();
+            again.extend(self.line.drain(..woken));
+            again.sort_by_key(|queued| queued.position);
+            self.put_first(again);
+        }
+    }
+
+    /// Moves requests that have become late behind the others. Returns their keys, where others may have waited for them.
+    fn demote_late(&mut self) -> Vec<KeyRange> {
+        let mut keys = Vec::new();
+        for parked in self.parked.iter_mut().filter(|parked| parked.queued.late_at_ms <= self.now_ms) {
+            (parked.queued.position.0, parked.queued.late_at_ms) = (Priority::Late, u64::MAX);
+            keys.extend(parked.keys());
+        }
+        if !keys.is_empty() {
+            self.parked.sort_by_key(|parked| parked.queued.position);
+        }
+        keys
     }
 
     /// Something has changed. All parked work is evaluated again.
@@ -188,9 +304,11 @@ impl<R> Queue<R> {
         let parked: Vec<_> = self.parked.extract_if(.., |parked| wants(&parked.queued)).collect();
         let (withdrawn, left): (VecDeque<_>, _) = std::mem::take(&mut self.line).into_iter().partition(wants);
         self.line = left;
-        if !parked.is_empty() {
-            // Others may have waited behind them.
+        // Others may have waited behind them.
+        if withdrawn.iter().any(|queued| queued.contended.is_some()) {
             self.unpark();
+        } else if !parked.is_empty() {
+            self.unpark_at(Some(parked.iter().flat_map(Parked::keys).collect()));
         }
         parked.into_iter().map(|parked| parked.queued).chain(withdrawn)
     }

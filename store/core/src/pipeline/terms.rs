@@ -9,7 +9,7 @@ use braid_world::sabotage;
 
 use super::answers::{busy, judge, refuse, reply};
 use super::reign::{Led, Reign, ReignId};
-use super::{Effect, Pipeline, Work};
+use super::{Decision, Effect, Pipeline, Work};
 use crate::epoch;
 
 /// The role of this peer in its region.
@@ -202,6 +202,7 @@ impl<R, W> Pipeline<R, W> {
                 let conflict = LockResponse { conflict: true, ..LockResponse::default() };
                 effects.push(reply(to, region_response::Result::Lock(conflict)));
             }
+            (Work::LastAgent(_), Some(_)) => effects.push(reply(to, Decision::OVER)),
             (Work::Commit(commit), Some(term)) if is_here && is_own(commit) => {
                 effects.push(judge(to, term, region_response::Result::Commit(CommitResponse {})));
             }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use braid_common::budget::Charge;
-use braid_proto::pb::{Change, LeaseRow, LoadedRows, LockRow, TxnEffect, region_response};
+use braid_proto::pb::{Change, LeaseRow, LoadedRows, LockRow, TxnEffect, TxnId, region_response};
 use prost::Message;
 
 use super::{BATCH_BYTES_MAX, BATCH_ITEMS_MAX, BatchId};
@@ -61,6 +61,8 @@ pub struct Item<R> {
     pub leases: Vec<LeaseRow>,
     /// For a bound: the newest write in flight that the response depends on.
     pub rests_on: Option<u64>,
+    /// For a bound: the transaction whose locks in other regions must last until the bound arrives, and the seq that its coordinator knew.
+    pub under_locks: Option<Box<(TxnId, u64)>>,
     /// Its placeholders refer only to writes above this seq. Set when it is pushed.
     pub applied_seq: u64,
     /// The size of what it writes in bytes. Set when it is pushed.
@@ -85,6 +87,7 @@ impl<R> Item<R> {
             locks: Vec::new(),
             leases: Vec::new(),
             rests_on: None,
+            under_locks: None,
             applied_seq: 0,
             bytes: 0,
             _charge: Charge::default(),

@@ -64,7 +64,14 @@ fn draw(random: &mut Random, (key, other): (&str, &str), newest: i64, label: &st
     let get = |key: &str| RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
     let compare = vec![near_future(random, key, newest)];
     let success = vec![op(Op::RequestPut(put(key, 0)))];
-    match random.below(8) {
+    match random.below(10) {
+        // As in a hot directory: the key in the other region is rarely contended.
+        8 | 9 => {
+            let inode = format!("{other}/{}", random.below(8));
+            let compare = if random.below(2) == 0 { compare } else { Vec::new() };
+            let success = vec![op(Op::RequestPut(put(key, 0))), op(Op::RequestPut(put(&inode, 1)))];
+            Request::Txn(TxnRequest { compare, success, failure: vec![op(Op::RequestRange(get(&inode)))] })
+        }
         0 | 1 => Request::Put(put(key, 0)),
         2 => Request::Range(get(key)),
         3 => Request::DeleteRange(DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() }),

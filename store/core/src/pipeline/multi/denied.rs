@@ -4,7 +4,7 @@
 //! If a coordinator locks the primary at the same time as the others, a participant may ask about the transaction before the primary's lock
 //! exists. The answer "over" is final, so the lock must not be granted after it. Therefore the lock request names the region and the term
 //! in which it may be granted, and the leader remembers its answers during that term. A request that names another term or region is
-//! refused.
+//! refused. The decision of a last agent is guarded in the same way (rule M10).
 //!
 //! The number of remembered transactions is limited. Once they are forgotten, a lock is also refused if its coordinator may have requested
 //! its first lock before that. To prove that it did not, the coordinator names the newest lock of this leader that it knew of at that time.
@@ -36,6 +36,10 @@ impl Denied {
     pub fn forget(&mut self, seq: u64) {
         self.txns.clear();
         self.forgotten = seq;
+    }
+
+    pub fn contains(&self, txn: TxnId) -> bool {
+        self.txns.contains(&txn)
     }
 
     /// Whether a record of `txn` may still be created. `seq` is the newest lock that its coordinator had heard of before it requested any;

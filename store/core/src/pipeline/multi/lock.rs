@@ -38,8 +38,14 @@ pub struct Lock {
     pub step_at: u32,
     /// How soon its decision needs an entry.
     pub urgency: Urgency,
-    /// The primary has said that its transaction is over.
+    /// Its transaction is over: the primary has said so, or this is the record and its coordinator has disconnected.
     pub over: bool,
+    /// The connection of its coordinator. 0: unknown.
+    pub connection: u64,
+    /// Its coordinator is connected, and has not locked the primary (rule M10).
+    pub has_last_agent: bool,
+    /// Work has waited for it, so its primary is asked at short intervals.
+    pub is_polled: bool,
     /// The transaction's number is greater than this: the lock's floor, or a later answer of the primary (rule M7).
     pub later_than: i64,
     /// The transaction's number, if it is known.
@@ -80,6 +86,9 @@ impl Lock {
             step_at: 0,
             urgency: Urgency::Urgent,
             over: false,
+            connection: 0,
+            has_last_agent: false,
+            is_polled: false,
             later_than,
             known,
             undelivered,

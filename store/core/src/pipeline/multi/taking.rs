@@ -29,7 +29,7 @@ use crate::pipeline::Work;
 use crate::pipeline::answers::{busy, too_large};
 use crate::pipeline::barrier::Barrier;
 use crate::pipeline::evaluate::Evaluator;
-use crate::pipeline::queue::Parked;
+use crate::pipeline::queue::{Parked, Position};
 use crate::pipeline::unproposed::{Item, Urgency};
 use crate::view::{Damaged, View};
 
@@ -55,6 +55,7 @@ impl<R, W> Evaluator<'_, R, W> {
     pub(super) fn may_lock(
         &self,
         to: Option<&R>,
+        position: Position,
         request: &LockRequest,
         wanted: &[(KeyRange, bool)],
         passed: Option<&Barrier>,
@@ -83,7 +84,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let is_before = |parked: &&Parked<R>| {
             wants.meet(&parked.accesses) && !*goes_on && !is_kept_out(parked) && !is_stalled(&parked.accesses)
         };
-        let mut waiters = self.reign.queue.parked().filter(is_before).peekable();
+        let mut waiters = self.reign.queue.parked_before(position).filter(is_before).peekable();
         let clear = is_open && !locks.conflict_with(wanted) && waiters.peek().is_none();
         match clear {
             true if self.comes_too_late(request) => MayLock::Not,
@@ -106,10 +107,17 @@ impl<R, W> Evaluator<'_, R, W> {
     /// Whether this is a primary's lock that was requested together with the others, and a participant may have been told that there is no
     /// record.
     fn comes_too_late(&self, request: &LockRequest) -> bool {
+        let leader =
+            LockToken { region_id: request.primary_region, term: request.primary_term, seq: request.primary_seq };
+        leader.term != 0 && !self.may_create_record(request.txn.unwrap_or_default(), leader)
+    }
+
+    /// Whether this is the `leader` that the coordinator knew before it requested any lock, and has not declared `txn` over since.
+    pub(super) fn may_create_record(&self, txn: TxnId, leader: LockToken) -> bool {
         let led = &self.reign.led;
-        let here = request.primary_region == self.lasting.region.id && request.primary_term == led.term.0;
-        sabotage!(M3, return false);
-        request.primary_term != 0 && !(here && led.denied.allows(request.txn.unwrap_or_default(), request.primary_seq))
+        let here = leader.region_id == self.lasting.region.id && leader.term == led.term.0;
+        sabotage!(M3, return true);
+        here && led.denied.allows(txn, leader.seq)
     }
 
     /// Locks keys that nobody has locked, unless the transaction would change nothing.
@@ -169,6 +177,7 @@ impl<R, W> Evaluator<'_, R, W> {
         };
         sabotage!(M7, let row = StoredLock { floor: self.heard + 100, ..row });
         let mut lock = Lock::new(row.clone(), seq);
+        (lock.has_last_agent, lock.connection) = (request.last_agent, request.connection);
         // Otherwise the response depends on writes in flight (rule O4), and others are likely to want these keys next.
         let is_settled =
             decided.is_empty() && wanted.iter().all(|(span, _)| self.reign.overlay.touches(span).is_none());

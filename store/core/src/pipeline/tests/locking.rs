@@ -16,7 +16,9 @@ use crate::placeholder::OWN;
 mod barriers;
 mod bounds;
 mod ends;
+mod last_agent;
 mod overdue;
+mod resolving;
 mod sharing;
 mod stalls;
 mod waiting;
@@ -66,7 +68,7 @@ pub(super) fn share(token: LockToken, k: &str, changes: Vec<Change>, subs: Vec<u
 }
 
 pub(super) fn decide(shares: Vec<Share>) -> Work {
-    Work::Decide(DecideRequest { txn: Some(M), shares })
+    Work::Decide(DecideRequest { txn: Some(M), shares, last_agent: None })
 }
 
 pub(super) fn commit(revision: i64, share: Share) -> Work {

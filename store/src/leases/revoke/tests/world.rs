@@ -285,7 +285,7 @@ impl State {
                 self.locks.retain(|held| Some(held.txn) != release.txn || held.region != region.id);
                 Answer::Release(ReleaseResponse {})
             }
-            Op::Hold(_) => Answer::Hold(HoldResponse { over: false }),
+            Op::Hold(_) => Answer::Hold(HoldResponse::default()),
             Op::Decide(decide) => self.decide(region.id, &decide),
             other => panic!("a revocation asks {other:?}"),
         }

@@ -26,7 +26,7 @@ fn behind(txn: TxnId, keys: &[&str], decided: &[TxnId]) -> Work {
 }
 
 fn decide_for(txn: TxnId, shares: Vec<Share>) -> Work {
-    Work::Decide(DecideRequest { txn: Some(txn), shares })
+    Work::Decide(DecideRequest { txn: Some(txn), shares, last_agent: None })
 }
 
 fn unchanged(key: &str, mod_revision: i64) -> Compare {

@@ -1,0 +1,57 @@
+//! Commits a small transaction on single keys without locking one of its regions (rule M10).
+
+use braid_proto::pb::region_response;
+use braid_store_client::deadline::Timeouts;
+use braid_store_client::locks::LastAgentOutcome;
+use braid_store_core::eval::Request;
+use braid_world::world;
+use prost::Message as _;
+
+use super::plan::{Part, Plan, ReadKind, surely_writes};
+use super::{Failed, locks};
+use crate::shared::Shared;
+use crate::store_response::unexpected;
+
+/// The last agent evaluates the whole transaction while its other writes wait. These limit how long that takes.
+const KEYS_MAX: usize = 256;
+const BYTES_MAX: usize = 256 << 10;
+
+/// Runs `request`, whose leases are attached. `None`: nothing has happened, and it has to lock all regions.
+pub async fn run(
+    shared: &Shared,
+    request: &Request,
+    plan: &Plan,
+    parts: &[Part],
+    timeouts: Timeouts,
+) -> Result<Option<region_response::Result>, Failed> {
+    let Request::Txn(txn) = request else { return Ok(None) };
+    if parts.len() < 2 || !has_few_single_keys(plan) || txn.encoded_len() > BYTES_MAX {
+        return Ok(None);
+    }
+    let (parts, brief) = locks::prepare(shared, parts, request.puts(), shared.crowd.exists(), timeouts).await?;
+    let outcome =
+        shared.last_agents.commit(&shared.regions, &shared.lock_terms, (txn, &parts), brief, timeouts).await?;
+    let has_committed = matches!(outcome, LastAgentOutcome::Committed(_));
+    match outcome {
+        LastAgentOutcome::Committed(response) | LastAgentOutcome::Unchanged(response) => {
+            if !surely_writes(request) {
+                shared.write_streak.note(has_committed);
+            }
+            Ok(Some(region_response::Result::Txn(response)))
+        }
+        LastAgentOutcome::Error(other) => Err(unexpected(other).into()),
+        LastAgentOutcome::Unknown(status) => Err(status.into()),
+        LastAgentOutcome::Declined(reason) => {
+            metrics::counter!("braid_proxy_last_agent_fallbacks_total", "reason" => reason).increment(1);
+            Ok(None)
+        }
+    }
+}
+
+fn has_few_single_keys(plan: &Plan) -> bool {
+    plan.apart.is_empty()
+        && !plan.names_revisions
+        && plan.range_deletes == 0
+        && plan.reads.len() <= world::limit(KEYS_MAX)
+        && plan.reads.iter().all(|read| matches!(read.kind, ReadKind::Keys | ReadKind::Records))
+}

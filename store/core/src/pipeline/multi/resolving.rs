@@ -1,0 +1,90 @@
+//! Ends undecided locks before their time is up: if the coordinator has disconnected, or a decision waits while its locks block others.
+
+use braid_proto::key::KeyRange;
+use braid_proto::pb::{LockToken, OutcomeRequest};
+
+use super::{ASK_TICKS, Decision, Lock, SILENT_TICKS_MAX, TxnOutcome};
+use crate::pipeline::answers::reply;
+use crate::pipeline::evaluate::Evaluator;
+use crate::pipeline::{Effect, Pipeline, Work};
+
+impl<R, W> Pipeline<R, W> {
+    /// What a coordinator has to know before it makes this leader its last agent (rule M10).
+    pub fn leader_token(&self) -> Option<LockToken> {
+        Some(LockToken { region_id: self.lasting.region.id, term: self.leading()?.0, seq: self.lasting.seq })
+    }
+
+    /// [`Self::outcome`] for a `question`, which may be about a transaction whose last agent is this region.
+    pub fn resolve(&mut self, question: &OutcomeRequest, effects: &mut Vec<Effect<R, W>>) -> TxnOutcome {
+        let txn = question.txn.unwrap_or_default();
+        if let Some(reign) = self.state.reign_mut().filter(|reign| reign.locks.record(txn).is_none()) {
+            // A decision waits out of key order, so it may be part of a deadlock. Reads are not, because they pass its locks.
+            let is_aborted = |work: &Work| matches!(work, Work::LastAgent(decision) if decision.txn == txn);
+            let aborted = match question.read_at {
+                0 => reign.queue.send_back(|parked| is_aborted(&parked.queued.work)),
+                _ => Vec::new(),
+            };
+            if question.expects_decision && aborted.is_empty() && !reign.led.denied.contains(txn) {
+                return TxnOutcome::Later;
+            }
+            effects.extend(aborted.into_iter().map(|to| reply(to, Decision::OVER)));
+        }
+        self.outcome(txn)
+    }
+
+    /// Whether the coordinator of this lock still has time to send its last agent the decision.
+    pub fn expects_decision(&self, token: LockToken) -> bool {
+        self.lock(token).is_some_and(|lock| lock.has_last_agent && lock.age < SILENT_TICKS_MAX)
+    }
+
+    /// See [`Effect::Poll`]. For older locks, the questions at ticks suffice.
+    pub fn needs_polling(&self, token: LockToken) -> bool {
+        self.lock(token).is_some_and(|lock| awaits_primary(lock) && lock.age <= ASK_TICKS)
+    }
+
+    /// A connection has ended, so its undecided transactions are aborted (rule M4). A coordinator that is alive starts again.
+    pub fn on_disconnected(&mut self, connection: u64, effects: &mut Vec<Effect<R, W>>) {
+        let Some(reign) = self.state.reign_mut() else { return };
+        for lock in reign.locks.iter_mut().filter(|lock| lock.connection == connection && lock.is_undecided()) {
+            if lock.is_record() {
+                lock.over = true;
+            } else {
+                lock.has_last_agent = false;
+                let (txn, primary) = (lock.row.txn.unwrap_or_default(), lock.row.primary.clone());
+                effects.push(Effect::Ask { token: lock.token(), txn, primary });
+            }
+        }
+        if reign.locks.any(Lock::is_over) {
+            reign.schedule_tidying();
+        }
+    }
+
+    fn lock(&self, token: LockToken) -> Option<&Lock> {
+        self.state.reign()?.locks.get(token)
+    }
+}
+
+impl<R, W> Evaluator<'_, R, W> {
+    /// Starts to poll the primaries of the undecided locks that block `accesses`.
+    pub fn poll_primaries(&mut self, accesses: &[(KeyRange, bool)]) {
+        let locks = &mut self.reign.locks;
+        let is_new = |lock: &Lock| !lock.is_polled && awaits_primary(lock);
+        if !locks.any(is_new) {
+            return;
+        }
+        let tokens: Vec<LockToken> = locks.met_by(accesses).filter(|lock| is_new(lock)).map(Lock::token).collect();
+        for token in tokens {
+            let lock = locks.get_mut(token).expect("found above");
+            lock.is_polled = true;
+            self.effects.push(Effect::Poll {
+                token,
+                txn: lock.row.txn.unwrap_or_default(),
+                primary: lock.row.primary.clone(),
+            });
+        }
+    }
+}
+
+fn awaits_primary(lock: &Lock) -> bool {
+    lock.is_undecided() && lock.known.is_none() && !lock.over && !lock.is_record()
+}

@@ -1,0 +1,115 @@
+//! A region that decides without a lock (rule M10).
+
+use braid_proto::pb::{LastAgent, OutcomeRequest, Participant};
+
+use super::*;
+
+const OVER: &str = "Decide(DecideResponse { over: true, revision: 0 })";
+
+/// Puts "z", which is locked elsewhere, and "hot".
+fn create(script: &Script) -> LastAgent {
+    let put = |key| RequestOp { request: Some(request_op::Request::RequestPut(put_request(key, "new"))) };
+    LastAgent {
+        txn: Some(TxnRequest { success: vec![put("z"), put("hot")], ..TxnRequest::default() }),
+        leader: script.pipeline.leader_token(),
+        ranges: exclusive(&["hot"]),
+        participants: vec![Participant { token: Some(ELSEWHERE), ranges: exclusive(&["z"]), ..Participant::default() }],
+        ..LastAgent::default()
+    }
+}
+
+fn decision(txn: TxnId, sent: LastAgent) -> Work {
+    Work::LastAgent(Box::new(Decision::new(txn, sent)))
+}
+
+fn resolve(script: &mut Script, read_at: i64, expects_decision: bool) -> TxnOutcome {
+    let question = OutcomeRequest { txn: Some(M), read_at, expects_decision, ..OutcomeRequest::default() };
+    script.pipeline.resolve(&question, &mut script.effects)
+}
+
+#[test]
+fn decisions_on_a_hot_key_share_one_entry() {
+    let mut script = Script::leading(10);
+    for id in 1..=3 {
+        let work = decision(TxnId { high: 1, low: id.into() }, create(&script));
+        script.pipeline.submit(id, work, EPOCH, true, &mut script.effects);
+    }
+    script.pump();
+    assert!(matches!(resolve(&mut script, 10, true), TxnOutcome::Wait(_)));
+    let (batch, count) = script.asked();
+    assert_eq!(count, 3);
+    script.numbered(batch, 40);
+    let entry = script.proposed();
+    script.apply(entry);
+    assert_eq!(script.answers(), ["1 txn true @41", "2 txn true @42", "3 txn true @43"]);
+    assert_eq!((script.applied.0[&key("hot")].version, script.value("z")), (3, None));
+    let shares: Vec<_> = script
+        .delivered()
+        .into_iter()
+        .map(|(_, at, share)| (at, share.changes[0].create_revision, share.subs))
+        .collect();
+    assert_eq!(shares, [41, 42, 43].map(|revision| (revision, revision, vec![0])));
+    assert_eq!(resolve(&mut script, 0, false), TxnOutcome::Committed(41));
+}
+
+#[test]
+fn last_agent_never_decides_what_may_have_been_declared_over() {
+    let aborts: [fn(&mut Script); 3] = [
+        |script| assert_eq!([false, true].map(|expects| resolve(script, 0, expects)), [TxnOutcome::Over; 2]),
+        |script| script.pipeline.on_leader(Term(6), Vec::new(), Vec::new(), &mut script.effects),
+        |script| script.pipeline.freeze(&mut script.effects),
+    ];
+    for abort in aborts {
+        let mut script = Script::leading(10);
+        let sent = create(&script);
+        abort(&mut script);
+        script.work(1, decision(M, sent));
+        assert_eq!(script.answers(), [format!("1 {OVER}")]);
+        assert!(script.asks_nothing());
+    }
+}
+
+#[test]
+fn expected_decision_survives_questions() {
+    let mut script = Script::leading(10);
+    let sent = create(&script);
+    assert_eq!([10, 0].map(|read_at| resolve(&mut script, read_at, true)), [TxnOutcome::Later; 2]);
+    script.work(1, decision(M, sent));
+    script.number(40);
+    assert_eq!(script.answers(), ["1 txn true @41"]);
+}
+
+#[test]
+fn failed_compare_counts_only_if_the_locks_last_until_its_bound() {
+    for is_aborted in [false, true] {
+        let mut script = Script::leading(10);
+        let Request::Txn(txn) = guarded_put("z", CompareResult::Equal, 7) else { unreachable!() };
+        script.work(1, decision(M, LastAgent { txn: Some(txn), ..create(&script) }));
+        resolve(&mut script, 0, !is_aborted);
+        script.number(40);
+        assert_eq!(script.answers(), [format!("1 judged {}", if is_aborted { OVER } else { "txn false @40" })]);
+    }
+}
+
+#[test]
+fn parked_decision_yields_to_writers_of_its_locked_keys() {
+    let mut script = Script::leading(10);
+    script.locked(1, lock(OTHER, "hot", &["hot"], true));
+    script.work(2, decision(M, create(&script)));
+    assert_eq!(resolve(&mut script, 10, true), TxnOutcome::Later, "a read does not abort it");
+    assert!(script.answers().is_empty());
+    assert_eq!(resolve(&mut script, 0, true), TxnOutcome::Over);
+    assert_eq!(script.answers(), [format!("2 {OVER}")]);
+}
+
+#[test]
+fn parked_decision_goes_before_lock_requests() {
+    let mut script = Script::leading(10);
+    script.locked(1, lock(OTHER, "hot", &["hot"], true));
+    script.work(2, lock(TxnId { high: 1, low: 3 }, "hot", &["hot"], true));
+    script.work(3, decision(M, create(&script)));
+    script.work(4, Work::Release(OTHER));
+    script.settle();
+    script.number(40);
+    assert_eq!(script.lock_answer(2).expect("granted").data[0].kvs[0].mod_revision, 41);
+}
