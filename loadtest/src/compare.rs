@@ -75,7 +75,10 @@ pub struct Options {
 impl Options {
     /// Fails before anything is started if a row is impossible.
     pub fn check(&self) -> anyhow::Result<()> {
-        let creates = self.rows.iter().any(|row| row.work == Work::Measure(Measure::Operations(Workload::Create)));
+        let creates = self
+            .rows
+            .iter()
+            .any(|row| matches!(row.work, Work::Measure(Measure::Operations(Workload::Create | Workload::CreateHot))));
         for row in &self.rows {
             if self.bursts {
                 row.burst_workload()?;

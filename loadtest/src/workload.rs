@@ -47,6 +47,8 @@ pub enum Workload {
     TxnSpread,
     /// File creates.
     Create,
+    /// File creates of all workers in one directory.
+    CreateHot,
     /// Transactions of all workers on the same keys.
     Contended(contended::Shape),
     /// Linearizable gets, this many in a hundred operations. Two thirds of the others are puts, one third transactions.
@@ -70,7 +72,7 @@ const MIXED_READS: u8 = 70;
 
 impl Workload {
     /// Workloads whose name has no number.
-    const NAMES: [(Self, &'static str); 12] = [
+    const NAMES: [(Self, &'static str); 13] = [
         (Self::Put, "put"),
         (Self::Get, "get"),
         (Self::GetSerializable, "get-serializable"),
@@ -78,6 +80,7 @@ impl Workload {
         (Self::Txn, "txn"),
         (Self::TxnSpread, "txn-spread"),
         (Self::Create, "create"),
+        (Self::CreateHot, "create-hot"),
         (Self::Mixed(MIXED_READS), "mixed"),
         (Self::LeaseKeepAlive, "lease-keepalive"),
         (Self::LeaseChurn, "lease-churn"),
@@ -96,7 +99,13 @@ impl Workload {
     pub fn reads(self) -> bool {
         matches!(
             self,
-            Self::Get | Self::GetSerializable | Self::Range(_) | Self::Mixed(_) | Self::Kubernetes(_) | Self::Create
+            Self::Get
+                | Self::GetSerializable
+                | Self::Range(_)
+                | Self::Mixed(_)
+                | Self::Kubernetes(_)
+                | Self::Create
+                | Self::CreateHot
         )
     }
 
@@ -112,7 +121,16 @@ impl Workload {
 
     /// Whether its operations can use the cheap client.
     pub fn is_light(self) -> bool {
-        matches!(self, Self::Put | Self::Get | Self::GetSerializable | Self::Txn | Self::TxnSpread | Self::Create)
+        matches!(
+            self,
+            Self::Put
+                | Self::Get
+                | Self::GetSerializable
+                | Self::Txn
+                | Self::TxnSpread
+                | Self::Create
+                | Self::CreateHot
+        )
     }
 
     /// Number of keys that one operation spans.

@@ -5,6 +5,8 @@
 //!
 //! The inode is at a random place of the key space, so with many regions nearly every create spans two. Each worker has its own
 //! directories, so creates do not conflict. The files are not deleted.
+//!
+//! In a hot directory, which all workers share, a create is only the second transaction, and compares only the name.
 
 use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::request_op::Request;
@@ -29,11 +31,16 @@ pub struct Create {
     /// The revision before the run. It keeps the names apart from those of earlier runs.
     revision: i64,
     files: u64,
+    is_hot: bool,
 }
 
 impl Create {
     pub fn new(mut picker: Picker) -> Self {
-        Self { values: Random::new(picker.below(u64::MAX), 0), picker, revision: 0, files: 0 }
+        Self { values: Random::new(picker.below(u64::MAX), 0), picker, revision: 0, files: 0, is_hot: false }
+    }
+
+    pub fn in_one_directory(picker: Picker) -> Self {
+        Self { is_hot: true, ..Self::new(picker) }
     }
 }
 
@@ -47,14 +54,19 @@ impl Driver for Create {
         self.files += 1;
         let name = format!("/{:08x}{:04x}{:06x}", self.revision, client.number, self.files);
         let join = |key: &[u8], suffix: &str| Bytes::from([key, suffix.as_bytes()].concat());
-        let directory = join(&self.picker.beside(client.number, self.files, DIRECTORIES), "d");
+        let directory = match self.is_hot {
+            true => join(&self.picker.space().key(self.picker.space().count / 2), "d"),
+            false => join(&self.picker.beside(client.number, self.files, DIRECTORIES), "d"),
+        };
         let (entry, inode) = (join(&directory, &name), join(&self.picker.key(), &name));
         let op = |request| RequestOp { request: Some(request) };
 
-        let gets = [&directory, &entry].map(|key| op(Request::RequestRange(get(key.clone()))));
-        let read = client.txn(TxnRequest { success: gets.into(), ..TxnRequest::default() }).await?;
-        let compare =
-            vec![has_revision(&directory, found(&read)?.map_or(0, |kv| kv.mod_revision)), has_revision(&entry, 0)];
+        let mut compare = vec![has_revision(&entry, 0)];
+        if !self.is_hot {
+            let gets = [&directory, &entry].map(|key| op(Request::RequestRange(get(key.clone()))));
+            let read = client.txn(TxnRequest { success: gets.into(), ..TxnRequest::default() }).await?;
+            compare.insert(0, has_revision(&directory, found(&read)?.map_or(0, |kv| kv.mod_revision)));
+        }
         let puts = [(entry, ENTRY_BYTES), (inode, INODE_BYTES), (directory, INODE_BYTES)].map(|(key, bytes)| {
             op(Request::RequestPut(PutRequest { key, value: self.values.bytes(bytes).into(), ..PutRequest::default() }))
         });

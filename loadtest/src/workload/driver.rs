@@ -72,6 +72,7 @@ impl AnyDriver {
             Workload::Txn => Self::Txn(txn::Txn::new(picker)),
             Workload::TxnSpread => Self::Txn(txn::Txn::spread(picker)),
             Workload::Create => Self::Create(create::Create::new(picker)),
+            Workload::CreateHot => Self::Create(create::Create::in_one_directory(picker)),
             Workload::Contended(shape) => Self::Contended(contended::Contended::new(picker, shape)),
             Workload::Mixed(reads) => Self::Mixed(mixed::Mixed::new(picker, reads)),
             Workload::LeaseKeepAlive => Self::LeaseKeepAlive(lease_keepalive::LeaseKeepAlive::new(picker)),

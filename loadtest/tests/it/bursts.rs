@@ -34,3 +34,12 @@ async fn every_create_adds_a_name_and_an_inode_also_in_a_repeated_run() {
         assert_eq!(servers[0].state.lock().await.keys().len(), 16 + 2 * files);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hot_creates_share_one_directory() {
+    let servers = [Memory::start(|_| Fault::None).await, Memory::start(|_| Fault::None).await];
+    let plans = servers.each_ref().map(|server| two_bursts(Workload::CreateHot, server));
+    let [report, _] = spawn_blocking(move || bursts::run(&plans)).await.unwrap().unwrap();
+    assert_eq!((report.kinds["create"].count, report.failed()), (8, 0));
+    assert_eq!(servers[0].state.lock().await.keys().len(), 1 + 2 * 16);
+}
