@@ -172,7 +172,7 @@ impl RegionData {
         };
         // Without a mark, the rows would be taken for those of a region that was just split off.
         let mut first = marks(events_mark, applied);
-        let _stale = self.outdate_counts(&mut first);
+        let _stale = self.outdate_counts(true, &mut first);
         self.db.write_opt(first, &WriteOptions { sync: true }).map_err(wrong)?;
         let mut last = marks(newest, newest);
         rows.attached.iter().for_each(|row| last.put_cf(reader.family(ATTACHED), row, b""));

@@ -89,16 +89,19 @@ impl RegionData {
         are_restored: bool,
         batch: &mut WriteBatch,
     ) -> Option<impl Sized + use<'_>> {
-        // The mark of a split's child can be above its next changes, if it was first opened after a crash.
+        // The mark of a split's child can be above its next changes, if it was first opened after a crash, or continues a wipe.
         let is_below_mark =
             || oldest <= self.ceiling.load(Ordering::Relaxed) && oldest <= self.inner.read().published.events_mark;
-        (are_restored || is_below_mark()).then(|| self.outdate_counts(batch))
+        (are_restored || is_below_mark()).then(|| self.outdate_counts(are_restored, batch))
     }
 
     /// Lets `batch` make the stored counts stale. None are stored while the result is kept.
-    pub(super) fn outdate_counts(&self, batch: &mut WriteBatch) -> MutexGuard<'_, Stored> {
+    pub(super) fn outdate_counts(&self, are_restored: bool, batch: &mut WriteBatch) -> MutexGuard<'_, Stored> {
         let mut stored = self.stored.lock();
-        (stored.done, stored.passes_to_wait) = (None, RESTORE_PASSES);
+        stored.done = None;
+        if are_restored {
+            stored.passes_to_wait = RESTORE_PASSES;
+        }
         batch.delete_cf(Reader::now(&self.db).family(EVENTS), row(self.region, CountsPart::Head));
         stored
     }

@@ -166,3 +166,16 @@ fn the_receiver_of_a_raft_snapshot_uses_those_that_its_sender_trusts() {
         assert_eq!(are_loaded(&receiver), is_trusted);
     }
 }
+
+/// A wipe that continues after a split needs them, to let puts pass.
+#[test]
+fn only_a_restore_postpones_building_them() {
+    for are_restored in [false, true] {
+        let (disk, _) = stored();
+        let data = start(&disk, 2);
+        flip(&data, 11, [0], false);
+        Arc::make_mut(&mut data.inner.write().published).events_mark = 11;
+        flip(&data, 11, [1], are_restored);
+        assert_eq!(data.prepare_counts(&|| true), Ok(!are_restored));
+    }
+}
