@@ -2,6 +2,8 @@
 //!
 //! A region does so if, at a later check, it has still not reached what was the newest known revision at an earlier one. The cost of a
 //! check depends on the number of pieces that no store is reporting on and of lagging regions, not of those that exist.
+//!
+//! A large delete delays only follows that need its revision. So subscriptions that start later leave a shared group that is delayed.
 
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use braid_proto::id::RegionId;
 use rustc_hash::FxHashMap;
 
 use super::Merge;
+use super::group::Member;
 use crate::watch::{HeldBack, Why};
 
 /// Lagging regions, as of the last check.
@@ -43,6 +46,7 @@ impl Merge {
                 note(piece.silence.region, piece.frontier, piece.silence.why);
             }
         }
+        let mut late_groups = Vec::new();
         for stream in self.streams.values() {
             stream.lower.iter().for_each(|(region, reached)| note(*region, *reached, Why::Unfinished));
             for (follow, reached) in &stream.late {
@@ -52,6 +56,7 @@ impl Merge {
                     && let Some(region) = group.tiling.pieces()[index].place.region()
                 {
                     note(region, *reached, Why::Unfinished);
+                    late_groups.push((name, region, *reached));
                 }
             }
             if stream.is_asked() {
@@ -60,6 +65,28 @@ impl Merge {
         }
         behind.retain(|_, (reached, _)| *reached < heard);
         self.lags.take(behind, heard, self.now);
+        for (name, region, reached) in late_groups {
+            if self.lags.regions.get(&region).is_some_and(|lag| lag.since < self.now) {
+                self.split_off_later_members(name, reached, heard);
+            }
+        }
+    }
+
+    /// A piece of a group is stuck at `reached`. Moves the members that do not need the next revision to a private group.
+    fn split_off_later_members(&mut self, name: u64, reached: i64, heard: i64) {
+        let Some(group) = self.groups.get_mut(&name) else { return };
+        let starts = reached.max(group.frontier).saturating_add(2)..=heard + 1;
+        let is_later = |member: &mut Member| !member.behind && starts.contains(&member.start);
+        let later: Vec<Member> = group.members.extract_if(.., is_later).collect();
+        let Some(after) = later.iter().map(|member| member.next - 1).min() else { return };
+        let key = (group.range.clone(), group.prev_kv);
+        let private = self.found(key, after, Some(after));
+        self.catching_up.insert(private);
+        for member in later {
+            let waits = self.take_waits(name, member.id);
+            self.settle_in(private, member, waits);
+        }
+        self.remove_if_empty(name);
     }
 
     /// The region that has delayed subscriptions for the longest time, as of the last check.

@@ -41,3 +41,22 @@ fn a_region_that_is_gone_holds_nobody_back_while_nothing_happens() {
     assert_eq!(check_at(&mut script, 61, 101), None);
     assert_eq!(check_at(&mut script, 70, 101), Some((1, Why::NoLeader, 9)));
 }
+
+#[test]
+fn a_watch_that_starts_after_a_large_delete_leaves_the_group_that_waits_for_it() {
+    let (mut script, earlier, one, _) = two_regions(Limits::default());
+    let later = script.subscribe(2, ("a", "z"), 102, usize::MAX);
+    let held = StoreFrontier { catching_up: vec![FollowFrontier { id: one, revision: 100 }], ..frontier(110, &[]) };
+    script.merge.store_frontier(S1, &held);
+    check_at(&mut script, 1, 110);
+    assert!(script.places().is_empty(), "most locks end soon");
+    check_at(&mut script, 2, 110);
+    let (piece, range, _) = script.place();
+    let follow = script.put(piece, &range, &[(1, "a", S1)]).remove(0);
+    assert_eq!(follow.after, 101);
+    script.merge.joined(S1, follow.id, 101);
+    script.merge.events(S1, &region_events(&[one, follow.id], 105, &[(0, "b")]));
+    script.merge.store_frontier(S1, &held);
+    assert_eq!(later.lines(), ["105 b"]);
+    assert!(earlier.lines().is_empty());
+}
