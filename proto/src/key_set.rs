@@ -43,6 +43,12 @@ impl KeySet {
         self.begins_by(key).is_some_and(|(_, end)| end.is_empty() || key < &end[..])
     }
 
+    /// The end of the range that contains `key`; empty if it is unbounded.
+    pub fn end_at(&self, key: &[u8]) -> Option<Bytes> {
+        let (_, end) = self.begins_by(key)?;
+        (end.is_empty() || key < &end[..]).then(|| end.clone())
+    }
+
     pub fn overlaps(&self, range: &KeyRange) -> bool {
         // Of the ranges that begin before the end of `range`, the last one also ends last.
         let last = within(&self.0, &KeyRange { start: Bytes::new(), end: range.end.clone() }).next_back();

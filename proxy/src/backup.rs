@@ -186,7 +186,7 @@ async fn read_piece(
         let op = region_request::Op::Versions(VersionsRequest { revision, start, end, before, hold: false });
         let within = |range: &KeyRange| range.contains_range(&piece);
         let ask = Ask { anchor: &piece.start, within, op: &op };
-        let page = match shared.regions.ask(ask, timeouts().naming_lost()).await {
+        let page = match shared.regions.ask(ask, timeouts().naming_lost().prolongable()).await {
             Ok(region_response::Result::Versions(page)) => page,
             Ok(other) => return Err(unexpected(other)),
             Err(NoAnswer::Failed(status)) => return Err(status),

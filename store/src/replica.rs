@@ -4,20 +4,22 @@
 //! 2. Wait for a place: only a few scans run at a time, because other work needs the disk too.
 //! 3. Take an engine snapshot, and read it on a thread with low priority. This stops if the caller gives up or its time is up.
 //!
-//! A replica that lags, or whose region has changed, returns a refusal instead, because its result would not be comparable.
+//! A replica that lags, or whose region has changed, returns a refusal instead, because its result would not be comparable. One that
+//! is applying a large delete says so while that advances, and its caller asks again (rule M8).
 
 use std::slice;
 use std::sync::Arc;
+use std::time::Duration;
 
 use braid_host::at_low_priority;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
 use braid_store_client::deadline::Timeouts;
-use braid_store_core::pipeline::timed_out;
+use braid_store_core::pipeline::{timed_out, wiping};
 use braid_store_core::view::Damaged;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::engine::Snapshot;
 use crate::frontier;
@@ -25,6 +27,9 @@ use crate::read::Asker;
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::regions::Regions;
 use crate::request_scope::RequestScope;
+
+/// How often a read that waits looks for progress of large deletes. Less than the time that a replica check allows for catching up.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct ReadParams {
     /// Internal keys. If neither end is set: the whole region.
@@ -83,12 +88,28 @@ async fn caught_up(
 ) -> Result<Arc<RegionPeer>, Box<RegionResponse>> {
     let id = region.id();
     loop {
-        let is_here = frontier::wait_for(&region, params.revision, params.catch_up).await;
+        let is_here = tokio::select! {
+            biased;
+            is_here = frontier::wait_for(&region, params.revision, params.catch_up) => is_here,
+            () = wipe_advances(&region, params.revision) => return Err(Box::new(refusal(wiping()))),
+        };
         if !region.is_gone() {
             let behind = "this replica has not caught up to the revision yet";
             return if is_here { Ok(region) } else { Err(Box::new(refusal(timed_out(behind)))) };
         }
         region = regions.get(id).ok_or_else(|| Box::new(refusal(regions.missing(id))))?;
+    }
+}
+
+/// Returns when a large delete at or below `revision` has advanced here, and is not complete.
+async fn wipe_advances(region: &RegionPeer, revision: i64) {
+    let before = region.data().wipes_up_to(revision);
+    loop {
+        sleep(PROGRESS_INTERVAL).await;
+        let left = region.data().wipes_up_to(revision);
+        if !left.is_empty() && left != before {
+            return;
+        }
     }
 }
 
@@ -114,4 +135,46 @@ fn admit(region: &RegionPeer, params: &ReadParams) -> Result<KeyRange, Box<Regio
     };
     region.admit(RequestScope { epoch: params.epoch, keys: slice::from_ref(&range) })?;
     Ok(range)
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::id::RegionId;
+    use braid_proto::key::user_key;
+    use braid_proto::pb::{
+        LockRange, LockRequest, LockRow, LockToken, StoredLock, Wipe, region_request, region_response,
+    };
+    use braid_rows::WriteBatch;
+
+    use super::*;
+    use crate::tests::{TestStore, until};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_long_read_hears_that_a_large_delete_advances() {
+        static PLACES: Semaphore = Semaphore::const_new(1);
+        let store = TestStore::open(1);
+        let region = store.regions.get(RegionId(1)).expect("just created");
+        until("the region has a leader", async || region.leads()).await;
+        // This lock keeps the read waiting, because its primary never answers.
+        let ranges = vec![LockRange { start: user_key(b"k"), end: user_key(b"l"), exclusive: true }];
+        let request = LockRequest { primary: user_key(b"a"), ranges, ..LockRequest::default() };
+        let locked = store.call(1, region_request::Op::Lock(request)).await;
+        assert!(matches!(locked.result, Some(region_response::Result::Lock(_))), "{locked:?}");
+        let apply_chunk = |first_sub| {
+            let (token, wipes) = (Some(LockToken::default()), vec![Wipe { first_sub, ..Wipe::default() }]);
+            let lock = Some(StoredLock { token, revision: 900, wipes, ..StoredLock::default() });
+            let rows = [LockRow { key: user_key(b"m"), token, lock }];
+            region.data().apply(&[], &rows, &[], WriteBatch::default()).expect("applied");
+        };
+        let (keys, epoch) = (KeyRange::default(), RegionEpoch::default());
+        let timeouts = Timeouts::within(Duration::from_secs(30));
+        let params = ReadParams { keys, epoch, revision: 1_000, timeouts, catch_up: timeouts, places: &PLACES };
+        apply_chunk(0);
+        let mut read = Box::pin(caught_up(&store.regions, Arc::clone(&region), &params));
+        assert!(futures::poll!(&mut read).is_pending());
+        apply_chunk(256);
+        assert_eq!(read.await.err(), Some(Box::new(refusal(wiping()))));
+        drop(region);
+        store.close().await;
+    }
 }

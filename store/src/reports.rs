@@ -164,7 +164,7 @@ impl Reports {
         let written = region.load().written();
         let known = self.reported.remove(&id);
         // A lease counts as a key.
-        let leases = region.with(|pipeline, _| pipeline.leases().len()) as u64;
+        let (leases, delete) = region.with(|pipeline, _| (pipeline.leases().len() as u64, pipeline.running_delete()));
         let exact_keys = region.data().exact_keys().map(|keys| keys + leases);
         let mut next = match known {
             Some(known) if !known.is_outdated(&report, written, now) => known,
@@ -175,6 +175,7 @@ impl Reports {
             }
         };
         let last = &next.report;
+        report.running_delete = delete;
         report.frozen = Some(region.is_frozen());
         report.approximate_bytes =
             about(last.approximate_bytes, next.bytes.max(exact_keys.unwrap_or(0) * KEY_BYTES_MIN), BYTES_SLACK);
@@ -222,7 +223,7 @@ impl LastReport {
 
 /// Whether its report is likely to change soon, by itself or because its peers are being changed.
 fn is_watched(report: &RegionReport, rates: Rates) -> bool {
-    let moving = report.ops_per_second > 0 || report.written_per_second > 0;
+    let moving = report.ops_per_second > 0 || report.written_per_second > 0 || report.running_delete.is_some();
     let waking = rates.ops() > 0 || rates.bytes() >= BYTES_LEAST / 4;
     let waking = waking || report.is_uncounted;
     let unwell = !report.down_peers.is_empty() || !report.catching_up.is_empty();

@@ -425,6 +425,9 @@ impl<'a> Comparer<'a> {
             }
             Ok(Some(region_response::Result::Error(error))) => error.message,
             Ok(Some(region_response::Result::Refusal(Refusal { reason: Some(Reason::TimedOut(late)) }))) => late.what,
+            Ok(Some(region_response::Result::Refusal(Refusal { reason: Some(Reason::Busy(busy)) }))) => {
+                format!("the replica is busy: {}", busy.what)
+            }
             Ok(_) => "the store is busy, or does not have this replica at the moment".to_owned(),
             Err(error) => format!("the store did not respond ({})", error.why),
         };

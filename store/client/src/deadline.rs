@@ -125,8 +125,13 @@ impl Timeouts {
         Self { deadline, spare_ms: self.spare_ms - more, ..self }
     }
 
+    /// The same, but it can be [prolonged](Self::prolonged) without limit. The caller must drop the request when its client leaves.
+    pub fn prolongable(self) -> Self {
+        Self { step_ms: self.left_ms(), spare_ms: u32::MAX, ..self }
+    }
+
     /// The same for a request of several steps. Instead of being prolonged, a step fails with [`crate::retry::WIPING`], so that the caller
-    /// can release its locks and start again.
+    /// can prolong all steps, or stop if its client has left.
     pub fn restarting(self) -> Self {
         Self { restarts: true, ..self }
     }

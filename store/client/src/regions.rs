@@ -189,6 +189,9 @@ impl RegionClient {
                     return Err(NoAnswer::Failed(Status::unavailable(retry::WIPING)));
                 }
                 timeouts = timeouts.prolonged();
+                if any_replica && timeouts.left_ms() < retry::WIPING_REPORT_MS {
+                    return Err(NoAnswer::Failed(retry::still_wiping(route.region)));
+                }
             }
             match retry::decide(kind, refusal, attempts.count) {
                 Step::TooLarge => return Err(NoAnswer::TooLarge),

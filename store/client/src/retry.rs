@@ -20,9 +20,10 @@
 use std::time::Duration;
 
 use braid_proto::error::{self, EtcdStatus};
-use braid_proto::id::StoreId;
+use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Refusal, Region, refusal::Reason};
 use braid_world::backoff::Backoff;
+use tonic::Status;
 
 /// Why the outcome of a write is unknown if its connection broke. The text comes from [`crate::stores`], and distinguishes this case from a
 /// leader that was replaced.
@@ -30,6 +31,8 @@ pub const CONNECTION_LOST: &str = "connection lost";
 
 /// Why a region is busy for a request that may wait beyond its timeout. The text comes from the region's pipeline.
 pub const WIPING: &str = "a large delete of these keys advances";
+/// The milliseconds until a hash or a backup hears that again, with its pause. With less time left it would end without the reason.
+pub(crate) const WIPING_REPORT_MS: u32 = 1_500;
 
 /// How many retries have no pause.
 const IMMEDIATE: u32 = 2;
@@ -115,6 +118,15 @@ pub fn decide(kind: Kind, refusal: Refusal, attempt: u32) -> Step {
             again("unanswered", RouteUpdate::NotThisStore)
         }
     }
+}
+
+/// The error of a read that cannot wait for the end of a large delete. With the code UNAVAILABLE, etcd's clients would repeat the request,
+/// and report only their own timeout.
+pub(crate) fn still_wiping(region: RegionId) -> Status {
+    Status::failed_precondition(format!(
+        "braid: region {region} is still applying a large delete; allow more time, or retry when `braid admin region show \
+         {region}` no longer lists it"
+    ))
 }
 
 pub fn pause(attempt: u32) -> Duration {

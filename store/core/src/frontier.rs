@@ -5,7 +5,8 @@
 //! keys.
 
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{LockRange, LockToken};
+use braid_proto::pb::{LockToken, StoredLock};
+use bytes::Bytes;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Frontier {
@@ -22,22 +23,39 @@ pub struct LockedRange {
     /// Everything up to here is applied. Inclusive.
     pub revision: i64,
     pub token: LockToken,
+    /// The transaction has happened, so all its changes are at the next revision.
+    pub is_decided: bool,
+}
+
+impl LockedRange {
+    /// Whether it concerns a reader that wants only the changes above `after`.
+    pub fn holds_back(&self, after: i64) -> bool {
+        !self.is_decided || after <= self.revision
+    }
 }
 
 /// A transaction's lock that may hold back a frontier.
 #[derive(Clone, Copy, Debug)]
 pub struct Holder<'a> {
-    pub token: LockToken,
-    /// The locked ranges. Only those locked for writing hold back a frontier.
-    pub ranges: &'a [LockRange],
+    pub row: &'a StoredLock,
     /// The transaction's writes will be above this.
     pub revision: i64,
 }
 
 impl<'a> Holder<'a> {
-    fn written(self) -> impl Iterator<Item = &'a LockRange> {
-        self.ranges.iter().filter(|range| range.exclusive)
+    /// The bounds of the ranges that the transaction may still write.
+    fn written(self) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> {
+        let row = self.row;
+        let (ranges, wipes) = if only_wipes(row) { (&[][..], &row.wipes[..]) } else { (&row.ranges[..], &[][..]) };
+        let locked = ranges.iter().filter(|range| range.exclusive).map(|range| (&range.start, &range.end));
+        locked.chain(wipes.iter().map(|wipe| (&wipe.start, &wipe.end)))
     }
+}
+
+/// Whether the transaction of an applied `row` has happened, and its wipes are all that is left to do here. The lock then covers only
+/// these (rule M8). The row keeps its ranges, which older leaders and splits go by.
+pub(crate) fn only_wipes(row: &StoredLock) -> bool {
+    row.revision > 0 && row.changes.is_empty() && !row.wipes.is_empty()
 }
 
 /// The lowest frontier of any key of the region: `revision`, unless one of the `holders` is lower. Each read needs this, so it copies
@@ -55,17 +73,25 @@ impl Frontier {
 
     /// The frontier is `revision`, except where `holders` hold it back.
     pub fn below<'a>(revision: i64, holders: impl Iterator<Item = Holder<'a>>) -> Self {
-        let range = |range: &LockRange| KeyRange { start: range.start.clone(), end: range.end.clone() };
         let held = |holder: Holder<'a>| {
-            let Holder { token, revision, .. } = holder;
-            holder.written().map(move |written| LockedRange { range: range(written), revision, token })
+            holder.written().map(move |(start, end)| LockedRange {
+                range: KeyRange { start: start.clone(), end: end.clone() },
+                revision: holder.revision,
+                token: holder.row.token.unwrap_or_default(),
+                is_decided: holder.row.revision > 0,
+            })
         };
         Self { revision, held: holders.filter(|holder| holder.revision < revision).flat_map(held).collect() }
     }
 
     /// The frontier of all keys in `range`.
     pub fn of(&self, range: &KeyRange) -> i64 {
-        let held = self.held.iter().filter(|held| held.range.overlaps(range));
+        self.of_changes(range, 0)
+    }
+
+    /// The same for a reader that wants only the changes above `after`.
+    pub fn of_changes(&self, range: &KeyRange, after: i64) -> i64 {
+        let held = self.held.iter().filter(|held| held.holds_back(after) && held.range.overlaps(range));
         held.map(|held| held.revision).fold(self.revision, i64::min)
     }
 
@@ -77,6 +103,8 @@ impl Frontier {
 
 #[cfg(test)]
 mod tests {
+    use braid_proto::pb::LockRange;
+
     use super::*;
 
     #[test]
@@ -87,9 +115,10 @@ mod tests {
             exclusive,
         };
         let keys = |start: &'static str, end: &'static str| KeyRange { start: start.into(), end: end.into() };
-        let holds = |ranges, revision| Holder { token: LockToken::default(), ranges, revision };
-        let (low, high) = ([lock("c", "d", true), lock("m", "n", false)], [lock("c", "x", true)]);
-        let holders = [holds(&low, 50), holds(&high, 100), holds(&low[1..], 10)];
+        let row = |ranges| StoredLock { ranges, ..StoredLock::default() };
+        let (low, high) = (row(vec![lock("c", "d", true), lock("m", "n", false)]), row(vec![lock("c", "x", true)]));
+        let shared = row(vec![lock("m", "n", false)]);
+        let holders = [(&low, 50), (&high, 100), (&shared, 10)].map(|(row, revision)| Holder { row, revision });
         let frontier = Frontier::below(100, holders.into_iter());
         assert_eq!(frontier.of(&keys("a", "c")), 100);
         assert_eq!(frontier.of(&keys("c0", "c1")), 50);

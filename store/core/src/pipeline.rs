@@ -72,7 +72,7 @@ mod unproposed;
 mod waiters;
 
 use answers::refuse;
-pub use answers::{busy, not_found, timed_out, unknown};
+pub use answers::{busy, not_found, timed_out, unknown, wiping};
 pub use barrier::{BarrierId, Elsewhere, LONG_TICKS, Obstacle, Since, Until};
 pub use effects::{BatchId, Block, Effect, EntryEnd, EntryId, Woken, Work};
 use entries::Entries;

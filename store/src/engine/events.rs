@@ -124,7 +124,7 @@ pub struct Ahead {
 pub struct Moment {
     /// Everything that is applied. Above `frontier`, changes that are applied later may be missing.
     pub snapshot: Snapshot,
-    /// No change that is applied later is at or below it.
+    /// No wanted change that is applied later is at or below it.
     pub frontier: i64,
 }
 
@@ -137,14 +137,14 @@ struct Owned {
 }
 
 impl RegionData {
-    /// The current moment of `range`.
+    /// The current moment of `range`, for a reader of the changes above `after`.
     ///
     /// # Errors
     /// The data could not be opened.
-    pub fn moment(&self, range: &KeyRange) -> Result<Moment, Damaged> {
+    pub fn moment(&self, range: &KeyRange, after: i64) -> Result<Moment, Damaged> {
         self.sound()?;
         let inner = self.inner.read();
-        let frontier = inner.frontier().of(range);
+        let frontier = inner.frontier().of_changes(range, after);
         Ok(Moment { snapshot: self.snapshot_of(&inner.published), frontier })
     }
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use braid_proto::pb::{LockRow, LockToken, Region, StoredLock};
+use braid_proto::pb::{LockRow, LockToken, Region, StoredLock, Wipe};
 use braid_rows::{DB, WriteBatch};
 use braid_store_core::frontier::{self, Frontier, Holder};
 use braid_store_core::view::Damaged;
@@ -58,8 +58,7 @@ impl Locks {
     /// The locks that hold back the frontier: their transactions may still write here (rule M7).
     fn holders(&self) -> impl Iterator<Item = Holder<'_>> {
         self.0.iter().map(|(_, lock)| Holder {
-            token: lock.token.unwrap_or_default(),
-            ranges: &lock.ranges,
+            row: lock,
             revision: if lock.revision > 0 { lock.revision - 1 } else { lock.floor },
         })
     }
@@ -69,6 +68,13 @@ impl RegionData {
     /// All locks, as applied.
     pub fn locks(&self) -> Vec<StoredLock> {
         self.inner.read().locks.0.iter().map(|(_, lock)| lock.clone()).collect()
+    }
+
+    /// What the transactions up to `revision` have left to wipe, as applied.
+    pub fn wipes_up_to(&self, revision: i64) -> Vec<Wipe> {
+        let inner = self.inner.read();
+        let decided = inner.locks.0.iter().filter(|(_, lock)| (1..=revision).contains(&lock.revision));
+        decided.flat_map(|(_, lock)| lock.wipes.iter().cloned()).collect()
     }
 
     /// The newest revision up to which this replica has every change of the region, judging by what it has applied.

@@ -183,7 +183,9 @@ pub async fn carry_out(
         attempts += 1;
         // A later call would have to find these out again, and might never get further.
         let has_learned = wide != was_wide || !long_lists.is_empty();
-        if (timeouts.is_over() && !has_learned) || lost::is(&why) {
+        // A wipe may take hours, and other leases need this one's turn.
+        let is_behind_wipe = why.message() == retry::WIPING && begun.elapsed() >= TURN_MAX;
+        if ((timeouts.is_over() || is_behind_wipe) && !has_learned) || lost::is(&why) {
             return Err(not_done(attempts, why));
         }
         sleep(pause).await;
@@ -212,7 +214,7 @@ impl Revocation<'_> {
             true => Box::pin(self.delete_in_turn(&closed, wide)).await,
             false => self.delete(&closed, wide).await,
         };
-        if matches!(deleted, Err(Failed::NotLocked(_))) {
+        if matches!(deleted, Err(Failed::NotLocked(_) | Failed::Again("conflict", _))) {
             long_lists.extend(closed.into_iter().filter(|closed| closed.keys.count > LISTED_KEYS_MAX as i64));
         }
         let revision = deleted?;
@@ -237,7 +239,7 @@ impl Revocation<'_> {
         if parts.is_empty() {
             return Ok(closed.iter().map(|closed| closed.keys.revision).max().unwrap_or_default());
         }
-        let (locks, taken) = Locks::take(self.cluster, self.terms, &parts, self.timeouts()).await?;
+        let (locks, taken) = Locks::take(self.cluster, self.terms, &parts, self.timeouts().restarting()).await?;
         self.note_progress();
         let shares = match shares(self.lease, &parts, &taken) {
             Ok(shares) => shares,

@@ -167,7 +167,7 @@ impl Past {
             }
             return Ok(step);
         }
-        let moment = region.data().moment(&follow.range)?;
+        let moment = region.data().moment(&follow.range, follow.after)?;
         if moment.frontier > self.progress.cursor.0 {
             match page(region, &moment, follow, &mut self.progress, moment.frontier)? {
                 Step::Done => {}
@@ -251,7 +251,7 @@ mod tests {
         let region = store.regions.get(RegionId(1)).expect("just created");
         // It follows all keys, of which the region has the first half.
         let follow = Follow::of_nowhere(&Feed::new(1, Default::default()), 7);
-        let moment = region.data().moment(&follow.range).expect("readable");
+        let moment = region.data().moment(&follow.range, follow.after).expect("readable");
         assert!(matches!(page(&region, &moment, &follow, &mut Progress::default(), moment.frontier), Ok(Step::Over)));
         assert_eq!(follow.out.queued(), 0);
         drop((moment, region));
@@ -263,7 +263,7 @@ mod tests {
         let store = TestStore::open(1);
         let region = store.regions.get(RegionId(1)).expect("just created");
         let follow = Follow::of_nowhere(&Feed::new(1, Default::default()), 7);
-        let moment = region.data().moment(&follow.range).expect("readable");
+        let moment = region.data().moment(&follow.range, follow.after).expect("readable");
         let next = store.regions.open(region.data().database(), region.handle().clone());
         assert!(matches!(page(&region, &moment, &follow, &mut Progress::default(), moment.frontier), Ok(Step::Over)));
         assert_eq!((follow.out.queued(), follow.is_gone()), (0, true));

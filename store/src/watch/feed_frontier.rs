@@ -30,20 +30,25 @@ impl FeedFrontier {
     }
 
     /// Adds a region, which is at `frontier`; `followed` is what the proxy follows there. Returns the locks that hold some of that back.
+    /// `after` gives the revision above which a follow wants events.
     pub fn region<'f>(
         &mut self,
         id: RegionId,
         frontier: &'f Frontier,
         followed: &Ranges<Vec<u64>>,
+        after: impl Fn(u64) -> i64,
     ) -> Vec<&'f LockedRange> {
         let mut named: BTreeMap<u64, i64> = BTreeMap::new();
         let mut holds = Vec::new();
         for held in frontier.held.iter().filter(|held| held.revision < self.heard) {
             let mut any = false;
             followed.overlapping(&held.range, &mut |ids| {
-                any = true;
-                if named.len() <= HELD_MAX {
-                    ids.iter().for_each(|id| least(&mut named, *id, held.revision));
+                for id in ids.iter().copied().filter(|id| held.holds_back(after(*id))) {
+                    any = true;
+                    if named.len() > HELD_MAX {
+                        break;
+                    }
+                    least(&mut named, id, held.revision);
                 }
             });
             if any {
@@ -105,7 +110,7 @@ mod tests {
     }
 
     fn held(start: &str, end: &str, revision: i64) -> LockedRange {
-        LockedRange { range: range(start, end), revision, token: LockToken::default() }
+        LockedRange { range: range(start, end), revision, token: LockToken::default(), is_decided: false }
     }
 
     /// Regions and follows that lag, with their frontiers.
@@ -127,15 +132,27 @@ mod tests {
         let frontier =
             Frontier { revision: 100, held: vec![held("a", "b", 60), held("b", "c", 50), held("d", "e", 70)] };
         let mut next = FeedFrontier::new(100);
-        assert_eq!(next.region(RegionId(7), &frontier, &followed).len(), 3);
+        assert_eq!(next.region(RegionId(7), &frontier, &followed, |_| 0).len(), 3);
         next.past(3, 40);
         next.past(4, i64::MAX);
         assert_eq!(finished(next), (vec![], vec![(1, 50), (2, 50), (3, 40)], 40));
         let mut elsewhere = Ranges::default();
         elsewhere.insert(range("x", "z"), vec![4]);
         let mut next = FeedFrontier::new(110);
-        assert!(next.region(RegionId(7), &frontier, &elsewhere).is_empty());
+        assert!(next.region(RegionId(7), &frontier, &elsewhere, |_| 0).is_empty());
         assert_eq!(finished(next), (vec![(7, 100)], vec![], 100));
+    }
+
+    #[test]
+    fn a_decided_lock_holds_back_only_follows_that_need_its_revision() {
+        let mut followed = Ranges::default();
+        followed.insert(range("a", "z"), vec![50, 51]);
+        for (is_decided, lagging) in [(true, vec![(50, 50)]), (false, vec![(50, 50), (51, 50)])] {
+            let frontier = Frontier { revision: 100, held: vec![LockedRange { is_decided, ..held("k", "l", 50) }] };
+            let mut next = FeedFrontier::new(100);
+            next.region(RegionId(7), &frontier, &followed, |id| id as i64);
+            assert_eq!(finished(next).1, lagging);
+        }
     }
 
     #[test]
@@ -152,7 +169,7 @@ mod tests {
         }
         let mut next = FeedFrontier::new(100);
         let frontier = Frontier { revision: 90, held: vec![held("k", "l", 50)] };
-        assert_eq!(next.region(RegionId(7), &frontier, &followed).len(), 1);
+        assert_eq!(next.region(RegionId(7), &frontier, &followed, |_| 0).len(), 1);
         assert_eq!(finished(next), (vec![(7, 50)], vec![], 50));
     }
 }

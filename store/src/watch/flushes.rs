@@ -187,7 +187,8 @@ impl Publisher {
                 let found = found.entry(id).or_insert_with(|| {
                     check_region(flushes.promises.of_restless(id), flushes.promises.may_rest(), &followed.region, heard)
                 });
-                let holds = next.region(id, &found.frontier, &followed.follows);
+                let after = |follow: u64| follows.by_id.get(&follow).map_or(0, |follow| follow.after);
+                let holds = next.region(id, &found.frontier, &followed.follows, after);
                 let Some((region, term)) = &found.led else { continue };
                 let wanted = feed_frontier::wanted(due, heard, all);
                 for LockedRange { range, token, .. } in

@@ -101,7 +101,7 @@ impl FollowsGuard<'_> {
 
     /// The moment from which on new events are kept for `follow`; `None` if it has ended.
     pub fn join(&mut self, follow: &Follow, data: &RegionData) -> Result<Option<Moment>, Damaged> {
-        let moment = data.moment(&follow.range)?;
+        let moment = data.moment(&follow.range, follow.after)?;
         Ok(follow.out.join().then_some(moment))
     }
 

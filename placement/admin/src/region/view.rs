@@ -37,6 +37,10 @@ pub struct RegionView {
     approximate_keys: u64,
     ops_per_second: u64,
     written_per_second: u64,
+    /// The oldest large delete that it is still applying.
+    delete_revision: Option<i64>,
+    /// An upper bound for the keys that large deletes have left, if it is known.
+    delete_keys_left: Option<u64>,
     /// The operator in progress.
     operator: Option<OperatorView>,
 }
@@ -123,6 +127,8 @@ impl From<&RegionState> for RegionView {
             approximate_keys: report.approximate_keys,
             ops_per_second: report.ops_per_second,
             written_per_second: report.written_per_second,
+            delete_revision: report.running_delete.map(|delete| delete.revision),
+            delete_keys_left: report.running_delete.and_then(|delete| delete.keys_left),
             operator: state.operator.clone().map(OperatorView::from),
         }
     }
@@ -228,6 +234,10 @@ impl RegionView {
         sheet.say("keys", self.keys("about "));
         sheet.say("reads and writes", format_args!("{} per second", self.ops_per_second));
         sheet.say("written", format_args!("{} per second", size(self.written_per_second)));
+        if let Some(revision) = self.delete_revision {
+            let left = self.delete_keys_left.map(|keys| format!(", up to {keys} keys left")).unwrap_or_default();
+            sheet.say("large delete", format_args!("revision {revision}{left}"));
+        }
         match &self.operator {
             None => sheet.say("under way", "nothing"),
             Some(operator) => operator.on(&mut sheet),
@@ -266,7 +276,7 @@ impl PeerView {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{Peer, RegionReport};
+    use braid_proto::pb::{Peer, RegionReport, RunningDelete};
 
     use super::*;
 
@@ -283,6 +293,15 @@ mod tests {
         assert_eq!(leader(0, &[1]), "none");
         assert_eq!(leader(0, &[1, 2]), "no quorum");
         assert_eq!(leader(0, &[1, 4]), "none", "a learner does not count");
+    }
+
+    #[test]
+    fn a_running_delete_is_shown_with_its_remaining_keys() {
+        let running_delete = Some(RunningDelete { revision: 7, keys_left: Some(900) });
+        let report = Some(RegionReport { running_delete, ..RegionReport::default() });
+        let view = RegionView::from(&RegionState { report, ..RegionState::default() });
+        assert!(view.sheet().to_string().contains("revision 7, up to 900 keys left"));
+        assert_eq!(serde_json::to_value(&view).unwrap()["delete_keys_left"], 900);
     }
 
     #[test]

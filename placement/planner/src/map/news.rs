@@ -1,7 +1,7 @@
 //! Reports about regions.
 
 use braid_proto::id::PeerId;
-use braid_proto::pb::{FailedSnapshot, LeaderCause, Region, RegionReport};
+use braid_proto::pb::{FailedSnapshot, LeaderCause, Region, RegionReport, RunningDelete};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
@@ -68,6 +68,7 @@ pub struct RegionNews {
     pub joint: bool,
     /// Whether it is frozen, to be merged; `None` if nobody has said so about its current version.
     pub frozen: Option<bool>,
+    pub running_delete: Option<RunningDelete>,
 }
 
 impl RegionNews {
@@ -90,6 +91,7 @@ impl RegionNews {
             copying: report.is_copying,
             joint: region.is_joint(),
             frozen: report.frozen,
+            running_delete: report.running_delete,
             region,
         })
     }
@@ -112,6 +114,7 @@ impl RegionNews {
             ops_per_second: self.load.ops,
             written_per_second: self.load.written,
             frozen: self.frozen,
+            running_delete: self.running_delete,
             is_copying: self.copying,
             is_uncounted: self.uncounted,
         }

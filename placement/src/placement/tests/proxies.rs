@@ -8,7 +8,7 @@ use braid_proto::error;
 use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::{
     ClientBound, FollowingBackup, HealthRequest, HealthResponse, ProxyHeartbeatRequest, ProxyHeartbeatResponse,
-    ProxyMember, StoreStats, StoresSize,
+    ProxyMember, RunningDelete, StoreStats, StoresSize,
 };
 
 use super::*;
@@ -266,4 +266,23 @@ async fn a_proxy_that_shuts_down_leaves_the_list_until_it_starts_again() {
     group.kill(first).await;
     assert!(!is_listed(group.proxy_beat(proxy(50)).await));
     assert!(is_listed(group.proxy_beat(proxy(60)).await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_names_a_running_delete_and_advises_no_restart() {
+    let mut world = super::scheduling::World::start(1, 3, super::scheduling::paused).await;
+    world.until_ready().await;
+    let mut beats = world.ids.iter().map(|store| world.group.stores.full_beat(*store));
+    let mut beat = beats.find(|beat| !beat.leaders.is_empty()).expect("a leader");
+    beat.leaders[0].running_delete = Some(RunningDelete { revision: 7, keys_left: Some(900) });
+    let held_back_region = beat.leaders[0].region.as_ref().expect("a region").id;
+    world.group.beat(beat).await;
+    world.group.proxy_beat(ProxyHeartbeatRequest { held_back_region, held_back_ms: 42_000, ..proxy(50) }).await;
+    let health = world.group.health().await;
+    for (list, kind) in [(&health.notices, "large_delete"), (&health.findings, "watches_delayed")] {
+        let found = list.iter().find(|finding| finding.kind == kind).expect(kind);
+        assert!(found.text.contains("large delete of revision 7 (up to 900 keys left)"), "{found:?}");
+        assert!(found.severity != "error" && !found.text.contains("restart"), "{found:?}");
+    }
+    world.group.stop_all().await;
 }

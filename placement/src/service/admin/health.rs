@@ -33,6 +33,7 @@ pub mod calls;
 mod certificates;
 mod crashes;
 mod damage;
+mod deletes;
 mod differences;
 pub mod guards;
 mod impact;
@@ -62,7 +63,7 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type Check = fn(&Scene<'_>, &mut Findings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [Check; 20] = [
+const CHECKS: [Check; 21] = [
     calls::check,
     sequencer::check,
     alarms::check,
@@ -78,6 +79,7 @@ const CHECKS: [Check; 20] = [
     zones::check,
     links::check,
     processes::check,
+    deletes::check,
     certificates::check,
     guards::check,
     backups::check,

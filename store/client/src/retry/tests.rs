@@ -1,6 +1,14 @@
-use braid_proto::pb::{self, Peer};
+use std::sync::Arc;
+
+use braid_placement_client::PlacementClient;
+use braid_proto::id::ClusterId;
+use braid_proto::pb::{self, Peer, region_request, region_response};
+use braid_proto::service::{BoxFuture, RegionService};
+use tokio::time::{Instant, sleep};
 
 use super::*;
+use crate::deadline::Timeouts;
+use crate::regions::{Ask, NoAnswer, RegionClient};
 
 fn refusal(reason: Reason) -> Refusal {
     Refusal { reason: Some(reason) }
@@ -84,4 +92,37 @@ fn pauses_grow_to_a_bound_and_placement_is_asked_now_and_then() {
 #[test]
 fn a_store_cannot_ask_for_an_endless_pause() {
     check(Kind::Write, 0, busy(3_600_000), again("busy", RouteUpdate::Nothing, false, 320));
+}
+
+/// A replica that applies a large delete until then.
+struct WipingUntil(Instant);
+
+impl RegionService for WipingUntil {
+    fn call(&self, _: pb::RegionRequest) -> BoxFuture<pb::RegionResponse> {
+        let busy = Reason::Busy(pb::Busy { what: WIPING.to_owned(), retry_after_ms: 20 });
+        let result = Some(match Instant::now() < self.0 {
+            true => region_response::Result::Refusal(refusal(busy)),
+            false => region_response::Result::Versions(Default::default()),
+        });
+        Box::pin(async move {
+            sleep(Duration::from_secs(1)).await;
+            pb::RegionResponse { result, phases: None }
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_read_outlasts_a_large_delete_or_names_it() {
+    let regions = RegionClient::connect(ClusterId(1), Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()])));
+    regions.add_local(StoreId(1), Arc::new(WipingUntil(Instant::now() + Duration::from_secs(300))));
+    let epoch = Some(pb::RegionEpoch { conf_ver: 1, version: 1 });
+    regions.router.learn(vec![Region { id: 7, epoch, peers: vec![Peer::voter(11, 1)], ..Region::default() }]);
+    let op = region_request::Op::Versions(Default::default());
+    let minute = || Timeouts::within(Duration::from_secs(60)).naming_lost();
+    match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, minute()).await {
+        Err(NoAnswer::Failed(status)) => assert!(status.message().contains("r7 is still applying"), "{status}"),
+        other => panic!("{other:?}"),
+    }
+    let page = regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, minute().prolongable()).await;
+    assert!(matches!(page, Ok(region_response::Result::Versions(_))), "{page:?}");
 }

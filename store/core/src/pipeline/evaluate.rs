@@ -84,12 +84,11 @@ impl<R, W> Evaluator<'_, R, W> {
         };
         if !self.reign.locks.is_empty() {
             let accesses = request.accesses();
-            if !self
-                .reign
-                .locks
-                .all_conflicting(&accesses, |lock| lock.has_wiped(&accesses) && head.work.may_pass_wipes())
-            {
-                self.park(head, accesses);
+            if self.reign.locks.conflict_with(&accesses) {
+                match self.reign.locks.any(|lock| lock.hides_read_range(&accesses)) {
+                    true => self.refuse(head.to, too_large()),
+                    false => self.park(head, accesses),
+                }
                 return Ok(());
             }
         }

@@ -185,7 +185,7 @@ impl<R, W> Pipeline<R, W> {
 
     /// Whether a lock that is overdue hides keys of `range`.
     pub fn stalls_reads(&self, range: &KeyRange) -> bool {
-        self.state.reign().is_some_and(|reign| reign.locks.stall(&[(range.clone(), false)]))
+        self.state.reign().is_some_and(|reign| reign.locks.are_overdue_at(&[(range.clone(), false)]))
     }
 
     /// What is deleted at `revision`, although the region still has to wipe it. Call this at the same moment as [`Self::locked`].
@@ -239,9 +239,6 @@ impl<R, W> Evaluator<'_, R, W> {
             Work::Release(txn) => self.release(to, txn),
             Work::GiveBack(token) => self.give_up(to, |lock| lock.token() == token),
             Work::Commit(request) => self.commit(to, request),
-            Work::Step(token) if self.lasting.lacks_space => {
-                self.reign.locks.get_mut(token).into_iter().for_each(Lock::pause_step)
-            }
             Work::Step(token) => self.step(token)?,
             Work::Tidy => {
                 self.reign.tidying = false;
@@ -305,7 +302,7 @@ impl<R, W> Reign<R, W> {
             if let Some(lock) = self.locks.get(token) {
                 deliver(lock, effects);
                 if lock.is_held() {
-                    // Only its wipes are left. Requests that wait for its puts or their leases can pass.
+                    // Only its wipes are left. Requests for its other keys can pass, and those that hold locks must stop waiting.
                     self.queue.unpark();
                 }
             }

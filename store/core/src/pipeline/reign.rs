@@ -94,9 +94,7 @@ impl<R, W> Pipeline<R, W> {
 
     fn holders(&self) -> impl Iterator<Item = Holder<'_>> {
         let locks = self.state.reign().into_iter().flat_map(|reign| reign.locks.iter());
-        locks.filter_map(|lock| {
-            Some(Holder { token: lock.token(), ranges: &lock.row.ranges, revision: lock.frontier()? })
-        })
+        locks.filter_map(|lock| Some(Holder { row: &lock.row, revision: lock.frontier()? }))
     }
 }
 

@@ -57,6 +57,7 @@ kinds! {
     RegionsFull = "regions_full",
     ZoneRisk = "zone_risk",
     WatchesDelayed = "watches_delayed",
+    LargeDelete = "large_delete",
     LimitReached = "limit_reached",
     BrokenInvariant = "broken_invariant",
     CertificateExpiry = "certificate_expiry",

@@ -9,7 +9,7 @@ use braid_proto::{certificate, elections};
 use braid_world::invariant;
 
 use super::links::cpu_first;
-use super::{Findings, Kind, Scene};
+use super::{Findings, Kind, Scene, deletes};
 
 /// Watches that are delayed by a region for this long are reported. An election takes less.
 const HELD_BACK_MIN: Duration = Duration::from_secs(5);
@@ -62,7 +62,15 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let held_back_min = elections::plus_elections(HELD_BACK_MIN);
     for proxy in scene.memory.presence.proxies(scene.now) {
         if let Some((region, waited)) = proxy.held_back.filter(|(_, waited)| *waited >= held_back_min) {
-            found.error(Kind::WatchesDelayed, waiting_watches(&proxy.member.name, region, waited));
+            let who = &proxy.member.name;
+            match scene.map().region(region).and_then(|region| region.news.running_delete) {
+                Some(delete) => found.warning(Kind::WatchesDelayed, format!(
+                    "watches at {who} have waited {} s for region {region}, which is applying {}: they continue when it is done",
+                    waited.as_secs(),
+                    deletes::describe(delete)
+                )),
+                None => found.error(Kind::WatchesDelayed, waiting_watches(who, region, waited)),
+            }
         }
         // Stores that are down have findings of their own.
         let speaks = |id: &&StoreId| scene.memory.presence.speaks(**id, scene.now);

@@ -40,8 +40,8 @@ pub struct Listing {
     found: AttachedKeysResponse,
     /// The size of all keys found so far, in bytes.
     bytes: usize,
-    /// Sorted ranges whose keys are left out.
-    skipped: Vec<KeyRange>,
+    /// Keys that the caller does not need.
+    skipped: KeySet,
 }
 
 impl Listing {
@@ -52,11 +52,6 @@ impl Listing {
             bytes: 0,
             skipped: key_ranges(&skipped).collect(),
         }
-    }
-
-    fn skip(&self, key: &Bytes) -> Option<Bytes> {
-        let range = self.skipped.get(self.skipped.partition_point(|range| range.end <= key))?;
-        (range.start <= key && range.end > key).then(|| range.end.clone())
     }
 
     fn is_full_page(&self) -> bool {
@@ -106,12 +101,6 @@ impl<R, W> Evaluator<'_, R, W> {
             self.park(head, Vec::new());
             return Ok(());
         }
-        // A keep-alive must not wait for a wipe. A revocation does, so that no stored key outlives its lease.
-        if !close {
-            let deleted = self.reign.locks.iter().flat_map(Lock::deleted_ranges);
-            let skipped: KeySet = deleted.chain(std::mem::take(&mut listing.skipped)).collect();
-            listing.skipped = skipped.into_iter().collect();
-        }
         // A client gets the keys of one moment, unless there are very many.
         let is_shared = listing.found.is_page && (close || listing.found.count > 0);
         let most = if is_shared { self.reign.turns.share() } else { records_at_once() };
@@ -143,7 +132,7 @@ impl<R, W> Evaluator<'_, R, W> {
             return None;
         }
         let accesses: Vec<_> = keys.iter().map(|key| (KeyRange::single(key.clone()), false)).collect();
-        (!locks.all_conflicting(&accesses, |lock| !counts(lock) || lock.has_wiped(&accesses))).then_some(accesses)
+        (!locks.all_conflicting(&accesses, |lock| !counts(lock))).then_some(accesses)
     }
 
     /// What a revocation would lock to delete the `found` keys, if an overdue lock is in the way there.
@@ -159,7 +148,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 vec![(KeyRange { start: found.first.clone(), end: KeyRange::single(found.last.clone()).end }, true)]
             }
         };
-        locks.stall(&accesses).then_some(accesses)
+        locks.are_overdue_at(&accesses).then_some(accesses)
     }
 
     pub fn detach(&mut self, mut head: Queued<R>, id: i64) -> Result<(), Damaged> {
@@ -210,11 +199,13 @@ impl<R, W> Evaluator<'_, R, W> {
         if listing.found.count > 0 {
             range.start = range.start.max(KeyRange::single(listing.found.last.clone()).end);
         }
+        // A deleted key has left its lease, even if it is not wiped yet.
+        let deleted: Vec<&KeySet> = self.reign.locks.iter().filter_map(Lock::deleted_ranges).collect();
         let (mut left, mut is_whole) = (most, true);
         while !range.is_empty() {
-            let mut next = None;
+            let mut next: Option<Bytes> = None;
             self.view().attached(id, &range, &mut |key, _| {
-                next = listing.skip(key);
+                next = listing.skipped.end_at(key).or_else(|| deleted.iter().find_map(|keys| keys.end_at(key)));
                 is_whole = next.is_some() || left > 0 && !listing.is_full_page();
                 if next.is_some() || !is_whole {
                     return ControlFlow::Break(());
@@ -223,7 +214,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 listing.add(key);
                 ControlFlow::Continue(())
             })?;
-            let Some(next) = next else { break };
+            let Some(next) = next.filter(|next| !next.is_empty()) else { break };
             self.reign.turns.count(1);
             range.start = next;
         }

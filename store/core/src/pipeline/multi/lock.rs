@@ -15,6 +15,7 @@ use braid_world::sabotage;
 use bytes::Bytes;
 
 use super::locks::{OVERDUE_TICKS, SILENT_TICKS_MAX};
+use super::wiping::WipeState;
 use crate::pipeline::unproposed::Urgency;
 
 /// The maximum number of ticks until a step is repeated that could not read the data.
@@ -32,8 +33,7 @@ pub struct Lock {
     pub next: Option<(u64, StoredLock)>,
     /// Its next step (a wipe or a removal) is queued or in flight.
     pub stepping: bool,
-    /// Its wipe has advanced since waiting requests last heard of it.
-    pub has_stepped: bool,
+    pub(super) wipe: WipeState,
     /// The next step is not queued before `age` has reached this.
     pub step_at: u32,
     /// How soon its decision needs an entry.
@@ -76,13 +76,14 @@ impl Lock {
         let named = ranges.clone().filter(|(range, _)| range.is_single());
         let named = named.map(|(key, exclusive)| (key.start, exclusive)).collect();
         let wide = ranges.filter(|(range, _)| !range.is_single()).collect();
+        let wipe = WipeState::of(&row);
         Self {
             row,
             made,
             ended: None,
             next: None,
             stepping: false,
-            has_stepped: false,
+            wipe,
             step_at: 0,
             urgency: Urgency::Urgent,
             over: false,
@@ -108,6 +109,7 @@ impl Lock {
         if is_decided_now {
             self.undelivered = undelivered(&row);
         }
+        self.wipe.advance(&row);
         (self.row, self.ended, self.stepping) = (row, None, false);
         is_decided_now
     }
@@ -130,6 +132,11 @@ impl Lock {
     /// Whether it may remain, because its primary does not answer.
     pub fn is_overdue(&self) -> bool {
         self.is_undecided() && !self.is_record() && self.silent >= OVERDUE_TICKS
+    }
+
+    /// Whether it may remain for long. Requests that wait for it must then hold no other lock, and delay nobody.
+    pub fn may_last(&self) -> bool {
+        self.is_overdue() || self.is_wiping()
     }
 
     /// Whether its transaction is over without a decision. Only the primary ends it by itself, if the coordinator is silent for too long
@@ -161,8 +168,11 @@ impl Lock {
         self.is_held() && self.has_locked(span, writes)
     }
 
-    /// Whether it has locked, or had locked, anything against a read, or a write, of `span`.
+    /// Whether it has locked, or had locked, anything against a read, or a write, of `span`. During a wipe, only the rest of that counts.
     pub fn has_locked(&self, span: &KeyRange, writes: bool) -> bool {
+        if let Some(locked) = &self.wipe.locked {
+            return locked.overlaps(span);
+        }
         self.exclusive.overlaps(span) || (writes && self.shared.overlaps(span))
     }
 

@@ -97,7 +97,7 @@ impl LockTable {
         let wants = LazyCell::new(move || Wants::of(spans));
         let is_met = move |(at, lock): &(usize, &Lock)| {
             let has_locked = |(span, writes): &(KeyRange, bool)| lock.has_locked(span, *writes);
-            match *at < COMPARED_LOCKS || spans.len() <= lock.wide.len() {
+            match *at < COMPARED_LOCKS || spans.len() <= lock.wide.len() || lock.is_wiping() {
                 true => spans.iter().any(has_locked),
                 false => {
                     holders.contains(&lock.token())
@@ -121,8 +121,13 @@ impl LockTable {
         self.met_by(spans).filter(|lock| lock.is_held()).all(passes)
     }
 
-    /// Whether work on `spans` (true: writes) has to wait for a lock that may never end.
+    /// Whether work on `spans` (true: writes) has to wait for a lock that [may last](Lock::may_last).
     pub fn stall(&self, spans: &[(KeyRange, bool)]) -> bool {
+        !self.all_conflicting(spans, |lock| !lock.may_last())
+    }
+
+    /// Whether it has to wait for a lock that may never end.
+    pub fn are_overdue_at(&self, spans: &[(KeyRange, bool)]) -> bool {
         !self.all_conflicting(spans, |lock| !lock.is_overdue())
     }
 

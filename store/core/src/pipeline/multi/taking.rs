@@ -5,8 +5,8 @@
 //! at once, with one exception: they also wait if everything in their way belongs to transactions that have happened. Such locks end
 //! without any further action, so waiting for them cannot cause a deadlock, no matter which other locks the waiting transaction holds.
 //!
-//! An overdue lock may remain as long as its primary is lost, and must delay only those that need its keys. So only the first lock of a
-//! transaction waits for it, and a request that waits for it delays no other.
+//! A lock may last, because its primary is lost or it wipes many keys. It must delay only those that need its keys. So only the first lock
+//! of a transaction waits for it, and a request that waits for it delays no other.
 
 use std::cell::LazyCell;
 use std::ops::ControlFlow;
@@ -66,8 +66,8 @@ impl<R, W> Evaluator<'_, R, W> {
         let (locks, is_open) = (&self.reign.locks, self.reign.barrier.is_none());
         let decided =
             |lock: &Lock| lock.known.is_some() || lock.row.txn.is_some_and(|txn| request.decided.contains(&txn));
-        let has_overdue = LazyCell::new(|| locks.any(Lock::is_overdue));
-        let is_stalled = |accesses: &[(KeyRange, bool)]| *has_overdue && locks.stall(accesses);
+        let has_lasting = LazyCell::new(|| locks.any(Lock::may_last));
+        let is_stalled = |accesses: &[(KeyRange, bool)]| *has_lasting && locks.stall(accesses);
         let wants = LazyCell::new(|| Wants::of(wanted));
         // A request that waits for the barrier is overtaken: the barrier may be waiting for this transaction.
         let is_kept_out = |parked: &Parked<R>| match &parked.queued.work {

@@ -1,40 +1,73 @@
-//! Large shares, which wipe ranges, are done in chunks of [`WIPE_KEYS`]. The lock hides what is half done. Its row contains the progress,
+//! Large shares, which wipe ranges, are done in chunks (`chunk`, `pace`). The lock hides what is half done. Its row contains the progress,
 //! so any later leader can continue (rule M8). The share's other changes lie outside these ranges, and are applied first.
 //!
-//! A request within this region need not wait for the end. The next chunk begins at the key that it waits for, and it passes the lock once
-//! none of its keys is left to wipe. All others that wait hear now and then that the wipe advances, and ask again.
+//! From then on, the lock covers only what is left to wipe. Each chunk begins with the keys that requests wait for, so they need not wait
+//! for the end. Those that wait longer hear now and then that the wipe advances, and ask again.
 
 use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Change, CommitResponse, LockRow, LockToken, Share, Wipe, region_response};
+use braid_proto::key_set::KeySet;
+use braid_proto::pb::{CommitResponse, LockRow, LockToken, RunningDelete, Share, StoredLock, Wipe, region_response};
 use braid_world::world;
-use bytes::Bytes;
 use prost::Message as _;
 
 use super::{Blocker, Lock};
+use crate::frontier::only_wipes;
 use crate::pipeline::answers::{refuse, wiping};
 use crate::pipeline::evaluate::Evaluator;
 use crate::pipeline::queue::Parked;
 use crate::pipeline::reign::Reign;
 use crate::pipeline::unproposed::{Item, Numbering};
-use crate::pipeline::{Effect, Work};
+use crate::pipeline::{Effect, Pipeline, Work};
 use crate::view::{BaseView, Damaged, View};
 
-/// The number of keys that one entry of a wipe deletes. Applying them takes a few milliseconds, for which other regions have to wait.
+mod chunk;
+mod pace;
+
+use chunk::{Chunk, PIECES_BYTES_MAX};
+use pace::Pace;
+
+/// The number of keys in the smallest chunk. Applying them takes a few milliseconds, for which other regions have to wait.
 pub const WIPE_KEYS: usize = 256;
 
 /// The size of the keys, in bytes, after which such an entry gets no more of them. A key can be longer than a megabyte, and an entry that
 /// is too large is refused.
 const WIPE_BYTES: usize = 1 << 20;
 
-/// Each step writes the ranges that are left. So they are not cut into more than these, or beyond this size of their bounds.
-const PIECES_MAX: usize = 128;
-const PIECES_BYTES_MAX: usize = 64 << 10;
-/// Waiting requests that a step looks at, oldest first.
-const WAITERS_MAX: usize = 256;
+/// Awaited keys and ranges that one step serves, in all and for one request. Each costs a count.
+const AWAITED_MAX: usize = 64;
+const AWAITED_BY_ONE_MAX: usize = 16;
 /// Ticks between two reports of progress to waiting requests. Far less than their timeout.
 pub const PROGRESS_TICKS: u32 = 4;
+
+/// What a leader knows about the wipes of a lock, besides its row.
+#[derive(Debug, Default)]
+pub struct WipeState {
+    /// The keys that are still locked, once only wipes are left to apply.
+    pub(super) locked: Option<KeySet>,
+    /// The same before the last chunk, until the requests that it has freed are woken.
+    locked_before: Option<KeySet>,
+    /// The wipe has advanced since waiting requests last heard of it.
+    has_stepped: bool,
+    /// See [`RunningDelete::keys_left`].
+    keys_left: Option<u64>,
+    pace: Pace,
+}
+
+impl WipeState {
+    pub(super) fn of(row: &StoredLock) -> Self {
+        let mut state = Self::default();
+        state.advance(row);
+        state
+    }
+
+    /// `row` is applied.
+    pub(super) fn advance(&mut self, row: &StoredLock) {
+        let locked = only_wipes(row).then(|| row.wipes.iter().map(range_of).collect());
+        self.locked_before = std::mem::replace(&mut self.locked, locked);
+    }
+}
 
 /// See [`WIPE_KEYS`].
 pub fn wiped_at_once() -> usize {
@@ -67,38 +100,47 @@ impl<R, W> Evaluator<'_, R, W> {
         }
         let mut wipes = share.wipes.clone();
         // The first step reports data that cannot be read.
-        let Ok((mut changes, mut subs)) = wipe(&mut wipes, 0, 1, &self.view()) else { return share };
-        if !wipes.is_empty() || changes.iter().map(|change| change.key.len()).sum::<usize>() > WIPE_BYTES {
+        let Ok(chunk) = Chunk::take(&mut wipes, &[], 1, &self.view()) else { return share };
+        if !wipes.is_empty() || chunk.key_bytes() > WIPE_BYTES {
             return share;
         }
-        add_in_order(&mut changes, &mut subs, share.changes, share.subs);
+        let (changes, subs) = chunk.into_changes(share.changes, share.subs);
         Share { key: share.key, token: share.token, changes, subs, wipes }
     }
 
     /// Does the next step of a transaction that wipes ranges here.
     pub fn step(&mut self, token: LockToken) -> Result<(), Damaged> {
-        let Some(lock) = self.reign.locks.get(token).filter(|lock| lock.has_next_step()) else { return Ok(()) };
+        let Some(lock) = self.reign.locks.get_mut(token).filter(|lock| lock.has_next_step()) else { return Ok(()) };
+        let view = View { overlay: &self.reign.overlay, base: self.base };
+        let passing = lock.take_passing(self.reign.queue.parked());
+        let awaited = lock.awaited(self.reign.queue.parked());
+        if !passing.is_empty() {
+            self.reign.queue.unpark_at(Some(passing));
+        }
+        if lock.wipe.keys_left.is_none() && self.base.counts_quickly() {
+            lock.wipe.keys_left = count(&lock.row.wipes, &view);
+        }
+        if self.lasting.lacks_space {
+            lock.pause_step();
+            return Ok(());
+        }
         let mut row = lock.row.clone();
         // A delivered share is applied in its region, so no later leader needs it.
         row.shares.retain(|share| lock.undelivered.contains(&share.token.unwrap_or_default()));
         let (key, revision, freed) = (lock.row_key(), row.revision, lock.keys());
-        let (awaited, passing) = waiters(lock, self.reign.queue.parked());
-        if !passing.is_empty() {
-            self.reign.queue.unpark_at(Some(passing.into_iter().collect()));
-        }
-        let first = awaited.map_or(Ok(0), |key| cut_at(&mut row.wipes, key, &self.view()));
         // Each step rewrites the row. That of a transaction with many operations is large, so it takes fewer steps.
-        let scale = 1 + row.encoded_len() / PIECES_BYTES_MAX;
-        let wiped = first.and_then(|first| wipe(&mut row.wipes, first, scale, &self.view()));
-        let lock = self.reign.locks.get_mut(token).expect("found above");
-        let (mut changes, mut subs) = wiped.inspect_err(|_| lock.put_off_step())?;
-        lock.has_stepped = true;
+        let scale = lock.wipe.pace.begin_step(self.lasting.now) + row.encoded_len() / PIECES_BYTES_MAX;
+        let chunk = Chunk::take(&mut row.wipes, &awaited, scale, &view).inspect_err(|_| lock.put_off_step())?;
         let last = row.wipes.is_empty();
-        if last {
-            // A leader before version 0.4.0 leaves the other changes in the row.
-            add_in_order(&mut changes, &mut subs, std::mem::take(&mut row.changes), std::mem::take(&mut row.subs));
+        let (changes, subs) = if last {
             row.ranges.clear();
-        }
+            // A leader before version 0.4.0 leaves the other changes in the row.
+            chunk.into_changes(std::mem::take(&mut row.changes), std::mem::take(&mut row.subs))
+        } else {
+            chunk.into_changes(Vec::new(), Vec::new())
+        };
+        lock.wipe.has_stepped = true;
+        lock.wipe.keys_left = lock.wipe.keys_left.map(|keys| keys.saturating_sub(changes.len() as u64));
         let stays = !last || !row.shares.is_empty();
         let seq = self.lasting.next_seq();
         lock.next = stays.then(|| (seq, row.clone()));
@@ -120,8 +162,10 @@ impl<R, W> Evaluator<'_, R, W> {
 impl<R, W> Reign<R, W> {
     /// Refuses the requests that wait for a wipe which has advanced, so that their senders repeat them instead of timing out.
     pub fn report_wipes(&mut self, effects: &mut Vec<Effect<R, W>>) {
-        for lock in self.locks.iter_mut().filter(|lock| lock.has_stepped && lock.age.is_multiple_of(PROGRESS_TICKS)) {
-            lock.has_stepped = false;
+        for lock in
+            self.locks.iter_mut().filter(|lock| lock.wipe.has_stepped && lock.age.is_multiple_of(PROGRESS_TICKS))
+        {
+            lock.wipe.has_stepped = false;
             let waits = |parked: &Parked<R>| {
                 matches!(parked.queued.work, Work::Evaluate(_) | Work::Lock(_)) && lock.parks(parked)
             };
@@ -130,70 +174,60 @@ impl<R, W> Reign<R, W> {
     }
 }
 
-impl Work {
-    /// Whether it needs only its own keys to be wiped. Not with a lease, which could not end before the lock does.
-    pub(in crate::pipeline) fn may_pass_wipes(&self) -> bool {
-        matches!(self, Self::Evaluate(request) if !request.attaches())
+impl<R, W> Pipeline<R, W> {
+    /// The large deletes that this leader is applying, taken together.
+    pub fn running_delete(&self) -> Option<RunningDelete> {
+        let running: Vec<&Lock> = self.state.reign()?.locks.iter().filter(|lock| lock.is_wiping()).collect();
+        let revision = running.iter().map(|lock| lock.row.revision).min()?;
+        Some(RunningDelete { revision, keys_left: running.iter().map(|lock| lock.wipe.keys_left).sum() })
     }
 }
 
 impl Lock {
-    /// Whether all that its transaction does to `spans` is applied, although it still wipes other keys.
-    pub fn has_wiped(&self, spans: &[(KeyRange, bool)]) -> bool {
-        let is_left = |wipe: &Wipe| {
-            let left = range_of(wipe);
-            spans.iter().any(|(span, _)| left.overlaps(span))
-        };
-        self.plain_wipes().is_some_and(|wipes| !wipes.iter().any(is_left))
+    /// Whether its transaction has happened, and has ranges left to wipe here.
+    pub fn is_wiping(&self) -> bool {
+        self.row.revision > 0 && !self.row.wipes.is_empty()
     }
 
     /// The ranges whose keys are all deleted, but not wiped yet.
-    pub fn deleted_ranges(&self) -> impl Iterator<Item = KeyRange> + '_ {
-        self.plain_wipes().unwrap_or_default().iter().map(range_of)
+    pub fn deleted_ranges(&self) -> Option<&KeySet> {
+        self.wipe.locked.as_ref().filter(|_| self.is_held() && self.row.wipes.iter().all(|wipe| wipe.lease == 0))
     }
 
-    /// What is left to wipe, if its transaction has happened and has only whole ranges left to delete.
-    fn plain_wipes(&self) -> Option<&[Wipe]> {
-        self.wiped_at(i64::MAX).filter(|wipes| !wipes.is_empty() && wipes.iter().all(|wipe| wipe.lease == 0))
+    /// Whether `accesses` (true: writes) read a range with such keys. An evaluation would have to wait until they are wiped, but a
+    /// coordinator reads without them (rule M9).
+    pub fn hides_read_range(&self, accesses: &[(KeyRange, bool)]) -> bool {
+        let Some(deleted) = self.deleted_ranges() else { return false };
+        accesses.iter().any(|(span, writes)| !*writes && !span.is_single() && deleted.overlaps(span))
     }
 
     fn parks<R>(&self, parked: &Parked<R>) -> bool {
         parked.accesses.iter().any(|(span, writes)| self.conflicts_with(span, *writes))
     }
-}
 
-/// Of the requests that wait for `lock`: the first single key that one of them still needs, and the keys of those that can pass now.
-fn waiters<'p, R: 'p>(lock: &Lock, parked: impl Iterator<Item = &'p Parked<R>>) -> (Option<Bytes>, Vec<KeyRange>) {
-    let (mut awaited, mut passing) = (None, Vec::new());
-    if lock.plain_wipes().is_none() {
-        return (awaited, passing);
+    /// The keys of the requests that the last chunk has freed.
+    fn take_passing<'p, R: 'p>(&mut self, parked: impl Iterator<Item = &'p Parked<R>>) -> KeySet {
+        let Some(before) = self.wipe.locked_before.take() else { return KeySet::default() };
+        let accesses = parked.filter(|parked| !self.parks(parked)).flat_map(|parked| &parked.accesses);
+        accesses.map(|(span, _)| span).filter(|span| before.overlaps(span)).cloned().collect()
     }
-    let waiting = parked.filter(|parked| parked.queued.work.may_pass_wipes() && lock.parks(parked));
-    for Parked { accesses, .. } in waiting.take(WAITERS_MAX) {
-        if lock.has_wiped(accesses) {
-            passing.extend(accesses.iter().map(|(span, _)| span.clone()));
-        } else if awaited.is_none() {
-            let left = accesses.iter().find(|access| !lock.has_wiped(std::slice::from_ref(*access)));
-            awaited = left.filter(|(span, _)| span.is_single()).map(|(span, _)| span.start.clone());
+
+    /// What the next chunk should begin with, in order of arrival. Single keys come first, because a range may fill many chunks.
+    fn awaited<'p, R: 'p>(&self, parked: impl Iterator<Item = &'p Parked<R>>) -> Vec<KeyRange> {
+        let Some(locked) = &self.wipe.locked else { return Vec::new() };
+        let mut awaited: Vec<&KeyRange> = Vec::new();
+        for Parked { accesses, .. } in parked {
+            let spans = accesses.iter().map(|(span, _)| span);
+            awaited.extend(spans.filter(|span| locked.overlaps(span)).take(AWAITED_BY_ONE_MAX));
         }
+        awaited.sort_by_key(|span| !span.is_single());
+        awaited.into_iter().take(AWAITED_MAX).cloned().collect()
     }
-    (awaited, passing)
 }
 
-/// Cuts the range with `key` in two at that key, if it may. Returns the position of the range that has the key. Ranges stay in the order
-/// of their sub-revisions, so that a leader of any version can continue.
-fn cut_at(wipes: &mut Vec<Wipe>, key: Bytes, view: &View<'_>) -> Result<usize, Damaged> {
-    let Some(at) = wipes.iter().position(|wipe| range_of(wipe).contains(&key)) else { return Ok(0) };
-    let bytes = wipes.iter().map(|wipe| wipe.start.len() + wipe.end.len()).sum::<usize>() + 2 * key.len();
-    let has_room = wipes.len() < PIECES_MAX && bytes <= PIECES_BYTES_MAX;
-    if !has_room || wipes[at].start == key || !view.base.counts_quickly() {
-        return Ok(at);
-    }
-    let before = Wipe { end: key.clone(), ..wipes[at].clone() };
-    wipes[at].first_sub += view.count(&range_of(&before))? as u32;
-    wipes[at].start = key;
-    wipes.insert(at, before);
-    Ok(at + 1)
+/// The number of keys in the ranges of `wipes`, unless they cannot be read.
+fn count(wipes: &[Wipe], view: &View<'_>) -> Option<u64> {
+    wipes.iter().map(range_of).map(|range| if range.is_single() { Some(1) } else { view.count(&range).ok() }).sum()
 }
 
 fn range_of(wipe: &Wipe) -> KeyRange {
@@ -220,56 +254,11 @@ pub fn left(lock: &Lock, spans: &[KeyRange], revision: i64, base: &dyn BaseView)
             }
             // A step that is being applied may have taken a key out of the index that the reader would still see.
             if let Some((seq, next)) = &lock.next
-                && next.wipes.first().is_none_or(|rest| span.start < rest.start)
+                && !next.wipes.iter().any(|rest| range_of(rest).contains_range(&span))
             {
                 return Err(Blocker::InFlight(*seq));
             }
         }
     }
     Ok(left)
-}
-
-/// Takes the next keys to delete, from the range at `first` on, and `scale` times as many as usual. What remains is left in `wipes`.
-fn wipe(
-    wipes: &mut Vec<Wipe>,
-    first: usize,
-    scale: usize,
-    view: &View<'_>,
-) -> Result<(Vec<Change>, Vec<u32>), Damaged> {
-    let (mut changes, mut subs) = (Vec::new(), Vec::new());
-    let (mut done, mut bytes) = (0, 0);
-    for next in &mut wipes[first..] {
-        let range = range_of(next);
-        let mut more = false;
-        view.wiped(next.lease, &range, &mut |key, record| {
-            more = is_wipe_full(changes.len() / scale, bytes);
-            if more {
-                next.start = key.clone();
-                return ControlFlow::Break(());
-            }
-            bytes += wipe_bytes(key, &record.value);
-            let supersedes = record.mod_revision;
-            changes.push(Change { key: key.clone(), supersedes, delete: true, ..Change::default() });
-            subs.push(next.first_sub);
-            next.first_sub += 1;
-            ControlFlow::Continue(())
-        })?;
-        if more {
-            break;
-        }
-        done += 1;
-    }
-    wipes.drain(first..first + done);
-    Ok((changes, subs))
-}
-
-/// Adds changes, in the order of their sub-revisions.
-fn add_in_order(changes: &mut Vec<Change>, subs: &mut Vec<u32>, more: Vec<Change>, more_subs: Vec<u32>) {
-    if more.is_empty() {
-        return;
-    }
-    let first = std::mem::take(subs).into_iter().zip(std::mem::take(changes));
-    let mut all: Vec<_> = first.chain(more_subs.into_iter().zip(more)).collect();
-    all.sort_unstable_by_key(|(sub, _)| *sub);
-    (*subs, *changes) = all.into_iter().unzip();
 }

@@ -786,14 +786,14 @@ fn a_wipe_goes_in_chunks_and_survives_its_leader() {
     assert_eq!(entry.txns[0].changes.len(), WIPE_KEYS);
     assert_eq!((entry.txns[0].revision, entry.txns[0].subs[0]), (30, 100));
     script.apply(first);
-    assert_eq!(script.blocker("k000000", 30), Some(Blocker::Share(token)), "nobody sees what is half done");
+    assert_eq!(script.blocker("k000300", 30), Some(Blocker::Share(token)), "nobody sees what is half done");
     let all = KeyRange { start: key("a"), end: key("z") };
     assert_eq!(script.pipeline.locked(&all, 30, true), None, "a reader that leaves out deleted keys may pass");
     let wiped = |at| script.pipeline.wiped(std::slice::from_ref(&all), at, &script.applied).expect("no wait");
     assert_eq!(wiped(29), []);
     let [left] = &wiped(30)[..] else { panic!("one range is left") };
     assert!(left.contains(&key(&format!("k{:06}", keys - 1))) && left.end == key("l"));
-    assert_eq!(script.blocker("k000000", 29), None);
+    assert_eq!(script.blocker("k000300", 29), None);
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     script.effects.clear();
     let rows = script.rows().into_iter().cloned().collect();

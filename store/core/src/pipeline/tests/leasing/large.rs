@@ -90,6 +90,18 @@ fn reads_of_few_keys_pass_while_a_lease_is_wiped() {
     assert_eq!(read("03000", "03001", 10), Ok(Vec::new()));
     assert!(matches!(read("00000", "00001", 11), Err(Blocker::InFlight(_))));
     assert_eq!(read("0", "1", 11), Err(Blocker::Share(token)));
+
+    script.submit(4, put("03000", 0));
+    let first = script.proposed();
+    script.apply(first);
+    let being_wiped = script.pipeline.wiped(&[user_range("03000", "03001")], 11, &script.applied);
+    assert!(matches!(being_wiped, Err(Blocker::InFlight(_))));
+    let second = script.proposed();
+    script.apply(second);
+    assert!(!script.asks_nothing(), "a put waits only for the chunk with its key");
+    script.go_on(11);
+    assert_eq!(script.applied.0[&keys[3_000]].version, 1);
+    assert!(script.applied.0.values().all(|record| record.lease == 0));
 }
 
 #[test]
@@ -122,5 +134,7 @@ fn a_list_waits_for_the_puts_of_a_transaction_but_not_for_its_wipe() {
     script.go_on(11);
     let region_response::Result::AttachedKeys(page) = script.answer(3) else { panic!("not listed") };
     assert_eq!(page.keys, [user_key(b"note")]);
+    script.work(5, first_page(true));
+    assert_eq!(script.page(5).0.keys, [user_key(b"note")], "a revocation does not wait for deleted keys either");
     assert!(script.pipeline.has_locks());
 }

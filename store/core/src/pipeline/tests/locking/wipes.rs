@@ -64,13 +64,30 @@ fn a_put_waits_only_for_the_chunk_with_its_key() {
 }
 
 #[test]
-fn locks_and_puts_with_leases_wait_and_hear_of_progress_only_if_there_is_some() {
+fn one_chunk_serves_all_waiting_puts() {
+    let mut script = wiping();
+    (0..40).for_each(|n| script.submit(3, put(&name(KEYS - 1 - 30 * n), "new")));
+    (0..2).for_each(|_| step(&mut script));
+    assert_eq!(script.asked().1, 40);
+}
+
+#[test]
+fn locks_and_puts_with_leases_wait_only_for_their_keys() {
+    let mut script = wiping();
+    script.work(3, lock(OTHER, "knew", &["knew"], true));
+    script.submit(4, Request::Put(PutRequest { lease: 7, ..put_request(&name(KEYS - 1), "new") }));
+    (0..3).for_each(|_| step(&mut script));
+    assert!(script.lock_answer(3).expect("answered").token.is_some());
+    assert!(script.effects.iter().any(|effect| matches!(effect, Effect::Register { .. })));
+}
+
+#[test]
+fn waiting_requests_hear_of_progress_only_if_there_is_some() {
     let wait = |script: &mut Script| {
         (0..PROGRESS_TICKS).for_each(|_| script.pipeline.tick(&mut script.effects));
         script.answers().concat()
     };
-    let leased = Work::Evaluate(Request::Put(PutRequest { lease: 7, ..put_request(&name(0), "new") }));
-    for work in [lock(OTHER, "knew", &["knew"], true), leased] {
+    for work in [lock(OTHER, "knew", &["knew"], true), Work::Evaluate(put("knew", "new"))] {
         let mut script = wiping();
         wait(&mut script);
         script.work(3, work);
@@ -78,6 +95,63 @@ fn locks_and_puts_with_leases_wait_and_hear_of_progress_only_if_there_is_some() 
         step(&mut script);
         assert!(wait(&mut script).contains("advances"));
     }
+}
+
+/// Otherwise the keys of its other locks would be blocked, too.
+#[test]
+fn a_transaction_with_other_locks_does_not_wait_for_a_wipe() {
+    for wait in [true, false] {
+        let mut script = wiping();
+        script.work(3, lock(OTHER, "a", &["knew"], wait));
+        assert!(script.lock_answer(3).expect("answered").conflict);
+        assert!(!script.pipeline.stalls_reads(&single("knew")), "serializable reads stay current");
+    }
+}
+
+#[test]
+fn a_transaction_with_other_locks_stops_waiting_when_a_wipe_begins() {
+    let (mut script, own) = locked_for_wipe(KEYS, "a");
+    script.work(3, lock(OTHER, "b", &["knew"], true));
+    script.work(2, commit(30, own));
+    let decision = script.proposed();
+    script.apply(decision);
+    assert!(script.lock_answer(3).expect("answered").conflict);
+}
+
+/// M8
+#[test]
+fn a_decided_lock_covers_only_what_is_left_to_wipe() {
+    let mut script = wiping_beside(&["note"]);
+    step(&mut script);
+    let frontier = script.pipeline.frontiers(40);
+    assert_eq!(["note", "k000000", "knew"].map(|k| frontier.of(&single(k))), [40, 40, 29]);
+    assert_eq!([29, 30].map(|after| frontier.of_changes(&single("knew"), after)), [29, 40]);
+    script.work(3, lock(OTHER, "a", &["k000000", "note"], false));
+    (0..2).for_each(|_| step(&mut script));
+    assert!(script.lock_answer(3).expect("answered").token.is_some());
+}
+
+/// M9
+#[test]
+fn a_txn_that_reads_over_a_wipe_is_left_to_a_coordinator() {
+    let mut script = wiping();
+    let get = RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
+    let ops = [request_op::Request::RequestPut(put_request("note", "new")), request_op::Request::RequestRange(get)];
+    let success = ops.map(|op| RequestOp { request: Some(op) }).to_vec();
+    script.submit(3, Request::Txn(TxnRequest { success, ..Default::default() }));
+    assert_eq!(script.answers(), ["3 TooLarge(TooLarge)"]);
+}
+
+#[test]
+fn slow_commits_get_larger_chunks_and_the_rest_is_reported() {
+    let (mut script, mut left) = (wiping(), Vec::new());
+    while let Some(delete) = script.pipeline.running_delete() {
+        assert_eq!(delete.revision, 30);
+        left.push(delete.keys_left.expect("counted") as usize / WIPE_KEYS);
+        script.pipeline.at(10 * left.len() as u64);
+        step(&mut script);
+    }
+    assert_eq!(left, [7, 6, 5, 4, 0]);
 }
 
 /// M8
