@@ -29,8 +29,7 @@ pub async fn run(
         return Ok(None);
     }
     let (parts, brief) = locks::prepare(shared, parts, request.puts(), shared.crowd.exists(), timeouts).await?;
-    let outcome =
-        shared.last_agents.commit(&shared.regions, &shared.lock_terms, (txn, &parts), brief, timeouts).await?;
+    let outcome = shared.last_agents.commit(&shared.regions, &shared.lock_terms, (txn, &parts), brief).await?;
     let has_committed = matches!(outcome, LastAgentOutcome::Committed(_));
     match outcome {
         LastAgentOutcome::Committed(response) | LastAgentOutcome::Unchanged(response) => {

@@ -90,19 +90,10 @@ pub enum Request {
 impl Request {
     /// Whether it contains a put, in either branch. A full store refuses such requests.
     pub fn puts(&self) -> bool {
-        self.has_put(|_| true)
-    }
-
-    /// Whether it may attach a lease to a key.
-    pub fn attaches(&self) -> bool {
-        self.has_put(|put| put.lease != 0)
-    }
-
-    fn has_put(&self, counts: fn(&PutRequest) -> bool) -> bool {
         match self {
-            Self::Put(put) => counts(put),
+            Self::Put(_) => true,
             Self::DeleteRange(_) => false,
-            Self::Txn(txn) => txn_puts(txn, counts),
+            Self::Txn(txn) => txn_puts(txn),
         }
     }
 
@@ -128,10 +119,10 @@ impl Request {
     }
 }
 
-fn txn_puts(txn: &TxnRequest, counts: fn(&PutRequest) -> bool) -> bool {
+fn txn_puts(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Op::RequestPut(put)) => counts(put),
-        Some(Op::RequestTxn(nested)) => txn_puts(nested, counts),
+        Some(Op::RequestPut(_)) => true,
+        Some(Op::RequestTxn(nested)) => txn_puts(nested),
         Some(Op::RequestRange(_) | Op::RequestDeleteRange(_)) | None => false,
     })
 }

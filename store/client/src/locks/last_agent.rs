@@ -6,9 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
 use braid_proto::etcd::etcdserverpb::{TxnRequest, TxnResponse, response_op::Response};
 use braid_proto::id::RegionId;
-use braid_proto::key::KeyRange;
+use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{
     DecideRequest, HoldRequest, LastAgent, LockToken, OutcomeRequest, Participant, Share, TxnId, outcome_response,
     region_request, region_response,
@@ -16,7 +17,7 @@ use braid_proto::pb::{
 use braid_world::batch;
 use bytes::Bytes;
 use dashmap::DashMap;
-use futures::future::join_all;
+use futures::future::{join_all, try_join};
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
@@ -24,6 +25,7 @@ use tonic::Status;
 use super::taking::FAILS;
 use super::{How, LockAnswer, LockTerms, Locks, NotLocked, Part, RELEASE_TIMEOUT, release};
 use crate::deadline::Timeouts;
+use crate::lost;
 use crate::regions::{Ask, NoAnswer, RegionClient};
 
 /// Enough to find the contended region, and then its new leader.
@@ -36,21 +38,30 @@ const CONTENDED_FOR: Duration = Duration::from_secs(2);
 const CONFLICTS_MAX: usize = 4_096;
 /// Conflicts of longer keys are remembered by a prefix.
 const KEY_BYTES_MAX: usize = 1_024;
+/// A leader that has not responded for this long must do so before it gets a decision.
+const RESPONSIVE_FOR: Duration = Duration::from_millis(100);
 /// How long until a region whose leader is older than 0.5.0 is asked again.
 const UNSUPPORTED_FOR: Duration = Duration::from_secs(10);
 
 /// What a process remembers to choose last agents. A wrong guess costs an attempt.
 #[derive(Debug, Default)]
 pub struct LastAgents {
-    leaders: DashMap<RegionId, LeaderSupport>,
+    leaders: DashMap<RegionId, KnownLeader>,
     /// When a lock request with this key last met another lock.
     conflicts: DashMap<Box<[u8]>, Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum LeaderSupport {
-    Supported(LockToken),
-    Unsupported { until: Instant },
+struct KnownLeader {
+    /// `None`: it cannot be a last agent.
+    token: Option<LockToken>,
+    heard_at: Instant,
+}
+
+impl KnownLeader {
+    fn is_newer_than(&self, age: Duration) -> bool {
+        batch::now() < self.heard_at + age
+    }
 }
 
 #[derive(Debug)]
@@ -66,30 +77,45 @@ pub enum LastAgentOutcome {
 }
 
 impl LastAgents {
-    /// Runs `txn`, which names only single keys, all of them in `parts`. `lock_timeouts` apply until the decision is sent.
+    /// Runs `txn`, which names only single keys, all of them in `parts`.
     pub async fn commit(
         &self,
         regions: &Arc<RegionClient>,
         terms: &LockTerms,
         (txn, parts): (&TxnRequest, &[Part]),
-        lock_timeouts: Timeouts,
         timeouts: Timeouts,
     ) -> Result<LastAgentOutcome, NotLocked> {
+        // A last agent compares one commit later than a lock does, so it would lose every race against writes within its region.
+        if terms.is_wanted(parts[0].key()) && swaps(&parts[0]) {
+            return Ok(LastAgentOutcome::Declined("contended"));
+        }
         let mut rejected_by = None;
         for _ in 0..ATTEMPTS_MAX {
             let Some(index) = self.choose(parts) else { break };
             let own = &parts[index];
-            let Some(leader) = self.leader(regions, own, lock_timeouts).await? else {
-                return Ok(LastAgentOutcome::Declined("old_leader"));
+            let known = self.leaders.get(&own.region).map(|known| *known);
+            let known = match known.filter(|known| known.token.is_some() || known.is_newer_than(UNSUPPORTED_FOR)) {
+                Some(known) => known,
+                None => self.ask_leader(regions, own, timeouts).await?,
             };
+            let Some(leader) = known.token else { return Ok(LastAgentOutcome::Declined("old_leader")) };
             if rejected_by == Some((leader.region_id, leader.term)) {
                 return Ok(LastAgentOutcome::Declined("aborted"));
             }
             let mut locks = Locks::new(regions, &parts[index..]);
             locks.has_last_agent = true;
             let others: Vec<&Part> = parts[..index].iter().chain(&parts[index + 1..]).collect();
-            let participants = match self.lock_all(&mut locks, &others, &terms.last_happened(), lock_timeouts).await {
-                Ok(participants) => participants,
+            // A decision that goes to a lost region leaves the locks in doubt until that region returns.
+            let responds = async {
+                if known.is_newer_than(RESPONSIVE_FOR) {
+                    Ok(known)
+                } else {
+                    self.ask_leader(regions, own, timeouts).await
+                }
+            };
+            let happened = terms.last_happened();
+            let participants = match try_join(self.lock_all(&mut locks, &others, &happened, timeouts), responds).await {
+                Ok((participants, _)) => participants,
                 Err(why) => {
                     locks.give_up().await;
                     match why {
@@ -108,6 +134,12 @@ impl LastAgents {
                 deferrable: own.deferrable,
             };
             if let Some(outcome) = decide(locks, terms, own, sent, timeouts).await? {
+                if matches!(outcome, LastAgentOutcome::Committed(_) | LastAgentOutcome::Unchanged(_)) {
+                    self.leaders.insert(own.region, KnownLeader { token: Some(leader), heard_at: batch::now() });
+                }
+                if matches!(outcome, LastAgentOutcome::Unchanged(_)) && index == 0 && swaps(own) {
+                    terms.met(own.key());
+                }
                 return Ok(outcome);
             }
             self.leaders.remove(&own.region);
@@ -135,19 +167,12 @@ impl LastAgents {
         }
     }
 
-    /// The leader of `part`, as last heard of. `None`: it cannot be a last agent.
-    async fn leader(
+    async fn ask_leader(
         &self,
         regions: &RegionClient,
         part: &Part,
         timeouts: Timeouts,
-    ) -> Result<Option<LockToken>, NotLocked> {
-        let known = self.leaders.get(&part.region).map(|known| *known);
-        match known {
-            Some(LeaderSupport::Supported(leader)) => return Ok(Some(leader)),
-            Some(LeaderSupport::Unsupported { until }) if batch::now() < until => return Ok(None),
-            Some(LeaderSupport::Unsupported { .. }) | None => {}
-        }
+    ) -> Result<KnownLeader, NotLocked> {
         let op = region_request::Op::Hold(HoldRequest::default());
         let ask = Ask { anchor: part.key(), within: |range: &KeyRange| part.lies_in(range), op: &op };
         let leader = match Box::pin(regions.ask(ask, timeouts)).await {
@@ -156,13 +181,9 @@ impl LastAgents {
             Err(NoAnswer::Spread | NoAnswer::TooLarge) => return Err(NotLocked::Again("split")),
             Err(NoAnswer::Failed(status)) => return Err(NotLocked::Failed(status)),
         };
-        match leader {
-            Some(leader) => self.leaders.insert(RegionId(leader.region_id), LeaderSupport::Supported(leader)),
-            None => {
-                self.leaders.insert(part.region, LeaderSupport::Unsupported { until: batch::now() + UNSUPPORTED_FOR })
-            }
-        };
-        Ok(leader)
+        let known = KnownLeader { token: leader, heard_at: batch::now() };
+        self.leaders.insert(leader.map_or(part.region, |leader| RegionId(leader.region_id)), known);
+        Ok(known)
     }
 
     /// Tries all `parts` at once, and waits only for transactions that have committed. After an error, the caller releases `locks`.
@@ -208,6 +229,17 @@ impl LastAgents {
 
 const CONFLICT: &str = "conflict";
 
+/// Whether `part` compares a key with a version that exists, and writes it.
+fn swaps(part: &Part) -> bool {
+    part.compares.iter().any(|compare| {
+        let key = user_key(&compare.key);
+        matches!(
+            compare.target_union,
+            Some(TargetUnion::ModRevision(1..) | TargetUnion::Version(1..) | TargetUnion::Value(_))
+        ) && part.ranges.iter().any(|range| range.exclusive && range.start == key)
+    })
+}
+
 fn keys_of(part: &Part) -> impl Iterator<Item = &[u8]> {
     part.ranges.iter().map(|range| &range.start[..range.start.len().min(KEY_BYTES_MAX)])
 }
@@ -238,6 +270,8 @@ async fn decide(
             tokio::spawn(abort(Arc::clone(&locks.regions), locks.txn, own.key().clone(), asked));
             return Ok(Some(LastAgentOutcome::Error(answer)));
         }
+        // A write gets this error only if all its attempts were rejected.
+        Err(NoAnswer::Failed(status)) if lost::is(&status) => Err(NotLocked::Failed(status)),
         Err(NoAnswer::Failed(status)) => {
             tokio::spawn(abort(Arc::clone(&locks.regions), locks.txn, own.key().clone(), asked));
             return Ok(Some(LastAgentOutcome::Unknown(status)));

@@ -18,6 +18,9 @@ use super::multi::Wants;
 use super::numbers::Numbers;
 use super::{BatchId, Work};
 
+/// The time that a transaction should have left after its first lock, unless that is more than a third of its timeout.
+const COMMIT_MS: u32 = 400;
+
 pub struct Queued<R> {
     /// The recipient of the response. `None`: the region's own work.
     pub to: Option<R>,
@@ -66,7 +69,7 @@ enum Priority {
     /// The decision of a last agent. It holds locks elsewhere, and takes none here.
     Decision,
     Normal,
-    /// The first lock of a transaction that has used two thirds of its time. In order of arrival, an overloaded key would go only to
+    /// The first lock of a transaction that is close to its deadline. In order of arrival, an overloaded key would go only to
     /// transactions that time out before they commit.
     Late,
 }
@@ -214,7 +217,7 @@ impl<R> Queue<R> {
                 if matches!(queued.work, Work::LastAgent(_)) { Priority::Decision } else { Priority::Normal };
             queued.position = Position(priority, self.arrivals);
             if let Some(lock) = first_lock(&queued.work).filter(|lock| lock.timeout_ms > 0) {
-                queued.late_at_ms = self.now_ms + u64::from(lock.timeout_ms) * 2 / 3;
+                queued.late_at_ms = self.now_ms + u64::from(lock.timeout_ms - (lock.timeout_ms / 3).min(COMMIT_MS));
             }
         }
         let at = self.parked.partition_point(|parked| parked.queued.position < queued.position);

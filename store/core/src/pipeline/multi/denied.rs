@@ -20,7 +20,7 @@ const DENIED_MAX: usize = 65_536;
 pub struct Denied {
     txns: HashSet<TxnId>,
     /// The newest seq when others were forgotten. A coordinator that knew of a later one had not requested any lock before.
-    forgotten: u64,
+    forgotten: Option<u64>,
 }
 
 impl Denied {
@@ -35,7 +35,7 @@ impl Denied {
     /// Forgets all transactions. Any transaction may have been declared over before item `seq`.
     pub fn forget(&mut self, seq: u64) {
         self.txns.clear();
-        self.forgotten = seq;
+        self.forgotten = Some(seq);
     }
 
     pub fn contains(&self, txn: TxnId) -> bool {
@@ -45,7 +45,7 @@ impl Denied {
     /// Whether a record of `txn` may still be created. `seq` is the newest lock that its coordinator had heard of before it requested any;
     /// 0: none.
     pub fn allows(&self, txn: TxnId, seq: u64) -> bool {
-        (self.forgotten == 0 || seq > self.forgotten) && !self.txns.contains(&txn)
+        self.forgotten.is_none_or(|forgotten| seq > forgotten) && !self.txns.contains(&txn)
     }
 }
 

@@ -140,6 +140,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let reign = &*self.reign;
         self.may_create_record(decision.txn, decision.leader)
             && decision.attaches.iter().all(|lease| reign.attached.known().contains(lease))
+            && !reign.locks.stall(&decision.accesses)
             && reign.locks.len() < world::limit(LOCKS_MAX)
             && !reign.barrier.as_ref().is_some_and(Barrier::is_for_merge)
     }

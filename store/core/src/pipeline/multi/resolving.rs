@@ -18,8 +18,14 @@ impl<R, W> Pipeline<R, W> {
     pub fn resolve(&mut self, question: &OutcomeRequest, effects: &mut Vec<Effect<R, W>>) -> TxnOutcome {
         let txn = question.txn.unwrap_or_default();
         if let Some(reign) = self.state.reign_mut().filter(|reign| reign.locks.record(txn).is_none()) {
-            // A decision waits out of key order, so it may be part of a deadlock. Reads are not, because they pass its locks.
-            let is_aborted = |work: &Work| matches!(work, Work::LastAgent(decision) if decision.txn == txn);
+            // A decision waits out of key order, so it may be part of a deadlock. Not with a read, which passes its
+            // locks, or behind a transaction that has committed.
+            let ends_soon = |decision: &Decision| {
+                question.expects_decision
+                    && reign.locks.all_conflicting(&decision.accesses, |lock| lock.known.is_some())
+            };
+            let is_aborted =
+                |work: &Work| matches!(work, Work::LastAgent(decision) if decision.txn == txn && !ends_soon(decision));
             let aborted = match question.read_at {
                 0 => reign.queue.send_back(|parked| is_aborted(&parked.queued.work)),
                 _ => Vec::new(),

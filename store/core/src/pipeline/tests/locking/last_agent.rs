@@ -69,6 +69,57 @@ fn last_agent_never_decides_what_may_have_been_declared_over() {
     }
 }
 
+/// Runs `events` on a last agent and a participant, then lets them finish. Returns whether each has its write.
+fn run_in_order(events: &[&str]) -> [bool; 2] {
+    let (mut agent, mut other) = (Script::leading(10), Script::leading(10));
+    let mut sent = create(&agent);
+    let Work::Lock(request) = lock(M, "hot", &["z"], false) else { unreachable!() };
+    let (token, _) = other.locked(1, Work::Lock(LockRequest { last_agent: true, connection: 1, ..request }));
+    sent.participants[0].token = Some(token);
+    for event in events.iter().chain(&["commit", "ask", "deliver"]) {
+        match *event {
+            "decide" => agent.work(2, decision(M, sent.clone())),
+            "commit" if !agent.asks_nothing() => agent.number(40),
+            "ask" => {
+                let outcome = resolve(&mut agent, 0, other.pipeline.expects_decision(token));
+                other.pipeline.on_outcome(token, outcome, 0);
+            }
+            "disconnect" => other.pipeline.on_disconnected(1, &mut other.effects),
+            "elect" => {
+                let rows = agent.rows().into_iter().cloned().collect();
+                agent.effects.clear();
+                agent.pipeline.on_leader(Term(6), rows, Vec::new(), &mut agent.effects);
+            }
+            "merge" if agent.pipeline.is_calm() => {
+                agent.pipeline.absorb(agent.pipeline.region().clone(), Vec::new(), &mut agent.effects);
+            }
+            "deliver" => agent.delivered().into_iter().for_each(|(_, at, share)| other.work(3, commit(at, share))),
+            _ => {}
+        }
+        other.pump();
+        other.settle();
+    }
+    assert!(other.rows().is_empty(), "{events:?} leave a lock");
+    [agent.value("hot").is_some(), other.value("z").is_some()]
+}
+
+#[test]
+fn last_agent_commit_is_atomic_in_every_order_of_events() {
+    let mut outcomes = [0; 2];
+    for mut permutation in 0..5_040 {
+        let mut left = vec!["decide", "commit", "ask", "disconnect", "elect", "merge", "deliver"];
+        let mut events = Vec::new();
+        for choices in (1..=left.len()).rev() {
+            events.push(left.remove(permutation % choices));
+            permutation /= choices;
+        }
+        let [here, there] = run_in_order(&events);
+        assert_eq!(here, there, "{events:?}");
+        outcomes[usize::from(here)] += 1;
+    }
+    assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
+}
+
 #[test]
 fn expected_decision_survives_questions() {
     let mut script = Script::leading(10);
