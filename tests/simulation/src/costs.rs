@@ -13,8 +13,11 @@ use braid_host::memory::{rows_read, unmount_all};
 use braid_judges::{Random, Request};
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
-use braid_proto::etcd::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use braid_proto::etcd::etcdserverpb::{
+    Compare, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest, WatchRequest,
+};
 use braid_proto::etcd::mvccpb::Event;
+use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use tokio::time::sleep;
 
@@ -83,14 +86,22 @@ pub fn measure(seed: u64, keys: u64) -> Vec<(String, Work)> {
 }
 
 /// Deletes a prefix with this many `keys` over slow links, and writes under it at once. Returns how long these take: a put, a transaction
-/// over regions, and a delete of a range.
+/// over regions, a delete of a few keys, and a write that compares the whole prefix.
 ///
 /// # Panics
 /// One of them fails, or a watch gets the deletes in another order than that of their keys.
-pub fn write_after_a_large_delete(seed: u64, keys: u64) -> [Duration; 3] {
+pub fn write_after_a_large_delete(seed: u64, keys: u64) -> [Duration; 4] {
     run(seed, async move |cluster| {
-        cluster.fill('b', keys).await;
+        // Large values make small chunks, however slow the links are.
+        let value = Bytes::from(vec![0; 64 << 10]);
+        for n in 0..keys {
+            cluster
+                .ask(Request::Put(PutRequest { key: key('b', n).into(), value: value.clone(), ..Default::default() }))
+                .await;
+        }
         net::arrives_every(150);
+        let compare = vec![Compare { key: "b".into(), range_end: "c".into(), ..Compare::default() }];
+        let put_anyway = puts([key('a', 1)]).success;
         let start_revision = cluster.ask(delete("b".to_owned(), "c".to_owned())).await;
         let timed = async |request| {
             let begun = computers::elapsed();
@@ -98,15 +109,17 @@ pub fn write_after_a_large_delete(seed: u64, keys: u64) -> [Duration; 3] {
             computers::elapsed() - begun
         };
         let all = WatchCreateRequest { key: "b".into(), range_end: "c".into(), start_revision, ..Default::default() };
-        let (put, spread, deleted, events) = futures::join!(
+        let (put, spread, deleted, compared, events) = futures::join!(
             timed(Request::Txn(puts([key('b', keys / 2)]))),
             timed(Request::Txn(puts([key('a', 0), key('b', 0)]))),
             timed(delete(key('b', keys - 9), key('b', keys))),
+            timed(Request::Txn(TxnRequest { compare, success: put_anyway.clone(), failure: put_anyway })),
             cluster.watch(all, keys as usize + 2),
         );
-        let told = events.into_iter().map(|event| event.kv.expect("an event has a key").key);
-        assert!(told.eq((0..keys).chain([keys / 2, 0]).map(|n| key('b', n))));
-        [put, spread, deleted]
+        let mut told: Vec<_> = events.into_iter().map(|event| event.kv.expect("an event has a key").key).collect();
+        told[keys as usize..].sort();
+        assert!(told.into_iter().eq((0..keys).chain([0, keys / 2]).map(|n| key('b', n))));
+        [put, spread, deleted, compared]
     })
 }
 

@@ -39,8 +39,9 @@ fn requests_cost_the_same_among_ten_times_as_many_keys() {
 #[test]
 fn writes_under_a_prefix_that_was_just_deleted_pass_or_outwait_their_timeout() {
     apart::each(&[SEED], |seed| {
-        let [put, spread, deleted] = write_after_a_large_delete(seed, 10 * KEYS);
+        let [put, spread, deleted, compared] = write_after_a_large_delete(seed, 2 * KEYS);
         assert!(put < Duration::from_secs(4), "{put:?} are more than a few round trips");
-        assert!(spread.min(deleted) > request_timeout(), "{spread:?} and {deleted:?} show nothing");
+        assert!(spread.max(deleted) < compared, "{spread:?} and {deleted:?} include the whole delete");
+        assert!(compared > request_timeout(), "{compared:?} shows nothing");
     });
 }
