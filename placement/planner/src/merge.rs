@@ -22,9 +22,6 @@ const CHECKED_MAX: usize = 256;
 
 pub(super) fn propose(pass: &Pass) -> Proposal {
     let (map, config) = (pass.map, pass.config);
-    if map.is_restoring {
-        return Proposal::nothing("a backup is being restored".to_owned());
-    }
     let stores = map.in_service().count();
     let (regions, enough) = (map.regions().len(), stores * config.regions_per_store_min);
     if regions <= enough {

@@ -9,6 +9,10 @@ impl Kind {
     pub fn propose(self, map: &RegionMap, config: &Config, now_ms: u64) -> Proposal {
         let pass = Pass { map, config, now_ms, kind: self };
         match self {
+            // A restore has spread its regions evenly, and fills one after the other. Until then, sizes and loads are misleading.
+            Self::Hot | Self::Replicas | Self::Merge | Self::MergeEmpty if map.is_restoring => {
+                Proposal::nothing("a backup is being restored")
+            }
             Self::Repair => repair::propose(&pass),
             Self::Labels => labels::propose(&pass),
             Self::Drain => drain::propose(&pass),

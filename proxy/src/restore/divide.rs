@@ -21,6 +21,8 @@ const TIME_PER_CUT: Duration = Duration::from_millis(500);
 const AT_ONCE: usize = 32;
 /// Interval for checking whether all regions have been moved.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Schedulers start operators once a second, so a shorter time without any does not mean that all regions have moved.
+const QUIET: Duration = Duration::from_millis(1_500);
 
 /// Splits the key space at `cuts`, which are sorted.
 pub async fn divide(placement: &Arc<PlacementClient>, cuts: &[Bytes]) {
@@ -29,11 +31,16 @@ pub async fn divide(placement: &Arc<PlacementClient>, cuts: &[Bytes]) {
     let spread = async {
         halve(placement, cuts, &places, until).await;
         let all = ScatterRequest { start: user_key(b""), ..ScatterRequest::default() };
-        if let Err(why) = placement.scatter(all, until).await {
-            tracing::debug!(%why, "cannot scatter the new regions");
-        }
-        let moving = || placement.operator_list(OperatorListRequest::default(), until);
-        while moving().await.is_ok_and(|operators| !operators.operators.is_empty()) {
+        let scattered = placement.scatter(all, until).await;
+        let scattered = scattered.inspect_err(|why| tracing::debug!(%why, "cannot scatter the new regions"));
+        let quiet = if scattered.is_ok_and(|scattered| scattered.regions > 0) { QUIET } else { Duration::ZERO };
+        let mut moved_at = Instant::now();
+        while let Ok(listed) = placement.operator_list(OperatorListRequest::default(), until).await {
+            if !listed.operators.is_empty() {
+                moved_at = Instant::now();
+            } else if moved_at.elapsed() >= quiet {
+                break;
+            }
             sleep(POLL_INTERVAL).await;
         }
     };

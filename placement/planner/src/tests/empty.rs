@@ -30,6 +30,15 @@ fn a_row_of_empty_regions_needs_only_one_rest() {
 }
 
 #[test]
+fn replicas_are_not_balanced_during_a_restore() {
+    let mut sim = cluster(&[0; 4]);
+    sim.planner.map_mut().is_restoring = true;
+    for kind in [Kind::Hot, Kind::Replicas] {
+        assert_eq!(sim.planner.propose(kind, 0).message, "a backup is being restored");
+    }
+}
+
+#[test]
 fn empty_regions_are_not_merged_during_a_restore() {
     let mut sim = cluster(&[0; 4]);
     sim.planner.map_mut().is_restoring = true;

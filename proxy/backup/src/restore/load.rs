@@ -33,7 +33,7 @@ use super::source::{LoadTask, Source, Take};
 const TASKS_AT_ONCE: usize = 6;
 /// A part becomes a file in RocksDB, so a proxy with little memory gets fewer at a time rather than tiny ones.
 const PART_BYTES_MIN: usize = 4 << 20;
-const PART_BYTES_MAX: usize = 10 << 20;
+const PART_BYTES_MAX: usize = 8 << 20;
 const LEASES_PER_MESSAGE: usize = 256;
 /// How long one request is repeated while endpoints respond, but cannot complete it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
