@@ -23,7 +23,9 @@ use braid_auth::{AuthStore, Name};
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::etcd::etcdserverpb::SnapshotResponse;
 use braid_proto::key::{KeyRange, all_leases};
-use braid_proto::pb::{FollowUsersRequest, VersionPlace, VersionsRequest, region_request, region_response};
+use braid_proto::pb::{
+    FollowUsersRequest, VersionPlace, VersionsRequest, VersionsResponse, region_request, region_response,
+};
 use braid_proto::{elections, error};
 use braid_snapshot::spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
 use braid_store_client::bound::{self, Bound};
@@ -134,12 +136,13 @@ fn run_bytes(shared: &Shared) -> usize {
 
 /// Reads everything into a spool.
 async fn collect(shared: &Shared, bound: Bound) -> Result<Spooled, Status> {
-    let (pages, mut read) = mpsc::channel::<Vec<_>>(PAGES_READY);
+    let (sender, mut read) = mpsc::channel(PAGES_READY);
+    let pages = Pages { sender, block_compacted: None };
     let mut spool =
         Spool::new(shared.config.spool.clone().unwrap_or_else(std::env::temp_dir)).with_runs_of(run_bytes(shared));
     let spooling = at_low_priority(move || {
         while let Some(page) = read.blocking_recv() {
-            spool.add(page)?;
+            spool.add(page.versions)?;
         }
         spool.finish()
     });
@@ -154,7 +157,12 @@ async fn collect(shared: &Shared, bound: Bound) -> Result<Spooled, Status> {
     Ok(spooled.above(floor?))
 }
 
-type Pages = mpsc::Sender<Vec<braid_proto::pb::KeyVersion>>;
+/// Where pages go, and in which form.
+struct Pages {
+    sender: mpsc::Sender<VersionsResponse>,
+    /// See [`VersionsRequest::block_compacted`].
+    block_compacted: Option<i64>,
+}
 
 /// Reads all versions in `span`. Returns the revision up to which compaction has removed some.
 fn versions<'a>(
@@ -183,7 +191,14 @@ async fn read_piece(
     let mut floor = 0;
     loop {
         let (start, end) = (piece.start.clone(), piece.end.clone());
-        let op = region_request::Op::Versions(VersionsRequest { revision, start, end, before, hold: false });
+        let op = region_request::Op::Versions(VersionsRequest {
+            revision,
+            start,
+            end,
+            before,
+            hold: false,
+            block_compacted: pages.block_compacted,
+        });
         let within = |range: &KeyRange| range.contains_range(&piece);
         let ask = Ask { anchor: &piece.start, within, op: &op };
         let page = match shared.regions.ask(ask, timeouts().naming_lost().prolongable()).await {
@@ -198,13 +213,13 @@ async fn read_piece(
         if floor > revision {
             return Err(overtaken(revision, floor));
         }
-        if pages.send(page.versions).await.is_err() {
+        (piece.start, before) = (page.next.clone(), page.before);
+        if pages.sender.send(page).await.is_err() {
             return Err(error::TIMEOUT.into());
         }
-        if page.next.is_empty() {
+        if piece.start.is_empty() {
             return Ok(floor);
         }
-        (piece.start, before) = (page.next, page.before);
     }
 }
 

@@ -6,11 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::backup_versions::visible;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{RegionEpoch, RegionResponse, VersionsRequest, VersionsResponse, region_response};
+use braid_proto::pb::{
+    BackupBlock, KeyVersion, RegionEpoch, RegionResponse, RestorePart, RestoredTxn, VersionsRequest, VersionsResponse,
+    region_response,
+};
 use braid_store_client::deadline::Timeouts;
 use braid_store_core::view::Damaged;
+use prost::Message as _;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -24,6 +29,11 @@ pub const HOLD: Duration = Duration::from_secs(60);
 const PAGES_MAX: usize = 2;
 /// Maximum number of rows that are read for one page.
 const PAGE_ROWS: usize = 65_536;
+/// Bytes of keys and values after which a page ends. Clients' requests have to wait while it is encoded and decoded.
+const PAGE_BYTES: usize = 256 << 10;
+/// The same for a block, which request threads only pass on.
+const BLOCK_BYTES: usize = 1 << 20;
+const ZSTD_LEVEL: i32 = 1;
 
 static PAGES: Semaphore = Semaphore::const_new(PAGES_MAX);
 
@@ -35,7 +45,7 @@ pub async fn serve(
     epoch: RegionEpoch,
     timeout: Duration,
 ) -> RegionResponse {
-    let VersionsRequest { revision, start, end, before, hold } = request;
+    let VersionsRequest { revision, start, end, before, hold, block_compacted } = request;
     let boundary = &region.shared().boundary;
     boundary.hold(revision, Instant::now() + HOLD);
     if hold {
@@ -46,7 +56,12 @@ pub async fn serve(
     let params = ReadParams { keys, epoch, revision, timeouts, catch_up: timeouts, places: &PAGES };
     let before = before.map(|place| (place.revision, place.sub));
     let page = replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, _| {
-        snapshot.versions(range, before, revision, PAGE_ROWS)
+        let Some(compacted) = block_compacted else {
+            return snapshot.versions(range, before, revision, PAGE_ROWS, PAGE_BYTES);
+        };
+        let mut page = snapshot.versions(range, before, revision, PAGE_ROWS, BLOCK_BYTES)?;
+        page.block = compress(std::mem::take(&mut page.versions), compacted);
+        Ok(page)
     });
     match page.await {
         Ok(Ok(page)) => answer(page),
@@ -56,6 +71,20 @@ pub async fn serve(
         }
         Err(refused) => *refused,
     }
+}
+
+/// Encodes `versions` as a backup stores them, so that they cross the network compressed. `None`: the backup needs none of them.
+fn compress(versions: Vec<KeyVersion>, compacted: i64) -> Option<BackupBlock> {
+    let mut part = RestorePart::default();
+    for (revision, change) in versions.into_iter().filter_map(|version| visible(version, compacted)) {
+        match part.txns.last_mut().filter(|txn| txn.revision == revision) {
+            Some(txn) => txn.changes.push(change),
+            None => part.txns.push(RestoredTxn { revision, changes: vec![change] }),
+        }
+    }
+    let encoded = Some(part.encode_to_vec()).filter(|encoded| !encoded.is_empty())?;
+    let compressed = zstd::bulk::compress(&encoded, ZSTD_LEVEL).expect("zstd fails only without memory");
+    Some(BackupBlock { compressed: compressed.into(), uncompressed_bytes: encoded.len() as u32 })
 }
 
 fn answer(page: VersionsResponse) -> RegionResponse {

@@ -9,7 +9,7 @@ use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::archival_server::Archival;
 use braid_proto::pb::{
     FollowedRequest, FollowedResponse, HoldHistoryRequest, KeepHistoryRequest, KeepHistoryResponse, ReadOthersRequest,
-    ReadVersionsRequest, ReadVersionsResponse, RestorePart, RestoredLease,
+    ReadVersionsRequest, ReadVersionsResponse, RestorePart, RestoredLease, VersionsResponse,
 };
 use braid_store_client::bound;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{PAGES_READY, hold, leases, must_be_whole, overtaken, read_in_order, timeouts, users, versions};
+use super::{PAGES_READY, Pages, hold, leases, must_be_whole, overtaken, read_in_order, timeouts, users, versions};
 use crate::backup::settings;
 use crate::shared::Shared;
 
@@ -87,7 +87,7 @@ impl Archival for ArchivalService {
         request: Request<ReadVersionsRequest>,
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
         self.shared.root(&request).await?;
-        let ReadVersionsRequest { revision, start, end, ordered } = request.into_inner();
+        let ReadVersionsRequest { revision, start, end, ordered, block_compacted } = request.into_inner();
         if start.is_empty() {
             self.shared.presence.begin_backup(revision);
         }
@@ -95,12 +95,13 @@ impl Archival for ArchivalService {
         let shared = Arc::clone(&self.shared);
         let (answers, sent) = mpsc::channel(PAGES_READY);
         tokio::spawn(async move {
-            let (pages, mut read) = mpsc::channel::<Vec<_>>(1);
+            let (sender, mut read) = mpsc::channel(1);
+            let pages = Pages { sender, block_compacted: block_compacted.filter(|_| ordered) };
             let taken = answers.clone();
             // Ends when the receiver is dropped.
             let passing = async move {
-                while let Some(versions) = read.recv().await {
-                    if taken.send(Ok(ReadVersionsResponse { versions, floor: None, ordered })).await.is_err() {
+                while let Some(VersionsResponse { versions, block, .. }) = read.recv().await {
+                    if taken.send(Ok(ReadVersionsResponse { versions, floor: None, ordered, block })).await.is_err() {
                         return;
                     }
                 }
@@ -117,7 +118,12 @@ impl Archival for ArchivalService {
             let (floor, ()) = tokio::join!(reading, passing);
             let floor =
                 floor.and_then(|floor| if floor > revision { Err(overtaken(revision, floor)) } else { Ok(floor) });
-            let last = floor.map(|floor| ReadVersionsResponse { versions: Vec::new(), floor: Some(floor), ordered });
+            let last = floor.map(|floor| ReadVersionsResponse {
+                versions: Vec::new(),
+                floor: Some(floor),
+                ordered,
+                block: None,
+            });
             _ = answers.send(last).await;
         });
         Ok(Response::new(ReceiverStream::new(sent).boxed()))

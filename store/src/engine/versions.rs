@@ -16,12 +16,10 @@ use super::events::{Cursor, shown};
 use super::hash::Version;
 use super::snapshot::Snapshot;
 
-/// Bytes of keys and values after which a page ends. Clients' requests have to wait while a page is encoded and decoded.
-const PAGE_BYTES: usize = 256 << 10;
-
 struct Page {
     revision: i64,
     rows_max: usize,
+    bytes_max: usize,
     versions: Vec<KeyVersion>,
     rows: usize,
     bytes: usize,
@@ -31,16 +29,18 @@ struct Page {
 
 impl Snapshot {
     /// The next versions in `range` that reads at or below `revision` return; for the first key, only those before the position `before`.
-    /// Everything up to `revision` is applied. Looks at up to `rows_max` rows, of which few may be returned.
+    /// Everything up to `revision` is applied. Looks at up to `rows_max` rows, of which few may be returned. Ends after
+    /// `bytes_max`.
     pub fn versions(
         &self,
         range: &KeyRange,
         before: Option<Cursor>,
         revision: i64,
         rows_max: usize,
+        bytes_max: usize,
     ) -> Result<VersionsResponse, Damaged> {
         let last = before.map(|place| (range.start.clone(), place));
-        let mut page = Page { revision, rows_max, versions: Vec::new(), rows: 0, bytes: 0, last };
+        let mut page = Page { revision, rows_max, bytes_max, versions: Vec::new(), rows: 0, bytes: 0, last };
         let ended = self.walk_before(range, before, &mut |row| page.add(&row))?;
         let floor = self.floor();
         // A value may have been dropped while it was read (rule C2). The delete that ended it stays as long as its row.
@@ -49,7 +49,7 @@ impl Snapshot {
             Some((key, (revision, sub))) => (key, Some(VersionPlace { revision, sub })),
             None => (Bytes::new(), None),
         };
-        Ok(VersionsResponse { versions: page.versions, next, before: place, floor })
+        Ok(VersionsResponse { versions: page.versions, next, before: place, floor, block: None })
     }
 }
 
@@ -65,7 +65,7 @@ impl Page {
         }
         self.last = Some((key, row.made));
         self.rows += 1;
-        let is_full = self.rows >= self.rows_max || self.bytes >= PAGE_BYTES;
+        let is_full = self.rows >= self.rows_max || self.bytes >= self.bytes_max;
         Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     }
 

@@ -92,9 +92,22 @@ impl<W: Write> Writer<W> {
             return Err(io::Error::other("a single change exceeds 1 GiB"));
         }
         let packed = self.packer.compress(&part)?;
-        self.seal.check = crc32c::crc32c_append(self.seal.check, &packed);
-        self.head(packed.len(), part.len())?;
-        self.out.write_all(&packed)?;
+        self.write_block(&packed, part.len())
+    }
+
+    /// Adds a block that a store has compressed from `bytes`. Returns its content, which is checked as a reader would.
+    pub fn compressed(&mut self, packed: &[u8], bytes: usize) -> io::Result<RestorePart> {
+        let part = unpack(&mut Decompressor::new()?, packed, bytes.min(BLOCK_BYTES_MAX));
+        let part = part.ok_or_else(|| io::Error::other("a store has sent a block that cannot be decompressed"))?;
+        self.end_block()?;
+        self.write_block(packed, bytes)?;
+        Ok(part)
+    }
+
+    fn write_block(&mut self, packed: &[u8], bytes: usize) -> io::Result<()> {
+        self.seal.check = crc32c::crc32c_append(self.seal.check, packed);
+        self.head(packed.len(), bytes)?;
+        self.out.write_all(packed)?;
         self.seal.bytes += packed.len() as u64;
         Ok(())
     }
@@ -207,8 +220,7 @@ impl<R: Read> Reader<R> {
         if crc32c::crc32c_append(self.seal.check, &packed) != check {
             return Err(damaged("checksum mismatch"));
         }
-        let part = self.unpacker.decompress(&packed, bytes).ok().filter(|part| part.len() == bytes);
-        let part = part.and_then(|part| RestorePart::decode(Bytes::from(part)).ok());
+        let part = unpack(&mut self.unpacker, &packed, bytes);
         let part = part.ok_or_else(|| damaged("a block that cannot be decompressed"))?;
         self.seal = Seal { bytes: self.seal.bytes + length as u64, check };
         Ok(Some(part))
@@ -218,6 +230,11 @@ impl<R: Read> Reader<R> {
     pub fn seal(&self) -> Seal {
         self.seal
     }
+}
+
+fn unpack(unpacker: &mut Decompressor<'_>, packed: &[u8], bytes: usize) -> Option<RestorePart> {
+    let part = unpacker.decompress(packed, bytes).ok().filter(|part| part.len() == bytes)?;
+    RestorePart::decode(Bytes::from(part)).ok()
 }
 
 pub(crate) fn format_of(order: Order) -> &'static str {

@@ -5,12 +5,12 @@ use braid_archive::block::Writer;
 use braid_archive::hash::KeyHasher;
 use braid_archive::manifest::{Part, PartCounts, unhex};
 use braid_archive::name::Name;
-use braid_archive::order::{Order, Version};
+use braid_archive::order::Order;
 use braid_archive::tail::{Tail, TailBuilder};
 use braid_command::client::Session;
-use braid_proto::etcd::mvccpb::KeyValue;
+use braid_common::backup_versions::visible;
 use braid_proto::pb::archival_client::ArchivalClient;
-use braid_proto::pb::{KeyVersion, ReadVersionsRequest, ReadVersionsResponse, RestoredChange};
+use braid_proto::pb::{BackupBlock, ReadVersionsRequest, ReadVersionsResponse, RestoredChange};
 use braid_store_core::hash::RangeHash;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
@@ -77,20 +77,29 @@ impl PartCopier<'_> {
     async fn attempt(&self, session: &Session, part: &Part) -> Result<FinishedPart> {
         must_be(self.backup.cluster, session).await?;
         let (start, end) = (unhex(&part.from), unhex(&part.to));
-        let request = ReadVersionsRequest { revision: self.backup.revision, start, end, ordered: true };
+        let request = ReadVersionsRequest {
+            revision: self.backup.revision,
+            start,
+            end,
+            ordered: true,
+            block_compacted: Some(self.compacted),
+        };
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pages = archival.read_versions(session.request(request)).await?.into_inner();
         let mut file = self.work.place.begin(self.backup, &part.name)?;
         let (mut encoder, mut unordered) = (PartEncoder::new()?, Sorter::new(Order::Key, RUN_BYTES));
         let (compacted, mut last_floor) = (self.compacted, None);
         while let Some(page) = pages.message().await? {
-            let bytes = page.encoded_len();
+            let bytes =
+                page.block.as_ref().map_or_else(|| page.encoded_len(), |block| block.uncompressed_bytes as usize);
             (self.on_page)(bytes);
             self.work.pace.took(bytes).await;
-            let ReadVersionsResponse { versions, floor, ordered } = page;
+            let ReadVersionsResponse { versions, floor, ordered, block } = page;
             last_floor = last_floor.max(floor);
             let mut versions = versions.into_iter().filter_map(move |version| visible(version, compacted));
-            if ordered {
+            if let Some(block) = block {
+                encoder = encoder.write_block(block, &mut file).await?;
+            } else if ordered {
                 encoder = encoder.write(Box::new(versions.map(Ok)), &mut file).await?;
             } else {
                 // Servers before 0.5.0 interleave the pages of several regions.
@@ -107,17 +116,6 @@ impl PartCopier<'_> {
         let hash = encoder.hasher.hash();
         Ok(FinishedPart { part, floor, tail: encoder.tail.tail(), crc: hash.crc, hashed_bytes: hash.bytes })
     }
-}
-
-/// The version, if reads or watches can return it after a compaction at `compacted`.
-fn visible(KeyVersion { kv, sub, deleted, until }: KeyVersion, compacted: i64) -> Option<Version> {
-    let kv = kv?;
-    let revision = kv.mod_revision;
-    let (is_visible, kv) = match deleted {
-        true => (revision >= compacted, KeyValue { key: kv.key, ..KeyValue::default() }),
-        false => (until == 0 || until > compacted, kv),
-    };
-    is_visible.then_some((revision, RestoredChange { kv: Some(kv), sub, deleted }))
 }
 
 struct PartEncoder {
@@ -144,6 +142,28 @@ impl PartEncoder {
         }
     }
 
+    async fn write_block(mut self, block: BackupBlock, file: &mut GrowingFile) -> Result<Self> {
+        let add = move || {
+            for txn in self.writer.compressed(&block.compressed, block.uncompressed_bytes as usize)?.txns {
+                txn.changes.iter().for_each(|change| self.count(txn.revision, change));
+            }
+            anyhow::Ok(self)
+        };
+        let mut encoder = spawn_blocking(add).await??;
+        if encoder.is_full() {
+            file.add(std::mem::take(encoder.writer.out_mut()).into()).await?;
+        }
+        Ok(encoder)
+    }
+
+    fn count(&mut self, revision: i64, change: &RestoredChange) {
+        self.hasher.add(revision, change);
+        self.tail.add(revision, change);
+        self.counts.changes += 1;
+        self.counts.deletes += u64::from(change.deleted);
+        self.counts.leased += u64::from(change.kv.as_ref().is_some_and(|kv| kv.lease != 0));
+    }
+
     fn is_full(&self) -> bool {
         self.writer.out().len() >= WRITE_BYTES
     }
@@ -152,11 +172,7 @@ impl PartEncoder {
         while !self.is_full()
             && let Some((revision, change)) = versions.next().transpose()?
         {
-            self.hasher.add(revision, &change);
-            self.tail.add(revision, &change);
-            self.counts.changes += 1;
-            self.counts.deletes += u64::from(change.deleted);
-            self.counts.leased += u64::from(change.kv.as_ref().is_some_and(|kv| kv.lease != 0));
+            self.count(revision, &change);
             self.writer.change(revision, change).context("cannot compress")?;
         }
         Ok(())

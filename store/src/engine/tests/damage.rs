@@ -113,7 +113,7 @@ fn a_walk_that_meets_damage_never_takes_it_for_the_end() {
     let snapshot = data.snapshot().expect("the marks are readable");
     let whole = region().range();
     // Both stop after as many rows as can still be read in one of the two column families, and so before their ends.
-    let page = |rows_max| snapshot.versions(&whole, None, 3, rows_max);
+    let page = |rows_max| snapshot.versions(&whole, None, 3, rows_max, 256 << 10);
     assert!(page(200).is_err(), "a page of a backup without some of the live keys");
     assert_eq!(page(20).map(|page| page.versions.len()), Ok(20), "what comes before the damage can be read");
     let mut keys = 0;

@@ -55,7 +55,7 @@ fn pages_make_the_whole_history_while_it_goes_on() {
         loop {
             let rows = 1 + random.below(5) as usize;
             let snapshot = data.snapshot().expect("readable");
-            let page = snapshot.versions(&range, before, revision, rows).expect("readable");
+            let page = snapshot.versions(&range, before, revision, rows, 256 << 10).expect("readable");
             assert_eq!(page.floor, floor);
             found.extend(page.versions.into_iter().map(shown));
             pages += 1;

@@ -106,3 +106,21 @@ fn a_file_can_be_ended_while_it_grows() {
         assert_eq!(read(&[&writer.out()[..], &end].concat()).expect("whole"), seal);
     }
 }
+
+#[test]
+fn block_of_a_store_keeps_its_place_and_must_be_readable() {
+    let txns = vec![RestoredTxn { revision: 2, changes: vec![RestoredChange::default()] }];
+    let encoded = RestorePart { txns, ..RestorePart::default() }.encode_to_vec();
+    let packed = zstd::bulk::compress(&encoded, LEVEL).unwrap();
+    let mut writer = Writer::begin(Vec::new()).unwrap();
+    writer.change(1, RestoredChange::default()).unwrap();
+    assert!(
+        writer.compressed(&packed[1..], encoded.len()).is_err()
+            && writer.compressed(&packed, encoded.len() + 1).is_err()
+    );
+    writer.compressed(&packed, encoded.len()).unwrap();
+    writer.change(3, RestoredChange::default()).unwrap();
+    let (file, _) = writer.finish().unwrap();
+    let mut reader = Reader::begin(&file[..]).unwrap();
+    assert!(std::iter::from_fn(|| reader.next_part().unwrap()).map(|part| part.txns[0].revision).eq(1..=3));
+}

@@ -247,7 +247,7 @@ impl Archival for Cluster {
         &self,
         request: Request<ReadVersionsRequest>,
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
-        let ReadVersionsRequest { revision, start, end, ordered } = request.into_inner();
+        let ReadVersionsRequest { revision, start, end, ordered, .. } = request.into_inner();
         let mut versions = versions(&self.held.lock(), revision, &start, &end);
         // One of the two parts comes from a server before 0.5.0.
         let ordered = ordered && start.is_empty();
@@ -255,7 +255,9 @@ impl Archival for Cluster {
             versions.reverse();
             versions.sort_by_key(|version| version.kv.as_ref().map(|kv| kv.key.clone()));
         }
-        Ok(Response::new(stream::iter([Ok(ReadVersionsResponse { versions, floor: Some(0), ordered })]).boxed()))
+        Ok(Response::new(
+            stream::iter([Ok(ReadVersionsResponse { versions, floor: Some(0), ordered, block: None })]).boxed(),
+        ))
     }
 
     async fn read_others(&self, _: Request<ReadOthersRequest>) -> Result<Response<RestorePart>, Status> {
