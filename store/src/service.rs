@@ -18,7 +18,7 @@ use braid_proto::pb::{
     Busy, ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, DecideRequest,
     GrantLeaseRequest, LeaseRange, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Refusal,
     RegionEpoch, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse,
-    TransferLeaderRequest, TransferLeaderResponse, WatchFeed, WatchOrder, region_request,
+    TransferLeaderRequest, TransferLeaderResponse, WatchFeed, WatchOrder, region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_proto::span::{txn_within, txn_writes};
@@ -254,10 +254,26 @@ fn decide_as_last_agent(
     timeout: Duration,
     decision: Box<Decision>,
 ) -> BoxFuture<RegionResponse> {
-    // If this leader has lost its quorum, the outcome would be unknown to the client. A lock request can be repeated instead.
-    if !region.handle().lease(region.handle().term()) && region.leads() {
-        return ready(RegionResponse { result: Some(Decision::OVER), phases: None });
+    let term = region.handle().term();
+    if region.handle().lease(term) || !region.leads() {
+        return decide_in_turn(region, epoch, timeout, decision);
     }
+    // If this leader has lost its quorum, the outcome would be unknown, and the other regions would stay locked.
+    Box::pin(async move {
+        let confirmed = region.judged(term, epoch, Decision::OVER).await;
+        match confirmed.result {
+            Some(region_response::Result::Refusal(_)) => confirmed,
+            _ => decide_in_turn(region, epoch, timeout, decision).await,
+        }
+    })
+}
+
+fn decide_in_turn(
+    region: Arc<RegionPeer>,
+    epoch: RegionEpoch,
+    timeout: Duration,
+    decision: Box<Decision>,
+) -> BoxFuture<RegionResponse> {
     once_cached(
         region,
         timeout,

@@ -86,6 +86,7 @@ mod growth;
 mod guards;
 mod harness;
 mod health;
+mod hot_keys;
 mod joining;
 mod kill;
 mod large_txns;

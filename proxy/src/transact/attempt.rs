@@ -45,6 +45,8 @@ use crate::user_range::user_range;
 
 /// How long a guess waits for replicas. Without a response, the transaction is treated as if it did not write.
 const GUESS_TIMEOUT: Duration = Duration::from_millis(50);
+/// The winner of a contended compare-and-swap gets its response after the losers. Otherwise it would be first in the next round too.
+const WINNER_DELAY: Duration = Duration::from_millis(1);
 /// Maximum number of keys that a guess reads from one range.
 const UNLOCKED_KEYS_MAX: usize = 1_000;
 /// Reads without locks that run in parallel. A transaction with more makes no guess.
@@ -99,13 +101,16 @@ pub async fn run(
     reachable(shared, plan, timeouts).await?;
     let read_took = begun.elapsed();
     let known = attach_leases(shared, request, &mut parts, timeouts).await?;
-    if known.leases().missing.is_empty()
-        && let Some(answer) = last_agent::run(shared, request, plan, &parts, timeouts).await?
-    {
-        return Ok(answer);
+    let mut held = None;
+    if known.leases().missing.is_empty() {
+        match last_agent::run(shared, request, plan, &parts, timeouts).await? {
+            ControlFlow::Break(answer) => return Ok(answer),
+            ControlFlow::Continue(taken) => held = taken,
+        }
     }
+    let has_won_race = held.is_some();
     let Locked { locks, taken, bound, outcome } =
-        Box::pin(with_locks(shared, request, plan, &parts, &known, taken_before, timeouts)).await?;
+        Box::pin(with_locks(shared, request, plan, (&parts, held), &known, taken_before, timeouts)).await?;
     if matches!(request, Request::Txn(_)) && !surely_writes(request) {
         shared.write_streak.note(matches!(outcome, Ok(Evaluation::Write(..))));
     }
@@ -127,6 +132,9 @@ pub async fn run(
             let revision = decide(shared, locks, shares, timeouts).await?;
             let decided = begun.elapsed();
             tracing::debug!(regions = taken.len(), looked = ?read_took, ?locked, ?decided, revision, "cross-region transaction");
+            if has_won_race {
+                tokio::time::sleep(WINNER_DELAY).await;
+            }
             complete(shared, request, answer, own, revision, timeouts).await
         }
         // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
@@ -216,12 +224,12 @@ async fn without_locks(
     Ok(ControlFlow::Continue(Some(bound)))
 }
 
-/// Takes the locks, and evaluates the transaction on the data under them.
+/// Takes the locks unless they are `held`, and evaluates the transaction on the data under them.
 async fn with_locks(
     shared: &Arc<Shared>,
     request: &Request,
     plan: &Plan,
-    parts: &[Part],
+    (parts, held): (&[Part], Option<locks::Held>),
     known: &KnownLeases,
     taken_before: Option<Bound>,
     timeouts: Timeouts,
@@ -234,7 +242,13 @@ async fn with_locks(
             None => Ok(Bound { revision: shared.numbers.heard().1, compacted: 0 }),
         }
     };
-    let (locked, bound) = tokio::join!(locks::take(shared, parts, request.puts(), timeouts), bound);
+    let locked = async {
+        match held {
+            Some(held) => Ok(held),
+            None => locks::take(shared, parts, request.puts(), timeouts).await,
+        }
+    };
+    let (locked, bound) = tokio::join!(locked, bound);
     let (locks, mut taken) = locked?;
     let timeouts = timeouts.under_locks();
     let seen = async { Ok::<_, Failed>((bound?, under(shared, parts, &mut taken, timeouts).await?)) };
@@ -271,6 +285,7 @@ async fn complete(
 fn is_judged_in_turn(shared: &Shared, parts: &[Part]) -> bool {
     let judges = parts.first().filter(|primary| !primary.compares.is_empty());
     judges.is_some_and(|primary| shared.lock_terms.is_wanted(primary.key()))
+        || parts.iter().any(|part| shared.last_agents.is_contended_swap(&part.ranges, &part.compares))
 }
 
 /// Guesses whether the transaction will change anything, from the data of the nearest replicas, without a bound or a common revision. A

@@ -1,5 +1,7 @@
 //! Commits a small transaction on single keys without locking one of its regions (rule M10).
 
+use std::ops::ControlFlow;
+
 use braid_proto::pb::region_response;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::LastAgentOutcome;
@@ -7,6 +9,7 @@ use braid_store_core::eval::Request;
 use braid_world::world;
 use prost::Message as _;
 
+use super::locks::Held;
 use super::plan::{Part, Plan, ReadKind, surely_writes};
 use super::{Failed, locks};
 use crate::shared::Shared;
@@ -16,17 +19,17 @@ use crate::store_response::unexpected;
 const KEYS_MAX: usize = 256;
 const BYTES_MAX: usize = 256 << 10;
 
-/// Runs `request`, whose leases are attached. `None`: nothing has happened, and it has to lock all regions.
+/// Runs `request`, whose leases are attached. Continues if it has to be evaluated under locks in all regions, which it may have taken.
 pub async fn run(
     shared: &Shared,
     request: &Request,
     plan: &Plan,
     parts: &[Part],
     timeouts: Timeouts,
-) -> Result<Option<region_response::Result>, Failed> {
-    let Request::Txn(txn) = request else { return Ok(None) };
+) -> Result<ControlFlow<region_response::Result, Option<Held>>, Failed> {
+    let Request::Txn(txn) = request else { return Ok(ControlFlow::Continue(None)) };
     if parts.len() < 2 || !has_few_single_keys(plan) || txn.encoded_len() > BYTES_MAX {
-        return Ok(None);
+        return Ok(ControlFlow::Continue(None));
     }
     let (parts, brief) = locks::prepare(shared, parts, request.puts(), shared.crowd.exists(), timeouts).await?;
     let outcome = shared.last_agents.commit(&shared.regions, &shared.lock_terms, (txn, &parts), brief).await?;
@@ -36,13 +39,14 @@ pub async fn run(
             if !surely_writes(request) {
                 shared.write_streak.note(has_committed);
             }
-            Ok(Some(region_response::Result::Txn(response)))
+            Ok(ControlFlow::Break(region_response::Result::Txn(response)))
         }
+        LastAgentOutcome::Locked(held) => Ok(ControlFlow::Continue(Some(*held))),
         LastAgentOutcome::Error(other) => Err(unexpected(other).into()),
         LastAgentOutcome::Unknown(status) => Err(status.into()),
         LastAgentOutcome::Declined(reason) => {
             metrics::counter!("braid_proxy_last_agent_fallbacks_total", "reason" => reason).increment(1);
-            Ok(None)
+            Ok(ControlFlow::Continue(None))
         }
     }
 }

@@ -20,13 +20,11 @@ use crate::store_response::unexpected;
 /// How long an unresponsive region may keep the locks in the other regions occupied.
 const HELD_UP: Duration = Duration::from_millis(200);
 
+/// The locks of all regions, in key order.
+pub type Held = (Locks, Vec<GrantedLock>);
+
 /// Locks all `parts`, which are in key order; there must be at least one. `puts` says whether the transaction may put keys.
-pub async fn take(
-    shared: &Arc<Shared>,
-    parts: &[Part],
-    puts: bool,
-    timeouts: Timeouts,
-) -> Result<(Locks, Vec<GrantedLock>), Failed> {
+pub async fn take(shared: &Arc<Shared>, parts: &[Part], puts: bool, timeouts: Timeouts) -> Result<Held, Failed> {
     // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
     let deferrable = shared.crowd.exists() && !shared.lock_terms.is_wanted(parts[0].key());
     let (parts, brief) = prepare(shared, parts, puts, deferrable, timeouts).await?;

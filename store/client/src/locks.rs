@@ -136,6 +136,8 @@ pub struct Locks {
     early: bool,
     /// Whether the primary is not locked (rule M10).
     has_last_agent: bool,
+    /// See [`LockRequest::returns_failed_txn`].
+    returns_failed_txn: bool,
     /// A key in each region where a lock may be held or waited for, and may be released from here.
     asked: Vec<Bytes>,
     /// The primary's lock, while it is unknown whether the primary has got the decision.
@@ -191,6 +193,7 @@ impl Locks {
             primary: parts[0].key().clone(),
             early: parts[0].early,
             has_last_agent: false,
+            returns_failed_txn: false,
             asked: Vec::new(),
             in_doubt: None,
             holding: None,
@@ -225,7 +228,10 @@ impl Locks {
     /// If there is no answer, or the future is dropped, the transaction may have happened, and its shares need their locks. So only the
     /// primary's lock is released, which has no effect after a decision. Otherwise the keys would stay locked until the primary has missed
     /// its signs of life.
-    pub async fn decide(mut self, shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, NotDecided> {
+    pub async fn decide(mut self, mut shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, NotDecided> {
+        if let Some(own) = shares.iter().position(|share| share.key == self.primary) {
+            shares[..=own].rotate_right(1);
+        }
         let asked = std::mem::take(&mut self.asked);
         self.in_doubt = self.only_lock_of_primary(&shares);
         let op = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares, last_agent: None });
@@ -303,6 +309,7 @@ impl Locks {
             early: part.early,
             deferrable: part.deferrable,
             last_agent: self.has_last_agent,
+            returns_failed_txn: self.returns_failed_txn,
             ..LockRequest::default()
         });
         let within = |range: &KeyRange| part.lies_in(range);

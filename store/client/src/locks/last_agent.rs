@@ -2,17 +2,20 @@
 //!
 //! The last agent is the region whose keys have last met another transaction's lock, or else the first one. If keys in two regions are
 //! contended, transactions have to take turns, and the caller locks all regions in key order.
+//!
+//! A contended compare-and-swap has one winner, so there is nothing to batch. It locks the contended region first, where the losers get
+//! their responses without writing anything.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
-use braid_proto::etcd::etcdserverpb::{TxnRequest, TxnResponse, response_op::Response};
+use braid_proto::etcd::etcdserverpb::compare::{CompareResult, TargetUnion};
+use braid_proto::etcd::etcdserverpb::{Compare, TxnRequest, TxnResponse, response_op::Response};
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{
-    DecideRequest, HoldRequest, LastAgent, LockToken, OutcomeRequest, Participant, Share, TxnId, outcome_response,
-    region_request, region_response,
+    DecideRequest, HoldRequest, LastAgent, LockRange, LockToken, OutcomeRequest, Participant, Share, TxnId,
+    outcome_response, region_request, region_response,
 };
 use braid_world::batch;
 use bytes::Bytes;
@@ -23,7 +26,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::taking::FAILS;
-use super::{How, LockAnswer, LockTerms, Locks, NotLocked, Part, RELEASE_TIMEOUT, release};
+use super::{GrantedLock, How, LockAnswer, LockTerms, Locks, NotLocked, Part, RELEASE_TIMEOUT, release};
 use crate::deadline::Timeouts;
 use crate::lost;
 use crate::regions::{Ask, NoAnswer, RegionClient};
@@ -64,8 +67,9 @@ impl KnownLeader {
     }
 }
 
-#[derive(Debug)]
 pub enum LastAgentOutcome {
+    /// It has won a contended compare-and-swap, and locked all regions. The caller evaluates and decides it.
+    Locked(Box<(Locks, Vec<GrantedLock>)>),
     Committed(TxnResponse),
     Unchanged(TxnResponse),
     /// An error, or the wrong kind of response.
@@ -85,14 +89,14 @@ impl LastAgents {
         (txn, parts): (&TxnRequest, &[Part]),
         timeouts: Timeouts,
     ) -> Result<LastAgentOutcome, NotLocked> {
-        // A last agent compares one commit later than a lock does, so it would lose every race against writes within its region.
-        if terms.is_wanted(parts[0].key()) && swaps(&parts[0]) {
-            return Ok(LastAgentOutcome::Declined("contended"));
-        }
         let mut rejected_by = None;
         for _ in 0..ATTEMPTS_MAX {
             let Some(index) = self.choose(parts) else { break };
             let own = &parts[index];
+            // A last agent compares one commit later than a lock does, so it would lose every race against writes within its region.
+            if self.is_contended_swap(&own.ranges, &own.compares) {
+                return Box::pin(self.lock_contended_first(regions, terms, (txn, parts), index, timeouts)).await;
+            }
             let known = self.leaders.get(&own.region).map(|known| *known);
             let known = match known.filter(|known| known.token.is_some() || known.is_newer_than(UNSUPPORTED_FOR)) {
                 Some(known) => known,
@@ -104,7 +108,7 @@ impl LastAgents {
             }
             let mut locks = Locks::new(regions, &parts[index..]);
             locks.has_last_agent = true;
-            let others: Vec<&Part> = parts[..index].iter().chain(&parts[index + 1..]).collect();
+            let others = without(parts, index);
             // A decision that goes to a lost region leaves the locks in doubt until that region returns.
             let responds = async {
                 if known.is_newer_than(RESPONSIVE_FOR) {
@@ -114,8 +118,9 @@ impl LastAgents {
                 }
             };
             let happened = terms.last_happened();
-            let participants = match try_join(self.lock_all(&mut locks, &others, &happened, timeouts), responds).await {
-                Ok((participants, _)) => participants,
+            let locked = try_join(self.lock_all(&mut locks, &others, &happened, timeouts), responds).await;
+            let participants = match locked.and_then(|(granted, _)| participants(&others, granted)) {
+                Ok(participants) => participants,
                 Err(why) => {
                     locks.give_up().await;
                     match why {
@@ -137,8 +142,8 @@ impl LastAgents {
                 if matches!(outcome, LastAgentOutcome::Committed(_) | LastAgentOutcome::Unchanged(_)) {
                     self.leaders.insert(own.region, KnownLeader { token: Some(leader), heard_at: batch::now() });
                 }
-                if matches!(outcome, LastAgentOutcome::Unchanged(_)) && index == 0 && swaps(own) {
-                    terms.met(own.key());
+                if matches!(outcome, LastAgentOutcome::Unchanged(_)) && swaps(&own.ranges, &own.compares) {
+                    self.note_conflict(own);
                 }
                 return Ok(outcome);
             }
@@ -148,21 +153,75 @@ impl LastAgents {
         Ok(LastAgentOutcome::Declined("contended"))
     }
 
+    /// Whether a transaction with these keys and compares in one region races others for the next version of a key.
+    pub fn is_contended_swap(&self, ranges: &[LockRange], compares: &[Compare]) -> bool {
+        self.last_conflict(ranges).is_some_and(|at| batch::now() < at + CONTENDED_FOR) && swaps(ranges, compares)
+    }
+
+    /// Waits for the lock of one part, which becomes the primary. The others are only tried, because they may have lower keys.
+    async fn lock_contended_first(
+        &self,
+        regions: &Arc<RegionClient>,
+        terms: &LockTerms,
+        (txn, parts): (&TxnRequest, &[Part]),
+        index: usize,
+        timeouts: Timeouts,
+    ) -> Result<LastAgentOutcome, NotLocked> {
+        let parts: Vec<Part> = parts.iter().map(|part| Part { deferrable: false, ..part.clone() }).collect();
+        let (own, mut locks) = (&parts[index], Locks::new(regions, &parts[index..]));
+        locks.asked.push(own.key().clone());
+        locks.returns_failed_txn = txn.failure.is_empty();
+        let lost = match locks.ask(own, How::Wait, timeouts).await {
+            Ok(LockAnswer::Taken { lock, mut happened }) => {
+                locks.returns_failed_txn = false;
+                locks.hold();
+                happened.extend(terms.last_happened());
+                return match self.lock_all(&mut locks, &without(&parts, index), &happened, timeouts).await {
+                    Ok(mut granted) => {
+                        granted.insert(index, lock);
+                        Ok(LastAgentOutcome::Locked(Box::new((locks, granted))))
+                    }
+                    Err(why) => {
+                        locks.give_up().await;
+                        if matches!(why, NotLocked::Again(CONFLICT)) {
+                            Ok(LastAgentOutcome::Declined("contended"))
+                        } else {
+                            Err(why)
+                        }
+                    }
+                };
+            }
+            Err(NotLocked::Answer(region_response::Result::Txn(response))) => Ok(LastAgentOutcome::Unchanged(response)),
+            Ok(LockAnswer::Fails) => Err(NotLocked::Again(FAILS)),
+            Ok(LockAnswer::Conflict) => return Err(NotLocked::Again(CONFLICT)),
+            Ok(LockAnswer::Unattached(_)) => return Err(NotLocked::Again("unattached")),
+            Err(why) => return Err(why),
+        };
+        locks.asked.clear();
+        self.note_conflict(own);
+        lost
+    }
+
+    fn last_conflict(&self, ranges: &[LockRange]) -> Option<Instant> {
+        keys_of(ranges).filter_map(|key| self.conflicts.get(key).map(|at| *at)).max()
+    }
+
     /// The index of the last agent. `None`: several parts are contended.
     fn choose(&self, parts: &[Part]) -> Option<usize> {
-        let conflict = |part: &Part| keys_of(part).filter_map(|key| self.conflicts.get(key).map(|at| *at)).max();
-        let conflicts: Vec<_> =
-            parts.iter().enumerate().filter_map(|(index, part)| Some((conflict(part)?, index))).collect();
+        let conflicts: Vec<_> = parts
+            .iter()
+            .enumerate()
+            .filter_map(|(index, part)| Some((self.last_conflict(&part.ranges)?, index)))
+            .collect();
         let contended = conflicts.iter().filter(|(at, _)| batch::now() < *at + CONTENDED_FOR).count();
         (contended <= 1).then(|| conflicts.iter().max().map_or(0, |(_, index)| *index))
     }
 
     fn note_conflict(&self, part: &Part) {
-        metrics::counter!("braid_proxy_lock_conflicts_total").increment(1);
         if self.conflicts.len() >= CONFLICTS_MAX {
             self.conflicts.clear();
         }
-        for key in keys_of(part) {
+        for key in keys_of(&part.ranges) {
             self.conflicts.insert(key.into(), batch::now());
         }
     }
@@ -193,55 +252,70 @@ impl LastAgents {
         parts: &[&Part],
         happened: &[TxnId],
         timeouts: Timeouts,
-    ) -> Result<Vec<Participant>, NotLocked> {
-        locks.asked = parts.iter().map(|part| part.key().clone()).collect();
+    ) -> Result<Vec<GrantedLock>, NotLocked> {
+        let held = locks.asked.len();
+        locks.asked.extend(parts.iter().map(|part| part.key().clone()));
         let asked = parts.iter().map(|part| locks.ask(part, How::Try { happened, parallel: None }, timeouts));
         let answers: Vec<LockAnswer> = join_all(asked).await.into_iter().collect::<Result<_, _>>()?;
-        locks.asked.clear();
-        let (mut participants, mut failure, mut is_complete) = (Vec::with_capacity(parts.len()), None, true);
+        locks.asked.truncate(held);
+        let (mut granted, mut failure) = (Vec::with_capacity(parts.len()), None);
         for (part, answer) in parts.iter().zip(answers) {
             match answer {
                 LockAnswer::Taken { lock, .. } => {
-                    locks.asked.push(lock.key);
-                    is_complete &= lock.data.iter().all(|data| !data.left);
-                    participants.push(Participant {
-                        token: Some(lock.token),
-                        ranges: part.ranges.clone(),
-                        attaches: part.attaches.clone(),
-                        kvs: lock.data.into_iter().flat_map(|data| data.kvs).collect(),
-                    });
+                    locks.asked.push(part.key().clone());
+                    granted.push(lock);
                 }
                 LockAnswer::Conflict => {
+                    metrics::counter!("braid_proxy_lock_conflicts_total").increment(1);
                     self.note_conflict(part);
                     failure = failure.or(Some(CONFLICT));
                 }
-                LockAnswer::Fails => failure = Some(FAILS),
+                LockAnswer::Fails => {
+                    if swaps(&part.ranges, &part.compares) {
+                        self.note_conflict(part);
+                    }
+                    failure = Some(FAILS);
+                }
                 LockAnswer::Unattached(_) => failure = Some("unattached"),
             }
         }
-        if let Some(reason) = failure {
-            return Err(NotLocked::Again(reason));
-        }
-        let fits = is_complete && participants.iter().map(Participant::encoded_len).sum::<usize>() <= LOCKED_BYTES_MAX;
-        if fits { Ok(participants) } else { Err(NotLocked::TooLarge) }
+        failure.map_or(Ok(granted), |reason| Err(NotLocked::Again(reason)))
     }
 }
 
 const CONFLICT: &str = "conflict";
 
-/// Whether `part` compares a key with a version that exists, and writes it.
-fn swaps(part: &Part) -> bool {
-    part.compares.iter().any(|compare| {
+fn without(parts: &[Part], index: usize) -> Vec<&Part> {
+    parts[..index].iter().chain(&parts[index + 1..]).collect()
+}
+
+/// What the last agent has to know of the locks of `parts`.
+fn participants(parts: &[&Part], granted: Vec<GrantedLock>) -> Result<Vec<Participant>, NotLocked> {
+    let is_complete = granted.iter().flat_map(|lock| &lock.data).all(|data| !data.left);
+    let participants = parts.iter().zip(granted).map(|(part, lock)| Participant {
+        token: Some(lock.token),
+        ranges: part.ranges.clone(),
+        attaches: part.attaches.clone(),
+        kvs: lock.data.into_iter().flat_map(|data| data.kvs).collect(),
+    });
+    let participants: Vec<Participant> = participants.collect();
+    let fits = is_complete && participants.iter().map(Participant::encoded_len).sum::<usize>() <= LOCKED_BYTES_MAX;
+    if fits { Ok(participants) } else { Err(NotLocked::TooLarge) }
+}
+
+/// Whether a key that is written must equal a version that exists.
+fn swaps(ranges: &[LockRange], compares: &[Compare]) -> bool {
+    compares.iter().filter(|compare| compare.result() == CompareResult::Equal).any(|compare| {
         let key = user_key(&compare.key);
         matches!(
             compare.target_union,
             Some(TargetUnion::ModRevision(1..) | TargetUnion::Version(1..) | TargetUnion::Value(_))
-        ) && part.ranges.iter().any(|range| range.exclusive && range.start == key)
+        ) && ranges.iter().any(|range| range.exclusive && range.start == key)
     })
 }
 
-fn keys_of(part: &Part) -> impl Iterator<Item = &[u8]> {
-    part.ranges.iter().map(|range| &range.start[..range.start.len().min(KEY_BYTES_MAX)])
+fn keys_of(ranges: &[LockRange]) -> impl Iterator<Item = &[u8]> {
+    ranges.iter().map(|range| &range.start[..range.start.len().min(KEY_BYTES_MAX)])
 }
 
 /// Sends the decision. `None`: the last agent has aborted the transaction.

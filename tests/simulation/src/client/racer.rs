@@ -68,9 +68,15 @@ fn draw(random: &mut Random, (key, other): (&str, &str), newest: i64, label: &st
         // As in a hot directory: the key in the other region is rarely contended.
         8 | 9 => {
             let inode = format!("{other}/{}", random.below(8));
-            let compare = if random.below(2) == 0 { compare } else { Vec::new() };
+            let version = Some(TargetUnion::Version(1 + random.below(2).cast_signed()));
+            let compare = match random.below(4) {
+                0 => compare,
+                1 => Vec::new(),
+                _ => vec![Compare { key: key.to_owned().into(), target_union: version, ..Compare::default() }],
+            };
             let success = vec![op(Op::RequestPut(put(key, 0))), op(Op::RequestPut(put(&inode, 1)))];
-            Request::Txn(TxnRequest { compare, success, failure: vec![op(Op::RequestRange(get(&inode)))] })
+            let failure = (random.below(2) == 0).then(|| op(Op::RequestRange(get(&inode)))).into_iter().collect();
+            Request::Txn(TxnRequest { compare, success, failure })
         }
         0 | 1 => Request::Put(put(key, 0)),
         2 => Request::Range(get(key)),

@@ -12,7 +12,7 @@ use std::cell::LazyCell;
 use std::ops::ControlFlow;
 
 use braid_common::budget::{Charge, kv_bytes};
-use braid_proto::etcd::etcdserverpb::TxnRequest;
+use braid_proto::etcd::etcdserverpb::{TxnRequest, TxnResponse};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
     LockRange, LockRead, LockRequest, LockResponse, LockRow, LockToken, LockedData, StoredLock, TxnId, region_response,
@@ -153,7 +153,11 @@ impl<R, W> Evaluator<'_, R, W> {
         }
         let data = match self.readable(&mut to, self.read_locked(&request))? {
             Found::Holds(data) => data,
-            Found::Fails { rests_on } => {
+            Found::Fails { response, rests_on } if request.returns_failed_txn => {
+                self.push_bound(to, region_response::Result::Txn(response), rests_on);
+                return Ok(());
+            }
+            Found::Fails { rests_on, .. } => {
                 let response = LockResponse { fails: true, ..LockResponse::default() };
                 self.answer_loser(to, region_response::Result::Lock(response), rests_on);
                 return Ok(());
@@ -241,7 +245,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 eval::evaluate(&compares, &view, &context)?
                 && !judged.succeeded
             {
-                return Ok(Found::Fails { rests_on });
+                return Ok(Found::Fails { response: judged, rests_on });
             }
         }
         let (mut data, mut bytes) = (Vec::with_capacity(request.reads.len()), 0);
@@ -310,6 +314,7 @@ enum Found {
     Holds(Vec<LockedData>),
     /// One of the compares does not hold.
     Fails {
+        response: TxnResponse,
         /// The newest write in flight that this depends on.
         rests_on: Option<u64>,
     },

@@ -3,7 +3,7 @@
 //! A wipe has one entry in flight. A few chunks of the smallest size measure the commit latency, and the next ones grow in proportion to
 //! it. Large chunks are no measure: their own cost would make them grow further, and delay other regions on fast disks.
 
-use braid_world::world;
+use super::{WIPE_KEYS, wiped_at_once};
 
 /// Steps that measure the latency. The fastest counts.
 const PROBES: u32 = 4;
@@ -31,7 +31,8 @@ impl Pace {
         if step < PROBES {
             return 1;
         }
-        (self.fastest_ms.saturating_sub(WORK_MS) as usize).min(world::limit(SCALE_MAX)).max(1)
+        // A simulation that shrinks chunks needs them to stay small.
+        (self.fastest_ms.saturating_sub(WORK_MS) as usize).min(SCALE_MAX * wiped_at_once() / WIPE_KEYS).max(1)
     }
 }
 

@@ -89,3 +89,17 @@ fn share_can_be_read_before_it_is_applied() {
     script.submit(3, put("z", "later"));
     assert_eq!(read(&script, 30), None, "the put may be at or below the read");
 }
+
+#[test]
+fn loser_of_a_swap_gets_its_response_with_the_winner() {
+    let mut script = Script::leading(10).with_key("a", "old", 5);
+    let Request::Txn(swap) = guarded_put("a", CompareResult::Equal, 5) else { unreachable!() };
+    let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
+    script.work(
+        2,
+        changed(lock(OTHER, "a", &["a"], true), |lock| (lock.compares, lock.returns_failed_txn) = (swap.compare, true)),
+    );
+    script.work(3, decide(vec![share(token, "a", vec![change("a", "new", 5)], vec![0])]));
+    script.number(40);
+    assert_eq!(script.answers()[1..], ["2 judged txn false @41"]);
+}
