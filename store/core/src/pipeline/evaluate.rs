@@ -41,8 +41,7 @@ impl<R, W> Evaluator<'_, R, W> {
             let (contended, position, before) = (head.contended.take(), head.position, self.reign.locks.len());
             all_read = all_read.and(self.evaluate(head));
             if let Some(keys) = contended.filter(|_| self.reign.locks.len() == before) {
-                let Reign { queue, locks, .. } = &mut *self.reign;
-                queue.unpark_behind(position, *keys, |accesses| locks.conflict_with(accesses));
+                self.reign.queue.unpark_behind(position, *keys, &self.reign.locks);
             }
         }
         all_read

@@ -14,7 +14,7 @@ use braid_proto::key_set::KeySet;
 use braid_proto::pb::{LockRequest, RegionEpoch, TxnId};
 
 use super::leases::Listing;
-use super::multi::Wants;
+use super::multi::{LockTable, Wants};
 use super::numbers::Numbers;
 use super::{BatchId, Work};
 
@@ -258,15 +258,11 @@ impl<R> Queue<R> {
         self.put_first(again);
     }
 
-    /// The request at `position` has not locked `keys`. Work that waits behind it is evaluated again, unless it `is_blocked` by a lock.
-    pub fn unpark_behind(
-        &mut self,
-        position: Position,
-        mut keys: KeySet,
-        is_blocked: impl Fn(&[(KeyRange, bool)]) -> bool,
-    ) {
+    /// The request at `position` has not locked `keys`. Work that waits behind it is evaluated again, unless a lock blocks it.
+    pub fn unpark_behind(&mut self, position: Position, mut keys: KeySet, locks: &LockTable) {
         let wakes = |parked: &mut Parked<R>| {
-            let wakes = parked.queued.position > position && parked.overlaps(&keys) && !is_blocked(&parked.accesses);
+            let wakes =
+                parked.queued.position > position && parked.overlaps(&keys) && !locks.conflict_with(&parked.accesses);
             if wakes {
                 keys.extend(parked.keys());
             }
@@ -279,6 +275,13 @@ impl<R> Queue<R> {
             again.extend(self.line.drain(..woken));
             again.sort_by_key(|queued| queued.position);
             self.put_first(again);
+        }
+    }
+
+    /// The same for requests that have `left`, by position.
+    fn unpark_after(&mut self, left: &[Parked<R>], locks: &LockTable) {
+        if let Some(first) = left.first() {
+            self.unpark_behind(first.queued.position, left.iter().flat_map(Parked::keys).collect(), locks);
         }
     }
 
@@ -302,7 +305,7 @@ impl<R> Queue<R> {
     }
 
     /// Takes out all lock requests of `txn`, which is given up.
-    pub fn withdraw(&mut self, txn: TxnId) -> impl Iterator<Item = Queued<R>> + use<R> {
+    pub fn withdraw(&mut self, txn: TxnId, locks: &LockTable) -> impl Iterator<Item = Queued<R>> + use<R> {
         let wants = |queued: &Queued<R>| matches!(&queued.work, Work::Lock(lock) if lock.txn == Some(txn));
         let parked: Vec<_> = self.parked.extract_if(.., |parked| wants(&parked.queued)).collect();
         let (withdrawn, left): (VecDeque<_>, _) = std::mem::take(&mut self.line).into_iter().partition(wants);
@@ -310,15 +313,16 @@ impl<R> Queue<R> {
         // Others may have waited behind them.
         if withdrawn.iter().any(|queued| queued.contended.is_some()) {
             self.unpark();
-        } else if !parked.is_empty() {
-            self.unpark_at(Some(parked.iter().flat_map(Parked::keys).collect()));
         }
+        self.unpark_after(&parked, locks);
         parked.into_iter().map(|parked| parked.queued).chain(withdrawn)
     }
 
     /// See [`super::Pipeline::forget_gone`].
-    pub fn forget_gone(&mut self, is_gone: &impl Fn(&R) -> bool) {
-        self.send_back(|parked| parked.queued.to.as_ref().is_some_and(is_gone));
+    pub fn forget_gone(&mut self, is_gone: &impl Fn(&R) -> bool, locks: &LockTable) {
+        let gone: Vec<_> =
+            self.parked.extract_if(.., |parked| parked.queued.to.as_ref().is_some_and(is_gone)).collect();
+        self.unpark_after(&gone, locks);
     }
 
     /// Drops the parked requests for which `leaves` is true, and returns their senders.

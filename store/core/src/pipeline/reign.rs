@@ -214,7 +214,7 @@ impl<R, W> Reign<R, W> {
 
     /// See [`super::Pipeline::forget_gone`].
     pub fn forget_gone(&mut self, asker_is_gone: &impl Fn(&R) -> bool, reader_is_gone: &impl Fn(&W) -> bool) {
-        self.queue.forget_gone(asker_is_gone);
+        self.queue.forget_gone(asker_is_gone, &self.locks);
         self.waiters.forget_gone(reader_is_gone);
         self.attached.forget_gone(asker_is_gone);
         self.until_gone.forget_gone(asker_is_gone, reader_is_gone);

@@ -113,7 +113,7 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// Releases everything that a transaction has locked here, and withdraws its waiting requests.
     pub fn release(&mut self, to: Option<R>, txn: TxnId) {
-        for queued in self.reign.queue.withdraw(txn) {
+        for queued in self.reign.queue.withdraw(txn, &self.reign.locks) {
             self.refuse(queued.to, busy("the transaction was aborted"));
         }
         let is_held = |lock: &Lock| lock.row.txn == Some(txn);
