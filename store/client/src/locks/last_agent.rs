@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, TargetUnion};
 use braid_proto::etcd::etcdserverpb::{Compare, TxnRequest, TxnResponse, response_op::Response};
-use braid_proto::id::RegionId;
+use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{
     DecideRequest, HoldRequest, LastAgent, LockRange, LockToken, OutcomeRequest, Participant, Share, TxnId,
@@ -41,7 +41,7 @@ const CONTENDED_FOR: Duration = Duration::from_secs(2);
 const CONFLICTS_MAX: usize = 4_096;
 /// Conflicts of longer keys are remembered by a prefix.
 const KEY_BYTES_MAX: usize = 1_024;
-/// A leader that has not responded for this long must do so before it gets a decision.
+/// A store that has not responded for this long must do so before it gets a decision.
 const RESPONSIVE_FOR: Duration = Duration::from_millis(100);
 /// How long until a region whose leader is older than 0.5.0 is asked again.
 const UNSUPPORTED_FOR: Duration = Duration::from_secs(10);
@@ -50,6 +50,8 @@ const UNSUPPORTED_FOR: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub struct LastAgents {
     leaders: DashMap<RegionId, KnownLeader>,
+    /// When each store last responded as a last agent.
+    responses: DashMap<StoreId, Instant>,
     /// When a lock request with this key last met another lock.
     conflicts: DashMap<Box<[u8]>, Instant>,
 }
@@ -111,7 +113,7 @@ impl LastAgents {
             let others = without(parts, index);
             // A decision that goes to a lost region leaves the locks in doubt until that region returns.
             let responds = async {
-                if known.is_newer_than(RESPONSIVE_FOR) {
+                if known.is_newer_than(RESPONSIVE_FOR) || self.is_responsive(regions, own) {
                     Ok(known)
                 } else {
                     self.ask_leader(regions, own, timeouts).await
@@ -140,7 +142,7 @@ impl LastAgents {
             };
             if let Some(outcome) = decide(locks, terms, own, sent, timeouts).await? {
                 if matches!(outcome, LastAgentOutcome::Committed(_) | LastAgentOutcome::Unchanged(_)) {
-                    self.leaders.insert(own.region, KnownLeader { token: Some(leader), heard_at: batch::now() });
+                    self.note_response(regions, own);
                 }
                 if matches!(outcome, LastAgentOutcome::Unchanged(_)) && swaps(&own.ranges, &own.compares) {
                     self.note_conflict(own);
@@ -200,6 +202,17 @@ impl LastAgents {
         locks.asked.clear();
         self.note_conflict(own);
         lost
+    }
+
+    fn is_responsive(&self, regions: &RegionClient, part: &Part) -> bool {
+        let responded = leader_store(regions, part).and_then(|store| self.responses.get(&store).map(|at| *at));
+        responded.is_some_and(|at| batch::now() < at + RESPONSIVE_FOR)
+    }
+
+    fn note_response(&self, regions: &RegionClient, part: &Part) {
+        if let Some(store) = leader_store(regions, part) {
+            self.responses.insert(store, batch::now());
+        }
     }
 
     fn last_conflict(&self, ranges: &[LockRange]) -> Option<Instant> {
@@ -284,6 +297,10 @@ impl LastAgents {
 }
 
 const CONFLICT: &str = "conflict";
+
+fn leader_store(regions: &RegionClient, part: &Part) -> Option<StoreId> {
+    regions.router.known(part.key())?.leader()
+}
 
 fn without(parts: &[Part], index: usize) -> Vec<&Part> {
     parts[..index].iter().chain(&parts[index + 1..]).collect()
