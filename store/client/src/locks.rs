@@ -138,6 +138,8 @@ pub struct Locks {
     has_last_agent: bool,
     /// See [`LockRequest::returns_failed_txn`].
     returns_failed_txn: bool,
+    /// Overrides [`Part::deferrable`].
+    is_urgent: bool,
     /// A key in each region where a lock may be held or waited for, and may be released from here.
     asked: Vec<Bytes>,
     /// The primary's lock, while it is unknown whether the primary has got the decision.
@@ -194,6 +196,7 @@ impl Locks {
             early: parts[0].early,
             has_last_agent: false,
             returns_failed_txn: false,
+            is_urgent: false,
             asked: Vec::new(),
             in_doubt: None,
             holding: None,
@@ -307,7 +310,7 @@ impl Locks {
             compares: part.compares.clone(),
             decided,
             early: part.early,
-            deferrable: part.deferrable,
+            deferrable: part.deferrable && !self.is_urgent,
             last_agent: self.has_last_agent,
             returns_failed_txn: self.returns_failed_txn,
             ..LockRequest::default()

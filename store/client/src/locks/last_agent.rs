@@ -21,6 +21,7 @@ use braid_world::batch;
 use bytes::Bytes;
 use dashmap::DashMap;
 use futures::future::{join_all, try_join};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
@@ -50,6 +51,8 @@ const UNSUPPORTED_FOR: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub struct LastAgents {
     leaders: DashMap<RegionId, KnownLeader>,
+    /// The keys of the last agent that was chosen last.
+    previous: Mutex<Vec<LockRange>>,
     /// When each store last responded as a last agent.
     responses: DashMap<StoreId, Instant>,
     /// When a lock request with this key last met another lock.
@@ -110,6 +113,8 @@ impl LastAgents {
             }
             let mut locks = Locks::new(regions, &parts[index..]);
             locks.has_last_agent = true;
+            // The hot region batches these anyway, so waiting for others would only add latency.
+            locks.is_urgent = own.deferrable && self.repeats_a_write(own);
             let others = without(parts, index);
             // A decision that goes to a lost region leaves the locks in doubt until that region returns.
             let responds = async {
@@ -121,13 +126,16 @@ impl LastAgents {
             };
             let happened = terms.last_happened();
             let locked = try_join(self.lock_all(&mut locks, &others, &happened, timeouts), responds).await;
-            let participants = match locked.and_then(|(granted, _)| participants(&others, granted)) {
-                Ok(participants) => participants,
+            let participants = match locked.map(|(granted, _)| participants(&others, granted)) {
+                Ok(Some(participants)) => participants,
+                Ok(None) => {
+                    locks.give_up().await;
+                    return Ok(LastAgentOutcome::Declined("large"));
+                }
                 Err(why) => {
                     locks.give_up().await;
                     match why {
                         NotLocked::Again(CONFLICT) => continue,
-                        NotLocked::TooLarge => return Ok(LastAgentOutcome::Declined("large")),
                         why => return Err(why),
                     }
                 }
@@ -138,7 +146,7 @@ impl LastAgents {
                 ranges: own.ranges.clone(),
                 attaches: own.attaches.clone(),
                 participants,
-                deferrable: own.deferrable,
+                deferrable: own.deferrable && !locks.is_urgent,
             };
             if let Some(outcome) = decide(locks, terms, own, sent, timeouts).await? {
                 if matches!(outcome, LastAgentOutcome::Committed(_) | LastAgentOutcome::Unchanged(_)) {
@@ -169,16 +177,15 @@ impl LastAgents {
         index: usize,
         timeouts: Timeouts,
     ) -> Result<LastAgentOutcome, NotLocked> {
-        let parts: Vec<Part> = parts.iter().map(|part| Part { deferrable: false, ..part.clone() }).collect();
         let (own, mut locks) = (&parts[index], Locks::new(regions, &parts[index..]));
         locks.asked.push(own.key().clone());
-        locks.returns_failed_txn = txn.failure.is_empty();
+        (locks.is_urgent, locks.returns_failed_txn) = (true, txn.failure.is_empty());
         let lost = match locks.ask(own, How::Wait, timeouts).await {
             Ok(LockAnswer::Taken { lock, mut happened }) => {
                 locks.returns_failed_txn = false;
                 locks.hold();
                 happened.extend(terms.last_happened());
-                return match self.lock_all(&mut locks, &without(&parts, index), &happened, timeouts).await {
+                return match self.lock_all(&mut locks, &without(parts, index), &happened, timeouts).await {
                     Ok(mut granted) => {
                         granted.insert(index, lock);
                         Ok(LastAgentOutcome::Locked(Box::new((locks, granted))))
@@ -202,6 +209,14 @@ impl LastAgents {
         locks.asked.clear();
         self.note_conflict(own);
         lost
+    }
+
+    /// Whether `part` writes a key of the previous transaction's last agent.
+    fn repeats_a_write(&self, part: &Part) -> bool {
+        let previous = std::mem::replace(&mut *self.previous.lock(), part.ranges.clone());
+        part.ranges
+            .iter()
+            .any(|range| range.exclusive && previous.binary_search_by(|other| other.start.cmp(&range.start)).is_ok())
     }
 
     fn is_responsive(&self, regions: &RegionClient, part: &Part) -> bool {
@@ -292,7 +307,7 @@ impl LastAgents {
                 LockAnswer::Unattached(_) => failure = Some("unattached"),
             }
         }
-        failure.map_or(Ok(granted), |reason| Err(NotLocked::Again(reason)))
+        if let Some(reason) = failure { Err(NotLocked::Again(reason)) } else { Ok(granted) }
     }
 }
 
@@ -306,8 +321,8 @@ fn without(parts: &[Part], index: usize) -> Vec<&Part> {
     parts[..index].iter().chain(&parts[index + 1..]).collect()
 }
 
-/// What the last agent has to know of the locks of `parts`.
-fn participants(parts: &[&Part], granted: Vec<GrantedLock>) -> Result<Vec<Participant>, NotLocked> {
+/// What the last agent has to know of the locks of `parts`. `None`: that is too much.
+fn participants(parts: &[&Part], granted: Vec<GrantedLock>) -> Option<Vec<Participant>> {
     let is_complete = granted.iter().flat_map(|lock| &lock.data).all(|data| !data.left);
     let participants = parts.iter().zip(granted).map(|(part, lock)| Participant {
         token: Some(lock.token),
@@ -317,7 +332,7 @@ fn participants(parts: &[&Part], granted: Vec<GrantedLock>) -> Result<Vec<Partic
     });
     let participants: Vec<Participant> = participants.collect();
     let fits = is_complete && participants.iter().map(Participant::encoded_len).sum::<usize>() <= LOCKED_BYTES_MAX;
-    if fits { Ok(participants) } else { Err(NotLocked::TooLarge) }
+    fits.then_some(participants)
 }
 
 /// Whether a key that is written must equal a version that exists.
