@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use braid_archive::chain::Chain;
+use braid_archive::chain::{self, Chain};
 use braid_archive::hash::KeyHasher;
 use braid_archive::manifest::{Manifest, Part};
 use braid_archive::name::Name;
@@ -73,11 +73,13 @@ pub async fn verify(place: &Place, level: Level, start: Option<&VerifyPosition>)
         ensure!(!names.is_empty(), "there is no backup at or after --resume-from in {}", place.called());
         say(format_args!("{} skipped, not verified", counted(skipped.len(), "earlier backup", "earlier backups")));
     }
+    let linked: BTreeSet<Name> =
+        found.finished().chunk_by(|one, next| one.cluster == next.cluster).flat_map(chain::linked).collect();
     let (mut whole, mut wrong, mut first_failed) = (0, 0, None);
     for name in names {
         let level = if covered.contains(&name) { Level::Checksums } else { level };
         let first_file = start.filter(|start| start.backup == name).and_then(|start| start.file.clone());
-        let checked = check(place, &found, Scope { name, level, first_file, first_failed }).await;
+        let checked = check(place, &found, &linked, Scope { name, level, first_file, first_failed }).await;
         let said = match checked {
             Ok(said) => said,
             // `braid backup follow` constantly replaces its newest backup, and a prune may be running.
@@ -114,15 +116,19 @@ async fn hashed_later(place: &Place, found: &Listing) -> Result<BTreeSet<Name>> 
     Ok(covered)
 }
 
-async fn check(place: &Place, found: &Listing, scope: Scope) -> Result<String> {
+/// `linked` has the backups that an earlier full one reaches.
+async fn check(place: &Place, found: &Listing, linked: &BTreeSet<Name>, scope: Scope) -> Result<String> {
     let Scope { name, level, .. } = scope;
     let mut manifest = match place.state(name, found.files(name)).await? {
         State::Whole(manifest) => manifest,
         State::Broken(why) => bail!(why),
         State::Unfinished | State::Gone => bail!("it was deleted"),
     };
-    let of_it: Vec<Name> = found.finished().into_iter().filter(|other| other.cluster == name.cluster).collect();
-    Chain::to(&of_it, name.revision).context("the backup that it depends on is missing")?;
+    if !linked.contains(&name) {
+        // The history in a later full backup may include its revision.
+        let of_it: Vec<Name> = found.finished().into_iter().filter(|other| other.cluster == name.cluster).collect();
+        Chain::to(&of_it, name.revision).context("the backup that it depends on is missing")?;
+    }
     if level == Level::Files {
         return Ok("all files are present".to_owned());
     }
