@@ -11,6 +11,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
+use braid_common::pool::FRAME_BYTES_MAX;
 use braid_proto::elections::plus_round_trips;
 use braid_proxy::paths;
 use braid_proxy::port::guard;
@@ -234,6 +235,7 @@ async fn serve(
         .accept_http1(true)
         .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
         .http2_keepalive_timeout(Some(plus_round_trips(KEEPALIVE_WAIT)))
+        .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         // After this process has been frozen for a moment, it reads all the requests that callers have cancelled in the meantime. Their

@@ -56,6 +56,8 @@ const CALL_WINDOW_BYTES: u32 = 2 << 20;
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// The same for a whole connection. It is much larger, so that calls that are not read hold up no others.
 const WINDOW_BYTES: u32 = 256 << 20;
+/// The largest HTTP/2 frame between braid's processes. Each frame costs a system call on both sides, and the default is 16 KiB.
+pub const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// A runtime, the address of one of its peers, and that of the member through which the peer is called.
 type Key = (runtime::Id, String, Option<String>);
@@ -248,6 +250,7 @@ impl Peer {
         // If it is not an address, the look-up says so.
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address()))
             .unwrap_or_else(|_| Endpoint::from_static("http://invalid"))
+            .max_frame_size(FRAME_BYTES_MAX)
             .initial_stream_window_size(window_bytes)
             .initial_connection_window_size(WINDOW_BYTES);
         sabotage!(P1, return endpoint);
