@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
@@ -21,11 +22,17 @@ const RETURNED_AT_ONCE: libc::c_int = 128 << 10;
 const SMALL_BYTES: u64 = 1 << 30;
 /// How long mimalloc keeps free pages then, in milliseconds. Its default is a second, in which reads can free their budget many times.
 const PURGE_DELAY_MS: libc::c_long = 10;
+/// With this much memory, a busy process keeps free pages for longer. It would otherwise fault its large buffers in again every second.
+const LARGE_BYTES: u64 = 2 << 30;
+const BUSY_PURGE_DELAY_MS: libc::c_long = 10_000;
 /// mimalloc's number for that option, which its crate does not name.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// The file that says which processes get huge pages.
 #[cfg(target_os = "linux")]
 const SWITCH: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
+
+/// Whether the process has at least [`LARGE_BYTES`].
+static IS_LARGE: AtomicBool = AtomicBool::new(false);
 
 /// Call this before anything else. Restricts huge pages to code that asks for them, as memtables do. An idle region consists of a few
 /// kilobytes in many places. When the kernel gave each of them a huge page, ten thousand regions took twice the memory that they used.
@@ -73,6 +80,10 @@ pub fn keep_little() {
     if bytes < SMALL_BYTES {
         // SAFETY: there is only one thread, and the call touches no memory of ours.
         unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
+    } else if bytes >= LARGE_BYTES {
+        IS_LARGE.store(true, Ordering::Relaxed);
+        // SAFETY: the same.
+        unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, BUSY_PURGE_DELAY_MS) };
     }
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
@@ -89,7 +100,7 @@ fn tidy() {
         static COLLECTED: Cell<Option<Instant>> = const { Cell::new(None) };
     }
     if COLLECTED.get().is_none_or(|at| at.elapsed() >= GIVE_BACK) {
-        collect();
+        collect(false);
         COLLECTED.set(Some(Instant::now()));
     }
 }
@@ -101,10 +112,11 @@ pub async fn give_back() {
     let (mut used, mut trimmed_at) = (cpu_time(), Duration::ZERO);
     loop {
         turns.tick().await;
-        collect();
         let before = std::mem::replace(&mut used, cpu_time());
+        let is_idle = used - before < GIVE_BACK / 10;
+        collect(is_idle);
         // Trimming locks RocksDB's allocator for a moment, and a busy process would soon need the pages again.
-        if used - before < GIVE_BACK / 10 && used - trimmed_at > TRIM_AFTER {
+        if is_idle && used - trimmed_at > TRIM_AFTER {
             trimmed_at = used;
             braid_world::world::off_thread(trim);
         }
@@ -125,11 +137,12 @@ fn trim() {
     }
 }
 
-/// Gives this thread's empty pages to the process, and those of the process to the kernel.
+/// Gives this thread's empty pages to the process, and those of the process to the kernel. A large, busy process first waits for
+/// its purge delay.
 #[allow(unsafe_code, reason = "the allocator has no other way to be asked")]
-fn collect() {
+fn collect(is_idle: bool) {
     // SAFETY: the call touches no memory of ours, and any thread may make it.
-    unsafe { libmimalloc_sys::mi_collect(true) }
+    unsafe { libmimalloc_sys::mi_collect(is_idle || !IS_LARGE.load(Ordering::Relaxed)) }
 }
 
 #[cfg(all(test, target_os = "linux", target_env = "gnu"))]
