@@ -58,8 +58,7 @@ pub fn rows_of(db: &DB, txns: &[RestoredTxn]) -> Result<LoadedRows, String> {
         }
     }
     if keys.iter().any(|past| live(past).is_some()) {
-        let write = |file: &mut TableWriter<'_>| keys.iter().try_for_each(|past| write_live(file, past));
-        rows.files.push(file_of(db, LATEST, write)?);
+        rows.files.push(file_of(db, LATEST, |file| write_live(file, &keys))?);
     }
     if keys.iter().any(|past| superseded(past).next().is_some()) {
         let write = |file: &mut TableWriter<'_>| keys.iter().try_for_each(|past| write_past(file, past));
@@ -120,13 +119,16 @@ fn record_of((revision, change): Made<'_>) -> Record {
     Record { create_revision, mod_revision: revision, version, lease, value }
 }
 
-/// Writes the live record of a key, if there is one.
-fn write_live(file: &mut TableWriter<'_>, past: &[Made<'_>]) -> Result<(), String> {
-    let Some(newest) = live(past) else { return Ok(()) };
+/// Writes the records of the live keys.
+fn write_live(file: &mut TableWriter<'_>, keys: &[&[Made<'_>]]) -> Result<(), String> {
     let mut value = Vec::new();
-    put_varint(&mut value, u64::from(newest.1.sub));
-    record_of(newest).encode(&mut value);
-    file.put(key_of(newest.1), &value)
+    for newest in keys.iter().filter_map(|past| live(past)) {
+        value.clear();
+        put_varint(&mut value, u64::from(newest.1.sub));
+        record_of(newest).encode(&mut value);
+        file.put(key_of(newest.1), &value)?;
+    }
+    Ok(())
 }
 
 /// Writes the superseded versions of a key, newest first.
