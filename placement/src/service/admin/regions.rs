@@ -239,11 +239,31 @@ pub fn scatter(shared: &Shared, term: Term, request: &ScatterRequest) -> Result<
             let range = KeyRange { start: request.start.clone(), end: request.end.clone() };
             let all = memory.map().overlapping(&range).map(RegionView::id);
             // A region without a leader cannot move, and schedulers do not know it.
-            all.filter(|id| memory.map().region(*id).is_some()).collect()
+            interleave(&all.filter(|id| memory.map().region(*id).is_some()).collect::<Vec<_>>())
         }
     };
     for id in &ids {
         region(&memory, *id)?;
     }
     memory.dispatch.scatter(&ids)
+}
+
+/// The regions that are planned last stay where they are. They must not all be neighbours, or a load in key order would use only their stores.
+fn interleave(ids: &[RegionId]) -> Vec<RegionId> {
+    const PASSES: usize = 16;
+    (0..PASSES).flat_map(|pass| ids.iter().copied().skip(pass).step_by(PASSES)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn regions_that_are_planned_last_come_from_the_whole_range() {
+        let ids: Vec<RegionId> = (0..300).map(RegionId).collect();
+        let mut planned = interleave(&ids);
+        assert!(ids.chunks(20).all(|neighbours| neighbours.iter().any(|id| planned[200..].contains(id))));
+        planned.sort_unstable();
+        assert_eq!(planned, ids);
+    }
 }
