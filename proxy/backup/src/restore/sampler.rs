@@ -4,8 +4,11 @@ use braid_proto::pb::RestoredChange;
 use bytes::Bytes;
 use prost::Message as _;
 
-/// Bytes per region: half the size at which regions are split.
-const REGION_BYTES: u64 = 128 << 20;
+/// Uncompressed bytes per region. The maximum is three quarters of the size at which regions are split.
+const REGION_BYTES_MIN: u64 = 128 << 20;
+const REGION_BYTES_MAX: u64 = 384 << 20;
+/// Regions stay small until there are this many, so that all stores get some.
+const SMALL_REGIONS_MAX: u64 = 64;
 /// Added to the bytes of each change, because regions are also split by their number of keys.
 const CHANGE_BYTES: u64 = 128;
 /// Maximum number of regions. Larger ones are split as they grow.
@@ -50,7 +53,9 @@ impl KeySampler {
     /// Keys that divide the data into pieces of about the size of a region, in order.
     pub fn cuts(mut self) -> Vec<Bytes> {
         self.keys.sort_unstable();
-        let in_region = (REGION_BYTES / self.stride_bytes).max(1) as usize;
+        let total_bytes = self.keys.len() as u64 * self.stride_bytes;
+        let region_bytes = (total_bytes / SMALL_REGIONS_MAX).clamp(REGION_BYTES_MIN, REGION_BYTES_MAX);
+        let in_region = (region_bytes / self.stride_bytes).max(1) as usize;
         let in_region = in_region.max(self.keys.len().div_ceil(REGIONS_MAX));
         let mut cuts: Vec<Bytes> = self.keys.iter().skip(in_region).step_by(in_region).cloned().collect();
         cuts.dedup();
@@ -83,6 +88,15 @@ mod tests {
             let ends = [vec![0], cuts, vec![10_000]].concat();
             assert!(ends.windows(2).all(|pair| (500..1_500).contains(&(pair[1] - pair[0]))), "{ends:?}");
         }
+    }
+
+    #[test]
+    fn a_large_backup_gets_large_regions() {
+        let regions = |gib: u32| {
+            let keys = (0..gib << 10).map(|key| Bytes::copy_from_slice(&key.to_be_bytes())).collect();
+            KeySampler { keys, ..KeySampler::default() }.cuts().len() + 1
+        };
+        assert_eq!([4, 16, 48].map(regions), [32, 64, 128]);
     }
 
     #[test]
