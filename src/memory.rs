@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
@@ -31,8 +31,8 @@ const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 #[cfg(target_os = "linux")]
 const SWITCH: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
 
-/// Whether the process has at least [`LARGE_BYTES`].
-static IS_LARGE: AtomicBool = AtomicBool::new(false);
+/// While less than this is resident, a busy process keeps its free pages until the purge delay has passed.
+static RETAIN_BELOW_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Call this before anything else. Restricts huge pages to code that asks for them, as memtables do. An idle region consists of a few
 /// kilobytes in many places. When the kernel gave each of them a huge page, ten thousand regions took twice the memory that they used.
@@ -81,7 +81,7 @@ pub fn keep_little() {
         // SAFETY: there is only one thread, and the call touches no memory of ours.
         unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
     } else if bytes >= LARGE_BYTES {
-        IS_LARGE.store(true, Ordering::Relaxed);
+        RETAIN_BELOW_BYTES.store(bytes / 2, Ordering::Relaxed);
         // SAFETY: the same.
         unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, BUSY_PURGE_DELAY_MS) };
     }
@@ -137,12 +137,16 @@ fn trim() {
     }
 }
 
-/// Gives this thread's empty pages to the process, and those of the process to the kernel. A large, busy process first waits for
-/// its purge delay.
+/// Gives this thread's empty pages to the process, and those of the process to the kernel: see [`RETAIN_BELOW_BYTES`].
 #[allow(unsafe_code, reason = "the allocator has no other way to be asked")]
 fn collect(is_idle: bool) {
+    let retains = !is_idle && resident_bytes().is_some_and(|bytes| bytes < RETAIN_BELOW_BYTES.load(Ordering::Relaxed));
     // SAFETY: the call touches no memory of ours, and any thread may make it.
-    unsafe { libmimalloc_sys::mi_collect(is_idle || !IS_LARGE.load(Ordering::Relaxed)) }
+    unsafe { libmimalloc_sys::mi_collect(!retains) }
+}
+
+fn resident_bytes() -> Option<u64> {
+    crate::metrics::bytes_of(&std::fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
 }
 
 #[cfg(all(test, target_os = "linux", target_env = "gnu"))]
