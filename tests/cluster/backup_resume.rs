@@ -194,6 +194,8 @@ fn restore_resumes_after_restarts_of_the_command_and_the_server() {
     assert!(server.error(&["put", "b", "1"], b"").contains("a restore was not completed"));
     let (done, output) = said(command(&restore).args([&url, "--revision", "5"]));
     assert!(!done && output.contains(&format!("resume it with \"--revision {}", hashes[1].0)), "{output}");
+    let (done, output) = said(&mut command(&["restore", &dest, "--endpoints", &url]));
+    assert!(!done && output.contains("--mark-compacted=false"), "{output}");
 
     let ((failing, first), (working, second)) = (failing_endpoint(&url, 7 * MB), failing_endpoint(&url, 100 * MB));
     let output = says(command(&restore).arg(format!("{working},{failing}")));

@@ -63,13 +63,16 @@ fn failed(args: &RestoreArgs) -> String {
 /// Fills an empty cluster, or resumes that.
 async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
     let shared = Arc::clone(&source);
-    let identity = spawn_blocking(move || shared.identity()).await?.with_context(|| failed(args))?;
-    let target = RestoreTarget { client: args.connection.client()?, source: identity };
+    let mut identity = spawn_blocking(move || shared.identity()).await?.with_context(|| failed(args))?;
+    let keeps_history = !marks_compacted(args);
+    // Otherwise a run that keeps history could resume one that has left it out.
+    identity += &format!(", --mark-compacted={}", !keeps_history);
+    let target = RestoreTarget { client: args.connection.client()?, source: identity, keeps_history };
     let progress = target.begin(true).await?.progress.unwrap_or_default();
     if progress != RestoreProgress::default() {
         say("resuming an interrupted restore");
     }
-    let (shared, keeps_history) = (Arc::clone(&source), !marks_compacted(args));
+    let shared = Arc::clone(&source);
     let mut scan =
         spawn_blocking(move || scan::scan(&shared, &progress, keeps_history)).await?.with_context(|| failed(args))?;
     for warning in &scan.warnings {

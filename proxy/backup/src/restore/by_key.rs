@@ -40,6 +40,18 @@ pub fn divide(versions: Versions, start: &[u8], part_bytes: usize, take: Take<'_
     if txns.is_empty() { Ok(()) } else { take(RestorePart { txns, by_key: true, ..RestorePart::default() }) }
 }
 
+/// Leaves only the live version of each key in a part that [`divide`] has sorted by key.
+pub fn drop_history(part: &mut RestorePart) {
+    part.txns.dedup_by(|newer, kept| {
+        let is_same_key = key_of(&newer.changes[0]) == key_of(&kept.changes[0]);
+        if is_same_key {
+            std::mem::swap(newer, kept);
+        }
+        is_same_key
+    });
+    part.txns.retain(|txn| !txn.changes[0].deleted);
+}
+
 /// Passes on a history that is larger than a part, as transactions.
 fn replay(history: impl Iterator<Item = Result<Version>>, take: Take<'_>) -> Result<()> {
     let mut parts = Parts::default();
@@ -53,6 +65,7 @@ fn replay(history: impl Iterator<Item = Result<Version>>, take: Take<'_>) -> Res
 #[cfg(test)]
 mod tests {
     use anyhow::{anyhow, ensure};
+    use braid_proto::pb::RestoredChange;
 
     use super::*;
     use crate::tests::put;
@@ -83,6 +96,19 @@ mod tests {
             divide(versions(), start.as_bytes(), 1_000, &mut take).expect("all is taken");
             assert_eq!(parts, expected[skipped..]);
         }
+    }
+
+    #[test]
+    fn without_history_only_live_versions_remain() {
+        let changes =
+            [("a", 2, false), ("a", 3, true), ("a", 4, false), ("b", 5, false), ("b", 6, true), ("c", 1, false)];
+        let txns = changes.map(|(key, revision, deleted)| RestoredTxn {
+            revision,
+            changes: vec![RestoredChange { deleted, ..put(key, 1) }],
+        });
+        let mut part = RestorePart { txns: txns.into(), by_key: true, ..RestorePart::default() };
+        drop_history(&mut part);
+        assert_eq!(part.txns.iter().map(|txn| txn.revision).collect::<Vec<_>>(), [4, 1]);
     }
 
     #[test]

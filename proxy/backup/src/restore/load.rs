@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::by_key;
 use super::scan::BackupScan;
 use super::source::{LoadTask, Source, Take};
 
@@ -43,6 +44,8 @@ pub struct RestoreTarget {
     pub client: Client,
     /// See [`Source::identity`].
     pub source: String,
+    /// False if the restore ends with a compaction of all history.
+    pub keeps_history: bool,
 }
 
 impl RestoreTarget {
@@ -107,11 +110,14 @@ impl RestoreTarget {
     async fn send(
         &self,
         turn: &mut usize,
-        part: RestorePart,
+        mut part: RestorePart,
         progress: RestoreProgress,
         bar: &ProgressBar,
     ) -> Result<()> {
         let changes = part.txns.iter().map(|txn| txn.changes.len() as u64).sum();
+        if part.by_key && !self.keeps_history {
+            by_key::drop_history(&mut part);
+        }
         let request = LoadRestoreRequest { source: self.source.clone(), part: Some(part), progress: Some(progress) };
         self.retry(turn, async |session| service(&session).load_restore(session.request(request.clone())).await)
             .await?;
