@@ -22,7 +22,7 @@ const RETURNED_AT_ONCE: libc::c_int = 128 << 10;
 const SMALL_BYTES: u64 = 1 << 30;
 /// How long mimalloc keeps free pages then, in milliseconds. Its default is a second, in which reads can free their budget many times.
 const PURGE_DELAY_MS: libc::c_long = 10;
-/// With this much memory, a busy process keeps free pages for longer. It would otherwise fault its large buffers in again every second.
+/// With this much memory, a busy server keeps free pages for longer. It would otherwise fault its large buffers in again every second.
 const LARGE_BYTES: u64 = 2 << 30;
 const BUSY_PURGE_DELAY_MS: libc::c_long = 10_000;
 /// mimalloc's number for that option, which its crate does not name.
@@ -80,10 +80,6 @@ pub fn keep_little() {
     if bytes < SMALL_BYTES {
         // SAFETY: there is only one thread, and the call touches no memory of ours.
         unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
-    } else if bytes >= LARGE_BYTES {
-        RETAIN_BELOW_BYTES.store(bytes / 2, Ordering::Relaxed);
-        // SAFETY: the same.
-        unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, BUSY_PURGE_DELAY_MS) };
     }
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
@@ -91,6 +87,17 @@ pub fn keep_little() {
         // SAFETY: the same.
         unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas as libc::c_int) };
     }
+}
+
+/// Call this before there are threads, and only in servers: it would add half to the peak memory of `braid restore`.
+#[allow(unsafe_code, reason = "the allocator has no other way to be told")]
+pub fn retain_free_pages() {
+    let Some(bytes) = braid_world::machine::memory(Path::new("/")).filter(|bytes| *bytes >= LARGE_BYTES) else {
+        return;
+    };
+    RETAIN_BELOW_BYTES.store(bytes / 2, Ordering::Relaxed);
+    // SAFETY: there is only one thread, and the call touches no memory of ours.
+    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, BUSY_PURGE_DELAY_MS) };
 }
 
 /// Called by a thread of the pool after its work. mimalloc keeps pages of up to 4 MiB for each thread and size, and looks at them only after
