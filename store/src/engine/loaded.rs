@@ -8,6 +8,8 @@
 //! ```
 //!
 //! - Nothing goes through memtables, and no compaction has to sort it, because no row is where there was one before.
+//! - The entry brings the key counts, so no replica scans the rows. A scan's snapshot would also make RocksDB assign sequence numbers to
+//!   the next files, and later rewrite them to remove those.
 //! - No events are written. The events mark says so, and watches find the events through keys and versions ([`super::events`]).
 //! - After a crash on the way, the apply state says that the entry is not applied. It is applied again, and writes the same rows to the
 //!   same places. Everything before it is on disk by then, because the marks are synced, and earlier writes with them. Until all rows are
@@ -18,8 +20,9 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{LoadedFile, LoadedRows, RestoredChange, RestoredTxn};
+use braid_proto::pb::{LoadedBucket, LoadedFile, LoadedRows, RestoredChange, RestoredTxn};
 use braid_rows::{DB, TableWriter, WriteBatch, WriteOptions};
+use braid_store_core::buckets::{Buckets, Builder};
 use braid_store_core::record::{Record, put_varint};
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
@@ -27,7 +30,7 @@ use bytes::Bytes;
 use super::key::{self, ATTACHED, EVENTS, HISTORY, LATEST, StoredKey};
 use super::options::file_options;
 use super::recent::Recent;
-use super::region::{RegionData, has_rows};
+use super::region::{Published, RegionData, has_rows};
 use super::scan::Reader;
 
 /// A change and its revision.
@@ -49,14 +52,16 @@ pub fn rows_of(db: &DB, txns: &[RestoredTxn]) -> Result<LoadedRows, String> {
         last: keys.last().map(|past| key_of(past[0].1).clone()).unwrap_or_default(),
         ..LoadedRows::default()
     };
-    for past in &keys {
-        let kv = live(past).and_then(|(_, change)| change.kv.as_ref());
-        if let Some(KeyValue { key, lease, .. }) = kv.filter(|kv| kv.lease != 0) {
+    let mut counts = Builder::default();
+    for KeyValue { key, lease, .. } in keys.iter().filter_map(|past| live(past)?.1.kv.as_ref()) {
+        counts.push(key);
+        if *lease != 0 {
             let mut row = Vec::new();
             key::attached_key(&mut row, *lease, key);
             rows.attached.push(row.into());
         }
     }
+    rows.buckets = counts.finish().parts().map(|(start, keys)| LoadedBucket { start: start.clone(), keys }).collect();
     if keys.iter().any(|past| live(past).is_some()) {
         rows.files.push(file_of(db, LATEST, |file| write_live(file, &keys))?);
     }
@@ -180,6 +185,7 @@ impl RegionData {
         rows.attached.iter().for_each(|row| last.put_cf(reader.family(ATTACHED), row, b""));
 
         let mut inner = self.inner.write();
+        let counts = self.counts_with(&inner.published, rows)?;
         for LoadedFile { family, file } in &rows.files {
             let known = [LATEST, HISTORY].into_iter().find(|known| known == family);
             let known = known.ok_or_else(|| Damaged(format!("there are restored rows for {family:?}")))?;
@@ -193,9 +199,28 @@ impl RegionData {
         (published.applied, published.events_mark) = (newest, newest);
         published.sound_upto = i64::MAX;
         published.recent = Recent::new(newest);
-        published.counts = None;
+        published.counts = counts;
         published.count_cache = Arc::default();
         Ok(())
+    }
+
+    /// The key counts once `rows` are ingested. `None`: only a scan can tell.
+    fn counts_with(&self, published: &Published, rows: &LoadedRows) -> Result<Option<Buckets>, Damaged> {
+        // Keys are copied, because a slice would keep the whole entry in memory.
+        let span = KeyRange { start: Bytes::copy_from_slice(&rows.first), end: [&rows.last[..], &[0]].concat().into() };
+        let loaded = rows.buckets.iter().map(|bucket| (Bytes::copy_from_slice(&bucket.start), bucket.keys));
+        let Some(loaded) = Buckets::from_parts(loaded) else { return Ok(None) };
+        // If the entry is applied again, its keys may be counted already.
+        if has_rows(&self.db, &span)? {
+            return Ok(None);
+        }
+        let Some(mut before) = published.counts.clone() else {
+            return Ok((!has_rows(&self.db, &published.range)?).then_some(loaded));
+        };
+        let reader = Reader::now(&self.db);
+        let mut scan = |part: &KeyRange| reader.count_latest(&part.intersect(&published.range), published.sound_upto);
+        let after = before.split_off(&span.start, &mut scan)?;
+        Ok(before.joined(&span.start, &loaded).and_then(|counts| counts.joined(&span.end, &after)))
     }
 
     /// Whether `range` has neither live keys nor history.

@@ -271,3 +271,30 @@ fn what_cannot_have_happened_becomes_no_row() {
     let rows = rows_of(&db, &[none]).expect("its history is older than the backup's");
     assert!(rows.files.is_empty() && rows.newest == 9);
 }
+
+#[test]
+fn counts_stay_exact_without_a_scan_in_any_order_of_parts() {
+    for order in [[0, 1, 2], [2, 1, 0], [0, 2, 1], [1, 0, 2]] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let db = open(&dir);
+        let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
+        let part = |number: usize| {
+            let txn = |n| {
+                let kv = Some(KeyValue { key: key(n), create_revision: 5, version: 1, ..KeyValue::default() });
+                RestoredTxn { revision: 5, changes: vec![RestoredChange { kv, sub: n as u32, deleted: n % 10 == 0 }] }
+            };
+            let keys = [0..451, 451..460, 460..900][number].clone();
+            rows_of(&db, &keys.map(txn).collect::<Vec<_>>()).expect("sound")
+        };
+        order.into_iter().for_each(|number| data.load(&part(number)).expect("ingested"));
+        let counts = data.inner.read().published.counts.clone().expect("they came with the parts");
+        let mut scan = |range: &KeyRange| crate::engine::scan::Reader::now(&db).count_latest(range, i64::MAX);
+        assert_eq!(counts.total(), 810);
+        for end in (5..999).step_by(25) {
+            let range = KeyRange { start: Bytes::new(), end: key(end) };
+            assert_eq!(counts.count(&range, &mut scan), scan(&range), "{order:?}, below {end}");
+        }
+        data.load(&part(1)).expect("ingested again");
+        assert!(!data.has_counts(), "a repeated entry must not count twice");
+    }
+}
