@@ -40,7 +40,8 @@ pub fn divide(versions: Versions, start: &[u8], part_bytes: usize, take: Take<'_
     if txns.is_empty() { Ok(()) } else { take(RestorePart { txns, by_key: true, ..RestorePart::default() }) }
 }
 
-/// Leaves only the live version of each key in a part that [`divide`] has sorted by key.
+/// Leaves only the newest change of each key in a part that [`divide`] has sorted by key. Deletes stay: an interrupted run with smaller parts
+/// may have replayed the start of that key's history.
 pub fn drop_history(part: &mut RestorePart) {
     part.txns.dedup_by(|newer, kept| {
         let is_same_key = key_of(&newer.changes[0]) == key_of(&kept.changes[0]);
@@ -49,7 +50,6 @@ pub fn drop_history(part: &mut RestorePart) {
         }
         is_same_key
     });
-    part.txns.retain(|txn| !txn.changes[0].deleted);
 }
 
 /// Passes on a history that is larger than a part, as transactions.
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn without_history_only_live_versions_remain() {
+    fn without_history_the_newest_change_remains_even_if_it_is_a_delete() {
         let changes =
             [("a", 2, false), ("a", 3, true), ("a", 4, false), ("b", 5, false), ("b", 6, true), ("c", 1, false)];
         let txns = changes.map(|(key, revision, deleted)| RestoredTxn {
@@ -108,7 +108,7 @@ mod tests {
         });
         let mut part = RestorePart { txns: txns.into(), by_key: true, ..RestorePart::default() };
         drop_history(&mut part);
-        assert_eq!(part.txns.iter().map(|txn| txn.revision).collect::<Vec<_>>(), [4, 1]);
+        assert_eq!(part.txns.iter().map(|txn| txn.revision).collect::<Vec<_>>(), [4, 6, 1]);
     }
 
     #[test]
