@@ -9,8 +9,8 @@ const REGION_BYTES_MIN: u64 = 128 << 20;
 const REGION_BYTES_MAX: u64 = 384 << 20;
 /// Regions stay small until there are this many, so that all stores get some.
 const SMALL_REGIONS_MAX: u64 = 64;
-/// Added to the bytes of each change, because regions are also split by their number of keys.
-const CHANGE_BYTES: u64 = 128;
+/// A change counts as at least this large, because regions are also split by their number of keys.
+const CHANGE_BYTES_MIN: u64 = 256;
 /// Maximum number of regions. Larger ones are split as they grow.
 const REGIONS_MAX: usize = 900;
 /// Maximum number of sampled keys.
@@ -33,11 +33,14 @@ impl Default for KeySampler {
 
 impl KeySampler {
     pub fn add(&mut self, change: &RestoredChange) {
-        self.unsampled_bytes += change.encoded_len() as u64 + CHANGE_BYTES;
-        if self.unsampled_bytes < self.stride_bytes {
-            return;
+        self.unsampled_bytes += CHANGE_BYTES_MIN.max(change.encoded_len() as u64);
+        while self.unsampled_bytes >= self.stride_bytes {
+            self.unsampled_bytes -= self.stride_bytes;
+            self.sample(change);
         }
-        self.unsampled_bytes = 0;
+    }
+
+    fn sample(&mut self, change: &RestoredChange) {
         // A copy, because a slice would keep the whole block in memory.
         self.keys.extend(change.kv.as_ref().map(|kv| Bytes::copy_from_slice(&kv.key)));
         if self.keys.len() >= KEYS_MAX {
@@ -88,6 +91,13 @@ mod tests {
             let ends = [vec![0], cuts, vec![10_000]].concat();
             assert!(ends.windows(2).all(|pair| (500..1_500).contains(&(pair[1] - pair[0]))), "{ends:?}");
         }
+    }
+
+    #[test]
+    fn tiny_and_large_values_do_not_overfill_regions() {
+        assert_eq!(cuts_of(0..600_000, 0).len(), 1);
+        assert_eq!(cuts_of(0..300, 1_000_000).len(), 2);
+        assert_eq!(cuts_of(0..30, 10_000_000).len(), 2);
     }
 
     #[test]
