@@ -147,7 +147,8 @@ fn trim() {
 /// Gives this thread's empty pages to the process, and those of the process to the kernel: see [`RETAIN_BELOW_BYTES`].
 #[allow(unsafe_code, reason = "the allocator has no other way to be asked")]
 fn collect(is_idle: bool) {
-    let retains = !is_idle && resident_bytes().is_some_and(|bytes| bytes < RETAIN_BELOW_BYTES.load(Ordering::Relaxed));
+    let bytes_max = RETAIN_BELOW_BYTES.load(Ordering::Relaxed);
+    let retains = !is_idle && bytes_max > 0 && resident_bytes().is_some_and(|bytes| bytes < bytes_max);
     // SAFETY: the call touches no memory of ours, and any thread may make it.
     unsafe { libmimalloc_sys::mi_collect(!retains) }
 }
