@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
@@ -22,17 +21,11 @@ const RETURNED_AT_ONCE: libc::c_int = 128 << 10;
 const SMALL_BYTES: u64 = 1 << 30;
 /// How long mimalloc keeps free pages then, in milliseconds. Its default is a second, in which reads can free their budget many times.
 const PURGE_DELAY_MS: libc::c_long = 10;
-/// With this much memory, a busy server keeps free pages for longer. It would otherwise fault its large buffers in again every second.
-const LARGE_BYTES: u64 = 2 << 30;
-const BUSY_PURGE_DELAY_MS: libc::c_long = 10_000;
 /// mimalloc's number for that option, which its crate does not name.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// The file that says which processes get huge pages.
 #[cfg(target_os = "linux")]
 const SWITCH: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
-
-/// While less than this is resident, a busy process keeps its free pages until the purge delay has passed.
-static RETAIN_BELOW_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Call this before anything else. Restricts huge pages to code that asks for them, as memtables do. An idle region consists of a few
 /// kilobytes in many places. When the kernel gave each of them a huge page, ten thousand regions took twice the memory that they used.
@@ -89,17 +82,6 @@ pub fn keep_little() {
     }
 }
 
-/// Call this before there are threads, and only in servers: it would add half to the peak memory of `braid restore`.
-#[allow(unsafe_code, reason = "the allocator has no other way to be told")]
-pub fn retain_free_pages() {
-    let Some(bytes) = braid_world::machine::memory(Path::new("/")).filter(|bytes| *bytes >= LARGE_BYTES) else {
-        return;
-    };
-    RETAIN_BELOW_BYTES.store(bytes / 2, Ordering::Relaxed);
-    // SAFETY: there is only one thread, and the call touches no memory of ours.
-    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, BUSY_PURGE_DELAY_MS) };
-}
-
 /// Called by a thread of the pool after its work. mimalloc keeps pages of up to 4 MiB for each thread and size, and looks at them only after
 /// thousands of allocations. Reads from the disk keep dozens of threads alive, and work that allocates much comes to each of them in turn.
 fn tidy() {
@@ -107,7 +89,7 @@ fn tidy() {
         static COLLECTED: Cell<Option<Instant>> = const { Cell::new(None) };
     }
     if COLLECTED.get().is_none_or(|at| at.elapsed() >= GIVE_BACK) {
-        collect(false);
+        collect();
         COLLECTED.set(Some(Instant::now()));
     }
 }
@@ -119,11 +101,10 @@ pub async fn give_back() {
     let (mut used, mut trimmed_at) = (cpu_time(), Duration::ZERO);
     loop {
         turns.tick().await;
+        collect();
         let before = std::mem::replace(&mut used, cpu_time());
-        let is_idle = used - before < GIVE_BACK / 10;
-        collect(is_idle);
         // Trimming locks RocksDB's allocator for a moment, and a busy process would soon need the pages again.
-        if is_idle && used - trimmed_at > TRIM_AFTER {
+        if used - before < GIVE_BACK / 10 && used - trimmed_at > TRIM_AFTER {
             trimmed_at = used;
             braid_world::world::off_thread(trim);
         }
@@ -144,17 +125,11 @@ fn trim() {
     }
 }
 
-/// Gives this thread's empty pages to the process, and those of the process to the kernel: see [`RETAIN_BELOW_BYTES`].
+/// Gives this thread's empty pages to the process, and those of the process to the kernel.
 #[allow(unsafe_code, reason = "the allocator has no other way to be asked")]
-fn collect(is_idle: bool) {
-    let bytes_max = RETAIN_BELOW_BYTES.load(Ordering::Relaxed);
-    let retains = !is_idle && bytes_max > 0 && resident_bytes().is_some_and(|bytes| bytes < bytes_max);
+fn collect() {
     // SAFETY: the call touches no memory of ours, and any thread may make it.
-    unsafe { libmimalloc_sys::mi_collect(!retains) }
-}
-
-fn resident_bytes() -> Option<u64> {
-    crate::metrics::bytes_of(&std::fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
+    unsafe { libmimalloc_sys::mi_collect(true) }
 }
 
 #[cfg(all(test, target_os = "linux", target_env = "gnu"))]

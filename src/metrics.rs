@@ -149,7 +149,7 @@ fn metric(page: &mut String, name: &str, kind: &str, help: &str, value: Option<i
 }
 
 /// An amount of memory in the kernel's text about a process.
-pub fn bytes_of(status: &str, name: &str) -> Option<u64> {
+fn bytes_of(status: &str, name: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
