@@ -22,8 +22,8 @@ use serde_json::Value;
 
 use crate::clients;
 use crate::etcdctl::Etcdctl;
+use crate::harness::etcd::Etcd;
 use crate::harness::{Cluster, braid, free_url, http_get, run, texts, wait_for};
-use crate::migrate::Etcd;
 
 /// Passwords need not be expensive here.
 const CHEAP: [&str; 2] = ["--bcrypt-cost", "4"];

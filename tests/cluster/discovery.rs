@@ -4,8 +4,8 @@ use std::fs;
 
 use crate::clients::output;
 use crate::etcdctl::Etcdctl;
+use crate::harness::etcd::Etcd;
 use crate::harness::{Cluster, braid, free_url, stop, wait_for};
-use crate::migrate::Etcd;
 use crate::startup::refusal;
 
 const SIZE: &str = "/_etcd/registry/new-cluster/_config/size";

@@ -16,6 +16,7 @@ use tempfile::TempDir;
 
 use crate::clients::output;
 
+pub mod etcd;
 pub mod levels;
 mod settle;
 

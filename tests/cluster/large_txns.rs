@@ -13,7 +13,7 @@ use futures::stream::{self, StreamExt as _};
 use tonic::transport::Channel;
 
 use crate::harness::Cluster;
-use crate::migrate::Etcd;
+use crate::harness::etcd::Etcd;
 
 /// The election timeout extends the timeout of requests, for busy machines.
 const LIMITS: [&str; 3] = ["--max-txn-ops=100000", "--max-request-bytes=10485760", "--election-timeout=10000"];

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::sync::Arc;
 
-use braid_loadtest::process::{Process, Spec};
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType};
@@ -18,68 +17,14 @@ use serde_json::Value;
 use crate::clients::{self, Running};
 use crate::consistency::SAME_CRC;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, braid, free_url, http_get, texts, wait_for};
+use crate::harness::etcd::Etcd;
+use crate::harness::{Cluster, braid, free_url, wait_for};
 use crate::kill::counted;
 use crate::tls::Files;
 
 const PAGE: &str = include_str!("../../docs/operations/migration.md");
 /// The lease with which a move claims its etcd.
 const CLAIM: &str = "0000006272616964";
-
-/// An etcd of one member, which ends when it goes out of scope.
-pub struct Etcd {
-    /// Where it serves clients.
-    pub url: String,
-    process: Process,
-    _folder: tempfile::TempDir,
-}
-
-impl Etcd {
-    /// Starts it.
-    pub fn start() -> Self {
-        Self::with_flags(&[])
-    }
-
-    pub fn with_flags(flags: &[&str]) -> Self {
-        let program = clients::etcd().path;
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (url, peer) = (free_url(), free_url());
-        let (data, member) = (folder.path().join("data").display().to_string(), format!("n1={peer}"));
-        let args = texts(&[
-            "--name",
-            "n1",
-            "--log-level",
-            "error",
-            "--data-dir",
-            &data,
-            "--initial-cluster",
-            &member,
-            "--initial-advertise-peer-urls",
-            &peer,
-            "--listen-peer-urls",
-            &peer,
-            "--listen-client-urls",
-            &url,
-            "--advertise-client-urls",
-            &url,
-        ]);
-        let (args, log) = ([args, texts(flags)].concat(), folder.path().join("log"));
-        let spec =
-            Spec { name: "etcd".to_owned(), program, args, env: Vec::new(), env_hidden_prefixes: Vec::new(), log };
-        let process = Process::start(spec).expect("etcd starts");
-        wait_for("etcd to be healthy", || (http_get(&url, "/health").ok()?.0 == 200).then_some(()));
-        Self { url, process, _folder: folder }
-    }
-
-    /// Kills it and starts it again, which makes it the leader of its own cluster once more.
-    fn restart(&mut self) {
-        self.process.kill().expect("it can be killed");
-        self.process.restart().expect("it starts again");
-        wait_for("etcd to answer again", || {
-            Etcdctl::at(&self.url).output(&["get", "a"], b"").status.success().then_some(())
-        });
-    }
-}
 
 /// `braid migrate` from one cluster to another, with its notes in a folder of its own.
 struct Move {

@@ -1,0 +1,62 @@
+//! A real etcd, for tests that migrate from it or compare with it.
+
+use braid_loadtest::process::{Process, Spec};
+
+use super::{free_url, http_get, texts, wait_for};
+use crate::clients;
+use crate::etcdctl::Etcdctl;
+
+/// An etcd of one member, which ends when it goes out of scope.
+pub struct Etcd {
+    /// Where it serves clients.
+    pub url: String,
+    pub process: Process,
+    _folder: tempfile::TempDir,
+}
+
+impl Etcd {
+    /// Starts it.
+    pub fn start() -> Self {
+        Self::with_flags(&[])
+    }
+
+    pub fn with_flags(flags: &[&str]) -> Self {
+        let program = clients::etcd().path;
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let (url, peer) = (free_url(), free_url());
+        let (data, member) = (folder.path().join("data").display().to_string(), format!("n1={peer}"));
+        let args = texts(&[
+            "--name",
+            "n1",
+            "--log-level",
+            "error",
+            "--data-dir",
+            &data,
+            "--initial-cluster",
+            &member,
+            "--initial-advertise-peer-urls",
+            &peer,
+            "--listen-peer-urls",
+            &peer,
+            "--listen-client-urls",
+            &url,
+            "--advertise-client-urls",
+            &url,
+        ]);
+        let (args, log) = ([args, texts(flags)].concat(), folder.path().join("log"));
+        let spec =
+            Spec { name: "etcd".to_owned(), program, args, env: Vec::new(), env_hidden_prefixes: Vec::new(), log };
+        let process = Process::start(spec).expect("etcd starts");
+        wait_for("etcd to be healthy", || (http_get(&url, "/health").ok()?.0 == 200).then_some(()));
+        Self { url, process, _folder: folder }
+    }
+
+    /// Kills it and starts it again, which makes it the leader of its own cluster once more.
+    pub fn restart(&mut self) {
+        self.process.kill().expect("it can be killed");
+        self.process.restart().expect("it starts again");
+        wait_for("etcd to answer again", || {
+            Etcdctl::at(&self.url).output(&["get", "a"], b"").status.success().then_some(())
+        });
+    }
+}
