@@ -12,7 +12,7 @@
 
 use std::collections::VecDeque;
 
-/// Commit groups that may be under way at once.
+/// Commit groups that may be under way at once, without eager requests.
 const UNDER_WAY_MAX: usize = 2;
 /// How many milliseconds a commit group keeps others waiting at most, unless CPU is short. Its regions may be far away, or have lost their
 /// quorum.
@@ -21,6 +21,10 @@ pub const ROUND_WAIT_MS_MAX: u64 = 20;
 const CPU_WAIT_MS_MAX: u64 = 300;
 /// A CPU wait that the granularity of timers does not explain.
 const SATURATED_MS: u64 = 10;
+
+/// How long a commit group keeps [eager](Requests::is_eager) requests waiting, unless CPU is short. One that takes longer is presumably
+/// waiting for disks or the network.
+const EAGER_WAIT_MS: u64 = 4;
 
 /// The least and the most milliseconds that deferrable requests wait for company, unless CPU is short.
 const LINGER_MS_MIN: u64 = 1;
@@ -35,6 +39,8 @@ const DEFERRABLE_MAX: usize = 32;
 pub struct Requests {
     /// Those that begin one as soon as possible.
     pub urgent: usize,
+    /// One of these is a step of a last-agent commit, whose client waits for two commit groups in a row.
+    pub is_eager: bool,
     /// Those that wait for company.
     pub deferrable: usize,
     /// Those that no client waits for.
@@ -55,6 +61,7 @@ struct UnderWay {
 pub struct CommitGroups<R> {
     waiting: Vec<R>,
     requests: usize,
+    is_eager: bool,
     deferrable: usize,
     /// When the first deferrable or deferred request stops waiting for company.
     linger_until_ms: Option<u64>,
@@ -72,6 +79,7 @@ impl<R> Default for CommitGroups<R> {
         Self {
             waiting: Vec::new(),
             requests: 0,
+            is_eager: false,
             deferrable: 0,
             linger_until_ms: None,
             took_ms: 0,
@@ -88,6 +96,11 @@ impl<R> CommitGroups<R> {
     pub fn join(&mut self, region: Option<R>, requests: usize) {
         self.waiting.extend(region);
         self.requests += requests;
+    }
+
+    /// One of the requests that have joined is [eager](Requests::is_eager).
+    pub fn mark_eager(&mut self) {
+        self.is_eager = true;
     }
 
     /// Adds deferrable requests of a region that has joined.
@@ -124,7 +137,9 @@ impl<R> CommitGroups<R> {
         let larger =
             self.under_way.back().filter(|last| last.requests > self.requests || self.cpu_wait_ms >= SATURATED_MS);
         let in_the_way = larger.or_else(|| self.under_way.iter().nth_back(UNDER_WAY_MAX - 1));
-        (!self.waiting.is_empty()).then(|| in_the_way.map_or(0, |group| group.until_ms))
+        let due = in_the_way.map_or(0, |group| group.until_ms);
+        let overlapped = self.under_way.back().filter(|_| self.is_eager && self.cpu_wait_ms < SATURATED_MS);
+        (!self.waiting.is_empty()).then(|| overlapped.map_or(due, |last| due.min(last.begun_ms + EAGER_WAIT_MS)))
     }
 
     /// A request waits this long for a CPU, and presumably as long again at the followers. More commit groups would only add to that, so
@@ -137,6 +152,7 @@ impl<R> CommitGroups<R> {
         self.due().filter(|due| *due <= now_ms)?;
         self.under_way.retain(|group| group.until_ms > now_ms);
         self.begun += 1;
+        self.is_eager = false;
         (self.deferrable, self.linger_until_ms) = (0, None);
         self.last_requests = std::mem::take(&mut self.requests);
         let id = CommitGroupId(self.begun);
@@ -173,6 +189,23 @@ mod tests {
         assert_eq!(groups.due(), Some(ROUND_WAIT_MS_MAX));
         groups.end(first, 2);
         assert_eq!(groups.begin(2).unwrap().1, ['d']);
+    }
+
+    #[test]
+    fn eager_requests_overlap_slow_groups_unless_cpu_is_short() {
+        let mut groups = CommitGroups::default();
+        groups.join(Some('a'), 9);
+        groups.begin(0).unwrap();
+        for now_ms in [EAGER_WAIT_MS, 2 * EAGER_WAIT_MS] {
+            groups.join(Some('b'), 1);
+            assert_eq!(groups.due(), Some(ROUND_WAIT_MS_MAX));
+            groups.mark_eager();
+            groups.note_cpu_wait(SATURATED_MS);
+            assert!(groups.begin(now_ms).is_none());
+            groups.note_cpu_wait(0);
+            assert!(groups.begin(now_ms - 1).is_none());
+            assert_eq!(groups.begin(now_ms).unwrap().1, ['b']);
+        }
     }
 
     #[test]

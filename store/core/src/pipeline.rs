@@ -91,6 +91,8 @@ use unproposed::Urgency;
 /// The number of raft entries of one region that may be in flight. Requests that arrive meanwhile join the next entry, so entries grow with
 /// the load. A higher limit lowers the latency on slow disks, but raises the cost of each write.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 2;
+/// The same for an entry with an eager item. A commit takes about three syncs on busy stores, so this allows an entry in each sync.
+const EAGER_ENTRIES_IN_FLIGHT_MAX: usize = 4;
 /// The maximum size of evaluated changes that are not applied yet, in bytes. Beyond it requests wait in the queue.
 pub const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 pub const BATCH_ITEMS_MAX: usize = 4_096;
@@ -240,17 +242,18 @@ impl<R, W> Pipeline<R, W> {
     pub fn held(&self, is_watched: bool) -> Requests {
         let Some(reign) = self.state.reign() else { return Requests::default() };
         let (items, entries) = (&reign.unproposed, &self.lasting.entries);
-        if items.is_asking() || !entries.may_follow(items.len()) {
+        let is_eager = items.has_eager();
+        if items.is_asking() || !entries.may_follow(items.len(), is_eager) {
             return Requests::default();
         }
         if reign.is_pressed(entries) {
-            return Requests { urgent: items.len(), ..Requests::default() };
+            return Requests { urgent: items.len(), is_eager, ..Requests::default() };
         }
-        let [urgent, deferrable, deferred] =
-            [Urgency::Urgent, Urgency::Deferrable, Urgency::Deferred].map(|of| items.count(of));
+        let urgent = items.count(Urgency::Eager) + items.count(Urgency::Urgent);
+        let [deferrable, deferred] = [Urgency::Deferrable, Urgency::Deferred].map(|of| items.count(of));
         match is_watched || self.lasting.now < reign.prompt_until_ms {
-            true => Requests { urgent, deferrable: deferrable + deferred, deferred: 0 },
-            false => Requests { urgent, deferrable, deferred },
+            true => Requests { urgent, is_eager, deferrable: deferrable + deferred, deferred: 0 },
+            false => Requests { urgent, is_eager, deferrable, deferred },
         }
     }
 

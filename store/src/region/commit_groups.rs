@@ -56,6 +56,7 @@ impl Counted {
         let deferred = self.deferred.fetch_max(held.deferred, Ordering::Relaxed);
         let more = Requests {
             urgent: held.urgent.saturating_sub(urgent),
+            is_eager: held.is_eager && held.urgent > urgent,
             deferrable: held.deferrable.saturating_sub(deferrable),
             deferred: held.deferred.saturating_sub(deferred),
         };
@@ -106,6 +107,9 @@ pub fn join(shared: &Arc<Shared>, region: Option<Weak<RegionPeer>>, requests: Re
     state.groups.join(region, requests.urgent);
     if requests.deferrable > 0 {
         state.groups.add_deferrable(requests.deferrable, now);
+    }
+    if requests.is_eager {
+        state.groups.mark_eager();
     }
     if requests.deferred > 0 {
         state.groups.add_deferred(now);

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use braid_proto::id::Term;
 use braid_proto::pb::region_response;
 
-use super::{ENTRIES_IN_FLIGHT_MAX, EntryId};
+use super::{EAGER_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX, EntryId};
 
 pub struct Entry<R> {
     /// Its id, for reporting the outcome.
@@ -49,7 +49,11 @@ impl<R> Entries<R> {
 
     /// Whether another entry, with this many requests, may be proposed now. Each entry costs all replicas the same, no matter how much it
     /// contains. So an entry must have at least as many requests as the last one in flight. Then few large entries carry a heavy load.
-    pub fn may_follow(&self, items: usize) -> bool {
+    /// An entry with an eager item may be of any size: the store's commit groups pace those.
+    pub fn may_follow(&self, items: usize, is_eager: bool) -> bool {
+        if is_eager {
+            return self.in_flight.len() < EAGER_ENTRIES_IN_FLIGHT_MAX;
+        }
         let last = self.in_flight.back().map_or(0, |entry| entry.items);
         self.in_flight.len() < ENTRIES_IN_FLIGHT_MAX && items >= last
     }

@@ -74,7 +74,7 @@ impl<R, W> Reign<R, W> {
     pub fn start_batches(&mut self, heard: i64, lasting: &mut Lasting<R>, effects: &mut Vec<Effect<R, W>>) {
         // A serializable read of a share must not depend on the sequencer (rule Q4).
         let with_group = lasting.group_asks && !self.is_read_waiting(&lasting.entries);
-        while lasting.entries.may_follow(self.unproposed.len())
+        while lasting.entries.may_follow(self.unproposed.len(), self.unproposed.has_eager())
             && let Some(batch) = self.unproposed.next_batch(with_group)
         {
             if batch.is_numberless {

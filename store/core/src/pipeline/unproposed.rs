@@ -27,6 +27,8 @@ pub enum Numbering {
 /// How soon an item needs its entry. Items keep their order, so each takes those before it along.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
+    /// It begins a commit group, even while larger ones are under way.
+    Eager,
     /// It begins a commit group.
     Urgent,
     /// It waits a moment for a commit group that it can share.
@@ -119,13 +121,13 @@ pub struct Unproposed<R> {
     ready: VecDeque<Item<R>>,
     ready_bytes: usize,
     /// How many of `ready` have each urgency.
-    by_urgency: [usize; 4],
+    by_urgency: [usize; 5],
     asked: Option<AwaitedBatch<R>>,
 }
 
 impl<R> Unproposed<R> {
     pub fn new() -> Self {
-        Self { ready: VecDeque::new(), ready_bytes: 0, by_urgency: [0; 4], asked: None }
+        Self { ready: VecDeque::new(), ready_bytes: 0, by_urgency: [0; 5], asked: None }
     }
 
     pub fn push(&mut self, mut item: Item<R>) {
@@ -142,6 +144,10 @@ impl<R> Unproposed<R> {
 
     pub fn count(&self, urgency: Urgency) -> usize {
         self.by_urgency[urgency as usize]
+    }
+
+    pub fn has_eager(&self) -> bool {
+        self.count(Urgency::Eager) > 0
     }
 
     /// Makes idle items join the next commit group.
@@ -193,7 +199,8 @@ impl<R> Unproposed<R> {
         // Urgent items that need no number do not wait for one, unless they come after an item that does. Others wait with their commit
         // group, which would otherwise take two syncs.
         let first = self.ready.front().filter(|_| !self.is_asking())?;
-        let is_numberless = first.is_numberless() && (first.urgency == Urgency::Urgent || !group_asks);
+        let is_numberless =
+            first.is_numberless() && (matches!(first.urgency, Urgency::Eager | Urgency::Urgent) || !group_asks);
         let mut items = Vec::with_capacity(self.ready.len().min(BATCH_ITEMS_MAX));
         let mut bytes = 0;
         while let Some(item) = self.ready.front() {

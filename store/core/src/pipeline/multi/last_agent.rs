@@ -172,7 +172,7 @@ impl<R, W> Evaluator<'_, R, W> {
         self.reign.overlay.push(seq, self.heard, &changes);
         self.reign.push(Item {
             numbering: Numbering::Own,
-            urgency: if decision.deferrable { Urgency::Deferrable } else { Urgency::Urgent },
+            urgency: if decision.deferrable { Urgency::Deferrable } else { Urgency::Eager },
             changes,
             subs,
             locks: vec![LockRow { key, token, lock: Some(row) }],

@@ -187,6 +187,8 @@ impl<R, W> Evaluator<'_, R, W> {
             decided.is_empty() && wanted.iter().all(|(span, _)| self.reign.overlay.touches(span).is_none());
         if request.deferrable && is_settled {
             lock.urgency = Urgency::Deferrable;
+        } else if request.last_agent && !request.deferrable {
+            lock.urgency = Urgency::Eager;
         }
         let (is_early, urgency) = (request.early && is_settled && lock.is_record(), lock.urgency);
         let locks = vec![LockRow { key: lock.row_key(), token: Some(token), lock: Some(row) }];

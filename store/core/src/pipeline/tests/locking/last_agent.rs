@@ -53,6 +53,36 @@ fn decisions_on_a_hot_key_share_one_entry() {
 }
 
 #[test]
+fn decisions_on_a_hot_key_have_four_entries_in_flight() {
+    for (deferrable, depth) in [(false, (1, 4)), (true, (3, 2))] {
+        let mut script = Script::leading(10);
+        for id in 1..=5 {
+            let sent = LastAgent { deferrable, ..create(&script) };
+            script.work(id, decision(TxnId { high: 1, low: id.into() }, sent));
+            if !script.asks_nothing() {
+                let (batch, _) = script.asked();
+                script.numbered(batch, 40 + i64::from(id));
+            }
+        }
+        assert_eq!(script.pipeline.depth(), depth);
+    }
+}
+
+#[test]
+fn only_urgent_locks_for_a_last_agent_are_eager() {
+    for (last_agent, deferrable, wants) in
+        [(true, false, (1, true)), (true, true, (0, false)), (false, false, (1, false))]
+    {
+        let mut script = Script::leading(10);
+        script.pipeline.hold_back();
+        let Work::Lock(request) = lock(M, "hot", &["z"], false) else { unreachable!() };
+        script.work(1, Work::Lock(LockRequest { last_agent, deferrable, ..request }));
+        let held = script.pipeline.held(false);
+        assert_eq!((held.urgent, held.is_eager), wants);
+    }
+}
+
+#[test]
 fn last_agent_never_decides_what_may_have_been_declared_over() {
     let aborts: [fn(&mut Script); 3] = [
         |script| assert_eq!([false, true].map(|expects| resolve(script, 0, expects)), [TxnOutcome::Over; 2]),
