@@ -89,7 +89,7 @@ pub struct RegionPeer {
     /// How many of the store's leases are counted for it. Written under the pipeline's lock.
     counted_leases: AtomicUsize,
     /// Its requests that are counted for the next commit group. Written under the pipeline's lock.
-    counted_held: commit_groups::Counted,
+    counted_held: Arc<commit_groups::Counted>,
     /// The terms that it has given up lately.
     given_up: GivenUp,
     /// The terms that it has handed over lately because its data is damaged.
@@ -129,7 +129,7 @@ impl RegionPeer {
             ticks: AtomicBool::new(false),
             restless: Mark::new(),
             counted_leases: AtomicUsize::new(0),
-            counted_held: commit_groups::Counted::default(),
+            counted_held: Arc::default(),
             given_up: GivenUp::default(),
             handed_over: GivenUp::default(),
             peers: Arc::downgrade(peers),
@@ -245,7 +245,7 @@ impl RegionPeer {
         requester::add_phases(&mut effects, wait_times, self.handle.slow_log_us());
         effects.into_iter().for_each(carry_out);
         if let Some((is_new, requests)) = joins {
-            commit_groups::join(&self.shared, is_new.then(|| self.weak()), requests);
+            commit_groups::join(&self.shared, is_new.then_some(self), requests);
         }
         result
     }

@@ -6,7 +6,7 @@
 //!
 //! Steps of transactions over several regions can be *deferrable*. They take part in the next commit group, but begin one themselves only when
 //! none is under way, and the first of them has waited for as long as the last commit group took. *Deferred* steps, for which no
-//! client waits, do the same after a longer time.
+//! client waits, do the same after a longer time, and for most of it take part only if their region has an entry anyway.
 //!
 //! This decides only about time. Each region numbers, proposes and commits its entries by itself.
 
@@ -31,6 +31,8 @@ const LINGER_MS_MIN: u64 = 1;
 const LINGER_MS_MAX: u64 = 5;
 /// How long deferred requests wait for a commit group. A read of their keys ends the wait, but then takes as long as a write.
 const DEFER_MS: u64 = 50;
+/// For this part of it, they wait for another request of their region, whose entry they can share.
+const SHARE_ENTRY_MS: u64 = 40;
 /// So many deferrable requests are worth a commit group, and count as urgent.
 const DEFERRABLE_MAX: usize = 32;
 
@@ -161,6 +163,29 @@ impl<R> CommitGroups<R> {
         Some((id, std::mem::take(&mut self.waiting)))
     }
 
+    /// [`Self::begin`] without the regions that can still wait for an entry. `deferred_since` returns when a region has joined, if all its
+    /// requests are deferred. A commit group of only such regions takes them all, or each would need its own.
+    pub fn begin_needed(
+        &mut self,
+        now_ms: u64,
+        deferred_since: impl Fn(&R) -> Option<u64>,
+    ) -> Option<(CommitGroupId, Vec<R>)> {
+        let (id, mut regions) = self.begin(now_ms)?;
+        if regions.iter().any(|region| deferred_since(region).is_none()) {
+            let mut until_ms = u64::MAX;
+            let stays = |region: &mut R| match deferred_since(region) {
+                Some(since_ms) if now_ms < since_ms + SHARE_ENTRY_MS => {
+                    until_ms = until_ms.min(since_ms + DEFER_MS);
+                    true
+                }
+                _ => false,
+            };
+            self.waiting.extend(regions.extract_if(.., stays));
+            self.linger_until_ms = (!self.waiting.is_empty()).then_some(until_ms);
+        }
+        Some((id, regions))
+    }
+
     /// A commit group keeps nobody waiting any more.
     pub fn end(&mut self, id: CommitGroupId, now_ms: u64) {
         if let Some(group) = self.under_way.iter().find(|group| group.id == id) {
@@ -243,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn deferred_requests_join_the_next_group_and_delay_nobody() {
+    fn deferred_requests_delay_nobody() {
         let mut groups = CommitGroups::default();
         groups.join(Some('a'), 0);
         groups.add_deferred(0);
@@ -252,6 +277,22 @@ mod tests {
         groups.add_deferrable(1, 10);
         groups.add_deferred(10);
         assert_eq!(groups.begin(10 + LINGER_MS_MIN).unwrap().1, ['a', 'b']);
+    }
+
+    #[test]
+    fn deferred_requests_wait_for_an_entry_of_their_region_at_first() {
+        let mut groups = CommitGroups::<Option<u64>>::default();
+        for since_ms in [0, 10, 30] {
+            groups.join(Some(Some(since_ms)), 0);
+            groups.add_deferred(since_ms);
+        }
+        groups.join(Some(None), 1);
+        let (first, regions) = groups.begin_needed(SHARE_ENTRY_MS, |since_ms| *since_ms).unwrap();
+        assert_eq!(regions, [Some(0), None]);
+        groups.end(first, SHARE_ENTRY_MS);
+        assert_eq!(groups.due(), Some(10 + DEFER_MS));
+        assert_eq!(groups.begin_needed(10 + DEFER_MS, |since_ms| *since_ms).unwrap().1, [Some(10), Some(30)]);
+        assert_eq!(groups.due(), None);
     }
 
     #[test]

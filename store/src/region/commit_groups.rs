@@ -21,9 +21,24 @@ pub struct StoreCommitGroups {
 
 #[derive(Default)]
 struct State {
-    groups: CommitGroups<Weak<RegionPeer>>,
+    groups: CommitGroups<WaitingRegion>,
     /// When the task that begins commit groups checks them next. 0: it is awake. `None`: there is no task.
     task_wakes_ms: Option<u64>,
+}
+
+struct WaitingRegion {
+    region: Weak<RegionPeer>,
+    /// Not reached through `region`, because that could drop the region under the lock of the commit groups.
+    counted: Arc<Counted>,
+    since_ms: u64,
+}
+
+impl WaitingRegion {
+    /// When it has joined, if all its requests are deferred. Another request calls [`join`] after it is counted, so none is overlooked.
+    fn deferred_since(&self) -> Option<u64> {
+        let Counted { urgent, deferrable, .. } = &*self.counted;
+        (urgent.load(Ordering::Relaxed) + deferrable.load(Ordering::Relaxed) == 0).then_some(self.since_ms)
+    }
 }
 
 impl StoreCommitGroups {
@@ -101,9 +116,14 @@ impl Drop for CommitGroup {
 }
 
 /// Adds requests to the next commit group, and their region unless it waits already. The caller holds no lock of a region.
-pub fn join(shared: &Arc<Shared>, region: Option<Weak<RegionPeer>>, requests: Requests) {
+pub fn join(shared: &Arc<Shared>, region: Option<&RegionPeer>, requests: Requests) {
     let mut state = shared.commit_groups.state.lock();
     let (is_quiet, now) = (state.groups.is_quiet(), shared.now());
+    let region = region.map(|region| WaitingRegion {
+        region: region.weak(),
+        counted: Arc::clone(&region.counted_held),
+        since_ms: now,
+    });
     state.groups.join(region, requests.urgent);
     if requests.deferrable > 0 {
         state.groups.add_deferrable(requests.deferrable, now);
@@ -114,7 +134,7 @@ pub fn join(shared: &Arc<Shared>, region: Option<Weak<RegionPeer>>, requests: Re
     if requests.deferred > 0 {
         state.groups.add_deferred(now);
     }
-    if is_quiet && let Some(begun) = state.groups.begin(now) {
+    if is_quiet && let Some(begun) = state.groups.begin_needed(now, WaitingRegion::deferred_since) {
         drop(state);
         run(shared, begun);
     } else if state.task_wakes_ms.is_some() {
@@ -132,7 +152,7 @@ async fn begin_when_due(store: Weak<Shared>) {
         let Some(shared) = store.upgrade() else { return };
         let (begun, due) = {
             let mut state = shared.commit_groups.state.lock();
-            let next = (state.groups.begin(shared.now()), state.groups.due());
+            let next = (state.groups.begin_needed(shared.now(), WaitingRegion::deferred_since), state.groups.due());
             state.task_wakes_ms = next.1;
             next
         };
@@ -148,13 +168,14 @@ async fn begin_when_due(store: Weak<Shared>) {
 }
 
 /// Has each region make its batch, and asks the sequencer once for all of them.
-fn run(shared: &Arc<Shared>, (id, regions): (CommitGroupId, Vec<Weak<RegionPeer>>)) {
-    let asks = regions.iter().filter_map(Weak::upgrade).any(|region| region.pipeline().needs_numbers());
+fn run(shared: &Arc<Shared>, (id, regions): (CommitGroupId, Vec<WaitingRegion>)) {
+    let upgrade = |waiting: &WaitingRegion| waiting.region.upgrade();
+    let asks = regions.iter().filter_map(upgrade).any(|region| region.pipeline().needs_numbers());
     let group = Arc::new(CommitGroup { shared: Arc::downgrade(shared), id, has_ended: AtomicBool::new(false), asks });
     // Entries that wait for no numbers are proposed now, the others by callbacks. The last of these drops `later`.
     let (mut now, later) = (braid_host::Burst::default(), Arc::default());
     let mut requests = Vec::with_capacity(regions.len());
-    for region in regions.iter().filter_map(Weak::upgrade) {
+    for region in regions.iter().filter_map(upgrade) {
         now.include(region.handle());
         region.begin_batch(&group, &later, &mut requests);
     }
