@@ -12,7 +12,6 @@ use braid_placement::PlacementError;
 
 mod args;
 mod bootstrap;
-mod cache_sizes;
 mod certificates;
 mod deferred_service;
 mod listen;

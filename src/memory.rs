@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
+pub mod shares;
+
 /// Interval of returning free memory, for each thread.
 const GIVE_BACK: Duration = Duration::from_secs(2);
 /// CPU time after which RocksDB's allocator is trimmed again.

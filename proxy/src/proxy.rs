@@ -86,7 +86,8 @@ impl Proxy {
         meters::introduce(config.member_id);
         let seen = Arc::default();
         let presence = Presence::new(Arc::clone(&placement), Arc::clone(&regions), &config);
-        let [inbox, request_share] = [5, 4].map(|eighths| Budget::new(regions.budget().limit() / 8 * eighths));
+        let inbox = Budget::new(Self::inbox_bytes(regions.budget().limit()));
+        let request_share = Budget::new(regions.budget().limit() / 2);
         let shared = Arc::new(Shared {
             regions,
             lock_terms: LockTerms::default(),
@@ -125,6 +126,11 @@ impl Proxy {
         let following = tokio::spawn(auth.follow(placement, shared.config.cluster_id, shared.config.member_id));
         let reporting = tokio::spawn(report(Arc::clone(&shared), front.call_metrics()));
         Self { shared, watches, front, stop, heartbeat, following, reporting }
+    }
+
+    /// The memory for incoming and queued requests, which a proxy takes in addition to a budget of `budget_bytes`.
+    pub fn inbox_bytes(budget_bytes: usize) -> usize {
+        budget_bytes / 8 * 5
     }
 
     /// Serves all connections to a port until [`Proxy::stop`]. May be called for several ports. When it stops, running requests have

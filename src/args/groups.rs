@@ -207,15 +207,15 @@ pub struct StorageArgs {
     )]
     pub quota_backend_bytes: i64,
 
-    /// Block cache size per store [default: 3/16 of its memory]
+    /// Block cache size per store [default: up to 3/16 of its memory]
     #[arg(long, value_name = "BYTES", value_parser = size::<u64>(8 << 20..=i64::MAX))]
     pub block_cache_bytes: Option<u64>,
 
-    /// Cache size for recently written records, per store [default: 1/16 of its memory, at most 256MiB]
+    /// Cache size for recently written records, per store [default: up to 1/16 of its memory, at most 256MiB]
     #[arg(long, value_name = "BYTES", value_parser = size::<u64>(0..=1 << 40))]
     pub record_cache_bytes: Option<u64>,
 
-    /// Memtable size per column family; a store has several [default: 1/32 of its memory, 4MiB to 32MiB; up to 128MiB for large data sets]
+    /// Memtable size per column family; a store has several [default: 1/64 of its memory, 4MiB to 32MiB; up to 128MiB for large data sets]
     #[arg(long, value_name = "BYTES", value_parser = size::<u64>(1 << 20..=1 << 30))]
     pub memtable_bytes: Option<u64>,
 

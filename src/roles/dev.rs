@@ -26,6 +26,7 @@ use crate::args::roles::DevArgs;
 use crate::args::types::Url;
 use crate::bootstrap;
 use crate::listen::{Ports, Waiting};
+use crate::memory::shares::Roles;
 use crate::security::Security;
 
 /// Name of the only placement member and proxy.
@@ -134,7 +135,8 @@ impl Dev {
             let port = PeerPort::serve(&self.fabric, ports, routes, &self.process);
             let (storage, fabric) = (&self.args.storage, &self.fabric);
             let dir = folder.part(STORE)?;
-            let store = StorePart::open(dir, registered, storage, self.stores, links, fabric, &deferred).await?;
+            let roles = Roles { stores: self.stores, has_proxy: true };
+            let store = StorePart::open(dir, registered, storage, roles, links, fabric, &deferred).await?;
             stores.push(OpenStore { store, port, _folder: folder });
         }
         Ok(())

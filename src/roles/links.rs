@@ -11,7 +11,8 @@ use braid_store_client::RegionClient;
 use braid_world::world;
 
 use crate::args::groups::ProcessArgs;
-use crate::{cache_sizes, threads};
+use crate::memory::shares;
+use crate::threads;
 
 /// How often the metrics of the budget are renewed.
 const SHOW_EVERY: Duration = Duration::from_secs(1);
@@ -36,7 +37,7 @@ impl Links {
         let numbers =
             Numbers::start(NumbersConfig::new(world::draw().max(1), cluster_id.0), Arc::clone(&placement), member);
         let streams = threads::store_streams(args, threads::cores());
-        let bytes = args.request_memory_bytes.unwrap_or_else(cache_sizes::request_memory);
+        let bytes = args.request_memory_bytes.unwrap_or_else(shares::request_memory);
         let budget = Budget::new(usize::try_from(bytes).unwrap_or(usize::MAX));
         tokio::spawn(show(budget.clone()));
         let regions = RegionClient::with_streams(cluster_id, Arc::clone(&placement), streams, budget);

@@ -27,6 +27,7 @@ use super::store_part::{self, StorePart};
 use crate::args::roles::ServerArgs;
 use crate::args::types::Url;
 use crate::listen::{Ports, Waiting};
+use crate::memory::shares::Roles;
 use crate::security::Security;
 
 /// If a member no longer takes part, it learns within this time whether it was removed.
@@ -152,7 +153,7 @@ impl Server {
         unwanted: impl Future<Output = anyhow::Error>,
     ) -> Result<ExitCode> {
         let (dir, storage): (PathBuf, _) = (self.folder.part(STORE)?, &self.args.storage);
-        let store = StorePart::open(dir, registered, storage, 1, links, &self.fabric, &self.store).await?;
+        let store = StorePart::open(dir, registered, storage, Roles::SERVER, links, &self.fabric, &self.store).await?;
         let mut colocated = Colocated::new(member.proxies(), self.folder.path());
         colocated.add(&store);
         let identity = ProxyIdentity {

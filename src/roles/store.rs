@@ -19,6 +19,7 @@ use super::store_part::{self, StorePart};
 use crate::args::roles::StoreArgs;
 use crate::args::types::Url;
 use crate::listen::Ports;
+use crate::memory::shares::Roles;
 use crate::security::Security;
 use crate::security::inheritance::Inheritance;
 
@@ -85,7 +86,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let deferred = DeferredStore::default();
     let mut peers = PeerPort::serve(&fabric, ports, deferred.add_to(fabric.routes()), &process);
     let dir = folder.part(STORE)?;
-    let store = StorePart::open(dir, registered, &args.storage, 1, &links, &fabric, &deferred).await?;
+    let store = StorePart::open(dir, registered, &args.storage, Roles::STORE, &links, &fabric, &deferred).await?;
     process.set_ready();
     let result = tokio::select! {
         () = process.stop.wanted() => Ok(()),

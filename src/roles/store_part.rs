@@ -15,7 +15,7 @@ use super::links::Links;
 use super::peer_port::DeferredStore;
 use crate::args::groups::StorageArgs;
 use crate::args::types::{Label, Url};
-use crate::cache_sizes::CacheSizes;
+use crate::memory::shares::{Roles, StoreShares};
 use crate::version;
 use crate::{open_files, threads};
 
@@ -41,17 +41,17 @@ pub struct StorePart {
 }
 
 impl StorePart {
-    /// Opens the store in `dir`, and serves its regions through `deferred`. It shares the process's memory and open files as one of `stores`.
+    /// Opens the store in `dir`, and serves its regions through `deferred`. It shares the process's memory and open files with `roles`.
     pub async fn open(
         dir: PathBuf,
         registered: Registered,
         storage: &StorageArgs,
-        stores: u32,
+        roles: Roles,
         links: &Links,
         fabric: &Arc<Fabric>,
         deferred: &DeferredStore,
     ) -> Result<Self> {
-        let config = config(dir, registered, storage, stores)?;
+        let config = config(dir, registered, storage, roles)?;
         let StoreConfig {
             block_cache_bytes,
             record_cache_bytes,
@@ -99,9 +99,9 @@ impl StorePart {
     }
 }
 
-fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs, stores: u32) -> Result<StoreConfig> {
-    let (workers, appliers) = threads::for_store(storage, threads::cores() / stores.max(1) as usize);
-    let sizes = CacheSizes::here(stores);
+fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs, roles: Roles) -> Result<StoreConfig> {
+    let (workers, appliers) = threads::for_store(storage, threads::cores() / roles.stores.max(1) as usize);
+    let sizes = StoreShares::here(roles);
     let bytes = |flag: &str, value: u64| usize::try_from(value).with_context(|| format!("--{flag} is too large"));
     Ok(StoreConfig {
         dir,
@@ -113,7 +113,8 @@ fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs, stores: u
         record_cache_bytes: bytes("record-cache-bytes", storage.record_cache_bytes.unwrap_or(sizes.record_cache))?,
         memtable_bytes: bytes("memtable-bytes", storage.memtable_bytes.unwrap_or(sizes.memtable))?,
         memtable_bytes_max: bytes("memtable-bytes", storage.memtable_bytes.unwrap_or(sizes.memtable_max))?,
-        more_open_files: open_files::for_large_stores(open_files::limit()) / u64::from(stores.max(1)),
+        raft_queues: sizes.raft_queues,
+        more_open_files: open_files::for_large_stores(open_files::limit()) / u64::from(roles.stores.max(1)),
         log_purge_bytes: LOG_PURGE_BYTES,
         log_keep_entries: storage.raft_log_keep_entries,
         log_keep_bytes: storage.raft_log_keep_bytes,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::config::HostConfig;
+use braid_host::config::{HostConfig, RaftQueues};
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, PeerHandle, Transport};
 use braid_placement_client::{Numbers, PlacementClient, report_steps};
@@ -63,6 +63,7 @@ pub struct StoreConfig {
     pub memtable_bytes: usize,
     /// The size up to which memtables grow with the data.
     pub memtable_bytes_max: usize,
+    pub raft_queues: RaftQueues,
     /// Files that the database may keep open beyond its usual share of the process's limit. The caller has reserved them.
     pub more_open_files: u64,
     /// Bytes of raft log after which old files are purged.
@@ -380,6 +381,7 @@ fn host_config(config: &StoreConfig) -> HostConfig {
         block_cache_bytes: config.block_cache_bytes,
         memtable_bytes: config.memtable_bytes,
         buffer: engine::buffer(config.memtable_bytes, config.record_cache_bytes),
+        queues: config.raft_queues,
         more_open_files: config.more_open_files,
         log_purge_bytes: config.log_purge_bytes,
         log_keep_entries: config.log_keep_entries,

@@ -74,6 +74,7 @@ pub fn config(id: u64, dir: &TempDir, space: SpaceLimits) -> StoreConfig {
         record_cache_bytes: 1 << 20,
         memtable_bytes: 8 << 20,
         memtable_bytes_max: 8 << 20,
+        raft_queues: braid_host::config::RaftQueues::default(),
         more_open_files: 0,
         log_purge_bytes: 64 << 20,
         log_keep_entries: 10_000,

@@ -37,6 +37,45 @@ const _: () = assert!(SUPPORT.as_millis() + 2 * TICK.as_millis() <= elections::T
 const _: () = assert!(TICK.as_millis() <= elections::HEARTBEAT.as_millis());
 const _: () = assert!(SUPPORT_INTERVAL.as_millis() * 3 <= SUPPORT.as_millis());
 
+/// Limits on the raft entries that wait in memory. The defaults are the largest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RaftQueues {
+    /// Bytes of committed entries that may wait for the apply threads, over all regions.
+    pub apply_bytes_max: usize,
+    /// Unacknowledged appends of a region to one follower. They wait in the transport, or in the memory of a slow follower.
+    pub appends_max: usize,
+}
+
+impl Default for RaftQueues {
+    fn default() -> Self {
+        Self { apply_bytes_max: 64 << 20, appends_max: 256 }
+    }
+}
+
+impl RaftQueues {
+    /// An append with a full batch of large writes.
+    const APPEND_BYTES: usize = 4 << 20;
+
+    /// Limits each of the two queues to `bytes`, but leaves room for four appends, so that replication stays pipelined.
+    pub fn within(bytes: usize) -> Self {
+        let (bytes, largest) = (bytes.max(4 * Self::APPEND_BYTES), Self::default());
+        Self {
+            apply_bytes_max: bytes.min(largest.apply_bytes_max),
+            appends_max: (bytes / Self::APPEND_BYTES).min(largest.appends_max),
+        }
+    }
+
+    /// The memory that they take when the apply queue and the window of one follower are full.
+    pub fn bytes(self) -> usize {
+        self.apply_bytes_max + self.appends_max * Self::APPEND_BYTES
+    }
+
+    /// A follower with so many bytes to apply takes no more entries, which leaves room in the apply queue for other regions.
+    pub(crate) fn backlog_bytes_max(self) -> usize {
+        self.apply_bytes_max / 4
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct HostConfig {
     /// Folder of this host; `log/` (raft-engine), `kv/` (RocksDB) and `snap/` are created in it.
@@ -60,6 +99,7 @@ pub struct HostConfig {
     pub memtable_bytes: usize,
     /// The database's write buffer.
     pub buffer: BufferOptions,
+    pub queues: RaftQueues,
     /// Files that the database may keep open beyond its usual share of the process's limit. The caller has reserved them.
     pub more_open_files: u64,
     /// Bytes of raft log after which old files are purged (raft-engine `purge_threshold`).
@@ -86,6 +126,7 @@ impl HostConfig {
             block_cache_bytes: 64 << 20,
             memtable_bytes: 32 << 20,
             buffer: BufferOptions::default(),
+            queues: RaftQueues::default(),
             more_open_files: 0,
             log_purge_bytes: 1 << 30,
             log_keep_entries: 20_000,

@@ -152,6 +152,7 @@ impl Host {
                 host_id: config.host_id,
                 timing,
                 keep,
+                queues: config.queues,
                 support,
                 dice: Dice::fair(),
                 logger: raft_logger(),

@@ -34,7 +34,7 @@ use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 
 use crate::RegionMachine;
 use crate::change::{conf_state, votes};
-use crate::config::Timing;
+use crate::config::{RaftQueues, Timing};
 use crate::data_loss::fences::Fences;
 use crate::data_loss::notes;
 use crate::dice::Dice;
@@ -93,6 +93,7 @@ pub(crate) struct Env {
     pub host_id: u64,
     pub timing: Timing,
     pub keep: Keep,
+    pub queues: RaftQueues,
     pub support: Arc<SupportTable>,
     /// Random numbers for election timeouts.
     pub dice: Dice,
@@ -201,7 +202,7 @@ impl Peer {
             heartbeat_tick: env.timing.heartbeat_ticks,
             applied: apply.map_or(0, |apply| apply.applied_index),
             max_size_per_msg: uncommitted.min(1 << 20),
-            max_inflight_msgs: catch_up::INFLIGHT_MAX,
+            max_inflight_msgs: env.queues.appends_max,
             check_quorum: true,
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,

@@ -52,8 +52,6 @@ use ticks::keep_awake;
 const DRAIN_MAX: usize = 1024;
 /// The limit for raft messages, which are counted separately because one piece of mail may contain all those of a frame.
 const LETTERS_MAX: usize = 4096;
-/// Bytes of committed entries that may wait for the apply thread, over all regions.
-const APPLY_BYTES_MAX: usize = 64 << 20;
 /// Shorter writes of the log explain no slow request. A busy worker is in one of them nearly all the time.
 const SLOW_WRITE: Duration = Duration::from_millis(5);
 
@@ -370,7 +368,7 @@ impl Worker {
             }
             let dirty = take_in_order(&mut self.dirty);
             let mut effects = Effects::default();
-            let room = self.core.apply.bytes() < APPLY_BYTES_MAX;
+            let room = self.core.apply.bytes() < self.core.env.queues.apply_bytes_max;
             let mut taken: Vec<(u64, Ready)> = Vec::with_capacity(dirty.len());
             for region in dirty {
                 let Some(peer) = self.peers.get_mut(&region) else { continue };

@@ -496,6 +496,7 @@ fn store_config(dir: PathBuf, registered: Registered) -> StoreConfig {
         record_cache_bytes: 1 << 20,
         memtable_bytes: 1 << 20,
         memtable_bytes_max: 1 << 20,
+        raft_queues: braid_host::config::RaftQueues::default(),
         more_open_files: 0,
         log_purge_bytes: 1 << 20,
         log_keep_entries: 50,

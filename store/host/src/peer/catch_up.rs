@@ -9,9 +9,8 @@ use crate::meta::INITIAL_INDEX;
 
 /// Entries that a peer may be behind.
 pub(super) const LAG_MAX: u64 = 256;
-/// Unacknowledged appends to one follower.
-pub(super) const INFLIGHT_MAX: usize = 256;
-/// The same while it is behind, and each append is full. Both raft workers handle all of them in one pass, while other regions wait.
+/// Unacknowledged appends to a follower that is behind, when each append is full. Both raft workers handle all of them in one pass, while
+/// other regions wait.
 const INFLIGHT_BEHIND_MAX: usize = 4;
 /// The applied index of a peer without usable data. 0 stands for version 0.2.0, which reports none.
 const NOTHING_APPLIED: u64 = 1;
@@ -60,7 +59,7 @@ impl Peer {
     /// overfull window would block the follower for hundreds of heartbeats. Probing instead would resend them to one that is only slow.
     pub(super) fn limit_inflight(&mut self) {
         for peer in &self.members.peers {
-            let most = if self.lacks_log(peer.id) { INFLIGHT_BEHIND_MAX } else { INFLIGHT_MAX };
+            let most = if self.lacks_log(peer.id) { INFLIGHT_BEHIND_MAX } else { self.raw.raft.max_inflight };
             let Some(progress) = self.raw.raft.mut_prs().get_mut(peer.id) else { continue };
             while progress.ins.count() > most {
                 progress.ins.free_first_one();

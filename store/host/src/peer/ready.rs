@@ -15,9 +15,6 @@ use crate::stream::SnapshotStream;
 use crate::support::Now;
 use crate::tasks::{Committed, HelperTask};
 
-/// A follower with so many bytes to apply takes no more entries, which leaves room in the apply queue for other regions.
-const BACKLOG_BYTES_MAX: usize = 16 << 20;
-
 /// Everything that the peers of a worker want done in one pass.
 #[derive(Default)]
 pub(crate) struct Effects {
@@ -58,7 +55,8 @@ impl Peer {
         self.post_dismissals(effects);
         self.want_snapshot(now, env, effects);
         self.note_region(effects);
-        let is_held = (!room && self.apply_bytes > 0) || (self.apply_bytes >= BACKLOG_BYTES_MAX && !self.is_leader());
+        let is_held = (!room && self.apply_bytes > 0)
+            || (self.apply_bytes >= env.queues.backlog_bytes_max() && !self.is_leader());
         effects.awaits_apply |= is_held || self.reign().is_some_and(|reign| !reign.reads.is_empty());
         if is_held || self.awaits_data() {
             return None;

@@ -36,6 +36,7 @@ fn env(seed: u64) -> Env {
         host_id: 3,
         timing: Timing::default(),
         keep,
+        queues: RaftQueues::default(),
         support,
         dice: Dice::loaded(seed),
         logger: raft_logger(),
@@ -201,7 +202,11 @@ impl Leader {
     const COMMITTED: u64 = ApplyState::INITIAL.applied_index + 1;
 
     fn new() -> Self {
-        let (env, log) = (env(1), Arc::new(MemoryLog::default()));
+        Self::with(env(1))
+    }
+
+    fn with(env: Env) -> Self {
+        let log = Arc::new(MemoryLog::default());
         let region = Region { epoch: Some(RegionEpoch { conf_ver: 2, version: 1 }), ..region() };
         let (handle, store, guard) = (PeerHandle::detached(&region), Arc::clone(&log) as _, VoteGuard::new(0, 0));
         let mut peer = Peer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
@@ -471,6 +476,18 @@ fn applied_data_wakes_the_worker_only_if_reads_or_entries_wait_for_it() {
 }
 
 #[test]
+fn small_host_limits_unacknowledged_appends_to_a_slow_follower() {
+    let Leader { env, mut peer, log } = Leader::with(Env { queues: RaftQueues::within(32 << 20), ..env(1) });
+    let term = peer.raw.raft.term;
+    for _ in 0..20 {
+        peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ()));
+        pass(&mut peer, &log, Now(1), &env);
+        peer.limit_inflight();
+    }
+    assert_eq!(peer.raw.raft.prs().get(LEADER.id).unwrap().ins.count(), 8);
+}
+
+#[test]
 fn first_heartbeat_response_resumes_replication_after_a_window_of_lost_appends() {
     let Leader { env, mut peer, log } = Leader::new();
     let term = peer.raw.raft.term;
@@ -479,7 +496,7 @@ fn first_heartbeat_response_resumes_replication_after_a_window_of_lost_appends()
         pass(&mut peer, &log, Now(1), &env);
     }
     let progress = |peer: &Peer| peer.raw.raft.prs().get(LEADER.id).unwrap().clone();
-    assert_eq!(progress(&peer).ins.count(), catch_up::INFLIGHT_MAX);
+    assert_eq!(progress(&peer).ins.count(), env.queues.appends_max);
     peer.limit_inflight();
     assert!(progress(&peer).is_paused(), "a follower that is only slow gets nothing more");
     let response = Message { term, ..Follower::message(MessageType::MsgHeartbeatResponse) };

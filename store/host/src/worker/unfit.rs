@@ -2,7 +2,7 @@
 
 use braid_proto::pb::Fitness;
 
-use super::{APPLY_BYTES_MAX, Now, Worker};
+use super::{Now, Worker};
 use crate::fitness::Part;
 
 /// The most handovers that begin in one tick, so that their messages fit into the queues.
@@ -21,7 +21,7 @@ impl Worker {
     /// Whether so much waits for a stalled apply thread that peers send nothing, and so cannot hand over. The host then lets its support
     /// lapse, which frees the others to elect new leaders.
     pub(super) fn is_choked(&self, now: Now) -> bool {
-        self.core.apply.bytes() >= APPLY_BYTES_MAX && self.can_be_relieved(now)
+        self.core.apply.bytes() >= self.core.env.queues.apply_bytes_max && self.can_be_relieved(now)
     }
 
     /// Has the leaders of an unfit host hand over, also those that sleep.
