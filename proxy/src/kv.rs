@@ -4,6 +4,7 @@ pub mod compact;
 pub mod delete_range;
 mod gets;
 pub mod large;
+pub(crate) mod memory_wait;
 pub mod put;
 pub mod range;
 pub mod range_stream;
@@ -77,7 +78,7 @@ impl KvService {
         if ready::is_probe(request.get_ref()) {
             Box::pin(ready::probe(&self.shared)).await?;
         }
-        let answer = range::range(&self.shared, request.get_ref().clone(), timeouts).await?;
+        let answer = range::range(&self.shared, request.get_ref().clone(), timeouts.reporting_shortage()).await?;
         asked.still_may().and(Ok(answer))
     }
 
@@ -108,7 +109,7 @@ impl KvService {
         let size = request.get_ref().encoded_len();
         note::write(&request.get_ref().key, &Bytes::new(), size);
         let demand = Demand::write(&request.get_ref().key, size);
-        let admitted = self.shared.admit(&mut request, demand).await?;
+        let mut admitted = self.shared.admit(&mut request, demand).await?;
         let timeouts = admitted.timeouts;
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let put = request.get_ref();
@@ -116,7 +117,8 @@ impl KvService {
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = self.shared.may_change(|| true, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
-        let mut answer = put::put(&self.shared, request.into_inner(), timeouts).await?;
+        let attempt = |timeouts| put::put(&self.shared, put.clone(), timeouts);
+        let mut answer = admitted.memory.write(&self.shared, timeouts, attempt).await?;
         admitted.finish();
         self.operations.add(Count::PUT);
         answer.header = self.shared.complete(answer.header);
@@ -130,14 +132,15 @@ impl KvService {
         let size = request.get_ref().encoded_len();
         note::write(&request.get_ref().key, &request.get_ref().range_end, size);
         let demand = Demand::write(&request.get_ref().key, size);
-        let admitted = self.shared.admit(&mut request, demand).await?;
+        let mut admitted = self.shared.admit(&mut request, demand).await?;
         let timeouts = admitted.timeouts;
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let delete = request.get_ref();
         let _asked = caller.asks(|| check::delete_range(delete).map(|()| Needs::delete_range(delete)))?;
         let _changing = self.shared.may_change(|| false, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
-        let mut answer = delete_range::delete_range(&self.shared, request.into_inner(), timeouts).await?;
+        let attempt = |timeouts| delete_range::delete_range(&self.shared, delete.clone(), timeouts);
+        let mut answer = admitted.memory.write(&self.shared, timeouts, attempt).await?;
         admitted.finish();
         note::delete_response(&answer);
         self.operations.add(Count::DELETE);
@@ -147,11 +150,11 @@ impl KvService {
 
     async fn try_txn(
         &self,
-        request: &mut Request<TxnRequest>,
+        request: &Request<TxnRequest>,
         is_write: bool,
-        timeouts: Timeouts,
+        admitted: &mut Admitted,
     ) -> Result<TxnResponse, Status> {
-        let timeouts = range_timeouts(request, timeouts, reads_pages(request.get_ref()));
+        let timeouts = range_timeouts(request, admitted.timeouts, reads_pages(request.get_ref()));
         let caller = self.shared.caller(request, RightsAge::Newest, timeouts).await?;
         let (txn, ops_max) = (request.get_ref(), self.shared.config.max_txn_ops);
         let asked = caller.asks(|| check::txn(txn, ops_max).map(|()| Needs::txn(txn)))?;
@@ -161,13 +164,14 @@ impl KvService {
             false => None,
         };
         self.shared.watch_starts.wait_for_bounds().await;
-        let has_keys = asks_for_keys(txn);
-        // A write is never repeated, so it needs no copy.
-        let txn = if is_write && !has_keys { std::mem::take(request.get_mut()) } else { txn.clone() };
-        let mut answer = txn::txn(&self.shared, txn, timeouts).await?;
+        let attempt = |timeouts| txn::txn(&self.shared, txn.clone(), timeouts);
+        let mut answer = match is_write {
+            true => admitted.memory.write(&self.shared, timeouts, attempt).await?,
+            false => attempt(timeouts.reporting_shortage()).await?,
+        };
         asked.still_may()?;
-        if has_keys {
-            forget_leases_in(request.get_ref(), &mut answer);
+        if asks_for_keys(txn) {
+            forget_leases_in(txn, &mut answer);
         }
         Ok(answer)
     }
@@ -178,9 +182,9 @@ impl KvService {
         let mut reread = Reread::default();
         let mut answer = loop {
             let demand = Demand::txn(request.get_ref(), size);
-            let admitted = self.shared.admit(&mut request, demand).await?;
+            let mut admitted = self.shared.admit(&mut request, demand).await?;
             let begun = batch::now();
-            let answer = self.try_txn(&mut request, is_write, admitted.timeouts).await;
+            let answer = self.try_txn(&request, is_write, &mut admitted).await;
             if is_write || reread.is_final(&answer) {
                 break answer.inspect(|_| admitted.finish())?;
             }

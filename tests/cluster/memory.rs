@@ -339,3 +339,46 @@ async fn a_client_that_does_not_read_leaves_memory_for_others() {
         assert_eq!(kv.range(first(16)).await.expect("served").into_inner().kvs.len(), 16);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_largest_value_can_be_updated_and_deleted() {
+    let cluster = Cluster::dev(&[&BUDGET[..], &["--stores", "1", "--max-request-bytes", "4194304"]].concat());
+    let mut kv = client(&cluster.endpoints[0]).await;
+    let large = PutRequest { prev_kv: true, ..put(key(0), 3 << 20) };
+    kv.put(large.clone()).await.expect("created");
+    kv.put(large.clone()).await.expect("updated");
+    kv.txn(txn([Op::RequestPut(large)])).await.expect("updated by a transaction");
+    let delete = DeleteRangeRequest { key: key(0).into(), prev_kv: true, ..DeleteRangeRequest::default() };
+    assert_eq!(kv.delete_range(delete).await.expect("deleted").into_inner().prev_kvs[0].version, 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_requests_over_several_regions_wait_for_memory_and_take_effect_once() {
+    let (mut cluster, peer) = (Cluster::empty(), free_url());
+    let flags = [&BUDGET[..], &["--initial-split-keys", "k10,k20,k30,k40"]].concat();
+    cluster.server("n1", &peer, &format!("n1={peer}"), &flags);
+    cluster.wait_healthy();
+    let url = &cluster.endpoints[0];
+    let mut kv = client(url).await;
+    fill(&mut kv).await;
+
+    let lists = (0..8).map(async |_| client(url).await.range(first(32)).await.expect("served").into_inner().kvs.len());
+    assert_eq!(join_all(lists).await, [32; 8]);
+
+    // Small requests that replace and return large values. The first ones also list, after their commit.
+    let touch = |number| Op::RequestPut(PutRequest { ignore_value: true, prev_kv: true, ..put(key(number), 0) });
+    let updates = (0..KEYS / 2).map(async |number| {
+        let list = (number < 3).then(|| Op::RequestRange(first(24)));
+        let ops = [touch(number), touch(number + KEYS / 2)].into_iter().chain(list);
+        client(url).await.txn(txn(ops)).await.expect("committed");
+    });
+    join_all(updates).await;
+
+    let deletes = (0..KEYS).map(async |number| {
+        let delete = DeleteRangeRequest { key: key(number).into(), prev_kv: true, ..DeleteRangeRequest::default() };
+        client(url).await.delete_range(delete).await.expect("deleted").into_inner().prev_kvs[0].version
+    });
+    assert_eq!(join_all(deletes).await, [2; KEYS]);
+    assert_eq!(metric(url, REFUSED), None);
+    wait_until_nothing_is_held(url);
+}

@@ -12,6 +12,8 @@
 //!
 //! What cannot be refused any more, such as the response to a write, is [counted anyway](Budget::take_anyway). Others are then refused
 //! sooner.
+//!
+//! A request that finds no room after it has begun gets a [shortage](Budget::shortage), and its proxy repeats it.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -25,7 +27,7 @@ use braid_proto::limits_reached;
 use braid_proto::pb::{ClientBound, EtcdError, region_response};
 pub use braid_proto::range::{KEY_BYTES, kv_bytes};
 use bytes::Bytes;
-use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
 
@@ -35,6 +37,8 @@ pub const UNCOUNTED_BYTES: usize = 4 << 10;
 pub const SMALL_BYTES: usize = 256 << 10;
 /// How many times a write is in memory at once: as received, in its raft entry, in the log's batch, and in the write buffer.
 pub const WRITE_COPIES: usize = 4;
+/// Why a store is busy for a request that may find room later. Proxies compare this text.
+pub const WAITING_FOR_MEMORY: &str = "waiting for memory";
 /// A [`Tab`] pays in steps of this size, because all threads share the budget's counter.
 const STEP_BYTES: usize = 16 << 10;
 /// Keys share a charge until they have this size. So a response that is sent gives its memory back part by part.
@@ -43,6 +47,8 @@ const GROUP_BYTES: usize = 64 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How every refusal begins.
 const NO_MEMORY: &str = "braid: not enough memory for this request";
+/// How a shortage continues.
+const IN_USE: &str = ": it is in use here or at a store";
 
 /// Clones share it.
 #[derive(Clone, Debug)]
@@ -52,8 +58,6 @@ pub struct Budget(Arc<Account>);
 struct Account {
     limit: usize,
     held: AtomicUsize,
-    /// See [`Budget::turn`].
-    turn: Mutex<()>,
     /// Small and large writes that wait for room.
     writes: [WaitQueue; 2],
 }
@@ -70,6 +74,8 @@ pub struct Charge {
 #[derive(Debug)]
 pub struct Tab<'a> {
     budget: &'a Budget,
+    /// By how much it may exceed the budget.
+    credit: usize,
     owed: Cell<usize>,
     charge: RefCell<Charge>,
     lacked: Cell<Option<usize>>,
@@ -84,7 +90,7 @@ impl Default for Budget {
 
 impl Budget {
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Account { limit, held: AtomicUsize::new(0), turn: Mutex::new(()), writes: Default::default() }))
+        Self(Arc::new(Account { limit, held: AtomicUsize::new(0), writes: Default::default() }))
     }
 
     pub fn limit(&self) -> usize {
@@ -168,34 +174,23 @@ impl Budget {
 
     /// Whether it is worth waiting for a request that has found no room for its first `bytes`.
     pub fn may_fit(&self, bytes: usize) -> bool {
-        bytes <= self.ceiling(bytes) / 8 * 7
-    }
-
-    /// The turn to [wait](Self::wait) and try again. Requests that have found no room do that one after the other: together, each would get a
-    /// part of what it needs.
-    pub async fn turn(&self) -> MutexGuard<'_, ()> {
-        self.0.turn.lock().await
-    }
-
-    /// Waits until a request that has found no room for its first `bytes` would get twice as far, or could have nearly all.
-    pub async fn wait(&self, bytes: usize) {
-        let ceiling = self.ceiling(bytes);
-        let wanted = bytes.saturating_mul(2).min(ceiling / 16 * 15);
-        while self.held() > ceiling - wanted {
-            sleep(POLL_INTERVAL).await;
-        }
+        bytes <= self.ceiling(bytes) / 16 * 15
     }
 
     /// Counts a refusal, and returns the error for the client. etcd's clients repeat a request only after UNAVAILABLE.
     pub fn refusal(&self) -> EtcdError {
         limits_reached::reached(ClientBound::Memory);
-        self.shortage()
+        self.error("")
     }
 
-    /// The same error, but not counted: the proxy may still repeat the read.
+    /// A refusal that may not last. It is not counted, because the proxy may still repeat the request.
     pub fn shortage(&self) -> EtcdError {
+        self.error(IN_USE)
+    }
+
+    fn error(&self, cause: &str) -> EtcdError {
         let message = format!(
-            "{NO_MEMORY}: the server's limit for all requests is {} MiB. Read with a limit, in pages or with \
+            "{NO_MEMORY}{cause}: the server's limit for all requests is {} MiB. Read with a limit, in pages or with \
              RangeStream; send fewer large requests at once; or give the server more memory",
             self.limit() >> 20
         );
@@ -263,7 +258,14 @@ impl Drop for Charge {
 
 impl<'a> Tab<'a> {
     pub fn new(budget: &'a Budget) -> Self {
-        Self { budget, owed: Cell::new(0), charge: RefCell::default(), lacked: Cell::new(None) }
+        Self::for_write(budget, 0)
+    }
+
+    /// For a write whose request has `bytes`. What was [taken](Budget::take_for_write) for those does not count against it, or a value could
+    /// be too large to replace. So the budget can be exceeded by the charge of one request.
+    pub fn for_write(budget: &'a Budget, bytes: usize) -> Self {
+        let credit = bytes.saturating_mul(WRITE_COPIES);
+        Self { budget, credit, owed: Cell::new(0), charge: RefCell::default(), lacked: Cell::new(None) }
     }
 
     /// What the evaluation holds.
@@ -275,11 +277,12 @@ impl<'a> Tab<'a> {
     #[must_use]
     pub fn set(&self, bytes: usize) -> bool {
         self.owed.set(bytes);
-        if bytes >= UNCOUNTED_BYTES
-            && self.lacked().is_none()
-            && !self.budget.resize(&mut self.charge.borrow_mut(), bytes.next_multiple_of(STEP_BYTES))
-        {
-            self.lacked.set(Some(bytes));
+        if bytes >= UNCOUNTED_BYTES && self.lacked().is_none() {
+            let paid = bytes.next_multiple_of(STEP_BYTES);
+            let ceiling = self.budget.ceiling(paid).saturating_add(self.credit);
+            if !self.budget.resize_below(ceiling, &mut self.charge.borrow_mut(), paid) {
+                self.lacked.set(Some(bytes));
+            }
         }
         self.lacked().is_none()
     }
@@ -324,6 +327,11 @@ pub async fn wait_in(
 /// Whether `status` is a [`Budget::refusal`], of this process or another.
 pub fn is_refusal(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted && status.message().starts_with(NO_MEMORY)
+}
+
+/// Whether `status` is a [`Budget::shortage`]. That is also a refusal.
+pub fn is_shortage(status: &Status) -> bool {
+    is_refusal(status) && status.message()[NO_MEMORY.len()..].starts_with(IN_USE)
 }
 
 /// The memory that the keys in `result` take.
@@ -391,6 +399,15 @@ mod tests {
         assert_eq!(budget.held(), MIB);
         drop(response);
         assert_eq!(budget.held(), 0);
+    }
+
+    #[test]
+    fn only_one_write_at_a_time_exceeds_the_budget() {
+        let budget = Budget::new(8 * MIB);
+        let _admitted = budget.take(7 * MIB).expect("it is alone");
+        let (first, second) = (Tab::for_write(&budget, MIB), Tab::for_write(&budget, MIB));
+        assert!(!Tab::new(&budget).add(MIB));
+        assert!(first.add(3 * MIB) && !second.add(3 * MIB));
     }
 
     #[test]

@@ -29,6 +29,7 @@ use futures::stream::{self, BoxStream};
 use prost::Message;
 use tonic::Status;
 
+use super::memory_wait::MemoryWait;
 use super::range::{back_off, next_keys, overtaken, range, snapshot};
 use crate::in_flight::{Ticket, too_many};
 use crate::shared::Shared;
@@ -63,7 +64,13 @@ pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, timeouts: 
     }
     let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
     if !by_key || request.serializable {
-        let mut answer = range(&shared, request.clone(), timeouts).await?;
+        let mut wait = MemoryWait::default();
+        let mut answer = loop {
+            match range(&shared, request.clone(), timeouts.reporting_shortage()).await {
+                Ok(answer) => break answer,
+                Err(status) => wait.after(status, timeouts.deadline).await?,
+            }
+        };
         forget_leases(&request, &mut answer.kvs);
         return Ok(cut(RangeResponse { header: shared.complete(answer.header), ..answer }, ticket));
     }
@@ -150,11 +157,11 @@ impl Walk {
     /// The next keys, without header, `more` and `count`.
     async fn fetch(&mut self) -> Result<RangeResponse, Status> {
         let mut wanted = self.chunk.min(self.left);
-        let mut kvs = Vec::new();
+        let (mut kvs, mut wait, mut wait_until) = (Vec::new(), MemoryWait::default(), None);
         // A chunk can span several regions. It is complete before it is sent, so it can still be read again if a compaction overtakes it.
         while (kvs.len() as i64) < wanted && !self.span.is_empty() {
             let request = RangeRequest { limit: wanted - kvs.len() as i64, ..self.request.clone() };
-            let timeouts = Timeouts::within(self.shared.config.request_timeout);
+            let timeouts = Timeouts::within(self.shared.config.request_timeout).reporting_shortage();
             match next_keys(&self.shared, request, &mut self.span, timeouts).await {
                 Ok(mut next) => kvs.append(&mut next),
                 // These keys may be much larger than those before.
@@ -162,7 +169,8 @@ impl Walk {
                     wanted = (wanted / SHRINK).max(1);
                     self.chunk = wanted;
                 }
-                Err(status) => return Err(status),
+                // It waits only for a single key, so it holds no others meanwhile.
+                Err(status) => wait.after(status, *wait_until.get_or_insert(timeouts.deadline)).await?,
             }
         }
         forget_leases(&self.request, &mut kvs);

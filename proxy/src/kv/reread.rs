@@ -2,20 +2,25 @@
 //! this is how a read waits for memory.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use braid_common::budget::{UNCOUNTED_BYTES, is_refusal, wait_in};
+use braid_common::budget::{UNCOUNTED_BYTES, is_shortage, wait_in};
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
 use braid_store_client::trace::{self, Phase};
 use prost::Message;
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use crate::in_flight::unsent::Unsent;
 use crate::shared::Shared;
 use crate::shared::admit::{Origin, deduct};
+
+/// The limits of the time between two attempts, which doubles.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The attempts of one read. Reads are repeated one at a time: together, each would get a part of what it needs.
 #[derive(Default)]
@@ -24,6 +29,10 @@ pub struct Reread {
     span: Option<(Instant, Instant)>,
     first_of_connection: Option<OwnedMutexGuard<()>>,
     first_of_proxy: Option<OwnedMutexGuard<()>>,
+    /// Whether the last attempt had the turn, and began while others held little.
+    was_alone: bool,
+    /// The time of such attempts and their pauses. Either the read is too large, or a remote store is short of memory, which may pass.
+    spent_alone: Duration,
 }
 
 impl Reread {
@@ -35,18 +44,18 @@ impl Reread {
                     || Origin::with(|origin| origin.client.unsent.allows_large_read()) != Some(false)
                     || answer.encoded_len() < UNCOUNTED_BYTES
             }
-            Err(status) => !is_refusal(status),
+            Err(status) => !is_shortage(status),
         }
     }
 
-    /// Waits for the next attempt, after one that was `begun` then. Its `refusal` is `None` if the connection had no room.
+    /// Waits for the next attempt, after one that was `begun` then. Its `shortage` is `None` if the connection had no room.
     ///
     /// # Errors
     /// The client's deadline has passed, or waiting would not help.
     pub async fn wait(
         &mut self,
         shared: &Shared,
-        refusal: Option<Status>,
+        shortage: Option<Status>,
         begun: Instant,
         metadata: &mut MetadataMap,
     ) -> Result<(), Status> {
@@ -54,17 +63,15 @@ impl Reread {
         let now = Instant::now();
         let (first_begun, deadline) =
             *self.span.get_or_insert_with(|| (begun, shared.timeouts(metadata).client_deadline() - (now - begun)));
-        let was_repeated = self.first_of_proxy.take().is_some();
-        // If others hold little, the read itself is too large.
-        let others_hold_it = if was_repeated { budget.is_tight() } else { budget.held() > budget.limit() / 16 };
-        let has_room = match (&refusal, Origin::with(|origin| Arc::clone(&origin.client.unsent))) {
+        self.first_of_proxy = None;
+        let was_alone = std::mem::take(&mut self.was_alone);
+        let has_room = match (&shortage, Origin::with(|origin| Arc::clone(&origin.client.unsent))) {
             _ if shared.in_flight.is_nearly_full() => false,
-            (Some(_), _) if others_hold_it => {
-                // The budget may stay tight, and still have room for this read.
-                let retry_at = now + (now - first_begun);
-                self.first_of_proxy =
-                    wait_in(&shared.rereads, deadline, || !budget.is_tight() || Instant::now() > retry_at).await;
-                self.first_of_proxy.is_some()
+            (Some(_), _) => {
+                // Others may keep their memory, and still leave room for this read.
+                let retry_at = now + (now - first_begun).clamp(PAUSE_MIN, PAUSE_MAX);
+                (!was_alone || self.pause(shared, now - begun, deadline).await)
+                    && self.take_turn(shared, retry_at, deadline).await
             }
             (None, Some(unsent)) if shared.may_park() => {
                 self.first_of_connection = wait_in(&unsent.reads, deadline, || unsent.allows_large_read()).await;
@@ -73,15 +80,33 @@ impl Reread {
             _ => false,
         };
         if !has_room {
-            let Some(refusal) = refusal else { return Err(budget.refusal().into()) };
-            // A store in this process has counted its own refusal.
-            if trace::with(|trace| trace.round_trip_us > 0) == Some(true) {
-                limits_reached::reached(ClientBound::Memory);
-            }
-            return Err(refusal);
+            limits_reached::reached(ClientBound::Memory);
+            return Err(shortage.unwrap_or_else(|| budget.shortage().into()));
         }
         deduct(metadata, begun.elapsed());
         Ok(())
+    }
+
+    /// Pauses after an attempt that was alone, and `took` so long. Returns false if the read gives up.
+    async fn pause(&mut self, shared: &Shared, took: Duration, deadline: Instant) -> bool {
+        let pause = self.spent_alone.clamp(PAUSE_MIN, PAUSE_MAX);
+        self.spent_alone += took + pause;
+        if self.spent_alone >= shared.config.request_timeout || Instant::now() + pause + took >= deadline {
+            return false;
+        }
+        sleep(pause).await;
+        true
+    }
+
+    /// Waits for the turn, and then until others hold little or `retry_at` has passed. Returns false at `deadline`.
+    async fn take_turn(&mut self, shared: &Shared, retry_at: Instant, deadline: Instant) -> bool {
+        let others_hold_little = || shared.budget().held() <= shared.budget().limit() / 4;
+        // The read with the turn may be stuck, for example at an unresponsive store. Then this one tries without it.
+        let until = deadline.min(Instant::now() + shared.config.request_timeout);
+        self.first_of_proxy =
+            wait_in(&shared.rereads, until, || others_hold_little() || Instant::now() > retry_at).await;
+        self.was_alone = self.first_of_proxy.is_some() && others_hold_little();
+        Instant::now() < deadline
     }
 }
 

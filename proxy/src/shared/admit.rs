@@ -28,6 +28,7 @@ use super::Shared;
 use crate::admission::{BACKLOG_SHARE, Class, Flow, Lane, Rejected, Slot};
 use crate::in_flight::Client;
 use crate::in_flight::unsent::UnsentResponse;
+use crate::kv::memory_wait::RequestMemory;
 
 thread_local! {
     static CURRENT: RefCell<Option<Origin>> = const { RefCell::new(None) };
@@ -64,7 +65,7 @@ pub struct Demand {
 pub struct Admitted {
     pub timeouts: Timeouts,
     slot: Option<Slot>,
-    _charges: [Charge; 2],
+    pub(crate) memory: RequestMemory,
 }
 
 impl Origin {
@@ -153,12 +154,8 @@ impl Shared {
             }
         }
         Origin::with(|origin| origin.client.score().note_begun());
-        // A request that is larger than the share takes most of it.
-        let share =
-            self.request_share.take_for_write(demand.bytes.min(self.request_share.limit() / 5), timeouts.deadline);
-        let share = share.await.map_err(|_| self.budget().shortage())?;
-        let charge = self.budget().take_for_write(demand.bytes, timeouts.deadline).await?;
-        Ok(Admitted { timeouts, slot, _charges: [share, charge] })
+        let memory = RequestMemory::take(self, demand.bytes, timeouts.deadline).await?;
+        Ok(Admitted { timeouts, slot, memory })
     }
 
     /// Pays for a request that arrives or waits. One that could never begin is rejected here.

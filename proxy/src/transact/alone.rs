@@ -23,6 +23,7 @@ use super::Failed;
 use super::apart;
 use super::attempt::{reachable, untold};
 use super::plan::Plan;
+use crate::kv::memory_wait::MemoryWait;
 use crate::kv::range::overtaken;
 use crate::shared::Shared;
 use crate::store_response::unexpected;
@@ -53,14 +54,17 @@ pub async fn run(
         Err(NoAnswer::Failed(status)) => return Err(status.into()),
     };
     let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-    let mut path = Path::default();
-    path.follow(txn, &mut answer);
-    let changed = !path.written.is_empty();
-    match path.read(shared, revision, timeouts).await {
-        Ok(()) => Ok(Some(answer)),
-        Err(why) if changed => Err(untold(revision, &why).into()),
-        Err(why) if overtaken(&why, 0) => Err(Failed::Again("compacted")),
-        Err(why) => Err(why.into()),
+    let mut wait = MemoryWait::default();
+    loop {
+        let mut path = Path::default();
+        path.follow(txn, &mut answer);
+        let changed = !path.written.is_empty();
+        match path.read(shared, revision, timeouts).await {
+            Ok(()) => return Ok(Some(answer)),
+            Err(why) if changed => wait.after(why, timeouts.deadline).await.map_err(|why| untold(revision, &why))?,
+            Err(why) if overtaken(&why, 0) => return Err(Failed::Again("compacted")),
+            Err(why) => return Err(why.into()),
+        }
     }
 }
 

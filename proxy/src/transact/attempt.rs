@@ -37,6 +37,7 @@ use super::locks;
 use super::plan::{self, Part, Plan, PlannedRead, ReadKind, by_region, surely_writes};
 use super::wipe::Segments;
 use super::{Failed, too_large};
+use crate::kv::memory_wait::MemoryWait;
 use crate::kv::range::{is, overtaken, snapshot};
 use crate::kv::replicas;
 use crate::shared::Shared;
@@ -275,8 +276,10 @@ async fn complete(
     let mut answer = filled(answer, Some(revision), revision - 1);
     let (own, before) = (Own::new(own, revision), Bound { revision: revision - 1, compacted: 0 });
     sabotage!(M9, let before = Bound { revision, ..before });
-    let read = apart::present(shared, request, &mut answer, &own, before, timeouts).await;
-    read.map_err(|why| untold(revision, &why))?;
+    let mut wait = MemoryWait::default();
+    while let Err(why) = apart::present(shared, request, &mut answer, &own, before, timeouts).await {
+        wait.after(why, timeouts.deadline).await.map_err(|why| untold(revision, &why))?;
+    }
     Ok(answer)
 }
 
@@ -523,7 +526,7 @@ fn evaluate(
     bound: Bound,
     leases: Leases<'_>,
 ) -> Result<Evaluation, Failed> {
-    let tab = Tab::new(budget);
+    let tab = Tab::for_write(budget, request.encoded_len());
     let context = Context {
         heard: bound.revision,
         heard_is_fresh: true,
@@ -541,6 +544,9 @@ fn evaluate(
         tab.settle().attach_to_result(response);
     }
     match evaluated {
+        Ok(Evaluated::TooLarge) if tab.lacked().is_some_and(|bytes| budget.may_fit(bytes)) => {
+            Err(budget.shortage().into())
+        }
         Ok(Evaluated::TooLarge) if tab.lacked().is_some() => Err(budget.refusal().into()),
         Ok(Evaluated::Read { response, .. }) => Ok(Evaluation::Read(response)),
         Ok(Evaluated::Write { changes, response, .. }) => Ok(Evaluation::Write(changes, state.segments, response)),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use braid_common::budget::{WAITING_FOR_MEMORY, is_refusal};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
 use braid_proto::pb::refusal::Reason;
@@ -319,4 +320,38 @@ async fn many_requests_for_an_unknown_key_ask_placement_once() {
     let answers = futures::future::join_all(requests).await;
     assert!(answers.iter().all(Result::is_ok));
     assert_eq!(cluster.placement.routes_asked(), 1);
+}
+
+fn no_memory() -> Script {
+    Script::Refuse(Reason::Busy(Busy { what: WAITING_FOR_MEMORY.into(), retry_after_ms: 20 }))
+}
+
+#[tokio::test]
+async fn a_write_holds_no_memory_while_it_waits_for_that_of_its_store() {
+    let (cluster, mut client) = warm().await;
+    (0..100).for_each(|_| cluster.world.script(1, no_memory()));
+    let before = cluster.world.reached_so_far();
+    client.timeout = Duration::from_secs(3);
+    let put = tokio::spawn(async move { client.put("k", &"x".repeat(200_000)).await });
+    cluster.world.reached(before, 1).await;
+    while cluster.budget.held() > 0 {
+        tokio::task::yield_now().await;
+    }
+    // It is still being repeated.
+    cluster.world.reached(cluster.world.reached_so_far(), 1).await;
+    assert!(is_refusal(&put.await.expect("no panic").expect_err("the store never has room")));
+}
+
+#[tokio::test]
+async fn a_range_gives_up_its_other_parts_when_one_finds_no_memory() {
+    let cluster = Cluster::local(&["m"]).await;
+    let mut client = cluster.client().await;
+    client.put("a", "1").await.expect("served");
+    client.put("x", "1").await.expect("served");
+    cluster.world.take_calls();
+    cluster.world.script(2, no_memory());
+    assert_eq!(client.range(range("a", "z")).await.expect("served").count, 2);
+    let mut calls = cluster.world.take_calls();
+    calls.sort();
+    assert_eq!(calls, ["s1 r1 read", "s1 r1 read", "s2 r2 read", "s2 r2 read"]);
 }

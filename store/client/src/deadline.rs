@@ -85,6 +85,8 @@ pub struct Timeouts {
     pub restarts: bool,
     /// See [`Self::under_locks`].
     pub holds_locks: bool,
+    /// See [`Self::reporting_shortage`].
+    pub reports_shortage: bool,
 }
 
 impl Timeouts {
@@ -109,6 +111,7 @@ impl Timeouts {
             spare_ms: 0,
             restarts: false,
             holds_locks: false,
+            reports_shortage: false,
         }
     }
 
@@ -134,6 +137,12 @@ impl Timeouts {
     /// can prolong all steps, or stop if its client has left.
     pub fn restarting(self) -> Self {
         Self { restarts: true, ..self }
+    }
+
+    /// The same, but a step for which a store has no memory is not repeated. It fails with a
+    /// [shortage](braid_common::budget::Budget::shortage), so that the caller can release its own memory before it waits.
+    pub fn reporting_shortage(self) -> Self {
+        Self { reports_shortage: true, ..self }
     }
 
     /// The same, but a request that reads pages has all its time for waiting again. The steps before may have used it up by reading.

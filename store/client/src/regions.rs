@@ -18,7 +18,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::{Budget, WAITING_FOR_MEMORY};
 use braid_placement_client::{Detours, PlacementClient};
 use braid_proto::elections::plus_round_trips;
 use braid_proto::error;
@@ -191,6 +191,18 @@ impl RegionClient {
                 timeouts = timeouts.prolonged();
                 if any_replica && timeouts.left_ms() < retry::WIPING_REPORT_MS {
                     return Err(NoAnswer::Failed(retry::still_wiping(route.region)));
+                }
+            }
+            // A last agent's decision is small, and its caller has locks: it is repeated here.
+            if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == WAITING_FOR_MEMORY)
+                && !matches!(ask.op, region_request::Op::Decide(_))
+            {
+                if timeouts.reports_shortage {
+                    return Ok(region_response::Result::Error(self.budget().shortage()));
+                }
+                // A timeout would hide the reason.
+                if Instant::now() + 2 * retry::pause(attempts.count) >= timeouts.deadline {
+                    return Ok(region_response::Result::Error(self.budget().refusal()));
                 }
             }
             match retry::decide(kind, refusal, attempts.count) {

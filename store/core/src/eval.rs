@@ -25,6 +25,7 @@ use braid_proto::pb::{Change, EtcdError, region_response};
 use braid_proto::range::ends_early;
 use braid_proto::span::txn_accesses;
 use braid_world::world;
+use prost::Message as _;
 
 use crate::view::{Damaged, View};
 
@@ -94,6 +95,15 @@ impl Request {
             Self::Put(_) => true,
             Self::DeleteRange(_) => false,
             Self::Txn(txn) => txn_puts(txn),
+        }
+    }
+
+    /// Its size as the client has sent it.
+    pub fn encoded_len(&self) -> usize {
+        match self {
+            Self::Put(put) => put.encoded_len(),
+            Self::DeleteRange(delete) => delete.encoded_len(),
+            Self::Txn(txn) => txn.encoded_len(),
         }
     }
 

@@ -2,26 +2,24 @@
 //! an answer in time. Only some of them run at the same time, because other work needs threads too, such as heartbeats and the reads of
 //! watches that catch up.
 //!
-//! Every read pays for what it collects ([`braid_common::budget`]). One that finds no room gives back what it has, waits briefly, and starts
-//! again. So reads that fit one at a time do not all fail halfway.
+//! Every read pays for what it collects ([`braid_common::budget`]). One that finds no room gives back what it has, and its proxy repeats it.
 
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use braid_common::budget::Tab;
+use braid_common::budget::{Tab, WAITING_FOR_MEMORY};
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionResponse, region_response};
 use braid_rows::Hindrance;
 use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_client::trace::{self, Phase};
-use braid_store_core::pipeline::timed_out;
+use braid_store_core::pipeline::{busy, timed_out};
 use braid_world::world;
-use futures::FutureExt as _;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::cold;
 use crate::engine::{Effort, ReadView, Unread};
@@ -85,36 +83,19 @@ async fn elsewhere<T: Send + 'static>(
             (done, _) => return done,
         }
     }
-    let (asker, budget, deadline) = (Asker::default(), region.shared().cluster.budget(), Instant::now() + waits);
-    let (mut turn, mut waits_until) = (None, None);
-    loop {
-        let (region, keys, waits_on) = (Arc::clone(&region), keys.clone(), asker.waits_on());
-        let slowly = move || {
-            let (asked, tab) = (RequestScope { epoch, keys: &keys }, tab(&region));
-            let found = region.with_read_view(asked, |view| read(&view.paying(&tab), &keys, Effort::While(&waits_on)));
-            (found, tab.lacked(), read)
-        };
-        let (found, lacked, again) = in_time(deadline.saturating_duration_since(Instant::now()), slowly).await?;
-        let (Err(Unanswered::TooMuch), Some(bytes)) = (&found, lacked) else { return found };
-        read = again;
-        let now = Instant::now();
-        // Half of the time is left for reading. The wait may be in vain, because other parts of the same request hold the memory.
-        let until =
-            *waits_until.get_or_insert(now + request_timeout().min(deadline.saturating_duration_since(now) / 2));
-        let room = async {
-            // Nobody waits for room with the turn: the room may be held by a request whose last part needs the turn.
-            while turn.is_none() || budget.wait(bytes).now_or_never().is_none() {
-                turn = None;
-                budget.wait(bytes).await;
-                turn = Some(budget.turn().await);
-            }
-        };
-        let _wait = trace::wait(Phase::Throttle);
-        if now >= until || !budget.may_fit(bytes) || timeout_at(until, room).await.is_err() {
-            let result = Some(region_response::Result::Error(budget.refusal()));
-            return Err(RegionResponse { result, phases: None }.into());
-        }
-    }
+    let asker = Asker::default();
+    let waits_on = asker.waits_on();
+    let slowly = move || {
+        let (asked, tab) = (RequestScope { epoch, keys: &keys }, tab(&region));
+        let found = region.with_read_view(asked, |view| read(&view.paying(&tab), &keys, Effort::While(&waits_on)));
+        let (Err(Unanswered::TooMuch), Some(bytes)) = (&found, tab.lacked()) else { return found };
+        let budget = region.shared().cluster.budget();
+        Err(Unanswered::from(match budget.may_fit(bytes) {
+            true => refusal(busy(WAITING_FOR_MEMORY)),
+            false => RegionResponse { result: Some(region_response::Result::Error(budget.refusal())), phases: None },
+        }))
+    };
+    in_time(waits, slowly).await?
 }
 
 fn tab(region: &RegionPeer) -> Tab<'_> {

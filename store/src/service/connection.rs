@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use braid_common::budget::{Budget, UNCOUNTED_BYTES, WRITE_COPIES};
+use braid_common::budget::{Budget, UNCOUNTED_BYTES, WAITING_FOR_MEMORY, WRITE_COPIES};
 use braid_proto::pb::{
     RegionRequest, RegionResponse, RequestFrame, ResponseFrame, TaggedRequest, TaggedResponse, region_request,
     region_response,
@@ -138,7 +138,7 @@ fn call(local: &dyn RegionService, budget: &Budget, request: RegionRequest) -> B
     match budget.try_take(bytes * WRITE_COPIES) {
         Some(charge) => local.call(request).inspect(move |_| drop(charge)).boxed(),
         // It waits at its proxy, which holds it anyway.
-        None if budget.fits_alone(bytes * WRITE_COPIES) => ready(refusal(busy("waiting for memory"))),
+        None if budget.fits_alone(bytes * WRITE_COPIES) => ready(refusal(busy(WAITING_FOR_MEMORY))),
         None => ready(RegionResponse { result: Some(region_response::Result::Error(budget.refusal())), phases: None }),
     }
 }

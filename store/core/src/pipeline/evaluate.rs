@@ -2,7 +2,7 @@
 //!
 //! This file handles requests of clients. `multi` and `leases` handle the work for transactions over several regions and for leases.
 
-use braid_common::budget::{Charge, Tab};
+use braid_common::budget::{Charge, Tab, WAITING_FOR_MEMORY};
 use braid_proto::error::{CORRUPT, EtcdStatus};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, region_response};
@@ -91,7 +91,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 return Ok(());
             }
         }
-        let tab = Tab::new(&self.lasting.budget);
+        let tab = Tab::for_write(&self.lasting.budget, request.encoded_len());
         let context = Context {
             tab: Some(&tab),
             leases: Leases { attached: Some(self.reign.attached.known()), missing: &head.missing },
@@ -106,6 +106,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let (lacked, charge) = (tab.lacked(), tab.settle());
         let evaluated = self.readable(&mut head.to, evaluated)?;
         match lacked {
+            Some(bytes) if self.lasting.budget.may_fit(bytes) => self.refuse(head.to, busy(WAITING_FOR_MEMORY)),
             Some(_) => self.reply(head.to, region_response::Result::Error(self.lasting.budget.refusal())),
             None => self.evaluated(head, evaluated, charge),
         }
