@@ -78,12 +78,27 @@ pub fn is_auth_failure(reason: &str) -> bool {
 
 /// The error of a watch that the server has ended for this reason. Reasons have the text of an error as Go prints it.
 pub fn cancelled(reason: &str) -> Status {
-    Status::permission_denied(reason.split_once(" desc = ").map_or(reason, |(_, message)| message))
+    match reason.split_once(" desc = ").map_or(reason, |(_, message)| message) {
+        "" => Status::aborted("the server cancelled the watch without a reason"),
+        message if message == error::PERMISSION_DENIED.message => Status::permission_denied(message),
+        message => Status::aborted(message),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use tonic::Code;
+
     use super::*;
+
+    #[test]
+    fn only_a_denied_watch_is_reported_as_a_lack_of_rights() {
+        let denied = cancelled("rpc error: code = PermissionDenied desc = etcdserver: permission denied");
+        assert_eq!(denied.code(), Code::PermissionDenied);
+        let reason = "braid: not enough memory for another watch";
+        let status = cancelled(reason);
+        assert_eq!((status.code(), status.message()), (Code::Aborted, reason));
+    }
 
     #[test]
     fn a_watch_that_was_ended_for_its_token_has_etcds_error() {
