@@ -74,6 +74,8 @@ pub struct ProxyHeard {
     pub held_back: Option<(RegionId, Duration)>,
     /// Limits that have recently made it refuse clients.
     pub bounds_reached: Vec<ClientBound>,
+    /// The client that has too many watches or idle streams; empty if unknown.
+    pub leaking_client: String,
     /// Whether a backup is being restored through it.
     pub restoring: bool,
     /// Stores that do not answer its requests.
@@ -346,6 +348,7 @@ impl Presence {
             certificate: beat.certificate.clone(),
             held_back: (beat.held_back_ms > 0).then_some(held_back),
             bounds_reached: beat.bounds_reached().collect(),
+            leaking_client: beat.leaking_client.clone(),
             restoring: beat.restoring,
             unanswering: beat.unanswering_stores.iter().copied().map(StoreId).collect(),
             has_stopped: beat.has_stopped,

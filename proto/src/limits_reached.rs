@@ -1,6 +1,7 @@
 //! Which limits have recently turned clients away. Heartbeats report that to placement, and `braid admin health` shows it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use braid_world::world;
 use tonic::Status;
@@ -24,6 +25,16 @@ const ALL: [ClientBound; 8] = [
 
 /// When each limit last turned a client away, in milliseconds since 1970; 0: never.
 static REACHED: [AtomicU64; ALL.len()] = [const { AtomicU64::new(0) }; ALL.len()];
+
+/// See [`leaking_client`].
+static LEAKING: Mutex<Option<LeakingClient>> = Mutex::new(None);
+
+struct LeakingClient {
+    name: String,
+    open: usize,
+    /// In milliseconds since 1970.
+    rejected_at: u64,
+}
 
 /// Records that `bound` has turned a client away. Returns whether this has not happened for a while, so that it is worth a log line.
 pub fn reached(bound: ClientBound) -> bool {
@@ -51,6 +62,21 @@ pub fn reached_lately() -> Vec<ClientBound> {
     ALL.into_iter().filter(|bound| is_news(REACHED[*bound as usize].load(Ordering::Relaxed), now)).collect()
 }
 
+/// Records that the connection from `address` was rejected because it has `open` watches or idle streams.
+pub fn note_leaking_client(address: &str, user: Option<&str>, open: usize) {
+    let (mut worst, now) = (LEAKING.lock().unwrap_or_else(PoisonError::into_inner), world::unix_ms());
+    if worst.as_ref().is_none_or(|worst| open >= worst.open || !is_news(worst.rejected_at, now)) {
+        let name = user.map_or_else(|| address.to_owned(), |user| format!("user {user:?} at {address}"));
+        *worst = Some(LeakingClient { name, open, rejected_at: now });
+    }
+}
+
+/// Of those connections in the last minute, the one with the most.
+pub fn leaking_client() -> Option<String> {
+    let worst = LEAKING.lock().unwrap_or_else(PoisonError::into_inner);
+    worst.as_ref().filter(|worst| is_news(worst.rejected_at, world::unix_ms())).map(|worst| worst.name.clone())
+}
+
 /// Whether `then` is in the last minute. A time far ahead of `now` is an old one: the clock was set back since.
 fn is_news(then: u64, now: u64) -> bool {
     now.abs_diff(then) <= NEWS_MS
@@ -67,6 +93,14 @@ mod tests {
         assert!(reached(ClientBound::Resting));
         assert!(!reached(ClientBound::Resting));
         assert_eq!(reached_lately(), [ClientBound::Resting]);
+    }
+
+    #[test]
+    fn the_client_with_the_most_watches_is_named() {
+        note_leaking_client("10.0.0.1:1", None, 10);
+        note_leaking_client("10.0.0.2:2", Some("a"), 900);
+        note_leaking_client("10.0.0.3:3", None, 20);
+        assert_eq!(leaking_client().as_deref(), Some("user \"a\" at 10.0.0.2:2"));
     }
 
     #[test]

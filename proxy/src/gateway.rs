@@ -82,7 +82,13 @@ pub async fn answer(
     let deadline = deadline(call.headers());
     let mut answers = Answers::new(front.grpc(call), deadline, budget.clone());
     let first = std::future::poll_fn(|context| answers.poll_next(context)).await;
-    if route.gives_stream { lines(route, first, answers) } else { whole(route, first, budget) }
+    let response = if route.gives_stream { lines(route, first, answers) } else { whole(route, first, budget) };
+    // A response of known length is a single chunk.
+    let is_chunked = hyper::body::Body::size_hint(response.body()).exact().is_none();
+    match deadline {
+        Some(deadline) if is_chunked => response.map(|body| front.client().expiry.add(body, None, deadline)),
+        _ => response,
+    }
 }
 
 /// The gRPC call for a request with these messages.

@@ -2,6 +2,9 @@
 //!
 //! Active requests and idle streams are counted separately. A watch, a keep-alive stream or a wait for a lock only takes a few kilobytes of
 //! memory while it exists. What requests hold beyond that is paid for in [`braid_common::budget`].
+//!
+//! The shared limits of idle streams and of watches have a reserve beyond them. A connection may use it while it has fewer than the reserve
+//! has left. So one that leaks them locks out only itself, and each further one takes at most half of the rest.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,11 +21,18 @@ use tonic::Status;
 use crate::admission::Flow;
 use crate::config::ProxyConfig;
 
+pub(crate) mod expiry;
 mod flood;
 pub(crate) mod unsent;
 
+use expiry::Expiry;
 use flood::FloodScore;
 use unsent::Unsent;
+
+/// The reserve is the limit divided by this.
+const RESERVE_SHARE: usize = 8;
+/// A rejected client is reported as the cause if it has more than a shared limit divided by this.
+const CAUSE_SHARE: usize = 32;
 
 /// A counter of requests in progress, with a limit.
 #[derive(Debug)]
@@ -45,9 +55,22 @@ impl InFlight {
 
     /// Starts one; `None` if there are too many.
     pub fn begin(self: &Arc<Self>) -> Option<Ticket> {
+        self.begin_below(self.max)
+    }
+
+    /// The same, but it may use the reserve. [`Client::may_rest`] or [`Client::begin_watch`] must have allowed it.
+    pub fn begin_with_reserve(self: &Arc<Self>) -> Option<Ticket> {
+        self.begin_below(self.max_with_reserve())
+    }
+
+    fn max_with_reserve(&self) -> usize {
+        self.max.saturating_add(self.max / RESERVE_SHARE)
+    }
+
+    fn begin_below(self: &Arc<Self>, max: usize) -> Option<Ticket> {
         let ticket = Ticket { of: Arc::clone(self) };
         // Dropping the ticket of a refused request corrects the count.
-        (self.count.fetch_add(1, Ordering::Relaxed) < self.max).then_some(ticket)
+        (self.count.fetch_add(1, Ordering::Relaxed) < max).then_some(ticket)
     }
 
     pub fn count(&self) -> usize {
@@ -75,11 +98,14 @@ impl Drop for Ticket {
 pub struct Client {
     requests: Arc<InFlight>,
     resting: Arc<InFlight>,
-    /// Its address, for the log.
-    from: String,
+    /// Its watches on all streams.
+    watches: Arc<InFlight>,
+    /// Its address.
+    pub(crate) from: String,
     /// Its requests without a user.
     pub(crate) flow: Flow,
     pub(crate) unsent: Arc<Unsent>,
+    pub(crate) expiry: Arc<Expiry>,
     score: Mutex<FloodScore>,
 }
 
@@ -89,7 +115,9 @@ impl Client {
         let requests = InFlight::new(config.max_in_flight_of_client);
         let flow = Flow::new(from.rsplit_once(':').map_or(&from, |(host, _)| host), world::draw());
         let resting = InFlight::new(config.max_resting_of_client);
-        Arc::new(Self { requests, resting, from, flow, unsent: Unsent::new(budget.clone()), score: Mutex::default() })
+        let watches = InFlight::new(usize::MAX);
+        let (unsent, expiry) = (Unsent::new(budget.clone()), Expiry::new(budget.clone()));
+        Arc::new(Self { requests, resting, watches, from, flow, unsent, expiry, score: Mutex::default() })
     }
 
     /// The number of its requests that are in progress or wait.
@@ -119,9 +147,41 @@ impl Client {
         own.begin().ok_or_else(|| self.refuses(bound, own.max))
     }
 
+    /// Whether it may add an idle stream to `all`. Records a rejection.
+    pub fn may_rest(&self, all: &InFlight) -> bool {
+        self.may_add(self.resting.count(), all, ClientBound::Resting, None)
+    }
+
+    /// Counts a watch of `user` here and in `all`, or records a rejection.
+    pub fn begin_watch(&self, all: &Arc<InFlight>, user: Option<&str>) -> Option<[Ticket; 2]> {
+        if !self.may_add(self.watches.count(), all, ClientBound::Memory, user) {
+            return None;
+        }
+        Some([all.begin_with_reserve()?, self.watches.begin()?])
+    }
+
+    /// Whether it may have more than its `own` of `all`. A rejection that it has not caused is recorded as `bound`.
+    fn may_add(&self, own: usize, all: &InFlight, bound: ClientBound, user: Option<&str>) -> bool {
+        let count = all.count();
+        if count < all.max || count + own < all.max_with_reserve() {
+            return true;
+        }
+        if own <= all.max / CAUSE_SHARE {
+            limits_reached::turned_away(bound);
+            return false;
+        }
+        limits_reached::note_leaking_client(&self.from, user, own);
+        if limits_reached::reached(ClientBound::RestingOfOne) {
+            tracing::warn!(from = self.from, user, open = own, "a connection has too many watches or streams open");
+        }
+        false
+    }
+
     fn refuses(&self, bound: ClientBound, max: usize) -> Status {
         if bound == ClientBound::RequestsOfOne {
             self.score().note_refused(Instant::now());
+        } else {
+            limits_reached::note_leaking_client(&self.from, None, max);
         }
         let has = match bound {
             ClientBound::RestingOfOne => "watches, keep-alives and lock waits: cancel those that are no longer needed",
@@ -137,7 +197,20 @@ impl Client {
 
 #[cfg(test)]
 mod tests {
+    use braid_proto::id::ClusterId;
+
     use super::*;
+
+    #[test]
+    fn each_client_that_leaks_watches_leaves_some_for_the_next() {
+        let (config, all) = (ProxyConfig::new(ClusterId(1), 1, "p1"), InFlight::new(800));
+        let clients = [(); 3].map(|()| Client::new(&config, &Budget::default(), String::new()));
+        let leak = |client: &Arc<Client>| std::iter::from_fn(|| client.begin_watch(&all, None)).collect::<Vec<_>>();
+        let leaked = clients.each_ref().map(leak);
+        assert_eq!(leaked.each_ref().map(Vec::len), [800, 50, 25]);
+        drop(leaked);
+        assert_eq!((all.count(), clients[0].watches.count()), (0, 0));
+    }
 
     #[test]
     fn counts_and_refuses_beyond_the_bound() {

@@ -104,7 +104,7 @@ impl Lease for LeaseService {
         if require_leader && !self.shared.presence.has_leader().await {
             return Err(error::NO_LEADER.into());
         }
-        let ticket = self.shared.resting.begin().ok_or_else(|| too_many(ClientBound::Resting))?;
+        let ticket = self.shared.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let credentials = Credentials::of(&request);
         let requests = Allowed::new(request.into_inner(), Arc::clone(&self.shared), credentials);
         Ok(Response::new(keep_alive::open(&self.shared, requests, require_leader, self.stopped.clone(), ticket)))

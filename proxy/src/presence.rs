@@ -271,6 +271,7 @@ impl Presence {
             held_back_ms: held_back.map_or(0, |held_back| held_back.held.as_millis() as u64),
             backups: self.backups.lock().say(Instant::now()),
             bounds_reached: limits_reached::reached_lately().into_iter().map(Into::into).collect(),
+            leaking_client: limits_reached::leaking_client().unwrap_or_default(),
             restoring: self.restores.load(Ordering::Relaxed) > 0,
             unanswering_stores: self.regions.unanswering(UNANSWERED_FOR).into_iter().map(|store| store.0).collect(),
             ..self.request.clone()

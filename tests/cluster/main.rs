@@ -113,6 +113,7 @@ mod restart;
 mod serializability;
 mod slow;
 mod space;
+mod stalled_clients;
 mod stalls;
 mod startup;
 mod tls;

@@ -86,6 +86,15 @@ impl Unsent {
 }
 
 impl UnsentResponse {
+    /// Whether it and its connection hold enough memory to be worth an [expiry](super::expiry).
+    pub fn should_expire(&self) -> bool {
+        if self.large_reads == 0 && self.others < UNCOUNTED_BYTES + STREAM_BYTES {
+            return false;
+        }
+        let sums = self.of.sums.lock();
+        sums.large_reads + sums.others > SMALL_BYTES
+    }
+
     /// Keeps counting until the last byte of `body` is dropped.
     pub fn attach(self, body: Body) -> Body {
         Body::new(Counted(body, Arc::new(self)))

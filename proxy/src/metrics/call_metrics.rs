@@ -177,8 +177,8 @@ pub struct Call {
     all: Arc<CallMetrics>,
     method: usize,
     begun: Instant,
-    /// Its deadline is below [`CLIENT_TIMEOUT_MIN`].
-    is_hasty: bool,
+    /// How long its client waits.
+    timeout: Option<Duration>,
     ended: bool,
 }
 
@@ -242,8 +242,7 @@ impl CallMetrics {
         if method.kind != Kind::BothStream {
             method.received().increment(1);
         }
-        let is_hasty = timeout_of(headers).is_some_and(|timeout| timeout < CLIENT_TIMEOUT_MIN);
-        Call { all: Arc::clone(self), method: index, begun: Instant::now(), is_hasty, ended: false }
+        Call { all: Arc::clone(self), method: index, begun: Instant::now(), timeout: timeout_of(headers), ended: false }
     }
 
     fn by_client(&self, version: Option<&HeaderValue>, streams: bool) -> &Counter {
@@ -265,6 +264,11 @@ impl Call {
 
     pub fn begun(&self) -> Instant {
         self.begun
+    }
+
+    /// When its client stops waiting.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.begun.checked_add(self.timeout?)
     }
 
     /// Whether it is the work of an application, rather than that of an operator.
@@ -289,7 +293,8 @@ impl Call {
         let method = &self.all.methods[self.method];
         let Some(series) = method.series.filter(|_| !method.is_served(code)) else { return };
         let reason = reason(code, message).to_owned();
-        let is_impatient = self.is_hasty || (code == Code::Cancelled && self.took() < CLIENT_TIMEOUT_MIN);
+        let is_hasty = self.timeout.is_some_and(|timeout| timeout < CLIENT_TIMEOUT_MIN);
+        let is_impatient = is_hasty || (code == Code::Cancelled && self.took() < CLIENT_TIMEOUT_MIN);
         let is_mistake = is_mistake(code, message, is_impatient);
         let failure = Failure { code: code_name(code).to_owned(), reason, is_mistake, calls: 1, ..names() };
         self.all.recent.explain(series, failure);

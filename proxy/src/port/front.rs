@@ -117,6 +117,11 @@ impl Front {
         Arc::clone(&self.turns)
     }
 
+    /// The client of this connection.
+    pub(crate) fn client(&self) -> Arc<Client> {
+        Arc::clone(&self.client)
+    }
+
     /// The metrics of the calls of all connections.
     pub fn call_metrics(&self) -> Arc<CallMetrics> {
         Arc::clone(&self.call_metrics)
@@ -173,6 +178,9 @@ impl Front {
         if let Some(caller) = &self.caller {
             request.extensions_mut().insert(caller.clone());
         }
+        if counted.rests() {
+            request.extensions_mut().insert(self.client());
+        }
         let origin = counted.is_queued().then(|| Origin {
             client: Arc::clone(&self.client),
             backlog: self.budget.backlog(),
@@ -195,10 +203,13 @@ impl Front {
     fn place(&self, call: &call_metrics::Call) -> Result<Place, Status> {
         let of_client = self.client.begin(call.rests())?;
         let shared = &self.services.shared;
+        if call.rests() && !self.client.may_rest(&shared.resting) {
+            return Err(error::TOO_MANY_REQUESTS.into());
+        }
         let of_all = match (call.rests(), call.streams()) {
             // Its service counts a stream among the idle ones when it starts. Until then, it takes any free place.
-            (true, true) => shared.in_flight.begin().or_else(|| shared.resting.begin()),
-            (true, false) => shared.resting.begin(),
+            (true, true) => shared.in_flight.begin().or_else(|| shared.resting.begin_with_reserve()),
+            (true, false) => shared.resting.begin_with_reserve(),
             (false, _) => shared.in_flight.begin(),
         };
         let of_all = of_all.ok_or_else(|| match call.rests() {
@@ -418,11 +429,17 @@ impl Future for FrontFuture {
     type Output = Result<Response<Body>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { recording, origin, answer, .. } = &mut *self;
+        let Self { call, recording, origin, answer } = &mut *self;
         let mut answer =
             large::written(ready!(recording.enter(|| Origin::enter(origin, || answer.as_mut().poll(context))))?);
-        if let Some(response) = origin.as_mut().and_then(|origin| origin.response.take()) {
-            answer = answer.map(|body| response.attach(body));
+        if let Some(origin) = origin
+            && let Some(response) = origin.response.take()
+        {
+            let deadline = call.as_ref().filter(|_| response.should_expire()).and_then(|call| call.counted.deadline());
+            answer = answer.map(|body| match deadline {
+                Some(deadline) => origin.client.expiry.add(body, Some(response), deadline),
+                None => response.attach(body),
+            });
         }
         let Some(Call { counted, place, slow }) = self.call.take() else { return Poll::Ready(Ok(answer)) };
         make_retryable(&counted, answer.headers_mut());
@@ -436,10 +453,15 @@ impl Future for FrontFuture {
             Some(code) => counted.end(code),
             None if counted.streams() => {
                 let (ticket, sent) = (place.map(|place| place.of_client), counted.sent());
+                let expiry = self.origin.as_ref().map(|origin| Arc::clone(&origin.client.expiry));
+                let deadline = counted.deadline();
                 answer = answer.map(|body| {
                     let body = MessageCounter::new(body, sent);
                     Body::new(Streaming { body, counted: Some(counted), origin: self.origin.take(), _ticket: ticket })
                 });
+                if let Some((expiry, deadline)) = expiry.zip(deadline) {
+                    answer = answer.map(|body| expiry.add(body, None, deadline));
+                }
             }
             // A unary call that has begun its response has succeeded.
             None => counted.end(Code::Ok),

@@ -12,6 +12,7 @@ use std::io;
 use std::time::Duration;
 
 use braid_tls::{Accepted, Socket};
+use futures::future::{Aborted, abortable};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
@@ -145,14 +146,18 @@ pub async fn converse(
 ) {
     let (executor, budget) = (ConnectionExecutor::default(), PollBudget::default());
     let builder = builder(executor.clone(), terms);
-    let (next, turns) = (Next::default(), front.turns());
+    let (next, turns, client) = (Next::default(), front.turns(), front.client());
     let front = front.on(&budget, next.clone());
     let stream = MendAuthority::new(ReadLimited::new(stream, budget.clone()));
     let stream = WriteBuffer::new(Shedding::new(stream, front.clone().on(&budget, Next::default())));
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), front);
     let connection = budget.clone().run(watcher.watch(connection), || executor.take_caught_up());
-    if let Err(error) = executor.clone().run(&turns, connection).await {
-        tracing::debug!(%error, "connection failed");
+    let (connection, close) = abortable(connection);
+    client.expiry.set_connection(close);
+    match executor.clone().run(&turns, connection).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(%error, "connection failed"),
+        Err(Aborted) => tracing::warn!(from = client.from, "closed a connection with overdue, unread responses"),
     }
     budget.run(next.run(), || true).await;
 }

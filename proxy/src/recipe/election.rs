@@ -59,7 +59,7 @@ impl Election for ElectionService {
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<Self::ObserveStream>, Status> {
         let by = self.0.by(&request).await?;
-        let ticket = self.0.shared.resting.begin().ok_or_else(|| too_many(ClientBound::Resting))?;
+        let ticket = self.0.shared.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let observer = Observer {
             recipes: Arc::clone(&self.0),
             prefix: prefix(&request.get_ref().name),

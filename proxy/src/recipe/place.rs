@@ -48,7 +48,7 @@ impl Place {
         let lease = recipes.lease(lease, by).await?;
         let (recipes, prefix, by) = (Arc::clone(recipes), prefix(name), by.clone());
         // Counted in addition to its request, which ends when the caller goes away, while this goes on.
-        let ticket = recipes.shared.resting.begin().ok_or_else(|| too_many(ClientBound::Resting))?;
+        let ticket = recipes.shared.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         // In a task of its own: a caller that goes away while its key is being put must not leave it behind.
         let taken = tokio::spawn(async move {
             let _ticket = ticket;

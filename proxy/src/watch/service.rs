@@ -41,7 +41,7 @@ use crate::auth::viewer::Viewer;
 use crate::auth::{Credentials, RightsAge};
 use crate::capabilities::GZIP;
 use crate::config::ProxyConfig;
-use crate::in_flight::{InFlight, too_many};
+use crate::in_flight::{Client, InFlight, too_many};
 use crate::shared::Shared;
 use body::{Responses, Streams};
 use stream::{Gauges, WatchStream};
@@ -137,7 +137,7 @@ impl WatchService {
         let gauges = Gauges::default();
         meters::show();
         let streams = Streams::start(budget.clone());
-        let memory = Memory { watches: InFlight::new(budget.limit() / WATCH_BYTES), budget };
+        let memory = Memory { watches: InFlight::new(budget.limit() / WATCH_BYTES), budget, client: None };
         Self(Arc::new(Parts { source, outside, settings, resting, stopped, names, gauges, memory, streams }))
     }
 
@@ -163,13 +163,14 @@ impl WatchService {
             return Err(error::NO_LEADER.into());
         }
         let viewer = parts.outside.viewer(request.metadata().as_ref(), request.extensions().get()).await?;
-        let ticket = parts.resting.begin().ok_or_else(|| too_many(ClientBound::Resting))?;
+        let ticket = parts.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let (metadata, extensions, requests) = request.into_parts();
+        let client = extensions.get::<Arc<Client>>().cloned();
         let reads_held_history = metadata.contains_key(HELD_HISTORY);
         if reads_held_history {
             parts.outside.require_root(tonic::Request::from_parts(metadata, extensions, ())).await?;
         }
-        Ok(WatchStream::new(parts, requests.boxed(), viewer, require_leader, reads_held_history, ticket))
+        Ok(WatchStream::new(parts, requests.boxed(), viewer, require_leader, reads_held_history, ticket, client))
     }
 }
 

@@ -50,7 +50,7 @@ use super::batch::{Batch, View};
 use super::wire::Response;
 use super::{SubscriptionId, Wanted};
 use crate::auth::viewer::Viewer;
-use crate::in_flight::{InFlight, Ticket};
+use crate::in_flight::{Client, InFlight, Ticket};
 use outbox::{Delivery, Outbox, PILE, REVISIONS_MAX};
 use progress::{Progress, Report};
 
@@ -84,13 +84,15 @@ pub struct Limits {
     pub fragment_bytes: usize,
 }
 
-/// What all streams of a proxy share.
+/// What a stream shares with others.
 #[derive(Clone, Debug)]
 pub struct Memory {
     /// Counts their events.
     pub budget: Budget,
     /// Counts their watches.
     pub watches: Arc<InFlight>,
+    /// Its connection, which the client port always provides. Without one, watches are not counted.
+    pub client: Option<Arc<Client>>,
 }
 
 /// The purpose of a [`Order::WaitFor`].
@@ -144,7 +146,7 @@ struct Watch {
     stalled: bool,
     /// The watched range; kept only while its start may be in the future.
     ahead: Option<Box<KeyRange>>,
-    _ticket: Option<Ticket>,
+    _tickets: Option<Box<[Ticket; 2]>>,
     /// For long keys.
     _charge: Option<Box<Charge>>,
 }
@@ -534,9 +536,10 @@ impl Session {
             Ok(id) => id,
             Err(reason) => return self.refuse(reason, bound.revision),
         };
-        let ticket = self.memory.as_ref().map(|memory| memory.watches.begin());
-        if let Some(None) = ticket {
-            limits_reached::reached(ClientBound::Memory);
+        let user = self.sight.as_ref().and_then(|sight| sight.viewer.name());
+        let begin = |memory: &Memory| Some(memory.client.as_ref()?.begin_watch(&memory.watches, user.as_deref()));
+        let tickets = self.memory.as_ref().and_then(begin);
+        if let Some(None) = tickets {
             return self.refuse(TOO_MANY, bound.revision);
         }
         // The range is kept here and at its source.
@@ -569,7 +572,7 @@ impl Session {
             idle: true,
             stalled: false,
             ahead: (request.start_revision > next).then(|| Box::new(range.clone())),
-            _ticket: ticket.flatten(),
+            _tickets: tickets.flatten().map(Box::new),
             _charge: charge.filter(|_| bytes >= UNCOUNTED_BYTES).map(Box::new),
         };
         self.subscribe(watch, Wanted { range, start, prev_kv: request.prev_kv });

@@ -128,3 +128,15 @@ async fn a_client_that_ends_no_watches_keeps_only_itself_out() {
     }
     watch(&forgetful).await.expect("it has ended one");
 }
+
+#[tokio::test]
+async fn a_connection_that_takes_all_streams_leaves_the_reserve_to_others() {
+    let cluster = Cluster::start(World::new(&[]), &[1, 2, 3], HashMap::new(), |config| config.max_resting = 32).await;
+    let (mut leaking, mut leaked) = (WatchClient::new(cluster.channel().await), Vec::new());
+    while let Ok(stream) = leaking.watch(tokio_stream::pending::<WatchRequest>()).await {
+        leaked.push(stream);
+    }
+    assert_eq!(leaked.len(), 32);
+    let response = next(&mut open(&cluster, vec![create(0, "")]).await).await;
+    assert!(response.created && !response.canceled, "{response:?}");
+}

@@ -183,8 +183,10 @@ async fn health_knows_broken_invariants_and_watches_that_wait() {
     let unanswered = ProxyHeartbeatRequest { unanswering_stores: vec![store, 99], ..proxy(52) };
     group.proxy_beat(unanswered).await;
     let crowded = vec![ClientBound::Requests.into(), ClientBound::RestingOfOne.into()];
-    group.proxy_beat(ProxyHeartbeatRequest { bounds_reached: crowded, ..proxy(51) }).await;
+    let leaking_client = "10.0.0.7:4711".to_owned();
+    group.proxy_beat(ProxyHeartbeatRequest { bounds_reached: crowded, leaking_client, ..proxy(51) }).await;
     let found = findings().await;
+    assert_eq!(about(&found, "check 10.0.0.7:4711 for a leak"), 1, "{found:?}");
     assert_eq!(
         (
             about(&found, "x51 rejects requests, because it has reached its limit"),

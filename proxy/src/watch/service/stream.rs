@@ -30,9 +30,9 @@ use super::leader::LeaderWatch;
 use super::meters::{SendTimer, WatchLoad};
 use super::{Outside, Parts};
 use crate::auth::viewer::Viewer;
-use crate::in_flight::Ticket;
+use crate::in_flight::{Client, Ticket};
 use crate::watch::batch::Batch;
-use crate::watch::session::{Order, Purpose, Session};
+use crate::watch::session::{Memory, Order, Purpose, Session};
 use crate::watch::wire::{FRAME_BYTES, Frame, Response};
 use crate::watch::{Receiver, Source, SubscriptionId};
 
@@ -206,13 +206,14 @@ impl WatchStream {
         require_leader: bool,
         reads_held_history: bool,
         ticket: Ticket,
+        client: Option<Arc<Client>>,
     ) -> Self {
         let rights = viewer.as_ref().map(|viewer| changes(viewer.changes()).boxed());
         let viewer = viewer.map(Arc::new);
         let load = WatchLoad::new(viewer.clone());
         let session = Session::new(parts.settings.limits, Arc::clone(&parts.names))
             .for_viewer(viewer)
-            .within(parts.memory.clone());
+            .within(Memory { client, ..parts.memory.clone() });
         let state = State { session, load, waker: None, queued_bytes: 0 };
         parts.gauges.streams.increment(1.0);
         let progress_interval = jittered(parts.settings.progress_interval);

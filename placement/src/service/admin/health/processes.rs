@@ -82,7 +82,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             ));
         }
         for bound in &proxy.bounds_reached {
-            turned_away(&proxy.member.name, *bound, found);
+            turned_away(&proxy.member.name, *bound, &proxy.leaking_client, found);
         }
     }
     for Process { who, broken: times, .. } in all(scene).into_iter().filter(|process| process.broken > 0) {
@@ -100,8 +100,9 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
 
 /// A limit for a single client affects only the client that requests too much, so it is a warning. A limit for all clients also affects
 /// those that request little.
-fn turned_away(who: &str, bound: ClientBound, found: &mut Findings) {
+fn turned_away(who: &str, bound: ClientBound, leaking_client: &str, found: &mut Findings) {
     let log = format!("the log of {who} has its address");
+    let leak = if leaking_client.is_empty() { log.clone() } else { format!("check {leaking_client} for a leak") };
     match bound {
         ClientBound::Requests => found.error(Kind::LimitReached, format!(
             "{who} rejects requests, because it has reached its limit of concurrent requests: spread clients over more servers, or add \
@@ -130,7 +131,7 @@ fn turned_away(who: &str, bound: ClientBound, found: &mut Findings) {
             found.warning(Kind::LimitReached, format!("{who} rejects requests from a client that has too many in progress: {log}"));
         }
         ClientBound::RestingOfOne => found.warning(Kind::LimitReached, format!(
-            "{who} rejects watches, keep-alives and locks from a client that has too many open and closes none: {log}"
+            "{who} rejects watches, keep-alives and locks from a client that has too many open and closes none: {leak}"
         )),
     }
 }
