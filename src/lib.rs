@@ -75,7 +75,12 @@ fn start(cli: Cli) -> Result<ExitCode> {
             braid_store::engine::use_tiny_levels();
         }
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if cli.command.process().is_some() {
+        // Only workers park. `on_thread_start` would also register the threads for blocking work.
+        builder.on_thread_park(braid_world::cpu_saturation::register_thread);
+    }
+    let runtime = builder
         .worker_threads(threads::for_requests(&cli.command, threads::cores()))
         .enable_all()
         .build()

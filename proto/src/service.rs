@@ -11,7 +11,9 @@ use futures::stream::BoxStream;
 
 use crate::etcd::etcdserverpb::RangeRequest;
 use crate::id::RegionId;
-use crate::pb::{NumberAnswer, NumberRequest, RegionEpoch, RegionRequest, RegionResponse, WatchFeed, WatchOrder};
+use crate::pb::{
+    NumberAnswer, NumberRequest, RegionEpoch, RegionRequest, RegionResponse, Saturation, WatchFeed, WatchOrder,
+};
 
 /// A future that owns what it needs.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + 'static>>;
@@ -21,6 +23,11 @@ pub trait RegionService: Send + Sync + 'static {
     /// Serves one request. There is always a response: refusals, timeouts and lost connections are part of it, and a write whose outcome is
     /// unknown gets `Refusal::unknown`.
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse>;
+
+    /// The store's resources that are exhausted at the moment. Cheap, and takes no region's lock.
+    fn saturation(&self) -> Saturation {
+        Saturation::default()
+    }
 
     /// Has a replica that does not lead serve a linearizable range, if that costs less than a read at the leader; `None`: it does not. If
     /// it answers anything but a range, ask the leader.

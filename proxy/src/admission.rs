@@ -1,13 +1,14 @@
-//! Admission control: limits the calls in progress, queues the others fairly, and rejects those that run out of time in the queue.
+//! Admission control: while a resource is saturated, limits the calls in progress that need it, queues the others fairly, and rejects those
+//! that run out of time in the queue.
 //!
 //! ```text
-//!            ┌─ below the limit ───────────► in progress ─► `Slot` is dropped ─► `limit` adapts
+//!            ┌─ below the `limit` ─────────► in progress ─► it ends or waits for a lock ─► its slot is free
 //!   enter ───┴─ `queue` ─┬─ its turn ───────────┘
 //!                        └─ its deadline nears: rejected
 //! ```
 //!
-//! Each store has a *lane* for each [`Class`] of calls, so a flooded store or a slow class delays no other. A lane rejects by prediction
-//! only once its queue has lasted (`docs/decisions/0009-flow-control.md`).
+//! Each store has a *lane* for each [`Class`] of calls, so a flooded store or a slow class delays no other. Only measured [`Saturation`]
+//! closes a lane; the latency of calls is no input (`docs/decisions/0009-flow-control.md`).
 
 mod limit;
 mod queue;
@@ -16,28 +17,33 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Wake;
 use std::time::Duration;
 
 use braid_proto::id::StoreId;
+use braid_proto::pb::Saturation;
 use braid_store_client::trace;
 use braid_world::batch;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use limit::{LIMIT_MIN, Limit, Sample};
-pub use limit::{OVERLOAD_MEMORY, TARGET};
+use limit::{CallOutcome, LIMIT_MIN, Limit};
+pub use limit::{OVERLOAD_MEMORY, PERIOD};
 pub use queue::Flow;
 use queue::{FairQueue, Place};
 
-/// How many gets or writes an idle lane begins at once.
+/// So many gets or small writes are no significant load.
 pub const BURST: usize = 256;
 /// A backlog is more than a burst once it is older than this part of a call's time.
 pub const BACKLOG_SHARE: u32 = 4;
 /// A flood's shortest queue is this part of the limit. A call that begins at once costs less CPU than one that is queued first.
 const FLOOD_QUEUE_SHARE: usize = 4;
+/// How often a lane with calls reads the saturation.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Calls of one class cost about the same, and wait for the same things.
+/// Calls of one class cost about the same, and need the same resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
     Write,
@@ -56,11 +62,17 @@ pub enum Rejected {
     Stalled,
 }
 
-#[derive(Default)]
-pub struct Admission(RwLock<BTreeMap<(StoreId, Class), Arc<Lane>>>);
+type SaturationSource = Arc<dyn Fn(StoreId) -> Saturation + Send + Sync>;
+
+pub struct Admission {
+    lanes: RwLock<BTreeMap<(StoreId, Class), Arc<Lane>>>,
+    saturation: SaturationSource,
+}
 
 pub struct Lane {
+    store: StoreId,
     class: Class,
+    saturation: SaturationSource,
     state: Mutex<State>,
 }
 
@@ -68,6 +80,9 @@ struct State {
     limit: Limit,
     /// Each call is sent the period in which it begins.
     queue: FairQueue<oneshot::Sender<u64>>,
+    next_check: Instant,
+    /// The store for which the last call waited longest. Multi-region calls and lease calls need other stores than that of their lane.
+    last_store: StoreId,
     /// When the lane last served a call or was idle, and when a call was last rejected.
     served: Option<Instant>,
     rejected: Option<Instant>,
@@ -75,13 +90,22 @@ struct State {
     queued_since: Option<Instant>,
 }
 
-/// A call in progress. Dropping it reports the waits in the current [trace].
+/// A call in progress.
 pub struct Slot {
     lane: Arc<Lane>,
     period: u64,
+    /// `None` if the lane was open, where slots soon expire anyway.
+    early_release: Option<Arc<EarlyRelease>>,
     begun: Instant,
     deadline: Instant,
     is_served: bool,
+}
+
+/// Releases a slot when its call begins to wait for a lock.
+struct EarlyRelease {
+    lane: Arc<Lane>,
+    period: u64,
+    is_released: AtomicBool,
 }
 
 /// A call in the queue. Dropping it takes the call out.
@@ -91,23 +115,46 @@ struct Queued<'a> {
     turn: oneshot::Receiver<u64>,
 }
 
+impl Class {
+    fn needs(self, saturated: Saturation) -> bool {
+        let own = match self {
+            Self::Write | Self::LargeWrite => saturated.writes,
+            Self::Scan => saturated.scans,
+            Self::Get => false,
+        };
+        own || saturated.cpu || saturated.disk_reads
+    }
+}
+
 impl Admission {
+    /// `saturation` returns what calls to a store lack, there or in this process.
+    pub fn new(saturation: impl Fn(StoreId) -> Saturation + Send + Sync + 'static) -> Self {
+        Self { lanes: RwLock::default(), saturation: Arc::new(saturation) }
+    }
+
     pub fn lane(&self, store: StoreId, class: Class) -> Arc<Lane> {
-        let known = self.0.read().get(&(store, class)).cloned();
-        known.unwrap_or_else(|| Arc::clone(self.0.write().entry((store, class)).or_insert_with(|| Lane::new(class))))
+        let known = self.lanes.read().get(&(store, class)).cloned();
+        let create = || Lane::new(store, class, Arc::clone(&self.saturation));
+        known.unwrap_or_else(|| Arc::clone(self.lanes.write().entry((store, class)).or_insert_with(create)))
     }
 
     /// The number of queued calls.
     pub fn waiting(&self) -> usize {
-        self.0.read().values().map(|lane| lane.state.lock().queue.len()).sum()
+        self.lanes.read().values().map(|lane| lane.state.lock().queue.len()).sum()
+    }
+
+    /// The number of lanes that limit their calls because of saturation.
+    pub fn closed_lanes(&self) -> usize {
+        let now = Instant::now();
+        self.lanes.read().values().filter(|lane| lane.state.lock().limit.is_closed(now)).count()
     }
 
     /// How many more calls of a flooding `flow` and of `class` fill the free slots, and a queue of `stretch` times the shortest length.
     pub fn room(&self, flow: Flow, stretch: usize, class: Class) -> usize {
-        let (mut slots, mut free, mut ahead) = (0, 0, 0);
-        for lane in self.0.read().values().filter(|lane| lane.class == class) {
+        let (mut slots, mut free, mut ahead, now) = (0, 0, 0, Instant::now());
+        for lane in self.lanes.read().values().filter(|lane| lane.class == class) {
             let state = lane.state.lock();
-            if state.queued_since.is_some() {
+            if state.queued_since.is_some() && state.limit.is_closed(now) {
                 slots += state.limit.calls_max;
                 free += state.limit.calls_max.saturating_sub(state.limit.running());
                 ahead += state.queue.ahead(flow);
@@ -120,11 +167,18 @@ impl Admission {
 }
 
 impl Lane {
-    fn new(class: Class) -> Arc<Self> {
-        // One scan can cost as much as thousands of gets.
-        let limit = Limit::new(if class == Class::Scan { LIMIT_MIN } else { BURST }, Instant::now());
-        let state = State { limit, queue: FairQueue::default(), served: None, rejected: None, queued_since: None };
-        Arc::new(Self { class, state: Mutex::new(state) })
+    fn new(store: StoreId, class: Class, saturation: SaturationSource) -> Arc<Self> {
+        let now = batch::now();
+        let state = State {
+            limit: Limit::new(class, now),
+            queue: FairQueue::default(),
+            next_check: now,
+            last_store: store,
+            served: None,
+            rejected: None,
+            queued_since: None,
+        };
+        Arc::new(Self { store, class, saturation, state: Mutex::new(state) })
     }
 
     /// A slot, if one is free. A connection with few `calls` in progress need not wait for the batch of a flood to end.
@@ -134,16 +188,17 @@ impl Lane {
         if state.limit.running() == 0 {
             state.served = Some(now);
         }
-        state.admit(now);
+        self.advance(&mut state, now);
         let may_pass = |limit: &mut Limit| limit.has_room_within((deadline - now) / 2) || limit.take_extra();
         let has_room = state.limit.has_room() || (calls <= LIMIT_MIN && may_pass(&mut state.limit));
-        has_room.then(|| self.slot(state.limit.begin(), deadline))
+        has_room.then(|| self.slot(state.limit.begin(), deadline, state.limit.is_closed(now)))
     }
 
     /// Waits for a slot. If the proxy `is_crowded`, its last places are kept for flows that have few calls queued.
     pub async fn enter(self: &Arc<Self>, flow: Flow, deadline: Instant, is_crowded: bool) -> Result<Slot, Rejected> {
         let (mut queued, last_start) = {
             let (mut state, now) = (self.state.lock(), Instant::now());
+            self.advance(&mut state, now);
             let (ahead, last_start) = (state.queue.ahead(flow), state.limit.last_start(now, deadline));
             let (time, has_waited) = (deadline - now, state.queued_since.map_or(Duration::ZERO, |since| now - since));
             let is_late = match is_recent(state.rejected, now) {
@@ -151,12 +206,13 @@ impl Lane {
                 // A burst arrives before the capacity is known.
                 false => has_waited > time / BACKLOG_SHARE && state.limit.exceeds_capacity(ahead, time),
             };
-            if (is_late && ahead > LIMIT_MIN) || (is_crowded && 2 * ahead > state.queue.len()) {
+            let is_excess = (is_late && ahead > LIMIT_MIN) || (is_crowded && 2 * ahead > state.queue.len());
+            if is_excess && state.limit.is_closed(now) {
                 return Err(state.reject(now));
             }
             let (sender, turn) = oneshot::channel();
             let place = state.queue.push(flow, deadline, sender);
-            state.admit(now);
+            state.admit();
             if state.queued_since.is_none() {
                 state.queued_since = Some(now);
                 tokio::spawn(Arc::clone(self).tick());
@@ -164,17 +220,23 @@ impl Lane {
             (Queued { lane: self, place, turn }, last_start)
         };
         if let Ok(Ok(period)) = timeout_at(last_start, &mut queued.turn).await {
-            return Ok(self.slot(period, deadline));
+            return Ok(self.slot(period, deadline, true));
         }
-        Err(self.state.lock().reject(Instant::now()))
+        drop(queued);
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        self.advance(&mut state, now);
+        if state.limit.is_closed(now) {
+            return Err(state.reject(now));
+        }
+        Ok(self.slot(state.limit.begin(), deadline, false))
     }
 
-    /// Ends periods while calls are queued and none ends.
+    /// Advances the lane while calls are queued and none ends.
     async fn tick(self: Arc<Self>) {
         loop {
-            sleep(TARGET).await;
+            sleep(PERIOD).await;
             let mut state = self.state.lock();
-            state.admit(Instant::now());
+            self.advance(&mut state, Instant::now());
             if state.queue.is_empty() {
                 state.queued_since = None;
                 return;
@@ -182,15 +244,31 @@ impl Lane {
         }
     }
 
-    fn slot(self: &Arc<Self>, period: u64, deadline: Instant) -> Slot {
-        Slot { lane: Arc::clone(self), period, begun: batch::now(), deadline, is_served: false }
+    /// Updates the limit, and gives the free slots to queued calls.
+    fn advance(&self, state: &mut State, now: Instant) {
+        if now >= state.next_check {
+            state.next_check = now + CHECK_INTERVAL;
+            if [self.store, state.last_store].into_iter().any(|store| self.class.needs((self.saturation)(store))) {
+                state.limit.on_saturated(now);
+            }
+            state.limit.advance(now);
+        }
+        state.admit();
+    }
+
+    fn slot(self: &Arc<Self>, period: u64, deadline: Instant, is_scarce: bool) -> Slot {
+        let early_release = is_scarce.then(|| {
+            let release = Arc::new(EarlyRelease { lane: Arc::clone(self), period, is_released: false.into() });
+            trace::with(|trace| trace.on_lock_wait = Some(Arc::clone(&release).into()));
+            release
+        });
+        Slot { lane: Arc::clone(self), period, early_release, begun: batch::now(), deadline, is_served: false }
     }
 }
 
 impl State {
     /// Gives the free slots to queued calls.
-    fn admit(&mut self, now: Instant) {
-        self.limit.advance(now, is_recent(self.rejected, now));
+    fn admit(&mut self) {
         while self.limit.has_room()
             && let Some(turn) = self.queue.pop()
         {
@@ -214,23 +292,37 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let (now, micros) = (batch::now(), Duration::from_micros);
-        let (latency, allowed) = (now - self.begun, self.deadline - self.begun);
-        let mut sample = Sample { is_served: self.is_served, latency, allowed, ..Sample::default() };
-        trace::with(|trace| {
-            let phases = &trace.phases;
-            // A scan computes while it reads; a get waits for the disk.
-            let disk_us = phases.log_sync_us + if self.lane.class == Class::Scan { 0 } else { phases.read_us };
-            sample.waiting = micros(disk_us + phases.replicas_us + phases.lock_us + phases.number_us + phases.retry_us);
-            (sample.network, sample.round_trip) = (micros(phases.network_us), micros(trace.round_trip_us));
-            sample.requests = trace.region_requests;
-        });
+        let (now, allowed) = (batch::now(), self.deadline - self.begun);
+        let is_released = self.early_release.as_ref().is_some_and(|it| it.is_released.swap(true, Ordering::Relaxed));
+        let outcome = match self.is_served {
+            true => CallOutcome::Served,
+            // Stores and clients give up somewhat before the deadline.
+            false if !is_released && now >= self.deadline - allowed / 4 => CallOutcome::TimedOut,
+            false => CallOutcome::Failed,
+        };
+        let longest = trace::with(|trace| trace.longest).flatten();
         let mut state = self.lane.state.lock();
+        if let Some((_, _, store)) = longest {
+            state.last_store = store;
+        }
         if self.is_served {
             state.served = Some(now);
         }
-        state.limit.end(self.period, sample);
-        state.admit(now);
+        if !is_released {
+            state.limit.release(self.period);
+        }
+        state.limit.record(outcome, allowed);
+        self.lane.advance(&mut state, now);
+    }
+}
+
+impl Wake for EarlyRelease {
+    fn wake(self: Arc<Self>) {
+        if !self.is_released.swap(true, Ordering::Relaxed) {
+            let mut state = self.lane.state.lock();
+            state.limit.release(self.period);
+            state.admit();
+        }
     }
 }
 
@@ -240,8 +332,8 @@ impl Drop for Queued<'_> {
         if state.queue.remove(self.place).is_none()
             && let Ok(period) = self.turn.try_recv()
         {
-            state.limit.end(period, Sample::default());
-            state.admit(Instant::now());
+            state.limit.release(period);
+            state.admit();
         }
     }
 }

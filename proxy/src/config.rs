@@ -75,7 +75,7 @@ pub struct ProxyConfig {
     pub max_request_bytes: usize,
     /// Maximum number of compares, and of operations in each branch of a transaction.
     pub max_txn_ops: usize,
-    /// Off only in the simulation, which compares runs with and without it.
+    /// Whether calls are queued and rejected while CPU or disks are saturated.
     pub admission_control: bool,
     /// Maximum number of requests in progress.
     pub max_in_flight: usize,

@@ -88,6 +88,7 @@ impl Proxy {
         let presence = Presence::new(Arc::clone(&placement), Arc::clone(&regions), &config);
         let inbox = Budget::new(Self::inbox_bytes(regions.budget().limit()));
         let request_share = Budget::new(regions.budget().limit() / 2);
+        let admission = admission(&config, Arc::clone(&regions));
         let shared = Arc::new(Shared {
             regions,
             lock_terms: LockTerms::default(),
@@ -100,7 +101,7 @@ impl Proxy {
             auth: Auth::new(&config.auth),
             presence,
             requests: Requests::new(&config),
-            admission: Admission::default(),
+            admission,
             inbox,
             request_share,
             rereads: Arc::default(),
@@ -208,6 +209,18 @@ async fn report(shared: Arc<Shared>, calls: Arc<CallMetrics>) {
         }
     };
     report_steps(Arc::clone(&shared.placement), shared.config.cluster_id, reporter, take).await;
+}
+
+/// Admission control that acts on this process's CPU, and on what the stores report.
+fn admission(config: &ProxyConfig, regions: Arc<RegionClient>) -> Admission {
+    if !config.admission_control {
+        return Admission::new(|_| Default::default());
+    }
+    Admission::new(move |store| {
+        let mut saturation = regions.saturation(store);
+        saturation.cpu |= braid_world::cpu_saturation::is_saturated();
+        saturation
+    })
 }
 
 fn front(

@@ -153,6 +153,10 @@ pub struct ClientArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub record_requests: bool,
 
+    /// Queue and reject requests while CPU or disks are saturated; memory limits apply regardless
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
+    pub admission_control: bool,
+
     #[command(flatten)]
     pub http: HttpArgs,
 

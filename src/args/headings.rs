@@ -10,7 +10,7 @@ const HEADINGS: [(&str, &[&str]); 10] = [
     ("Addresses", &["listen-", "advertise-", "placement-endpoints", "socket-"]),
     ("Cluster", &["initial-", "new-cluster", "replicas", "labels", "heartbeat", "election", "reconfig", "learners"]),
     ("Data", &["quota", "compact", "corrupt-check", "feature-gates"]),
-    ("Clients", &["max-", "grpc", "progress", "cors", "whitelist"]),
+    ("Clients", &["max-", "grpc", "progress", "cors", "whitelist", "admission"]),
     ("Users", &["auth-token", "bcrypt"]),
     ("TLS", &["tls", "tls-m", "cert", "key-", "ca-", "crl", "cipher"]),
     ("Peer TLS", &["peer-"]),

@@ -107,6 +107,7 @@ impl ProxyPart {
             connections: terms(client),
             strict_reconfig_check: client.strict_reconfig_check,
             max_learners: client.max_learners,
+            admission_control: client.admission_control,
             record_requests: client.record_requests,
             slow_request: client.slow_request_threshold.0,
             slow_call: client.warning_unary_request_duration.unless_zero(),

@@ -72,6 +72,9 @@ pub async fn wait_unless(
             Ok((wiped, Some((locked, receiver)))) => (wiped, locked, receiver),
         };
         let _wait = trace::wait(Phase::Lock);
+        if let Some(on_lock_wait) = locked.as_ref().and_then(|_| trace::on_lock_wait()) {
+            on_lock_wait.wake();
+        }
         match locked {
             None | Some(Blocker::InFlight(_) | Blocker::Share(_)) => match receiver.await.unwrap_or(Woken::Lost) {
                 Woken::Applied if locked.is_none() => return Some(wiped),

@@ -15,10 +15,11 @@
 //! it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_host::{Host, Pace};
+use braid_proto::pace::SATURATED_SYNC_MS;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -37,6 +38,8 @@ const LIMIT_MIN: f64 = (1 << 20) as f64;
 const USUAL_AT_START: f64 = (16 << 20) as f64;
 /// What remains of the usual rate after each check, unless the current rate is higher.
 const USUAL_KEPT: f64 = 0.97;
+/// Slow syncs that each write this much are limited by bandwidth. Smaller ones could take more writes in the same time.
+const SATURATED_SYNC_BYTES: f64 = (1 << 20) as f64;
 
 /// When a put may continue.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -53,6 +56,7 @@ pub struct Flow {
     pace: Pace,
     /// Bytes of entries that were proposed here since the last check.
     proposed: AtomicU64,
+    is_log_saturated: AtomicBool,
 }
 
 impl Flow {
@@ -78,6 +82,11 @@ impl Flow {
                 Turn::Later(wait - wait_max)
             }
         }
+    }
+
+    /// Whether the store's write throughput is exhausted.
+    pub fn is_saturated(&self) -> bool {
+        self.pace.is_limited() || self.is_log_saturated.load(Ordering::Relaxed)
     }
 
     /// Counts the bytes of an entry that was proposed.
@@ -106,6 +115,7 @@ pub async fn run(host: Arc<Host>, flow: Arc<Flow>, mut stop: watch::Receiver<boo
         let rate = flow.proposed.swap(0, Ordering::Relaxed) as f64 / seconds;
         let limit = brake.limit(debt, rate);
         flow.pace.set(limit);
+        flow.is_log_saturated.store(is_log_saturated(host.pace().sync_ms, rate), Ordering::Relaxed);
         if limit > 0 && free >= FREE_CHECKS {
             let Debt { level0_files, pending_bytes, buffer_percent } = debt;
             tracing::warn!(limit, level0_files, pending_bytes, buffer_percent, "compaction is behind: throttling puts");
@@ -113,6 +123,10 @@ pub async fn run(host: Arc<Host>, flow: Arc<Flow>, mut stop: watch::Receiver<boo
         free = if limit > 0 { 0 } else { free.saturating_add(1) };
         metrics::gauge!("braid_store_put_limit_bytes_per_second").set(limit as f64);
     }
+}
+
+fn is_log_saturated(sync_ms: u32, bytes_per_second: f64) -> bool {
+    sync_ms >= SATURATED_SYNC_MS && bytes_per_second * f64::from(sync_ms) / 1_000.0 >= SATURATED_SYNC_BYTES
 }
 
 /// Derives the limit from the usual rate and from how far compaction is behind.
@@ -178,6 +192,12 @@ mod tests {
         assert_eq!(again, usual as u64 / 2, "the limited rate is not taken for the usual one");
         assert_eq!(brake.limit(files(0), 1e6), 0, "it has caught up");
         assert_eq!(brake.limit(files(half), 1e6), again);
+    }
+
+    #[test]
+    fn log_is_saturated_only_by_syncs_that_are_slow_and_large() {
+        let cases = [(300, 1e6), (5, 500e6), (300, 20e6)];
+        assert_eq!(cases.map(|(sync_ms, rate)| is_log_saturated(sync_ms, rate)), [false, false, true]);
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub mod cold;
 pub mod follower_read;
 mod txn;
 
-pub use at_length::{Asker, at_length, in_time};
+pub use at_length::{Asker, are_scans_saturated, at_length, in_time};
 pub use txn::{spans_of, txn, txn_at};
 
 /// Serves one read, whose caller waits for `timeout`.

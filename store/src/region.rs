@@ -116,6 +116,7 @@ impl RegionPeer {
             pipeline: Mutex::new(
                 Pipeline::new(Arc::clone(&region))
                     .with_gone(Requester::is_gone)
+                    .with_parked(Requester::on_parked)
                     .with_unparked(Requester::on_unparked)
                     .with_budget(shared.cluster.budget().clone()),
             ),
@@ -188,15 +189,17 @@ impl RegionPeer {
         {
             return self.judge(reply, term, answer);
         }
+        let on_lock_wait = braid_store_client::trace::on_lock_wait();
         if matches!(work, Work::Evaluate(_) | Work::LastAgent(_))
             && batch::is_open()
             && let Some(me) = self.me.upgrade()
         {
-            return writes::gather(me, writes::Write { work, epoch, span_ok, reply });
+            return writes::gather(me, writes::Write { work, epoch, span_ok, reply, on_lock_wait });
         }
         let arrived_ms = self.shared.now();
         self.with(|pipeline, effects| {
-            let requester = Requester::new(reply, arrived_ms, pipeline.wait_times(), self.handle.slow_log_us());
+            let requester =
+                Requester::new(reply, on_lock_wait, arrived_ms, pipeline.wait_times(), self.handle.slow_log_us());
             pipeline.submit(requester, work, epoch, span_ok, effects);
         });
     }

@@ -17,8 +17,9 @@ use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{
     Busy, ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, DecideRequest,
     GrantLeaseRequest, LeaseRange, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Refusal,
-    RegionEpoch, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse,
-    TransferLeaderRequest, TransferLeaderResponse, WatchFeed, WatchOrder, region_request, region_response,
+    RegionEpoch, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Saturation, SplitRegionRequest,
+    SplitRegionResponse, TransferLeaderRequest, TransferLeaderResponse, WatchFeed, WatchOrder, region_request,
+    region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_proto::span::{txn_within, txn_writes};
@@ -26,6 +27,7 @@ use braid_store_client::operation::rule;
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::eval::Request;
 use braid_store_core::pipeline::{Decision, LeaseWork, Work, busy};
+use braid_world::cpu_saturation;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use prost::Message as _;
@@ -164,6 +166,15 @@ impl RegionService for LocalRegions {
                 work(&region, epoch, LeaseWork::Detach(detach.lease).into(), true)
             }
             None => ready(refusal(busy("this version does not support the requested operation"))),
+        }
+    }
+
+    fn saturation(&self) -> Saturation {
+        Saturation {
+            cpu: cpu_saturation::is_saturated(),
+            writes: self.regions.shared().flow.is_saturated(),
+            disk_reads: read::cold::are_readers_saturated(),
+            scans: read::are_scans_saturated(),
         }
     }
 

@@ -22,19 +22,22 @@ const AT_ONCE: usize = 15_000;
 const DEADLINE: Duration = Duration::from_secs(240);
 /// The flood lasts until this many are refused.
 const REFUSALS: usize = 5_000;
+/// It also lasts until this many are served that were sent after the first refusal, so it never ends if goodput collapses.
+const GOODPUT: usize = 1_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
     let cluster = Cluster::dev(&SERVER);
     let mut kv = KvClient::connect(cluster.endpoints[0].clone()).await.expect("it listens");
     kv.put(PutRequest { key: "first".into(), ..PutRequest::default() }).await.expect("served");
-    let refusals = Cell::new(0);
+    let (refusals, goodput) = (Cell::new(0), &Cell::new(0));
     let put = |number: usize| {
         let (mut kv, refusals, key) = (kv.clone(), &refusals, format!("k{number}"));
         async move {
             let mut request = Request::new(PutRequest { key: key.clone().into(), ..PutRequest::default() });
             // A new value for each call, as from Go's client, so that the table of headers turns over.
             request.set_timeout(DEADLINE + Duration::from_millis(number as u64 % 1_000));
+            let is_overloaded = refusals.get() > 0;
             let has_happened = match kv.put(request).await {
                 Ok(_) => true,
                 Err(status) if [TOO_MANY_REQUESTS.message, NO_LEADER.message].contains(&status.message()) => false,
@@ -48,11 +51,16 @@ async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
             };
 
             refusals.set(refusals.get() + usize::from(!has_happened));
+            goodput.set(goodput.get() + usize::from(has_happened && is_overloaded));
             Some((key, has_happened))
         }
     };
-    let flood = stream::iter(0..).take_while(|_| ready(refusals.get() < REFUSALS)).map(put).buffer_unordered(AT_ONCE);
-    let told: Vec<_> = tokio::time::timeout(DEADLINE, flood.filter_map(ready).collect()).await.expect("it is refused");
+    let flood = stream::iter(0..)
+        .take_while(|_| ready(refusals.get() < REFUSALS || goodput.get() < GOODPUT))
+        .map(put)
+        .buffer_unordered(AT_ONCE);
+    let told: Vec<_> =
+        tokio::time::timeout(DEADLINE, flood.filter_map(ready).collect()).await.expect("both refusals and goodput");
 
     let all = kv.range(RangeRequest { keys_only: true, ..range("k", "l") }).await.expect("served").into_inner();
     let stored: HashSet<_> = all.kvs.iter().map(|kv| &kv.key[..]).collect();

@@ -7,6 +7,7 @@
 pub mod backoff;
 pub mod batch;
 pub mod clocks;
+pub mod cpu_saturation;
 pub mod crashes;
 pub mod durable;
 pub mod invariant;

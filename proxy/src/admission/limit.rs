@@ -1,13 +1,14 @@
-//! How many calls of one lane may be in progress. Pure: the caller provides the time.
+//! How many calls of one lane may be in progress. Pure: the caller provides the time, and reports saturation.
 //!
-//! A call's latency is *waiting* (for syncs, replicas, locks, leaders and round trips) plus *load* (everything else). Once per period:
+//! A lane is *open* until a resource that its calls need is saturated. While it is *closed*, each period sets the next limit:
 //!
 //! ```text
-//!   limit = throughput × (TARGET + mean waiting)
+//!   saturated during the period:  limit = throughput × window
+//!   otherwise:                    the limit grows by half
 //! ```
 //!
-//! By Little's law, a saturated server then adds [`TARGET`] to each call, whatever calls cost and however many proxies there are. While calls
-//! do little but wait, throughput says nothing about capacity, so the limit is also at least twice what was used.
+//! By Little's law, the queue at the resource then holds at most one window of work, whatever calls cost and however many proxies there
+//! are. If that is too little for a slow disk or a distant store, the saturation ends, and the limit grows.
 //!
 //! A call counts only in the period in which it begins and in the next one, so calls that are stuck do not block the others.
 
@@ -15,93 +16,99 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// What load may add to a call in progress. Less makes batches smaller, and each call more expensive.
-pub const TARGET: Duration = Duration::from_millis(70);
+use super::{BURST, Class};
+
+/// The shortest period.
+pub const PERIOD: Duration = Duration::from_millis(70);
 /// For how long a rejected call is evidence of overload, and a throughput of capacity.
 pub const OVERLOAD_MEMORY: Duration = Duration::from_secs(4);
 /// The lowest limit, unless even so few calls miss their deadlines.
 pub const LIMIT_MIN: usize = 16;
+/// A lane stays closed after a saturation for as long as that has lasted, up to this time. Limiting a flood interrupts the saturation, and
+/// opening then would start the whole queue at once.
+pub const CLOSED_AFTER_MAX: Duration = Duration::from_secs(1);
+/// Shorter windows make batches smaller, and each call more expensive.
+const READ_WINDOW: Duration = Duration::from_millis(100);
+const WRITE_WINDOW: Duration = Duration::from_millis(150);
+/// The window of up to [`BURST`] gets or small writes. So few are hardly the cause of a saturation, and limiting them would not end it.
+const LIGHT_WINDOW: Duration = Duration::from_millis(400);
+/// The longest periods. They exceed the windows, or expiring slots would admit more calls than are served.
+const PERIOD_MAX: Duration = Duration::from_millis(500);
+const SCAN_PERIOD_MAX: Duration = Duration::from_secs(4);
 /// The share of its time that a call may be expected to need. The rest covers variance.
 const DEADLINE_SHARE: f64 = 0.75;
-/// No call adds more to the mean load, so that a few outliers do not lower the limit. Also the longest round trip that counts as waiting.
-const SAMPLE_MAX: Duration = Duration::from_millis(450);
-/// The estimate of the round trip rises by at most one part in this many of the elapsed time, because a queue looks like a longer path.
-const ROUND_TRIP_INERTIA: u32 = 32;
 
-/// A call that has ended.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Sample {
-    pub is_served: bool,
-    /// From its admission to its end.
-    pub latency: Duration,
-    /// From its admission to its deadline.
-    pub allowed: Duration,
-    /// Without the network.
-    pub waiting: Duration,
-    /// Round trips, and queues in front of stores.
-    pub network: Duration,
-    /// The longest single part of that, and how many requests went to regions.
-    pub round_trip: Duration,
-    pub requests: u32,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallOutcome {
+    Served,
+    TimedOut,
+    /// Any other error, which says nothing about the load.
+    Failed,
 }
 
 #[derive(Debug)]
 pub struct Limit {
+    class: Class,
     pub calls_max: usize,
-    /// Calls served per second in the last period.
+    /// When the lane closed, and when it opens.
+    closed: Option<(Instant, Instant)>,
+    /// Calls served per second in the last period, and the highest recent value.
     throughput: f64,
-    /// The highest recent one.
     throughput_max: f64,
-    /// Whether the calls of the last period did more than wait, and their mean latency and allowed time.
-    is_loaded: bool,
-    latency: Duration,
+    /// The mean time from admission to deadline of the last period's calls.
     allowed: Duration,
-    /// The limit of an idle lane whose calls do not wait.
-    burst: usize,
-    /// The shortest recent round trip to the store.
-    round_trip: Duration,
-    /// The last one with few calls in progress. In a flood, the estimate hardly rises above it, so that it does not absorb the queue.
-    round_trip_unloaded: Duration,
     /// Calls in progress that began in this period, and in the previous one.
     running: [usize; 2],
     /// The number and the start of this period.
     period: u64,
     started: Instant,
-    sums: Sums,
+    counts: PeriodCounts,
 }
 
-/// The calls that have ended in one period.
 #[derive(Debug, Default)]
-struct Sums {
+struct PeriodCounts {
+    /// A closed lane's period lasts until so many more slots are released. Calls end in batches, and a part of one shows no throughput.
+    releases_left: usize,
     ended: u32,
     served: u32,
-    load: Duration,
     allowed: Duration,
-    /// Of served calls only.
-    waiting: Duration,
-    latency: Duration,
-    running_max: usize,
+    had_timeout: bool,
+    was_saturated: bool,
     /// Calls that asked to begin beyond the limit.
     extra: usize,
 }
 
 impl Limit {
-    pub fn new(burst: usize, now: Instant) -> Self {
-        Self {
-            calls_max: burst,
+    pub fn new(class: Class, now: Instant) -> Self {
+        let mut limit = Self {
+            class,
+            calls_max: 0,
+            closed: None,
             throughput: 0.0,
             throughput_max: 0.0,
-            is_loaded: false,
-            latency: Duration::ZERO,
             allowed: Duration::ZERO,
-            burst,
-            round_trip: SAMPLE_MAX,
-            round_trip_unloaded: SAMPLE_MAX,
             running: [0; 2],
             period: 0,
             started: now,
-            sums: Sums::default(),
+            counts: PeriodCounts::default(),
+        };
+        limit.calls_max = limit.while_open();
+        limit
+    }
+
+    pub fn is_closed(&self, now: Instant) -> bool {
+        self.closed.is_some_and(|(_, until)| now < until)
+    }
+
+    /// Closes the lane, or keeps it closed.
+    pub fn on_saturated(&mut self, now: Instant) {
+        let since = self.closed.filter(|_| self.is_closed(now)).map(|(since, _)| since);
+        if since.is_none() {
+            self.calls_max = self.window_calls(self.throughput_max).max(self.running()).max(LIMIT_MIN);
         }
+        let since = since.unwrap_or(now);
+        self.closed = Some((since, now + (now - since).clamp(2 * PERIOD, CLOSED_AFTER_MAX)));
+        self.counts.was_saturated = true;
     }
 
     pub fn has_room(&self) -> bool {
@@ -110,8 +117,8 @@ impl Limit {
 
     /// Whether a call may begin beyond the limit. Each period allows that for an eighth of it.
     pub fn take_extra(&mut self) -> bool {
-        self.sums.extra += 1;
-        self.sums.extra <= self.calls_max / 8
+        self.counts.extra += 1;
+        self.counts.extra <= self.calls_max / 8
     }
 
     /// Whether a call that has `time` may begin. A limit below [`LIMIT_MIN`] protects short deadlines, so it scales with the time.
@@ -119,82 +126,54 @@ impl Limit {
         self.running() < LIMIT_MIN && self.allowed * (self.running() as u32) < time * self.calls_max as u32
     }
 
-    /// Counts a call, and returns its period.
+    /// Takes a slot, and returns its period.
     pub fn begin(&mut self) -> u64 {
         self.running[0] += 1;
-        self.sums.running_max = self.sums.running_max.max(self.running());
         self.period
     }
 
-    /// A call that began in `period` has ended.
-    pub fn end(&mut self, period: u64, call: Sample) {
+    /// Releases a slot of `period`.
+    pub fn release(&mut self, period: u64) {
         if let Some(running) = self.running.get_mut((self.period - period) as usize) {
             *running -= 1;
         }
-        if call.is_served && !call.round_trip.is_zero() {
-            self.round_trip = self.round_trip.min(call.round_trip);
-            if self.running() < LIMIT_MIN {
-                self.round_trip_unloaded = call.round_trip;
-            }
-        }
-        let mut waiting = call.waiting + call.network.min(self.round_trip * call.requests);
-        if call.is_served {
-            // Disks and locks saturate too. That shows as waits that approach the deadline.
-            waiting = waiting.min(call.latency).min(call.allowed.mul_f64(DEADLINE_SHARE));
-            self.sums.served += 1;
-            self.sums.waiting += waiting;
-            self.sums.latency += waiting;
-        }
-        let load = call.latency.saturating_sub(waiting);
-        // A quick failure says nothing about the load.
-        if call.is_served || load > TARGET {
-            self.sums.ended += 1;
-            self.sums.allowed += call.allowed;
-            self.sums.load += load.min(SAMPLE_MAX);
-            self.sums.latency += load;
-        }
+        self.counts.releases_left = self.counts.releases_left.saturating_sub(1);
     }
 
-    /// Sets the next limit, if the period has lasted as long as the target and as its calls.
-    pub fn advance(&mut self, now: Instant, is_rejecting: bool) {
+    /// Counts a call that has ended. `allowed` is the time from its admission to its deadline.
+    pub fn record(&mut self, outcome: CallOutcome, allowed: Duration) {
+        self.counts.ended += 1;
+        self.counts.allowed += allowed;
+        self.counts.served += u32::from(outcome == CallOutcome::Served);
+        self.counts.had_timeout |= outcome == CallOutcome::TimedOut;
+    }
+
+    /// Opens the lane, and ends the period, if that is due.
+    pub fn advance(&mut self, now: Instant) {
+        if self.closed.take_if(|(_, until)| now >= *until).is_some() {
+            self.calls_max = self.while_open();
+        }
+        let length = match self.class {
+            _ if self.closed.is_none() || self.counts.releases_left == 0 => PERIOD,
+            Class::Scan => SCAN_PERIOD_MAX,
+            _ => PERIOD_MAX,
+        };
         let lasted = now - self.started;
-        let latency = self.sums.latency.checked_div(self.sums.ended).unwrap_or(self.latency);
-        if lasted < TARGET.max(latency) {
-            // A growing queue prolongs the period, so unused slots are withdrawn before it ends.
-            if self.sums.load > TARGET * self.sums.ended + self.sums.waiting {
-                self.calls_max = self.calls_max.min(self.sums.running_max.max(LIMIT_MIN));
-            }
+        if lasted < length {
             return;
         }
-        let sums = std::mem::take(&mut self.sums);
-        if sums.ended > 0 {
-            let window = TARGET + sums.waiting / sums.served.max(1);
-            (self.throughput, self.latency) = (f64::from(sums.served) / lasted.as_secs_f64(), latency);
-            self.allowed = sums.allowed / sums.ended;
-            let load = sums.load / sums.ended;
-            let is_waiting = load < TARGET / 2 && load <= latency / 8;
-            // In a flood, every proxy fills new slots at once.
-            let step = if is_rejecting { self.served_within(TARGET).min(LIMIT_MIN) } else { LIMIT_MIN };
-            let least = match load < TARGET / 2 {
-                false => self.served_within(self.allowed).clamp(2, LIMIT_MIN),
-                true if sums.running_max >= self.calls_max => (self.calls_max + step).max(LIMIT_MIN),
-                true => (self.burst as f64 * window.div_duration_f64(TARGET)) as usize,
-            };
-            // Calls end in batches, so one period can overstate the throughput: the limit rises only halfway.
-            let ideal = (self.throughput * window.as_secs_f64()) as usize;
-            self.calls_max = least.max(if is_waiting {
-                ideal.max(2 * sums.running_max)
-            } else {
-                ideal.min(ideal.midpoint(self.calls_max))
-            });
-            let remembered = self.throughput_max * (1.0 - lasted.div_duration_f64(OVERLOAD_MEMORY));
-            (self.throughput_max, self.is_loaded) = (self.throughput.max(remembered), !is_waiting);
-        }
-        let is_queue = is_rejecting && self.round_trip >= self.round_trip_unloaded;
-        let inertia = if is_queue { ROUND_TRIP_INERTIA.pow(2) } else { ROUND_TRIP_INERTIA };
-        self.round_trip = SAMPLE_MAX.min(self.round_trip + lasted / inertia);
-        self.sums.running_max = self.running();
+        let counts = std::mem::take(&mut self.counts);
+        let remembered = self.throughput_max * (1.0 - lasted.div_duration_f64(OVERLOAD_MEMORY));
+        self.throughput = f64::from(counts.served) / lasted.as_secs_f64();
+        self.throughput_max = self.throughput.max(remembered);
+        self.allowed = counts.allowed.checked_div(counts.ended).unwrap_or(self.allowed);
+        self.calls_max = match self.closed {
+            None => self.while_open(),
+            Some(_) if counts.was_saturated => self.while_saturated(counts.had_timeout),
+            Some(_) => self.calls_max.max(self.running() + self.running().div_ceil(2)),
+        };
         (self.period, self.started, self.running) = (self.period + 1, now, [0, self.running[0]]);
+        self.counts.releases_left = self.running();
     }
 
     /// How many calls can safely be served within `time`.
@@ -204,15 +183,43 @@ impl Limit {
 
     /// Whether so many `calls` take longer than `time` even at the best recent throughput.
     pub fn exceeds_capacity(&self, calls: usize, time: Duration) -> bool {
-        self.is_loaded && calls as f64 > self.throughput_max * time.as_secs_f64()
+        self.throughput_max > 0.0 && calls as f64 > self.throughput_max * time.as_secs_f64()
     }
 
-    /// The last moment at which a call that arrives `now` is worth beginning.
+    /// The last moment at which a call that arrives `now` is worth beginning: it leaves twice the time to serve a full lane.
     pub fn last_start(&self, now: Instant, deadline: Instant) -> Instant {
-        deadline - (2 * (TARGET + self.latency)).min((deadline - now) / 2)
+        let drain = Duration::try_from_secs_f64(self.calls_max as f64 / self.throughput_max).unwrap_or(LIGHT_WINDOW);
+        deadline - (2 * (PERIOD + drain.min(SCAN_PERIOD_MAX))).min((deadline - now) / 2)
     }
 
     pub fn running(&self) -> usize {
         self.running[0] + self.running[1]
+    }
+
+    /// Only scans have a limit, which grows as they are served. A burst could otherwise start minutes of work before the first measurement.
+    fn while_open(&self) -> usize {
+        match self.class {
+            Class::Scan => 2 * LIMIT_MIN + 4 * self.window_calls(self.throughput_max),
+            _ => usize::MAX,
+        }
+    }
+
+    fn while_saturated(&self, had_timeout: bool) -> usize {
+        // One period can misstate the throughput. So a stall only halves the limit, and it rises only halfway.
+        let ideal = self.window_calls(self.throughput.max(self.throughput_max / 2.0));
+        let least = if had_timeout { self.served_within(self.allowed) } else { self.calls_max + 1 };
+        ideal.min(ideal.midpoint(self.calls_max)).max(least.clamp(2, LIMIT_MIN))
+    }
+
+    /// The calls of one window at this `throughput`.
+    fn window_calls(&self, throughput: f64) -> usize {
+        let within = |window: Duration| (throughput * window.min(self.allowed / 2).as_secs_f64()) as usize;
+        let light = within(LIGHT_WINDOW.min(self.allowed / 3)).min(BURST);
+        match self.class {
+            Class::Write => within(WRITE_WINDOW).max(light),
+            Class::Get => within(READ_WINDOW).max(light),
+            Class::LargeWrite => within(WRITE_WINDOW),
+            Class::Scan => within(READ_WINDOW),
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! Clients and a server in paused time.
 
-use braid_store_client::trace::Phase;
 use futures::future::join_all;
 
+use super::limit::CLOSED_AFTER_MAX;
 use super::*;
 
 const TICK: Duration = Duration::from_millis(10);
@@ -24,10 +24,25 @@ enum End {
     TimedOut,
 }
 
+fn lane(class: Class, is_saturated: impl Fn() -> bool + Send + Sync + 'static) -> Arc<Lane> {
+    Admission::new(move |_| Saturation { cpu: is_saturated(), ..Saturation::default() }).lane(StoreId(1), class)
+}
+
+/// The lane of a server that is saturated while it has a backlog.
+fn lane_of(free_at: &Arc<Mutex<Instant>>) -> Arc<Lane> {
+    let free_at = Arc::clone(free_at);
+    lane(Class::Write, move || *free_at.lock() > Instant::now() + 5 * TICK)
+}
+
+/// Takes up to 10,000 slots for a connection with so many `calls`.
+fn fill(lane: &Arc<Lane>, calls: usize) -> Vec<Slot> {
+    std::iter::from_fn(|| lane.try_enter(calls, Instant::now() + SECOND)).take(10_000).collect()
+}
+
 impl Server {
     fn new(rate: u32, distance: Duration) -> Arc<Self> {
         let free_at = Arc::new(Mutex::new(Instant::now()));
-        Arc::new(Self { admission: Lane::new(Class::Write), cost: SECOND / rate, distance, free_at })
+        Arc::new(Self { admission: lane_of(&free_at), cost: SECOND / rate, distance, free_at })
     }
 
     async fn work(&self) {
@@ -36,8 +51,7 @@ impl Server {
             *free_at = Instant::now().max(*free_at) + self.cost;
             *free_at
         };
-        tokio::time::sleep_until(done).await;
-        trace::sleep_until(Phase::Replicas, done + self.distance).await;
+        tokio::time::sleep_until(done + self.distance).await;
     }
 
     async fn call_with(&self, connection: u64, timeout: Duration, work: impl Future<Output = ()>) -> End {
@@ -101,7 +115,7 @@ async fn a_flood_is_served_at_full_speed_and_the_rest_refused_at_once_while_a_li
 async fn several_proxies_do_not_take_each_others_load_for_a_slow_server() {
     let server = Server::new(100, Duration::from_millis(5));
     let proxy =
-        |()| Arc::new(Server { admission: Lane::new(Class::Write), free_at: Arc::clone(&server.free_at), ..*server });
+        |()| Arc::new(Server { admission: lane_of(&server.free_at), free_at: Arc::clone(&server.free_at), ..*server });
     let proxies = [(); 3].map(proxy);
     let ends = offer(400, 20, |number| Arc::clone(&proxies[number as usize % 3]).call(1, SECOND)).await;
     assert!(served(&ends).len() > 900 && !ends.contains(&End::TimedOut), "{} served", served(&ends).len());
@@ -109,11 +123,11 @@ async fn several_proxies_do_not_take_each_others_load_for_a_slow_server() {
 
 #[tokio::test(start_paused = true)]
 async fn a_store_that_slows_down_does_not_stop_the_queue_until_its_backlog_is_done() {
-    let (lane, now) = (Lane::new(Class::Write), Instant::now());
+    let (lane, now) = (lane(Class::Write, || true), Instant::now());
     // Far more than the limit, as after a time at full speed.
     (0..999).for_each(|_| _ = lane.state.lock().limit.begin());
     lane.enter(Flow::new("light", 1), now + 60 * SECOND, false).await.expect("admitted");
-    assert!(now.elapsed() <= 2 * TARGET);
+    assert!(now.elapsed() < SECOND);
 }
 
 #[tokio::test(start_paused = true)]
@@ -174,7 +188,6 @@ async fn a_slow_store_gets_enough_requests_to_fill_its_batches() {
         let work = async move {
             let (done, answer) = oneshot::channel();
             sender.send(done).expect("it runs");
-            let _wait = trace::wait(Phase::LogSync);
             answer.await.expect("answered");
         };
         async move { server.call_with(1, 5 * SECOND, work).await }
@@ -187,7 +200,7 @@ async fn a_slow_store_gets_enough_requests_to_fill_its_batches() {
 async fn requests_that_are_slow_for_no_load_are_not_limited() {
     let server = Server::new(100_000, SECOND);
     let ends = offer(300, 60, |_| Arc::clone(&server).call(1, 7 * SECOND)).await;
-    assert_eq!(served(&ends).into_iter().filter(|took| *took < SECOND + TARGET).count(), ends.len());
+    assert_eq!(served(&ends).into_iter().filter(|took| *took < SECOND + TICK).count(), ends.len());
 }
 
 #[tokio::test(start_paused = true)]
@@ -214,7 +227,7 @@ async fn requests_that_are_stuck_do_not_keep_others_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_that_leaves_at_its_turn_gives_its_slot_back() {
-    let (lane, deadline) = (Lane::new(Class::Write), Instant::now() + SECOND);
+    let (lane, deadline) = (lane(Class::Write, || true), Instant::now() + SECOND);
     let (enter, queued) = (|| lane.try_enter(usize::MAX, deadline), || lane.state.lock().queue.len());
     let mut slots: Vec<_> = std::iter::from_fn(enter).collect();
     let queue = |connection, is_crowded| {
@@ -241,17 +254,19 @@ async fn a_cold_lane_on_a_slow_disk_rejects_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn light_connections_pass_a_full_lane_within_bounds() {
-    let (lane, deadline) = (Lane::new(Class::Write), Instant::now() + SECOND);
-    let [heavy, light] =
-        [usize::MAX, 1].map(|calls| std::iter::from_fn(|| lane.try_enter(calls, deadline)).collect::<Vec<_>>());
-    assert_eq!((heavy.len(), light.len()), (BURST, BURST / 8));
+    let lane = lane(Class::Write, || true);
+    let [heavy, light] = [usize::MAX, 1].map(|calls| fill(&lane, calls));
+    assert_eq!((heavy.len(), light.len()), (LIMIT_MIN, LIMIT_MIN / 8));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_flood_may_fill_the_free_slots_and_a_short_queue() {
-    let (admission, flow, deadline) = (Admission::default(), Flow::new("host", 1), Instant::now() + SECOND);
+    let admission = Admission::new(|_| Saturation { cpu: true, ..Saturation::default() });
+    let (flow, deadline) = (Flow::new("host", 1), Instant::now() + SECOND);
     let [lane, _idle] = [1, 2].map(|store| admission.lane(StoreId(store), Class::Write));
-    let mut slots: Vec<_> = std::iter::from_fn(|| lane.try_enter(usize::MAX, deadline)).collect();
+    let mut slots = fill(&lane, usize::MAX);
+    lane.state.lock().limit.calls_max = BURST;
+    slots.extend(fill(&lane, usize::MAX));
     let mut queued = Box::pin(lane.enter(flow, deadline, false));
     assert!(futures::poll!(&mut queued).is_pending());
     assert_eq!([1, 2].map(|stretch| admission.room(flow, stretch, Class::Write)), [63, 127]);
@@ -263,7 +278,7 @@ async fn a_flood_may_fill_the_free_slots_and_a_short_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn missed_short_deadlines_do_not_keep_out_a_light_client_that_has_time() {
-    let lane = Lane::new(Class::Write);
+    let lane = lane(Class::Write, || true);
     let missed = lane.try_enter(usize::MAX, Instant::now() + SECOND);
     sleep(SECOND).await;
     drop(missed);
@@ -273,57 +288,61 @@ async fn missed_short_deadlines_do_not_keep_out_a_light_client_that_has_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_growing_queue_at_the_store_withdraws_the_unused_slots_of_a_cold_lane() {
-    let (lane, deadline) = (Lane::new(Class::Write), Instant::now() + 5 * SECOND);
-    let fill = |calls| std::iter::from_fn(|| lane.try_enter(usize::MAX, deadline)).take(calls).collect::<Vec<_>>();
-    let mut slots = fill(40);
-    sleep(TARGET).await;
-    let _later = fill(40);
-    sleep(TARGET).await;
-    slots.remove(0).finish();
-    assert_eq!(fill(BURST).len(), 1);
-}
-
-/// Fills a limit with a flood for a minute, and returns its highest value in the second half. `round_trip` gets the time and the calls in progress.
-fn highest_limit(round_trip: impl Fn(Duration, u32) -> Duration) -> usize {
-    let (begun, mut elapsed, mut calls, mut highest) = (Instant::now(), Duration::ZERO, 1, 0);
-    let mut limit = Limit::new(BURST, begun);
-    let mut running = std::collections::VecDeque::from([limit.begin()]);
-    while elapsed < 60 * SECOND && calls < 1_000 {
-        let latency = round_trip(elapsed, calls as u32);
-        let call = Sample { is_served: true, latency, allowed: 5 * SECOND, requests: 1, ..Sample::default() };
-        limit.end(running.pop_front().expect("a call"), Sample { network: latency, round_trip: latency, ..call });
-        elapsed += latency / calls as u32;
-        limit.advance(begun + elapsed, true);
-        while limit.has_room() {
-            running.push_back(limit.begin());
-        }
-        calls = running.len();
-        highest = if elapsed < 30 * SECOND { calls } else { highest.max(calls) };
-    }
-    highest
-}
-
-#[test]
-fn a_lasting_queue_at_the_store_is_not_taken_for_a_longer_path() {
-    let highest = highest_limit(|_, calls| TICK * calls);
-    assert!(highest < 2 * LIMIT_MIN, "{highest}");
-}
-
-#[test]
-fn a_path_that_becomes_longer_under_load_is_learned() {
-    for ticks in [5, 7, 8, 10, 30] {
-        let highest = highest_limit(|time, calls| if time < SECOND { TICK * calls / 30 } else { TICK * ticks });
-        assert!(highest >= 1_000, "{ticks}: {highest}");
+async fn latency_and_timeouts_never_close_a_lane() {
+    for class in [Class::Write, Class::LargeWrite, Class::Get, Class::Scan] {
+        let server = Arc::into_inner(Server::new(100, SECOND / 10)).expect("not shared");
+        let server = Arc::new(Server { admission: lane(class, || false), ..server });
+        let ends = offer(1_000, 4, |_| Arc::clone(&server).call(1, SECOND)).await;
+        assert!(ends.iter().all(|end| *end == End::TimedOut), "{class:?}");
     }
 }
 
-#[test]
-fn one_late_call_on_a_slow_disk_leaves_room_for_a_burst() {
-    let (now, waiting, latency) = (Instant::now(), 30 * TICK, 40 * TICK);
-    let mut limit = Limit::new(BURST, now);
-    let period = limit.begin();
-    limit.end(period, Sample { is_served: true, latency, waiting, allowed: SECOND, ..Sample::default() });
-    limit.advance(now + TARGET, false);
-    assert_eq!(limit.calls_max, BURST);
+#[tokio::test(start_paused = true)]
+async fn saturation_closes_only_the_lanes_that_need_the_resource() {
+    let admission = Admission::new(|store| Saturation { writes: store == StoreId(1), ..Saturation::default() });
+    let slots = |(store, class)| fill(&admission.lane(StoreId(store), class), usize::MAX).len();
+    assert_eq!([(1, Class::Write), (1, Class::Get), (2, Class::Write)].map(slots), [LIMIT_MIN, 10_000, 10_000]);
+    assert_eq!(admission.closed_lanes(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lane_closes_if_its_calls_wait_for_another_saturated_store() {
+    let admission = Admission::new(|store| Saturation { cpu: store == StoreId(1), ..Saturation::default() });
+    let lane = admission.lane(StoreId::INVALID, Class::Write);
+    let call = || async {
+        let _slot = lane.try_enter(1, Instant::now() + SECOND);
+        sleep(TICK).await;
+        assert_eq!(admission.closed_lanes(), 0);
+        trace::with(|trace| trace.longest = Some((1, braid_proto::id::RegionId(1), StoreId(1))));
+    };
+    trace::traced(call).await;
+    assert_eq!(admission.closed_lanes(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_is_released_when_the_saturation_ends() {
+    let end = Instant::now() + 3 * SECOND;
+    let lane = lane(Class::Write, move || Instant::now() < end);
+    let slots = join_all((0..2_000).map(|_| lane.enter(Flow::new("host", 1), end + 9 * SECOND, false))).await;
+    assert!(slots.iter().all(Result::is_ok));
+    assert!((end..=end + CLOSED_AFTER_MAX + PERIOD).contains(&Instant::now()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_that_waits_for_a_lock_releases_its_slot_once() {
+    let lane = lane(Class::Write, || true);
+    let (waiter, trace) = trace::traced(|| async { lane.try_enter(1, Instant::now() + SECOND) }).await;
+    let _others = fill(&lane, usize::MAX);
+    (0..2).for_each(|_| trace.on_lock_wait.as_ref().expect("the lane is closed").wake_by_ref());
+    let next = fill(&lane, usize::MAX);
+    drop(waiter);
+    assert_eq!((next.len(), fill(&lane, usize::MAX).len()), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn light_load_on_a_distant_store_is_served_while_others_saturate_the_cpu() {
+    let server = Arc::into_inner(Server::new(100_000, SECOND / 5)).expect("not shared");
+    let server = Arc::new(Server { admission: lane(Class::Write, || true), ..server });
+    let ends = offer(400, 20, |_| Arc::clone(&server).call(1, 5 * SECOND)).await;
+    assert_eq!(served(&ends).len(), ends.len());
 }

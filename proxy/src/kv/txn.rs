@@ -197,7 +197,7 @@ mod tests {
             let there = RequestFrame { requests, ..RequestFrame::default() }.encode_to_vec();
             let response = Some(RegionResponse { result: Some(region_response::Result::Txn(answer)), phases: None });
             let responses = vec![TaggedResponse { id: 1, response, ..TaggedResponse::default() }];
-            let back = ResponseFrame { responses }.encode_to_vec();
+            let back = ResponseFrame { responses, ..ResponseFrame::default() }.encode_to_vec();
             (RequestFrame::decode(&there[..]).is_ok(), ResponseFrame::decode(&back[..]).is_ok())
         };
         assert_eq!(is_decoded(LEVELS_MAX), (true, true));

@@ -33,7 +33,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::BoxError;
 
-use crate::admission::{BACKLOG_SHARE, BURST, Class, TARGET};
+use crate::admission::{BACKLOG_SHARE, BURST, Class, PERIOD};
 use crate::config::origin_policy::allow;
 use crate::console;
 use crate::gateway;
@@ -311,7 +311,8 @@ fn in_place<F: Future>(future: impl FnOnce() -> F) -> Pin<Box<F>> {
 
 impl shed::Judge for Front {
     fn is_pressed(&self) -> bool {
-        self.client.score().is_flood(Instant::now())
+        let is_flood = self.client.score().is_flood(Instant::now());
+        is_flood && self.services.shared.is_overloaded()
     }
 
     fn refuses(&self, path: &str, headers: &HeaderMap) -> bool {
@@ -421,7 +422,7 @@ async fn discard(mut body: impl hyper::body::Body + Unpin) {
         Poll::Ready(())
     });
     if futures::poll!(&mut end).is_pending() {
-        _ = tokio::time::timeout(TARGET, end).await;
+        _ = tokio::time::timeout(PERIOD, end).await;
     }
 }
 

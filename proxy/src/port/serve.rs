@@ -12,6 +12,7 @@ use std::io;
 use std::time::Duration;
 
 use braid_tls::{Accepted, Socket};
+use braid_world::cpu_saturation;
 use futures::future::{Aborted, abortable};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -154,7 +155,8 @@ pub async fn converse(
     let connection = budget.clone().run(watcher.watch(connection), || executor.take_caught_up());
     let (connection, close) = abortable(connection);
     client.expiry.set_connection(close);
-    match executor.clone().run(&turns, connection).await {
+    let ended = cpu_saturation::metered(std::pin::pin!(executor.clone().run(&turns, connection))).await;
+    match ended {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "connection failed"),
         Err(Aborted) => tracing::warn!(from = client.from, "closed a connection with overdue, unread responses"),

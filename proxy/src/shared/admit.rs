@@ -17,6 +17,7 @@ use braid_proto::{error, limits_reached};
 use braid_store_client::deadline::{Timeouts, in_time_for, set_timeout, timeout_of};
 use braid_store_client::trace::{self, Phase};
 use braid_tls::CommonName;
+use braid_world::cpu_saturation;
 use bytes::Bytes;
 use http::HeaderMap;
 use tokio::sync::watch;
@@ -43,7 +44,8 @@ pub struct Origin {
 }
 
 /// Calls may have waited in the socket of a connection that is behind, so they count as old as its backlog. That is too old if the backlog
-/// never ends, so a connection that has been behind for long first catches up: none of its calls begins until all are read.
+/// never ends, so a connection that has been behind for long first catches up: none of its calls begins until all are read. This
+/// applies only while the proxy lacks CPU.
 pub struct Backlog {
     pub age: Duration,
     /// Changes when the connection has caught up.
@@ -54,8 +56,10 @@ pub struct Backlog {
 #[derive(Clone)]
 pub struct Demand {
     pub class: Class,
-    /// The internal key whose leader serves it; `None` if that is not one store.
+    /// The internal key whose region serves it, if that is known.
     pub key: Option<Bytes>,
+    /// Whether the nearest replica serves it, rather than the leader.
+    pub any_replica: bool,
     pub range_end: Bytes,
     /// The size of its request.
     pub bytes: usize,
@@ -83,7 +87,7 @@ impl Origin {
 impl Demand {
     /// A small call that goes to no particular store.
     pub fn of(class: Class) -> Self {
-        Self { class, key: None, range_end: Bytes::new(), bytes: 0 }
+        Self { class, key: None, any_replica: false, range_end: Bytes::new(), bytes: 0 }
     }
 
     pub fn write(key: &[u8], bytes: usize) -> Self {
@@ -94,7 +98,8 @@ impl Demand {
     pub fn range(range: &RangeRequest) -> Self {
         Self {
             class: if range.range_end.is_empty() { Class::Get } else { Class::Scan },
-            key: (!range.serializable).then(|| user_key(&range.key)),
+            key: Some(user_key(&range.key)),
+            any_replica: range.serializable,
             range_end: range.range_end.clone(),
             bytes: range.key.len() + range.range_end.len(),
         }
@@ -132,9 +137,10 @@ impl Shared {
             (self.timeouts(request.metadata()), matches!(demand.class, Class::Write | Class::LargeWrite));
         let deadline = if is_write { timeouts.deadline } else { timeouts.client_deadline() };
         let _received = self.receive(demand.bytes)?;
-        let leader = demand.key.as_ref().and_then(|key| self.regions.router.known(key)?.leader());
-        let lane = self.admission.lane(leader.unwrap_or(StoreId::INVALID), demand.class);
+        let store = demand.key.as_ref().and_then(|key| self.regions.first_store(key, demand.any_replica));
+        let lane = self.admission.lane(store.unwrap_or(StoreId::INVALID), demand.class);
         let try_enter = |Origin { client, backlog, .. }: &mut Origin| {
+            backlog.take_if(|_| !cpu_saturation::is_saturated());
             let is_clear =
                 client.unsent.allows_call() && !backlog.as_ref().is_some_and(|backlog| backlog.is_long(deadline));
             is_clear.then(|| lane.try_enter(client.requests(), timeouts.deadline))?
@@ -173,6 +179,11 @@ impl Shared {
     /// Whether calls pile up because placement has no leader that this server reaches, rather than because of load.
     pub(crate) fn lacks_leader(&self) -> bool {
         self.presence.is_cut_off() || self.presence.status().leader() == 0
+    }
+
+    /// Whether admission control is on, and this process or any store in use is saturated.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.config.admission_control && (cpu_saturation::is_saturated() || self.admission.closed_lanes() > 0)
     }
 
     /// Whether a call may wait for its client to read. Such calls leave half of the proxy's places to others.

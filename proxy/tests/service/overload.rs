@@ -33,6 +33,7 @@ async fn slow(takes: Duration) -> (Cluster, Client) {
 #[tokio::test]
 async fn puts_whose_turn_comes_too_late_are_refused_and_reach_no_store() {
     let (cluster, mut client) = slow(Duration::from_millis(400)).await;
+    cluster.world.saturation.lock().cpu = true;
     cluster.world.take_calls();
     client.timeout = Duration::from_secs(1);
     let put = |number| {
@@ -53,8 +54,31 @@ async fn puts_whose_turn_comes_too_late_are_refused_and_reach_no_store() {
 }
 
 #[tokio::test]
+async fn no_put_is_queued_without_saturation_or_with_admission_control_off() {
+    for is_on in [true, false] {
+        let cluster =
+            Cluster::start(World::new(&[]), &[1, 2, 3], HashMap::new(), move |config| config.admission_control = is_on)
+                .await;
+        let mut client = cluster.client().await;
+        client.put("first", "0").await.expect("served");
+        cluster.world.saturation.lock().cpu = !is_on;
+        cluster.world.freeze(1);
+        let put = |mut client: Client| async move { client.put("k", "1").await };
+        let flood = tokio::spawn(join_all((0..FLOOD).map(|_| put(client.clone()))));
+        let mut reached = 0;
+        while reached < FLOOD {
+            assert_eq!(cluster.proxy.queued(), 0);
+            reached += cluster.world.take_calls().len();
+            tokio::task::yield_now().await;
+        }
+        flood.abort();
+    }
+}
+
+#[tokio::test]
 async fn large_puts_that_wait_do_not_use_up_the_window_of_their_connection() {
-    let (_cluster, client) = slow(Duration::from_millis(100)).await;
+    let (cluster, client) = slow(Duration::from_millis(100)).await;
+    cluster.world.saturation.lock().cpu = true;
     let put = |number: usize| {
         let mut client = client.clone();
         async move { client.put(&format!("k{number}"), &"v".repeat(if number < 900 { 1 } else { 100_000 })).await }
@@ -124,13 +148,9 @@ async fn small_puts_do_not_queue_behind_large_ones_that_wait_for_memory() {
     let mut client = cluster.client().await;
     client.put("first", "0").await.expect("served");
     let _others = cluster.leave_memory(0);
+    cluster.world.saturation.lock().cpu = true;
     let put = |mut client: Client| async move { client.put("large", &"v".repeat(70_000)).await };
-    client.timeout = Duration::from_secs(1);
-    // Their timeouts lower their own limit to almost nothing.
-    for _ in 0..2 {
-        assert!(join_all((0..8).map(|_| put(client.clone()))).await.iter().all(Result::is_err));
-    }
-    let _waiting = tokio::spawn(join_all((0..8).map(|_| put(client.clone()))));
+    let _waiting = tokio::spawn(join_all((0..200).map(|_| put(client.clone()))));
     while cluster.proxy.queued() == 0 {
         tokio::task::yield_now().await;
     }

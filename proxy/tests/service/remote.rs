@@ -47,7 +47,7 @@ impl RegionStore for FakeRegionStore {
                     tokio::spawn(async move {
                         let responses =
                             vec![TaggedResponse { id: tagged.id, response: Some(answer.await), ..Default::default() }];
-                        answers.send(Ok(ResponseFrame { responses }))
+                        answers.send(Ok(ResponseFrame { responses, ..ResponseFrame::default() }))
                     });
                 }
             }

@@ -17,7 +17,7 @@ use braid_proto::id::StoreId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{
     DecideResponse, EpochMismatch, FrontierResponse, HashRequest, HoldResponse, NotLeader, Peer, ReadRequest, Refusal,
-    Region, RegionEpoch, RegionNotFound, RegionRequest, RegionResponse, ReleaseResponse, refusal::Reason,
+    Region, RegionEpoch, RegionNotFound, RegionRequest, RegionResponse, ReleaseResponse, Saturation, refusal::Reason,
     region_request, region_response,
 };
 use braid_proto::range::{Fetch, fetch, finish};
@@ -60,6 +60,8 @@ pub struct World {
     dropped: watch::Sender<i64>,
     /// Whether heartbeats of proxies wait for an answer.
     holds_heartbeats: watch::Sender<bool>,
+    /// What every store reports.
+    pub saturation: Mutex<Saturation>,
 }
 
 #[derive(Default)]
@@ -363,6 +365,10 @@ struct FakeStore {
 }
 
 impl RegionService for FakeStore {
+    fn saturation(&self) -> Saturation {
+        *self.world.saturation.lock()
+    }
+
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
         // Like those of version 0.4.0, these stores cannot be last agents.
         if matches!(request.op, Some(region_request::Op::Hold(hold)) if hold.txn.is_none()) {

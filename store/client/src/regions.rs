@@ -26,8 +26,8 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
-    FrontierRequest, NotLeader, Peer, Refusal, Region, RegionNotFound, RegionRequest, RegionResponse, Store, refusal,
-    region_request, region_response,
+    FrontierRequest, NotLeader, Peer, Refusal, Region, RegionNotFound, RegionRequest, RegionResponse, Saturation,
+    Store, refusal, region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_world::{batch, world};
@@ -353,6 +353,17 @@ impl RegionClient {
     /// Learns addresses of stores that do not come with placement's routes.
     pub fn learn_stores(&self, stores: &[Store]) {
         self.stores.learn(stores);
+    }
+
+    /// The resources of `store` that are exhausted, as far as it has reported them.
+    pub fn saturation(&self, store: StoreId) -> Saturation {
+        self.stores.saturation(store)
+    }
+
+    /// The store that gets the first attempt of a request for `key`, if its route is known.
+    pub fn first_store(&self, key: &[u8], any_replica: bool) -> Option<StoreId> {
+        let route = self.router.known(key)?;
+        if any_replica { Some(self.choose(&route, &Attempts::default(), true)) } else { route.leader() }
     }
 
     /// Whether any store runs in this process.

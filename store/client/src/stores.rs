@@ -13,7 +13,7 @@ use braid_common::budget::Budget;
 use braid_placement_client::Detours;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{
-    EtcdError, NotLeader, Refusal, RegionRequest, RegionResponse, Store, Unknown, refusal, region_response,
+    EtcdError, NotLeader, Refusal, RegionRequest, RegionResponse, Saturation, Store, Unknown, refusal, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_world::batch;
@@ -89,6 +89,13 @@ impl Stores {
     /// Whether requests have found that `store` is silent or cannot be reached.
     pub fn is_silent(&self, store: StoreId) -> bool {
         self.remote.read().get(&store).is_some_and(Remote::is_silent)
+    }
+
+    pub fn saturation(&self, store: StoreId) -> Saturation {
+        match self.local(store) {
+            Some(local) => local.saturation(),
+            None => self.remote.read().get(&store).map(Remote::saturation).unwrap_or_default(),
+        }
     }
 
     /// Sends a request to `store`. `None`: its address is unknown.

@@ -8,6 +8,7 @@
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::task::Waker;
 use std::thread::LocalKey;
 
 pub use braid_insight::slow::Phase;
@@ -31,8 +32,8 @@ pub struct Trace {
     pub region_requests: u32,
     /// The microseconds of the longest one, and where it went.
     pub longest: Option<(u64, RegionId, StoreId)>,
-    /// The longest time that one of them spent on the network, including any queue in front of its store.
-    pub round_trip_us: u64,
+    /// Woken when the request begins to wait for a lock, in any store. Admission control then releases its slot.
+    pub on_lock_wait: Option<Waker>,
     begun: Instant,
     /// Waits in progress.
     open: u32,
@@ -50,7 +51,7 @@ impl Trace {
             phases: Phases::default(),
             region_requests: 0,
             longest: None,
-            round_trip_us: 0,
+            on_lock_wait: None,
             begun,
             open: 0,
             changed_us: 0,
@@ -78,10 +79,6 @@ impl Trace {
         let share = took.min(self.unassigned_us);
         self.unassigned_us -= share;
         self.open = self.open.saturating_sub(1);
-        if wait.target.is_some() && wait.phase == Phase::Network {
-            let in_store_us = self.reported.as_deref().into_iter().flat_map(phases).map(|(_, micros)| micros).sum();
-            self.round_trip_us = self.round_trip_us.max(took.saturating_sub(in_store_us));
-        }
         match self.reported.take() {
             Some(reported) => {
                 for (phase, micros) in phases(&fit(&fit(&reported, took, wait.phase), share, wait.phase)) {
@@ -141,7 +138,6 @@ pub fn absorb(task: &Trace) {
         trace.reported = (took >= REPORTED_US_MIN).then(|| Box::new(fit(&task.phases, took, Phase::Proxy)));
         trace.region_requests += task.region_requests;
         trace.longest = trace.longest.max(task.longest);
-        trace.round_trip_us = trace.round_trip_us.max(task.round_trip_us);
     });
 }
 
@@ -172,12 +168,26 @@ pub fn lend<V: 'static, T>(slot: &'static LocalKey<RefCell<V>>, value: &mut V, w
     work()
 }
 
-/// Runs a future with a trace of its own. It is made here, because one that was passed in would take its space twice.
-pub async fn traced<F: Future>(make: impl FnOnce() -> F) -> (F::Output, Trace) {
-    let mut trace = Some(Trace::new(Instant::now()));
-    let mut work = pin!(make());
-    let output = poll_fn(|context| enter(&mut trace, || work.as_mut().poll(context))).await;
-    (output, trace.expect("it was only lent"))
+/// The current request's [`Trace::on_lock_wait`].
+pub fn on_lock_wait() -> Option<Waker> {
+    with(|trace| trace.on_lock_wait.clone()).flatten()
+}
+
+/// Runs a future with a trace of its own, which inherits [`Trace::on_lock_wait`]. The future is made here, because one that was passed in
+/// would take its space twice.
+pub fn traced<F: Future>(make: impl FnOnce() -> F) -> impl Future<Output = (F::Output, Trace)> {
+    let on_lock_wait = on_lock_wait();
+    async move {
+        let mut trace = Some(Trace { on_lock_wait, ..Trace::new(Instant::now()) });
+        let mut work = pin!(make());
+        let output = poll_fn(|context| enter(&mut trace, || work.as_mut().poll(context))).await;
+        (output, trace.expect("it was only lent"))
+    }
+}
+
+/// Calls `start`, which begins a request of another process. `on_lock_wait` is woken if that request waits for a lock.
+pub fn reporting_lock_wait<T>(on_lock_wait: Waker, start: impl FnOnce() -> T) -> T {
+    enter(&mut Some(Trace { on_lock_wait: Some(on_lock_wait), ..Trace::new(braid_world::batch::now()) }), start)
 }
 
 /// Traces a store's work on a request. Unless that is quick, the response gets the phases, in addition to those that it has.

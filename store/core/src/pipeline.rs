@@ -139,6 +139,7 @@ struct Lasting<R> {
     is_gone: fn(&R) -> bool,
     /// See [`Pipeline::with_unparked`].
     on_unparked: fn(&mut R, WaitTimes),
+    on_parked: fn(&mut R),
     /// See [`Pipeline::with_budget`].
     budget: Budget,
     /// See [`WaitTimes`].
@@ -186,6 +187,7 @@ impl<R, W> Pipeline<R, W> {
             entries: Entries::new(),
             is_gone: |_| false,
             on_unparked: |_, _| {},
+            on_parked: |_| {},
             budget: Budget::default(),
             numbers_ms: 0,
             entries_ms: 0,
@@ -199,6 +201,12 @@ impl<R, W> Pipeline<R, W> {
     /// Sets `is_gone`, which tells whether a client does not wait for its response any more.
     pub fn with_gone(mut self, is_gone: fn(&R) -> bool) -> Self {
         self.lasting.is_gone = is_gone;
+        self
+    }
+
+    /// Sets `on_parked`, which is called when a request begins to wait for a lock.
+    pub fn with_parked(mut self, on_parked: fn(&mut R)) -> Self {
+        self.lasting.on_parked = on_parked;
         self
     }
 

@@ -611,11 +611,17 @@ fn start_task(core: &Arc<Core>, queues: Queues, wakeup: Arc<Wakeup>) -> Executor
 fn start_threads(core: &Arc<Core>, queues: Queues, stopped: Arc<AtomicBool>) -> std::io::Result<Executor> {
     let mut apply = Vec::new();
     for (index, (applier, wakeup)) in Applier::all(core, queues.apply.0).into_iter().zip(queues.apply.1).enumerate() {
-        apply.push(spawn(format!("apply-{index}"), "apply", move || applier.run(&wakeup))?);
+        apply.push(spawn(format!("apply-{index}"), "apply", move || {
+            braid_world::cpu_saturation::register_thread();
+            applier.run(&wakeup);
+        })?);
     }
     let mut workers = Vec::new();
     for (index, worker) in workers_of(core, queues.notes).enumerate() {
-        workers.push(spawn(format!("raft-{index}"), "raft worker", move || worker.run())?);
+        workers.push(spawn(format!("raft-{index}"), "raft worker", move || {
+            braid_world::cpu_saturation::register_thread();
+            worker.run();
+        })?);
     }
     let mut helpers = Vec::new();
     for index in 0..HELPERS {

@@ -5,8 +5,8 @@
 //! Every read pays for what it collects ([`braid_common::budget`]). One that finds no room gives back what it has, and its proxy repeats it.
 
 use std::fmt::Display;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use braid_common::budget::{Tab, WAITING_FOR_MEMORY};
@@ -17,7 +17,7 @@ use braid_rows::Hindrance;
 use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::pipeline::{busy, timed_out};
-use braid_world::world;
+use braid_world::{machine, world};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
@@ -28,7 +28,18 @@ use crate::request_scope::{RequestScope, Unanswered};
 
 /// Limits how many long reads run at the same time. The runtime has 512 threads for work that blocks, also for short reads from the
 /// disk ([`cold`]).
-static PLACES: Semaphore = Semaphore::const_new(384);
+static PLACES: Semaphore = Semaphore::const_new(PLACES_MAX);
+const PLACES_MAX: usize = 384;
+/// So many long reads keep a core, or its share of the disk, fully busy.
+const SCANS_PER_CORE: f64 = 4.0;
+
+/// Whether further long reads would only slow down those that are running.
+pub fn are_scans_saturated() -> bool {
+    static SCANS_MAX: LazyLock<usize> =
+        LazyLock::new(|| PLACES_MAX.min((machine::cores().ceil() * SCANS_PER_CORE) as usize));
+    // Simulated servers share the places, and must not depend on this machine's cores.
+    !world::is_simulated() && PLACES_MAX - PLACES.available_permits() >= *SCANS_MAX
+}
 
 /// Reads what is `asked`: here if that is quick, otherwise on another thread, for a caller who waits for this long.
 ///

@@ -71,6 +71,11 @@ pub async fn from_disk<T: Send + 'static>(
     in_a_place(&PLACES, waits, read, |read| readers.run(read)).await
 }
 
+/// Whether further reads from the disk would have to queue.
+pub fn are_readers_saturated() -> bool {
+    PLACES.available_permits() == 0
+}
+
 /// Calls `serve`, with the time that is left, once the old records of `request` are in the caches. It is evaluated under its region's lock.
 ///
 /// Nothing that is read here is used, so the order of writes is decided only when they take the lock (rules N1, O6).

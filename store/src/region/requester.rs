@@ -4,6 +4,8 @@
 //! worker how long it waits for the log. A request notes these sums when it arrives. If it turns out slow, their growth gives its phases.
 //! That includes the batches before its own, for which it had to wait as well.
 
+use std::task::Waker;
+
 use braid_insight::slow::{Phase, fit};
 use braid_proto::pb::Phases;
 use braid_store_client::trace::REPORTED_US_MIN;
@@ -15,6 +17,7 @@ use super::{Effects, Reply};
 #[derive(Debug)]
 pub struct Requester {
     pub(super) reply: Reply,
+    on_lock_wait: Option<Waker>,
     arrived_ms: u64,
     /// How long it was parked behind locks.
     parked_ms: u64,
@@ -26,12 +29,22 @@ pub struct Requester {
 
 impl Requester {
     /// A request that is submitted when the region's sums are `before`.
-    pub(super) fn new(reply: Reply, arrived_ms: u64, before: WaitTimes, log_before_us: u64) -> Self {
-        Self { reply, arrived_ms, parked_ms: 0, before, log_before_us }
+    pub(super) fn new(
+        reply: Reply,
+        on_lock_wait: Option<Waker>,
+        arrived_ms: u64,
+        before: WaitTimes,
+        log_before_us: u64,
+    ) -> Self {
+        Self { reply, on_lock_wait, arrived_ms, parked_ms: 0, before, log_before_us }
     }
 
     pub(super) fn is_gone(&self) -> bool {
         self.reply.is_closed()
+    }
+
+    pub(super) fn on_parked(&mut self) {
+        self.on_lock_wait.take().into_iter().for_each(Waker::wake);
     }
 
     /// Its request has waited for a lock until `now`.
@@ -72,7 +85,7 @@ mod tests {
     #[test]
     fn a_slow_write_gets_the_waits_of_its_region_since_it_was_unparked() {
         let at = |now_ms, numbers_ms, entries_ms| WaitTimes { now_ms, numbers_ms, entries_ms };
-        let mut requester = Requester::new(oneshot::channel().0, 1_000, at(1_001, 50, 70), 9_000);
+        let mut requester = Requester::new(oneshot::channel().0, None, 1_000, at(1_001, 50, 70), 9_000);
         assert_eq!(requester.phases(at(1_009, 51, 75), 9_000), None);
         requester.on_unparked(at(1_201, 100, 200));
         let expected = Phases {

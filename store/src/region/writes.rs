@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
+use std::task::Waker;
 
 use braid_proto::pb::RegionEpoch;
 use braid_store_core::pipeline::Work;
@@ -21,6 +22,7 @@ pub struct Write {
     pub epoch: RegionEpoch,
     pub span_ok: bool,
     pub reply: Reply,
+    pub on_lock_wait: Option<Waker>,
 }
 
 /// A write is `None` once its region has taken it.
@@ -52,7 +54,8 @@ fn submit() {
             let (arrived_ms, log_us) = (region.shared.now(), region.handle.slow_log_us());
             region.with(|pipeline, effects| {
                 for write in std::iter::once(first).chain(others).filter_map(Option::take) {
-                    let requester = Requester::new(write.reply, arrived_ms, pipeline.wait_times(), log_us);
+                    let requester =
+                        Requester::new(write.reply, write.on_lock_wait, arrived_ms, pipeline.wait_times(), log_us);
                     pipeline.submit(requester, write.work, write.epoch, write.span_ok, effects);
                 }
             });

@@ -4,18 +4,21 @@
 //! and waits if the proxy does not read. Only a few frames are ready at a time, so that a small answer soon follows the current piece of a
 //! large one.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Wake;
 
 use braid_common::budget::{Budget, UNCOUNTED_BYTES, WAITING_FOR_MEMORY, WRITE_COPIES};
 use braid_proto::pb::{
-    RegionRequest, RegionResponse, RequestFrame, ResponseFrame, TaggedRequest, TaggedResponse, region_request,
-    region_response,
+    RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Saturation, TaggedRequest, TaggedResponse,
+    region_request, region_response,
 };
 use braid_proto::room::{Full, RESERVE, Reserve, Room};
 use braid_proto::service::{BoxFuture, RegionService};
+use braid_store_client::trace;
 use braid_store_core::pipeline::{busy, timed_out};
 use braid_world::clocks::Now;
-use braid_world::{batch, sabotage, world};
+use braid_world::{batch, cpu_saturation, sabotage, world};
 use futures::stream::Stream;
 use futures::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
@@ -37,6 +40,22 @@ enum News {
     Answer(TaggedResponse),
     /// Nobody waits for the answers to these requests any more.
     Unwanted(Vec<u64>),
+    LockWait(u64),
+}
+
+/// Tells the proxy that a request waits for a lock.
+struct LockWaitReport {
+    id: u64,
+    writer: mpsc::WeakSender<News>,
+}
+
+impl Wake for LockWaitReport {
+    fn wake(self: Arc<Self>) {
+        // If the report is lost, the request's slot at the proxy expires.
+        if let Some(writer) = self.writer.upgrade() {
+            _ = writer.try_send(News::LockWait(self.id));
+        }
+    }
 }
 
 /// Serves a connection until it ends. `first`, if there is one, came before `frames`.
@@ -48,9 +67,10 @@ pub async fn serve(
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
 ) {
     let reader = outgoing.clone();
+    let answering = pin!(answer(local, budget, first, frames, outgoing));
     tokio::select! {
         biased;
-        () = answer(local, budget, first, frames, outgoing) => {}
+        () = cpu_saturation::metered(answering) => {}
         // Nobody reads the answers any more. Requests that still wait for a lock must not get it.
         () = reader.closed() => {}
     }
@@ -66,7 +86,7 @@ async fn answer(
     // There is room for the answers to all requests that may be in progress, so sending one hardly ever waits.
     let (sender, receiver) = mpsc::channel(Room::Ending.limit() + RESERVE);
     let in_pieces = first.as_ref().is_some_and(|frame| frame.takes_pieces);
-    let writer = tokio::spawn(write(in_pieces, receiver, outgoing.clone()));
+    let writer = tokio::spawn(write(Arc::clone(&local), in_pieces, receiver, outgoing.clone()));
     let mut frames = futures::stream::iter(first.map(Ok)).chain(frames).fuse();
     let (mut in_progress, mut reserve) = (InProgress::new(), Reserve::default());
     loop {
@@ -98,10 +118,17 @@ async fn answer(
                         let mut request = request.unwrap_or_default();
                         let timeout_ms = request.timeout_ms.saturating_sub(age_ms);
                         request.timeout_ms = timeout_ms;
+                        let start = |request| {
+                            if !frame.reports_lock_waits {
+                                return call(&*local, &budget, request);
+                            }
+                            let report = Arc::new(LockWaitReport { id, writer: sender.downgrade() });
+                            trace::reporting_lock_wait(report.into(), || call(&*local, &budget, request))
+                        };
                         let answer = match reserve.admit(&request, in_progress.len()) {
                             _ if age_ms > 0 && timeout_ms == 0 => ready(refusal(timed_out("the request arrived after its deadline"))),
-                            Ok(None) => call(&*local, &budget, request),
-                            Ok(Some(place)) => call(&*local, &budget, request).inspect(move |_| drop(place)).boxed(),
+                            Ok(None) => start(request),
+                            Ok(Some(place)) => start(request).inspect(move |_| drop(place)).boxed(),
                             Err(Full) => ready(refusal(busy("too many requests of this connection are in progress"))),
                         };
                         in_progress.push(id, timeout_ms, now, answer);
@@ -144,6 +171,7 @@ fn call(local: &dyn RegionService, budget: &Budget, request: RegionRequest) -> B
 }
 
 async fn write(
+    local: Arc<dyn RegionService>,
     in_pieces: bool,
     mut receiver: mpsc::Receiver<News>,
     frames: mpsc::Sender<Result<ResponseFrame, Status>>,
@@ -163,10 +191,12 @@ async fn write(
             match news {
                 News::Answer(answer) => outgoing.put(answer),
                 News::Unwanted(ids) => outgoing.forget(&ids),
+                News::LockWait(id) => outgoing.lock_waits.push(id),
             }
         }
+        let saturation = Some(local.saturation()).filter(|saturation| *saturation != Saturation::default());
         if let Some(frame) = outgoing.next_frame()
-            && frames.send(Ok(frame)).await.is_err()
+            && frames.send(Ok(ResponseFrame { saturation, ..frame })).await.is_err()
         {
             return;
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use braid_proto::pb::{RegionRequest, RegionResponse, region_request};
+use braid_proto::pb::{RegionRequest, RegionResponse, Saturation, region_request};
 use braid_proto::service::{BoxFuture, RegionService};
 
 use crate::regions::Regions;
@@ -40,5 +40,9 @@ impl RegionService for CoordinatorConnection {
             self.has_locked.store(true, Ordering::Relaxed);
         }
         self.local.call(request)
+    }
+
+    fn saturation(&self) -> Saturation {
+        self.local.saturation()
     }
 }

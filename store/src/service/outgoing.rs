@@ -22,11 +22,13 @@ pub struct Outgoing {
     small: VecDeque<(TaggedResponse, usize)>,
     /// With the ids of their requests.
     large: VecDeque<(u64, Pieces)>,
+    /// Requests that have begun to wait for a lock.
+    pub lock_waits: Vec<u64>,
 }
 
 impl Outgoing {
     pub fn new(in_pieces: bool) -> Self {
-        Self { in_pieces, small: VecDeque::new(), large: VecDeque::new() }
+        Self { in_pieces, small: VecDeque::new(), large: VecDeque::new(), lock_waits: Vec::new() }
     }
 
     pub fn put(&mut self, answer: TaggedResponse) {
@@ -59,7 +61,9 @@ impl Outgoing {
             responses.push(answer);
         }
         responses.extend(self.next_piece());
-        (!responses.is_empty()).then_some(ResponseFrame { responses })
+        let lock_waits = std::mem::take(&mut self.lock_waits);
+        let is_empty = responses.is_empty() && lock_waits.is_empty();
+        (!is_empty).then_some(ResponseFrame { responses, lock_waits, saturation: None })
     }
 
     fn next_piece(&mut self) -> Option<TaggedResponse> {

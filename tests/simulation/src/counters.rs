@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use braid_judges::Moment;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
-use crate::{ambush, computers, crash, destructions};
+use crate::{ambush, computers, crash, destructions, rejections};
 
 thread_local! {
     /// Bytes of raft snapshots that were sent.
@@ -51,6 +51,7 @@ impl Recorder for Counters {
         crash::cue(key.name());
         ambush::cue(key.name());
         destructions::cue(key.name());
+        rejections::on_counted(key);
         match key.name() {
             "braid_revision_holes_total" => Counter::from_arc(Arc::clone(&self.holes)),
             "braid_raft_applied_entries_total" => Counter::from_arc(Arc::clone(&self.entries)),

@@ -38,6 +38,7 @@ mod panics;
 pub mod planted;
 pub mod programs;
 pub mod recoveries;
+mod rejections;
 pub mod rules;
 pub mod run;
 mod scene;

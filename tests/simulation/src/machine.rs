@@ -182,7 +182,11 @@ impl Simulated for Machines {
 
     fn cpu_percent(&self) -> u32 {
         let is_saturated = |cpu: Cpu| cpu.saturated_from.is_some_and(|from| computers::elapsed() >= from);
-        self.cpu.map_or(0, |cpu| if is_saturated(cpu) { 100 } else { cpu.percent })
+        if self.cpu.is_some_and(is_saturated) {
+            crate::rejections::note_exhausted(Duration::ZERO);
+            return 100;
+        }
+        self.cpu.map_or(0, |cpu| cpu.percent)
     }
 
     /// Half of the time a thread is free at once. Occasionally the wait is long.

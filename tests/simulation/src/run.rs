@@ -163,6 +163,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     violations.extend(work::found().into_iter().map(|text| Violation { property: "held up", text }));
     violations.extend(leases.found().map(|text| Violation { property: "two leases", text }));
     violations.extend(identities.violations());
+    violations.extend(crate::rejections::violation());
     let forgotten = crash::forgotten().into_iter();
     violations.extend(forgotten.map(|text| Violation { property: "forgotten boundary", text }));
     violations.extend(destroyed.into_iter().map(|text| Violation { property: "destroyed replica", text }));

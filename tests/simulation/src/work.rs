@@ -102,6 +102,10 @@ impl RegionService for Regions {
         Watched::begin(request.clone(), most, || self.0.call(request))
     }
 
+    fn saturation(&self) -> braid_proto::pb::Saturation {
+        self.0.saturation()
+    }
+
     fn follower_read(
         &self,
         region: RegionId,

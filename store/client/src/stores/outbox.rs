@@ -38,6 +38,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{error_of, lost, not_sent, refusal_of};
+use crate::trace;
 use crate::trouble::Trouble;
 
 const FRAME_REQUESTS_MAX: usize = 512;
@@ -70,11 +71,23 @@ pub struct Next {
     pub unwanted: Vec<u64>,
     /// Requests whose callers have left before any answer.
     pub abandoned: Vec<u64>,
+    /// Whether any caller wants to know that its request waits for a lock.
+    pub reports_lock_waits: bool,
+}
+
+/// A request that is not sent yet.
+struct WaitingRequest {
+    request: RegionRequest,
+    reply: Reply,
+    place: Option<Place>,
+    since: Instant,
+    on_lock_wait: Option<Waker>,
 }
 
 /// A request that was sent, and is not completely answered.
 enum SentRequest {
-    Asked(Reply, IfNoRoom),
+    /// With its caller's [`trace::on_lock_wait`].
+    Asked(Reply, IfNoRoom, Option<Waker>),
     /// The pieces of a large answer so far, and where they go.
     Coming(Vec<Bytes>, oneshot::Sender<Received>, IfNoRoom),
     /// No caller waits for the answer: it has left, or this is a question for a sign of life.
@@ -109,7 +122,7 @@ impl IfNoRoom {
 impl SentRequest {
     /// If no answer has started to arrive, returns the caller's reply channel and a receiver. The answer will go to that receiver instead.
     fn put_off(&mut self) -> Option<(Reply, oneshot::Receiver<Answer>)> {
-        let Self::Asked(reply, _) = self else { return None };
+        let Self::Asked(reply, ..) = self else { return None };
         let (later, answer) = oneshot::channel();
         Some((std::mem::replace(reply, later), answer))
     }
@@ -129,8 +142,7 @@ struct State {
     gate: Gate,
     /// How many connections have ended. Frames are refused to connections that have.
     ended: u64,
-    /// With the time since which they wait.
-    waiting: VecDeque<(RegionRequest, Reply, (Option<Place>, Instant))>,
+    waiting: VecDeque<WaitingRequest>,
     sent: BTreeMap<u64, SentRequest>,
     reserve: Reserve,
     /// The places in the reserve of requests that were sent.
@@ -188,7 +200,13 @@ impl Outbox {
                 return answer;
             }
         };
-        state.waiting.push_back((request, reply, (place, batch::now())));
+        state.waiting.push_back(WaitingRequest {
+            request,
+            reply,
+            place,
+            since: batch::now(),
+            on_lock_wait: trace::on_lock_wait(),
+        });
         let writer = state.writer.take();
         drop(state);
         if let Some(writer) = writer {
@@ -259,7 +277,7 @@ impl Outbox {
         let mut state = self.state.lock();
         let State { sent, abandoned, .. } = &mut *state;
         for (id, request) in sent {
-            if matches!(request, SentRequest::Asked(reply, _) if reply.is_closed()) {
+            if matches!(request, SentRequest::Asked(reply, ..) if reply.is_closed()) {
                 *request = SentRequest::Unawaited;
                 abandoned.push(*id);
             }
@@ -304,6 +322,15 @@ impl Outbox {
         }
     }
 
+    /// The store reports that request `id` waits for a lock.
+    pub fn on_lock_wait(&self, id: u64) {
+        let waker = match self.state.lock().sent.get_mut(&id) {
+            Some(SentRequest::Asked(_, _, on_lock_wait)) => on_lock_wait.take(),
+            _ => None,
+        };
+        waker.into_iter().for_each(Waker::wake);
+    }
+
     /// There is a connection: requests are sent.
     pub fn open(&self) {
         self.set_gate(Gate::Open);
@@ -329,7 +356,7 @@ impl Outbox {
         if let Some(drainer) = drainer {
             drainer.wake();
         }
-        waiting.into_iter().for_each(|(_, reply, _)| _ = reply.send(Answer::Whole(not_sent())));
+        waiting.into_iter().for_each(|request| _ = request.reply.send(Answer::Whole(not_sent())));
         put_off.into_iter().for_each(|(reply, answer)| _ = reply.send(Answer::Late(answer)));
     }
 
@@ -350,7 +377,7 @@ impl Outbox {
         self.refuse();
         for sent in sent.into_values() {
             // Callers that wait for more pieces notice that their channel is closed.
-            if let SentRequest::Asked(reply, _) = sent {
+            if let SentRequest::Asked(reply, ..) = sent {
                 _ = reply.send(Answer::Whole(lost()));
             }
         }
@@ -384,7 +411,7 @@ impl State {
     }
 
     fn next_frame(&mut self) -> Next {
-        let (mut bytes, mut now) = (0, None);
+        let (mut bytes, mut now, mut reports_lock_waits) = (0, None, false);
         let mut requests = Vec::with_capacity(self.waiting.len().min(FRAME_REQUESTS_MAX));
         if std::mem::take(&mut self.doubtful) {
             // It is for no region, so stores of every version answer it without any work.
@@ -393,7 +420,10 @@ impl State {
             requests.push(TaggedRequest { id: self.last_id, request: Some(RegionRequest::default()) });
         }
         while self.gate == Gate::Open && bytes < FRAME_BYTES && requests.len() < FRAME_REQUESTS_MAX {
-            let Some((mut request, reply, (place, since))) = self.waiting.pop_front() else { break };
+            let Some(WaitingRequest { mut request, reply, place, since, on_lock_wait }) = self.waiting.pop_front()
+            else {
+                break;
+            };
             if reply.is_closed() {
                 continue;
             }
@@ -406,12 +436,18 @@ impl State {
                 continue;
             }
             bytes += size;
+            reports_lock_waits |= on_lock_wait.is_some();
             self.last_id += 1;
-            self.sent.insert(self.last_id, SentRequest::Asked(reply, IfNoRoom::of(&request)));
+            self.sent.insert(self.last_id, SentRequest::Asked(reply, IfNoRoom::of(&request), on_lock_wait));
             self.places.extend(place.map(|place| (self.last_id, place)));
             requests.push(TaggedRequest { id: self.last_id, request: Some(request) });
         }
-        Next { requests, unwanted: std::mem::take(&mut self.unwanted), abandoned: std::mem::take(&mut self.abandoned) }
+        Next {
+            requests,
+            unwanted: std::mem::take(&mut self.unwanted),
+            abandoned: std::mem::take(&mut self.abandoned),
+            reports_lock_waits,
+        }
     }
 
     /// Processes an answer or a piece of one. Returns what to send to the caller.
@@ -420,7 +456,7 @@ impl State {
         let sent = self.sent.remove(&id);
         let place = self.places.remove(&id);
         if piece.is_empty() {
-            let Some(SentRequest::Asked(reply, if_no_room)) = sent else { return None };
+            let Some(SentRequest::Asked(reply, if_no_room, _)) = sent else { return None };
             let mut response = response.unwrap_or_default();
             if let Some(result) = &mut response.result {
                 match if_no_room.pay(budget, result_bytes(result)) {
@@ -434,7 +470,7 @@ impl State {
             Some(SentRequest::Coming(pieces, whole, if_no_room)) if !whole.is_closed() => {
                 (pieces, whole, if_no_room, None)
             }
-            Some(SentRequest::Asked(reply, if_no_room)) if !reply.is_closed() => {
+            Some(SentRequest::Asked(reply, if_no_room, _)) if !reply.is_closed() => {
                 let (whole, rest) = oneshot::channel();
                 (Vec::new(), whole, if_no_room, Some((reply, Answer::Pieces(rest))))
             }

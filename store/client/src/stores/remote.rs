@@ -26,10 +26,11 @@ use braid_proto::elections::plus_round_trips;
 use braid_proto::id::{ClusterId, RegionId, StoreId};
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::region_store_client::RegionStoreClient;
-use braid_proto::pb::{RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Unknown, refusal};
+use braid_proto::pb::{RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Saturation, Unknown, refusal};
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use futures::Stream;
+use parking_lot::Mutex;
 use tokio::sync::oneshot::{self, error::RecvError};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
@@ -49,6 +50,8 @@ const DRAIN_BACKOFF: Backoff = Backoff::new(DRAIN.saturating_mul(10), Duration::
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// So many reads in a row take the same connection, so that they still share frames.
 const READS_IN_A_ROW: usize = 32;
+/// How long a store's report of saturation holds if no further frame arrives.
+const SATURATION_TTL: Duration = Duration::from_secs(1);
 
 /// A store in another process. Dropping it closes the connections.
 pub struct Remote {
@@ -70,6 +73,8 @@ struct Shared {
     address: String,
     outbox: Outbox,
     detours: Arc<Detours>,
+    /// What the last frame on any connection reported, and when that expires.
+    saturation: Arc<Mutex<Option<(Saturation, Instant)>>>,
 }
 
 impl Remote {
@@ -82,10 +87,17 @@ impl Remote {
         streams: usize,
         budget: &Budget,
     ) -> Self {
-        let trouble = Arc::new(Trouble::default());
+        let (trouble, saturation) = (Arc::new(Trouble::default()), Arc::default());
         let connection = |_| {
             let (outbox, detours) = (Outbox::new(Arc::clone(&trouble), budget.clone()), Arc::clone(detours));
-            let shared = Arc::new(Shared { cluster_id, store_id, address: address.to_owned(), outbox, detours });
+            let shared = Arc::new(Shared {
+                cluster_id,
+                store_id,
+                address: address.to_owned(),
+                outbox,
+                detours,
+                saturation: Arc::clone(&saturation),
+            });
             Connection { shared, alive: OnceLock::new() }
         };
         let connections = (0..streams.max(1)).map(connection).collect();
@@ -104,6 +116,13 @@ impl Remote {
     /// How long it has answered nothing, although it was asked.
     pub fn unanswered_for(&self) -> Option<Duration> {
         self.trouble.still_lasts(Instant::now())
+    }
+
+    pub fn saturation(&self) -> Saturation {
+        match *self.connections[0].shared.saturation.lock() {
+            Some((saturation, expiry)) if Instant::now() < expiry => saturation,
+            _ => Saturation::default(),
+        }
     }
 
     /// Whether it is silent or cannot be reached.
@@ -310,6 +329,8 @@ impl Shared {
             match answers.message().await {
                 Ok(Some(frame)) => {
                     peer.heard();
+                    *self.saturation.lock() = frame.saturation.map(|it| (it, Instant::now() + SATURATION_TTL));
+                    frame.lock_waits.into_iter().for_each(|id| self.outbox.on_lock_wait(id));
                     self.outbox.answer(frame.responses);
                 }
                 Ok(None) => return Down::Closed,
@@ -336,11 +357,20 @@ impl Stream for Frames {
             true => std::task::ready!(self.shared.outbox.poll_frame(self.connection, context)),
             false => Some(Next::default()),
         };
-        let Some(Next { requests, unwanted, abandoned }) = next else { return Poll::Ready(None) };
+        let Some(Next { requests, unwanted, abandoned, reports_lock_waits }) = next else { return Poll::Ready(None) };
         let takes_pieces = !std::mem::replace(&mut self.greeted, true);
         let (cluster_id, to_store) = (self.shared.cluster_id.0, self.shared.store_id.0);
         let sent_nanos = self.peer.clock().unwrap_or_default().0;
-        let frame = RequestFrame { cluster_id, to_store, requests, takes_pieces, unwanted, abandoned, sent_nanos };
+        let frame = RequestFrame {
+            cluster_id,
+            to_store,
+            requests,
+            takes_pieces,
+            unwanted,
+            abandoned,
+            sent_nanos,
+            reports_lock_waits,
+        };
         Poll::Ready(Some(frame))
     }
 }
@@ -375,7 +405,14 @@ mod tests {
     /// A connection on which one request has been sent.
     fn asked() -> (Shared, oneshot::Receiver<Answer>) {
         let (cluster_id, store_id, address) = (ClusterId(1), StoreId(1), String::new());
-        let shared = Shared { cluster_id, store_id, address, outbox: Outbox::default(), detours: Arc::default() };
+        let shared = Shared {
+            cluster_id,
+            store_id,
+            address,
+            outbox: Outbox::default(),
+            detours: Arc::default(),
+            saturation: Arc::default(),
+        };
         shared.outbox.open();
         let answer = shared.outbox.push(RegionRequest::default());
         let sent = shared.outbox.poll_frame(0, &mut Context::from_waker(Waker::noop()));

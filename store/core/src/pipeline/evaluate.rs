@@ -149,7 +149,8 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// Parks `head` until a lock that blocks its `accesses` is released. If too many wait already, it is refused, and its sender repeats
     /// it. So the queue keeps room for requests that need not wait.
-    pub fn park(&mut self, head: Queued<R>, accesses: Vec<(KeyRange, bool)>) {
+    pub fn park(&mut self, mut head: Queued<R>, accesses: Vec<(KeyRange, bool)>) {
+        head.to.iter_mut().for_each(self.lasting.on_parked);
         self.poll_primaries(&accesses);
         match !head.was_parked && head.work.room() == Room::Usual && self.reign.queue.parked().len() >= PARKED_MAX {
             true => self.refuse(head.to, busy("too many requests are waiting for locks")),

@@ -72,7 +72,7 @@ impl RegionStore for Frozen {
                         let result = Some(region_response::Result::Frontier(FrontierResponse::default()));
                         let response = Some(RegionResponse { result, phases: None });
                         let responses = vec![TaggedResponse { id, response, ..TaggedResponse::default() }];
-                        _ = sender.unbounded_send(Ok(ResponseFrame { responses }));
+                        _ = sender.unbounded_send(Ok(ResponseFrame { responses, ..ResponseFrame::default() }));
                     });
                 }
             }
