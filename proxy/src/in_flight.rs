@@ -29,6 +29,8 @@ use expiry::Expiry;
 use flood::FloodScore;
 use unsent::Unsent;
 
+/// What an idle watch takes in proxy and store. All watches may take as much as the budget, besides it.
+pub(crate) const WATCH_BYTES: usize = 1_400;
 /// The reserve is the limit divided by this.
 const RESERVE_SHARE: usize = 8;
 /// A rejected client is reported as the cause if it has more than a shared limit divided by this.
@@ -58,7 +60,7 @@ impl InFlight {
         self.begin_below(self.max)
     }
 
-    /// The same, but it may use the reserve. [`Client::may_rest`] or [`Client::begin_watch`] must have allowed it.
+    /// The same, but it may use the reserve. [`Client::may_rest`] must have allowed it.
     pub fn begin_with_reserve(self: &Arc<Self>) -> Option<Ticket> {
         self.begin_below(self.max_with_reserve())
     }
@@ -90,6 +92,21 @@ impl InFlight {
 impl Drop for Ticket {
     fn drop(&mut self) {
         self.of.count.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Counts a watch for its connection and its proxy until it is dropped.
+#[derive(Debug)]
+pub struct WatchTicket {
+    of: [Arc<InFlight>; 2],
+    weight: usize,
+}
+
+impl Drop for WatchTicket {
+    fn drop(&mut self) {
+        for watches in &self.of {
+            watches.count.fetch_sub(self.weight, Ordering::Relaxed);
+        }
     }
 }
 
@@ -149,21 +166,28 @@ impl Client {
 
     /// Whether it may add an idle stream to `all`. Records a rejection.
     pub fn may_rest(&self, all: &InFlight) -> bool {
-        self.may_add(self.resting.count(), all, ClientBound::Resting, None)
+        self.may_add(1, self.resting.count(), all, ClientBound::Resting, None)
     }
 
-    /// Counts a watch of `user` here and in `all`, or records a rejection.
-    pub fn begin_watch(&self, all: &Arc<InFlight>, user: Option<&str>) -> Option<[Ticket; 2]> {
-        if !self.may_add(self.watches.count(), all, ClientBound::Memory, user) {
+    /// Counts a watch of `user` here and in `all`, or records a rejection. A watch with long keys counts as several. Concurrent calls can
+    /// exceed the limit by one watch per thread.
+    pub fn begin_watch(&self, all: &Arc<InFlight>, range_bytes: usize, user: Option<&str>) -> Option<WatchTicket> {
+        // The range is kept in the proxy and at its source.
+        let weight = 1 + 2 * range_bytes / WATCH_BYTES;
+        if !self.may_add(weight, self.watches.count(), all, ClientBound::Memory, user) {
             return None;
         }
-        Some([all.begin_with_reserve()?, self.watches.begin()?])
+        let of = [Arc::clone(all), Arc::clone(&self.watches)];
+        for watches in &of {
+            watches.count.fetch_add(weight, Ordering::Relaxed);
+        }
+        Some(WatchTicket { of, weight })
     }
 
-    /// Whether it may have more than its `own` of `all`. A rejection that it has not caused is recorded as `bound`.
-    fn may_add(&self, own: usize, all: &InFlight, bound: ClientBound, user: Option<&str>) -> bool {
-        let count = all.count();
-        if count < all.max || count + own < all.max_with_reserve() {
+    /// Whether it may add `more` to its `own` of `all`. A rejection that it has not caused is recorded as `bound`.
+    fn may_add(&self, more: usize, own: usize, all: &InFlight, bound: ClientBound, user: Option<&str>) -> bool {
+        let count = all.count() + more;
+        if count <= all.max || count + own <= all.max_with_reserve() {
             return true;
         }
         if own <= all.max / CAUSE_SHARE {
@@ -205,11 +229,15 @@ mod tests {
     fn each_client_that_leaks_watches_leaves_some_for_the_next() {
         let (config, all) = (ProxyConfig::new(ClusterId(1), 1, "p1"), InFlight::new(800));
         let clients = [(); 3].map(|()| Client::new(&config, &Budget::default(), String::new()));
-        let leak = |client: &Arc<Client>| std::iter::from_fn(|| client.begin_watch(&all, None)).collect::<Vec<_>>();
-        let leaked = clients.each_ref().map(leak);
-        assert_eq!(leaked.each_ref().map(Vec::len), [800, 50, 25]);
-        drop(leaked);
-        assert_eq!((all.count(), clients[0].watches.count()), (0, 0));
+        for (range_bytes, counts) in [(10, [800, 50, 25]), (2 * WATCH_BYTES, [160, 10, 5])] {
+            let leak = |client: &Arc<Client>| {
+                std::iter::from_fn(|| client.begin_watch(&all, range_bytes, None)).collect::<Vec<_>>()
+            };
+            let leaked = clients.each_ref().map(leak);
+            assert_eq!(leaked.each_ref().map(Vec::len), counts);
+            drop(leaked);
+            assert_eq!((all.count(), clients[0].watches.count()), (0, 0));
+        }
     }
 
     #[test]

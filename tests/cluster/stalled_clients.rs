@@ -59,12 +59,21 @@ async fn unread_responses_are_freed_after_their_deadline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_that_leaks_watches_locks_out_only_itself() {
+    leak_watches(1, 14_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaked_watches_with_long_keys_take_no_request_memory() {
+    leak_watches(8 << 10, 600).await;
+}
+
+async fn leak_watches(key_bytes: usize, leaked: usize) {
     let cluster = Cluster::dev(&FLAGS);
     let url = &cluster.endpoints[0];
-    let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
+    let create = WatchCreateRequest { key: "k".repeat(key_bytes).into(), ..Default::default() };
     let request = WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
     let mut streams = Vec::new();
-    for (count, is_limited) in [(14_000, true), (10, false)] {
+    for (count, is_limited) in [(leaked, true), (10, false)] {
         let requests = stream::iter(vec![request.clone(); count]).chain(stream::pending());
         let mut responses = WatchClient::new(channel(url).await).watch(requests).await.expect("opened").into_inner();
         let mut rejected = 0;
@@ -75,4 +84,5 @@ async fn a_connection_that_leaks_watches_locks_out_only_itself() {
         streams.push(responses);
     }
     assert!(metric(url, "braid_clients_turned_away_total{bound=\"resting_of_one\"}").is_some());
+    wait_for("free request memory", || metric(url, HELD).filter(|held| *held < f64::from(4 << 20)));
 }

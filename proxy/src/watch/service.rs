@@ -41,7 +41,7 @@ use crate::auth::viewer::Viewer;
 use crate::auth::{Credentials, RightsAge};
 use crate::capabilities::GZIP;
 use crate::config::ProxyConfig;
-use crate::in_flight::{Client, InFlight, too_many};
+use crate::in_flight::{Client, InFlight, WATCH_BYTES, too_many};
 use crate::shared::Shared;
 use body::{Responses, Streams};
 use stream::{Gauges, WatchStream};
@@ -52,8 +52,6 @@ const PATH: &str = "/etcdserverpb.Watch/Watch";
 const RESPONSES_MAX: usize = 128;
 /// Maximum bytes of events waiting for a client. Beyond it, nothing more is accepted.
 const BYTES_MAX: usize = 4 << 20;
-/// What an idle watch takes in proxy and store. All watches may take as much as the budget, besides it.
-const WATCH_BYTES: usize = 1_400;
 
 /// What streams need to know about the cluster.
 pub trait Outside: Send + Sync + 'static {

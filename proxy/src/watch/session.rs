@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_common::budget::{Budget, Charge, UNCOUNTED_BYTES};
+use braid_common::budget::Budget;
 use braid_insight::load::Usage;
 use braid_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -50,7 +50,7 @@ use super::batch::{Batch, View};
 use super::wire::Response;
 use super::{SubscriptionId, Wanted};
 use crate::auth::viewer::Viewer;
-use crate::in_flight::{Client, InFlight, Ticket};
+use crate::in_flight::{Client, InFlight, WatchTicket};
 use outbox::{Delivery, Outbox, PILE, REVISIONS_MAX};
 use progress::{Progress, Report};
 
@@ -146,9 +146,7 @@ struct Watch {
     stalled: bool,
     /// The watched range; kept only while its start may be in the future.
     ahead: Option<Box<KeyRange>>,
-    _tickets: Option<Box<[Ticket; 2]>>,
-    /// For long keys.
-    _charge: Option<Box<Charge>>,
+    _ticket: Option<Box<WatchTicket>>,
 }
 
 /// Everything that is waiting for one bound.
@@ -537,16 +535,13 @@ impl Session {
             Err(reason) => return self.refuse(reason, bound.revision),
         };
         let user = self.sight.as_ref().and_then(|sight| sight.viewer.name());
-        let begin = |memory: &Memory| Some(memory.client.as_ref()?.begin_watch(&memory.watches, user.as_deref()));
-        let tickets = self.memory.as_ref().and_then(begin);
-        if let Some(None) = tickets {
+        let bytes = range.start.len() + range.end.len();
+        let begin =
+            |memory: &Memory| Some(memory.client.as_ref()?.begin_watch(&memory.watches, bytes, user.as_deref()));
+        let ticket = self.memory.as_ref().and_then(begin);
+        if let Some(None) = ticket {
             return self.refuse(TOO_MANY, bound.revision);
         }
-        // The range is kept here and at its source.
-        let bytes = 2 * (range.start.len() + range.end.len());
-        let Ok(charge) = self.memory.as_ref().map(|memory| memory.budget.take(bytes)).transpose() else {
-            return self.refuse(TOO_MANY, bound.revision);
-        };
         let from_now = request.start_revision == 0;
         let next = bound.revision + 1;
         let start = if from_now { next } else { request.start_revision.min(next) };
@@ -572,8 +567,7 @@ impl Session {
             idle: true,
             stalled: false,
             ahead: (request.start_revision > next).then(|| Box::new(range.clone())),
-            _tickets: tickets.flatten().map(Box::new),
-            _charge: charge.filter(|_| bytes >= UNCOUNTED_BYTES).map(Box::new),
+            _ticket: ticket.flatten().map(Box::new),
         };
         self.subscribe(watch, Wanted { range, start, prev_kv: request.prev_kv });
     }
