@@ -114,11 +114,15 @@ impl Response {
         }
         let mut state = self.state.lock();
         state.unread_checks = state.unread_checks.map(|checks| checks.saturating_add(1));
+        let chunk_bytes = self.chunk_bytes.load(Ordering::Relaxed);
         if state.unread_checks >= Some(CHECKS_UNTIL_DROP) {
-            state.body.take();
-            state.unsent.take();
+            state.body = None;
+            // The chunks stay counted, or a client that keeps sending would get its share again.
+            if let Some(unsent) = &mut state.unsent {
+                unsent.shrink_to(chunk_bytes);
+            }
         }
-        if state.unread_checks >= Some(CHECKS_UNTIL_CLOSE) { self.chunk_bytes.load(Ordering::Relaxed) } else { 0 }
+        if state.unread_checks >= Some(CHECKS_UNTIL_CLOSE) { chunk_bytes } else { 0 }
     }
 }
 
@@ -141,6 +145,10 @@ impl HttpBody for ExpiringBody {
                 Bytes::from_owner(Chunk(data, Arc::clone(response)))
             })
         })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.state.lock().body.as_ref().is_some_and(HttpBody::is_end_stream)
     }
 }
 
@@ -168,6 +176,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::in_flight::unsent::Unsent;
 
     const CHUNK_BYTES: usize = 2 * SMALL_BYTES;
     const CHUNKS: usize = 20;
@@ -207,6 +216,19 @@ mod tests {
         for _ in 0..CHUNKS {
             sleep(CHECK_INTERVAL * 9 / 10).await;
             read(&mut body).await.expect("a chunk");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_chunks_of_a_dropped_response_count_against_its_client() {
+        for (limit, allows_read) in [(CHUNK_BYTES, false), (4 * CHUNK_BYTES, true)] {
+            let unsent = Unsent::new(Budget::new(limit));
+            let counted = unsent.add(CHUNKS * CHUNK_BYTES, false);
+            let body = Body::new(axum::body::Body::from(vec![0_u8; CHUNK_BYTES]));
+            let mut body = Expiry::new(Budget::default()).add(body, Some(counted), Instant::now());
+            let _chunk = read(&mut body).await.expect("a chunk");
+            sleep(TIMEOUT).await;
+            assert_eq!(unsent.allows_large_read(), allows_read);
         }
     }
 

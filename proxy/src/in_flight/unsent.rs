@@ -95,6 +95,14 @@ impl UnsentResponse {
         sums.large_reads + sums.others > SMALL_BYTES
     }
 
+    /// Counts at most `bytes` from now on.
+    pub fn shrink_to(&mut self, bytes: usize) {
+        let (large_reads, others) = (self.large_reads.saturating_sub(bytes), self.others.saturating_sub(bytes));
+        self.large_reads -= large_reads;
+        self.others -= others;
+        self.of.update(|sums| (sums.large_reads, sums.others) = (sums.large_reads - large_reads, sums.others - others));
+    }
+
     /// Keeps counting until the last byte of `body` is dropped.
     pub fn attach(self, body: Body) -> Body {
         Body::new(Counted(body, Arc::new(self)))
@@ -103,9 +111,7 @@ impl UnsentResponse {
 
 impl Drop for UnsentResponse {
     fn drop(&mut self) {
-        self.of.update(|sums| {
-            (sums.large_reads, sums.others) = (sums.large_reads - self.large_reads, sums.others - self.others)
-        });
+        self.shrink_to(0);
     }
 }
 
