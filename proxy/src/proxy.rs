@@ -105,6 +105,7 @@ impl Proxy {
             inbox,
             request_share,
             rereads: Arc::default(),
+            measuring: tokio::sync::Mutex::default(),
             in_flight: InFlight::new(config.max_in_flight),
             resting: InFlight::new(config.max_resting),
             watch_starts: WatchStarts::new(Arc::clone(&numbers), Arc::clone(&seen)),

@@ -70,6 +70,8 @@ pub struct Shared {
     pub(crate) request_share: Budget,
     /// Reads that wait for memory.
     pub(crate) rereads: WaitQueue,
+    /// Held while a read that found no memory is measured. That costs a scan, so only one is measured at a time.
+    pub(crate) measuring: tokio::sync::Mutex<()>,
     /// Requests in progress.
     pub in_flight: Arc<InFlight>,
     /// Idle streams and waits.

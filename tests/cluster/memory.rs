@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_common::budget::is_refusal;
+use braid_common::budget::{is_refusal, is_shortage};
 use braid_loadtest::client::range;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
@@ -81,6 +81,13 @@ fn wait_until_nothing_is_held(url: &str) {
 fn refused<T>(answer: Result<T, Status>) {
     let Err(status) = answer else { panic!("it was served") };
     assert!(is_refusal(&status) && status.message().contains("RangeStream"), "{status}");
+}
+
+/// A request that has waited in vain ends with a shortage instead.
+#[track_caller]
+fn refused_as_too_large<T>(answer: Result<T, Status>) {
+    assert!(!answer.as_ref().is_err_and(is_shortage), "it has waited for its own memory");
+    refused(answer);
 }
 
 /// Posts JSON, and does not read the answer.
@@ -161,8 +168,9 @@ async fn a_proxy_refuses_parts_of_a_range_that_each_fit_into_their_store() {
     cluster.wait_healthy();
     let mut kv = client(&url).await;
     fill(&mut kv).await;
-    refused(kv.range(first(KEYS)).await);
-    refused(kv.txn(txn((0..KEYS).map(|number| Op::RequestRange(range(key(number), ""))))).await);
+    refused_as_too_large(kv.range(first(KEYS)).await);
+    refused_as_too_large(kv.txn(txn((0..4).map(|_| Op::RequestRange(first(19))))).await);
+    refused_as_too_large(kv.txn(txn((0..KEYS).map(|number| Op::RequestRange(range(key(number), ""))))).await);
     wait_until_nothing_is_held(&url);
     assert_eq!(kv.range(first(52)).await.expect("13 MiB fit").into_inner().kvs.len(), 52);
     wait_until_nothing_is_held(&url);
@@ -381,4 +389,25 @@ async fn concurrent_requests_over_several_regions_wait_for_memory_and_take_effec
     assert_eq!(join_all(deletes).await, [2; KEYS]);
     assert_eq!(metric(url, REFUSED), None);
     wait_until_nothing_is_held(url);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_over_several_regions_does_not_wait_for_its_own_memory() {
+    let (mut cluster, peer) = (Cluster::empty(), free_url());
+    let flags = [&BUDGET[..], &["--initial-split-keys", "k20,k40,k60", "--max-request-bytes", "4194304"]].concat();
+    cluster.server("n1", &peer, &format!("n1={peer}"), &flags);
+    cluster.wait_healthy();
+    let mut kv = client(&cluster.endpoints[0]).await;
+    fill(&mut kv).await;
+    refused_as_too_large(kv.range(first(KEYS)).await);
+    refused_as_too_large(kv.range(RangeRequest { limit: 70, ..first(KEYS) }).await);
+    refused_as_too_large(kv.txn(txn([Op::RequestRange(first(40)), Op::RequestRange(first(40))])).await);
+    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+    refused_as_too_large(kv.delete_range(delete).await);
+    let replace = |number, bytes| Op::RequestPut(PutRequest { prev_kv: true, ..put(key(number), bytes) });
+    refused_as_too_large(kv.txn(txn((0..30).map(|number| replace(number, 1)))).await);
+
+    for step in ["created", "updated"] {
+        kv.txn(txn([replace(KEYS, 3 << 20), replace(0, 1)])).await.expect(step);
+    }
 }

@@ -3,14 +3,16 @@
 //!
 //! Ranges and read-only transactions also take turns (`reread`). Writes do not: each would have to wait for the commit of the one before.
 
-use braid_common::budget::{Charge, is_shortage};
+use braid_common::budget::{Charge, WRITE_COPIES, is_refusal, is_shortage, kv_bytes};
+use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::trace::{self, Phase};
 use braid_world::backoff::Backoff;
 use braid_world::world;
-use tokio::time::{Instant, sleep};
+use futures::stream::{BoxStream, StreamExt as _};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
 use crate::shared::Shared;
@@ -38,7 +40,13 @@ impl RequestMemory {
         // A request that is larger than the share takes most of it.
         let share = shared.request_share.take_for_write(bytes.min(shared.request_share.limit() / 5), deadline);
         let share = share.await.map_err(|_| shared.budget().shortage())?;
-        Ok(Self { bytes, charges: [share, shared.budget().take_for_write(bytes, deadline).await?] })
+        let budget = shared.budget();
+        let mut charge = budget.take_for_write(bytes, deadline).await?;
+        // A transaction must be able to read the values that it replaces. The share admits only one such request at a time.
+        if bytes * WRITE_COPIES > budget.limit() / 2 {
+            budget.resize_anyway(&mut charge, budget.limit() / 2);
+        }
+        Ok(Self { bytes, charges: [share, charge] })
     }
 
     /// Repeats a write while it ends with a shortage, which means that it had no effect. Between attempts, the request counts as queued.
@@ -86,4 +94,34 @@ impl MemoryWait {
         sleep(pause * percent / 100).await;
         Ok(())
     }
+}
+
+/// Turns a shortage into a final refusal if the read's own parts exceed the budget, which no single store can tell. The caller has released
+/// them, and `parts` reads them again one at a time. Any other `status` is returned unchanged.
+pub async fn refuse_if_too_large(
+    shared: &Shared,
+    status: Status,
+    mut parts: BoxStream<'_, Result<RangeResponse, Status>>,
+    timeouts: Timeouts,
+) -> Status {
+    if !is_shortage(&status) {
+        return status;
+    }
+    let Ok(_measuring) = shared.measuring.try_lock() else { return status };
+    // Abandoned scans need a moment to release their memory.
+    sleep(BACKOFF.pause()).await;
+    let (budget, now, mut bytes) = (shared.budget(), Instant::now(), 0);
+    if budget.is_tight() {
+        return status;
+    }
+    // Half of the time is left for another attempt.
+    let until = now + timeouts.renewed().deadline.saturating_duration_since(now) / 2;
+    while budget.fits_alone(bytes) {
+        match timeout_at(until, parts.next()).await {
+            Ok(Some(Ok(part))) => bytes += part.kvs.iter().map(kv_bytes).sum::<usize>(),
+            Ok(Some(Err(refusal))) if is_refusal(&refusal) => return refusal,
+            _ => return status,
+        }
+    }
+    budget.refusal().into()
 }

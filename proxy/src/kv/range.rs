@@ -29,6 +29,7 @@ use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
+use super::memory_wait::refuse_if_too_large;
 use super::replicas;
 use crate::shared::Shared;
 use crate::shared::page_counts::Counted;
@@ -213,12 +214,21 @@ pub(super) fn spread_out(
         {
             return page(shared, &request, &first.1, rest, is_continued, timeouts).await;
         }
-        let mut answers =
-            ask_each(shared, pieces.into_iter().map(|(_, piece)| (piece, request.clone())).collect(), timeouts);
+        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| (piece, request.clone())).collect();
+        if request.limit <= 0 && asked.len() > 1 {
+            let parts: Result<Vec<_>, _> = ask_each(shared, asked.clone(), timeouts).try_collect().await;
+            return match parts {
+                Ok(parts) => Ok(merge(&request, parts)),
+                Err(status) => {
+                    Err(refuse_if_too_large(shared, status, ask_in_turn(shared, asked, timeouts), timeouts).await)
+                }
+            };
+        }
+        let mut answers = ask_each(shared, asked, timeouts);
         let mut parts = Vec::new();
         while let Some(answer) = answers.try_next().await? {
             parts.push(answer);
-            if request.limit > 0 && parts.len() > 1 {
+            if parts.len() > 1 {
                 parts = vec![merge(&request, parts)];
             }
         }
@@ -252,9 +262,14 @@ async fn page(
         wanted -= limit;
         missing.push((piece.clone(), RangeRequest { limit, ..request.clone() }));
     }
-    let mut answers = ask_each(shared, missing, timeouts);
-    while let Some(answer) = answers.try_next().await? {
-        whole.kvs.extend(answer.kvs);
+    let parts: Result<Vec<RangeResponse>, _> = ask_each(shared, missing.clone(), timeouts).try_collect().await;
+    match parts {
+        Ok(parts) => whole.kvs.extend(parts.into_iter().flat_map(|part| part.kvs)),
+        Err(status) => {
+            drop(whole);
+            missing.push((first.clone(), request.clone()));
+            return Err(refuse_if_too_large(shared, status, ask_in_turn(shared, missing, timeouts), timeouts).await);
+        }
     }
     whole.more = whole.count > request.limit;
     Ok(whole)
@@ -318,6 +333,29 @@ fn ask_each(
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
     let ask = move |(piece, request)| ask_piece(shared, piece, request, timeouts);
     futures::stream::iter(asked).map(ask).buffered(FANOUT).boxed()
+}
+
+/// The same, one piece at a time.
+fn ask_in_turn(
+    shared: &Shared,
+    asked: Vec<(KeyRange, RangeRequest)>,
+    timeouts: Timeouts,
+) -> BoxStream<'_, Result<RangeResponse, Status>> {
+    let ask = move |(piece, request)| ask_piece(shared, piece, request, timeouts);
+    futures::stream::iter(asked).then(ask).boxed()
+}
+
+/// Reads a [`snapshot`] of each span, one at a time.
+pub(crate) fn snapshots_in_turn(
+    shared: &Shared,
+    asked: Vec<(KeyRange, RangeRequest)>,
+    bound: Bound,
+    timeouts: Timeouts,
+) -> BoxStream<'_, Result<RangeResponse, Status>> {
+    let read = move |(span, request): (KeyRange, RangeRequest)| async move {
+        snapshot(shared, &request, &span, bound, timeouts).await
+    };
+    futures::stream::iter(asked).then(read).boxed()
 }
 
 /// Asks for one piece, which may have been split into several regions in the meantime.

@@ -21,7 +21,8 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::gets;
-use super::range::{back_off, overtaken, snapshot};
+use super::memory_wait::refuse_if_too_large;
+use super::range::{back_off, overtaken, snapshot, snapshots_in_turn};
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 use crate::transact;
@@ -114,7 +115,12 @@ async fn at_a_bound(shared: &Shared, ranges: &[&RangeRequest], timeouts: Timeout
         let bound = bound::take(&shared.numbers, timeouts).await?;
         match read_all(shared, ranges, bound, timeouts).await {
             Err((status, asked)) if overtaken(&status, asked) => back_off(&mut attempt, timeouts).await?,
-            Err((status, _)) => return Err(status),
+            Err((status, _)) => {
+                let asked =
+                    ranges.iter().map(|&range| (KeyRange::user(&range.key, &range.range_end), range.clone())).collect();
+                let parts = snapshots_in_turn(shared, asked, bound, timeouts);
+                return Err(refuse_if_too_large(shared, status, parts, timeouts).await);
+            }
             Ok(responses) => {
                 let header = header(bound);
                 return Ok(TxnResponse { header, succeeded: true, responses });

@@ -297,7 +297,7 @@ async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
     if plan.reads.len() > UNLOCKED_READS_MAX {
         return true;
     }
-    let timeouts = Timeouts::within(GUESS_TIMEOUT);
+    let timeouts = Timeouts::within(GUESS_TIMEOUT).reporting_shortage();
     let reads = plan.reads.iter().map(|planned| async move {
         let request = RangeRequest { limit: world::limit(UNLOCKED_KEYS_MAX) as i64, ..planned.request() };
         replicas::nearest(shared, request, &planned.span, timeouts).await
@@ -526,7 +526,8 @@ fn evaluate(
     bound: Bound,
     leases: Leases<'_>,
 ) -> Result<Evaluation, Failed> {
-    let tab = Tab::for_write(budget, request.encoded_len());
+    // The fetched values are charged already. If they counted against the evaluation, it would wait for its own memory.
+    let tab = Tab::for_write(budget, request.encoded_len() + state.value_bytes() / budget::WRITE_COPIES);
     let context = Context {
         heard: bound.revision,
         heard_is_fresh: true,

@@ -49,6 +49,10 @@ impl Fetched {
         self.live.len()
     }
 
+    pub fn value_bytes(&self) -> usize {
+        self.live.values().map(|record| record.value.len()).sum()
+    }
+
     /// Adds the result of `compare` in `span`, which is its whole range or a part.
     pub fn judge(&mut self, compare: &Compare, span: &KeyRange, judged: Judged) {
         let (ranges, all) =

@@ -8,7 +8,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
 
-use braid_proto::etcd::etcdserverpb::{DeleteRangeResponse, RangeRequest, TxnResponse, response_op::Response as Done};
+use braid_proto::etcd::etcdserverpb::{
+    DeleteRangeResponse, RangeRequest, RangeResponse, TxnResponse, response_op::Response as Done,
+};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Change, Share, Wipe, region_response};
@@ -19,7 +21,8 @@ use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
-use crate::kv::range::snapshot;
+use crate::kv::memory_wait::refuse_if_too_large;
+use crate::kv::range::{snapshot, snapshots_in_turn};
 use crate::shared::Shared;
 
 /// Segments that are read in parallel.
@@ -86,12 +89,20 @@ impl Segments {
             return Ok(());
         }
         let (bound, all) = (bound::take(&shared.numbers, timeouts).await?, RangeRequest::default());
-        let reads: Vec<_> = spans.into_iter().map(|span| snapshot(shared, &all, span, bound, timeouts)).collect();
-        let mut reads = futures::stream::iter(reads).buffered(FANOUT);
+        let reads: Vec<_> = spans.iter().map(|&span| snapshot(shared, &all, span, bound, timeouts)).collect();
+        let found: Result<Vec<RangeResponse>, _> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await;
+        let mut found = match found {
+            Ok(found) => found.into_iter(),
+            Err(status) => {
+                let asked = spans.iter().map(|&span| (span.clone(), all.clone())).collect();
+                let parts = snapshots_in_turn(shared, asked, bound, timeouts);
+                return Err(refuse_if_too_large(shared, status, parts, timeouts).await);
+            }
+        };
         for (_, delete) in deletes {
             for kv in std::mem::take(&mut delete.prev_kvs) {
                 match segment(&kv) {
-                    Some(_) => delete.prev_kvs.extend(reads.try_next().await?.expect("one read for each").kvs),
+                    Some(_) => delete.prev_kvs.extend(found.next().expect("one read for each").kvs),
                     None => delete.prev_kvs.push(kv),
                 }
             }

@@ -353,5 +353,5 @@ async fn a_range_gives_up_its_other_parts_when_one_finds_no_memory() {
     assert_eq!(client.range(range("a", "z")).await.expect("served").count, 2);
     let mut calls = cluster.world.take_calls();
     calls.sort();
-    assert_eq!(calls, ["s1 r1 read", "s1 r1 read", "s2 r2 read", "s2 r2 read"]);
+    assert_eq!(calls, [["s1 r1 read"; 3], ["s2 r2 read"; 3]].concat(), "it is tried, measured and repeated");
 }

@@ -97,7 +97,8 @@ enum SentRequest {
 /// What becomes of an answer for which there is no memory.
 #[derive(Clone, Copy)]
 enum IfNoRoom {
-    Refuse,
+    /// With the bytes of the answer so far.
+    Refuse(usize),
     /// It is small, or its request may have changed something.
     Keep,
 }
@@ -105,15 +106,20 @@ enum IfNoRoom {
 impl IfNoRoom {
     fn of(request: &RegionRequest) -> Self {
         match &request.op {
-            Some(Op::Read(_)) => Self::Refuse,
-            Some(Op::Txn(txn)) if !txn_writes(txn) => Self::Refuse,
+            Some(Op::Read(_)) => Self::Refuse(0),
+            Some(Op::Txn(txn)) if !txn_writes(txn) => Self::Refuse(0),
             _ => Self::Keep,
         }
     }
 
-    fn pay(self, budget: &Budget, bytes: usize) -> Result<Charge, EtcdError> {
+    fn pay(&mut self, budget: &Budget, bytes: usize) -> Result<Charge, EtcdError> {
         match self {
-            Self::Refuse => budget.try_take(bytes).ok_or_else(|| budget.shortage()),
+            Self::Refuse(total) => {
+                *total += bytes;
+                budget
+                    .try_take(bytes)
+                    .ok_or_else(|| if budget.may_fit(*total) { budget.shortage() } else { budget.refusal() })
+            }
             Self::Keep => Ok(budget.take_anyway(bytes)),
         }
     }
@@ -456,7 +462,7 @@ impl State {
         let sent = self.sent.remove(&id);
         let place = self.places.remove(&id);
         if piece.is_empty() {
-            let Some(SentRequest::Asked(reply, if_no_room, _)) = sent else { return None };
+            let Some(SentRequest::Asked(reply, mut if_no_room, _)) = sent else { return None };
             let mut response = response.unwrap_or_default();
             if let Some(result) = &mut response.result {
                 match if_no_room.pay(budget, result_bytes(result)) {
@@ -466,7 +472,7 @@ impl State {
             }
             return Some((reply, Answer::Whole(response)));
         }
-        let (mut pieces, whole, if_no_room, answered) = match sent {
+        let (mut pieces, whole, mut if_no_room, answered) = match sent {
             Some(SentRequest::Coming(pieces, whole, if_no_room)) if !whole.is_closed() => {
                 (pieces, whole, if_no_room, None)
             }
