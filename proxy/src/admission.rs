@@ -156,7 +156,7 @@ impl Admission {
             let state = lane.state.lock();
             if state.queued_since.is_some() && state.limit.is_closed(now) {
                 slots += state.limit.calls_max;
-                free += state.limit.calls_max.saturating_sub(state.limit.running());
+                free += state.limit.calls_max.saturating_sub(state.limit.occupied());
                 ahead += state.queue.ahead(flow);
             }
         }

@@ -10,7 +10,8 @@
 //! By Little's law, the queue at the resource then holds at most one window of work, whatever calls cost and however many proxies there
 //! are. If that is too little for a slow disk or a distant store, the saturation ends, and the limit grows.
 //!
-//! A call counts only in the period in which it begins and in the next one, so calls that are stuck do not block the others.
+//! A slot *expires* after the period in which its call begins and the next one. Such calls may be stuck, and must not block the others. Or they
+//! are a backlog, which drains only if fewer calls begin than end. So together they occupy at most half of a closed lane.
 
 use std::time::Duration;
 
@@ -59,6 +60,8 @@ pub struct Limit {
     allowed: Duration,
     /// Calls in progress that began in this period, and in the previous one.
     running: [usize; 2],
+    /// Calls in progress that began earlier.
+    expired: usize,
     /// The number and the start of this period.
     period: u64,
     started: Instant,
@@ -88,6 +91,7 @@ impl Limit {
             throughput_max: 0.0,
             allowed: Duration::ZERO,
             running: [0; 2],
+            expired: 0,
             period: 0,
             started: now,
             counts: PeriodCounts::default(),
@@ -112,7 +116,7 @@ impl Limit {
     }
 
     pub fn has_room(&self) -> bool {
-        self.running() < self.calls_max
+        self.occupied() < self.calls_max
     }
 
     /// Whether a call may begin beyond the limit. Each period allows that for an eighth of it.
@@ -134,8 +138,9 @@ impl Limit {
 
     /// Releases a slot of `period`.
     pub fn release(&mut self, period: u64) {
-        if let Some(running) = self.running.get_mut((self.period - period) as usize) {
-            *running -= 1;
+        match self.running.get_mut((self.period - period) as usize) {
+            Some(running) => *running -= 1,
+            None => self.expired -= 1,
         }
         self.counts.releases_left = self.counts.releases_left.saturating_sub(1);
     }
@@ -170,8 +175,9 @@ impl Limit {
         self.calls_max = match self.closed {
             None => self.while_open(),
             Some(_) if counts.was_saturated => self.while_saturated(counts.had_timeout),
-            Some(_) => self.calls_max.max(self.running() + self.running().div_ceil(2)),
+            Some(_) => self.calls_max.max(self.occupied() + self.occupied().div_ceil(2)),
         };
+        self.expired += self.running[1];
         (self.period, self.started, self.running) = (self.period + 1, now, [0, self.running[0]]);
         self.counts.releases_left = self.running();
     }
@@ -194,6 +200,11 @@ impl Limit {
 
     pub fn running(&self) -> usize {
         self.running[0] + self.running[1]
+    }
+
+    /// The calls that count against the limit.
+    pub fn occupied(&self) -> usize {
+        self.running() + if self.closed.is_some() { self.expired.min(self.calls_max / 2) } else { 0 }
     }
 
     /// Only scans have a limit, which grows as they are served. A burst could otherwise start minutes of work before the first measurement.

@@ -346,3 +346,15 @@ async fn light_load_on_a_distant_store_is_served_while_others_saturate_the_cpu()
     let ends = offer(400, 20, |_| Arc::clone(&server).call(1, 5 * SECOND)).await;
     assert_eq!(served(&ends).len(), ends.len());
 }
+
+#[tokio::test(start_paused = true)]
+async fn backlog_occupies_half_of_a_closed_lane_until_it_is_served() {
+    let lane = lane(Class::Write, || true);
+    let backlog = fill(&lane, usize::MAX);
+    for free in [0, LIMIT_MIN / 2, LIMIT_MIN / 2] {
+        sleep(SECOND).await;
+        assert_eq!(fill(&lane, usize::MAX).len(), free);
+    }
+    backlog.into_iter().for_each(Slot::finish);
+    assert_eq!(fill(&lane, usize::MAX).len(), LIMIT_MIN);
+}
