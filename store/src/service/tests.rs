@@ -1,13 +1,39 @@
-//! What a store without free space answers.
+//! What a store without free space answers, and which requests report a lock wait.
+
+use std::sync::atomic::AtomicBool;
+use std::task::Wake;
 
 use braid_proto::error::NO_SPACE;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op};
+use braid_proto::key::user_key;
 use braid_proto::pb::region_response::Result as Answer;
-use braid_proto::pb::{LockRange, Peer, Region, RestoreRequest, RestoredTxn};
+use braid_proto::pb::{LockRange, Peer, Region, ReleaseRequest, RestoreRequest, RestoredTxn, TxnId};
 
 use super::*;
 use crate::space::DataSize;
 use crate::tests::{TestStore, until};
+
+/// Records whether a request has reported a lock wait.
+#[derive(Default)]
+pub(super) struct LockWait(AtomicBool);
+
+impl LockWait {
+    /// Observes the request that `start` begins.
+    pub(super) fn observe<T>(start: impl FnOnce() -> T) -> (Arc<Self>, T) {
+        let wait = Arc::new(Self::default());
+        (Arc::clone(&wait), trace::reporting_lock_wait(wait.into(), start))
+    }
+
+    pub(super) fn is_reported(&self) -> bool {
+        self.0.load(Ordering::SeqCst)
+    }
+}
+
+impl Wake for LockWait {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
 
 /// A request of each kind that may add something.
 fn adding() -> Vec<region_request::Op> {
@@ -61,4 +87,29 @@ async fn only_the_leader_of_a_region_refuses_for_want_of_room() {
     assert!(matches!(waits, Some(Answer::Refusal(Refusal { reason: Some(Reason::Busy(_)) }))), "{waits:?}");
     follows.close().await;
     leads.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_put_behind_a_lock_reports_a_lock_wait() {
+    let store = TestStore::open(1);
+    until("it leads", async || matches!(store.put(1, "k", 1).await.result, Some(Answer::Put(_)))).await;
+    let KeyRange { start, end } = KeyRange::single(user_key(b"k"));
+    let (txn, ranges) = (Some(TxnId { high: 1, low: 1 }), vec![LockRange { start, end, exclusive: true }]);
+    let lock = LockRequest { txn, primary: user_key(b"k"), ranges, wait: true, ..LockRequest::default() };
+    let locked = store.call(1, region_request::Op::Lock(lock)).await.result;
+    assert!(matches!(locked, Some(Answer::Lock(_))), "{locked:?}");
+
+    let put = |key: &str| LockWait::observe(|| tokio::spawn(store.put(1, key, 1)));
+    // The writes of a batch reach their region at its end, when their traces are no longer current.
+    let blocked = [put("k"), braid_world::batch::run(|| put("k"))];
+    let (wait, free) = put("free");
+    assert!(matches!(free.await.expect("no panic").result, Some(Answer::Put(_))));
+    assert!(!wait.is_reported());
+    until("both report their wait", async || blocked.iter().all(|(wait, _)| wait.is_reported())).await;
+
+    store.call(1, region_request::Op::Release(ReleaseRequest { txn, token: None })).await;
+    for (_, answer) in blocked {
+        assert!(matches!(answer.await.expect("no panic").result, Some(Answer::Put(_))));
+    }
+    store.close().await;
 }

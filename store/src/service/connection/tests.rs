@@ -26,8 +26,11 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Streaming};
 
 use super::*;
+use crate::service::tests::LockWait;
+use crate::tests::until;
 
 const VALUE_BYTES: usize = 1 << 20;
+const LOCKED_REGION: u64 = 7;
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// Answers with as many values of [`VALUE_BYTES`] as the region's id says.
@@ -61,6 +64,24 @@ impl RegionService for Blocked {
             let _alive = alive;
             std::future::pending().await
         })
+    }
+}
+
+/// Reports this saturation. Requests for [`LOCKED_REGION`] wait for a lock forever; the others are answered.
+#[derive(Default)]
+struct Contended(parking_lot::Mutex<Saturation>);
+
+impl RegionService for Contended {
+    fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
+        if request.region_id != LOCKED_REGION {
+            return ready(RegionResponse::default());
+        }
+        trace::on_lock_wait().expect("the proxy asks for reports").wake();
+        Box::pin(std::future::pending())
+    }
+
+    fn saturation(&self) -> Saturation {
+        *self.0.lock()
     }
 }
 
@@ -267,4 +288,33 @@ async fn the_store_of_a_route_is_connected_before_its_first_request() {
     stores.learn(&[braid_proto::pb::Store { id: 1, peer_addr: address, ..Default::default() }]);
     stores.connect([braid_proto::id::StoreId(1)].into_iter());
     timeout(LIMIT, listener.accept()).await.expect("it connects").expect("a connection");
+}
+
+#[tokio::test]
+async fn saturation_and_its_end_reach_the_proxy_with_responses() {
+    let store = Arc::new(Contended::default());
+    let address = port_of(Arc::<Contended>::clone(&store)).await;
+    let remote = Remote::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &Budget::default());
+    let saturated = Saturation { writes: true, ..Saturation::default() };
+    *store.0.lock() = saturated;
+    // A report expires, so a stalled test needs another one.
+    until("the saturation is known", async || {
+        call(&remote, values(1)).await;
+        remote.saturation() == saturated
+    })
+    .await;
+    *store.0.lock() = Saturation::default();
+    call(&remote, values(1)).await;
+    assert_eq!(remote.saturation(), Saturation::default());
+}
+
+#[tokio::test]
+async fn lock_wait_reaches_only_its_caller_and_needs_no_response() {
+    let address = port_of(Arc::new(Contended::default())).await;
+    let remote = Remote::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &Budget::default());
+    let send = |region| LockWait::observe(|| call(&remote, RegionRequest { timeout_ms: u32::MAX, ..values(region) }));
+    let [(locked, _unanswered), (free, answer)] = [LOCKED_REGION, 1].map(send);
+    answer.await;
+    until("the wait is reported", async || locked.is_reported()).await;
+    assert!(!free.is_reported());
 }
