@@ -88,7 +88,8 @@ impl Proxy {
         let presence = Presence::new(Arc::clone(&placement), Arc::clone(&regions), &config);
         let inbox = Budget::new(Self::inbox_bytes(regions.budget().limit()));
         let request_share = Budget::new(regions.budget().limit() / 2);
-        let admission = admission(&config, Arc::clone(&regions));
+        let in_flight = InFlight::new(config.max_in_flight);
+        let admission = admission(&config, Arc::clone(&regions), Arc::clone(&in_flight));
         let shared = Arc::new(Shared {
             regions,
             lock_terms: LockTerms::default(),
@@ -106,7 +107,7 @@ impl Proxy {
             request_share,
             rereads: Arc::default(),
             measuring: tokio::sync::Mutex::default(),
-            in_flight: InFlight::new(config.max_in_flight),
+            in_flight,
             resting: InFlight::new(config.max_resting),
             watch_starts: WatchStarts::new(Arc::clone(&numbers), Arc::clone(&seen)),
             seen,
@@ -212,14 +213,15 @@ async fn report(shared: Arc<Shared>, calls: Arc<CallMetrics>) {
     report_steps(Arc::clone(&shared.placement), shared.config.cluster_id, reporter, take).await;
 }
 
-/// Admission control that acts on this process's CPU, and on what the stores report.
-fn admission(config: &ProxyConfig, regions: Arc<RegionClient>) -> Admission {
+/// Admission control that acts on this process's CPU and memory for calls, and on what the stores report.
+fn admission(config: &ProxyConfig, regions: Arc<RegionClient>, in_flight: Arc<InFlight>) -> Admission {
     if !config.admission_control {
         return Admission::new(|_| Default::default());
     }
     Admission::new(move |store| {
         let mut saturation = regions.saturation(store);
-        saturation.cpu |= braid_world::cpu_saturation::is_saturated();
+        // Every class needs both. Closed lanes keep the last places from calls that pile up at an unresponsive store.
+        saturation.cpu |= braid_world::cpu_saturation::is_saturated() || in_flight.is_nearly_full();
         saturation
     })
 }

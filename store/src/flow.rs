@@ -39,7 +39,7 @@ const USUAL_AT_START: f64 = (16 << 20) as f64;
 /// What remains of the usual rate after each check, unless the current rate is higher.
 const USUAL_KEPT: f64 = 0.97;
 /// Slow syncs that each write this much are limited by bandwidth. Smaller ones could take more writes in the same time.
-const SATURATED_SYNC_BYTES: f64 = (1 << 20) as f64;
+const SATURATED_SYNC_BYTES: f64 = (4 << 20) as f64;
 
 /// When a put may continue.
 #[derive(Clone, Copy, Debug, PartialEq)]
