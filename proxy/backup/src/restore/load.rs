@@ -30,8 +30,8 @@ use super::by_key;
 use super::scan::BackupScan;
 use super::source::{LoadTask, Source, Take};
 
-/// Key ranges that are loaded in parallel. Each needs memory for four parts.
-const TASKS_AT_ONCE: usize = 6;
+/// Key ranges that are loaded in parallel. Each needs memory for four parts, and about 90 MiB with what the allocator retains.
+const TASKS_AT_ONCE: usize = 4;
 /// A part becomes a file in RocksDB, so a proxy with little memory gets fewer at a time rather than tiny ones.
 const PART_BYTES_MIN: usize = 4 << 20;
 const PART_BYTES_MAX: usize = 8 << 20;
