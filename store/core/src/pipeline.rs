@@ -99,6 +99,16 @@ pub const BATCH_ITEMS_MAX: usize = 4_096;
 /// The maximum size of the changes in one entry, in bytes, unless a single request has more.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
+/// [`BATCH_BYTES_MAX`], or less with a small budget. Each replica copies an entry many times, and its connections keep buffers of that size.
+fn batch_bytes_max(budget: &Budget) -> usize {
+    (budget.limit() / 64).clamp(1 << 20, BATCH_BYTES_MAX)
+}
+
+/// [`IN_FLIGHT_BYTES_MAX`], or less with a small budget.
+fn in_flight_bytes_max(budget: &Budget) -> usize {
+    (budget.limit() / 16).clamp(4 << 20, IN_FLIGHT_BYTES_MAX)
+}
+
 /// The write path of one region peer.
 pub struct Pipeline<R, W> {
     state: State<R, W>,

@@ -13,7 +13,7 @@ use super::barrier::Barrier;
 use super::queue::{Awaited, Queued};
 use super::reign::Reign;
 use super::unproposed::{Item, Numbering};
-use super::{BatchId, Effect, IN_FLIGHT_BYTES_MAX, Lasting, LeaseWork, Work};
+use super::{BatchId, Effect, Lasting, LeaseWork, Work, in_flight_bytes_max};
 use crate::epoch;
 use crate::eval::{self, Context, Evaluated, Leases, WaitFor};
 use crate::view::{BaseView, Damaged, View};
@@ -35,7 +35,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let is_stopped = self.reign.barrier.as_ref().is_some_and(Barrier::stops_evaluation);
         let mut all_read = Ok(());
         while !is_stopped
-            && self.reign.unproposed.bytes() + self.lasting.entries.bytes() < IN_FLIGHT_BYTES_MAX
+            && self.reign.unproposed.bytes() + self.lasting.entries.bytes() < in_flight_bytes_max(&self.lasting.budget)
             && let Some(mut head) = self.reign.queue.pop()
         {
             let (contended, position, before) = (head.contended.take(), head.position, self.reign.locks.len());

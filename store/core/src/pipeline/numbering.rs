@@ -75,7 +75,7 @@ impl<R, W> Reign<R, W> {
         // A serializable read of a share must not depend on the sequencer (rule Q4).
         let with_group = lasting.group_asks && !self.is_read_waiting(&lasting.entries);
         while lasting.entries.may_follow(self.unproposed.len(), self.unproposed.has_eager())
-            && let Some(batch) = self.unproposed.next_batch(with_group)
+            && let Some(batch) = self.unproposed.next_batch(with_group, super::batch_bytes_max(&lasting.budget))
         {
             if batch.is_numberless {
                 self.propose(batch, 0, lasting, effects);

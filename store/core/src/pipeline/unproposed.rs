@@ -7,7 +7,7 @@ use braid_common::budget::Charge;
 use braid_proto::pb::{Change, LeaseRow, LoadedRows, LockRow, TxnEffect, TxnId, region_response};
 use prost::Message;
 
-use super::{BATCH_BYTES_MAX, BATCH_ITEMS_MAX, BatchId};
+use super::{BATCH_ITEMS_MAX, BatchId};
 
 /// How an item gets its revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,7 +195,7 @@ impl<R> Unproposed<R> {
     }
 
     /// Takes out the next batch, unless another one waits for its numbers. `group_asks`: its commit group asks the sequencer in any case.
-    pub fn next_batch(&mut self, group_asks: bool) -> Option<Batch<R>> {
+    pub fn next_batch(&mut self, group_asks: bool, bytes_max: usize) -> Option<Batch<R>> {
         // Urgent items that need no number do not wait for one, unless they come after an item that does. Others wait with their commit
         // group, which would otherwise take two syncs.
         let first = self.ready.front().filter(|_| !self.is_asking())?;
@@ -204,7 +204,7 @@ impl<R> Unproposed<R> {
         let mut items = Vec::with_capacity(self.ready.len().min(BATCH_ITEMS_MAX));
         let mut bytes = 0;
         while let Some(item) = self.ready.front() {
-            let full = !items.is_empty() && bytes + item.bytes > BATCH_BYTES_MAX;
+            let full = !items.is_empty() && bytes + item.bytes > bytes_max;
             if full || items.len() >= BATCH_ITEMS_MAX || (is_numberless && !item.is_numberless()) {
                 break;
             }

@@ -752,6 +752,24 @@ fn locks_of_very_long_keys_do_not_end_in_one_entry() {
 }
 
 #[test]
+fn small_budget_makes_entries_smaller() {
+    let mut script = Script::leading(10);
+    script.pipeline.lasting.budget = Budget::new(64 << 20);
+    let long = "k".repeat(100 << 10);
+    for n in 0..8 {
+        let k = format!("{long}{n}");
+        script.locked(n, lock(M, &k, &[&k], true));
+    }
+    script.work(9, Work::Release(M));
+    while script.effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })) {
+        let entry = script.proposed();
+        assert!(entry.1.len() <= 1 << 20, "{} bytes", entry.1.len());
+        script.apply(entry);
+    }
+    assert_eq!(script.answers(), ["9 Release(ReleaseResponse)"]);
+}
+
+#[test]
 fn a_lock_whose_row_would_be_too_large_is_refused() {
     let mut script = Script::leading(10);
     let long = "k".repeat(crate::eval::EFFECT_BYTES_MAX / 6);
