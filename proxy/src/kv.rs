@@ -4,7 +4,6 @@ pub mod compact;
 pub mod delete_range;
 mod gets;
 pub mod large;
-pub(crate) mod memory_wait;
 pub mod put;
 pub mod range;
 pub mod range_stream;

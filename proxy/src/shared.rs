@@ -4,6 +4,7 @@ pub(crate) mod admit;
 pub mod alarms;
 pub(crate) mod crowd;
 pub mod get_bounds;
+pub(crate) mod memory_wait;
 pub mod page_counts;
 pub mod seen_revision;
 pub mod watch_starts;

@@ -29,9 +29,9 @@ use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
-use super::memory_wait::refuse_if_too_large;
 use super::replicas;
 use crate::shared::Shared;
+use crate::shared::memory_wait::refuse_if_too_large;
 use crate::shared::page_counts::Counted;
 use crate::store_response::unexpected;
 use crate::user_range::user_range;

@@ -29,10 +29,10 @@ use futures::stream::{self, BoxStream};
 use prost::Message;
 use tonic::Status;
 
-use super::memory_wait::MemoryWait;
 use super::range::{back_off, next_keys, overtaken, range, snapshot};
 use crate::in_flight::{Ticket, too_many};
 use crate::shared::Shared;
+use crate::shared::memory_wait::MemoryWait;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
 

@@ -21,9 +21,9 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::gets;
-use super::memory_wait::refuse_if_too_large;
 use super::range::{back_off, overtaken, snapshot, snapshots_in_turn};
 use crate::shared::Shared;
+use crate::shared::memory_wait::refuse_if_too_large;
 use crate::store_response::unexpected;
 use crate::transact;
 use braid_store_client::bound::{self, Bound};

@@ -29,7 +29,7 @@ use super::Shared;
 use crate::admission::{BACKLOG_SHARE, Class, Flow, Lane, Rejected, Slot};
 use crate::in_flight::Client;
 use crate::in_flight::unsent::UnsentResponse;
-use crate::kv::memory_wait::RequestMemory;
+use crate::shared::memory_wait::RequestMemory;
 
 thread_local! {
     static CURRENT: RefCell<Option<Origin>> = const { RefCell::new(None) };

@@ -23,9 +23,9 @@ use super::Failed;
 use super::apart;
 use super::attempt::{reachable, untold};
 use super::plan::Plan;
-use crate::kv::memory_wait::MemoryWait;
 use crate::kv::range::overtaken;
 use crate::shared::Shared;
+use crate::shared::memory_wait::MemoryWait;
 use crate::store_response::unexpected;
 
 /// Runs `txn`, if it is of this kind.

@@ -37,10 +37,10 @@ use super::locks;
 use super::plan::{self, Part, Plan, PlannedRead, ReadKind, by_region, surely_writes};
 use super::wipe::Segments;
 use super::{Failed, too_large};
-use crate::kv::memory_wait::MemoryWait;
 use crate::kv::range::{is, overtaken, snapshot};
 use crate::kv::replicas;
 use crate::shared::Shared;
+use crate::shared::memory_wait::MemoryWait;
 use crate::store_response::unexpected;
 use crate::user_range::user_range;
 

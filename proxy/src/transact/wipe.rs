@@ -21,9 +21,9 @@ use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
-use crate::kv::memory_wait::refuse_if_too_large;
 use crate::kv::range::{snapshot, snapshots_in_turn};
 use crate::shared::Shared;
+use crate::shared::memory_wait::refuse_if_too_large;
 
 /// Segments that are read in parallel.
 const FANOUT: usize = 16;
