@@ -26,6 +26,8 @@ use starts::Starts;
 pub const DISCONNECTED: Duration = Duration::from_secs(5);
 /// A store that has been silent for this long counts as down.
 pub const DOWN: Duration = Duration::from_secs(60);
+/// How long balancing leaves a restarted store alone, while its replicas catch up and proxies reconnect.
+const WARM_UP: Duration = Duration::from_secs(5);
 /// A proxy that has been silent for this long counts as down. It stays in the clients' member list.
 pub const PROXY_DOWN: Duration = Duration::from_secs(10);
 /// How many proxies are remembered. A proxy may have a new id after each restart.
@@ -52,6 +54,8 @@ struct Heard {
     stats: Option<StoreStats>,
     /// The start that sent the last heartbeat.
     start: Start,
+    /// The first heartbeat of that start, if it seems to be a restart.
+    restarted_at: Option<Instant>,
     said_all: bool,
     dropped_below: i64,
     broken_invariants: u64,
@@ -179,6 +183,9 @@ impl Presence {
         }
         let heard = self.stores.entry(StoreId(beat.store_id)).or_default();
         let same_life = start(beat) == heard.start;
+        // A new leader has not heard the previous start, but a restarted store has replicas and leads none.
+        let is_restart =
+            heard.start != Start::default() || beat.stats.is_some_and(|stats| stats.regions > 0 && stats.leaders == 0);
         let said_all = beat.full || (same_life && heard.said_all);
         *heard = Heard {
             first: heard.first.or(Some(now)),
@@ -186,6 +193,7 @@ impl Presence {
             paused: self.paused,
             stats: beat.stats,
             start: start(beat),
+            restarted_at: if same_life { heard.restarted_at } else { is_restart.then_some(now) },
             said_all,
             dropped_below: beat.dropped_below,
             recent_crashes: beat.recent_crashes,
@@ -230,6 +238,12 @@ impl Presence {
     /// Whether a store is sending heartbeats.
     pub fn speaks(&self, store: StoreId, now: Instant) -> bool {
         self.has_beaten(store) && self.is_up(store, now)
+    }
+
+    /// Whether a store may have just restarted.
+    pub fn is_warming_up(&self, store: StoreId, now: Instant) -> bool {
+        let restarted_at = self.stores.get(&store).and_then(|heard| heard.restarted_at);
+        restarted_at.is_some_and(|at| now.saturating_duration_since(at) < WARM_UP)
     }
 
     /// How long ago the first contact with a store was in this leader's term.
@@ -415,6 +429,23 @@ mod tests {
 
     fn beat(incarnation: u64, full: bool) -> StoreHeartbeatRequest {
         StoreHeartbeatRequest { store_id: STORE.0, incarnation, full, ..Default::default() }
+    }
+
+    #[test]
+    fn store_warms_up_after_a_restart() {
+        let began = Instant::now();
+        let mut presence = Presence::new(began);
+        for (seconds, incarnation, expected) in [(0, 1, false), (1, 2, true), (5, 2, true), (6, 2, false)] {
+            let now = began + Duration::from_secs(seconds);
+            presence.store_beat(&StoreHeartbeatRequest { store_id: 1, incarnation, ..Default::default() }, now);
+            assert_eq!(presence.is_warming_up(StoreId(1), now), expected, "after {seconds} s");
+        }
+        for (store_id, leaders) in [(2, 0), (3, 1)] {
+            let stats = Some(StoreStats { regions: 4, leaders, ..StoreStats::default() });
+            presence
+                .store_beat(&StoreHeartbeatRequest { store_id, incarnation: 7, stats, ..Default::default() }, began);
+            assert_eq!(presence.is_warming_up(StoreId(store_id), began), leaders == 0);
+        }
     }
 
     #[test]

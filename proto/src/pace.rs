@@ -9,12 +9,15 @@ pub const DOUBTFUL_SYNC_MS: u32 = 20;
 /// A disk counts as fully used if many bytes are written to it, and a sync takes this long. The share of the time in which it syncs says
 /// nothing: the next sync begins as soon as one write waits.
 pub const SATURATED_SYNC_MS: u32 = 40;
+/// A store with such syncs is slow if they last, and if stores that write as much sync much faster.
+pub const DEGRADED_SYNC_MS: u32 = 40;
 /// A store with such syncs, or whose raft thread wakes up this late, is slow.
 pub const SLOW_MS: u32 = 100;
 /// The same for round trips. Stores at most distant sites answer sooner.
 pub const SLOW_ROUND_TRIP_MS: u32 = 150;
 const _: () = assert!(DOUBTFUL_SYNC_MS < SATURATED_SYNC_MS);
 // A slow store has recovered at half of the limit. Its disk must be tested until then.
+const _: () = assert!(DOUBTFUL_SYNC_MS <= DEGRADED_SYNC_MS / 2 && DEGRADED_SYNC_MS < SLOW_MS);
 const _: () = assert!(SATURATED_SYNC_MS < SLOW_MS / 2 && SLOW_MS <= SLOW_ROUND_TRIP_MS);
 
 /// A process whose workers wake up this late is short of CPU.

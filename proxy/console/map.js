@@ -15,12 +15,15 @@ import { bound, count, counted, size } from "./text.js";
 
 const COLUMNS_MAX = 64;
 const KEY_LABELS_MAX = 8;
+// Characters that a label repeats from the previous one.
+const KEY_CONTEXT_MAX = 10;
 // Pixels of the window that each needs.
 const COLUMN_WIDTH = 22;
 const KEY_LABEL_WIDTH = 145;
 
-// Symbol and meaning. A cell shows the first that applies.
+// Symbol and meaning. A cell shows the first that applies; `unavailable` marks a whole column.
 const MARKS = {
+  unavailable: ["×", "no quorum"],
   down: ["!", "unreachable"],
   incoming: ["+", "moving in"],
   outgoing: ["−", "moving out"],
@@ -39,13 +42,15 @@ export function regionMap(rows, stores) {
   const columns = Array.from({ length }, (_, at) => summarise(rows.slice(edge(at), edge(at + 1))));
   const isGrouped = length < rows.length;
   // A removed store has a row until its replicas are replaced.
-  const shown = stores.filter(({ state, store }) => state !== "removed" || columns.some(({ cells }) => cells.has(store.id)));
+  const shown = stores.filter(({ state, store }) => state !== "removed" || columns.some(({ cells }) => cells.has(store.id)))
+    .sort((a, b) => (a.name || "").localeCompare(b.name || "", "en", { numeric: true }));
   // Per region, because one column may have twice as many as the next.
   const opsMax = Math.max(...columns.map((column) => column.ops / column.rows.length)) || 1;
   // Bars are relative to the fullest cell: among many stores, each has only a small share of a column.
   const shareMax = Math.max(...columns.flatMap((column) => [...column.cells.values()].map(({ replica = 0 }) => replica / column.rows.length)));
   const draw = (/** @type {Column} */ column) => el("a", { class: "column", href: zoomLink(column.rows), "aria-label": describe(column) },
-    el("span", { class: "load", title: describe(column) }, fill("ops", column.ops / column.rows.length / opsMax)),
+    el("span", { class: "load", title: describe(column) }, fill("ops", column.ops / column.rows.length / opsMax),
+      column.rows.some(lacksQuorum) && el("b", { class: "unavailable" }, MARKS.unavailable[0])),
     shown.map(({ store }) => drawCell(column, column.cells.get(store.id) || {}, isGrouped ? shareMax * column.rows.length : 0)));
   return el("figure", { class: isGrouped ? "map grouped" : "map" },
     el("div", {}, el("div", { class: "load detail" }, "Operations/s"), shown.map((store) => storeLabel(store, columns))),
@@ -59,6 +64,12 @@ export function markOf(row, peer) {
   if (row.down_peers?.includes(peer.id)) return "down";
   if (row.catching_up?.includes(peer.id)) return "lagging";
   return peer.store_id === row.leader_store ? "leader" : undefined;
+}
+
+/** @param {Row} row */
+export function lacksQuorum({ region, down_peers = [] }) {
+  const voters = (region.peers || []).filter((peer) => !peer.learner);
+  return 2 * voters.filter((peer) => !down_peers.includes(peer.id)).length <= voters.length;
 }
 
 /** @param {Mark} mark */
@@ -110,9 +121,11 @@ const fill = (kind, share) => styled(el("i", { class: kind }), { height: `${100 
 
 /** @param {Column} column */
 function describe({ rows, ops }) {
+  const unavailable = rows.filter(lacksQuorum).length;
   const [first, last] = [rows[0].region, rows.at(-1).region];
   return `${first === last ? `r${first.id}` : counted(rows.length, "region")}: ${bound(first.start, "(first)")} to ${bound(last.end, "(last)")}\n`
-    + `~${size(total(rows, "approximate_bytes"))}, ${count(ops)} operations/s`;
+    + `~${size(total(rows, "approximate_bytes"))}, ${count(ops)} operations/s`
+    + (unavailable ? `\n${counted(unavailable, "region")} without quorum` : "");
 }
 
 /** @param {Row[]} rows */
@@ -128,15 +141,24 @@ function storeLabel(store, columns) {
     el("div", { class: "detail" }, `${sum("replica")}, ${sum("leader")}`));
 }
 
-/** The start keys of some columns. A long key loses its beginning, which it shares with its neighbours. @param {Column[]} columns */
+/** The start keys of some columns. @param {Column[]} columns */
 function keyLabels(columns) {
   const apart = Math.ceil(columns.length / Math.min(KEY_LABELS_MAX, Math.floor(innerWidth / KEY_LABEL_WIDTH) || 1));
   return el("div", { class: "keys" }, columns.map(({ rows }, at) => {
     const width = Math.min(apart, columns.length - at);
     if (at % apart || width < apart / 2) return null;
     const text = bound(rows[0].region.start, "(first)");
-    return styled(el("span", { class: "key", title: text }, el("bdi", { dir: "ltr" }, text)), { width: `${(100 * width) / columns.length}%` });
+    const label = at ? withoutCommonPrefix(text, bound(columns[at - apart].rows[0].region.start, "")) : text;
+    return styled(el("span", { class: "key", title: text }, el("bdi", { dir: "ltr" }, label)), { width: `${(100 * width) / columns.length}%` });
   }));
+}
+
+/** Keeps a key from the path segment in which it differs from `previous`. @param {string} key @param {string} previous */
+function withoutCommonPrefix(key, previous) {
+  const [letters, others] = [[...key], [...previous]];
+  const common = Math.max(0, letters.findIndex((letter, at) => letter !== others[at]));
+  const cut = Math.max(letters.slice(0, common).lastIndexOf("/"), common - KEY_CONTEXT_MAX);
+  return cut > 1 ? `…${letters.slice(cut).join("")}` : key;
 }
 
 /** @param {number} regions Per column, on average. */

@@ -44,7 +44,8 @@ export async function show(_, { awaitBriefly }) {
       ["Name", (member) => visible(member.name)],
       ["Address", (member) => member.peer_addr],
       ["", (member) => member.silent ? tag("unreachable", "error") : member.leads ? tag("leader", "good") : tag("follower")],
-      ["", (member) => member.silent || (member.lags && "raft log is lagging") || (!member.votes && "learner, not yet voting"), "wide"],
+      ["", (member) => member.silent || (member.lags && "raft log is lagging") || (member.learns && "learner, not yet voting")
+        || (!member.votes && "has lost its data or not joined yet"), "wide"],
     ], members),
     el("h2", {}, "Client endpoints"),
     served.place,

@@ -4,7 +4,7 @@ import { address, changed, filter, paged, sortLink } from "./address.js";
 import { admin } from "./api.js";
 import * as actions from "./actions.js";
 import { regionLink } from "./insight.js";
-import { markOf, regionMap, symbol, total } from "./map.js";
+import { lacksQuorum, markOf, regionMap, symbol, total } from "./map.js";
 import { el, say, section, table, tag } from "./page.js";
 import { ago, bound, clock, count, counted, internal, keyBytes, size } from "./text.js";
 
@@ -41,11 +41,13 @@ export async function show(_, page) {
   const [{ stores = [] }, { regions, readAt }, { operators = [] }, { schedulers = [] }] = await Promise.all([
     admin("StoreList"), id ? readOne(id) : readAll(page.isShown), admin("OperatorList", { region_id: id }), admin("SchedulerList")]);
   const rows = matching(regions, operators);
+  const unavailable = rows.filter(lacksQuorum).length;
   const field = FIGURES.find(([name]) => name === sort)?.[1];
   const sorted = field ? [...rows].sort((a, b) => Number(b[field] || 0) - Number(a[field] || 0)) : rows;
   return [
     el("div", { class: "heading" }, el("h1", {}, "Regions"), id && filter(`r${id}`, "id"), store && filter(actions.titleOf(store, stores), "store"),
       (start || end) && filter(`${bound(start, "(first)")} to ${bound(end, "(last)")}`, "start", "end"),
+      unavailable > 0 && tag(`${counted(unavailable, "region")} without quorum`, "error"),
       // Regions report low rates as 0, so only the stores know the total load.
       el("span", { class: "soft" }, `${counted(rows.length, "region")}, ~${size(total(rows, "approximate_bytes"))}, ${keyCount(rows)} keys`,
         !(id || store || start || end) && `, ${count(total(stores, "ops_per_second"))} operations/s`, ` at ${clock(readAt)}`)),

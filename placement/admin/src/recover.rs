@@ -90,7 +90,7 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
     let mut lost = Vec::new();
     if !args.lost.is_empty() {
         let stores = list::run(connection).await?;
-        lost = args.lost.iter().map(|store| Ok(stores.which(store)?.id)).collect::<Result<_>>()?;
+        lost = args.lost.iter().map(|store| Ok(stores.which_lost(store)?.id)).collect::<Result<_>>()?;
     }
     let plan = connection.order(RecoverRequest { lost, ..RecoverRequest::default() }, WHAT).await?;
     let lost: Vec<u64> = plan.lost.iter().map(|store| store.store_id).collect();

@@ -147,6 +147,11 @@ impl Operator {
         &self.plan.steps[self.at..]
     }
 
+    /// How long the current step has made no progress.
+    pub(super) fn stalled_ms(&self) -> u64 {
+        self.stall.stalled_ms()
+    }
+
     /// The stores whose copies have not begun or not caught up.
     pub(super) fn receivers(&self, region: &RegionView, map: &RegionMap) -> impl Iterator<Item = StoreId> {
         let stores = self.plan.goal.stores.iter().copied();

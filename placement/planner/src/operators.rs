@@ -20,6 +20,8 @@ pub use tally::Tally;
 
 /// Ids kept in stock. When fewer than half of them are left, the shell gets new ones from the replicated counter.
 pub const IDS_AT_HAND: u64 = 1_024;
+/// A repair that has made no progress for this long no longer delays balancing.
+const REPAIR_STALL_MS: u64 = 15_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorOutcome {
@@ -144,7 +146,26 @@ impl Operators {
             return Err(format!("{id} is in progress on {}, with priority {priority:?}", plan.region));
         }
         plan.may_start(map, config)?;
+        if let Some(region) = self.competing_repair(plan, map) {
+            return Err(format!("{region} is being repaired, and repairs go first"));
+        }
         if present.is_some() { Ok(()) } else { self.has_place(plan.priority, config.operators_max) }
+    }
+
+    /// A region whose repair is copying data, if `plan` copies data too and can wait. Relieving an overloaded store cannot. Repairs that
+    /// have stalled or failed before do not count: they might never end.
+    fn competing_repair(&self, plan: &Plan, map: &RegionMap) -> Option<RegionId> {
+        let can_wait = plan.priority <= Priority::Balance
+            && plan.by != By::Scheduler(Kind::Hot)
+            && !map.interrupted.contains_key(&plan.region);
+        if !can_wait || plan.receivers().next().is_none() || map.region(plan.region)?.has_no_data(map) {
+            return None;
+        }
+        self.active().filter(|operator| operator.plan.priority == Priority::Repair).find_map(|repair| {
+            let region = map.region(repair.plan.region)?;
+            let is_copying = repair.receivers(region, map).next().is_some();
+            (is_copying && repair.stalled_ms() < REPAIR_STALL_MS && region.rest.failures() == 0).then_some(region.id())
+        })
     }
 
     /// Whether one more operator of this priority may be in progress. Repair and all other work leave a quarter of the places to each

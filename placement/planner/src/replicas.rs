@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use braid_proto::id::StoreId;
 use braid_proto::text::counted;
 
-use super::map::{RegionView, StoreView, around};
+use super::map::{REGION_BYTES_MIN, RegionView, StoreView, around};
 use super::scheduler::{Found, Pass, Proposal, first_ready};
 use super::teams::Shift;
 use super::{choose, load};
@@ -106,6 +106,7 @@ fn stays(pass: &Pass, full: &StoreView, empty: &StoreView) -> String {
     for region in pass.sample(&full.replicas).take(CHECKED_MAX) {
         let reason = match bar(pass, region, full, empty) {
             Some(Bar::Held) => format!("with a replica on {} already", empty.id),
+            Some(Bar::Large) if region.news.bytes < REGION_BYTES_MIN => "nearly empty and balanced by count".to_owned(),
             Some(Bar::Large) => "too large to reduce the difference".to_owned(),
             Some(Bar::Refused(why)) => format!("without a target, as {why}"),
             Some(Bar::Crowds) => "constrained by location labels".to_owned(),

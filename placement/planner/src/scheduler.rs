@@ -190,6 +190,15 @@ impl<'a> Pass<'a> {
     pub fn ready(&self, plan: Plan, why: String) -> Result<Plan, String> {
         let plan = plan.because(By::Scheduler(self.kind), self.kind.priority(), why);
         plan.may_start(self.map, self.config)?;
+        let warming_up = plan.steps.iter().find_map(|step| match step {
+            Step::AddLearner { store, .. } | Step::TransferLeader { store } => {
+                self.map.store(*store).filter(|target| target.is_warming_up)
+            }
+            _ => None,
+        });
+        if let Some(target) = warming_up.filter(|_| plan.priority <= Priority::Balance) {
+            return Err(format!("{} has only just reconnected", target.id));
+        }
         let can_wait = self.kind != Kind::Full && matches!(plan.steps[..], [Step::TransferLeader { .. }, ..]);
         if can_wait && self.map.region(plan.region).is_some_and(|region| region.news.copying && !region.all_well()) {
             return Err(format!("{} is sending a raft snapshot, which a leader transfer would restart", plan.region));

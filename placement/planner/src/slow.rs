@@ -3,6 +3,7 @@
 //! 1. Every store reports how long its own work takes: a synced write of its log, the delay until its raft thread wakes up, the responses
 //!    of other stores. It is slow if one of these reaches a limit and is a multiple of the median. If all stores are equally slow, none
 //!    counts as slow. A busy store among busy ones is allowed more: its leaders would only overload the next one.
+//!    A *degraded* disk is below the limit. It needs more evidence, because load alone can make a disk that slow.
 //! 2. A store counts as slow when it has been slow for some seconds. The slowest ones come first, and never more than a minority of the
 //!    stores counts. A store that is down does not count.
 //! 3. Its leaders move to other stores, the busiest regions first, and no scheduler gives it new ones. Its replicas stay, because a
@@ -20,16 +21,18 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use braid_proto::id::StoreId;
-use braid_proto::pace::{BUSY_PERCENT, OCCUPIED_PERCENT, SLOW_MS, SLOW_ROUND_TRIP_MS};
+use braid_proto::pace::{BUSY_PERCENT, DEGRADED_SYNC_MS, OCCUPIED_PERCENT, SLOW_MS, SLOW_ROUND_TRIP_MS};
 use braid_proto::pb::StorePace;
 
 pub use super::condition::{Measure, Slowness};
-use super::map::{RegionMap, StoreState};
+use super::map::{RegionMap, StoreState, StoreView};
 
 /// From this multiple of the median on, a store is much slower.
 const FACTOR: u32 = 5;
 /// How long a store has to be slow before it counts. Its figures already leave out single hiccups.
 const SLOW_MS_MIN: u64 = 2_000;
+/// The same for a degraded disk: longer than a flush or a burst of writes.
+const DEGRADED_MS_MIN: u64 = 10_000;
 /// How long it has to be healthy before it no longer counts.
 const PROBATION_MS: u64 = 60_000;
 /// If a store is slow again within this time after its probation, the next probation is twice as long.
@@ -50,7 +53,7 @@ impl Measure {
         }
     }
 
-    /// Milliseconds below which no store is slow.
+    /// Milliseconds below which no store is slow, unless its disk is degraded.
     fn bound(self) -> u32 {
         match self {
             Self::Disk | Self::Processor => SLOW_MS,
@@ -76,6 +79,15 @@ impl Slowness {
     /// The value as a percentage of its limit, which makes different measures comparable.
     fn degree(self) -> u32 {
         self.ms.saturating_mul(100) / self.measure.bound()
+    }
+
+    fn is_only_degraded(self) -> bool {
+        self.ms < self.measure.bound()
+    }
+
+    /// How long it has to last before the store counts as slow.
+    fn duration_ms_min(self) -> u64 {
+        if self.is_only_degraded() { DEGRADED_MS_MIN } else { SLOW_MS_MIN }
     }
 
     /// Whether most stores are much faster.
@@ -144,18 +156,31 @@ impl Usual {
         })
     }
 
-    /// The most telling of the measures that have reached their limit.
-    fn slowness(self, pace: StorePace) -> Option<Slowness> {
-        let slow = self.compare(pace).filter(|it| it.ms >= it.measure.bound());
-        slow.max_by_key(|it| (it.stands_out(), it.cause == it.measure, it.degree()))
+    /// The most telling of the measures that have reached their limit, or show a degraded disk.
+    fn slowness(self, map: &RegionMap, store: &StoreView, pace: StorePace) -> Option<Slowness> {
+        let slow = self.compare(pace).filter(|it| it.ms >= it.measure.bound() || is_degraded_disk(map, store, *it));
+        slow.max_by_key(|it| (it.stands_out(), !it.is_only_degraded(), it.cause == it.measure, it.degree()))
     }
+}
+
+/// Whether a store's syncs stand out, and neither CPU waits, raft snapshots nor its write load explain that.
+fn is_degraded_disk(map: &RegionMap, store: &StoreView, slowness: Slowness) -> bool {
+    let written = store.load().written;
+    let comparable = map.stores().filter(|other| other.is_fresh() && other.load().written >= written.div_ceil(2));
+    (slowness.measure, slowness.cause) == (Measure::Disk, Measure::Disk)
+        && slowness.ms >= DEGRADED_SYNC_MS
+        && slowness.stands_out()
+        && store.receiving + store.sending == 0
+        // Idle stores have no current figures to compare with.
+        && written > 0
+        && slowness.ms / FACTOR >= median(comparable.map(|other| other.pace.sync_ms).collect())
 }
 
 /// The stores that are slow at the moment, whether they stand out or not.
 pub fn suspects(map: &RegionMap) -> Vec<(StoreId, Slowness)> {
     let usual = Usual::of(map);
     let heard = map.stores().filter(|store| store.is_fresh());
-    heard.filter_map(|store| Some((store.id, usual.slowness(store.pace)?))).collect()
+    heard.filter_map(|store| Some((store.id, usual.slowness(map, store, store.pace)?))).collect()
 }
 
 /// Decides which stores are slow, from the current figures and earlier ones.
@@ -192,8 +217,9 @@ impl Judge {
             let is_queueing = is_crowded && store.pace.busy_percent >= BUSY_PERCENT;
             let pace = if is_queueing { without_queueing(store.pace) } else { store.pace };
             // The figures cover some seconds, so a store that is slow at the first check has been slow for long enough.
-            let since_ms = if self.0.contains_key(&store.id) { now_ms } else { now_ms.saturating_sub(SLOW_MS_MIN) };
-            self.0.entry(store.id).or_default().take(pace, usual, now_ms, since_ms);
+            let since_ms = if self.0.contains_key(&store.id) { now_ms } else { now_ms.saturating_sub(DEGRADED_MS_MIN) };
+            let slowness = usual.slowness(map, store, pace).filter(|slowness| slowness.stands_out());
+            self.0.entry(store.id).or_default().take(slowness, pace, usual, now_ms, since_ms);
         }
         for store in there().filter(|store| !store.is_up()) {
             // Nothing is known about it, not even that it is healthy: its probation starts again when it is back.
@@ -206,13 +232,16 @@ impl Judge {
         // With two stores none may count, because every majority needs both.
         let most = there().count().saturating_sub(1) / 2;
         let due = |(id, history): (&StoreId, &StoreHistory)| {
-            let lasts = history.slow.filter(|(_, since_ms)| now_ms.saturating_sub(*since_ms) >= SLOW_MS_MIN);
+            let lasts = history.slow.filter(|(it, since_ms)| now_ms.saturating_sub(*since_ms) >= it.duration_ms_min());
             let slowness = history.counts.or(lasts.map(|(slowness, _)| slowness))?;
             // Stores that already count keep their place, unless there are too many by now.
             Some((history.counts.is_none(), Reverse(slowness.degree()), *id, slowness))
         };
         let mut due: Vec<_> = self.0.iter().filter_map(due).collect();
-        due.sort_unstable_by_key(|(new, degree, id, _)| (*new, *degree, *id));
+        // A degraded disk yields its place to a store that is twice as slow.
+        let worst = due.iter().map(|(.., slowness)| slowness.degree()).max().unwrap_or(0);
+        let yields = |slowness: Slowness| slowness.is_only_degraded() && slowness.degree() <= worst / 2;
+        due.sort_unstable_by_key(|(new, degree, id, slowness)| (*new || yields(*slowness), *degree, *id));
         for (rank, (_, _, id, slowness)) in due.into_iter().enumerate() {
             let history = self.0.entry(id).or_default();
             match rank < most {
@@ -226,13 +255,18 @@ impl Judge {
 
 impl StoreHistory {
     /// `since_ms`: since when it is slow, if it was not slow before.
-    fn take(&mut self, pace: StorePace, usual: Usual, now_ms: u64, since_ms: u64) {
-        let slowness = usual.slowness(pace).filter(|slowness| slowness.stands_out());
+    fn take(&mut self, slowness: Option<Slowness>, pace: StorePace, usual: Usual, now_ms: u64, since_ms: u64) {
         self.slow = slowness.map(|slowness| (slowness, self.slow.map_or(since_ms, |(_, since_ms)| since_ms)));
         // Half of what makes a store slow, so that a store near the limit does not switch back and forth.
-        let well = usual
-            .compare(pace)
-            .all(|it| it.ms < it.measure.bound() / 2 || it.ms < it.usual_ms.saturating_mul(FACTOR) / 2);
+        let was_degraded = self.counts.is_some_and(Slowness::is_only_degraded);
+        let bound = |measure: Measure| match measure {
+            Measure::Disk if was_degraded => DEGRADED_SYNC_MS,
+            _ => measure.bound(),
+        };
+        let well = slowness.is_none()
+            && usual
+                .compare(pace)
+                .all(|it| it.ms < bound(it.measure) / 2 || it.ms < it.usual_ms.saturating_mul(FACTOR) / 2);
         self.well_since_ms = well.then(|| self.well_since_ms.unwrap_or(now_ms));
         let over = |since_ms: u64| now_ms.saturating_sub(since_ms) >= PROBATION_MS << self.doubled;
         if self.counts.is_some() && self.well_since_ms.is_some_and(over) {

@@ -22,7 +22,9 @@ fn admin(cluster: &Cluster, method: &str, request: &Value) -> Value {
 fn store_ids(cluster: &Cluster, count: usize) -> Vec<Value> {
     wait_for("all stores", || {
         let list = admin(cluster, "StoreList", &json!({}));
-        let ids: Vec<Value> = list["stores"].as_array()?.iter().map(|store| store["store"]["id"].clone()).collect();
+        let mut stores: Vec<&Value> = list["stores"].as_array()?.iter().collect();
+        stores.sort_by_key(|store| store["name"].to_string());
+        let ids: Vec<Value> = stores.iter().map(|store| store["store"]["id"].clone()).collect();
         (ids.len() == count).then_some(ids)
     })
 }
@@ -71,6 +73,18 @@ fn the_map_shows_replicas_leaders_and_moves_of_eight_regions() {
 }
 
 #[test]
+fn region_without_quorum_is_marked_and_counted() {
+    let cluster = Cluster::dev(&[]);
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let browser = Browser::start(dir.path());
+    browser.open(&format!("{}/console/#/stores", cluster.endpoints[0]));
+    browser.run(&format!("{MOCK} mockRegions(42);"));
+    browser.click("//nav/a[.='Regions']");
+    browser.reads("1 region without quorum");
+    browser.shows("//div[@class='columns'][count(.//b[.='×'])=1]/a[1][span='×']");
+}
+
+#[test]
 fn ten_thousand_regions_are_grouped_totalled_and_sorted() {
     let cluster = Cluster::dev(&[]);
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -83,6 +97,7 @@ fn ten_thousand_regions_are_grouped_totalled_and_sorted() {
     browser.reads("1 to 50 of 10,000");
     browser.shows("//div[@class='columns'][count(a) <= 64][count(.//b[.='!'])=1]");
     browser.shows("//figure//bdi[starts-with(., '<img src=x>/')]");
+    browser.shows("//figure//bdi[starts-with(., '…/')]");
 
     browser.click("//th/a[.='Operations/s']");
     browser.shows("//tbody/tr[1][td='r7778'][td='<img src=x>/7777']");

@@ -7,8 +7,8 @@ window.mock = (method, respond) => {
     path === `/console/api/${method}` ? Response.json(respond(JSON.parse(options.body))) : original(path, options));
 };
 
-/** Lists 10,000 regions on three stores. r7778 is the busiest, and has an unreachable replica. */
-window.mockRegions = () => {
+/** Lists 10,000 regions on three stores. r7778 is the busiest, and has an unreachable replica. The region at the given index has two. */
+window.mockRegions = (withoutQuorum = -1) => {
   const stores = ["1", "2", "3"];
   const length = 10000;
   const key = (/** @type {number} */ at) => (at % length ? btoa(` <img src=x>/${String(at).padStart(4, "0")}`) : undefined);
@@ -19,7 +19,7 @@ window.mockRegions = () => {
       approximate_bytes: String(1 << 20),
       approximate_keys: "3",
       ops_per_second: at === 7777 ? "100" : "9",
-      down_peers: at === 7777 ? [stores[2]] : undefined,
+      down_peers: at === 7777 ? [stores[2]] : at === withoutQuorum ? stores.slice(1) : undefined,
     },
   }));
   window.mock("StoreList", () => ({ stores: stores.map((id) => ({ store: { id }, name: "<img src=x>", state: "up", ops_per_second: "40000" })) }));

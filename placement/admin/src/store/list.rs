@@ -65,15 +65,28 @@ impl StoreList {
     /// # Errors
     /// No store matches, or several do.
     pub fn which(&self, which: &WhichStore) -> Result<&StoreView> {
+        self.select(which, |name| self.called(name))
+    }
+
+    /// The same for a lost store. Its replacement has the same name, so a name means the store that is not up, if there is one.
+    pub fn which_lost(&self, which: &WhichStore) -> Result<&StoreView> {
+        self.select(which, |name| {
+            let (up, lost): (Vec<&StoreView>, Vec<_>) =
+                self.called(name).into_iter().partition(|store| store.state == "up");
+            if lost.is_empty() { up } else { lost }
+        })
+    }
+
+    fn select<'a>(&'a self, which: &WhichStore, called: impl Fn(&str) -> Vec<&'a StoreView>) -> Result<&'a StoreView> {
         let with_id = |id: u64| self.stores.iter().filter(move |store| store.id == id);
         let found: Vec<&StoreView> = match which {
             WhichStore::Id(id) => with_id(*id).collect(),
-            WhichStore::Name(name) => self.called(name),
+            WhichStore::Name(name) => called(name),
             WhichStore::Either(text) => {
                 let by_id: Vec<&StoreView> = WhichStore::id_of(text).into_iter().flat_map(with_id).collect();
                 // A removed store does not match by name if another store has that text as its id.
                 let is_meant = |store: &&StoreView| by_id.is_empty() || !store.is_removed() && by_id[0].id != store.id;
-                let by_name: Vec<&StoreView> = self.called(text).into_iter().filter(is_meant).collect();
+                let by_name: Vec<&StoreView> = called(text).into_iter().filter(is_meant).collect();
                 [by_id, by_name].concat()
             }
         };
@@ -201,6 +214,16 @@ mod tests {
         assert_eq!(which("s3").unwrap_err(), "s3 may be n3 (s3) or s3 (s1): select one with id=3 or id=1");
         assert_eq!(which("s9").unwrap_err(), "there is no store s9; `braid admin store list` shows the stores");
         assert!(which("name=x").unwrap_err().starts_with("there is no store with the name x;"));
+    }
+
+    #[test]
+    fn lost_name_means_the_unresponsive_store() {
+        let n2 = |id: u64, state: &str| StoreView { name: "n2".to_owned(), ..store(id, state, None) };
+        let list = listed(vec![store(1, "up", None), n2(2, "disconnected"), n2(3, "up")]);
+        for (text, id) in [("n2", 2), ("name=n2", 2), ("s3", 3), ("store-1", 1)] {
+            assert_eq!(list.which_lost(&text.parse().unwrap()).unwrap().id, id, "{text}");
+        }
+        assert!(list.which(&"n2".parse().unwrap()).is_err());
     }
 
     #[test]

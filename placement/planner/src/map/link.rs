@@ -75,6 +75,7 @@ impl RegionMap {
             let sums = if planned { &mut store.planned } else { &mut store.held };
             add(&mut sums.replicas, 1);
             add(&mut sums.bytes, region.weight_bytes());
+            add(&mut sums.reported_bytes, region.news.bytes);
             add(&mut sums.written, region.news.load.written);
             add(&mut sums.work, region.steady_load().replica_work());
             if leads {

@@ -54,6 +54,8 @@ pub struct Sums {
     pub leaders: u64,
     /// Bytes of all replicas. Each region counts at least `REGION_BYTES_MIN`.
     pub bytes: u64,
+    /// The same without that minimum.
+    pub reported_bytes: u64,
     /// Operations per second of the regions that it leads.
     pub ops: u64,
     /// Bytes written per second to all replicas.
@@ -86,8 +88,12 @@ pub struct StoreView {
     pub available_bytes: u64,
     /// How fast that changes.
     pub trend: Trend,
-    /// The largest region that it can send as a leader: it writes a raft snapshot to its own disk first.
+    /// The largest region that it can send as a leader, if it has to write the raft snapshot to its own disk first.
     pub sendable_bytes: u64,
+    /// Whether it can send and receive raft snapshots without that, as all stores can since 0.4.0.
+    pub streams_snapshots: bool,
+    /// It may have restarted in the last seconds, so balancing gives it nothing yet.
+    pub is_warming_up: bool,
     /// Whether it responds.
     pub state: StoreState,
     /// How long it has been silent.
@@ -149,6 +155,8 @@ impl StoreView {
             capacity_bytes: 0,
             available_bytes: 0,
             sendable_bytes: u64::MAX,
+            streams_snapshots: true,
+            is_warming_up: false,
             trend: Trend::default(),
             state: StoreState::Up,
             silent_ms: 0,

@@ -52,6 +52,10 @@ impl Stall {
         }
     }
 
+    pub fn stalled_ms(&self) -> u64 {
+        self.stalled_ms
+    }
+
     /// The timeout that `step` has exceeded, if any. A move waits longer for peers that catch up or restart, as it has a copy to lose.
     pub fn exceeded(&self, plan: &Plan, step: &Step, bytes: u64, config: &Config) -> Option<u64> {
         let timeout_ms = match step.copies() || plan.promoted().next().is_some() {

@@ -101,12 +101,31 @@ fn schedule_limits_copies_to_and_from_a_store_and_keeps_one_place_for_repair() {
         start(3, 4, Priority::Repair).unwrap_err(),
         "s4 is receiving 2 replicas, which is the limit (snapshots-receiving-max)"
     );
-    start(3, 5, Priority::Balance).unwrap();
-    start(4, 6, Priority::Balance).unwrap();
+    start(3, 5, Priority::Wanted).unwrap();
+    start(4, 6, Priority::Wanted).unwrap();
     assert_eq!(
         start(5, 5, Priority::Repair).unwrap_err(),
         "s1 is sending 4 replicas, which is the limit (snapshots-sending-max)"
     );
+}
+
+#[test]
+fn balancing_waits_for_a_repair_unless_it_stalls_or_has_failed() {
+    let (mut map, config, mut operators) = (map(2), Config::default(), Operators::default());
+    operators.feed_ids(1_000, IDS_AT_HAND);
+    let (repair, balance) = (moving(&map, 1, 4, Priority::Repair), moving(&map, 2, 5, Priority::Balance));
+    operators.start(repair.clone(), &mut map, &config, 0).unwrap();
+    assert_eq!(operators.may_start(&balance, &map, &config).unwrap_err(), "r1 is being repaired, and repairs go first");
+    let transfer = Plan { steps: vec![Step::TransferLeader { store: StoreId(2) }], ..balance.clone() };
+    operators.may_start(&transfer, &map, &config).unwrap();
+    operators.may_start(&Plan { by: By::Scheduler(Kind::Hot), ..balance.clone() }, &map, &config).unwrap();
+
+    operators.drive_all(&mut map, &config, REPAIR_STALL_MS);
+    operators.may_start(&balance, &map, &config).unwrap();
+    let failed = OperatorOutcome::Failed("a test".to_owned());
+    assert!(operators.end(RegionId(1), failed, &mut map, &config, REPAIR_STALL_MS));
+    operators.start(repair, &mut map, &config, 100_000).unwrap();
+    operators.may_start(&balance, &map, &config).unwrap();
 }
 
 #[test]

@@ -39,6 +39,13 @@ impl Watch {
         watch
     }
 
+    /// Stores of which the first `writers` have a write load.
+    fn writing(stores: u64, writers: u64) -> Self {
+        let mut watch = Self::new(stores);
+        (1..=writers).for_each(|id| watch.map.store_mut(StoreId(id)).held.written = 10_000);
+        watch
+    }
+
     fn says(&mut self, store: u64, pace: StorePace) {
         self.map.store_mut(StoreId(store)).pace = pace;
     }
@@ -67,6 +74,46 @@ fn a_slow_disk_is_found_within_seconds_and_has_to_be_well_for_a_while() {
     watch.says(2, WELL);
     assert_eq!(watch.after(60), [2]);
     assert!(watch.after(1).is_empty());
+}
+
+#[test]
+fn degraded_disk_is_evicted_after_ten_seconds_and_does_not_flap() {
+    let mut watch = Watch::writing(6, 6);
+    watch.says(1, disk(80));
+    assert!(watch.after(10).is_empty());
+    assert_eq!(watch.after(1), [1]);
+    assert_eq!(suspects(&watch.map)[0].1.figure(), "a raft log sync takes 80 ms, and 2 ms on most stores");
+    watch.says(1, disk(30));
+    assert_eq!(watch.after(100), [1]);
+    watch.says(1, WELL);
+    assert_eq!(watch.after(60), [1]);
+    assert!(watch.after(1).is_empty());
+}
+
+#[test]
+fn busy_disk_is_not_degraded() {
+    for (case, writers, slow, wake_ms, receiving) in [
+        ("all disks are alike", 7, 7, 0, 0),
+        ("the fast disks are idle", 3, 3, 0, 0),
+        ("it waits for a CPU", 7, 1, 40, 0),
+        ("it receives a raft snapshot", 7, 1, 0, 1),
+    ] {
+        let mut watch = Watch::writing(7, writers);
+        (1..=slow).for_each(|id| watch.says(id, StorePace { wake_ms, ..disk(80) }));
+        watch.map.store_mut(StoreId(1)).receiving = receiving;
+        assert!(watch.after(100).is_empty() && suspects(&watch.map).is_empty(), "{case}");
+    }
+}
+
+#[test]
+fn degraded_disk_does_not_block_eviction_of_a_slower_store() {
+    let mut watch = Watch::writing(4, 4);
+    watch.says(1, disk(80));
+    assert_eq!(watch.after(11), [1]);
+    watch.says(2, disk(110));
+    assert_eq!(watch.after(11), [1]);
+    watch.says(2, disk(300));
+    assert_eq!(watch.after(3), [2]);
 }
 
 #[test]

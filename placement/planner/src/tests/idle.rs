@@ -35,6 +35,29 @@ fn stays(proposal: &Proposal, why: &str) {
 }
 
 #[test]
+fn balancing_waits_for_a_restarted_store_but_a_drain_does_not() {
+    let mut replicated = Sim::new(config(), 1);
+    replicated.add_stores(1..=3);
+    replicated.add_regions(12, |_, at| (if at < 6 { vec![1, 2, 3] } else { vec![3, 2, 1] }, MIB, Load::default()));
+    for (mut sim, kind) in [(replicated, Kind::Leaders), (lopsided(2, 8, 16), Kind::Replicas)] {
+        assert!(!proposal(&sim, kind).plans.is_empty(), "{kind}");
+        sim.planner.map_mut().store_mut(StoreId(2)).is_warming_up = true;
+        waits(&proposal(&sim, kind), "s2 has only just reconnected");
+    }
+    let mut sim = lopsided(2, 8, 16);
+    sim.planner.map_mut().store_mut(StoreId(1)).draining = true;
+    sim.planner.map_mut().store_mut(StoreId(2)).is_warming_up = true;
+    assert!(!proposal(&sim, Kind::Drain).plans.is_empty());
+}
+
+#[test]
+fn empty_regions_report_no_bytes_and_are_not_too_large() {
+    let sim = lopsided(2, 1, 0);
+    assert_eq!(sim.planner.map().store(StoreId(1)).unwrap().held.reported_bytes, 0);
+    stays(&proposal(&sim, Kind::Replicas), "1 nearly empty and balanced by count");
+}
+
+#[test]
 fn schedule_says_which_bytes_nothing_can_move() {
     let sim = lopsided(2, 1, 90);
     stays(&proposal(&sim, Kind::Replicas), "of 1 region examined on s1, 1 too large to reduce the difference");

@@ -171,8 +171,17 @@ fn replicas_that_take_more_than_their_size_do_not_come_and_go_for_ever() {
 }
 
 #[test]
+fn streamed_snapshot_needs_no_space_on_its_sender() {
+    let mut cluster = Cluster::new(&[400, 400, 400, 4_000], 1, 400);
+    cluster.disks.iter_mut().for_each(|disk| disk.free_mib = 120);
+    (0..3).for_each(|_| cluster.tick());
+    assert_eq!((cluster.sim.counts.copies, cluster.sim.counts.splits), (1, 0));
+}
+
+#[test]
 fn a_region_that_its_leader_cannot_send_is_split_first() {
     let mut cluster = Cluster::new(&[400, 400, 400, 4_000], 1, 400);
+    cluster.sim.planner.map_mut().store_mut(StoreId(4)).streams_snapshots = false;
     cluster.disks.iter_mut().for_each(|disk| disk.free_mib = 40);
     cluster.settle();
     cluster.check_stays("no space to prepare a raft snapshot: free some space");

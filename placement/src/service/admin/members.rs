@@ -20,6 +20,7 @@ const ELECTION: Duration = Duration::from_secs(2);
 const ANSWERS: Duration = Duration::from_secs(1);
 /// Pause between two checks meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const RECOVER: &str = "If a majority is permanently lost, follow docs/operations/recover.md";
 
 /// The state of every member, as this one finds it now. What the group's leader knows is not enough, because it sends nothing while there
 /// is nothing to replicate.
@@ -53,7 +54,7 @@ pub async fn led(shared: &Shared) -> Vec<MemberState> {
 /// What this member knows about the group.
 #[derive(Default)]
 struct Group {
-    /// The members that vote, each with the id of its peer.
+    /// The members that vote, each with the id of its peer. Empty if this member has no replica.
     voters: BTreeSet<(u64, u64)>,
     leader: Option<u64>,
     /// The leader's report. Empty if this member does not lead.
@@ -89,6 +90,8 @@ impl Group {
         let lags = |peer_id: u64| self.report.catching_up.contains(&peer_id);
         // If a member is silent, it is only known whether it has a vote.
         let (votes, lags) = match &says {
+            // Without a replica, only a member's own response shows that it has no vote.
+            _ if self.voters.is_empty() => (says.as_ref().ok().is_none_or(|says| says.takes_part), false),
             Ok(says) => (votes_as(says.peer_id), lags(says.peer_id)),
             Err(_) => (self.voters.iter().any(|(id, _)| *id == member.id), false),
         };
@@ -129,20 +132,39 @@ fn leaderless(me: &str, members: &[MemberState]) -> String {
     let voters: Vec<&MemberState> = members.iter().filter(|member| !member.learns).collect();
     let silent: Vec<&MemberState> = voters.iter().filter(|member| !member.silent.is_empty()).copied().collect();
     let (all, needed, left) = (voters.len(), quorum(voters.len()), voters.len() - silent.len());
+    let responding = |votes: bool| -> Vec<&str> {
+        let found = voters.iter().filter(|member| member.silent.is_empty() && member.votes == votes);
+        found.map(|member| member.name.as_str()).collect()
+    };
+    let (intact, empty) = (responding(true), responding(false));
+    let names: Vec<&str> = silent.iter().map(|member| member.name.as_str()).collect();
+    let sentence = |what: &str, names: &[&str]| match names {
+        [] => String::new(),
+        _ => format!("{what}: {}. ", listed(names)),
+    };
+    let with_data = sentence("Members with data", &intact);
+    let without_data = sentence("Members that have lost their data or not joined yet", &empty);
+    if left >= needed && intact.len() < needed {
+        return format!(
+            "writes are unavailable, because placement has no leader: {} of {all} members respond to {me} and have data, {needed} are \
+             needed. {with_data}{without_data}{}See their logs, and start them with their original data directories. {RECOVER}",
+            intact.len(),
+            sentence("Members that are down", &names)
+        );
+    }
     if left >= needed {
         return format!(
             "writes are unavailable, because placement has no leader known to {me}, although {left} of {all} members respond: see their \
              logs for the reason; until there is a leader, the state of the stores is unknown"
         );
     }
-    let names: Vec<&str> = silent.iter().map(|member| member.name.as_str()).collect();
     let (are, them) = if silent.len() == 1 { ("is", "it") } else { ("are", "them") };
     let places: Vec<String> =
         silent.iter().map(|member| format!("{} at {}: {}", member.name, member.peer_addr, member.silent)).collect();
     format!(
         "{} {are} down: restart {them}; until then writes are unavailable, because placement has no leader: {left} of {all} members \
-         respond to {me}, {needed} are needed ({}). If they are running, check their CPUs, then the network. If a majority \
-         is permanently lost, follow docs/operations/recover.md",
+         respond to {me}, {needed} are needed ({}). If they are running, check their CPUs, then the network. \
+         {with_data}{without_data}{RECOVER}",
         listed(&names),
         places.join("; ")
     )
@@ -183,11 +205,33 @@ mod tests {
     }
 
     #[test]
+    fn every_member_names_the_survivor_after_quorum_loss() {
+        let survivor = Group { voters: BTreeSet::from([(1, 11), (2, 12), (3, 13)]), ..Group::default() };
+        for group in [survivor, Group::default()] {
+            let mut members = [(1, 11), (2, 0), (3, 0)].map(|(id, peer_id)| {
+                group.state(
+                    &member(id),
+                    Ok(MemberResponse { peer_id, takes_part: id == 1, ..MemberResponse::default() }),
+                )
+            });
+            assert_eq!(members.each_ref().map(|member| member.votes), [true, false, false]);
+            let text = leaderless("n2", &members);
+            let named = "Members with data: n1. Members that have lost their data or not joined yet: n2 and n3.";
+            assert!(text.contains(named) && text.ends_with("recover.md"), "{text}");
+
+            members[0] = group.state(&member(1), Err("no answer".to_owned()));
+            let text = leaderless("n2", &members);
+            assert!(members[0].votes && text.contains("Members that are down: n1."), "{text}");
+        }
+    }
+
+    #[test]
     fn who_is_missing_is_named_where_nobody_leads() {
         let state = |id, silent: &str| MemberState {
             name: format!("n{id}"),
             peer_addr: format!("n{id}:1"),
             silent: silent.to_owned(),
+            votes: true,
             ..MemberState::default()
         };
         let two_gone = leaderless("n1", &[state(1, ""), state(2, "no answer"), state(3, "no answer")]);

@@ -60,7 +60,7 @@ fn state(memory: &Memory, record: StoreRecord, unknown: &str) -> StoreState {
         drain,
         replicas: held.replicas as u32,
         leaders: held.leaders as u32,
-        bytes: held.bytes,
+        bytes: held.reported_bytes,
         ops_per_second: load.ops,
         written_per_second: load.written,
         receiving: seen.map_or(0, |seen| seen.receiving as u32),

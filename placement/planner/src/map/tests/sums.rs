@@ -27,6 +27,7 @@ fn check(map: &RegionMap) {
                 let leads = u64::from(store == leader);
                 sum.replicas += 1;
                 sum.bytes += region.weight_bytes();
+                sum.reported_bytes += region.news.bytes;
                 sum.written += region.news.load.written;
                 sum.leaders += leads;
                 sum.steady_ops += leads * region.news.load.ops;

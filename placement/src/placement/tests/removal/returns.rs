@@ -79,6 +79,10 @@ async fn both_are_back_before_anything_was_copied() {
     let (second, third) = (world.join("n2").await, world.join("n3").await);
     let health = world.health().await;
     assert!(health.contains("12 regions have no quorum of healthy voters"), "{health}");
+    let is_stuck = async |world: &World| {
+        warnings(world).await.contains("12 regions cannot be rebuilt without a quorum").then_some(())
+    };
+    world.until("no rebuild is promised", is_stuck).await;
     // The next leader of placement has never received a report on a region that depends on them.
     world.group.stop(1).await;
     world.group.open(1).await;

@@ -4,6 +4,7 @@ use braid_proto::id::StoreId;
 use braid_proto::text::counted;
 use tokio::time::Instant;
 
+use super::regions::lacks_quorum;
 use crate::leader::{Memory, Shared};
 
 /// The warnings for the administrator.
@@ -11,12 +12,18 @@ pub fn findings(shared: &Shared, memory: &Memory, name: impl Fn(StoreId) -> Stri
     let (map, config, now) = (memory.map(), memory.dispatch.planner().config(), Instant::now());
     let held = |id: StoreId| map.store(id).map_or(0, |store| store.replicas.len());
     let replaced = config.namesakes.replaced.iter().filter(|(old, _)| held(**old) > 0).map(|(old, new)| {
+        let regions = map.store(*old).into_iter().flat_map(|store| &store.replicas).filter_map(|id| map.region(*id));
+        let stopped = regions.filter(|region| lacks_quorum(region, |peer| memory.presence.is_up(StoreId(peer.store_id), now)));
+        let (count, state) = match stopped.count() {
+            0 => (held(*old), "are being rebuilt"),
+            count => (count, "cannot be rebuilt without a quorum"),
+        };
         format!(
-            "{} is unresponsive, and {} has the same name: the replicas of {} are being rebuilt; if its data directory still exists, \
-             restart the store with it",
+            "{} is unresponsive, and {} has the same name: the replicas of {} {state}; if its data directory still exists, restart the \
+             store with it",
             name(*old),
             name(*new),
-            counted(held(*old), "region", "regions")
+            counted(count, "region", "regions")
         )
     });
     let twins = config.namesakes.twins.iter().map(|(new, old)| {

@@ -180,6 +180,6 @@ pub fn leaderless(scene: &Scene<'_>) -> BTreeSet<RegionId> {
     scene.map().leaderless().filter(|id| !scene.map().region(*id).is_some_and(is_led)).collect()
 }
 
-fn lacks_quorum(region: &RegionView, counts: impl Fn(&Peer) -> bool) -> bool {
+pub fn lacks_quorum(region: &RegionView, counts: impl Fn(&Peer) -> bool) -> bool {
     region.voters().filter(|peer| counts(peer)).count() < region.quorum()
 }
