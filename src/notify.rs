@@ -12,7 +12,9 @@ use tracing::warn;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// The process is serving.
+    /// The process is waiting for its data, and its start must not time out within the next minute.
+    CatchingUp,
+    /// The process is serving, and has its data.
     Ready,
     Stopping,
 }
@@ -39,6 +41,7 @@ fn send(name: &OsStr, state: State) -> io::Result<()> {
         _ => SocketAddr::from_pathname(name)?,
     };
     let message: &[u8] = match state {
+        State::CatchingUp => b"EXTEND_TIMEOUT_USEC=60000000",
         State::Ready => b"READY=1",
         State::Stopping => b"STOPPING=1",
     };

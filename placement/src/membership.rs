@@ -52,6 +52,7 @@ pub mod others;
 pub mod outdated;
 pub mod own_folder;
 pub mod roll;
+pub mod surge;
 mod trust;
 
 pub use gate::Gate;

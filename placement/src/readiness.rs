@@ -7,22 +7,28 @@
 //! 1. a region has a voter on a store that this server has lost: one that is silent, while another store responds under its name or at its
 //!    address;
 //! 2. a replica on it has not caught up, or is a learner of a region that has too few voters without it;
-//! 3. a region has fewer voters than it should have, and the next one goes to this server.
+//! 3. a region has fewer voters than it should have, and the next one goes to this server;
+//! 4. it is the newest server, and replicas of removed or leaving stores are still being rebuilt, on any store. Tools take its readiness
+//!    as the signal to remove the next server.
 //!
-//! What other servers lack does not count, and neither do moves for balance. If a report is missing that matters here, the answer is
-//! "unknown": [`braid_common::readiness`] says how a process handles that.
+//! For a learner, 1 to 3 are replaced by: its store should have a learner of every region, and one is missing or has not caught up.
+//!
+//! What other servers lack otherwise does not count, and neither do moves for balance. If a report is missing that matters here, the
+//! answer is "unknown": [`braid_common::readiness`] says how a process handles that.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_planner::choose::accepts;
-use braid_planner::{Config, RegionMap, RegionView, StoreView};
+use braid_planner::{Config, RegionMap, RegionView, Removal, StoreView};
 use braid_proto::id::{PeerId, RegionId, StoreId};
-use braid_proto::pb::Readiness;
 use braid_proto::pb::readiness::Known;
+use braid_proto::pb::{Readiness, RollMember};
+use braid_proto::text::counted;
 use tokio::time::Instant;
 
 use crate::leader::Memory;
+use crate::membership::roll;
 use crate::overview::{Overview, address};
 use crate::presence::Presence;
 use crate::state::{State, StoreRecord};
@@ -69,7 +75,17 @@ fn judge_by(overview: &Overview, state: &State, memory: &Memory, process: &Proce
     if stores.own.iter().any(|id| map.store(*id).is_none_or(|store| !store.is_up())) || !overview.all_said {
         return unknown("the placement leader is still waiting for reports from some stores");
     }
-    if let Some(why) = lacks(map, memory.dispatch.planner().config(), &stores) {
+    let (config, member) = (memory.dispatch.planner().config(), member_of(state, process));
+    let missing = match stores.own.iter().find(|id| config.learning.contains(id)) {
+        Some(store) => match memory.dispatch.whole() {
+            Ok(_) => missing_learners(map, *store),
+            Err(why) => return unknown(&format!("not all regions are known: {why}")),
+        },
+        None if member.is_some_and(|member| member.learner) => None,
+        None => lacks(map, config, &stores),
+    };
+    let is_newest = member.is_some() && newest_server_store(state).is_some_and(|id| stores.own.contains(&id));
+    if let Some(why) = missing.or_else(|| if is_newest { pending_rebuilds(map, config) } else { None }) {
         return Readiness { known: Known::Lacks.into(), why, from_ms: 0 };
     }
     let may_be_back = |id: &StoreId| state.store(*id).is_some_and(|record| record.removed.is_none());
@@ -92,6 +108,42 @@ fn ready(from: Duration) -> Readiness {
 /// Whether a store is, or was, in this process.
 fn is_its(record: &StoreRecord, process: &Process<'_>) -> bool {
     process.peer_urls.iter().any(|url| address(url) == record.store.peer_addr)
+}
+
+/// The member in a process. A new one has no name on the roll yet.
+fn member_of<'a>(state: &'a State, process: &Process<'_>) -> Option<&'a RollMember> {
+    let is_own = |url: &String| process.peer_urls.iter().any(|own| address(own) == address(url));
+    state.roll().members.iter().find(|member| member.peer_urls.iter().any(is_own))
+}
+
+/// Of the stores of servers, the one that registered last.
+fn newest_server_store(state: &State) -> Option<StoreId> {
+    state.roll().members.iter().flat_map(|member| roll::stores_of(state, member)).max()
+}
+
+/// What a store lacks that should have a learner of every region.
+fn missing_learners(map: &RegionMap, store: StoreId) -> Option<String> {
+    let has = |region: &RegionView| region.news.region.peer_on(store).is_some_and(|peer| region.is_well(map, peer));
+    let missing = map.regions().filter(|region| !has(region)).count();
+    (missing > 0).then(|| format!("this server has yet to receive {}", counted(missing, "region", "regions")))
+}
+
+/// Names a region that has too few voters without those on removed or leaving stores. Regions that have no quorum, or no store to move to,
+/// do not count: their recovery may need the new server.
+fn pending_rebuilds(map: &RegionMap, config: &Config) -> Option<String> {
+    let stays = |id: &&StoreId| map.store(**id).is_some_and(|store| store.removal == Removal::None);
+    let is_pending = |region: &&RegionView| {
+        let voters = region.voter_stores();
+        // A store that is receiving replicas has their space reserved already.
+        let has_space =
+            |store: &StoreView| store.receiving > 0 || store.has_space(region.news.bytes, config.space_reserve);
+        voters.iter().filter(stays).count() < config.replicas.min(voters.len())
+            && region.voters().filter(|peer| region.responds(map, peer)).count() >= region.quorum()
+            && map.in_service().any(|store| !voters.contains(&store.id) && has_space(store))
+    };
+    let leaving = map.stores().filter(|store| store.removal != Removal::None);
+    let region = leaving.flat_map(|store| &store.replicas).filter_map(|id| map.region(*id)).find(is_pending)?;
+    Some(format!("the replicas of a removed server are still being rebuilt, for example that of {}", region.id()))
 }
 
 /// The stores of a server.

@@ -20,6 +20,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::{AddMember, ProxyMember, UpdateMember};
+use braid_proto::url::PROXY_PEER_URL_SUFFIX;
 use braid_store_client::deadline::Timeouts;
 use tonic::{Request, Response, Status};
 
@@ -68,7 +69,10 @@ impl Cluster for ClusterService {
         let timeouts = self.shared.root(&request).await?;
         let MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner } = request.into_inner();
         let id = members::change(&self.shared, Change::Add(AddMember { peer_urls, learner }), timeouts).await?;
-        let members = listed(&*self.ask(timeouts).await?);
+        let status = self.ask(timeouts).await?;
+        // Tools build `--initial-cluster` from this list, so it omits proxies.
+        let members: Vec<Member> =
+            status.members.iter().filter(|known| !known.peer_urls.is_empty()).map(member).collect();
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(Response::new(MemberAddResponse { header: self.shared.header(0), member, members }))
     }
@@ -113,10 +117,15 @@ fn listed(status: &ClusterStatus) -> Vec<Member> {
 }
 
 fn member(proxy: &ProxyMember) -> Member {
+    // kubeadm, k0s and Kubespray take the first peer URL of every member.
+    let peer_urls = match proxy.peer_urls.is_empty() {
+        true => vec![format!("http://{:x}{PROXY_PEER_URL_SUFFIX}", proxy.member_id)],
+        false => proxy.peer_urls.clone(),
+    };
     Member {
         id: proxy.member_id,
         name: proxy.name.clone(),
-        peer_ur_ls: proxy.peer_urls.clone(),
+        peer_ur_ls: peer_urls,
         client_ur_ls: proxy.client_urls.clone(),
         is_learner: proxy.is_learner,
     }

@@ -283,7 +283,7 @@ impl Presence {
         self.placement.know(&answer.placement);
         self.placement.generations().set_removed(answer.given_up.clone());
         self.backups.lock().hear(&answer.backups, now);
-        self.status.rcu(|status| status.after(answer, asked, now));
+        self.status.rcu(|status| status.after(answer, asked, now).recheck_if_promoted(status, self.request.member_id));
         self.status()
     }
 
@@ -385,6 +385,14 @@ impl ClusterStatus {
         }
     }
 
+    /// Forgets that the server is ready if its `member` was promoted since `before`: its replicas need their votes too.
+    fn recheck_if_promoted(mut self, before: &Self, member: u64) -> Self {
+        if before.is_learner(member) && !self.is_learner(member) {
+            self.standing = Standing::default();
+        }
+        self
+    }
+
     /// Stores that refuse puts. Until a new leader of placement has heard from all stores, those that did so before still count: otherwise
     /// the alarm would end for a moment, and with it a script's wait for space.
     fn still_full(&self, answer: &ProxyHeartbeatResponse) -> Vec<FullStore> {
@@ -465,6 +473,14 @@ mod tests {
         let late = removed.after(&answer(5, &[1, 2, 3]), at(1), at(4));
         assert_eq!(ids(&late), [1, 2]);
         assert_eq!(ids(&late.after(&answer(5, &[1, 2, 4]), at(5), at(6))), [1, 2, 4]);
+    }
+
+    #[test]
+    fn promotion_resets_readiness() {
+        let (now, myself) = (Instant::now(), ProxyMember { member_id: 2, is_learner: true, ..Default::default() });
+        let learner = ClusterStatus { standing: Standing::Ready, ..ClusterStatus::new(myself, &[], now) };
+        assert_eq!(learner.clone().recheck_if_promoted(&learner, 2).has_data(), Ok(()));
+        assert!(learner.after(&answer(5, &[2]), now, now).recheck_if_promoted(&learner, 2).has_data().is_err());
     }
 
     #[tokio::test]

@@ -17,6 +17,14 @@ pub async fn takes_part(shared: &Shared) -> Result<(), String> {
     if shared.presence.status().is_learner(shared.config.member_id) {
         return Err("not supported for learner".to_owned());
     }
+    has_caught_up(shared).await
+}
+
+/// The same, except that a learner needs no vote.
+///
+/// # Errors
+/// What is missing.
+pub async fn has_caught_up(shared: &Shared) -> Result<(), String> {
     if let Some(member) = &shared.config.member {
         member().await?;
     }

@@ -36,6 +36,8 @@ const PAGES_GRACE: Duration = Duration::from_millis(200);
 
 /// Pause between two checks of the process's own health. It depends on other processes, so there is no event to wait for.
 const HEALTH_PAUSE: Duration = Duration::from_millis(50);
+/// The pause grows to this while the process waits for its data, because each check queries placement.
+const CATCH_UP_PAUSE_MAX: Duration = Duration::from_millis(400);
 
 const HEALTH_PAGES: [&str; 5] = ["/health", "/livez", "/livez/{check}", "/readyz", "/readyz/{check}"];
 
@@ -118,11 +120,8 @@ impl Process {
         let first = self.health.set(health).is_ok();
         assert!(first, "a process becomes complete once");
         if notify::is_wanted() {
-            let healthy = self.healthy();
-            tokio::spawn(async move {
-                healthy.await;
-                notify::tell(notify::State::Ready);
-            });
+            let health = Arc::clone(&self.health);
+            tokio::spawn(async move { notify_when_ready(&health, notify::tell).await });
         }
     }
 
@@ -183,11 +182,28 @@ async fn healthy(health: &OnceLock<Health>) {
     let mut pause = tokio::time::interval(HEALTH_PAUSE);
     loop {
         pause.tick().await;
-        let question = Request::get("/health").body(Body::empty()).expect("a fixed request is well-formed");
-        if answer_health(health.get().cloned(), question).await.status().is_success() {
+        if passes(health, "/health").await {
             return;
         }
     }
+}
+
+/// Reports readiness once the process is healthy and has its data. `/readyz` would also wait for a learner's promotion, which tools
+/// request only after the start.
+async fn notify_when_ready(health: &OnceLock<Health>, mut tell: impl FnMut(notify::State)) {
+    healthy(health).await;
+    let mut pause = HEALTH_PAUSE;
+    while !passes(health, "/readyz/caught_up").await {
+        tell(notify::State::CatchingUp);
+        tokio::time::sleep(pause).await;
+        pause = CATCH_UP_PAUSE_MAX.min(pause * 2);
+    }
+    tell(notify::State::Ready);
+}
+
+async fn passes(health: &OnceLock<Health>, page: &str) -> bool {
+    let question = Request::get(page).body(Body::empty()).expect("a fixed request is well-formed");
+    answer_health(health.get().cloned(), question).await.status().is_success()
 }
 
 async fn answer_health(health: Option<Health>, mut request: Request) -> Response {
@@ -217,5 +233,26 @@ async fn answer_health(health: Option<Health>, mut request: Request) -> Response
         }
         _ if reason.is_empty() => "ok\n".into_response(),
         _ => (status, format!("{reason}\n")).into_response(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn start_timeout_is_extended_until_the_server_has_its_data() {
+        static HAS_DATA: AtomicBool = AtomicBool::new(false);
+        let caught_up = || match HAS_DATA.swap(true, Ordering::Relaxed) {
+            true => ready(StatusCode::OK),
+            false => ready(StatusCode::SERVICE_UNAVAILABLE),
+        };
+        let pages = Router::new().route("/health", get(|| ready("ok"))).route("/readyz/caught_up", get(caught_up));
+        let mut sent = Vec::new();
+        notify_when_ready(&OnceLock::from(Health::Proxy(pages)), |state| sent.push(state)).await;
+        assert_eq!(sent, [notify::State::CatchingUp, notify::State::Ready]);
     }
 }

@@ -19,7 +19,10 @@ struct Init(UnixDatagram);
 impl Init {
     fn hears(&self, expect: &str) {
         let mut heard = [0; 64];
-        let length = self.0.recv(&mut heard).unwrap_or_else(|error| panic!("no {expect}: {error}"));
+        let length = wait_for(expect, || {
+            let length = self.0.recv(&mut heard).unwrap_or_else(|error| panic!("no {expect}: {error}"));
+            (!heard[..length].starts_with(b"EXTEND_TIMEOUT_USEC=")).then_some(length)
+        });
         assert_eq!(String::from_utf8_lossy(&heard[..length]), expect);
     }
 }

@@ -397,4 +397,6 @@ fn member_add_prints_https_for_a_placement_member_with_tls() {
     cluster.wait_healthy();
     let printed = Etcdctl::of(&cluster).lines(&["member", "add", "n2", "--peer-urls", &n2]).concat();
     assert!(printed.contains(&format!("n1={n1}")), "{printed}");
+    let listed = Etcdctl::of(&cluster).lines(&["member", "list"]).concat();
+    assert!(listed.contains(".proxy.invalid:2380"), "kubeadm needs a peer URL for the proxy too: {listed}");
 }

@@ -224,7 +224,7 @@ fn a_learner_of_an_empty_cluster_is_promoted_at_the_first_request() {
 #[test]
 fn a_server_without_its_folder_is_found_when_all_others_in_its_flags_have_gone() {
     let mut cluster = Cluster::servers_of(1, &[]);
-    for (name, copies) in [("n2", 2), ("n3", 3), ("n4", 3)] {
+    for (name, copies) in [("n2", 2), ("n3", 3), ("n4", 4)] {
         add(&mut cluster, name);
         wait_copies(&cluster, copies);
     }

@@ -93,13 +93,10 @@ fn a_learner_is_promoted_with_its_data_and_carries_the_cluster_when_another_serv
     let all = said.iter().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).expect("it is printed");
     cluster.server("n4", &peer, all.trim_matches('"'), &["--initial-cluster-state", "existing"]);
     let learner = said[0].split_whitespace().nth(1).expect("an id").to_owned();
-    wait_for("n4 to be promoted", || {
-        let answer = etcdctl.output(&["member", "promote", &learner], b"");
-        let why = String::from_utf8_lossy(&answer.stderr).into_owned();
-        let refused = "etcdserver: can only promote a learner member which is in sync with leader";
-        assert!(answer.status.success() || why.contains(refused), "{why}");
-        answer.status.success().then_some(())
+    wait_for("n4 to catch up", || {
+        http_get(&cluster.endpoints[3], "/readyz/caught_up").ok().filter(|(status, _)| *status == 200)
     });
+    etcdctl.lines(&["member", "promote", &learner]);
     crate::members::wait_copies(&cluster, 3);
 
     lose(&mut cluster, "n3");

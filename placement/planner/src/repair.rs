@@ -171,6 +171,12 @@ fn plan(pass: &Pass, region: &RegionView) -> Result<(Plan, String), String> {
         let is_new = |id: &StoreId| Some(*id) == newest(region) && !config.namesakes.stand_ins.contains_key(id);
         staying.extend(usable_learners(pass, region).find(is_new));
     }
+    // A server may be removed before the learners on its successor have their votes.
+    let is_leaving = |id: &StoreId| removal::of(map, *id) != Removal::None;
+    if staying.len() == config.replicas && region.rest.failures() == 0 && staying.iter().any(is_leaving) {
+        let can_vote = |id: &StoreId| is_well(pass, region, *id) && !config.namesakes.stand_ins.contains_key(id);
+        staying.extend(usable_learners(pass, region).find(can_vote));
+    }
     if staying.len() > config.replicas {
         return shrink(pass, region, staying);
     }
@@ -198,7 +204,7 @@ fn plan(pass: &Pass, region: &RegionView) -> Result<(Plan, String), String> {
     }
     let gained = staying.len() > kept;
     if let Some(store) = next_learner(pass, region).filter(|_| !gained && !has_stray_learner(pass, region)) {
-        return Ok((Plan::learn(region, store), format!("the server of {store} is being promoted")));
+        return Ok((Plan::learn(region, store), format!("the server of {store} is a learner")));
     }
     if let Some(why) = none.filter(|_| !gained) {
         // Learners that will not be promoted are removed all the same.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use braid_planner::RegionView;
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{StoreId, Term};
@@ -12,13 +11,12 @@ use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{
     AddMember, ChangeMembersRequest, EtcdError, JoinRequest, RaisedAlarm, Readiness, Roll, RollMember, UpdateMember,
 };
-use braid_proto::text::counted;
 use braid_world::world;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
-use super::leave;
+use super::{leave, surge};
 use crate::chronicle::changes;
 use crate::leader::{CommitError, Shared};
 use crate::machine::ProposeError;
@@ -191,11 +189,27 @@ async fn add(shared: &Shared, term: Term, new: AddMember, strict: bool, learners
                 "a cluster supports at most {MEMBERS_MAX} members; for more capacity and throughput, add `braid store` and `braid proxy`"
             )));
         }
+        surge::maybe_start(shared, term, roll, id);
         Ok(roll::add(roll, member, learners_max)?)
     })
     .await?;
     tracing::info!(member = format!("{id:016x}"), url, learner = new.learner, "a member was added");
     Ok(id)
+}
+
+/// Ends each surge when it is due, for as long as it is polled.
+pub async fn end_surges(shared: &Shared, term: Term) {
+    loop {
+        let why = surge::wait_for_end(shared, term).await;
+        let ended = edit(shared, term, |roll| {
+            roll.surge = false;
+            Ok(())
+        });
+        match ended.await {
+            Ok(()) => tracing::info!(why, "added servers no longer get replicas beyond the replication factor"),
+            Err(error) => tracing::debug!(?error, "failed to end the surge of replicas"),
+        }
+    }
 }
 
 /// Logs what etcd's error does not say.
@@ -293,7 +307,7 @@ pub async fn hand_over(shared: &Shared, term: Term) -> Result<(), EtcdStatus> {
     Err(error::TIMEOUT_LEADER_TRANSFER)
 }
 
-/// Makes a learner a voter once it has the log, and its store has its replicas. The store gets them from the client's first request on, but
+/// Makes a learner a voter once it has the log, and its store has its replicas. The store gets them from the first request at the latest,
 /// without votes. If they are not complete within half of `client_timeout`, the client gets an error, and nothing depends on the learner.
 async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_timeout: Duration) -> Result<(), Failed> {
     let (deadline, answer_by) = (Instant::now() + client_timeout / 2, Instant::now() + client_timeout * 4 / 5);
@@ -303,7 +317,8 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_time
         let peer = handle.region().peer_on(StoreId(id)).map(|peer| peer.id);
         peer.filter(|peer| !handle.report().unwrap_or_default().catching_up.contains(peer))
     };
-    if in_sync().is_none() {
+    // A learner that has a peer is waited for below: it may have caught up since the last report.
+    if handle.region().peer_on(StoreId(id)).is_none() {
         return Err(error::LEARNER_NOT_READY.into());
     }
     edit(shared, term, |roll| {
@@ -311,6 +326,7 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_time
             roll::may_promote(roll)?;
         }
         roll::learner(roll, id)?.promoted = true;
+        surge::maybe_start(shared, term, roll, id);
         Ok(())
     })
     .await?;
@@ -359,23 +375,7 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_time
 /// What the store of a learner lacks, or why that is not known.
 fn lacks(shared: &Shared, term: Term, member: &RollMember) -> Option<String> {
     let readiness = readiness_of(shared, term, member);
-    if readiness.known() == Known::Unknown {
-        return Some(readiness.why);
-    }
-    let stores = shared.replica.read(|state| roll::stores_of(state, member));
-    let memory = shared.memory(term);
-    if !stores.iter().any(|store| memory.dispatch.settings().config.learning.contains(store)) {
-        return None;
-    }
-    if let Err(why) = memory.dispatch.whole() {
-        return Some(format!("not all regions are known: {why}"));
-    }
-    let map = memory.map();
-    let has = |region: &RegionView| {
-        region.peers().iter().any(|peer| stores.contains(&StoreId(peer.store_id)) && region.is_well(map, peer))
-    };
-    let missing = map.regions().filter(|region| !has(region)).count();
-    (missing > 0).then(|| format!("its store has yet to receive {}", counted(missing, "region", "regions")))
+    (readiness.known() != Known::Ready).then_some(readiness.why)
 }
 
 /// What the probes of a member's process are told.

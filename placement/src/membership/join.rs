@@ -17,7 +17,7 @@ use crate::leader::Shared;
 use crate::machine::propose_change;
 use crate::membership::others::Says;
 use crate::membership::roll::{self, MemberConfig};
-use crate::membership::{alone, change, dropped, trust};
+use crate::membership::{alone, change, dropped, surge, trust};
 use crate::overview::address;
 use crate::state::State;
 
@@ -132,6 +132,7 @@ async fn check_in(shared: &Shared, term: Term, request: &JoinRequest) -> Option<
             // From now on the member counts as started.
             let named = change::edit(shared, term, |roll| {
                 roll::find(roll, id)?.name.clone_from(&request.name);
+                surge::maybe_start(shared, term, roll, id);
                 Ok(())
             });
             if let Err(why) = named.await {

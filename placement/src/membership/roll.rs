@@ -185,7 +185,7 @@ pub fn has_servers(state: &State) -> bool {
 }
 
 /// Whether a member's store should have voters of regions: not if the member is leaving, nor if it is a learner.
-fn holds_copies(member: &RollMember) -> bool {
+pub fn holds_copies(member: &RollMember) -> bool {
     !member.leaves && !member.learner
 }
 
@@ -197,21 +197,27 @@ pub fn emptied(state: &State) -> BTreeSet<StoreId> {
 
 /// Stores that get a learner of every region, because their member is to be promoted, and every region gets a voter there afterwards.
 pub fn learning(state: &State) -> BTreeSet<StoreId> {
-    let asked = state.roll().members.iter().filter(|member| member.learner && member.promoted && !member.leaves);
-    asked.filter(|_| places(state) < copies_wanted(state)).flat_map(|member| stores_of(state, member)).collect()
+    let learns = |member: &&RollMember| state.roll().surge || (member.promoted && places(state) < copies_wanted(state));
+    let learners = state.roll().members.iter().filter(|member| member.learner && !member.leaves);
+    learners.filter(learns).flat_map(|member| stores_of(state, member)).collect()
+}
+
+/// The replication factor, if an administrator has set it.
+pub fn copies_set(state: &State) -> Option<usize> {
+    state.scheduling().settings.get("replicas").and_then(|set| set.parse().ok())
 }
 
 /// How many replicas regions should have if there are enough servers; 0 if there is no roll and no setting.
 pub fn copies_wanted(state: &State) -> usize {
-    let set = state.scheduling().settings.get("replicas").and_then(|set| set.parse().ok());
-    set.unwrap_or(state.roll().replicas_max as usize)
+    copies_set(state).unwrap_or(state.roll().replicas_max as usize)
 }
 
-/// How many replicas regions can have: as many as wanted, or one for each server if there are fewer. Members without stores lower
-/// nothing. `None` if the members have never changed.
+/// How many replicas regions can have: as many as wanted, or one for each server if there are fewer, or during a surge. Members without
+/// stores lower nothing. `None` if the members have never changed.
 pub fn copies(state: &State) -> Option<usize> {
+    let surge = state.roll().members.iter().filter(|member| state.roll().surge && holds_copies(member)).count();
     let most = if has_servers(state) { places(state) } else { usize::MAX };
-    (!state.roll().members.is_empty()).then(|| copies_wanted(state).min(most).max(1))
+    (!state.roll().members.is_empty()).then(|| copies_wanted(state).max(surge).min(most).max(1))
 }
 
 /// How many processes can have voters. A member whose store was given up still counts, because it will come back with another store.

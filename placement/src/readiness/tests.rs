@@ -86,6 +86,18 @@ fn a_region_with_too_few_voters_is_waited_for_where_it_goes() {
     assert_eq!(lacking(&drained, None), [0; 0], "it should have no replicas");
 }
 
+#[test]
+fn rebuild_of_a_removed_store_is_awaited_only_if_it_can_finish() {
+    let is_awaited = |mut map: RegionMap| {
+        map.store_mut(StoreId(3)).removal = Removal::Done;
+        pending_rebuilds(&map, &Config::default()).is_some()
+    };
+    assert!(is_awaited(map(4, &[1, 2, 3], as_it_is)));
+    assert!(!is_awaited(map(5, &[1, 2, 3, 4], as_it_is)), "it has three other voters");
+    assert!(!is_awaited(map(3, &[1, 2, 3], as_it_is)), "no store is left");
+    assert!(!is_awaited(map(4, &[1, 2, 3], |news| news.down = vec![PeerId(72), PeerId(73)])), "it has no quorum");
+}
+
 /// A process that starts with an empty folder and another name is heard before its predecessor counts as silent.
 #[test]
 fn of_the_stores_at_an_address_only_the_last_one_is_there() {

@@ -20,19 +20,24 @@ enum Check {
     LinearizableRead,
     /// The member in this process has a vote, and its stores have their data; or it has neither.
     NonLearner,
+    /// The same, except that a learner needs no vote.
+    CaughtUp,
 }
 
 pub struct Probe {
     name: &'static str,
     checks: &'static [Check],
+    /// Checks that etcd lacks. They run only if requested by name.
+    extra: &'static [Check],
 }
 
 /// Whether the process is alive.
-pub const LIVE: Probe = Probe { name: "livez", checks: &[Check::SerializableRead] };
+pub const LIVE: Probe = Probe { name: "livez", checks: &[Check::SerializableRead], extra: &[] };
 /// Whether it can serve clients.
 pub const READY: Probe = Probe {
     name: "readyz",
     checks: &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner],
+    extra: &[Check::CaughtUp],
 };
 
 impl Check {
@@ -42,6 +47,7 @@ impl Check {
             Self::SerializableRead => "serializable_read",
             Self::LinearizableRead => "linearizable_read",
             Self::NonLearner => "non_learner",
+            Self::CaughtUp => "caught_up",
         }
     }
 
@@ -61,6 +67,7 @@ impl Check {
                 shared.config.database.as_ref().and_then(|read| read().unfit).map_or(Ok(()), |why| Err(why.to_owned()))
             }
             Self::NonLearner => ready::takes_part(shared).await,
+            Self::CaughtUp => ready::has_caught_up(shared).await,
         }
     }
 }
@@ -79,7 +86,9 @@ impl Probe {
     }
 
     pub async fn one(&self, shared: &Shared, name: &str, query: Option<&str>) -> Response {
-        let Some(check) = self.checks.iter().find(|check| check.name() == name) else { return no_page() };
+        let Some(check) = self.checks.iter().chain(self.extra).find(|check| check.name() == name) else {
+            return no_page();
+        };
         let (line, well) = self.run(shared, *check).await;
         page(&line, well, query)
     }

@@ -71,6 +71,20 @@ fn extra_voter_on_a_removed_store_is_dropped_while_another_store_is_down() {
 }
 
 #[test]
+fn learner_replaces_the_voter_on_a_removed_store_without_another_copy() {
+    let mut sim = cluster(&[1, 2, 3], 3);
+    drain(&mut sim, 4, Removal::Pending);
+    sim.planner.configure(Config { learning: [StoreId(4)].into(), ..config() }).unwrap();
+    (0..60).for_each(|_| sim.tick());
+    let promoted = sim.planner.map_mut().store_mut(StoreId(4));
+    (promoted.draining, promoted.removal) = (false, Removal::None);
+    sim.planner.configure(config()).unwrap();
+    drain(&mut sim, 3, Removal::Done);
+    run_without_needing(&mut sim, 3);
+    assert_eq!((voters(&sim), sim.counts.copies), (vec![1, 2, 4], 1));
+}
+
+#[test]
 fn move_fails_if_its_target_is_removed_during_the_copy() {
     for removal in [Removal::Done, Removal::Pending] {
         let mut sim = cluster(&[1], 1);

@@ -1,17 +1,28 @@
 //! What placement's leader tells servers about their data, while one of them loses its disk and while another member leads.
 
-use braid_proto::pb::ProxyHeartbeatRequest;
 use braid_proto::pb::readiness::Known;
+use braid_proto::pb::{ProxyHeartbeatRequest, Roll, RollMember};
 
-use super::scheduling::{World, lively};
+use super::scheduling::{World, lively, paused};
 use super::*;
+use crate::membership::{change, roll, surge};
+
+/// The roll's entry for the server with the store `n{number}`.
+fn server(number: usize) -> RollMember {
+    let name = format!("n{number}");
+    RollMember { id: member_id(&name), peer_urls: vec![format!("http://{name}:1")], name, ..RollMember::default() }
+}
+
+fn member_id(name: &str) -> u64 {
+    100 + u64::from(name.as_bytes()[1])
+}
 
 impl World {
     /// What the leader tells the server `name`.
     async fn readiness_of(&self, name: &str) -> (Known, String) {
         let beat = ProxyHeartbeatRequest {
             cluster_id: CLUSTER.0,
-            member_id: 100 + u64::from(name.as_bytes()[1]),
+            member_id: member_id(name),
             name: name.to_owned(),
             peer_urls: vec![format!("http://{name}:1")],
             ..Default::default()
@@ -32,6 +43,92 @@ impl World {
         };
         self.until(&format!("{name} is told {known:?}"), is_known).await
     }
+
+    /// Starts with paused schedulers, and a server on the roll for each store. The only real member has no store, and so can stay.
+    async fn of_servers(count: usize) -> Self {
+        let world = Self::start(1, count, paused).await;
+        world.until_ready().await;
+        let peer_urls = vec!["http://placement:1".to_owned()];
+        let real = RollMember { id: 1, name: "placement".to_owned(), peer_urls, ..RollMember::default() };
+        let members = std::iter::once(real).chain((1..=count).map(server)).collect();
+        world.edit_roll(|roll| *roll = Roll { members, replicas_max: 3, ..Roll::default() }).await;
+        world
+    }
+
+    async fn edit_roll(&self, edit: impl FnOnce(&mut Roll)) {
+        let shared = Arc::clone(&self.group.leader().await.shared);
+        let edited = change::edit(&shared, shared.leading().expect("the only member leads"), |roll| {
+            edit(roll);
+            Ok(())
+        });
+        edited.await.expect("committed");
+    }
+
+    /// Adds and starts the next server, checks that it is not ready while nothing is copied, and waits until it is a ready voter.
+    async fn add_server(&mut self, learner: bool) {
+        assert_eq!(self.schedule(&["repair"], &[], &[]).await, "");
+        let new = RollMember { learner, ..server(self.ids.len() + 1) };
+        let shared = Arc::clone(&self.group.leader().await.shared);
+        self.edit_roll(|roll| {
+            surge::maybe_start(&shared, shared.leading().expect("the only member leads"), roll, new.id);
+            roll.members.push(new.clone());
+        })
+        .await;
+        self.join(&new.name).await;
+        self.until_told(&new.name, Known::Lacks).await;
+        assert_eq!(self.schedule(&[], &["repair"], &[]).await, "");
+        self.until_told(&new.name, Known::Ready).await;
+        self.edit_roll(|roll| roll::find(roll, new.id).expect("it was added").learner = false).await;
+        self.until_told(&new.name, Known::Ready).await;
+    }
+
+    /// Removes a server while nothing is copied, and powers it off.
+    async fn remove_server(&self, number: usize) {
+        assert_eq!(self.schedule(&["repair"], &[], &[]).await, "");
+        let (id, shared) = (server(number).id, Arc::clone(&self.group.leader().await.shared));
+        self.edit_roll(|roll| roll::find(roll, id).expect("it is a member").leaves = true).await;
+        let has_left = async |_: &World| shared.replica.read(|state| state.on_roll(id).is_none()).then_some(());
+        self.until("the server has left", has_left).await;
+        self.group.stores.take_down(self.ids[number - 1]);
+    }
+
+    /// The fewest running voters that a region has.
+    fn live_voters_min(&self) -> Option<usize> {
+        let stores = &self.group.stores;
+        let peers = stores.regions().into_iter().map(|region| region.peers);
+        peers.map(|peers| peers.iter().filter(|peer| !peer.learner && !stores.is_down(peer.store_id)).count()).min()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replacing_all_servers_by_add_then_remove_keeps_three_live_voters() {
+    let mut world = World::of_servers(3).await;
+    for (old, learner) in [(1, true), (2, false), (3, true)] {
+        world.add_server(learner).await;
+        world.remove_server(old).await;
+        assert_eq!(world.live_voters_min(), Some(3), "without n{old}");
+    }
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn surge_ends_if_no_server_is_removed() {
+    let mut world = World::of_servers(3).await;
+    world.add_server(false).await;
+    assert_eq!(world.live_voters_min(), Some(4));
+    assert_eq!(world.schedule(&[], &[], &[("store-proven-seconds-min", "1")]).await, "");
+    world.until("the surplus is dropped", async |world: &World| world.group.stores.all_have(3).then_some(())).await;
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_server_of_a_sharded_cluster_waits_for_the_rebuild_of_a_removed_one() {
+    let mut world = World::of_servers(5).await;
+    world.remove_server(1).await;
+    world.add_server(true).await;
+    assert_eq!(world.live_voters_min(), Some(3));
+    assert_eq!(world.group.stores.held(world.ids[5]), 0, "there is no surge");
+    world.group.stop_all().await;
 }
 
 #[tokio::test(start_paused = true)]

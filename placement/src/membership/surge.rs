@@ -1,0 +1,80 @@
+//! The surge: extra replicas while servers are added to a cluster in which every server has all data.
+//!
+//! etcd's tools replace a server by adding one, waiting until it is ready, and then removing another and deleting its data. Placement
+//! cannot tell that from growth. So each added server first gets a replica of every region, also beyond the replication factor
+//! ([`roll::copies`], [`roll::learning`]), and a removal then copies nothing. If none follows, the surge ends and repair drops the surplus.
+
+use std::time::Duration;
+
+use braid_planner::StoreView;
+use braid_proto::id::{StoreId, Term};
+use braid_proto::pb::Roll;
+use tokio::time::{Instant, timeout};
+
+use crate::dispatch::Dispatch;
+use crate::leader::Shared;
+use crate::membership::roll;
+use crate::state::State;
+
+/// How often it is checked whether a surge should end.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Starts a surge for the member `new`, if there are so few other servers that each has all data.
+pub fn maybe_start(shared: &Shared, term: Term, roll: &mut Roll, new: u64) {
+    let memory = shared.memory(term);
+    let starts = shared.replica.read(|state| {
+        let others = roll.members.iter().filter(|member| member.id != new && roll::holds_copies(member));
+        let servers = others.filter(|member| !roll::stores_of(state, member).is_empty()).count();
+        let wanted = roll::copies_set(state).unwrap_or(roll.replicas_max as usize);
+        (1..=wanted).contains(&servers) && obstacle(state, roll, &memory.dispatch).is_none()
+    });
+    roll.surge |= starts;
+}
+
+/// Waits until there is a surge that should end, and returns the reason. A new leader starts the wait again.
+pub async fn wait_for_end(shared: &Shared, term: Term) -> &'static str {
+    let mut rolls = shared.replica.roll();
+    _ = rolls.wait_for(|roll| roll.surge).await;
+    let (wanted, mut idle_since) = (shared.replica.read(roll::copies_wanted), Instant::now());
+    loop {
+        let has_changed = timeout(CHECK_INTERVAL, rolls.changed()).await.is_ok();
+        let memory = shared.memory(term);
+        if let Some(why) = shared.replica.read(|state| obstacle(state, state.roll(), &memory.dispatch)) {
+            return why;
+        }
+        if shared.replica.read(roll::copies_wanted) != wanted {
+            return "the replication factor was changed";
+        }
+        if has_changed || is_copying(&memory.dispatch) {
+            idle_since = Instant::now();
+        } else if idle_since.elapsed() >= Duration::from_millis(memory.dispatch.settings().config.store_proven_ms_min) {
+            return "the members have not changed for store-proven-seconds-min";
+        }
+    }
+}
+
+/// Why not every store should hold all data.
+fn obstacle(state: &State, roll: &Roll, dispatch: &Dispatch) -> Option<&'static str> {
+    let (map, reserve) = (dispatch.planner().map(), dispatch.settings().config.space_reserve);
+    let largest = map.index().by_bytes.last().map_or(0, |(bytes, _)| *bytes);
+    let of_servers: Vec<StoreId> = roll.members.iter().flat_map(|member| roll::stores_of(state, member)).collect();
+    state.present_stores().find_map(|record| {
+        let id = StoreId(record.store.id);
+        if !of_servers.contains(&id) {
+            Some("a store is not part of a server")
+        } else if record.drain.is_some() {
+            Some("a store is being drained")
+        } else {
+            let is_short = map.store(id).is_some_and(|store| store.is_up() && !store.has_space(largest, reserve));
+            is_short.then_some("a store is short of space")
+        }
+    })
+}
+
+/// Whether a running server still lacks replicas, or that is not known yet.
+fn is_copying(dispatch: &Dispatch) -> bool {
+    let (map, learning) = (dispatch.planner().map(), &dispatch.settings().config.learning);
+    let receives = |store: &&StoreView| store.is_up() && (!store.draining || learning.contains(&store.id));
+    let lacks = |store: &StoreView| store.receiving > 0 || store.replicas.len() < map.regions().len();
+    dispatch.ready().is_err() || map.stores().filter(receives).any(lacks)
+}
