@@ -16,7 +16,7 @@ use braid_host::PeerHandle;
 use braid_proto::id::{ClusterId, PeerId, Revision, Term};
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{CloseWindow, NumberAnswer, NumberRequest, OpenWindow, StoredAnswer};
+use braid_proto::pb::{CloseWindow, LeaderCause, NumberAnswer, NumberRequest, OpenWindow, StoredAnswer};
 use braid_proto::service::NumberService;
 use braid_world::backoff::Backoff;
 use metrics::{Counter, Gauge};
@@ -129,6 +129,17 @@ impl LocalSequencer {
     /// start yet, it is retried for `wait_max`. The work continues if the caller drops the result: otherwise the sequencer could stay
     /// stopped without a successor.
     pub fn give_way(&self, term: Term, heir: PeerId, wait_max: Duration) -> JoinHandle<Result<(), String>> {
+        self.give_way_for(LeaderCause::Ordered, term, heir, wait_max)
+    }
+
+    /// The same, with the cause that the next leader reports.
+    pub fn give_way_for(
+        &self,
+        cause: LeaderCause,
+        term: Term,
+        heir: PeerId,
+        wait_max: Duration,
+    ) -> JoinHandle<Result<(), String>> {
         let this = self.me.upgrade();
         tokio::spawn(async move {
             let this = this.ok_or("this member is stopping")?;
@@ -147,7 +158,7 @@ impl LocalSequencer {
             }
             let closed = this.sequencer.lock().stop(this.now());
             let term_closed = closed.as_ref().map(|closed| closed.term);
-            let given = this.transfer(&handle, term, heir, closed, deadline).await;
+            let given = this.transfer(&handle, term, heir, cause, closed, deadline).await;
             if let (Err(_), Some(closed)) = (&given, term_closed) {
                 this.stays.store(closed.0, Ordering::Release);
                 this.resume();
@@ -161,6 +172,7 @@ impl LocalSequencer {
         handle: &PeerHandle,
         term: Term,
         heir: PeerId,
+        cause: LeaderCause,
         closed: Option<Handover>,
         deadline: Instant,
     ) -> Result<(), String> {
@@ -171,7 +183,7 @@ impl LocalSequencer {
         }
         loop {
             let (sender, receiver) = oneshot::channel();
-            handle.transfer_leader(term, heir, Box::new(|ended| _ = sender.send(ended)));
+            handle.hand_over(term, heir, cause, Box::new(|ended| _ = sender.send(ended)));
             let why = match receiver.await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(why)) => why,

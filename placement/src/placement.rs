@@ -59,6 +59,8 @@ const TICK: Duration = Duration::from_millis(200);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it tries to transfer leadership to each of the other members.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long the store of a stopping server waits for the sequencer to move first.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many regions a cluster can start with: their peers and ranges are one entry of the log.
 const FIRST_REGIONS_MAX: usize = 20_000;
 /// The block cache of a member's database. Small, because its state is small.
@@ -280,6 +282,29 @@ impl Placement {
 
     pub fn leads(&self) -> bool {
         self.shared.leading().is_some()
+    }
+
+    /// Prepares the shutdown of a server: transfers leadership, and accepts it no more. If no member takes over, the sequencer keeps
+    /// running for the server's store. Returns the leader's peer address, so that the store's leaders can follow it.
+    pub async fn drain(&self) -> Option<String> {
+        self.host.begin_drain();
+        let handle = self.host.handle(REGION)?;
+        let role = *self.shared.replica.role().borrow();
+        if let Role::Leads(term) = role {
+            let mut heirs = handle.region().peers.clone();
+            heirs.retain(|peer| !peer.learner && self.host.can_transfer_to(peer.store_id));
+            let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
+            for heir in heirs {
+                let peer = PeerId(heir.id);
+                let given = self.shared.sequencer.give_way_for(LeaderCause::Stopping, term, peer, Duration::ZERO);
+                match tokio::time::timeout_at(deadline, given).await {
+                    // A slow transfer continues in the background.
+                    Ok(Ok(Ok(()))) | Err(_) => return Some(self.shared.addr_of(heir.store_id)),
+                    Ok(ended) => tracing::debug!(?ended, %peer, "failed to transfer placement leadership to a member"),
+                }
+            }
+        }
+        handle.leader().map(|leader| self.shared.addr_of(leader.store_id))
     }
 
     /// Stops: records the last revision, transfers leadership if possible, and closes the folder. Without a majority that could do the

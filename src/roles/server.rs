@@ -100,7 +100,11 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let result = server.serve(&member, placement, client_ports, &mut peers).await;
     member.shutdown().await;
     peers.stop().await;
-    run.end(result)
+    let code = run.end(result)?;
+    if code == ExitCode::SUCCESS {
+        crate::stop::start_exit_watchdog();
+    }
+    Ok(code)
 }
 
 impl Server {
@@ -184,7 +188,7 @@ impl Server {
             },
         };
         proxy.stop().await;
-        store.shutdown().await;
+        store.shutdown(Some(member)).await;
         result
     }
 }

@@ -94,12 +94,12 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         error = refused(&placement, request, registered) => Err(error),
         why = store.refused() => Err(anyhow!("the placement driver rejected this store: {why}")),
     };
-    store.shutdown().await;
+    store.shutdown(None).await;
     links.numbers.stop();
     remembering.abort();
     saving.abort();
     peers.stop().await;
-    run.end(result)
+    run.end(result).inspect(|()| crate::stop::start_exit_watchdog())
 }
 
 /// The URL at which other processes reach this one.

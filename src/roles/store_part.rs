@@ -2,14 +2,17 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use braid_member::Member;
 use braid_member::fabric::Fabric;
 use braid_member::registration::Registered;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Domain, RegisterStoreRequest};
 use braid_store::{Condition, SpaceLimits, Store, StoreConfig};
-use tracing::info;
+use tokio::time::{Instant, timeout_at};
+use tracing::{info, warn};
 
 use super::links::Links;
 use super::peer_port::DeferredStore;
@@ -21,6 +24,8 @@ use crate::{open_files, threads};
 
 /// Bytes of raft log, over all regions of a store, after which old files are purged.
 const LOG_PURGE_BYTES: u64 = 64 << 20;
+/// How long a store may take to drain and close. With the peer port's grace and the exit, that makes less than five seconds.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The first registration of a store with placement. `cluster` is that of the process, if it is known.
 pub fn request(name: &str, peer: &Url, labels: &[Label], cluster: Option<ClusterId>) -> RegisterStoreRequest {
@@ -81,19 +86,25 @@ impl StorePart {
         self.store.condition()
     }
 
-    /// Stops the store. Its leaders are first transferred to other stores.
-    pub async fn shutdown(self) {
-        self.ended(Store::shutdown).await;
+    /// Stops the store. Its leaders are first transferred to other stores, after the leadership of `member`, which they follow.
+    pub async fn shutdown(self, member: Option<&Member>) {
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+        let sequencer = match member {
+            Some(member) => member.drain().await,
+            None => None,
+        };
+        self.store.drain(sequencer.as_deref()).await;
+        // Spawned, because dropping a store blocks until its threads have ended.
+        if timeout_at(deadline, tokio::spawn(self.close())).await.is_err() {
+            // CRASH: the process exits while the store still writes. Safe: acknowledged writes are in the raft log.
+            warn!("the store's background work did not finish in time; shutting down without it");
+        }
     }
 
-    /// Stops the store when the whole cluster stops.
+    /// Stops the store without transferring its leaders.
     pub async fn close(self) {
-        self.ended(Store::close).await;
-    }
-
-    async fn ended<F: Future<Output = ()>>(self, end: impl FnOnce(Store) -> F) {
         let id = self.store.store_id();
-        end(self.store).await;
+        self.store.close().await;
         self.fabric.registry.unregister(Domain::Store, id.0);
         info!(store = %id, "the store has stopped");
     }

@@ -255,6 +255,7 @@ impl Heartbeat {
             refuses_leaders: !self.shared.space.admission().leaders,
             thin_ops_per_second: self.reports.thin_load().ops(),
             thin_written_per_second: self.reports.thin_load().bytes(),
+            is_stopping: self.host.vitals().is_draining(),
         }
     }
 

@@ -15,8 +15,6 @@ use braid_proto::pb::{
     TransferLeaderResponse,
 };
 use braid_store_core::pipeline::{Until, busy, unknown};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -24,13 +22,12 @@ use crate::region::RegionPeer;
 use crate::regions::Regions;
 use braid_world::world;
 
+mod drain;
 mod merge;
 mod split;
 
 /// How long it may take until nothing is in flight, or until a change is applied, before the order is abandoned.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A store that stops waits for each successor for one part in this many of its time.
-const HEIR_WAIT_PARTS: u32 = 10;
 
 pub struct Orders {
     store_id: StoreId,
@@ -153,34 +150,6 @@ impl Orders {
             None => "the leader transfer timed out; the leader is unchanged".to_owned(),
         };
         TransferLeaderResponse { failed, ..Default::default() }
-    }
-
-    /// Hands over the leadership of every region led here, as far as possible within `wait_max`, so that a planned stop costs clients
-    /// nothing.
-    pub async fn hand_over_all(&self, wait_max: Duration) {
-        let mut led = self.regions.all();
-        led.retain(|region| region.handle().report().is_some());
-        led.sort_unstable_by_key(|region| region.id());
-        let handed = led.into_iter().map(|region| self.hand_over(region, wait_max / HEIR_WAIT_PARTS));
-        let handed = handed.collect::<FuturesUnordered<_>>().collect::<Vec<()>>();
-        if timeout(wait_max, handed).await.is_err() {
-            tracing::warn!("some leaders were not transferred before shutdown; their regions will hold elections");
-        }
-    }
-
-    /// Prefers a peer that applies its log within `heir_wait`. Any other is still better than an election.
-    async fn hand_over(&self, region: Arc<RegionPeer>, heir_wait: Duration) {
-        let current = region.handle().region();
-        let others = current.peers.iter().filter(|peer| !peer.learner && peer.store_id != self.store_id.0);
-        let ready_ones = others.clone().map(|target| (target, Some(heir_wait)));
-        for (target, heir_wait) in ready_ones.chain(others.map(|target| (target, None))) {
-            let request =
-                TransferLeaderRequest { region_id: current.id, epoch: current.epoch, to_store: target.store_id };
-            let answer = self.transfer(Arc::clone(&region), request, LeaderCause::Stopping, heir_wait).await;
-            if answer.refusal.is_none() && answer.failed.is_empty() {
-                return;
-            }
-        }
     }
 }
 

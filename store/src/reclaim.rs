@@ -37,8 +37,8 @@ mod tests;
 
 use pass::Passes;
 use ranges::Job;
-pub use rewrite::rewriting_bytes;
 use rewrite::{Outcome, write_down};
+pub use rewrite::{cancel_rewrites, rewriting_bytes};
 
 /// The column families that take space.
 const FAMILIES: [&str; 4] = [LATEST, HISTORY, EVENTS, ATTACHED];

@@ -40,9 +40,6 @@ use crate::space::{self, Space, SpaceLimits};
 use crate::watch::{self, Following, Publisher, RegionWatchService};
 use braid_world::world;
 
-/// How long a planned stop tries to hand over the leadership of its regions.
-const HAND_OVER: Duration = Duration::from_secs(3);
-
 /// Stores drop history one after the other: each waits for this long, times its id modulo the number of turns.
 const COMPACTION_STAGGER: Duration = Duration::from_secs(3);
 const COMPACTION_TURNS: u64 = 5;
@@ -116,6 +113,9 @@ pub struct Store {
     orders: Arc<Orders>,
     cluster: Arc<RegionClient>,
     compaction: Arc<Compaction>,
+    addresses: AddressBook,
+    /// Triggers a heartbeat.
+    news: Arc<Notify>,
     stop: signal::Sender<bool>,
     refused: signal::Receiver<String>,
     /// The tasks that end after `stop`, in the order in which a stop waits for them.
@@ -171,9 +171,9 @@ impl Store {
             regions: Arc::clone(&regions),
             shared,
             compaction: Arc::clone(&compaction),
-            news,
+            news: Arc::clone(&news),
             placement: Arc::clone(&placement),
-            addresses,
+            addresses: addresses.clone(),
             reports: Reports::default(),
             beats: 0,
             unled: Unled::default(),
@@ -187,8 +187,22 @@ impl Store {
         let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
         let mut tasks = vec![heartbeat, ticker, flushes, flow, disk_check, fitness, counts, wait];
         tasks.push(follow_data(&config, &host, Arc::clone(&space), stopped));
-        let mut store =
-            Self { config, host, regions, local, orders, cluster, compaction, stop, refused, tasks, publisher, space };
+        let mut store = Self {
+            config,
+            host,
+            regions,
+            local,
+            orders,
+            cluster,
+            compaction,
+            addresses,
+            news,
+            stop,
+            refused,
+            tasks,
+            publisher,
+            space,
+        };
         store.report_vitals(placement);
         Ok(store)
     }
@@ -300,9 +314,20 @@ impl Store {
         self.host.hears(other.0)
     }
 
+    /// Transfers all leaders to other stores, within three seconds, and accepts no new ones. `sequencer` is the peer address of the
+    /// placement leader, whose store gets them in a small cluster.
+    pub async fn drain(&self, sequencer: Option<&str>) {
+        self.host.begin_drain();
+        self.news.notify_one();
+        let stores = self.addresses.all(Domain::Store);
+        let colocated: Vec<u64> =
+            stores.iter().filter(|(_, address)| Some(&**address) == sequencer).map(|(id, _)| *id).collect();
+        self.orders.drain(&colocated).await;
+    }
+
     /// Stops the store: hands over its leaders, ends the heartbeats, writes logs and data, and joins the threads.
     pub async fn shutdown(self) {
-        self.orders.hand_over_all(HAND_OVER).await;
+        self.drain(None).await;
         self.close().await;
     }
 
@@ -315,8 +340,10 @@ impl Store {
         self.cluster.remove_local(self.config.store_id);
         let (host, compaction) = (self.host, self.compaction);
         let ended = world::off_thread(move || {
-            compaction.stop();
+            // First, so that the data is synced even if the process does not wait for the rest.
             host.shutdown();
+            crate::reclaim::cancel_rewrites(&host.db());
+            compaction.stop();
         });
         if let Err(error) = ended.await {
             tracing::error!(%error, "the store's raft host did not shut down cleanly");

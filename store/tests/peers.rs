@@ -301,3 +301,19 @@ async fn a_region_of_leases_is_split_between_two_of_them() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn draining_store_gives_up_leadership_and_does_not_get_it_back() {
+    let cluster = Cluster::start().await;
+    let (first, old) = (cluster.put("key", "1").await, cluster.leader().await);
+    while cluster.store(old).leases()().is_empty() {
+        sleep(POLL_INTERVAL).await;
+    }
+    cluster.store(old).drain(None).await;
+    let new = cluster.leader().await;
+    assert_ne!(new, old);
+    let back = braid_proto::pb::TransferLeaderRequest { region_id: 1, epoch: Some(EPOCH), to_store: old };
+    let answer = cluster.service(new).transfer_leader(tonic::Request::new(back)).await.expect("an answer");
+    assert_ne!(answer.into_inner().failed, "");
+    assert_eq!((cluster.put("key", "2").await, cluster.leader().await), (first + 1, new));
+}

@@ -97,6 +97,17 @@ mod tests {
     }
 
     #[test]
+    fn stopping_server_is_not_chosen_until_it_has_restarted() {
+        let mut map = RegionMap::new(Vec::new());
+        (1..=2).for_each(|id| map.put_store(StoreId(id), BTreeMap::new(), 1.0));
+        let peers = [Peer::voter(1, 1), Peer::voter(2, 2)];
+        for is_stopping in [true, false] {
+            map.set_full(StoreId(2), &braid_proto::pb::StoreStats { is_stopping, ..Default::default() });
+            assert_eq!(heir(&peers, 1, &[2], |member| map.store(StoreId(member))).is_none(), is_stopping);
+        }
+    }
+
+    #[test]
     fn only_a_slow_leader_gives_way_and_only_to_a_member_that_is_well() {
         let mut map = RegionMap::new(Vec::new());
         (1..=3).for_each(|id| map.put_store(StoreId(id), BTreeMap::new(), 1.0));

@@ -9,6 +9,8 @@
 //! Hosts tell each other their fitness with every message about support. An unfit host hands its leaders to fit ones, and lets these
 //! campaign first (`peer/unfit.rs`).
 //!
+//! A host that is draining for shutdown is unfit too. Its owner transfers its leaders, because requests in flight can still finish.
+//!
 //! Trouble that all hosts share must move no leaders, for example an election in placement. So a host is *unsure* long before another one
 //! can be unfit for the same reason, and for a while after it has recovered. Leaders are not handed to unsure hosts.
 
@@ -74,6 +76,7 @@ struct State {
     woke: Option<Now>,
     /// The host is at best unsure before this time.
     sure_from: Now,
+    is_draining: bool,
 }
 
 impl Vitals {
@@ -87,6 +90,16 @@ impl Vitals {
         if now.since(std::mem::replace(last, now)) >= plus_round_trips(DOUBT) {
             state.sure_from = now.plus(PROBATION);
         }
+    }
+
+    /// Makes the host unfit for good.
+    pub(crate) fn begin_drain(&self) {
+        self.0.lock().is_draining = true;
+    }
+
+    /// Whether the host is about to shut down.
+    pub fn is_draining(&self) -> bool {
+        self.0.lock().is_draining
     }
 
     /// The workers have woken up.
@@ -115,7 +128,7 @@ impl Vitals {
     pub fn fitness(&self, now: Now) -> Fitness {
         let is_stalled = self.stalled(now).is_some();
         sabotage!(V1, let is_stalled = false);
-        if is_stalled {
+        if is_stalled || self.is_draining() {
             return Fitness::Unfit;
         }
         let state = self.0.lock();

@@ -35,6 +35,7 @@ pub const PROPOSAL_BYTES_MAX: usize = 60 << 20;
 pub(crate) struct View {
     pub term: u64,
     pub leading: bool,
+    pub campaigning: bool,
     pub leader: Option<Peer>,
     pub cause: LeaderCause,
 }
@@ -197,6 +198,12 @@ impl PeerHandle {
     pub fn is_leader(&self, term: Term) -> bool {
         let view = self.0.view.load();
         view.leading && view.term == term.0 && !self.gone()
+    }
+
+    /// Whether this peer leads, or is requesting votes or pre-votes.
+    pub fn is_leader_or_candidate(&self) -> bool {
+        let view = self.0.view.load();
+        (view.leading || view.campaigning) && !self.gone()
     }
 
     /// The leader that this peer knows.

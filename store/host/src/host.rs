@@ -233,6 +233,19 @@ impl Host {
         self.core.env.support.vitals()
     }
 
+    /// Tells the other hosts to transfer no more leaders here, because this one is about to shut down. Transfers that have already begun
+    /// still succeed: ignoring them would block their regions for an election timeout.
+    pub fn begin_drain(&self) {
+        self.core.env.support.begin_drain();
+        self.core.ask_support(Now::monotonic());
+    }
+
+    /// Whether the host `other` responds, and is neither stalled nor draining. False for this host.
+    pub fn can_transfer_to(&self, other: u64) -> bool {
+        let fitness = self.core.env.support.fitness_of(other, Now::monotonic());
+        fitness.is_some_and(|fitness| fitness != braid_proto::pb::Fitness::Unfit)
+    }
+
     /// See [`SupportTable::fitness_of`].
     #[cfg(test)]
     pub fn fitness_of(&self, other: u64) -> Option<braid_proto::pb::Fitness> {

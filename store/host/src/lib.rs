@@ -344,6 +344,12 @@ pub trait Transport: Send + Sync + 'static {
     /// unknown.
     fn send(&self, frame: RaftFrame) -> bool;
 
+    /// The hosts to which the last connection attempt of host `from` has failed. Only a hint: they may still be running.
+    fn unreachable(&self, domain: braid_proto::pb::Domain, from: u64) -> Vec<u64> {
+        _ = (domain, from);
+        Vec::new()
+    }
+
     /// Sends a raft snapshot. `frame` contains the one MsgSnapshot. `done` is called exactly once, with the reason if sending failed.
     fn send_snapshot(&self, frame: RaftFrame, data: SnapshotStream, done: Box<dyn FnOnce(Result<(), String>) + Send>);
 }

@@ -212,6 +212,14 @@ impl SupportTable {
         &self.vitals
     }
 
+    /// Makes this host unfit for good. The requests that announce it are due at once.
+    pub(crate) fn begin_drain(&self) {
+        self.vitals.begin_drain();
+        for host in self.hosts.read().values() {
+            host.pair.lock().sent_at = None;
+        }
+    }
+
     /// What `host` has said last about its fitness. `None`: it has not been heard for a whole period.
     pub fn fitness_of(&self, host: u64, now: Now) -> Option<Fitness> {
         let host = self.known(host)?;

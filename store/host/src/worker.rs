@@ -23,7 +23,7 @@ use crate::absorb::Leftovers;
 use crate::by_region::{RegionMap, RegionSet, take_in_order};
 use crate::error::fatal;
 use crate::gc::Need;
-use crate::guard::VoteGuard;
+use crate::guard::{VoteGuard, asks_for_vote};
 use crate::handle::PeerHandle;
 use crate::log::LogOp;
 use crate::mail::{Birth, InboundMessage, IncomingSnapshot, Mail, MailBox, Note, Origin};
@@ -68,6 +68,8 @@ pub(crate) struct Worker {
     awake: RegionSet,
     /// How this store and the others stood to each other at the last tick. Sleeping peers rely on it.
     standings: Vec<Standing>,
+    /// The hosts that accepted no connection, as of the last tick.
+    unreachable: Vec<u64>,
     election_clocks: ElectionClocks,
     ticks: u64,
     /// The last region that the patrol has woken.
@@ -107,6 +109,7 @@ impl Worker {
             dirty: RegionSet::default(),
             awake: RegionSet::default(),
             standings: Vec::new(),
+            unreachable: Vec::new(),
             election_clocks: ElectionClocks::new(),
             ticks: 0,
             patrolled: None,
@@ -237,6 +240,10 @@ impl Worker {
                 self.peers.get_mut(&region).expect("just created")
             }
         };
+        if asks_for_vote(&letter.message) {
+            // The candidate's tick may come before this worker's.
+            peer.maybe_expire_election_timeout(&self.unreachable, now, &self.core.env);
+        }
         peer.step((letter.from, letter.conf_ver()), incarnation, letter.message, now, &self.core.env);
         keep_awake(&mut self.awake, region, peer);
         self.dirty.insert(region);

@@ -25,8 +25,13 @@ use crate::space::free_bytes;
 
 /// Only for an input up to this size are rows read to find out how much would be left.
 const READ_BYTES_MAX: u64 = 4 << 30;
-/// What RocksDB says if it compacts a file itself, or has done so since the file was listed.
-const TAKEN: [&str; 3] = ["Operation aborted", "does not exist in column family", "Cannot compact file to up level"];
+/// What RocksDB says if it compacts a file itself, or has done so since the file was listed; or after [`cancel_rewrites`].
+const TAKEN: [&str; 4] = [
+    "Manual compaction paused",
+    "Operation aborted",
+    "does not exist in column family",
+    "Cannot compact file to up level",
+];
 
 /// Held from the check of the free space until a rewrite has ended. The stores of a process usually share a disk: two of them could each
 /// find the same room.
@@ -121,6 +126,15 @@ pub fn through_levels(db: &DB, range: &DataRange, floor: i64) -> Result<Outcome,
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     writing(input.min(room), || db.compact_range_cf_opt(handle, Some(&range.start), Some(&range.end), &options));
     Ok(Outcome::Done)
+}
+
+/// Aborts the manual compactions of `db`, and skips later ones. Their input files stay as they are.
+#[allow(unsafe_code, reason = "the crate rocksdb lacks this call of the C interface")]
+pub fn cancel_rewrites(db: &braid_rows::DB) {
+    if let Some(db) = db.disk() {
+        // SAFETY: The database is borrowed for the call, which is thread-safe.
+        unsafe { ffi::rocksdb_disable_manual_compaction(db.as_raw_ptr()) };
+    }
 }
 
 /// For a database in memory, which has no files: drops at once what a compaction would drop.

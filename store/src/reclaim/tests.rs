@@ -114,6 +114,18 @@ fn a_pass_writes_what_it_keeps_once_while_clients_write() {
     assert_eq!((written, boundary.dropped()), (left, 201));
 }
 
+#[test]
+fn cancelled_rewrite_keeps_its_file_and_is_no_error() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (db, _boundary) = open(&dir);
+    flush_version(&db, 1);
+    let history = || db.live_files().expect("readable").into_iter().find(|file| file.column_family_name == HISTORY);
+    let before = history().expect("a file");
+    cancel_rewrites(&db);
+    let outcome = rewrite::in_place(db.disk().expect("on disk"), &before, 0).expect("no error");
+    assert_eq!((outcome, history().expect("a file").name), (Outcome::Taken, before.name));
+}
+
 /// Writes a file of history with one version of `key`, which has ended at revision 5.
 fn flush_version(db: &DB, key: u8) {
     let history = db.cf_handle(HISTORY).expect("a family");

@@ -178,6 +178,22 @@ async fn a_leader_that_is_cut_off_gives_out_nothing_once_another_one_does() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn draining_leader_names_its_successor_and_leaves_no_hole() {
+    let mut group = Group::start(3).await;
+    group.leader().await;
+    let load = Load::start(&group);
+    load.progress(500).await;
+    let old = group.leader().await;
+    let successor = old.drain().await;
+    let new = group.leader().await.id();
+    assert_ne!(new, old.id());
+    assert_eq!(successor, Some(old.shared.addr_of(new)));
+    load.progress(500).await;
+    assert_eq!(load.end().await, 0);
+    group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn planned_stops_leave_no_hole() {
     let mut group = Group::start(3).await;
     group.leader().await;

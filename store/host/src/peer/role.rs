@@ -49,7 +49,8 @@ impl Peer {
             _ if self.raw.raft.raft_log.last_index() == INITIAL_INDEX + 1 => LeaderCause::First,
             _ => LeaderCause::Elected,
         };
-        self.handle.0.view.store(Arc::new(View { term: role.term, leading: leads, leader, cause }));
+        let campaigning = matches!(role.state, StateRole::Candidate | StateRole::PreCandidate);
+        self.handle.0.view.store(Arc::new(View { term: role.term, leading: leads, campaigning, leader, cause }));
         if leads && self.reign.is_none() {
             tracing::info!(region = %RegionId(self.region_id()), term = %Term(role.term), why = explain_leader(cause), "became leader");
             self.inaugurate(now, env);

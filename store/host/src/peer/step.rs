@@ -67,6 +67,10 @@ impl Peer {
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(region = %RegionId(self.region_id()), %error, "raft rejected a message");
         }
+        // Readiness and promotions wait for this, and a new leader lists every follower until it has responded.
+        if self.is_leader() && self.handle.0.catching_up.load().contains(&from.id) && self.is_caught_up(from.id) {
+            self.report_catching_up(now, env);
+        }
         self.await_target(env);
         let raft = &self.raw.raft;
         if let Some(cause) = summons.filter(|_| raft.term > term) {

@@ -503,3 +503,47 @@ fn first_heartbeat_response_resumes_replication_after_a_window_of_lost_appends()
     peer.step((LEADER, 2), 1, response, Now(1), &env);
     assert!(peer.raw.raft.msgs.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
 }
+
+#[test]
+fn new_leader_reports_a_caught_up_follower_without_a_tick() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.peer.handle.report().unwrap().catching_up, [11, 12]);
+    leader.hear(MessageType::MsgHeartbeatResponse, 2, Leader::COMMITTED);
+    assert_eq!(leader.peer.handle.report().unwrap().catching_up, [12]);
+}
+
+#[test]
+fn transfer_to_a_draining_host_is_rejected_at_once() {
+    let (mut leader, target) = (Leader::new(), SupportTable::new(LEADER.store_id, 1, SupportConfig::default()));
+    assert_eq!(target.tick([3].into_iter(), Now(1)).len(), 1);
+    target.begin_drain();
+    for (_, request) in target.tick([3].into_iter(), Now(1)) {
+        leader.env.support.on_frame(LEADER.store_id, 1, &request, Now(1));
+    }
+    assert!(leader.transfer(Some(LeaderCause::Ordered)).try_recv().unwrap().is_err());
+    leader.env.support.begin_drain();
+    assert!(leader.transfer(Some(LeaderCause::Stopping)).try_recv().unwrap().is_err(), "also if both drain");
+}
+
+#[test]
+fn election_starts_early_only_if_the_leader_is_unreachable_and_its_promise_has_ended() {
+    let campaigns = |unreachable: u64, at: Now| {
+        let (env, log) = (env(1), Arc::new(MemoryLog::default()));
+        // In region 2, this peer has the first turn.
+        let handle = PeerHandle::detached(&Region { id: 2, ..region() });
+        let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
+        let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
+        let request = braid_proto::pb::Support { request_seq: 1, ..Default::default() };
+        env.support.on_frame(LEADER.store_id, 1, &request, Now(1));
+        peer.step((LEADER, 1), 1, Follower::message(MessageType::MsgHeartbeat), Now(1), &env);
+        pass(&mut peer, &log, Now(1), &env);
+        for _ in 0..2 {
+            peer.maybe_expire_election_timeout(&[unreachable], at, &env);
+            peer.tick(at, &env, true);
+            pass(&mut peer, &log, at, &env);
+        }
+        handle.is_leader_or_candidate()
+    };
+    let ended = Now(1).plus(SupportConfig::default().period);
+    assert_eq!([campaigns(1, Now(1)), campaigns(2, ended), campaigns(1, ended)], [false, false, true]);
+}

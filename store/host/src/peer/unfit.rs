@@ -38,8 +38,8 @@ impl Peer {
         match env.support.fitness_of(target.store_id, now) {
             // A host that has shared no region with this one until just now has had no reason to say anything.
             None if env.support.heard_incarnation(target.store_id) != 0 => Err(SILENT_TARGET.to_owned()),
-            Some(Fitness::Unfit) if env.support.vitals().fitness(now) == Fitness::Fit => {
-                Err("the target cannot finish requests; see its /readyz, and try again when it has recovered"
+            Some(Fitness::Unfit) if env.support.vitals().stalled(now).is_none() => {
+                Err("the target cannot finish requests, or is shutting down; see its /readyz, and try again when it has recovered"
                     .to_owned())
             }
             _ => Ok(()),

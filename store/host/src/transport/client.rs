@@ -75,6 +75,12 @@ impl Transport for GrpcTransport {
         sent
     }
 
+    fn unreachable(&self, domain: Domain, from: u64) -> Vec<u64> {
+        let lanes = self.lanes.read();
+        let own = lanes.range(Key { domain, from, to: 0 }..=Key { domain, from, to: u64::MAX });
+        own.filter(|(_, lane)| lane.is_unreachable()).map(|(key, _)| key.to).collect()
+    }
+
     fn send_snapshot(
         &self,
         mut frame: RaftFrame,

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use braid_common::pool::{Pause, Peer, explain};
@@ -50,6 +51,7 @@ pub(super) struct Lane {
     sent: SendMeters,
     /// Notified of every frame, also of one that is dropped.
     wanted: Notify,
+    is_unreachable: AtomicBool,
 }
 
 #[derive(Default)]
@@ -66,7 +68,12 @@ struct Queue {
 impl Lane {
     pub(super) fn new(key: Key, cluster: ClusterId, link: Arc<Link>) -> Self {
         let sent = SendMeters::to(key.domain, key.to);
-        Lane { key, cluster, queue: Mutex::default(), link, sent, wanted: Notify::new() }
+        Lane { key, cluster, queue: Mutex::default(), link, sent, wanted: Notify::new(), is_unreachable: false.into() }
+    }
+
+    /// Whether the last attempt to connect has failed.
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.is_unreachable.load(Ordering::Relaxed)
     }
 
     /// Queues the frame's messages. False: they were dropped.
@@ -122,7 +129,9 @@ impl Lane {
 
     /// Connects and serves one `Stream` call. Returns why it has ended.
     async fn call(self: &Arc<Self>, address: &str) -> String {
-        let channel = match Peer::at(address).connect().await {
+        let connected = Peer::at(address).connect().await;
+        self.is_unreachable.store(connected.is_err(), Ordering::Relaxed);
+        let channel = match connected {
             Ok(channel) => channel,
             Err(error) => return explain(&error),
         };
@@ -213,7 +222,7 @@ impl Queue {
 fn merge(earlier: Option<Support>, later: Support) -> Support {
     let Some(earlier) = earlier else { return later };
     let grant = if later.grant_seq == 0 { earlier } else { later };
-    Support { request_seq: earlier.request_seq.max(later.request_seq), ..grant }
+    Support { request_seq: earlier.request_seq.max(later.request_seq), fitness: later.fitness, ..grant }
 }
 
 fn size(message: &RaftMessage) -> usize {

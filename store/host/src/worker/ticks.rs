@@ -31,6 +31,7 @@ impl Worker {
         self.step_aside(now);
         let env = &self.core.env;
         let elections = self.election_clocks.runs(now, env.support.heard(), &env.timing);
+        self.unreachable = self.core.transport.unreachable(self.core.domain, env.host_id);
         self.check_other_stores(now);
         self.patrol(now);
         self.prove_disk(now);
@@ -39,11 +40,14 @@ impl Worker {
             self.next_gc = now.plus(self.core.env.timing.log_gc);
         }
         let is_quiet = !std::mem::take(&mut self.has_committed);
-        let Self { core, peers, awake, dirty, standings, .. } = self;
+        let Self { core, peers, awake, dirty, standings, unreachable, .. } = self;
         let mut commits = Effects::default();
         awake.retain(|region| {
             let Some(peer) = peers.get_mut(region) else { return false };
             peer.log_commit(&mut commits);
+            if elections {
+                peer.maybe_expire_election_timeout(unreachable, now, &core.env);
+            }
             peer.tick(now, &core.env, elections);
             if is_quiet {
                 peer.tell();

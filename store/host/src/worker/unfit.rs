@@ -36,10 +36,11 @@ impl Worker {
         }
     }
 
-    /// Whether this host is unfit, and another one is fit.
+    /// Whether this host is unfit because a part has stalled, and another one is fit.
     fn can_be_relieved(&self, now: Now) -> bool {
         let support = &self.core.env.support;
         support.vitals().fitness(now) == Fitness::Unfit
+            && support.vitals().stalled(now).is_some()
             && self.standings.iter().any(|other| support.fitness_of(other.host, now) == Some(Fitness::Fit))
     }
 }

@@ -93,3 +93,10 @@ fn support_is_merged_to_the_newest_request_and_grant() {
     assert_eq!(merge(Some(grant(2)), grant(3)), grant(3));
     assert_eq!(merge(Some(request(5)), request(4)), request(5));
 }
+
+#[test]
+fn merged_support_has_the_latest_fitness() {
+    let grant = Support { grant_seq: 1, ..Support::default() };
+    let request = Support { request_seq: 1, fitness: braid_proto::pb::Fitness::Unfit.into(), ..Support::default() };
+    assert_eq!(merge(Some(grant), request), Support { grant_seq: 1, ..request });
+}
