@@ -41,6 +41,10 @@ pub type Done = Box<dyn FnOnce(Result<Block, NumberError>) + Send + 'static>;
 const ROUNDS: usize = 16;
 /// Pause before a request is repeated.
 const BACKOFF: Backoff = Backoff::from_millis(2, 100);
+/// The longest pause while a transfer or an election may be under way, and for how long that is assumed. A process repeats only one
+/// request, and all its callers wait for it.
+const FAILOVER_PAUSE_MAX: Duration = Duration::from_millis(10);
+const FAILOVER: Duration = Duration::from_secs(2);
 
 /// Settings of a client of the sequencer.
 #[derive(Clone, Debug)]
@@ -110,6 +114,10 @@ enum Attempt {
     Refused(String),
     /// Another attempt may help.
     Failed(String),
+    /// The member has named another one as the leader.
+    Redirected(String),
+    /// Placement's data is stale, which is unlikely to end soon.
+    Behind(String),
 }
 
 impl Numbers {
@@ -348,18 +356,26 @@ impl Numbers {
 
     /// Repeats one request until it is answered or given up.
     async fn serve(&self, request: NumberRequest, stream: &mut Option<Stream>) {
-        let mut backoff = BACKOFF;
+        let (mut backoff, mut pause, begun) = (BACKOFF, BACKOFF.pause(), Instant::now());
         let why = loop {
-            let why = match self.attempt(&request, stream).await {
+            let why;
+            (why, pause) = match self.attempt(&request, stream).await {
                 Attempt::Ended => return,
                 Attempt::Refused(why) => break why,
-                Attempt::Failed(why) => why,
+                // Only once in a row, because members may name each other.
+                Attempt::Redirected(why) if !pause.is_zero() => (why, Duration::ZERO),
+                Attempt::Redirected(why) | Attempt::Failed(why) if begun.elapsed() < FAILOVER => {
+                    (why, backoff.advance().min(FAILOVER_PAUSE_MAX))
+                }
+                Attempt::Redirected(why) | Attempt::Failed(why) | Attempt::Behind(why) => (why, backoff.advance()),
             };
             let deadline = self.state.lock().core.deadline();
-            if deadline.is_none_or(|deadline| Instant::now() + backoff.pause() >= deadline) {
+            if deadline.is_none_or(|deadline| Instant::now() + pause >= deadline) {
                 break why;
             }
-            tokio::time::sleep(backoff.advance()).await;
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
         };
         let callers = self.counting_holes(|state| state.core.give_up());
         time_out(callers, &why);
@@ -387,10 +403,14 @@ impl Numbers {
                 },
                 Answered::Busy => ": the sequencer is preparing its next window".to_owned(),
                 Answered::NotLeader(leader) => {
+                    let why = ": the contacted member is not the leader".to_owned();
                     if let Some(stream) = stream.take() {
                         self.placement.refused(&stream.member, &leader);
+                        if !leader.is_empty() && leader != stream.member {
+                            return Attempt::Redirected(why);
+                        }
                     }
-                    ": the contacted member is not the leader".to_owned()
+                    why
                 }
                 Answered::Behind(text) => {
                     tracing::error!(
@@ -398,7 +418,7 @@ impl Numbers {
                         "the sequencer is behind a revision that this process has seen: the placement data is stale. Restore placement \
                          from its latest copy."
                     );
-                    format!(": {text}")
+                    return Attempt::Behind(format!(": {text}"));
                 }
                 Answered::Ignored => {
                     if let Some(stream) = stream.take() {

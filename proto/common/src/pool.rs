@@ -51,6 +51,8 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 const UNUSED_MAX: u32 = 12;
 /// Pause before another attempt to connect.
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
+/// Added to the pause with each attempt, if attempts are made on demand.
+const PAUSE_STEP: Duration = Duration::from_millis(2);
 /// Bytes that a peer may send ahead: for one call on the shared connection, and for a stream with a connection of its own.
 const CALL_WINDOW_BYTES: u32 = 2 << 20;
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
@@ -278,6 +280,12 @@ impl Pause {
     pub fn after(&mut self, stood: Duration) -> Duration {
         self.0 = if stood > BACKOFF.longest() { 1 } else { self.0.saturating_add(1) };
         BACKOFF.after(self.0 - 1)
+    }
+
+    /// The same for a stream that is opened on demand, and whose users are refused during the pause. It grows linearly, so that it is
+    /// over before a restarted store leads again.
+    pub fn linear_after(&mut self, stood: Duration) -> Duration {
+        self.after(stood).min(PAUSE_STEP * self.0)
     }
 }
 

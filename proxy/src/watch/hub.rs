@@ -311,15 +311,17 @@ impl Hub {
         let mut stopped = self.stop.subscribe();
         let cluster_id = self.cluster_id;
         tokio::spawn(async move {
-            let pause = |stood| hub.state.lock().pauses.entry(store).or_default().after(stood);
             let connection = async {
-                let pause = upstream::run(&*hub, cluster_id, store, way, orders, pause).await;
+                let mut backoff = hub.state.lock().pauses.remove(&store).unwrap_or_default();
+                let pause = upstream::run(&*hub, cluster_id, store, &way, orders, &mut backoff).await;
+                hub.state.lock().pauses.insert(store, backoff);
                 hub.lost(store);
                 tokio::time::sleep(pause).await;
                 hub.state.lock().links.remove(&store);
             };
             tokio::select! {
                 biased;
+                () = way.rerouted() => hub.reroute(store),
                 () = connection => {}
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
@@ -398,6 +400,14 @@ impl Hub {
 
     fn newest(&self) -> i64 {
         self.numbers.heard().1
+    }
+
+    /// The connection to `store` takes another way. The store has not failed, so it is followed again at once.
+    fn reroute(&self, store: StoreId) {
+        let mut state = self.lock();
+        state.links.remove(&store);
+        state.merge.disconnected(store, &Trouble::None);
+        self.follow_up(&mut state);
     }
 
     /// The connection to `store` has ended, with all orders on it.

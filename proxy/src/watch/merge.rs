@@ -591,14 +591,19 @@ impl Merge {
         }
     }
 
-    /// The connection to a store has ended, with all follows on it.
+    /// The connection to a store has failed.
     pub fn lost(&mut self, store: StoreId) {
+        self.disconnected(store, &Trouble::Lost(store));
+    }
+
+    /// The connection to a store has ended, with all follows on it.
+    pub fn disconnected(&mut self, store: StoreId, trouble: &Trouble) {
         let mut lost: Vec<u64> = Vec::new();
         for group in self.groups.values().filter(|group| group.tiling.stores().any(|asked| asked == store)) {
             lost.extend(group.tiling.pieces().iter().filter(|p| p.place.store() == Some(store)).map(|p| p.id));
         }
         for id in lost {
-            self.left(store, id, Trouble::Lost(store));
+            self.left(store, id, trouble.clone());
         }
         if let Some(stream) = self.streams.get_mut(&store) {
             stream.reset();

@@ -4,11 +4,11 @@
 //!    then, orders wait.
 //! 2. After that, orders are sent as they arrive, and the hub receives everything that the store sends, in order.
 //! 3. When the connection ends, goes silent or cannot be made, the hub places every follow again. Until the pause before the next attempt
-//!    is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses double until a
+//!    is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses grow until a
 //!    connection has lasted for a while.
 //! 4. While a store owes a response, the pool probes it, with growing pauses: a frozen process keeps its connections. The stream ends if
 //!    the store is silent. Stores of 0.1.0 (508803b) do not answer everything, so for them only pings detect that.
-//! 5. The connection also ends when a [detour](Detours) to the store begins or ends.
+//! 5. When a [detour](Detours) to the store begins or ends, the hub replaces the connection without a pause.
 //!
 //! The number of waiting orders is bounded: at most one follow and one unfollow for each piece that exists or has existed since the last
 //! order was sent, and a few nudges, which [`super::merge::stream`] limits.
@@ -17,8 +17,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use braid_common::pool::{MUTE, POLL_INTERVAL, Peer, State, Who};
+use braid_common::pool::{MUTE, POLL_INTERVAL, Pause, Peer, State, Who};
 use braid_placement_client::Detours;
+use braid_proto::elections::plus_round_trips;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_watch_client::RegionWatchClient;
 use braid_proto::pb::watch_order::Order;
@@ -49,6 +50,16 @@ pub enum Way {
     There(Option<String>, Arc<Detours>),
 }
 
+impl Way {
+    /// Resolves when a detour to the store begins or ends.
+    pub async fn rerouted(&self) {
+        match self {
+            Self::There(Some(address), detours) => detours.changed(address, detours.via(address).as_deref()).await,
+            Self::There(None, _) | Self::Here(_) => std::future::pending().await,
+        }
+    }
+}
+
 /// Receives what a store sends.
 pub trait Listener: Sync {
     fn feed(&self, store: StoreId, feed: WatchFeed);
@@ -61,19 +72,22 @@ pub async fn run(
     listener: &dyn Listener,
     cluster_id: ClusterId,
     store: StoreId,
-    way: Way,
+    way: &Way,
     orders: mpsc::UnboundedReceiver<WatchOrder>,
-    pause: impl FnOnce(Duration) -> Duration,
+    pause: &mut Pause,
 ) -> Duration {
     // Whether an order was sent since the store's last message.
     let owes = Arc::new(AtomicBool::new(false));
-    let opened = match &way {
+    let dialled = Instant::now();
+    let opened = match way {
         Way::Here(service) => here(&**service, orders).map(|feeds| (feeds, None)),
         Way::There(Some(address), detours) => {
             there(cluster_id, store, address, detours, orders, Arc::clone(&owes)).await
         }
         Way::There(None, _) => Err(Down::Unknown),
     };
+    // Follows wait for the whole attempt, so one that hangs is not repeated soon.
+    let has_hung = opened.is_err() && dialled.elapsed() > plus_round_trips(POLL_INTERVAL);
     let (end, stood) = match opened {
         Ok((feeds, peer)) => {
             let begun = Instant::now();
@@ -83,10 +97,10 @@ pub async fn run(
     };
     let rest = if matches!(end, Down::Mute) { REST } else { Duration::ZERO };
     tracing::info!(%store, why = %end, "watch stream to store is unavailable");
-    if let Way::There(Some(address), detours) = &way {
+    if let Way::There(Some(address), detours) = way {
         detours.doubt(address);
     }
-    pause(stood).max(rest)
+    rest.max(if has_hung { pause.after(stood) } else { pause.linear_after(stood) })
 }
 
 /// The messages of a store.
@@ -123,9 +137,7 @@ async fn there(
             })
         })
     });
-    let (address, detours) = (address.to_owned(), Arc::clone(detours));
-    let rerouted = async move { detours.changed(&address, via.as_deref()).await };
-    Ok((connection::opened(client.follow(orders)).await?.take_until(rerouted).boxed(), Some(peer)))
+    Ok((connection::opened(client.follow(orders)).await?.boxed(), Some(peer)))
 }
 
 /// Passes on the store's messages until the connection ends or goes silent. Returns the reason.
@@ -236,9 +248,10 @@ mod tests {
             say.send(WatchOrder { order, ..WatchOrder::default() }).expect("somebody listens");
         }
         drop(say);
-        let pause = run(&heard, ClusterId(1), StoreId(3), Way::Here(Arc::new(Echo)), orders, |_| POLL_INTERVAL).await;
+        let pause =
+            run(&heard, ClusterId(1), StoreId(3), &Way::Here(Arc::new(Echo)), orders, &mut Pause::default()).await;
         assert_eq!(*heard.0.lock(), ["s3 is at 7", "s3 is at 9"]);
-        assert_eq!(pause, POLL_INTERVAL, "it was not silent");
+        assert_eq!(pause, Pause::default().linear_after(Duration::ZERO), "it was not silent");
     }
 
     #[tokio::test(start_paused = true)]
@@ -287,6 +300,16 @@ mod tests {
         fn dial(&self, _: SocketAddr) -> BoxFuture<io::Result<Box<dyn Wire>>> {
             self.0.set(self.0.get() + 1);
             Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reconnect_backoff_stays_short_while_a_store_restarts() {
+        world::simulate(Some(Rc::new(Refusing(Cell::new(0)))));
+        let (way, mut pause) = (Way::There(Some("127.0.0.1:1".to_owned()), Arc::default()), Pause::default());
+        for _ in 0..20 {
+            let orders = mpsc::unbounded_channel().1;
+            assert!(run(&Heard::default(), ClusterId(1), StoreId(3), &way, orders, &mut pause).await < POLL_INTERVAL);
         }
     }
 

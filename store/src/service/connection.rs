@@ -3,18 +3,23 @@
 //! All requests run in one task, and answers that become ready between two of its turns are sent together. Another task writes the frames,
 //! and waits if the proxy does not read. Only a few frames are ready at a time, so that a small answer soon follows the current piece of a
 //! large one.
+//!
+//! When the store stops, the connection is drained: new requests are refused, those in progress are answered, and the stream ends with
+//! [`drained`]. So a write that is still on its way does not end with an unknown outcome.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Wake;
 
 use braid_common::budget::{Budget, UNCOUNTED_BYTES, WAITING_FOR_MEMORY, WRITE_COPIES};
+use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
-    RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Saturation, TaggedRequest, TaggedResponse,
-    region_request, region_response,
+    NotLeader, Refusal, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Saturation, TaggedRequest,
+    TaggedResponse, region_request, region_response,
 };
 use braid_proto::room::{Full, RESERVE, Reserve, Room};
 use braid_proto::service::{BoxFuture, RegionService};
+use braid_store_client::stores::connection::drained;
 use braid_store_client::trace;
 use braid_store_core::pipeline::{busy, timed_out};
 use braid_world::clocks::Now;
@@ -22,7 +27,7 @@ use braid_world::{batch, cpu_saturation, sabotage, world};
 use futures::stream::Stream;
 use futures::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -58,16 +63,17 @@ impl Wake for LockWaitReport {
     }
 }
 
-/// Serves a connection until it ends. `first`, if there is one, came before `frames`.
+/// Serves a connection until it ends. `first`, if there is one, came before `frames`. It is drained once `stopped` is true.
 pub async fn serve(
     local: Arc<dyn RegionService>,
     budget: Budget,
     first: Option<RequestFrame>,
     frames: impl Stream<Item = Result<RequestFrame, Status>> + Unpin,
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
+    stopped: Option<watch::Receiver<bool>>,
 ) {
     let reader = outgoing.clone();
-    let answering = pin!(answer(local, budget, first, frames, outgoing));
+    let answering = pin!(answer(local, budget, first, frames, outgoing, stopped));
     tokio::select! {
         biased;
         () = cpu_saturation::metered(answering) => {}
@@ -82,6 +88,7 @@ async fn answer(
     first: Option<RequestFrame>,
     frames: impl Stream<Item = Result<RequestFrame, Status>> + Unpin,
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
+    stopped: Option<watch::Receiver<bool>>,
 ) {
     // There is room for the answers to all requests that may be in progress, so sending one hardly ever waits.
     let (sender, receiver) = mpsc::channel(Room::Ending.limit() + RESERVE);
@@ -89,7 +96,9 @@ async fn answer(
     let writer = tokio::spawn(write(Arc::clone(&local), in_pieces, receiver, outgoing.clone()));
     let mut frames = futures::stream::iter(first.map(Ok)).chain(frames).fuse();
     let (mut in_progress, mut reserve) = (InProgress::new(), Reserve::default());
-    loop {
+    let mut stop = pin!(async move { stopped?.wait_for(|stopped| *stopped).await.ok().map(drop) }.fuse());
+    let (mut is_draining, mut last_begun_id) = (false, 0_u64);
+    while in_progress.len() > 0 || !(is_draining || frames.is_done()) {
         tokio::select! {
             biased;
             Some(answer) = in_progress.next() => {
@@ -97,11 +106,13 @@ async fn answer(
                     return;
                 }
             }
-            Some(frame) = frames.next() => {
+            Some(()) = &mut stop => is_draining = true,
+            frame = frames.next(), if !frames.is_done() => {
                 let frame = match frame {
-                    Ok(frame) => frame,
+                    None => continue,
+                    Some(Ok(frame)) => frame,
                     // After a frame that cannot be decoded, the stream would continue in the middle of it. The proxy connects again.
-                    Err(why) => {
+                    Some(Err(why)) => {
                         _ = outgoing.send(Err(why)).await;
                         return;
                     }
@@ -115,6 +126,12 @@ async fn answer(
                 let age_ms = age_ms(frame.sent_nanos);
                 batch::run(|| {
                     for TaggedRequest { id, request } in frame.requests {
+                        if is_draining {
+                            let reason = Some(Reason::NotLeader(NotLeader { leader: None }));
+                            in_progress.push(id, 0, now, ready(refusal(Refusal { reason })));
+                            continue;
+                        }
+                        last_begun_id = last_begun_id.max(id);
                         let mut request = request.unwrap_or_default();
                         let timeout_ms = request.timeout_ms.saturating_sub(age_ms);
                         request.timeout_ms = timeout_ms;
@@ -135,11 +152,13 @@ async fn answer(
                     }
                 });
             }
-            else => break,
         }
     }
     drop(sender);
     _ = writer.await;
+    if is_draining {
+        _ = outgoing.send(Err(drained(last_begun_id))).await;
+    }
 }
 
 /// For how long a frame was on its way. That time is taken from its requests, and those that have none left are not begun (rule P4).

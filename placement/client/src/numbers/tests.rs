@@ -427,3 +427,18 @@ async fn a_callback_that_panics_harms_only_itself() {
         assert_eq!(answer_to(ask(&numbers, 1)).await.unwrap().base, 1);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn backoff_is_short_during_a_failover_and_grows_afterwards() {
+    let (times, begun) = (Arc::new(Mutex::new(Vec::new())), Instant::now());
+    let asked = Arc::clone(&times);
+    let busy = move |request: &NumberRequest| {
+        asked.lock().push(begun.elapsed());
+        Some(refusal(request, Refusal::Busy(String::new())))
+    };
+    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(busy)), 2 * FAILOVER);
+    answer_to(ask(&numbers, 1)).await.unwrap_err();
+    let times = times.lock();
+    let longest = |until: Duration| times.windows(2).filter(|it| it[1] < until).map(|it| it[1] - it[0]).max().unwrap();
+    assert!(longest(FAILOVER) < 2 * FAILOVER_PAUSE_MAX && longest(2 * FAILOVER) >= BACKOFF.longest(), "{times:?}");
+}

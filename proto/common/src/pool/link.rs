@@ -64,9 +64,14 @@ impl Link {
     fn note(&self, headers: &HeaderMap, asked: Now) {
         let peer = &self.peer.0;
         if headers.contains_key(STRANGER) {
-            peer.who.lock().take_if(|who| Some(*who) == self.who);
+            let has_left = peer.who.lock().take_if(|who| Some(*who) == self.who).is_some();
             if self.is_shared {
                 self.peer.reconnect();
+            }
+            // A restarted process refuses calls for its store until that is open. The next probe names nobody, like a relayed one, so
+            // the refusal is not taken for a network partition.
+            if has_left {
+                self.peer.doubt();
             }
         }
         if !self.is_from_peer(headers) {

@@ -227,3 +227,22 @@ async fn g3_the_refusal_of_a_removed_store_does_not_advance_the_generation() {
         assert_eq!(generations.newest(), Generation(5));
     }
 }
+
+#[test]
+fn linear_pauses_grow_to_the_same_limit() {
+    let mut pause = Pause::default();
+    let pauses: Vec<u128> = (0..600).map(|_| pause.linear_after(Duration::ZERO).as_millis()).collect();
+    assert_eq!([pauses[0], pauses[9], pauses[599]], [2, 20, 1_000]);
+    assert_eq!(pause.linear_after(2 * SECOND), PAUSE_STEP);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_process_is_reachable_before_its_store_is_open() {
+    let (net, peer) = (Net::begin(), Peer::at("db:1"));
+    assert_eq!(call(store(&peer, 1)).await, Some(Code::Ok));
+    // The process that answers from now on does not run store 1.
+    net.dns.set((Some(2), Duration::ZERO));
+    peer.reconnect();
+    assert!(peer.is_heard_within(POLL_INTERVAL).await);
+    assert_eq!(peer.state(), State::Answers);
+}

@@ -9,6 +9,10 @@ use thiserror::Error;
 use tokio::time::{error::Elapsed, timeout};
 use tonic::{Response, Status};
 
+/// Metadata key with which the caller of a request stream says that it understands [`drained`]. For others, such as proxies of 0.4.0, the
+/// end of a stream fails all writes on it.
+pub const ACCEPTS_DRAIN_KEY: &str = "braid-accepts-drain";
+const LAST_REQUEST_KEY: &str = "braid-last-request";
 /// Time limit for the first answer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -31,6 +35,22 @@ pub enum Down {
     /// A detour to it has begun or ended.
     #[error("the route to the store changed")]
     Rerouted,
+}
+
+impl Down {
+    /// The highest id of a request that the store may have begun.
+    pub(super) fn last_begun_id(&self) -> u64 {
+        let Self::Refused(status) = self else { return u64::MAX };
+        status.metadata().get(LAST_REQUEST_KEY).and_then(|id| id.to_str().ok()?.parse().ok()).unwrap_or(u64::MAX)
+    }
+}
+
+/// The status with which a stopping store ends a request stream. Like HTTP/2's GOAWAY, it promises that no request with a higher id
+/// was or will be begun.
+pub fn drained(last_begun_id: u64) -> Status {
+    let mut status = Status::unavailable("the store is shutting down");
+    status.metadata_mut().insert(LAST_REQUEST_KEY, last_begun_id.into());
+    status
 }
 
 /// Waits for the store's first answer, which opens a stream.

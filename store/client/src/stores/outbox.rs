@@ -368,8 +368,22 @@ impl Outbox {
 
     /// There is no connection: all requests in progress get an answer that says so, and so do new ones.
     pub fn close(&self) {
+        self.close_after(u64::MAX);
+    }
+
+    /// The same, if the store has begun no request above `last_begun_id`. Those count as not sent.
+    pub fn close_after(&self, last_begun_id: u64) {
+        self.end_connection(Gate::Shut, last_begun_id);
+    }
+
+    /// Another connection replaces this one at once. Requests that were not sent wait for it.
+    pub fn reroute(&self) {
+        self.end_connection(Gate::Waiting, u64::MAX);
+    }
+
+    fn end_connection(&self, gate: Gate, last_begun_id: u64) {
         let mut state = self.state.lock();
-        state.gate = Gate::Shut;
+        state.gate = gate;
         state.ended += 1;
         let sent = std::mem::take(&mut state.sent);
         if !sent.is_empty() {
@@ -380,11 +394,13 @@ impl Outbox {
         state.abandoned.clear();
         (state.heard, state.doubtful) = (false, false);
         wake_writer(state);
-        self.refuse();
-        for sent in sent.into_values() {
+        if gate == Gate::Shut {
+            self.refuse();
+        }
+        for (id, sent) in sent {
             // Callers that wait for more pieces notice that their channel is closed.
             if let SentRequest::Asked(reply, ..) = sent {
-                _ = reply.send(Answer::Whole(lost()));
+                _ = reply.send(Answer::Whole(if id > last_begun_id { not_sent() } else { lost() }));
             }
         }
     }

@@ -10,7 +10,9 @@
 //!    store stays silent although they are. New requests are refused at once until the next attempt to connect. If that takes long,
 //!    requests that wait for it are refused, too, because another store most likely leads by then.
 //! 5. The pauses between attempts grow. They are much longer while there is nothing to send.
-//! 6. A store that is silent or cannot be reached may get a [detour](Detours). The connection follows when that begins or ends.
+//! 6. A store that is silent or cannot be reached may get a [detour](Detours). The connection follows when that begins or ends,
+//!    without a pause.
+//! 7. A store that shuts down says [which requests it has not begun](connection::drained), so that writes can go to another one.
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -42,6 +44,8 @@ use crate::trouble::Trouble;
 
 /// How long requests wait for an attempt to connect.
 const CONNECT_WAIT_MAX: Duration = Duration::from_millis(500);
+/// The same after a failure. A restarting process accepts connections before it serves them, and leads nothing.
+const RECONNECT_WAIT_MAX: Duration = Duration::from_millis(40);
 /// How long new requests are held back, so that those under way are answered before the connection takes another way.
 const DRAIN: Duration = Duration::from_millis(200);
 /// Pause between two attempts to leave a way that works.
@@ -209,7 +213,7 @@ impl Shared {
         let mut pause = Pause::default();
         // Why it could not be reached. This is logged only once, because a store may be down for days.
         let mut logged = String::new();
-        let mut idle = Duration::ZERO;
+        let (mut idle, mut wait_max) = (Duration::ZERO, CONNECT_WAIT_MAX);
         loop {
             let mut is_needed =
                 timeout(idle, std::future::poll_fn(|context| self.outbox.poll_waiting(context))).await.is_ok();
@@ -220,10 +224,10 @@ impl Shared {
             let peer = Peer::through(&self.address, via);
             let connected = tokio::select! {
                 biased;
-                connected = self.connect_soon(&peer) => connected,
+                connected = self.connect_soon(&peer, wait_max) => connected,
                 () = self.detours.changed(&self.address, via) => Err(Down::Rerouted),
             };
-            match connected {
+            let end = match connected {
                 Ok(answers) => {
                     logged.clear();
                     let begun = Instant::now();
@@ -236,27 +240,35 @@ impl Shared {
                     };
                     tracing::info!(store = %self.store_id, address = self.address, why = %end, "lost the connection to a store");
                     (stood, idle, is_needed) = (begun.elapsed(), CONNECT_WAIT_MAX, true);
+                    end
                 }
-                Err(why) => {
+                Err(end) => {
                     self.detours.doubt(&self.address);
-                    let why = why.to_string();
+                    let why = end.to_string();
                     if why != logged {
                         tracing::info!(store = %self.store_id, address = self.address, why, "cannot reach a store");
                         logged = why;
                     }
+                    end
                 }
+            };
+            if matches!(end, Down::Rerouted) {
+                self.outbox.reroute();
+                (idle, wait_max) = (Duration::ZERO, CONNECT_WAIT_MAX);
+                continue;
             }
             metrics::counter!("braid_proxy_store_disconnects_total").increment(is_needed.into());
-            self.outbox.close();
-            _ = timeout(pause.after(stood), self.detours.changed(&self.address, via)).await;
+            self.outbox.close_after(end.last_begun_id());
+            wait_max = RECONNECT_WAIT_MAX;
+            _ = timeout(pause.linear_after(stood), self.detours.changed(&self.address, via)).await;
             self.outbox.wait();
         }
     }
 
     /// Connects. If this takes long, requests stop waiting, because the machine of a frozen process still accepts connections.
-    async fn connect_soon(self: &Arc<Self>, peer: &Peer) -> Result<Streaming<ResponseFrame>, Down> {
+    async fn connect_soon(self: &Arc<Self>, peer: &Peer, wait_max: Duration) -> Result<Streaming<ResponseFrame>, Down> {
         let mut connecting = pin!(self.connect(peer));
-        match timeout(plus_round_trips(CONNECT_WAIT_MAX), &mut connecting).await {
+        match timeout(plus_round_trips(wait_max), &mut connecting).await {
             Ok(connected) => connected,
             Err(_) => {
                 self.outbox.refuse();
@@ -319,7 +331,9 @@ impl Shared {
         let mut client = RegionStoreClient::new(signed).max_decoding_message_size(usize::MAX);
         let frames =
             Frames { shared: Arc::clone(self), peer: peer.clone(), connection: self.outbox.ended(), greeted: false };
-        connection::opened(client.serve(frames)).await
+        let mut request = tonic::Request::new(frames);
+        request.metadata_mut().insert(connection::ACCEPTS_DRAIN_KEY, 1_u64.into());
+        connection::opened(client.serve(request)).await
     }
 
     /// Passes on answers until the connection ends. Returns why it did.

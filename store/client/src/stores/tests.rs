@@ -106,3 +106,14 @@ async fn a_store_that_stays_away_is_dialled_only_for_requests() {
     stores.call(StoreId(1), RegionRequest::default()).expect("it is known").by(Instant::now() + HOUR).await;
     assert_eq!(*net.0.borrow(), [1]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn reconnect_backoff_does_not_refuse_requests_after_a_restart() {
+    let (net, stores) = routed().await;
+    for request in 0..30 {
+        sleep(Duration::from_millis(100)).await;
+        net.0.borrow_mut().clear();
+        stores.call(StoreId(2), RegionRequest::default()).expect("it is known").by(Instant::now() + HOUR).await;
+        assert!(net.0.borrow().contains(&2), "request {request} was refused without an attempt to connect");
+    }
+}

@@ -15,6 +15,7 @@ use braid_proto::pb::{
 };
 use braid_proto::room::RESERVE_PER_REGION;
 use braid_proto::service::BoxFuture;
+use braid_store_client::stores::connection::ACCEPTS_DRAIN_KEY;
 use braid_store_client::stores::remote::{Remote, whole};
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -85,17 +86,26 @@ impl RegionService for Contended {
     }
 }
 
-struct Port(Arc<dyn RegionService>);
+/// Serves requests. Without a service, it stops as the first one arrives.
+struct Port(Option<Arc<dyn RegionService>>);
 
 #[tonic::async_trait]
 impl RegionStore for Port {
     type ServeStream = BoxStream<'static, Result<ResponseFrame, Status>>;
 
     async fn serve(&self, request: Request<Streaming<RequestFrame>>) -> Result<Response<Self::ServeStream>, Status> {
+        let accepts_drain = request.metadata().contains_key(ACCEPTS_DRAIN_KEY);
         let mut frames = request.into_inner();
         let first = frames.message().await?;
         let (answers, outgoing) = mpsc::channel(FRAMES_READY);
-        tokio::spawn(super::serve(Arc::clone(&self.0), Budget::default(), first, frames, answers));
+        match self.0.clone() {
+            Some(service) => tokio::spawn(super::serve(service, Budget::default(), first, frames, answers, None)),
+            None => tokio::spawn(async move {
+                let (unread, stopped) = (frames.message().await.expect("a frame"), watch::channel(accepts_drain).1);
+                super::serve(Arc::new(Contended::default()), Budget::default(), unread, frames, answers, Some(stopped))
+                    .await;
+            }),
+        };
         Ok(Response::new(ReceiverStream::new(outgoing).boxed()))
     }
 
@@ -138,10 +148,14 @@ async fn port() -> String {
 }
 
 async fn port_of(service: Arc<dyn RegionService>) -> String {
+    listen(Port(Some(service))).await
+}
+
+async fn listen(port: Port) -> String {
     braid_test_clock::ignore_stalls();
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound").to_string();
-    let service = RegionStoreServer::new(Port(service)).max_encoding_message_size(usize::MAX);
+    let service = RegionStoreServer::new(port).max_encoding_message_size(usize::MAX);
     tokio::spawn(Server::builder().add_service(service).serve_with_incoming(TcpListenerStream::new(listener)));
     address
 }
@@ -262,7 +276,14 @@ async fn a_region_whose_requests_wait_does_not_take_the_whole_connection() {
     let tagged = (1..).zip(regions).map(|(id, region)| TaggedRequest { id, request: Some(values(region)) });
     let frame = RequestFrame { requests: tagged.collect(), ..RequestFrame::default() };
     let (answers, mut outgoing) = mpsc::channel(FRAMES_READY);
-    tokio::spawn(serve(Arc::new(Blocked(begun)), Budget::default(), Some(frame), futures::stream::pending(), answers));
+    tokio::spawn(serve(
+        Arc::new(Blocked(begun)),
+        Budget::default(),
+        Some(frame),
+        futures::stream::pending(),
+        answers,
+        None,
+    ));
     let refused = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
     assert_eq!((requests.len(), refused.responses[0].id), (taken + 1, taken as u64 + 2));
 }
@@ -275,7 +296,14 @@ async fn a_request_that_is_older_than_its_limit_is_not_begun() {
     let frame =
         RequestFrame { requests: vec![tagged(1, u32::MAX), tagged(2, 1_000)], sent_nanos, ..Default::default() };
     let (answers, mut outgoing) = mpsc::channel(FRAMES_READY);
-    tokio::spawn(serve(Arc::new(Blocked(begun)), Budget::default(), Some(frame), futures::stream::pending(), answers));
+    tokio::spawn(serve(
+        Arc::new(Blocked(begun)),
+        Budget::default(),
+        Some(frame),
+        futures::stream::pending(),
+        answers,
+        None,
+    ));
     let refused = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
     assert_eq!((requests.len(), refused.responses[0].id), (1, 2));
 }
@@ -317,4 +345,37 @@ async fn lock_wait_reaches_only_its_caller_and_needs_no_response() {
     answer.await;
     until("the wait is reported", async || locked.is_reported()).await;
     assert!(!free.is_reported());
+}
+
+fn not_leader() -> RegionResponse {
+    refusal(Refusal { reason: Some(Reason::NotLeader(NotLeader { leader: None })) })
+}
+
+#[tokio::test]
+async fn a_request_that_crosses_a_shutdown_can_be_sent_elsewhere() {
+    let address = listen(Port(None)).await;
+    let remote = Remote::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &Budget::default());
+    assert_eq!(timeout(LIMIT, call(&remote, values(1))).await.expect("in time"), not_leader());
+}
+
+#[tokio::test]
+async fn a_draining_connection_begins_nothing_and_ends_after_its_last_answer() {
+    let ((begun, mut requests), (stop, stopped)) = (mpsc::unbounded_channel(), watch::channel(false));
+    let ((sender, frames), (answers, mut outgoing)) = (mpsc::channel(1), mpsc::channel(FRAMES_READY));
+    let frame = |id| {
+        let request = Some(RegionRequest { timeout_ms: u32::MAX, ..values(1) });
+        RequestFrame { requests: vec![TaggedRequest { id, request }], ..RequestFrame::default() }
+    };
+    let frames = ReceiverStream::new(frames);
+    tokio::spawn(serve(Arc::new(Blocked(begun)), Budget::default(), Some(frame(1)), frames, answers, Some(stopped)));
+    let mut next = async || timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open");
+    let _first = requests.recv().await.expect("it is begun");
+    stop.send_replace(true);
+    sender.send(Ok(frame(2))).await.expect("open");
+    assert_eq!(next().await.expect("a frame").responses[0].response, Some(not_leader()));
+    sender.send(Ok(RequestFrame { abandoned: vec![1], ..RequestFrame::default() })).await.expect("open");
+    assert_eq!(next().await.expect("a frame").responses[0].id, 1);
+    let end = next().await.expect_err("the stream ends");
+    assert_eq!(end.metadata().clone().into_headers(), drained(1).metadata().clone().into_headers());
+    assert!(requests.try_recv().is_err());
 }

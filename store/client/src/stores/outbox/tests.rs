@@ -308,3 +308,23 @@ async fn the_wait_for_a_connection_counts_towards_a_limit() {
     let left = frame(&outbox).expect("two wait").into_iter().map(|tagged| tagged.request.expect("one").timeout_ms);
     assert_eq!(left.collect::<Vec<_>>(), [700, 1]);
 }
+
+#[test]
+fn only_requests_after_the_last_begun_one_count_as_not_sent() {
+    let outbox = Outbox::default();
+    outbox.open();
+    let [mut begun, mut unread] = [1, 2].map(|region| outbox.push(request(region)));
+    outbox.close_after(frame(&outbox).expect("a frame")[0].id);
+    assert!(matches!(reason(begun.try_recv().expect("answered")), refusal::Reason::Unknown(_)));
+    assert!(matches!(reason(unread.try_recv().expect("answered")), refusal::Reason::NotLeader(_)));
+}
+
+#[test]
+fn waiting_requests_survive_a_change_of_route() {
+    let outbox = Outbox::default();
+    let _before = outbox.push(request(1));
+    outbox.reroute();
+    let _after = outbox.push(request(2));
+    outbox.open();
+    assert_eq!(regions(&frame(&outbox).expect("a frame")), [1, 2]);
+}
