@@ -2,7 +2,8 @@
 //!
 //! 1. `servers` starts the cluster in a directory, which may hold one from an earlier run.
 //! 2. `objects` loads whatever keys are missing.
-//! 3. `traffic` runs while `phase` performs each [`Phase`]. A failed phase does not stop the run.
+//! 3. `traffic` runs while `phase` performs each [`Phase`]. A failed phase does not stop the run. The same traffic goes to a
+//!    control cluster, which shares only the machine.
 //! 4. `ledger` compares the watch's events with the writes, and `objects` reads every key back.
 //! 5. `backup` restores a new cluster in place of the old one, and every key is read back again.
 
@@ -12,14 +13,16 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::time::Instant;
 
-use crate::cluster::Binary;
+use crate::cluster::{Binary, Setup};
 
 mod backup;
 mod ledger;
 mod objects;
 mod phase;
 mod report;
+pub mod restarts;
 mod servers;
+mod small_cluster;
 mod traffic;
 
 use ledger::Ledger;
@@ -27,8 +30,12 @@ use objects::Objects;
 pub use objects::Shape;
 pub use phase::Phase;
 pub use report::{Report, Row};
-use servers::{Reading, Servers};
+use servers::{INITIAL_STORES, Reading, Servers};
+use small_cluster::SmallCluster;
 use traffic::Traffic;
+
+/// Enough for most transactions to span two regions, as in the measured cluster.
+const CONTROL_REGIONS: u64 = 15;
 
 /// The parameters of a run.
 #[derive(Debug, Clone)]
@@ -49,6 +56,8 @@ pub struct Plan {
     pub compaction_interval: Option<Duration>,
     /// Kill `backup create` and `restore` once each, and run them again.
     pub interrupt: bool,
+    /// Run a control cluster beside the measured one.
+    pub control: bool,
     /// Scheduler settings, as `NAME=VALUE`.
     pub settings: Vec<String>,
     pub store_flags: Vec<String>,
@@ -84,7 +93,7 @@ pub async fn run(
             drop(run.servers);
             run.servers = Servers::start(binary, plan, directory).await?;
         }
-        run.phases(&phases).await?;
+        run.phases(binary, &phases).await?;
     }
     // A cluster with wrong keys is kept as evidence.
     if restores && run.servers.manifest.backed_up.is_some() && run.report.violations.is_empty() {
@@ -117,18 +126,33 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn phases(&mut self, phases: &[Phase]) -> anyhow::Result<()> {
+    /// Starts a cluster with the same processes, on the same disk, and its client.
+    async fn start_control(&self, binary: &Binary) -> anyhow::Result<(Traffic, SmallCluster)> {
+        let (role_counts, replicas) = (Some([1, 1, INITIAL_STORES]), Some(self.report.shape.replicas.into()));
+        let setup = Setup { separate_roles: true, role_counts, replicas, ..Setup::default() };
+        let cluster = SmallCluster::start(binary, setup, CONTROL_REGIONS, self.servers.directory).await?;
+        Ok((cluster.traffic(0, self.plan.rate).await?, cluster))
+    }
+
+    async fn phases(&mut self, binary: &Binary, phases: &[Phase]) -> anyhow::Result<()> {
         self.servers.activity = "warm-up".to_owned();
+        let mut control = match self.plan.control {
+            true => {
+                Some(self.start_control(binary).await.context("cannot start the control cluster (see --no-control)")?)
+            }
+            false => None,
+        };
         self.servers.resume_schedulers().await?;
         if let Err(error) = self.servers.balanced(|_| true).await {
             eprintln!("starting although the cluster is not balanced: {error:#}");
         }
-        let mut traffic = Traffic::start(self.servers.endpoint(), &self.objects, self.plan).await?;
+        let mut traffic =
+            Traffic::start(self.servers.endpoint(), &self.objects, self.plan.rate, self.plan.stall_timeout).await?;
         self.servers.idle(self.plan.steady / 6).await?;
         self.servers.settle(self.plan.stall_timeout).await?;
         let mut backup_revision = None;
         for &phase in phases.iter().filter(|phase| phase.has_traffic()) {
-            let row = self.measure(phase, &mut traffic).await;
+            let row = self.measure(phase, &mut traffic, control.as_mut().map(|(traffic, _)| traffic)).await;
             let has_succeeded = row.error.is_none();
             self.add(row);
             if phase == Phase::Backup && phases.contains(&Phase::Restore) {
@@ -137,6 +161,7 @@ impl Run<'_> {
                 backup::delete(&mut self.servers)?;
             }
         }
+        drop(control);
         self.servers.restart_exited().await?;
         let mut ledger = traffic.finish().await?;
         if let Some(revision) = backup_revision {
@@ -180,7 +205,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn measure(&mut self, phase: Phase, traffic: &mut Traffic) -> Row {
+    async fn measure(&mut self, phase: Phase, traffic: &mut Traffic, control: Option<&mut Traffic>) -> Row {
         let prepared = phase.prepare(&mut self.servers).await;
         let before = self.begin(phase).await;
         let outcome = match prepared {
@@ -188,10 +213,18 @@ impl Run<'_> {
             Err(error) => Err(error),
         };
         let mut row = self.end(phase, &before, outcome).await;
-        let window = traffic.window(before.at..before.at + Duration::from_secs_f64(row.seconds)).await;
+        let span = before.at..before.at + Duration::from_secs_f64(row.seconds);
+        let window = traffic.window(span.clone()).await;
         (row.requests, row.p50_ms, row.p99_ms) = (window.latencies.count(), window.millis(0.5), window.millis(0.99));
         (row.max_ms, row.failed_requests) = (window.millis(1.0), window.errors.values().sum());
+        row.max_event_ms = window.longest_event_millis();
+        (row.slow_requests, row.slow_events) = (window.slow_requests, window.slow_events);
         row.request_errors = window.errors;
+        if let Some(control) = control {
+            let window = control.window(span).await;
+            (row.control_p99_ms, row.control_failed_requests) = (window.millis(0.99), window.errors.values().sum());
+            row.control_p99_ratio = row.p99_ms.zip(row.control_p99_ms).map(|(own, control)| own / control);
+        }
         let steady = self.report.rows.iter().chain([&row]).find(|row| row.phase == Phase::Steady.name());
         row.p99_ratio = steady.and_then(|steady| Some(row.p99_ms? / steady.p99_ms?));
         row.cpu_seconds_per_gib = row.cost.cpu_seconds_per_gib().filter(|_| phase == Phase::Move);

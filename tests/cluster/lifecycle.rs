@@ -20,6 +20,7 @@ fn plan(shape: Shape, phases: Option<&[Phase]>) -> Plan {
         stall_timeout: Duration::from_secs(180),
         compaction_interval: None,
         interrupt: false,
+        control: false,
         settings: Vec::new(),
         store_flags: Vec::new(),
     }
@@ -69,7 +70,7 @@ fn a_backup_under_traffic_is_restored_into_a_new_cluster_and_the_restore_can_be_
 
 #[test]
 fn every_phase_succeeds_and_keeps_all_keys_and_events() {
-    let report = run(&plan(TINY, None), tempfile::tempdir().unwrap().path()).unwrap();
+    let report = run(&Plan { control: true, ..plan(TINY, None) }, tempfile::tempdir().unwrap().path()).unwrap();
     let all = [
         "load", "steady", "join", "lost", "restart", "backup", "drain", "check", "move", "verify", "restore", "verify",
     ];
@@ -77,6 +78,7 @@ fn every_phase_succeeds_and_keeps_all_keys_and_events() {
     for row in report.rows.iter().filter(|row| ["join", "lost", "drain", "move"].contains(&row.phase.as_str())) {
         assert!(row.cost.copies > 0 && row.cost.bytes_moved > 0, "{row:?}");
     }
+    assert!(report.rows.iter().any(|row| row.max_event_ms.is_some() && row.control_p99_ratio.is_some()), "{report:?}");
     assert_eq!(report.svg().matches("<polyline").count(), 1 + 6);
 }
 

@@ -50,6 +50,9 @@ pub struct Lifecycle {
     /// Kill `braid backup create` and `braid restore` once each, midway, and run the same command again
     #[arg(long)]
     interrupt: bool,
+    /// Do not run the control cluster, which shows how much of the latency is due to the machine
+    #[arg(long)]
+    no_control: bool,
     /// Change a scheduler setting; may be repeated
     #[arg(long = "set", value_name = "NAME=VALUE")]
     settings: Vec<String>,
@@ -134,6 +137,7 @@ impl Lifecycle {
             stall_timeout: Duration::from_secs(self.stall_seconds.into()),
             compaction_interval: self.compact_seconds.map(Duration::from_secs),
             interrupt: self.interrupt,
+            control: !self.no_control,
             settings: self.settings.clone(),
             store_flags: self.store_flags.clone(),
         }

@@ -17,6 +17,7 @@ mod juicefs;
 mod moves;
 mod overload;
 mod overwrite;
+mod restarts;
 mod started;
 
 pub use control_plane::ControlPlane;
@@ -140,6 +141,8 @@ enum Case {
     Growth(Growth),
     /// Measure splits, leadership transfers, replica moves and a rebalance, under a steady load
     Moves(Moves),
+    /// Restart and kill servers of braid and etcd; measure the longest request and watch event, and count failures
+    Restarts(restarts::Restarts),
     /// Load braid and etcd beyond capacity, with deadlines; count served, rejected and timed-out requests
     Overload(overload::Overload),
     /// Load keys, then run sustained updates and reads with compaction and a memory limit; measure latency, CPU, memory and disk
@@ -156,6 +159,7 @@ impl Run {
             None => self.measure_one(),
             Some(Case::Growth(case)) => block_on(case.run()),
             Some(Case::Moves(case)) => block_on(case.run()),
+            Some(Case::Restarts(case)) => block_on(case.run()),
             Some(Case::Overload(case)) => case.run(),
             Some(Case::Overwrite(case)) => block_on(case.run()),
             Some(Case::ControlPlane(case)) => case.run(),

@@ -39,6 +39,17 @@ pub struct Row {
     pub p50_ms: Option<f64>,
     pub p99_ms: Option<f64>,
     pub max_ms: Option<f64>,
+    /// From the start of a write to its watch event.
+    pub max_event_ms: Option<f64>,
+    /// Requests that took over 100 ms.
+    pub slow_requests: u64,
+    /// Writes whose events took over 100 ms.
+    pub slow_events: u64,
+    /// Of the control cluster, over the same time.
+    pub control_p99_ms: Option<f64>,
+    /// `p99_ms` relative to that.
+    pub control_p99_ratio: Option<f64>,
+    pub control_failed_requests: u64,
     /// Relative to the first steady phase.
     pub p99_ratio: Option<f64>,
     pub failed_requests: u64,
@@ -164,6 +175,16 @@ impl fmt::Display for Row {
             write!(f, "{:>9.0}", bytes as f64 / MIB)?;
         }
         write!(f, "{:>9.1}", cost.cpu_seconds)?;
+        if let Some(longest) = self.max_ms {
+            write!(f, "\n  requests: longest {longest:.0} ms, {} over 100 ms", self.slow_requests)?;
+        }
+        if let Some(longest) = self.max_event_ms {
+            write!(f, "; watch events: longest {longest:.0} ms, {} over 100 ms", self.slow_events)?;
+        }
+        if let Some((p99, ratio)) = self.control_p99_ms.zip(self.control_p99_ratio) {
+            let failed = self.control_failed_requests;
+            write!(f, "\n  control cluster: p99 {p99:.1} ms, {failed} failed; p99 / control: {ratio:.1}")?;
+        }
         if let Some(seconds) = self.cpu_seconds_per_gib {
             write!(f, "\n  {seconds:.1} CPU seconds per GiB moved, on all stores, including the steady load")?;
         }

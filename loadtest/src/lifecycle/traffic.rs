@@ -1,6 +1,7 @@
 //! An open loop of gets, puts and two-key transactions on uniform keys, and a watch of all keys.
 //!
-//! No request is retried. A request counts at the time when it starts, and a failed one counts in the latencies too.
+//! No request is retried. A request counts at the time when it starts, and a failed one counts in the latencies too. An event's
+//! latency lasts from the start of a successful write until both its response and its event have arrived.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,7 +21,6 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, interval, sleep, timeout};
 use tonic::Status;
 
-use super::Plan;
 use super::ledger::Ledger;
 use super::objects::{Objects, PREFIX};
 use crate::client::{Address, Kv, header_revision, prefix_end};
@@ -29,6 +29,8 @@ use crate::session::{Idempotent, Policy, Pool, Puts};
 
 /// Longer than the servers' own timeout, so that their error is reported.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Requests and events that take longer are counted.
+const SLOW: Duration = Duration::from_millis(100);
 const BACKOFF: Backoff = Backoff::from_millis(100, 5_000);
 /// The timeline has at most this many points, each over at least `POINT_LENGTH_MIN`.
 const POINTS_MAX: u32 = 300;
@@ -50,17 +52,39 @@ pub(super) struct Traffic {
 pub(super) struct Window {
     pub latencies: Latencies,
     pub errors: BTreeMap<String, u64>,
+    pub longest_event: Option<Duration>,
+    pub slow_requests: u64,
+    pub slow_events: u64,
 }
 
 impl Window {
     pub fn millis(&self, quantile: f64) -> Option<f64> {
         (self.latencies.count() > 0).then(|| 1e3 * self.latencies.quantile(quantile).as_secs_f64())
     }
+
+    pub fn longest_event_millis(&self) -> Option<f64> {
+        self.longest_event.map(|latency| 1e3 * latency.as_secs_f64())
+    }
+
+    fn record(&mut self, sample: &Sample) {
+        self.latencies.record(sample.latency);
+        self.longest_event = self.longest_event.max(sample.event_latency);
+        self.slow_requests += u64::from(sample.latency > SLOW);
+        self.slow_events += u64::from(sample.event_latency > Some(SLOW));
+        if let Some(error) = &sample.error {
+            *self.errors.entry(error.clone()).or_default() += 1;
+        }
+    }
 }
 
 impl Traffic {
-    pub async fn start(endpoint: &Address, objects: &Objects, plan: &Plan) -> anyhow::Result<Self> {
-        let policy = Policy { total: plan.stall_timeout, ..Policy::default() };
+    pub async fn start(
+        endpoint: &Address,
+        objects: &Objects,
+        rate: u32,
+        stall_timeout: Duration,
+    ) -> anyhow::Result<Self> {
+        let policy = Policy { total: stall_timeout, ..Policy::default() };
         let mut session = Pool::new(std::slice::from_ref(endpoint), 1, policy).session(0);
         let first = session.call(RangeRequest { key: objects.space.key(0), ..RangeRequest::default() }).await?;
         let revision = header_revision(&first);
@@ -73,26 +97,26 @@ impl Traffic {
         let ((sender, started), mut generator, mut watcher) =
             (mpsc::unbounded_channel(), JoinSet::new(), JoinSet::new());
         watcher.spawn(Arc::clone(&client).keep_watching(endpoint.clone()));
-        generator.spawn(Arc::clone(&client).generate(plan.rate, Random::new(revision.cast_unsigned(), 1), sender));
-        Ok(Self { client, started, samples: Vec::new(), generator, watcher, stall_timeout: plan.stall_timeout })
+        generator.spawn(Arc::clone(&client).generate(rate, Random::new(revision.cast_unsigned(), 1), sender));
+        Ok(Self { client, started, samples: Vec::new(), generator, watcher, stall_timeout })
     }
 
     /// The requests that started in a past span. Waits until they have ended.
     pub async fn window(&mut self, span: Range<Instant>) -> Window {
+        let mut window = Window::default();
+        self.add_to(&mut window, span).await;
+        window
+    }
+
+    /// Adds those requests to an existing window.
+    pub async fn add_to(&mut self, window: &mut Window, span: Range<Instant>) {
         while self.samples.last().is_none_or(|last| last.start < span.end)
             && let Some(request) = self.started.recv().await
         {
             self.samples.push(request.await.expect("requests do not panic"));
         }
         let position = |time| self.samples.partition_point(|sample| sample.start < time);
-        let mut window = Window::default();
-        for sample in &self.samples[position(span.start)..position(span.end)] {
-            window.latencies.record(sample.latency);
-            if let Some(error) = &sample.error {
-                *window.errors.entry(error.clone()).or_default() += 1;
-            }
-        }
-        window
+        self.samples[position(span.start)..position(span.end)].iter().for_each(|sample| window.record(sample));
     }
 
     /// Seconds since `origin`, and the p99 in milliseconds around each.
@@ -134,6 +158,8 @@ impl Traffic {
 struct Sample {
     start: Instant,
     latency: Duration,
+    /// None for a get, and for a failed write.
+    event_latency: Option<Duration>,
     error: Option<String>,
 }
 
@@ -158,11 +184,18 @@ impl Client {
             let (client, start, key) = (Arc::clone(&self), Instant::now(), random.below(count));
             let keys = [key, (key + 1 + random.below(count - 1)) % count];
             _ = started.send(tokio::spawn(async move {
-                let error = match keys_written {
-                    0 => with_timeout(client.get(key)).await.err(),
-                    _ => with_timeout(client.write(&keys[..keys_written])).await.err(),
+                let written = match keys_written {
+                    0 => with_timeout(client.get(key)).await.map(|()| None),
+                    _ => with_timeout(client.write(&keys[..keys_written])).await.map(Some),
                 };
-                Sample { start, latency: start.elapsed(), error }
+                let (latency, mut event_latency) = (start.elapsed(), None);
+                if let Ok(Some(revision)) = written {
+                    let mut watched = client.watched_revision.subscribe();
+                    // The ledger reports an event that never arrives.
+                    _ = timeout(REQUEST_TIMEOUT, watched.wait_for(|watched| *watched >= revision)).await;
+                    event_latency = Some(start.elapsed());
+                }
+                Sample { start, latency, event_latency, error: written.err() }
             }));
         }
     }
@@ -228,4 +261,18 @@ async fn with_timeout<T>(request: impl Future<Output = Result<T, Status>>) -> Re
     let response =
         timeout(REQUEST_TIMEOUT, request).await.map_err(|_| format!("no response in {REQUEST_TIMEOUT:?}"))?;
     response.map_err(|status| status.message().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_requests_and_slow_events_are_counted_separately() {
+        let mut window = Window::default();
+        for (latency, event_latency) in [(SLOW, Some(5 * SLOW)), (SLOW, Some(2 * SLOW)), (9 * SLOW, None)] {
+            window.record(&Sample { start: Instant::now(), latency, event_latency, error: None });
+        }
+        assert_eq!((window.slow_requests, window.slow_events, window.longest_event), (1, 2, Some(5 * SLOW)));
+    }
 }
