@@ -173,6 +173,21 @@ fn three_servers_move_to_other_ports_one_after_the_other_and_keep_their_data() {
 }
 
 #[test]
+fn a_new_server_with_a_taken_name_joins_and_restarts() {
+    let mut cluster = Cluster::servers(&[]);
+    let (client, peer) = (Etcdctl::at(&cluster.endpoints[0]), free_url());
+    client.lines(&["member", "add", "n3", "--peer-urls", &peer]);
+    let all = format!("{},n3={peer}", value_of(&mut cluster, "n1", "--initial-cluster").replace("n3=", "n4="));
+    cluster.server("new", &peer, &all, &["--name", "n3", "--initial-cluster-state", "existing"]);
+    cluster.wait_healthy();
+    assert!(stop(cluster.process("new")).success());
+    cluster.process("new").restart().expect("it starts again");
+    cluster.wait_healthy();
+    let stores = cluster.admin(&["store", "list"]).to_string();
+    assert!(stores.contains("\"n3\"") && stores.contains("\"n3-"), "{stores}");
+}
+
+#[test]
 fn member_update_and_a_new_listen_address_move_a_server() {
     let mut cluster = Cluster::servers(&[]);
     let third = Etcdctl::at(&cluster.endpoints[2]);

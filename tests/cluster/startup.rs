@@ -96,10 +96,10 @@ fn a_port_in_use_is_named_and_nothing_is_made() {
 #[test]
 fn a_folder_that_is_not_braids_is_left_alone() {
     let dir = tempdir().unwrap();
-    fs::write(dir.path().join("photos.tar"), "precious").unwrap();
+    fs::create_dir_all(dir.path().join("member/wal")).unwrap();
     let output = run(&["dev", "--listen-client-urls", &free_url(), "--data-dir", &dir.path().display().to_string()]);
     let line = refusal(&output, 1);
-    assert!(line.contains("contains \"photos.tar\" but was not created by braid"), "{line}");
+    assert!(line.contains("was created by etcd") && line.contains("`braid restore`"), "{line}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 

@@ -10,10 +10,9 @@ use std::time::Duration;
 use anyhow::Result;
 use braid_proto::url::Url;
 use futures::future::join_all;
-use tokio::net::UdpSocket;
 use tracing::{info, warn};
 
-use crate::cluster::restart::{addresses, began_alone, is_loopback};
+use crate::cluster::restart::{addresses, began_alone, is_here, is_loopback};
 use crate::cluster::roster::Roster;
 use crate::cluster::source::Source;
 use crate::cluster::{MemberList, MembershipError, Names};
@@ -113,12 +112,6 @@ async fn refuse_loopback(listed: &MemberList) -> Result<(), MembershipError> {
         }
     }
     Ok(())
-}
-
-/// Whether the host of `url` is this machine: only its own addresses can be bound.
-async fn is_here(url: &Url) -> bool {
-    let bound = join_all(addresses(url).await.into_iter().map(|address| UdpSocket::bind((address.ip(), 0)))).await;
-    bound.iter().any(Result::is_ok)
 }
 
 /// The members whose hosts the records of `domain` name.

@@ -1,6 +1,6 @@
 //! A process's data folder: creates it, locks it, checks its disk for free space, and ties it to one cluster, role and name.
 //!
-//! 1. [`Folder::open`] creates the folder if needed, refuses folders of other programs, takes the lock and checks free space. It does not
+//! 1. [`Folder::open`] creates the folder if needed, rejects etcd's data, takes the lock and checks free space. It does not
 //!    create a folder whose name looks like a mistake.
 //! 2. [`Folder::admit`] compares the process with the folder's identity. [`Folder::claim`] also writes the identity, at the first start and
 //!    again once the process knows which cluster it belongs to.
@@ -19,7 +19,7 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::typed::oddity;
 use braid_world::durable;
 use thiserror::Error;
-use tracing::info;
+use tracing::{info, warn};
 
 pub mod contacts;
 pub mod founded;
@@ -40,17 +40,9 @@ pub(crate) const LOCK_FILE: &str = "LOCK";
 /// The subfolder of a placement member.
 pub const PLACEMENT: &str = "placement";
 pub const STORE: &str = "store";
-/// A folder that contains nothing but these still counts as new.
-const HARMLESS: [&str; 8] = [
-    "lost+found",
-    reserve::FILE,
-    LOCK_FILE,
-    identity::TEMPORARY_FILE,
-    members::TEMPORARY_FILE,
-    members::MEMBERS_FILE,
-    guards::FILE,
-    guards::TEMPORARY_FILE,
-];
+/// Names that braid creates only after the identity. A first start would overwrite or adopt them.
+const DATA_NAMES: [&str; 7] =
+    [founded::FILE, PLACEMENT, STORE, "IDENT", contacts::FILE, generation::FILE, neighbours::FILE];
 
 #[derive(Debug, Error)]
 pub enum FolderError {
@@ -71,18 +63,14 @@ pub enum FolderError {
     Dangling { path: PathBuf, target: PathBuf },
     #[error(
         "the data directory {path} contains braid data, but no {IDENTITY_FILE}; restore that file from a copy, or treat the directory as \
-         lost",
-        path = .0.display()
-    )]
-    Nameless(PathBuf),
-    #[error(
-        "the data directory {path} contains {found:?} but was not created by braid; set --data-dir to an empty or new directory",
+         lost; if {found:?} belongs to another program, specify another --data-dir",
         path = path.display()
     )]
-    Foreign { path: PathBuf, found: String },
+    Nameless { path: PathBuf, found: &'static str },
     #[error(
-        "the data directory {path} was created by etcd, whose files braid cannot read; set --data-dir to a new directory, restart etcd, \
-         and import its data with `etcdctl snapshot save` and `braid restore`",
+        "the data directory {path} contains member/, which was created by etcd or etcdutl, and which braid cannot read; to import a \
+         snapshot (`etcdctl snapshot save`), start a cluster with empty data directories and run `braid restore`; to start without \
+         that data, move member/ away",
         path = .0.display()
     )]
     Etcds(PathBuf),
@@ -107,21 +95,25 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// Opens `path` for this process only, and keeps a reserve of disk space in it. A new folder may contain the files that `is_log` accepts.
-    pub fn open(path: &Path, is_log: fn(&Path) -> bool) -> Result<Self, FolderError> {
-        let folder = Self::open_without_reserve(path, is_log)?;
+    /// Opens `path` for this process only, and keeps a reserve of disk space in it.
+    pub fn open(path: &Path) -> Result<Self, FolderError> {
+        let folder = Self::open_without_reserve(path)?;
         let keeper = reserve::Keeper::start(path).map_err(|source| folder.unwritable(source))?;
         Ok(Self { _reserve: Some(keeper), ..folder })
     }
 
     /// Opens a folder inside of another one, or on a simulated disk.
-    pub fn open_without_reserve(path: &Path, is_log: fn(&Path) -> bool) -> Result<Self, FolderError> {
+    pub fn open_without_reserve(path: &Path) -> Result<Self, FolderError> {
         let failed = |what| move |source| FolderError::Io { what, path: path.to_owned(), source };
         refuse_mistyped(path)?;
         make(path)?;
         let identity = Identity::read(path)?;
+        // At every start, because etcd's restore procedure puts `member/` beside existing data. With `--wal-dir` it has no `wal/`.
+        if ["member/wal", "member/snap"].iter().any(|name| path.join(name).is_dir()) {
+            return Err(FolderError::Etcds(path.to_owned()));
+        }
         if identity.is_none() {
-            refuse_foreign(path, is_log)?;
+            check_new(path)?;
         }
         let lock = File::options().create(true).append(true).open(path.join(LOCK_FILE)).map_err(failed("write to"))?;
         lock.try_lock().map_err(|error| match error {
@@ -228,25 +220,19 @@ fn make(path: &Path) -> Result<(), FolderError> {
     durable::create_private_dir(path).map_err(|source| FolderError::Io { what: "make", path: path.to_owned(), source })
 }
 
-/// Refuses a folder with files of other programs. The log file of this process may already be in the folder.
-fn refuse_foreign(path: &Path, is_log: impl Fn(&Path) -> bool) -> Result<(), FolderError> {
-    let failed = |source| FolderError::Io { what: "read", path: path.to_owned(), source };
-    let has_data = |part: &str| braid_host::owner(&path.join(part)).is_ok_and(|owner| owner.is_some());
-    if path.join(founded::FILE).exists() || [PLACEMENT, STORE].into_iter().any(has_data) {
-        return Err(FolderError::Nameless(path.to_owned()));
+/// Checks a directory that has no identity. Unrelated files are allowed, as in etcd, but may indicate a wrong `--data-dir`.
+fn check_new(path: &Path) -> Result<(), FolderError> {
+    if let Some(found) = DATA_NAMES.into_iter().find(|name| path.join(name).exists()) {
+        return Err(FolderError::Nameless { path: path.to_owned(), found });
     }
-    for entry in fs::read_dir(path).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        if is_log(&entry.path()) {
-            continue;
-        }
-        let found = entry.file_name().to_string_lossy().into_owned();
-        if found == "member" && path.join("member/wal").is_dir() {
-            return Err(FolderError::Etcds(path.to_owned()));
-        }
-        if !HARMLESS.contains(&found.as_str()) {
-            return Err(FolderError::Foreign { path: path.to_owned(), found });
-        }
+    // An interrupted first start has logged the warning, and left files of its own.
+    if path.join(LOCK_FILE).exists() {
+        return Ok(());
+    }
+    let entries =
+        fs::read_dir(path).map_err(|source| FolderError::Io { what: "read", path: path.to_owned(), source })?;
+    if let Some(example) = entries.flatten().map(|entry| entry.file_name()).find(|name| name != "lost+found") {
+        warn!(folder = %path.display(), ?example, "the new data directory contains other files; ignoring them");
     }
     Ok(())
 }

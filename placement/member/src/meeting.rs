@@ -28,7 +28,9 @@ use tracing::{info, warn};
 
 use super::identify::{self, IdentityService};
 use crate::Settings;
-use crate::cluster::admission::{JoinError, Next, Reply, cluster_of_caller, is_duplicate, judge, majority_is_foreign};
+use crate::cluster::admission::{
+    JoinError, Next, Reply, cluster_of_caller, is_duplicate, judge, majority_is_foreign, with_registered_names,
+};
 use crate::cluster::names::{NameLookup, names};
 use crate::cluster::roster::{AddressUpdate, Roster};
 use crate::cluster::{Member, MemberList, Membership, restart};
@@ -120,7 +122,15 @@ pub async fn settle(
             }
         }
     };
-    write(settings, role, &meeting.listed(), folder, &roster).map(Some)
+    let membership = write(settings, role, &meeting.listed(), folder, &roster)?;
+    if membership.me().name != settings.name {
+        warn!(
+            name = membership.me().name,
+            taken = settings.name,
+            "another member has this --name; appended the member id"
+        );
+    }
+    Ok(Some(membership))
 }
 
 /// What the member list says about this member's address. The others' copies come first: it may have changed while this one was down.
@@ -179,7 +189,7 @@ pub fn claim(role: Role, settings: &Settings, membership: Option<&Membership>) -
     Claim {
         cluster_id: membership.map(|membership| membership.cluster_id),
         member_id: membership.map(|membership| membership.me().id),
-        ..Claim::new(role, &settings.name)
+        ..Claim::new(role, membership.map_or(&settings.name, |membership| &membership.me().name))
     }
 }
 
@@ -253,7 +263,8 @@ impl Meeting {
             let met = self.ask_all(&listed, REPLY_TIMEOUT).await;
             match names(&listed, &met) {
                 NameLookup::All => {
-                    self.state().listed = listed.clone();
+                    let listed = with_registered_names(listed, &met);
+                    self.state().listed = listed.with_others(listed.others().cloned().collect());
                     return judge(&listed, self.begins, &met);
                 }
                 NameLookup::More(more) => listed = more,

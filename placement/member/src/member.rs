@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn a_server_does_not_create_its_cluster_twice() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut folder = Folder::open(dir.path(), |_| false).expect("it is free");
+        let mut folder = Folder::open(dir.path()).expect("it is free");
         let url = "http://127.0.0.1:1".parse().expect("a URL");
         let membership = Membership::alone(ClusterId(5), "n1", url);
         refuse_second_cluster(&folder, &membership).expect("there was none");

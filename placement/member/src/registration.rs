@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn a_store_of_which_nothing_is_left_does_not_continue_under_its_id() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut folder = Folder::open(dir.path(), |_| false).expect("it is free");
+        let mut folder = Folder::open(dir.path()).expect("it is free");
         let (name, cluster_id, store_id) = ("n1".to_owned(), Some(ClusterId(5)), Some(StoreId(3)));
         folder
             .claim(Claim { role: Role::Store, name, cluster_id, member_id: None, store_id, stores: None })

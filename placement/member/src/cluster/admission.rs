@@ -117,6 +117,30 @@ pub fn judge(listed: &MemberList, begins: bool, met: &[Reply]) -> Result<Next, J
     Ok(among_new(listed, begins, &met))
 }
 
+/// `listed` with the cluster's names, if `member add` has registered this member's address. The order stays that of `met`.
+///
+/// Inventories that number hosts by position reuse names, which etcd allows. braid identifies members and stores by name, so a new
+/// member whose name is taken appends its id.
+pub fn with_registered_names(mut listed: MemberList, met: &[Reply]) -> MemberList {
+    let own = listed.me().1.clone();
+    let expecting = met.iter().find_map(|met| {
+        let Reply::Member(answer) = met else { return None };
+        let roster = Roster::of_answer(answer)?;
+        let id = roster.members.iter().find(|known| known.name.is_empty() && known.url == own)?.id;
+        Some((roster, id))
+    });
+    let Some((roster, id)) = expecting else { return listed };
+    let others = || roster.members.iter().filter(|known| !known.name.is_empty() && known.url != own);
+    for (name, url) in &mut listed.members {
+        if let Some(known) = others().find(|known| known.url == *url) {
+            name.clone_from(&known.name);
+        } else if *url == own && others().any(|known| known.name == *name) {
+            *name = format!("{name}-{id:x}");
+        }
+    }
+    listed
+}
+
 /// The cluster of somebody who looks for a member where this one is, if it is this one: by its name, or because somebody is
 /// expected at its address. `None`: another one had the address before.
 pub fn cluster_of_caller(listed: &MemberList, answer: &MeetResponse) -> Option<Roster> {
@@ -363,6 +387,19 @@ mod tests {
         assert!(refused.contains("etcdctl member add n5 --peer-urls=http://f:1"), "{refused}");
         let elsewhere = listed(0, &[("n1", "x:1"), ("n2", "b:1")]);
         assert!(judge(&elsewhere, false, &met[..1]).is_err(), "n1 lives at another address");
+    }
+
+    #[test]
+    fn an_added_member_joins_after_renumbering_although_its_name_is_taken() {
+        let mut answer = MeetResponse { has_changed: true, ..says("n1", 7) };
+        answer.members[1] =
+            ClusterMember { id: 0x2a, name: String::new(), peer_addr: "d:1".into(), last_addr: "d:1".into() };
+        let met = [Reply::Member(answer), nobody()];
+        let at = |addr: &str| with_registered_names(listed(2, &[("n1", "a:1"), ("n2", "c:1"), ("n3", addr)]), &met);
+        assert_eq!(at("d:1"), listed(2, &[("n1", "a:1"), ("n3", "c:1"), ("n3-2a", "d:1")]));
+        let Ok(Next::Join(roster)) = judge(&at("d:1"), false, &met) else { panic!("it is let in") };
+        assert_eq!((roster.members[2].name.as_str(), roster.members[2].id), ("n3-2a", 0x2a));
+        assert!(judge(&at("e:1"), false, &met).is_err(), "this address was not added");
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //!
 //! | | Comes from |
 //! |---|---|
-//! | Name and token | The folder. A name that belongs to another member shows that this is the wrong folder, and is refused later |
-//! | The others' addresses | `--initial-cluster`, else the folder |
+//! | Name and token | The folder. Another member's name shows that this is the wrong folder, unless the advertised address is the stored one |
+//! | The others' addresses | `--initial-cluster`, else the folder. Unless this member moves, entries match by address first: inventories renumber hosts |
 //! | Its own address | A flag, else the member list: the address that it last announced, or that `member update` has set since |
 //!
 //! If members have never changed, a stranger in `--initial-cluster` is refused later too. Otherwise servers that have each begun alone,
@@ -13,6 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use braid_proto::url::Url;
 use futures::future::join_all;
+use tokio::net::UdpSocket;
 use tracing::warn;
 
 use super::roster::{AddressUpdate, KnownMember, Roster};
@@ -29,7 +30,10 @@ pub fn continue_as(settings: &mut Settings, name: &str, roster: Roster) {
         // Errors in these flags are reported when the members are listed.
         let Ok(entries) = entries(settings) else { return };
         let is_listed = |name: &str| entries.iter().any(|(listed, _)| listed == name);
-        if is_member(&settings.name) || is_listed(&settings.name) && is_listed(name) {
+        // Its entry is under the name that is ignored.
+        let Ok(own) = advertised(settings, &entries) else { return };
+        let has_stored_url = roster.members.iter().any(|known| known.name == name && Some(&known.url) == own.as_ref());
+        if !has_stored_url && (is_member(&settings.name) || is_listed(&settings.name) && is_listed(name)) {
             return;
         }
         // These flags describe another cluster.
@@ -37,8 +41,6 @@ pub fn continue_as(settings: &mut Settings, name: &str, roster: Roster) {
         if entries.len() > 1 && !entries.iter().any(is_known) || uses_discovery(settings) && began_alone(&roster) {
             return;
         }
-        // Its entry is under the name that is ignored.
-        let Ok(own) = advertised(settings, &entries) else { return };
         settings.initial_advertise_peer_urls = Vec::from_iter(own);
         settings.ignored_name = Some(std::mem::replace(&mut settings.name, name.to_owned()));
     }
@@ -56,8 +58,8 @@ fn uses_discovery(settings: &Settings) -> bool {
 
 /// The address that `me` announces, once the `updates` of the member list are known.
 ///
-/// An update applies unless the member does not listen there yet. It overrides an entry of `--initial-cluster` that it has replaced,
-/// because that flag is never edited for etcd. It overrides `--initial-advertise-peer-urls` only if the member has also left that address.
+/// An update applies unless the member does not listen there yet. It overrides a flag whose address it has replaced, because those flags
+/// are never edited for etcd. `--initial-advertise-peer-urls` stays in effect while the machine has only the old address.
 pub(crate) async fn current_url(
     settings: &Settings,
     me: &Member,
@@ -65,15 +67,14 @@ pub(crate) async fn current_url(
 ) -> Result<Url, MembershipError> {
     let is_given = advertised(settings, &entries(settings)?)?.is_some_and(|given| given == me.url);
     let is_elsewhere = listens_elsewhere(settings, &me.url).await;
-    if settings.initial_advertise_peer_urls.contains(&me.url) && !is_elsewhere {
-        return Ok(me.url.clone());
-    }
+    let is_flag = settings.initial_advertise_peer_urls.contains(&me.url);
     for AddressUpdate { addr, replaced } in updates {
         let url = Url { addr, ..me.url.clone() };
         let applies =
             if is_given { replaced.contains(&me.url.addr) } else { is_elsewhere || replaced.contains(&me.last.addr) };
         if applies && !url.is_wildcard() && !listens_elsewhere(settings, &url).await {
-            return Ok(url);
+            let stays = is_flag && listens_at(settings, &me.url).await && !listens_at(settings, &url).await;
+            return Ok(if stays { me.url.clone() } else { url });
         }
     }
     // With a flag, something may forward the address.
@@ -96,6 +97,22 @@ pub(crate) async fn listens_elsewhere(settings: &Settings, url: &Url) -> bool {
     !here.iter().flatten().any(|address| there.contains(address))
 }
 
+/// Whether `url` leads to one of the member's listeners without any forwarding.
+async fn listens_at(settings: &Settings, url: &Url) -> bool {
+    let (there, is_local) = (addresses(url).await, is_here(url).await);
+    let listeners = join_all(settings.listen_peer_urls.iter().map(addresses)).await;
+    listeners.iter().flatten().any(|here| {
+        there.contains(here)
+            || is_local && here.ip().is_unspecified() && there.iter().any(|it| it.port() == here.port())
+    })
+}
+
+/// Whether the host of `url` is this machine: only its own addresses can be bound.
+pub(crate) async fn is_here(url: &Url) -> bool {
+    let bound = join_all(addresses(url).await.into_iter().map(|address| UdpSocket::bind((address.ip(), 0)))).await;
+    bound.iter().any(Result::is_ok)
+}
+
 /// What the host of `url` stands for; nothing if nobody knows.
 pub(crate) async fn addresses(url: &Url) -> Vec<SocketAddr> {
     match braid_world::world::look_up(&url.addr).await {
@@ -116,11 +133,15 @@ pub(super) fn members(
 ) -> MemberList {
     // Folders have addresses without TLS.
     let saved = |known: &KnownMember| Url { addr: known.url.addr.clone(), ..settings.listen_peer_urls[0].clone() };
-    let listed = |known: &KnownMember| {
-        let entry = entries.iter().find(|(name, url)| *name == known.name && !url.is_wildcard());
-        entry.cloned().unwrap_or_else(|| (known.name.clone(), saved(known)))
-    };
     let (own, others): (Vec<_>, Vec<_>) = roster.members.iter().partition(|known| known.name == settings.name);
+    // If others have really taken over each other's addresses, they find this member at its old one, and announce theirs.
+    let stays = given.as_ref().is_none_or(|url| *url == own[0].url);
+    let listed = |known: &KnownMember| {
+        let by_url = entries.iter().find(|(_, url)| stays && *url == known.url);
+        let is_taken = |url: &Url| stays && roster.members.iter().any(|other| other.url == *url);
+        let by_name = entries.iter().find(|(name, url)| *name == known.name && !url.is_wildcard() && !is_taken(url));
+        (known.name.clone(), by_url.or(by_name).map_or_else(|| saved(known), |(_, url)| url.clone()))
+    };
     let mut members: Vec<(String, Url)> = others.into_iter().map(listed).collect();
     let own = own_url(settings, given, saved(own[0]), &members);
     members.push((settings.name.clone(), own));
@@ -225,6 +246,35 @@ mod tests {
     }
 
     #[test]
+    fn renumbered_members_keep_their_names_and_addresses() {
+        for has_changed in [false, true] {
+            let roster = Roster { has_changed, ..folder(THREE) };
+            for [a, b, c] in [["n3", "n1", "n2"], ["n1", "n3", "n2"], ["n4", "n1", "n2"]] {
+                let all = format!("{a}=http://10.0.0.1:1,{b}=http://10.0.0.2:1,{c}=http://10.0.0.3:1");
+                let listed = restarted(&roster, &format!("--name {a} --initial-cluster {all}"));
+                assert_eq!(listed, restarted(&roster, ""), "{all}");
+                assert_eq!(Membership::new(&listed, &roster).expect("it starts").me().name, "n1");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn member_update_overrides_a_stale_flag_on_a_wildcard_listener() {
+        // 192.0.2.0/24 is reserved for documentation, so no machine has it.
+        for (old, new, moves) in [
+            ("192.0.2.201:1", "127.0.0.1:1", true),
+            ("192.0.2.201:1", "192.0.2.202:1", true),
+            ("127.0.0.1:1", "192.0.2.202:1", false),
+        ] {
+            let flags = format!("--listen-peer-urls http://0.0.0.0:1 --initial-advertise-peer-urls http://{old}");
+            let membership = Membership::alone(ClusterId(7), "n1", Url::of_address(old.to_owned()));
+            let update = AddressUpdate { addr: new.to_owned(), replaced: [old.to_owned()].into() };
+            let url = current_url(&Settings::of_flags(&flags), membership.me(), vec![update]).await.unwrap();
+            assert_eq!(url.addr, if moves { new } else { old });
+        }
+    }
+
+    #[test]
     fn flags_still_move_a_member() {
         let home = THREE.replace("10.0.0.", "127.0.0.");
         for (flags, expect) in [
@@ -263,6 +313,7 @@ mod tests {
     fn flags_of_another_member_do_not_take_over_the_folder() {
         for flags in [
             "--name b1 --initial-cluster b1=http://10.0.1.1:1,b2=http://10.0.1.2:1",
+            "--name n2 --initial-advertise-peer-urls http://10.0.0.2:1",
             "--name n2",
             "--name n4 --initial-cluster n1=http://10.0.0.1:1,n4=http://10.0.0.4:1",
         ] {
@@ -304,7 +355,7 @@ mod tests {
             (old, true, old, "", Some(old)),
             (old, true, any, &stale, Some(new)),
             (new, true, any, &stale, Some(new)),
-            (old, true, any, &flag, Some(old)),
+            (old, true, old, &flag, Some(old)),
             (old, true, new, &flag, Some(new)),
             (new, true, any, &stale.replace(old, third), Some(third)),
             (third, true, any, "", Some(third)),

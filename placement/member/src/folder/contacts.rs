@@ -13,7 +13,7 @@ use braid_world::{durable, world};
 use super::write_retry::WriteRetry;
 
 /// Lines of `port NUMBER` and `member HOST:PORT`.
-const FILE: &str = "contacts";
+pub(super) const FILE: &str = "contacts";
 const TEMPORARY_FILE: &str = "contacts.new";
 /// Interval for checking whether the members have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use super::Folder;
 use super::write_retry::WriteRetry;
 
 /// A decimal number.
-const FILE: &str = "generation";
+pub(super) const FILE: &str = "generation";
 const TEMPORARY_FILE: &str = "generation.new";
 
 /// Tells `generations` what `folder` remembers, and saves newer ones until the result is dropped. The folder must have its identity.

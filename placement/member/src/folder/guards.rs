@@ -9,7 +9,7 @@ use super::Folder;
 
 /// A `braid.Guards` message.
 pub const FILE: &str = "guards";
-pub(super) const TEMPORARY_FILE: &str = "guards.new";
+const TEMPORARY_FILE: &str = "guards.new";
 
 /// The contents of the file; empty if there is none. In a new folder, it is left from a start that never joined a cluster, and is deleted.
 pub fn recall(folder: &Folder) -> io::Result<Vec<u8>> {

@@ -14,7 +14,7 @@ use tracing::warn;
 use super::write_retry::WriteRetry;
 
 /// One line for each store: id, space, `host:port`.
-const FILE: &str = "neighbours";
+pub(super) const FILE: &str = "neighbours";
 const TEMPORARY_FILE: &str = "neighbours.new";
 
 /// Adds the addresses saved in `folder` to `book`.
