@@ -4,6 +4,8 @@
 //! values (`data-dir:`, `null`), and durations written as a bare number, which means nanoseconds in etcd. Letter case in keys does not
 //! matter, as in etcd.
 
+use std::collections::HashMap;
+
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, StrInput};
 
 use super::{Fault, Setting};
@@ -11,6 +13,10 @@ use crate::args::etcd::is_time;
 
 /// How deep sections can be nested. No config file needs more.
 const DEPTH_MAX: usize = 8;
+/// How much aliases may expand to in total. Nested ones grow exponentially.
+const ALIAS_BYTES_MAX: usize = 1 << 20;
+/// Estimated memory of a value without its text.
+const VALUE_BYTES: usize = 64;
 
 /// Path of each of etcd's sections, and the prefix that its keys need to become flags.
 const SECTIONS: [(&str, &str); 7] = [
@@ -34,6 +40,7 @@ const RENAMED: [(&str, &str); 7] = [
     ("discovery-auth-password", "discovery-password"),
 ];
 
+#[derive(Clone)]
 enum Value {
     Nothing,
     Text(String),
@@ -41,9 +48,22 @@ enum Value {
     Section(Vec<(String, Value)>),
 }
 
+impl Value {
+    fn bytes(&self) -> usize {
+        let content: usize = match self {
+            Self::Nothing => 0,
+            Self::Text(text) => text.len(),
+            Self::List(list) => list.iter().map(Self::bytes).sum(),
+            Self::Section(entries) => entries.iter().map(|(key, value)| key.len() + value.bytes()).sum(),
+        };
+        VALUE_BYTES + content
+    }
+}
+
 /// Parses the settings of the first document.
 pub fn read(text: &str) -> Result<Vec<Setting>, Fault> {
-    let mut reader = Reader { parser: Parser::new_from_str(text) };
+    let text = decode_surrogate_pairs(text);
+    let mut reader = Reader { parser: Parser::new_from_str(&text), anchors: HashMap::new(), alias_bytes: 0 };
     loop {
         match reader.next()? {
             (Event::StreamStart | Event::DocumentStart(_), _) => {}
@@ -59,8 +79,30 @@ pub fn read(text: &str) -> Result<Vec<Setting>, Fault> {
     }
 }
 
+/// JSON escapes a character above U+FFFF as two surrogates, which YAML does not allow. Text that is not JSON stays unchanged.
+fn decode_surrogate_pairs(text: &str) -> String {
+    const PAIR_BYTES: usize = r"\ud83d\ude00".len();
+    if serde_json::from_str::<serde_json::Value>(text).is_err() {
+        return text.to_owned();
+    }
+    let (mut decoded, mut rest) = (String::new(), text);
+    while let Some(at) = rest.find('\\') {
+        let pair = rest.get(at..at + PAIR_BYTES).filter(|pair| !pair.contains('"'));
+        let character = pair.and_then(|pair| serde_json::from_str::<char>(&format!("\"{pair}\"")).ok());
+        // In JSON, an ASCII character follows each backslash.
+        let (kept, next) = if character.is_some() { (at, at + PAIR_BYTES) } else { (at + 2, at + 2) };
+        decoded.push_str(&rest[..kept]);
+        decoded.extend(character);
+        rest = &rest[next..];
+    }
+    decoded + rest
+}
+
 struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
+    /// The values with an anchor (`&name`), by the parser's id for it.
+    anchors: HashMap<usize, Value>,
+    alias_bytes: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -75,6 +117,18 @@ impl<'a> Reader<'a> {
     }
 
     fn value(&mut self, event: Event<'a>, line: usize, depth: usize) -> Result<Value, Fault> {
+        let anchor = match &event {
+            Event::Scalar(_, _, id, _) | Event::SequenceStart(id, _) | Event::MappingStart(id, _) => *id,
+            _ => 0,
+        };
+        let value = self.content(event, line, depth)?;
+        if anchor != 0 {
+            self.anchors.insert(anchor, value.clone());
+        }
+        Ok(value)
+    }
+
+    fn content(&mut self, event: Event<'a>, line: usize, depth: usize) -> Result<Value, Fault> {
         let fault = |what: &str| Err(Fault { line, what: what.to_owned() });
         match event {
             Event::Scalar(text, ScalarStyle::Plain, _, None) if is_nothing(&text) => Ok(Value::Nothing),
@@ -98,10 +152,32 @@ impl<'a> Reader<'a> {
                         _ => return fault("a key must be a string"),
                     };
                     let (event, line) = self.next()?;
-                    entries.push((key, self.value(event, line, depth + 1)?));
+                    let value = self.value(event, line, depth + 1)?;
+                    if key != "<<" {
+                        entries.push((key, value));
+                        continue;
+                    }
+                    // As in etcd, a merge overrides the keys above it, and the first of several sections wins.
+                    let sections = match value {
+                        Value::List(list) => list,
+                        value => vec![value],
+                    };
+                    for section in sections.into_iter().rev() {
+                        let Value::Section(merged) = section else { return fault("<< can merge only mappings") };
+                        entries.extend(merged);
+                    }
                 }
             }
-            Event::Alias(_) => fault("YAML aliases (*name) are not supported; specify the value directly"),
+            Event::Alias(id) => {
+                let Some(value) = self.anchors.get(&id) else {
+                    return fault("an alias must refer to a value that ends before it");
+                };
+                self.alias_bytes += value.bytes();
+                if self.alias_bytes > ALIAS_BYTES_MAX {
+                    return fault("aliases expand to more than 1 MiB");
+                }
+                Ok(value.clone())
+            }
             _ => fault("a value is missing"),
         }
     }
@@ -235,6 +311,24 @@ mod tests {
     }
 
     #[test]
+    fn aliases_and_merge_keys_are_expanded_up_to_a_limit() {
+        check("a: &x 1\nb: &y [*x, 2]\nc: *y\n", &[("a", "1"), ("b", "1|2"), ("c", "1|2")]);
+        check(
+            "client-transport-security: &tls\n  cert-file: a\npeer-transport-security:\n  <<: *tls\n  key-file: b\n",
+            &[("cert-file", "a"), ("peer-cert-file", "a"), ("peer-key-file", "b")],
+        );
+        let levels: Vec<String> = (0..40).map(|n| format!("k: &a{} [*a{n}, *a{n}]", n + 1)).collect();
+        let fault = read(&format!("k: &a0 x\n{}", levels.join("\n"))).expect_err("too large");
+        assert!(fault.what.contains("aliases expand"), "{fault:?}");
+    }
+
+    #[test]
+    fn json_surrogate_pairs_are_decoded() {
+        check(r#"{"a": "\u0041\ud83d\uDE00", "b": "\\ud83d\\ude00"}"#, &[("a", "A\u{1f600}"), ("b", r"\ud83d\ude00")]);
+        check(r"a: \ud83d\ude00", &[("a", r"\ud83d\ude00")]);
+    }
+
+    #[test]
     fn only_the_first_document_counts() {
         check("---\nname: a\n---\nname: b\n", &[("name", "a")]);
         for empty in ["", "# nothing\n", "---\n"] {
@@ -247,7 +341,7 @@ mod tests {
         let line = |yaml: &str| read(yaml).expect_err(yaml).line;
         assert_eq!(line("a: 1\nb: [1\n"), 3);
         assert_eq!(line("- a\n"), 1);
-        assert_eq!(line("a: &x 1\nb: *x\n"), 2);
+        assert_eq!(line("a: 1\nb: &x [*x]\n"), 2);
         let deep = format!("a: {}1{}", "[".repeat(100), "]".repeat(100));
         assert!(read(&deep).expect_err("deep").what.contains("nested too deeply"));
     }

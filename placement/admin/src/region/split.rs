@@ -18,6 +18,7 @@ use crate::args::region::{By, SplitArgs};
 use crate::args::types::{Id, Key};
 use crate::connection::{CHANGE_TIMEOUT, Connection};
 use crate::key_text::escape;
+use crate::stderr::say;
 use crate::table::count;
 
 /// Time limit for a split by size or load. Placement itself waits for these.
@@ -70,6 +71,13 @@ fn read_keys(path: &Path) -> Result<Vec<Key>> {
     );
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let lines = text.trim_start_matches('\u{feff}').lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
+    if let Some((at, _)) = lines.clone().find(|(_, line)| line.trim() != *line) {
+        say(format_args!(
+            "warning: leading and trailing whitespace is part of a key, first in line {} of {}\n",
+            at + 1,
+            path.display()
+        ));
+    }
     let keys =
         lines.map(|(at, line)| line.parse::<Key>().with_context(|| format!("line {} of {}", at + 1, path.display())));
     let keys = keys.collect::<Result<Vec<Key>>>()?;
