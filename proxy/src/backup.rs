@@ -36,7 +36,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::lease::list;
 use crate::shared::Shared;
@@ -81,10 +81,22 @@ pub fn serve(shared: Arc<Shared>) -> Answers {
         };
         if let Err(why) = made {
             tracing::warn!(why = why.message(), "backup failed");
-            _ = answers.send(Err(why)).await;
+            _ = answers.send(Err(without_retry(why))).await;
         }
     });
     ReceiverStream::new(sent).boxed()
+}
+
+/// Makes the error of a snapshot final. etcd's clients silently repeat the request after `UNAVAILABLE`, so they would appear to hang.
+pub(crate) fn without_retry(why: Status) -> Status {
+    if why.code() != Code::Unavailable {
+        return why;
+    }
+    Status::failed_precondition(format!(
+        "braid: cannot take a snapshot ({}): it needs a quorum of the members and of every region; if that is permanently lost, see \
+         `braid admin recover` and docs/operations/recover.md",
+        why.message()
+    ))
 }
 
 /// Fails during a restore or a move from etcd, or if that was not completed: a backup would have only a part of the keys. And `braid
@@ -103,7 +115,11 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     // With the code UNAVAILABLE, etcd's clients would repeat the request for ever.
     must_be_whole(shared).await.map_err(|why| Status::failed_precondition(why.message()))?;
     let _charge = shared.budget().take(run_bytes(shared) + MERGE_BYTES)?;
-    let bound = bound::take(&shared.numbers, timeouts()).await?;
+    let bound = tokio::select! {
+        biased;
+        bound = bound::take(&shared.numbers, timeouts()) => bound?,
+        () = shared.presence.leaderless() => return Err(error::NO_LEADER.into()),
+    };
     shared.presence.begin_backup(bound.revision);
     let read = async {
         // Leases and users have no revisions, so they are read as close to the bound as possible.

@@ -154,7 +154,7 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.root(&request).await.map_err(backup::without_retry)?;
         Ok(Response::new(backup::serve(Arc::clone(&self.shared))))
     }
 
