@@ -107,7 +107,10 @@ func servers(helm *helm, server *apiServer, braid, dir string) (failed error) {
 		return err
 	}
 	defer func() { failed = errors.Join(failed, cluster.stop()) }()
-	return cluster.put()
+	if err := cluster.put(); err != nil {
+		return err
+	}
+	return recoverQuorum(helm, cluster)
 }
 
 // What the chart says of disks that are there already.

@@ -173,7 +173,8 @@ func (p *pods) here(text string, it *pod, folders map[string]string) string {
 
 // Where a volume is: shared if it is a secret or a claim, else the pod's own.
 func (p *pods) folder(it *pod, volume string) (string, error) {
-	folder := filepath.Join(p.dir, it.name, volume)
+	// A StatefulSet names its claims in the same way.
+	folder := filepath.Join(p.dir, volume+"-"+it.name)
 	for _, known := range it.template.Spec.Volumes {
 		if known.Name == volume && known.Secret != nil {
 			return p.secret(known.Secret.SecretName)

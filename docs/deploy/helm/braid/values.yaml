@@ -47,6 +47,12 @@ proxies:
 # Allow restarts while other pods of the same role are down. Use only for an upgrade that repairs them.
 updateWhileDown: false
 
+# A one-off pod, only for `helm template`; see docs/operations/helm.md#recovery.
+recovery:
+  pod: ""                    # the pod that it replaces
+  forceNewCluster: false     # run braid with --force-new-cluster
+  shellImage: ""             # or run this image, to edit the data directory
+
 # Spreading of pods with the same role: `required` is a hard constraint, `preferred` is best effort.
 spread: {hosts: required, zones: preferred}
 
