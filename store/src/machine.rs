@@ -55,6 +55,10 @@ impl StateMachine for Machine {
         self.regions.open(db, peer)
     }
 
+    fn before_split(&self, parent: &Region, child: &Region) {
+        self.regions.before_split(parent.region_id(), child);
+    }
+
     fn data_ranges(&self, region: &Region) -> Vec<DataRange> {
         engine::data_ranges(region)
     }

@@ -239,6 +239,7 @@ impl RegionPeer {
             }
             self.propose_all(&mut effects, group);
             self.count(&pipeline);
+            self.mark_leading(pipeline.leading().is_some());
             if !pipeline.is_calm() {
                 // Before a number is requested, so that no later flush can miss it.
                 self.shared.unrest.stir_locked(|| self.id(), &self.restless);

@@ -4,19 +4,25 @@ use std::sync::Arc;
 
 use braid_host::PeerHandle;
 use braid_proto::id::RegionId;
-use braid_proto::pb::Refusal;
+use braid_proto::pb::{Refusal, Region};
 use braid_rows::DB;
 
 use crate::region::{Peers, RegionPeer, Shared};
 
+mod hold;
+
+pub use hold::Awaited;
+use hold::Holds;
+
 pub struct Regions {
     shared: Arc<Shared>,
     peers: Arc<Peers>,
+    holds: Holds,
 }
 
 impl Regions {
     pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, peers: Arc::default() }
+        Self { shared, peers: Arc::default(), holds: Holds::default() }
     }
 
     pub fn shared(&self) -> &Shared {
@@ -27,10 +33,25 @@ impl Regions {
     /// requests that wait there must not continue with it.
     pub fn open(&self, db: Arc<DB>, handle: PeerHandle) -> Arc<RegionPeer> {
         let region = RegionPeer::open(db, handle, Arc::clone(&self.shared), &self.peers);
+        if self.holds.is_splitting_off(region.id()) {
+            region.expect_first_leader();
+        } else if region.handle().leader().is_some() {
+            // It has received a raft snapshot.
+            region.on_leader_change(true);
+        }
         if let Some(before) = self.peers.insert(region.id(), Arc::clone(&region)) {
             before.end();
         }
+        self.holds.on_opened(region.id());
         region
+    }
+
+    /// `child` is being split off, and is opened next. The refusals of `parent` may name it before that.
+    pub fn before_split(&self, parent: RegionId, child: &Region) {
+        self.holds.before_split(child.region_id());
+        if let Some(parent) = self.get(parent) {
+            parent.with(|pipeline, _| pipeline.before_split(child.clone()));
+        }
     }
 
     pub fn get(&self, region: RegionId) -> Option<Arc<RegionPeer>> {

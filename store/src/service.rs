@@ -26,13 +26,14 @@ use braid_proto::span::{txn_within, txn_writes};
 use braid_store_client::operation::rule;
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::eval::Request;
-use braid_store_core::pipeline::{Decision, LeaseWork, Work, busy};
+use braid_store_core::pipeline::{Decision, LeaseWork, Work, busy, timed_out};
 use braid_world::cpu_saturation;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
@@ -46,7 +47,7 @@ use crate::multi;
 use crate::orders;
 use crate::read::{self, cold::once_cached};
 use crate::region::{RegionPeer, Reply, refusal};
-use crate::regions::Regions;
+use crate::regions::{Awaited, Regions};
 use crate::restore;
 
 /// Serves the regions of one store.
@@ -58,11 +59,28 @@ impl LocalRegions {
     pub fn new(regions: Arc<Regions>) -> Self {
         Self { regions }
     }
-}
 
-impl RegionService for LocalRegions {
-    fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
-        let Some(region) = self.regions.get(RegionId(request.region_id)) else {
+    /// Serves a request whose peer does not serve yet, after a [hold](Regions::hold) if that may help.
+    fn hold_and_serve(&self, mut request: RegionRequest) -> BoxFuture<RegionResponse> {
+        let (id, timeout) = (RegionId(request.region_id), Duration::from_millis(request.timeout_ms.into()));
+        let hold = awaited_by(&request).and_then(|awaited| self.regions.hold(awaited, request.encoded_len(), timeout));
+        let Some(hold) = hold else { return self.serve(self.regions.get(id), request) };
+        let (local, arrived) = (Self::new(Arc::clone(&self.regions)), Instant::now());
+        Box::pin(trace::with_phases(move || async move {
+            let wait = trace::wait(Phase::Retry);
+            hold.await;
+            drop(wait);
+            request.timeout_ms = timeout.saturating_sub(arrived.elapsed()).as_millis() as u32;
+            // The process may have been paused (rule P4).
+            if request.timeout_ms == 0 {
+                return refusal(timed_out("the deadline passed while the request waited for a leader"));
+            }
+            local.serve(local.regions.get(id), request).await
+        }))
+    }
+
+    fn serve(&self, region: Option<Arc<RegionPeer>>, request: RegionRequest) -> BoxFuture<RegionResponse> {
+        let Some(region) = region else {
             return ready(refusal(self.regions.missing(RegionId(request.region_id))));
         };
         let epoch = request.epoch.unwrap_or_default();
@@ -168,6 +186,15 @@ impl RegionService for LocalRegions {
             None => ready(refusal(busy("this version does not support the requested operation"))),
         }
     }
+}
+
+impl RegionService for LocalRegions {
+    fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
+        match self.regions.get(RegionId(request.region_id)) {
+            Some(region) if !region.awaits_leader() => self.serve(Some(region), request),
+            _ => self.hold_and_serve(request),
+        }
+    }
 
     fn saturation(&self) -> Saturation {
         Saturation {
@@ -195,6 +222,19 @@ impl RegionService for LocalRegions {
     fn follow(&self, orders: BoxStream<'static, WatchOrder>) -> Option<BoxStream<'static, WatchFeed>> {
         Some(self.regions.publisher().follow(orders))
     }
+}
+
+/// What `request` may be held for. `None`: it needs no leader, or wants its answer at once.
+fn awaited_by(request: &RegionRequest) -> Option<Awaited> {
+    use region_request::Op;
+    let waits_for_merge = match request.op.as_ref().filter(|op| !rule(op).any_replica)? {
+        Op::Frontier(question) if question.newest => return None,
+        Op::Read(_) | Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::GrantLease(_) | Op::KeepLease(_) => {
+            !request.holds_locks
+        }
+        _ => false,
+    };
+    Some(Awaited { region: RegionId(request.region_id), epoch: request.epoch.unwrap_or_default(), waits_for_merge })
 }
 
 /// Whether the peer cannot tell who leads, because its raft worker hangs and it has no leader lease (rule V2).

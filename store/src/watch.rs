@@ -23,10 +23,11 @@ mod ranges;
 mod read_ahead;
 mod service;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use braid_common::budget::Budget;
 use braid_host::Host;
@@ -42,7 +43,7 @@ use tokio::sync::Notify;
 use tokio_stream::StreamExt;
 
 use crate::region::{RegionPeer, Unrest};
-use crate::regions::Regions;
+use crate::regions::{Awaited, Regions};
 use crate::request_scope::RequestScope;
 use feed::{Feed, Follow};
 use handover::Handover;
@@ -132,7 +133,7 @@ impl Publisher {
         let feed = Feed::new(self.next.fetch_add(1, Ordering::Relaxed), self.budget.clone());
         self.feeds.lock().insert(feed.id, Arc::clone(&feed));
         metrics::gauge!("braid_watch_feeds").increment(1.0);
-        Following { connection: Arc::new(Connection { publisher: Arc::clone(self), feed }) }
+        Following { connection: Arc::new(Connection { publisher: Arc::clone(self), feed, held: Mutex::default() }) }
     }
 
     /// Ends the connections of all proxies, which then look for the leaders of their regions again.
@@ -176,6 +177,8 @@ pub struct Following {
 struct Connection {
     publisher: Arc<Publisher>,
     feed: Arc<Feed>,
+    /// The ids of the follows that are [held](Regions::hold).
+    held: Mutex<BTreeSet<u64>>,
 }
 
 impl Drop for Connection {
@@ -192,15 +195,46 @@ impl Following {
     /// # Errors
     /// The order violates the protocol.
     pub fn order(&self, order: WatchOrder) -> Result<(), BadOrder> {
-        let Connection { publisher, feed } = &*self.connection;
+        let Connection { publisher, feed, held } = &*self.connection;
         match order.order.ok_or(BadOrder::Unknown)? {
-            watch_order::Order::Follow(order) => follow(publisher, feed, order)?,
-            watch_order::Order::Unfollow(order) => feed.unfollow(order.id),
+            watch_order::Order::Follow(order) => self.hold_and_follow(order)?,
+            watch_order::Order::Unfollow(order) => {
+                held.lock().remove(&order.id);
+                feed.unfollow(order.id);
+            }
             watch_order::Order::Nudge(nudge) => {
                 publisher.numbers.hear(nudge.heard_epoch, nudge.heard_revision);
                 wake(publisher, feed, nudge.revision);
             }
         }
+        Ok(())
+    }
+
+    /// Begins or refuses a follow, after a hold if its peer is about to serve or to know the leader.
+    fn hold_and_follow(&self, order: FollowOrder) -> Result<(), BadOrder> {
+        let Connection { publisher, feed, held } = &*self.connection;
+        let (region, epoch) = (RegionId(order.region_id), order.epoch.unwrap_or_default());
+        let (awaited, bytes) = (Awaited { region, epoch, waits_for_merge: true }, order.start.len() + order.end.len());
+        let regions = publisher.regions.get().and_then(Weak::upgrade);
+        let Some(hold) = regions.and_then(|regions| regions.hold(awaited, bytes, Duration::MAX)) else {
+            return follow(publisher, feed, order);
+        };
+        if !held.lock().insert(order.id) {
+            return Err(BadOrder::Named(order.id));
+        }
+        let connection = Arc::downgrade(&self.connection);
+        tokio::spawn(async move {
+            hold.await;
+            let Some(connection) = connection.upgrade() else { return };
+            // Locked throughout, so that an order to unfollow finds the follow either here or in the feed.
+            let mut held = connection.held.lock();
+            if held.remove(&order.id)
+                && let Err(bad) = follow(&connection.publisher, &connection.feed, order)
+            {
+                tracing::warn!(%bad, "a proxy violates the watch protocol");
+                connection.feed.close();
+            }
+        });
         Ok(())
     }
 

@@ -1,9 +1,8 @@
 //! Sends a request to a region, until it is answered, must not be repeated, or its time is up.
 //!
 //! 1. Find the region of the request's first key. If the request needs other regions, too, return [`NoAnswer::Spread`].
-//! 2. Ask the store that is believed to lead. If none is known, ask one replica after the other. A store that could not be reached is
-//!    skipped for one round, even if other replicas name it as the leader. Only a few requests look for a leader; the others wait until
-//!    one has answered.
+//! 2. Ask the store that is believed to lead. A replica that is about to serve, or to know the leader, holds the request until then. A new
+//!    hint or route is followed at once. While no leader is known, requests queue to try one replica after the other.
 //! 3. An answer ends the request. After a refusal, [`crate::retry`] decides what to do. If a store falls silent, requests that may be
 //!    repeated are sent to another one at once, while the answer of the silent store still counts. Writes wait for their answer, the end
 //!    of their connection, or their deadline.
@@ -15,6 +14,7 @@
 //!
 //! The request is kept for the next attempt, so each attempt sends a copy. Its keys and values are shared, not copied.
 
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -30,10 +30,12 @@ use braid_proto::pb::{
     Store, refusal, region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
-use braid_world::{batch, world};
+use braid_world::batch;
 use bytes::Bytes;
+use futures::FutureExt as _;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout_at};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
 use crate::bound::no_leader;
@@ -41,7 +43,7 @@ use crate::deadline::Timeouts;
 use crate::lost::lost;
 use crate::operation::{Rule, rule};
 use crate::retry::{self, Kind, RouteUpdate, Step};
-use crate::route::Route;
+use crate::route::{PROBE_INTERVAL, Route};
 use crate::router::{NoRoute, Router};
 use crate::stores::{Answering, Stores};
 use crate::trace::{self, Phase};
@@ -60,8 +62,8 @@ const STALLED_MAX: usize = 32_768;
 const SILENT: Duration = Duration::from_millis(500);
 /// How long a request tries a region that others have found to be lost.
 const TRIED: Duration = Duration::from_millis(200);
-/// The longest pause of a request while others look for the leader. It is drawn at random, so that one is always about to go on.
-const STANDBY_MS_MAX: u64 = 320;
+/// After this many attempts, a hint that replaces another hint does not skip the pause: replicas may name each other as the leader.
+const REDIRECTS_MAX: u32 = 3;
 
 /// The way to the regions of a cluster: sends a request to its region, wherever that is.
 pub struct RegionClient {
@@ -97,14 +99,21 @@ struct Attempts<'a> {
     turns: usize,
     /// The store that did not lead or could not be reached last time. It is skipped for one round.
     shunned: Option<StoreId>,
-    /// The last attempt came without a pause, because another leader was known.
-    hurried: bool,
     /// Since when the region has had no leader that answers.
     refused: Option<Instant>,
     /// Its place among the requests that wait.
     stalled: Option<SemaphorePermit<'a>>,
     /// The answer that a silent store may still send.
     in_hand: Option<InHand>,
+}
+
+/// An attempt that `store` has refused, and what [`retry::decide`] makes of it.
+struct Retry {
+    store: StoreId,
+    update: RouteUpdate,
+    refresh: bool,
+    pause: Duration,
+    any_replica: bool,
 }
 
 impl RegionClient {
@@ -157,13 +166,14 @@ impl RegionClient {
             if !(ask.within)(&route.range) {
                 return Err(NoAnswer::Spread);
             }
-            let tried = if any_replica || attempts.hurried { Some(0) } else { route.trouble.may_try(batch::now()) };
-            let Some(tried) = tried else {
-                Box::pin(self.stand_by(&route, &mut attempts, timeouts)).await?;
-                continue;
+            let store = if !any_replica && route.leader().is_none() && route.trouble.any() {
+                match Box::pin(self.await_probe(&route, &mut attempts, timeouts)).await? {
+                    Some(store) => store,
+                    None => continue,
+                }
+            } else {
+                self.choose(&route, &attempts, any_replica)
             };
-            attempts.turns = attempts.turns.max(tried);
-            let store = self.choose(&route, &attempts, any_replica);
             let begun = batch::now();
             let question = Question { key: ask.anchor, op: ask.op, kind };
             let in_hand = &mut attempts.in_hand;
@@ -211,61 +221,127 @@ impl RegionClient {
                 Step::Again { update, refresh, pause, reason } => {
                     let _wait = trace::wait(Phase::Retry);
                     metrics::counter!("braid_proxy_retries_total", "reason" => reason).increment(1);
-                    attempts.count += 1;
-                    let leaderless = matches!(update, RouteUpdate::NotThisStore | RouteUpdate::Leader(_));
-                    let lasts = leaderless.then(|| attempts.refused_by(&route, any_replica)).flatten();
-                    let led = route.leader();
-                    let (turns, is_rerouted) = (attempts.turns, matches!(update, RouteUpdate::Regions(_)));
-                    self.take_in(update, &route, store, ask.anchor, &mut attempts);
-                    // Whatever keeps this replica from answering, the next one may be free of it.
-                    if any_replica && !is_rerouted && attempts.turns == turns {
-                        attempts.turn(&route.peers);
-                    }
-                    if let Some(lasts) = lasts.filter(|lasts| attempts.gives_up(*lasts, timeouts)) {
-                        return Err(NoAnswer::Failed(lost(&route, lasts)));
-                    }
-                    if timeouts.is_over() || (leaderless && timeouts.is_leader_overdue()) {
-                        let status = if leaderless { no_leader(timeouts) } else { error::TIMEOUT };
-                        return Err(NoAnswer::Failed(status.into()));
-                    }
-                    if refresh && route.trouble.may_ask(Instant::now()) {
-                        self.refresh(&route, ask.anchor, timeouts).await;
-                    }
-                    // Skips the pause only once in a row, because replicas may name each other as the leader.
-                    attempts.hurried = !attempts.hurried && route.leader().is_some_and(|leader| led != Some(leader));
-                    if !pause.is_zero() && !attempts.hurried {
-                        if leaderless {
-                            attempts.stall(&self.stalled)?;
-                        }
-                        route.wait(pause.min(timeouts.deadline - Instant::now())).await;
-                    }
+                    let retry = Retry { store, update, refresh, pause, any_replica };
+                    // Boxed, because few requests get here.
+                    Box::pin(self.back_off(retry, &route, ask.anchor, &mut attempts, timeouts)).await?;
                 }
             }
         }
     }
 
-    /// Waits while other requests look for the region's leader.
-    async fn stand_by<'a>(
+    /// Returns when a request that was refused may be sent again.
+    async fn back_off<'a>(
+        &'a self,
+        retry: Retry,
+        route: &Arc<Route>,
+        key: &[u8],
+        attempts: &mut Attempts<'a>,
+        timeouts: Timeouts,
+    ) -> Result<(), NoAnswer> {
+        let (any_replica, leaderless) = (retry.any_replica, retry.update.is_about_leader());
+        if leaderless {
+            attempts.refused_by(route, any_replica);
+        }
+        // Before the route is examined, so that no answer to another request is missed.
+        let changed = route.changed();
+        let pause = self.update_route(retry, route, key, attempts, timeouts).await;
+        let check = |attempts: &Attempts<'_>| match leaderless {
+            true => attempts.check_leader_wait(route, any_replica, timeouts),
+            false if timeouts.is_over() => Err(NoAnswer::Failed(error::TIMEOUT.into())),
+            false => Ok(()),
+        };
+        check(attempts)?;
+        if pause.is_zero() {
+            return Ok(());
+        }
+        if leaderless {
+            attempts.stall(&self.stalled)?;
+        }
+        let deadline = if leaderless { timeouts.leader_deadline() } else { timeouts.deadline };
+        if timeout_at(deadline.min(Instant::now() + pause), changed).await.is_ok() {
+            attempts.shunned = None;
+        }
+        if Instant::now() < deadline { Ok(()) } else { check(attempts) }
+    }
+
+    /// Updates the route after a refusal of a request or a watch. Returns the pause before the next attempt, which is zero if there is a
+    /// newer route or another leader to try.
+    async fn update_route(
+        &self,
+        retry: Retry,
+        route: &Arc<Route>,
+        key: &[u8],
+        attempts: &mut Attempts<'_>,
+        timeouts: Timeouts,
+    ) -> Duration {
+        let Retry { store, update, refresh, pause, any_replica } = retry;
+        let leader = |attempts: &Attempts<'_>| {
+            route.leader().filter(|leader| attempts.shunned != Some(*leader) && !self.stores.is_silent(*leader))
+        };
+        let (had_leader, turns) = (leader(attempts).is_some(), attempts.turns);
+        let (leaderless, is_rerouted) = (update.is_about_leader(), matches!(update, RouteUpdate::Regions(_)));
+        attempts.count = attempts.count.saturating_add(1);
+        self.take_in(update, route, store, key, attempts);
+        // Whatever keeps this replica from answering, the next one may be free of it.
+        if any_replica && !is_rerouted && attempts.turns == turns {
+            attempts.turn(&route.peers);
+        }
+        let has_new_leader = leaderless
+            && !any_replica
+            && leader(attempts).is_some_and(|leader| leader != store)
+            && (!had_leader || route.is_confirmed() || attempts.count <= REDIRECTS_MAX);
+        let has_news =
+            || has_new_leader || self.router.known(key).is_some_and(|known| known.newness() > route.newness());
+        if refresh && route.trouble.may_ask(Instant::now()) {
+            let refreshed = self.spawn_refresh(route, key);
+            if !has_news() {
+                // Only briefly: placement may have no leader either, and meanwhile another replica may say who leads.
+                _ = timeout_at(timeouts.deadline.min(Instant::now() + REFRESH_WAIT), refreshed).await;
+                // Placement may still name the store that has just refused.
+                if attempts.shunned == Some(store) && !route.is_confirmed() {
+                    route.forget_leader(store);
+                }
+            }
+        }
+        // A silent store says nothing about an election. The pause follows the refusal of a voter that responds.
+        let responds = |peer: &Peer| !peer.learner && !self.stores.is_silent(StoreId(peer.store_id));
+        let tries_next = leaderless
+            && !any_replica
+            && route.leader().is_none()
+            && self.stores.is_silent(store)
+            && route.peers.iter().any(responds);
+        if has_news() || tries_next { Duration::ZERO } else { pause }
+    }
+
+    /// Waits for this request's turn at a region without a known leader, and returns the store to try. `None`: look at the route again.
+    async fn await_probe<'a>(
         &'a self,
         route: &Route,
         attempts: &mut Attempts<'a>,
         timeouts: Timeouts,
-    ) -> Result<(), NoAnswer> {
-        let _wait = trace::wait(Phase::Retry);
-        let now = Instant::now();
-        attempts.refused.get_or_insert(now);
-        if let Some(lasts) = route.trouble.lasts(now).filter(|lasts| attempts.gives_up(*lasts, timeouts)) {
-            return Err(NoAnswer::Failed(lost(route, lasts)));
-        }
-        if timeouts.is_leader_overdue() {
-            return Err(NoAnswer::Failed(no_leader(timeouts).into()));
-        }
-        attempts.stall(&self.stalled)?;
-        // What they find is newer than what this request knows.
-        attempts.shunned = None;
-        let pause = Duration::from_millis(1 + world::draw() % STANDBY_MS_MAX);
-        route.wait(pause.min(timeouts.leader_deadline() - now)).await;
-        Ok(())
+    ) -> Result<Option<StoreId>, NoAnswer> {
+        let changed = route.changed();
+        let mut probe = pin!(route.next_probe(attempts.shunned.take()));
+        let store = match probe.as_mut().now_or_never() {
+            Some(store) => store,
+            None => {
+                let (_wait, now) = (trace::wait(Phase::Retry), Instant::now());
+                attempts.refused.get_or_insert(now);
+                attempts.stall(&self.stalled)?;
+                // A request that gives up on a lost region has to check for that in between.
+                let recheck =
+                    timeouts.lost_after.map_or(timeouts.deadline, |after| now + after.clamp(PROBE_INTERVAL, TRIED));
+                tokio::select! {
+                    biased;
+                    () = changed => return Ok(None),
+                    () = sleep_until(recheck.min(timeouts.leader_deadline())) => {
+                        return attempts.check_leader_wait(route, false, timeouts).map(|()| None);
+                    }
+                    store = probe => store,
+                }
+            }
+        };
+        Ok(Some(store.unwrap_or_else(|| self.choose(route, attempts, false))))
     }
 
     /// Has the replica in this process serve a linearizable range over `span`, if its region's leader is in another process and answers.
@@ -404,16 +480,23 @@ impl RegionClient {
     /// cannot be reached. Returns after the pause that belongs before attempt number `attempt` + 1.
     pub async fn heed(&self, key: &[u8], store: StoreId, refusal: Option<Refusal>, attempt: u32, timeouts: Timeouts) {
         let lost = Refusal { reason: Some(refusal::Reason::NotLeader(NotLeader { leader: None })) };
-        let unknown_address = self.address(store).is_none();
         let step = retry::decide(Kind::Read, refusal.unwrap_or(lost), attempt);
-        let Step::Again { update, refresh, pause, .. } = step else { return };
+        let Step::Again { mut update, refresh, pause, .. } = step else { return };
         let Ok(route) = self.find(key, timeouts).await else { return };
-        self.take_in(update, &route, store, key, &mut Attempts::default());
-        if refresh || unknown_address {
-            self.refresh(&route, key, timeouts).await;
+        // The order was routed earlier. If a request has learned these regions since, that does not mean that the store lags.
+        let is_known = |region: &Region| (region.region_id(), region.region_epoch()) == (route.region, route.epoch);
+        if let RouteUpdate::Regions(regions) = &mut update
+            && regions.iter().any(is_known)
+        {
+            self.router.learn(std::mem::take(regions));
+            update = RouteUpdate::Nothing;
         }
+        let refresh = refresh || (self.address(store).is_none() && !self.stores.is_local(store));
+        let retry = Retry { store, update, refresh, pause, any_replica: false };
+        let (changed, mut attempts) = (route.changed(), Attempts { count: attempt, ..Attempts::default() });
+        let pause = self.update_route(retry, &route, key, &mut attempts, timeouts).await;
         if !pause.is_zero() {
-            route.wait(pause).await;
+            _ = timeout_at(timeouts.deadline.min(Instant::now() + pause), changed).await;
         }
     }
 
@@ -508,10 +591,11 @@ impl RegionClient {
         let not_this_store = match update {
             RouteUpdate::Nothing => false,
             RouteUpdate::NotThisStore => true,
+            // Followers name a failed leader until they have elected another one.
+            RouteUpdate::Leader(leader) if leader != store && self.stores.is_silent(leader) => true,
             RouteUpdate::Leader(leader) => {
-                if attempts.shunned == Some(leader) || !route.believe(leader) {
-                    attempts.turn(&route.peers);
-                }
+                route.believe(leader);
+                attempts.shunned = attempts.shunned.filter(|shunned| *shunned != leader);
                 false
             }
             RouteUpdate::Regions(regions) => {
@@ -527,19 +611,17 @@ impl RegionClient {
         }
     }
 
-    /// Asks placement for a newer route, and waits briefly for it. After that, the question continues in the background: placement may have
-    /// no leader either, and meanwhile another replica may say who leads.
-    async fn refresh(&self, route: &Arc<Route>, key: &[u8], timeouts: Timeouts) {
+    /// Asks placement for a newer route, in the background.
+    fn spawn_refresh(&self, route: &Arc<Route>, key: &[u8]) -> JoinHandle<()> {
         let (me, route, key) = (Weak::clone(&self.me), Arc::clone(route), Bytes::copy_from_slice(key));
-        let asked = tokio::spawn(async move {
+        tokio::spawn(async move {
             let Some(regions) = me.upgrade() else { return };
             let refreshed = regions.router.refresh(&key, Instant::now() + plus_round_trips(REFRESH_TIMEOUT)).await;
             if let Err(why) = &refreshed {
                 tracing::debug!(%why, "no newer route");
             }
             route.trouble.placement_answered(!matches!(refreshed, Err(NoRoute::Placement(_))));
-        });
-        _ = timeout_at(timeouts.deadline.min(Instant::now() + REFRESH_WAIT), asked).await;
+        })
     }
 }
 
@@ -569,16 +651,24 @@ impl<'a> Attempts<'a> {
         Ok(())
     }
 
-    /// Records that the region of `route` has no leader that answers. Returns how long this has lasted, unless the problem is in this
-    /// process. If any replica may answer, only the time of this request counts.
-    fn refused_by(&mut self, route: &Route, any_replica: bool) -> Option<Duration> {
+    /// Records that the region of `route` has no leader that answers.
+    fn refused_by(&mut self, route: &Route, any_replica: bool) {
         let now = Instant::now();
-        let since = *self.refused.get_or_insert(now);
-        if any_replica {
-            return Some(now - since);
+        self.refused.get_or_insert(now);
+        if !any_replica {
+            route.trouble.unanswered(now);
         }
-        route.trouble.refused(now);
-        route.trouble.lasts(now)
+    }
+
+    /// Fails if the request may not wait for a leader any longer. If any replica may answer, only the time of this request counts.
+    fn check_leader_wait(&self, route: &Route, any_replica: bool, timeouts: Timeouts) -> Result<(), NoAnswer> {
+        let now = Instant::now();
+        let lasts = if any_replica { self.refused.map(|since| now - since) } else { route.trouble.lasts(now) };
+        match lasts.filter(|lasts| self.gives_up(*lasts, timeouts)) {
+            Some(lasts) => Err(NoAnswer::Failed(lost(route, lasts))),
+            None if timeouts.is_leader_overdue() => Err(NoAnswer::Failed(no_leader(timeouts).into())),
+            None => Ok(()),
+        }
     }
 
     /// Whether the request stops waiting for a region that has been in trouble for `lasts`. It tries for a moment itself first, because
@@ -611,7 +701,7 @@ mod tests {
     use std::net::TcpListener;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    use braid_proto::pb::{FrontierResponse, RegionEpoch};
+    use braid_proto::pb::{EpochMismatch, FrontierResponse, RegionEpoch};
     use braid_proto::service::BoxFuture;
     use futures::future::join_all;
 
@@ -714,6 +804,48 @@ mod tests {
         assert!(answers.iter().all(Result::is_err), "nobody leads");
         // Alone, each of them would ask some ten times.
         assert!(asked.load(Ordering::Relaxed) < 150, "{asked:?}");
+    }
+
+    /// A region of three [`Leaderless`] replicas, of which store 1 is believed to lead.
+    fn led_by_first_store() -> (Arc<RegionClient>, Arc<Route>) {
+        let regions =
+            RegionClient::connect(ClusterId(1), Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()])));
+        add_leaderless(&regions);
+        let route = regions.router.known(b"k").expect("just learned");
+        route.follow(StoreId(1));
+        (regions, route)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hint_is_followed_at_once_to_a_store_that_has_just_refused() {
+        let (regions, _) = led_by_first_store();
+        regions.add_local(StoreId(2), Arc::new(Elected::default()));
+        let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
+        let ask = Ask { anchor: b"k", within: |_: &_| true, op: &op };
+        let answer = regions.ask(ask, Timeouts::within(Duration::from_secs(7))).now_or_never();
+        assert!(matches!(answer, Some(Ok(region_response::Result::Frontier(_)))), "{answer:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watches_follow_a_new_hint_at_once_but_pause_between_replicas_that_name_each_other() {
+        let (regions, route) = led_by_first_store();
+        route.forget_leader(StoreId(1));
+        let heed = |store, leader| {
+            let reason = Some(refusal::Reason::NotLeader(NotLeader { leader: Some(Peer::voter(leader, leader)) }));
+            regions.heed(b"k", StoreId(store), Some(Refusal { reason }), 8, Timeouts::within(retry::pause(8) / 4))
+        };
+        assert!(heed(2, 3).now_or_never().is_some());
+        assert!(heed(3, 2).now_or_never().is_none());
+        assert!(tokio::time::timeout(retry::pause(8) / 2, heed(2, 3)).await.is_ok(), "the deadline ends the pause");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_that_learns_of_a_split_after_a_request_keeps_the_leader() {
+        let (regions, route) = led_by_first_store();
+        let current = vec![Region { id: 7, epoch: Some(route.epoch), peers: route.peers.clone(), ..Region::default() }];
+        let reason = Some(refusal::Reason::EpochMismatch(EpochMismatch { current }));
+        regions.heed(b"k", StoreId(1), Some(Refusal { reason }), 0, Timeouts::within(Duration::from_secs(1))).await;
+        assert_eq!(route.leader(), Some(StoreId(1)));
     }
 
     fn peer(store_id: u64, learner: bool) -> Peer {

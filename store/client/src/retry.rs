@@ -63,6 +63,13 @@ pub enum RouteUpdate {
     Regions(Vec<Region>),
 }
 
+impl RouteUpdate {
+    /// Whether the request has not reached a leader.
+    pub(crate) fn is_about_leader(&self) -> bool {
+        matches!(self, Self::Leader(_) | Self::NotThisStore)
+    }
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     Again {

@@ -16,15 +16,14 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::sync::futures::Notified;
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, sleep_until};
 
 use crate::trouble::Trouble;
 
-/// For how long a store that did not lead is not believed to lead because another replica says so: that may be as old as the last election.
-/// Otherwise each request that gets such a hint would wake all others that wait, and they would wake each other without end.
-const DOUBT: Duration = Duration::from_millis(100);
+/// While a region has no known leader, its replicas get one request in this time, however many wait.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One region as this process knows it, and the store that is believed to lead it.
 #[derive(Debug)]
@@ -41,10 +40,19 @@ pub struct Route {
     pub(crate) is_checked: AtomicBool,
     /// Store id of the leader; 0: unknown.
     leader: AtomicU64,
-    /// Stores that did not lead or could not be reached, and when that was.
-    denials: Mutex<Vec<(StoreId, Instant)>>,
+    /// Whether that store has answered as the leader. Otherwise it is only a hint.
+    is_confirmed: AtomicBool,
+    /// Requests queue here while no leader is known.
+    probes: Mutex<Probes>,
     /// Wakes requests that wait for a newer route or another leader.
     changed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Probes {
+    /// The position in `peers` at which the round continues.
+    position: usize,
+    not_before: Option<Instant>,
 }
 
 impl Route {
@@ -57,7 +65,8 @@ impl Route {
             trouble: Trouble::default(),
             is_checked: AtomicBool::new(false),
             leader: AtomicU64::new(leader.0),
-            denials: Mutex::default(),
+            is_confirmed: AtomicBool::new(false),
+            probes: Mutex::default(),
             changed: Notify::new(),
         }
     }
@@ -68,28 +77,45 @@ impl Route {
         leader.is_valid().then_some(leader)
     }
 
-    /// Accepts a hint that `leader` leads. Returns false if that store did not lead a moment ago.
-    pub fn believe(&self, leader: StoreId) -> bool {
-        let doubted = |(store, at): &(StoreId, Instant)| *store == leader && at.elapsed() < DOUBT;
-        if self.denials.lock().iter().any(doubted) {
-            return false;
+    /// Whether the store that is believed to lead has answered as the leader.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.is_confirmed.load(Ordering::Relaxed)
+    }
+
+    /// Accepts a hint that `leader` leads. This wakes no request: with outdated hints, they would wake each other without end.
+    pub fn believe(&self, leader: StoreId) {
+        if self.leader.swap(leader.0, Ordering::Relaxed) != leader.0 {
+            self.is_confirmed.store(false, Ordering::Relaxed);
         }
-        self.follow(leader);
-        true
     }
 
     /// This store leads. Wakes the requests that wait for a leader.
     pub fn follow(&self, leader: StoreId) {
-        if self.leader.swap(leader.0, Ordering::Relaxed) != leader.0 {
+        self.believe(leader);
+        if !self.is_confirmed.swap(true, Ordering::Relaxed) {
             self.changed.notify_waiters();
         }
     }
 
+    /// Waits until the caller may try a replica, and returns the next voter in the round, other than `shunned` if possible. `None`: a
+    /// leader is known by now, or there is no voter.
+    pub(crate) async fn next_probe(&self, shunned: Option<StoreId>) -> Option<StoreId> {
+        let mut probes = self.probes.lock().await;
+        if let Some(due) = probes.not_before.filter(|due| self.leader().is_none() && *due > Instant::now()) {
+            sleep_until(due).await;
+        }
+        if self.leader().is_some() {
+            return None;
+        }
+        let round = self.peers.iter().enumerate().cycle().skip(probes.position).take(self.peers.len());
+        let voters = round.filter(|(_, peer)| !peer.learner).map(|(at, peer)| (at, StoreId(peer.store_id)));
+        let (at, store) = voters.min_by_key(|(_, store)| shunned == Some(*store))?;
+        *probes = Probes { position: at + 1, not_before: Some(Instant::now() + PROBE_INTERVAL) };
+        Some(store)
+    }
+
     /// `store` does not lead or cannot be reached, so it is no longer believed to lead.
     pub fn forget_leader(&self, store: StoreId) {
-        let mut denials = self.denials.lock();
-        denials.retain(|(other, at)| *other != store && at.elapsed() < DOUBT);
-        denials.push((store, Instant::now()));
         // If there is another hint by now, it stays.
         _ = self.leader.compare_exchange(store.0, 0, Ordering::Relaxed, Ordering::Relaxed);
     }
@@ -98,24 +124,20 @@ impl Route {
     pub fn answered(&self, leader: StoreId) {
         let was_in_trouble = self.trouble.any();
         self.trouble.answered();
-        if self.leader() != Some(leader) {
+        if self.leader() != Some(leader) || !self.is_confirmed() {
             self.follow(leader);
         } else if was_in_trouble {
             self.changed.notify_waiters();
         }
     }
 
-    /// Waits until the route or its leader changes.
-    pub async fn changed(&self) {
-        self.changed.notified().await;
+    /// Waits until the route is replaced, or a leader answers after a change or after trouble.
+    /// Changes count from this call on, not from the first poll.
+    pub fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
     }
 
-    /// The same, at most for `pause`.
-    pub async fn wait(&self, pause: Duration) {
-        _ = tokio::time::timeout(pause, self.changed()).await;
-    }
-
-    fn newness(&self) -> (u64, u64) {
+    pub(crate) fn newness(&self) -> (u64, u64) {
         (self.epoch.version, self.epoch.conf_ver)
     }
 }
@@ -193,6 +215,19 @@ impl RouteTable {
         self.routes.insert(route.range.start.clone(), Arc::new(route));
         rivals.iter().for_each(|known| known.changed.notify_waiters());
         true
+    }
+
+    /// Adds regions that a store has sent together. Each inherits the leader that its first key had before any of them was added, so both
+    /// halves of a split do.
+    pub fn learn_all(&mut self, regions: Vec<Region>) {
+        let inherited = |region: &Region| {
+            let leader = self.find(&region.start).and_then(|route| route.leader());
+            leader.filter(|leader| region.peer_on(*leader).is_some()).unwrap_or(StoreId::INVALID)
+        };
+        let leaders: Vec<StoreId> = regions.iter().map(inherited).collect();
+        for (region, leader) in regions.into_iter().zip(leaders) {
+            self.learn(region, leader);
+        }
     }
 
     /// All known regions, in key order.

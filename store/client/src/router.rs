@@ -125,11 +125,7 @@ impl Router {
 
     /// Adds regions that a store has sent.
     pub fn learn(&self, regions: Vec<Region>) {
-        let mut table = self.table.write();
-        for region in regions {
-            table.learn(region, StoreId::INVALID);
-        }
-        drop(table);
+        self.table.write().learn_all(regions);
         self.learned.notify_waiters();
     }
 

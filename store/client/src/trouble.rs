@@ -6,7 +6,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use braid_proto::elections::plus_round_trips;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -16,11 +15,6 @@ use crate::retry;
 const FORGOTTEN: Duration = Duration::from_secs(3);
 /// Pause between checks whether the region has recovered. They are made by requests that need not wait for it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Pause between two requests that look for the leader of a region.
-const TRY_EVERY: Duration = Duration::from_millis(20);
-/// A request that is not refused within this time has found a leader, which may take longer to answer it.
-const REFUSED_WITHIN: Duration = Duration::from_millis(100);
 
 /// The trouble of one region; none at first.
 #[derive(Debug, Default)]
@@ -41,17 +35,6 @@ struct Episode {
     cut_off: bool,
     /// When a request last checked whether it is over.
     checked_at: Instant,
-    /// `None` unless replicas have said that they do not lead.
-    search: Option<Search>,
-}
-
-/// The requests that look for a leader on behalf of all.
-#[derive(Debug, Default)]
-struct Search {
-    count: usize,
-    last: Option<Instant>,
-    /// When the first one was sent since the last refusal.
-    unrefused_since: Option<Instant>,
 }
 
 /// Questions to placement about where the region is.
@@ -68,37 +51,9 @@ impl Trouble {
         let mut episode = self.episode.lock();
         match &mut *episode {
             Some(episode) if now.saturating_duration_since(episode.last) < FORGOTTEN => episode.last = now,
-            _ => *episode = Some(Episode { since: now, last: now, cut_off: false, checked_at: now, search: None }),
+            _ => *episode = Some(Episode { since: now, last: now, cut_off: false, checked_at: now }),
         }
         self.any.store(true, Ordering::Relaxed);
-    }
-
-    /// A replica does not lead, or cannot be reached.
-    pub fn refused(&self, now: Instant) {
-        self.unanswered(now);
-        if let Some(episode) = &mut *self.episode.lock() {
-            episode.search.get_or_insert_default().unrefused_since = None;
-        }
-    }
-
-    /// Whether a request may be sent. While there is no leader, only a few look for one, however many wait. Returns how many have done so
-    /// before, so that together they go round the replicas.
-    pub fn may_try(&self, now: Instant) -> Option<usize> {
-        if !self.any() {
-            return Some(0);
-        }
-        let mut episode = self.episode.lock();
-        let Some(search) = episode.as_mut().map(|episode| &mut episode.search) else { return Some(0) };
-        search.take_if(|search| {
-            search.unrefused_since.is_some_and(|since| now - since > plus_round_trips(REFUSED_WITHIN))
-        });
-        let Some(search) = search else { return Some(0) };
-        if search.last.is_some_and(|last| now - last < TRY_EVERY) {
-            return None;
-        }
-        search.unrefused_since.get_or_insert(now);
-        (search.last, search.count) = (Some(now), search.count + 1);
-        Some(search.count - 1)
     }
 
     pub fn answered(&self) {
@@ -213,19 +168,6 @@ mod tests {
             asked += (0..10).filter(|_| trouble.may_ask(now)).count();
         }
         assert!((15..25).contains(&asked), "{asked} times in five seconds");
-    }
-
-    #[test]
-    fn few_requests_look_for_a_leader_until_one_is_not_refused() {
-        let (trouble, start) = (Trouble::default(), Instant::now());
-        trouble.unanswered(start);
-        assert_eq!([trouble.may_try(start), trouble.may_try(start)], [Some(0); 2], "a slow answer starts no search");
-        trouble.refused(start);
-        assert_eq!([trouble.may_try(start), trouble.may_try(start)], [Some(0), None]);
-        trouble.refused(start);
-        let later = start + CHECK_INTERVAL;
-        assert_eq!([trouble.may_try(later), trouble.may_try(later)], [Some(1), None]);
-        assert_eq!([trouble.may_try(later + CHECK_INTERVAL), trouble.may_try(later + CHECK_INTERVAL)], [Some(0); 2]);
     }
 
     #[test]

@@ -134,6 +134,8 @@ pub struct WaitTimes {
 struct Lasting<R> {
     /// The region as last applied, no matter who led. The shell has it too.
     region: Arc<Region>,
+    /// The child of the last split. Refusals name it until the range changes again, so that callers need not wait for placement.
+    split_off: Option<Box<Region>>,
     /// The current time, in milliseconds of the shell's clock.
     now: u64,
     /// The newest compacted revision in any answer of the sequencer; 0 if there is none. Never decreases.
@@ -180,7 +182,8 @@ impl<R> Lasting<R> {
     }
 
     fn epoch_mismatch(&self) -> Refusal {
-        let current = vec![(*self.region).clone()];
+        let sibling = self.split_off.as_deref().filter(|child| epoch::serves(child, self.region.region_epoch()));
+        let current = std::iter::once(&*self.region).chain(sibling).cloned().collect();
         Refusal { reason: Some(refusal::Reason::EpochMismatch(pb::EpochMismatch { current })) }
     }
 }
@@ -190,6 +193,7 @@ impl<R, W> Pipeline<R, W> {
     pub fn new(region: impl Into<Arc<Region>>) -> Self {
         let lasting = Lasting {
             region: region.into(),
+            split_off: None,
             now: 0,
             compacted: 0,
             id: 0,
@@ -365,6 +369,11 @@ impl<R, W> Pipeline<R, W> {
             reign.leave_locks(region, effects);
             reign.cut(&region.range(), effects);
         }
+    }
+
+    /// `child` is being split off. [`Self::on_region`] follows.
+    pub fn before_split(&mut self, child: Region) {
+        self.lasting.split_off = Some(Box::new(child));
     }
 
     /// The newest write in flight that a read of `range` at `revision` must wait for, if there is one (rule Q2).

@@ -101,6 +101,7 @@ impl RegionMachine for RegionPeer {
         if leading == Some(term) {
             self.load().lead(true, self.shared().now());
         }
+        self.on_leader_change(true);
         if self.is_damaged() {
             self.hand_over(term);
         }
@@ -113,6 +114,7 @@ impl RegionMachine for RegionPeer {
             pipeline.on_follower(term, leader, effects);
             pipeline.leading().is_some()
         });
+        self.on_leader_change(leader.is_some());
         if !leads {
             self.load().lead(false, self.shared().now());
         }
@@ -128,6 +130,11 @@ impl RegionMachine for RegionPeer {
                 }
             });
         }
+    }
+
+    fn on_handed_over(&self, term: Term, successor: Peer) {
+        // The successor holds the requests that are sent there until it serves.
+        self.on_follower(term, Some(successor));
     }
 
     fn on_damage(&self, why: &str) -> bool {
@@ -225,7 +232,7 @@ mod tests {
 
     use super::*;
     use crate::engine::{EVENTS, StoredKey};
-    use crate::tests::TestStore;
+    use crate::tests::{TestStore, until};
 
     /// Otherwise it would go on without the keys and leases of the region that it has absorbed.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -247,6 +254,7 @@ mod tests {
         let test_store = TestStore::open(1);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
         test_store.regions.publisher().serve(&test_store.regions);
+        until("it leads", async || region.leads()).await;
         let (following, begun) = (test_store.regions.publisher().connect(), Instant::now());
         for id in 1.. {
             let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });

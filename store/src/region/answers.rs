@@ -95,7 +95,8 @@ impl RegionPeer {
         if self.is_frozen() {
             return refusal(self.not_leader());
         }
-        let leader = self.handle.leader();
+        // After a transfer, the pipeline knows the successor before raft does.
+        let leader = self.handle.leader().or_else(|| self.pipeline.lock().leader().copied());
         refusal(Refusal { reason: Some(refused::Reason::NotLeader(NotLeader { leader })) })
     }
 

@@ -12,7 +12,7 @@
 //! serve while the pipeline does not. So the peer is marked as frozen or gone before the pipeline stops, and as serving after the pipeline
 //! has resumed. Waiting tasks are notified when both are done.
 
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
 use braid_store_core::pipeline::Pipeline;
 use tokio::sync::Notify;
@@ -25,11 +25,18 @@ const FROZEN: u8 = 1;
 const GONE: u8 = 2;
 /// The data could not be read. The peer refuses everything from then on.
 const DAMAGED: u8 = 4;
+/// The pipeline evaluates. Written under its lock.
+const LEADS: u8 = 8;
+
+/// For how long a peer that has lost its leader expects another one. After that, it is probably cut off, or there is no quorum.
+const LEADER_EXPECTED_MS: u64 = 1_000;
 
 #[derive(Default)]
 pub struct Life {
-    /// Which of the marks above are set: none for a peer that serves.
+    /// Which of the marks above are set.
     marks: AtomicU8,
+    /// Until when the peer expects a leader, if it knows none. 0 until it has known one: after a restart, the others already have one.
+    leader_expected_until_ms: AtomicU64,
     changed: Notify,
 }
 
@@ -77,6 +84,49 @@ impl RegionPeer {
     /// Whether its data could not be read.
     pub fn is_damaged(&self) -> bool {
         self.life.is(DAMAGED)
+    }
+
+    /// Whether the peer is about to serve or to know who does: an election is under way, or it leads and is frozen or has not applied its
+    /// first entry.
+    pub fn awaits_leader(&self) -> bool {
+        let marks = self.life.marks.load(Ordering::SeqCst);
+        if marks == LEADS || marks & (GONE | DAMAGED) != 0 || self.shared.log_hangs.load(Ordering::Relaxed) {
+            return false;
+        }
+        match self.handle.leader() {
+            Some(leader) => leader.id == self.handle.peer().id,
+            None => self.shared.now() < self.life.leader_expected_until_ms.load(Ordering::SeqCst),
+        }
+    }
+
+    /// Waits until `reached`, which is checked after each change of the leader, a thaw, and the peer's end.
+    pub async fn wait_until(&self, reached: impl Fn() -> bool) {
+        self.life.until(|_| reached()).await;
+    }
+
+    /// The region was just split off, and elects a leader at once.
+    pub fn expect_first_leader(&self) {
+        self.life.leader_expected_until_ms.store(self.shared.now() + LEADER_EXPECTED_MS, Ordering::SeqCst);
+    }
+
+    /// Wakes the requests that are held, after the pipeline has learned of a change of the leader.
+    pub fn on_leader_change(&self, is_known: bool) {
+        let until = &self.life.leader_expected_until_ms;
+        if is_known {
+            until.store(u64::MAX, Ordering::SeqCst);
+        } else {
+            until.fetch_min(self.shared.now() + LEADER_EXPECTED_MS, Ordering::SeqCst);
+        }
+        self.life.tell();
+    }
+
+    /// Publishes whether the pipeline evaluates, so that requests need not lock it to find out.
+    pub(super) fn mark_leading(&self, leads: bool) {
+        match (self.life.is(LEADS), leads) {
+            (false, true) => _ = self.life.begin(LEADS),
+            (true, false) => self.life.end(LEADS),
+            _ => {}
+        }
     }
 
     pub async fn destroyed(&self) {

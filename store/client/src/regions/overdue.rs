@@ -11,17 +11,17 @@ use std::time::Duration;
 use braid_proto::elections::plus_round_trips;
 use braid_proto::id::StoreId;
 use braid_proto::pb::refusal::Reason;
-use braid_proto::pb::{FrontierRequest, region_request, region_response};
+use braid_proto::pb::{FrontierRequest, RegionResponse, Unknown, region_request, region_response};
 use braid_world::sabotage;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::silent::Question;
-use super::{NoAnswer, RegionClient};
+use super::{NoAnswer, RegionClient, refusal_for};
 use crate::deadline::Timeouts;
 use crate::lost::lost;
 use crate::operation::rule;
-use crate::retry::Kind;
+use crate::retry::{CONNECTION_LOST, Kind};
 use crate::route::Route;
 use crate::stores::Word;
 
@@ -29,10 +29,13 @@ use crate::stores::Word;
 pub(super) const OVERDUE: Duration = Duration::from_secs(1);
 /// The shortest pause between two checks of one region.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
+/// For how many checks a write waits at a store that is silent and replaced: about a second. One that was only busy answers by then.
+const REPLACED_CHECKS_MAX: u32 = 3;
 
 impl RegionClient {
     /// Waits on for an answer of `store` after `word`. Returns [`Word::Silence`] only for a request that can be made again elsewhere: one
-    /// that may be repeated, a part of a restore, or one for a lock, whose transaction has other locks and can start again.
+    /// that may be repeated, a part of a restore, or one for a lock, whose transaction has other locks and can start again. Other
+    /// writes end as with a lost connection if their store stays silent after it was replaced.
     ///
     /// # Errors
     /// The request is for a lock, and its region is lost.
@@ -45,7 +48,7 @@ impl RegionClient {
     ) -> Result<Word, NoAnswer> {
         let (is_read, is_lock) = (question.kind == Kind::Read, matches!(question.op, region_request::Op::Lock(_)));
         let can_leave = is_read || is_lock || matches!(question.op, region_request::Op::Restore(_));
-        let (begun, mut was_replaced) = (Instant::now(), false);
+        let (begun, mut was_replaced, mut replaced_checks) = (Instant::now(), false, 0);
         loop {
             let answering = match word {
                 Word::Silence(rest) if !is_read => rest,
@@ -64,6 +67,11 @@ impl RegionClient {
             }
             if timeouts.is_over() {
                 return Ok(Word::Overdue(answering));
+            }
+            replaced_checks = if was_replaced && self.stores.is_silent(store) { replaced_checks + 1 } else { 0 };
+            if replaced_checks > REPLACED_CHECKS_MAX {
+                let unknown = refusal_for(Reason::Unknown(Unknown { why: CONNECTION_LOST.to_owned() }));
+                return Ok(Word::Answer(RegionResponse { result: Some(unknown), phases: None }));
             }
             if let Some(route) = route.filter(|_| is_lock && !was_replaced && self.stores.is_silent(store)) {
                 route.trouble.unanswered(now);
@@ -111,7 +119,7 @@ impl RegionClient {
             _ => false,
         };
         if has_moved && route.trouble.may_ask(Instant::now()) {
-            self.refresh(route, &route.range.start, timeouts).await;
+            drop(self.spawn_refresh(route, &route.range.start));
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A request that may be repeated is sent to another store at once, and the first answer counts: if the silent store is only busy, it has
 //! already done most of the work. A write cannot be sent elsewhere, and only its store can tell what has become of it. So it waits, as in
-//! etcd, and asks nobody.
+//! etcd, until shortly after that store is [replaced](super::overdue).
 
 use std::pin::pin;
 use std::time::Duration;

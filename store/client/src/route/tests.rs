@@ -53,6 +53,13 @@ fn a_split_replaces_the_parent_piece_by_piece() {
 }
 
 #[test]
+fn both_halves_of_a_split_inherit_the_leader() {
+    let mut table = check(&["r1 .. e1.1 s1,s2,s3 > s2"], &["r1 .. e1.1 s2"]);
+    table.learn_all(vec![region("r1 ..m e1.2 s1,s2,s3"), region("r2 m.. e1.2 s1,s2,s3")]);
+    assert_eq!(print(&table), "r1 ..m e1.2 s2\nr2 m.. e1.2 s2");
+}
+
+#[test]
 fn old_news_is_dropped() {
     let split = ["r1 ..m e1.2 s1,s2,s3 > s1", "r2 m.. e1.2 s1,s2,s3 > s1"];
     let parent = "!r1 .. e1.1 s1,s2,s3 > s3";
@@ -141,7 +148,7 @@ async fn waiting_ends_early_when_the_route_changes() {
         let route = Arc::clone(&route);
         async move {
             let begin = tokio::time::Instant::now();
-            route.wait(Duration::from_secs(60)).await;
+            _ = tokio::time::timeout(Duration::from_secs(60), route.changed()).await;
             begin.elapsed()
         }
     };

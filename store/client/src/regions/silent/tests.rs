@@ -187,6 +187,20 @@ async fn requests_leave_a_frozen_leader_and_a_write_on_its_way_ends_with_its_con
     assert!(matches!(ask(&regions, put()).await, Ok(region_response::Result::Put(_))));
 }
 
+#[tokio::test]
+async fn a_write_to_a_silent_and_replaced_leader_fails_before_its_connection_does() {
+    let (regions, heir) = led_by(&Frozen::default()).await;
+    heir.leads.store(true, Ordering::SeqCst);
+    let put = region_request::Op::Put(PutRequest::default());
+    // The stream lasts for ten seconds.
+    let timeouts = Timeouts::within(Duration::from_secs(9));
+    match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &put }, timeouts).await {
+        Err(NoAnswer::Failed(status)) => assert_eq!(status.message(), TIMEOUT_CONNECTION_LOST.message),
+        other => panic!("{other:?}"),
+    }
+    assert_eq!(heir.puts.load(Ordering::SeqCst), 0, "its outcome is unknown");
+}
+
 /// A store that was only busy has already done the read, so that is not repeated.
 #[tokio::test]
 async fn the_first_answer_of_a_store_that_was_busy_counts() {
