@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use braid_admin::stderr::with_causes;
+use braid_common::audit;
 use thiserror::Error;
 use tracing::{Level, Metadata, error};
 use tracing_subscriber::EnvFilter;
@@ -25,6 +26,7 @@ use crate::args::types::{LogFormat, LogOutput};
 use outlet::{Out, Outlet};
 use recent::RecentLog;
 
+pub mod audit_file;
 mod outlet;
 pub mod recent;
 mod repeats;
@@ -72,7 +74,7 @@ pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput], recent: Rece
 
 pub fn writes_to(path: &Path) -> bool {
     let files = FILES.get().filter(|files| !files.is_empty());
-    files.is_some_and(|files| path.canonicalize().is_ok_and(|path| files.contains(&path)))
+    audit_file::is_at(path) || files.is_some_and(|files| path.canonicalize().is_ok_and(|path| files.contains(&path)))
 }
 
 fn open(output: &LogOutput) -> Result<Out<Box<dyn Write + Send>>, LogError> {
@@ -89,6 +91,7 @@ fn open(output: &LogOutput) -> Result<Out<Box<dyn Write + Send>>, LogError> {
 
 /// Waits until everything logged so far has reached stderr, before the process ends.
 pub fn finish() {
+    audit_file::finish();
     OUTLET.drain();
 }
 
@@ -123,7 +126,7 @@ fn always(format: LogFormat, log: impl FnOnce()) {
     }
 }
 
-/// A bare level applies to braid's own lines. Libraries log from `warn` on.
+/// A bare level applies to braid's own lines. Libraries log from `warn` on. Audit records are logged at every level.
 ///
 /// After every unclean end, the library of the raft log warns that the last file ends in the middle of a record ("Corruption"). That is
 /// normal after a process was killed, and `braid-host` reports what it means.
@@ -141,7 +144,9 @@ fn filter(level: &str) -> Result<EnvFilter, LogError> {
         }
         _ => level,
     };
-    EnvFilter::try_new(directives).map_err(|error| LogError::Level(level.to_owned(), error.to_string()))
+    let filter =
+        EnvFilter::try_new(directives).map_err(|error| LogError::Level(level.to_owned(), error.to_string()))?;
+    Ok(filter.add_directive(format!("{}=info", audit::LOG_TARGET).parse().expect("a valid directive")))
 }
 
 #[derive(Clone, Copy)]
@@ -149,8 +154,8 @@ struct Lines;
 
 /// Receives one whole line.
 struct Line {
-    /// The place in the code that it comes from.
-    place: &'static str,
+    /// The place in the code that it comes from; `None` if its repetitions are kept.
+    place: Option<&'static str>,
     level: Level,
 }
 
@@ -158,18 +163,18 @@ impl MakeWriter<'_> for Lines {
     type Writer = Line;
 
     fn make_writer(&self) -> Line {
-        Line { place: "", level: Level::INFO }
+        Line { place: Some(""), level: Level::INFO }
     }
 
     fn make_writer_for(&self, event: &Metadata<'_>) -> Line {
-        Line { place: event.name(), level: *event.level() }
+        Line { place: (event.target() != audit::LOG_TARGET).then_some(event.name()), level: *event.level() }
     }
 }
 
 impl io::Write for Line {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         // At levels below `info`, nothing is suppressed.
-        let place = (self.level <= Level::INFO).then_some(self.place);
+        let place = self.place.filter(|_| self.level <= Level::INFO);
         OUTLET.put(place, line.to_vec());
         if self.level == Level::ERROR {
             OUTLET.drain();

@@ -43,6 +43,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
+use crate::audit;
 use config::AuthConfig;
 use passwords::Passwords;
 use tokens::{Refused, Tokens};
@@ -226,6 +227,7 @@ impl Auth {
     pub(crate) async fn check_password(&self, name: &str, password: String) -> Result<u64, Status> {
         let known =
             self.read(|book| book.user(name).map(|user| (user.no_password, user.password.clone(), book.revision())));
+        audit::login(known.is_some().then_some(name));
         let (no_password, hash, revision) = known.ok_or(error::AUTH_FAILED)?;
         if no_password {
             return Err(error::NO_PASSWORD_USER.into());
@@ -245,6 +247,7 @@ impl Auth {
 
     fn named(self: &Arc<Self>, name: Result<Option<Arc<str>>, Refused>) -> Result<Caller, Status> {
         let name = name.map_err(EtcdStatus::from)?;
+        audit::with(|record| record.remote.user.clone_from(&name));
         Ok(Caller(name.map(|name| AuthenticatedUser { auth: Arc::clone(self), name })))
     }
 
@@ -392,7 +395,7 @@ impl Caller {
         let needs = needs()?;
         let writing = needs.ranges.iter().any(|(access, _)| *access == Access::Write).then(|| self.writes()).flatten();
         let version = known.auth.version();
-        known.auth.may(&known.name, &needs.ranges)?;
+        known.auth.may(&known.name, &needs.ranges).inspect_err(|_| audit::denied(&needs.ranges))?;
         Ok(AllowedRequest(Some(Box::new(Allowed { known: known.clone(), needs, version, writing }))))
     }
 
@@ -477,7 +480,7 @@ impl AllowedRequest {
         if writing.is_some() || known.auth.version() == *version {
             return Ok(());
         }
-        known.auth.may(&known.name, &needs.ranges).map_err(Status::from)
+        known.auth.may(&known.name, &needs.ranges).inspect_err(|_| audit::denied(&needs.ranges)).map_err(Status::from)
     }
 }
 

@@ -34,6 +34,7 @@ use futures::stream::BoxStream;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
+use crate::audit;
 use crate::auth::{AllowedRequest, Caller, RightsAge};
 use crate::capabilities::GZIP;
 use crate::lease;
@@ -116,9 +117,11 @@ impl KvService {
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = self.shared.may_change(|| true, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
+        audit::write(|record| record.key("put", &put.key, b""));
         let attempt = |timeouts| put::put(&self.shared, put.clone(), timeouts);
         let mut answer = admitted.memory.write(&self.shared, timeouts, attempt).await?;
         admitted.finish();
+        audit::written(answer.header.as_ref());
         self.operations.add(Count::PUT);
         answer.header = self.shared.complete(answer.header);
         Ok(large::response(answer, Done::ResponsePut, true, self.shared.budget()))
@@ -138,10 +141,12 @@ impl KvService {
         let _asked = caller.asks(|| check::delete_range(delete).map(|()| Needs::delete_range(delete)))?;
         let _changing = self.shared.may_change(|| false, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
+        audit::write(|record| record.key("delete", &delete.key, &delete.range_end));
         let attempt = |timeouts| delete_range::delete_range(&self.shared, delete.clone(), timeouts);
         let mut answer = admitted.memory.write(&self.shared, timeouts, attempt).await?;
         admitted.finish();
         note::delete_response(&answer);
+        audit::written(answer.header.as_ref());
         self.operations.add(Count::DELETE);
         answer.header = self.shared.complete(answer.header);
         Ok(large::response(answer, Done::ResponseDeleteRange, true, self.shared.budget()))
@@ -163,11 +168,17 @@ impl KvService {
             false => None,
         };
         self.shared.watch_starts.wait_for_bounds().await;
+        if is_write {
+            audit::write(|record| audit::describe_txn(record, txn, None));
+        }
         let attempt = |timeouts| txn::txn(&self.shared, txn.clone(), timeouts);
         let mut answer = match is_write {
             true => admitted.memory.write(&self.shared, timeouts, attempt).await?,
             false => attempt(timeouts.reporting_shortage()).await?,
         };
+        if is_write {
+            audit::write(|record| audit::describe_txn(record, txn, Some(&answer)));
+        }
         asked.still_may()?;
         if asks_for_keys(txn) {
             forget_leases_in(txn, &mut answer);
@@ -260,8 +271,7 @@ impl Kv for KvService {
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        let timeouts = self.shared.timeouts(request.metadata());
-        self.shared.caller(&request, RightsAge::Newest, timeouts).await?.root()?;
+        let timeouts = self.shared.root(&request).await?;
         // Nobody has to wait for it, because it changes no key.
         drop(self.shared.may_change(|| false, timeouts).await?);
         let (metadata, _, request) = request.into_parts();

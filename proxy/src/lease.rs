@@ -40,6 +40,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::admission::Class;
+use crate::audit;
 use crate::auth::{Credentials, RightsAge};
 use crate::in_flight::too_many;
 use crate::shared::Shared;
@@ -85,13 +86,16 @@ impl Lease for LeaseService {
         let admitted = self.shared.admit(&mut request, Demand::of(Class::Write)).await?;
         let timeouts = admitted.timeouts.naming_lost();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        audit::with(|record| _ = record.text("lease", format!("{:016x}", request.get_ref().id)));
         let _writing = caller.writes();
         let reading = timeouts.reading(request.metadata());
         rights::may_all(&self.shared, &caller, Access::Write, &[request.get_ref().id], reading).await?;
         let timeouts = Timeouts { deadline: reading.renewed().deadline, ..timeouts };
         let _changing = self.shared.may_change(|| false, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
+        audit::write(|_| {});
         let revision = revoke(&self.shared, request.get_ref().id, timeouts).await?;
+        audit::write(|record| record.revision = Some(revision));
         admitted.finish();
         Ok(Response::new(LeaseRevokeResponse { header: self.shared.header(revision) }))
     }

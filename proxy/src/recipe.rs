@@ -39,6 +39,7 @@ use prost::Message as _;
 use tokio::sync::watch;
 use tonic::{Request, Status};
 
+use crate::audit::AuditContext;
 use crate::auth::{AllowedRequest, Caller, Credentials, RightsAge};
 use crate::kv::{range, txn};
 use crate::lease::{self, grant};
@@ -59,6 +60,7 @@ struct By {
     caller: Caller,
     /// The metadata `hasleader`.
     require_leader: bool,
+    audit: AuditContext,
 }
 
 /// What both services need.
@@ -95,7 +97,7 @@ impl Recipes {
         let timeouts = self.shared.timeouts(request.metadata());
         let (credentials, require_leader) = (Credentials::of(request), timeouts.require_leader);
         let caller = self.shared.auth.caller(&credentials, RightsAge::Newest, timeouts).await?;
-        Ok(By { credentials, caller, require_leader })
+        Ok(By { credentials, caller, require_leader, audit: AuditContext::current() })
     }
 
     /// Fails unless the caller may do this. If authentication was off when it started to wait, it is identified now.
@@ -122,7 +124,10 @@ impl Recipes {
         let _asked = self.ask(Needs::txn(&request), by).await?;
         let timeouts = self.timeouts(by);
         let _changing = self.shared.may_change(|| eval::Request::Txn(request.clone()).puts(), timeouts).await?;
-        txn::txn(&self.shared, request, timeouts).await
+        let audited = by.audit.begin_txn(&request);
+        let result = txn::txn(&self.shared, request, timeouts).await;
+        audited.end(&result);
+        result
     }
 
     async fn range(&self, request: RangeRequest, by: &By) -> Result<RangeResponse, Status> {

@@ -13,6 +13,7 @@ pub(crate) mod write_streak;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::audit::Audited;
 use braid_common::budget::{Budget, WaitQueue};
 use braid_placement_client::{Numbers, PlacementClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
@@ -22,6 +23,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use crate::admission::Admission;
+use crate::audit;
 use crate::auth::{Auth, Caller, Credentials, RightsAge, Shown};
 use crate::config::ProxyConfig;
 use crate::in_flight::InFlight;
@@ -140,9 +142,13 @@ impl Shared {
     ///
     /// # Errors
     /// Permission is denied, or the caller cannot be identified.
-    pub fn root<'a, T>(&'a self, request: &Request<T>) -> impl Future<Output = Result<Timeouts, Status>> + use<'a, T> {
+    pub fn root<'a, T: Audited>(
+        &'a self,
+        request: &Request<T>,
+    ) -> impl Future<Output = Result<Timeouts, Status>> + use<'a, T> {
         let timeouts = self.timeouts(request.metadata());
         let caller = self.caller(request, RightsAge::Newest, timeouts);
+        audit::request(request.get_ref());
         async move { caller.await?.root().map(|()| timeouts) }
     }
 
@@ -150,12 +156,13 @@ impl Shared {
     ///
     /// # Errors
     /// Permission is denied, or the caller cannot be identified.
-    pub fn administrator<'a, T>(
+    pub fn administrator<'a, T: Audited>(
         &'a self,
         request: &Request<T>,
     ) -> impl Future<Output = Result<Timeouts, Status>> + use<'a, T> {
         let timeouts = self.timeouts(request.metadata());
         let caller = self.caller(request, RightsAge::Newest, timeouts);
+        audit::request(request.get_ref());
         async move { caller.await?.administers().map(|()| timeouts) }
     }
 

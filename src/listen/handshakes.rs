@@ -4,10 +4,11 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use braid_tls::{Acceptor, Caller, Secured, Socket};
+use braid_common::audit::Remote;
+use braid_tls::{Acceptor, Caller, CommonName, Secured, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::JoinSet;
-use tokio_stream::Stream;
+use tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::server::Connected;
 
 use super::Incoming;
@@ -33,7 +34,9 @@ impl Stream for Handshakes {
             match self.under_way.poll_join_next(context) {
                 Poll::Ready(Some(Ok(Some(caller)))) => {
                     return Poll::Ready(Some(Ok(match caller {
-                        Caller::Secured(accepted) => ClusterStream::Tls(Box::new(accepted.stream)),
+                        Caller::Secured(accepted) => {
+                            ClusterStream::Tls(Box::new(accepted.stream), accepted.common_name)
+                        }
                         Caller::Plain(stream) => ClusterStream::Plain(stream),
                     })));
                 }
@@ -52,23 +55,34 @@ impl Stream for Handshakes {
     }
 }
 
+/// The connections of a port without TLS.
+pub(super) fn without_tls(incoming: Incoming) -> impl Stream<Item = io::Result<ClusterStream>> {
+    incoming.map(|socket| socket.map(ClusterStream::Plain))
+}
+
 /// A connection after its handshake, or one that needs none.
 pub enum ClusterStream {
-    Tls(Box<Secured>),
+    Tls(Box<Secured>, Option<CommonName>),
     Plain(Socket),
 }
 
 impl Connected for ClusterStream {
-    type ConnectInfo = ();
+    type ConnectInfo = Remote;
 
-    fn connect_info(&self) {}
+    fn connect_info(&self) -> Remote {
+        let (socket, name) = match self {
+            Self::Tls(stream, name) => (stream.get_ref().0.get_ref(), name.clone()),
+            Self::Plain(socket) => (socket, None),
+        };
+        Remote { address: socket.peer_name().into(), user: name.map(|name| name.0) }
+    }
 }
 
 /// Does the same with either kind.
 macro_rules! either {
     ($caller:expr, $stream:ident => $does:expr) => {
         match $caller {
-            ClusterStream::Tls($stream) => $does,
+            ClusterStream::Tls($stream, _) => $does,
             ClusterStream::Plain($stream) => $does,
         }
     };

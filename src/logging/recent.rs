@@ -1,7 +1,7 @@
 //! The newest log lines of the process, for `braid admin bundle`. They are kept without keys, values and secrets.
 //!
 //! Lines are built from the fields of events, because in a formatted line quotes no longer mark users' data. Levels below `info` are left
-//! out: they show whole messages.
+//! out: they show whole messages. So are audit records, which name users and keys.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write as _};
@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use braid_admin::redact::{self, HIDDEN};
 use braid_admin::table::plain;
+use braid_common::audit;
 use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -96,7 +97,7 @@ impl Lines {
 impl<S: Subscriber> Layer<S> for RecentLog {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let about = event.metadata();
-        if *about.level() <= Level::INFO {
+        if *about.level() <= Level::INFO && about.target() != audit::LOG_TARGET {
             let mut fields = Fields { secrets: &self.secrets, text: format!("{}:", about.target()) };
             event.record(&mut fields);
             self.add(about.name(), *about.level(), &fields.text);
@@ -138,6 +139,7 @@ mod tests {
         let log = RecentLog::new(&["sesame".to_owned()]);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(log.clone()), || {
             tracing::debug!("a whole message");
+            tracing::info!(target: audit::LOG_TARGET, "an audit record");
             tracing::warn!(target: "braid", store = 3, why = "no\nroom", key = "a", row = ?[1, 2], "sesame has {:?}", "b");
         });
         let text = log.newest(BYTES_MAX);

@@ -6,9 +6,11 @@ use braid_auth::{Access, Keys};
 use braid_proto::key::KeyRange;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tonic::Status;
 
 use super::tokens::Refused;
 use super::{Auth, Credentials, RightsAge};
+use crate::audit::AuditContext;
 use crate::user_range::user_range;
 
 // Clients compare these texts with etcd's errors as Go prints them, and create the watch again after the first two.
@@ -23,11 +25,12 @@ pub struct Viewer {
     credentials: Credentials,
     /// The user that created the last watch. Its token may expire while the watches continue.
     name: Mutex<Option<Arc<str>>>,
+    audit: AuditContext,
 }
 
 impl Viewer {
     pub fn new(auth: Arc<Auth>, credentials: Credentials) -> Self {
-        Self { auth, credentials, name: Mutex::default() }
+        Self { auth, credentials, name: Mutex::default(), audit: AuditContext::current() }
     }
 
     /// The user that created the last watch.
@@ -55,6 +58,10 @@ impl Viewer {
     /// # Errors
     /// The reason, in etcd's words.
     pub fn may_begin(&self, range: &KeyRange) -> Result<(), &'static str> {
+        self.check_new(range).inspect_err(|why| self.audit_denial(Some(range), why))
+    }
+
+    fn check_new(&self, range: &KeyRange) -> Result<(), &'static str> {
         let name = self.auth.name(&self.credentials, RightsAge::Known).map_err(|refused| match refused {
             Refused::Nobody => NOBODY,
             Refused::Invalid | Refused::NewKey => INVALID,
@@ -70,6 +77,10 @@ impl Viewer {
     /// # Errors
     /// The reason, in etcd's words.
     pub fn may_go_on(&self, range: Option<&KeyRange>) -> Result<(), &'static str> {
+        self.check_existing(range).inspect_err(|why| self.audit_denial(range, why))
+    }
+
+    fn check_existing(&self, range: Option<&KeyRange>) -> Result<(), &'static str> {
         if self.auth.is_off() {
             return Ok(());
         }
@@ -82,6 +93,18 @@ impl Viewer {
                 Err(_) => Err(NOBODY),
             },
         }
+    }
+
+    /// A denied watch needs its own record, because its stream continues.
+    fn audit_denial(&self, range: Option<&KeyRange>, why: &str) {
+        let Some(mut record) = self.audit.record() else { return };
+        if let Some(name) = self.name() {
+            record.remote.user = Some(name);
+        }
+        if let Some((key, range_end)) = range.map(user_range) {
+            record.key("read", &key, &range_end);
+        }
+        record.end(Some(&Status::permission_denied(why.split_once("desc = ").map_or(why, |(_, text)| text))));
     }
 
     fn may(&self, name: &str, range: &KeyRange) -> Result<(), &'static str> {

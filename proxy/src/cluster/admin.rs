@@ -7,6 +7,7 @@ use braid_proto::pb;
 use braid_proto::pb::admin_server::Admin;
 use tonic::{Code, Request, Response, Status};
 
+use crate::audit;
 use crate::auth::{Credentials, RightsAge};
 use crate::shared::Shared;
 use redact::Redact as _;
@@ -50,6 +51,12 @@ macro_rules! hand_on {
         caller.administers()?;
         let mut answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(no_hour)?;
         answer.redact(&caller);
+        Ok(Response::new(answer))
+    }};
+    (order: $self:ident, $request:ident, $method:ident) => {{
+        let timeouts = $self.shared.administrator(&$request).await?;
+        let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(refusal)?;
+        audit::with(|record| record.end_order(&answer.failed));
         Ok(Response::new(answer))
     }};
     ($kind:ident: $self:ident, $request:ident, $method:ident) => {{

@@ -6,6 +6,7 @@
 //! Before that, the [`guard`] refuses calls that a web page could make. Requests other than gRPC go through
 //! [`crate::config::origin_policy`]; calls in JSON come back here as gRPC ([`gateway`]).
 
+use std::borrow::Cow;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
+use braid_common::audit::{Record, Remote, has_file};
 use braid_common::budget;
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
@@ -34,6 +36,7 @@ use tonic::{Code, Status};
 use tower::BoxError;
 
 use crate::admission::{BACKLOG_SHARE, BURST, Class, PERIOD};
+use crate::audit;
 use crate::config::origin_policy::allow;
 use crate::console;
 use crate::gateway;
@@ -66,6 +69,8 @@ pub struct Front {
     turns: Arc<Semaphore>,
     /// The client's requests in progress. This and all further fields are about one connection.
     client: Arc<Client>,
+    /// The client's address, for audit records.
+    address: Arc<str>,
     /// `None` if calls are not recorded.
     meter: Option<Arc<ClientMeter>>,
     /// The user named in the client's certificate, if that is used for authentication.
@@ -109,7 +114,18 @@ impl Front {
         let turns = Arc::new(Semaphore::new(Handle::current().metrics().num_workers()));
         let (services, budget, next) =
             (Arc::new(Services { kv, lease, rest, shared }), Default::default(), Next::default());
-        Self { services, call_metrics, turns, client, meter: None, caller: None, is_secure: false, budget, next }
+        Self {
+            services,
+            call_metrics,
+            turns,
+            client,
+            address: Arc::default(),
+            meter: None,
+            caller: None,
+            is_secure: false,
+            budget,
+            next,
+        }
     }
 
     /// The turns of busy connections.
@@ -131,6 +147,7 @@ impl Front {
     pub fn for_client(&self, from: String) -> Self {
         let meter = self.services.shared.requests.meter(&from);
         Self {
+            address: from.as_str().into(),
             client: Client::new(&self.services.shared.config, self.services.shared.budget(), from),
             meter,
             ..self.clone()
@@ -187,10 +204,24 @@ impl Front {
             response: None,
         });
         let is_console = request.headers().contains_key(&console::MARKER);
+        let record = (has_file() || !counted.is_queued())
+            .then(|| self.begin_audit(&counted, request.uri().path(), request.headers()));
         let answer = self.services.call(request, counted.received(), !counted.streams());
         let recording = Recording::begin(self.meter.as_ref(), &counted, is_console);
         let call = Some(Call { counted, place: Some(place), slow: shared.config.slow_call });
-        FrontFuture { call, recording, origin, answer }
+        FrontFuture { call, recording, record, origin, answer }
+    }
+
+    fn begin_audit(&self, call: &call_metrics::Call, path: &str, headers: &HeaderMap) -> Box<Record> {
+        // Metrics do not name every method.
+        let method = match call.name().1 {
+            name if path.ends_with(name) => Cow::Borrowed(name),
+            _ => Cow::Owned(path.rsplit('/').next().unwrap_or_default().to_owned()),
+        };
+        // Long-lived streams identify their user only after the response has begun.
+        let user =
+            (has_file() && call.rests()).then(|| self.services.shared.auth.known_user(headers, self.caller.as_ref()));
+        Box::new(Record::new("client", method, Remote { address: Arc::clone(&self.address), user: user.flatten() }))
     }
 
     fn note_turned_away(&self, call: &call_metrics::Call, message: &str) {
@@ -381,6 +412,8 @@ pub struct FrontFuture {
     /// `None` for plain HTTP.
     call: Option<Call>,
     recording: Recording,
+    /// For the audit log.
+    record: Option<Box<Record>>,
     origin: Option<Origin>,
     answer: PendingResponse,
 }
@@ -395,7 +428,7 @@ struct Call {
 impl FrontFuture {
     /// A response that is not recorded.
     fn plain(call: Option<Call>, answer: PendingResponse) -> Self {
-        Self { call, recording: Recording::default(), origin: None, answer }
+        Self { call, recording: Recording::default(), record: None, origin: None, answer }
     }
 
     /// Refuses `request` with `response`.
@@ -430,9 +463,9 @@ impl Future for FrontFuture {
     type Output = Result<Response<Body>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { call, recording, origin, answer } = &mut *self;
-        let mut answer =
-            large::written(ready!(recording.enter(|| Origin::enter(origin, || answer.as_mut().poll(context))))?);
+        let Self { call, recording, record, origin, answer } = &mut *self;
+        let poll = || audit::enter(record, || answer.as_mut().poll(context));
+        let mut answer = large::written(ready!(recording.enter(|| Origin::enter(origin, poll)))?);
         if let Some(origin) = origin
             && let Some(response) = origin.response.take()
         {
@@ -450,6 +483,9 @@ impl Future for FrontFuture {
         let code = end(answer.headers_mut());
         let status = code.and_then(|_| Status::from_header_map(answer.headers()));
         self.recording.end(&counted, code.unwrap_or(Code::Ok), status.as_ref().map_or("", Status::message));
+        if let Some(record) = self.record.take() {
+            answer = audit::end(record, answer, counted.streams());
+        }
         match code {
             Some(code) => counted.end(code),
             None if counted.streams() => {

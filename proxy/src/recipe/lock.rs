@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::place::Place;
 use super::{By, Recipes};
+use crate::audit;
 use crate::kv::delete_range;
 use crate::requests::note;
 
@@ -36,7 +37,9 @@ impl Lock for LockService {
         let delete = DeleteRangeRequest { key: request.into_inner().key, ..DeleteRangeRequest::default() };
         let _asked = self.0.ask(Needs::delete_range(&delete), &by).await?;
         let _changing = self.0.shared.may_change(|| false, timeouts).await?;
+        audit::write(|record| record.key("delete", &delete.key, b""));
         let answer = delete_range::delete_range(&self.0.shared, delete, timeouts).await?;
+        audit::written(answer.header.as_ref());
         Ok(Response::new(UnlockResponse { header: self.0.shared.complete(answer.header) }))
     }
 }

@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 use tonic::Status;
 
 use super::{By, Recipes, created_at, first, found, get, op, own_key, prefix};
+use crate::audit::{self, AuditContext};
 use crate::in_flight::too_many;
 use crate::kv::txn;
 
@@ -33,6 +34,7 @@ pub struct Place {
     put: i64,
     /// Whether it was first when the key was put.
     pub is_first: bool,
+    audit: AuditContext,
 }
 
 impl Place {
@@ -45,6 +47,7 @@ impl Place {
         value: Bytes,
         by: &By,
     ) -> Result<(Self, Option<ResponseHeader>), Status> {
+        audit::with(|record| _ = record.text("name", name));
         let lease = recipes.lease(lease, by).await?;
         let (recipes, prefix, by) = (Arc::clone(recipes), prefix(name), by.clone());
         // Counted in addition to its request, which ends when the caller goes away, while this goes on.
@@ -86,6 +89,7 @@ impl Place {
         let own = own.ok_or_else(|| Status::internal("braid: a key that was just put does not exist"))?;
         let place = Self {
             recipes,
+            audit: by.audit.clone(),
             created: own.create_revision,
             put: own.mod_revision,
             is_first: first.is_none_or(|first| first.create_revision == own.create_revision),
@@ -132,7 +136,7 @@ impl Place {
             success: vec![op(request_op::Request::RequestDeleteRange(delete))],
             failure: Vec::new(),
         };
-        Withdrawal { recipes: Arc::clone(&self.recipes), request: Some(request) }
+        Withdrawal { recipes: Arc::clone(&self.recipes), request: Some(request), audit: self.audit.clone() }
     }
 }
 
@@ -141,6 +145,7 @@ pub struct Withdrawal {
     recipes: Arc<Recipes>,
     /// `None` if there is nothing to give up.
     request: Option<TxnRequest>,
+    audit: AuditContext,
 }
 
 impl Withdrawal {
@@ -151,7 +156,7 @@ impl Withdrawal {
     /// Gives the place up now, as far as possible. If it fails, the key ends with its lease.
     pub async fn now(mut self) {
         if let Some(request) = self.request.take() {
-            take_back(&self.recipes, request).await;
+            take_back(&self.recipes, request, &self.audit).await;
         }
     }
 }
@@ -161,17 +166,20 @@ impl Drop for Withdrawal {
         let Some(request) = self.request.take() else { return };
         // Without a runtime, the process is about to end.
         if let Ok(runtime) = Handle::try_current() {
-            let recipes = Arc::clone(&self.recipes);
-            runtime.spawn(async move { take_back(&recipes, request).await });
+            let (recipes, audit) = (Arc::clone(&self.recipes), self.audit.clone());
+            runtime.spawn(async move { take_back(&recipes, request, &audit).await });
         }
     }
 }
 
-async fn take_back(recipes: &Recipes, request: TxnRequest) {
+async fn take_back(recipes: &Recipes, request: TxnRequest, audit: &AuditContext) {
     let timeouts = Timeouts::within(recipes.shared.config.request_timeout);
     let taken = async {
         let _changing = recipes.shared.may_change(|| false, timeouts).await?;
-        txn::txn(&recipes.shared, request, timeouts).await
+        let audited = audit.begin_txn(&request);
+        let result = txn::txn(&recipes.shared, request, timeouts).await;
+        audited.end(&result);
+        result
     };
     if let Err(why) = taken.await {
         tracing::debug!(%why, "cannot delete the key of a disconnected client; it will expire with its lease");

@@ -1,0 +1,282 @@
+//! Audit records: who did what, from where, and with which result (`docs/operations/audit.md`).
+//!
+//! A [`Record`] is filled in while its call runs, and written when it is dropped, so that abandoned calls are recorded too. Its [`Kind`] and
+//! result decide whether it goes to the process's log, to the audit file, or nowhere. Fields are copied from requests one by one
+//! ([`Audited`]), which keeps values and passwords out.
+
+use std::borrow::Cow;
+use std::fmt::{Display, Write as _};
+use std::sync::{Arc, OnceLock};
+
+use braid_proto::error;
+use tonic::{Code, Status};
+
+mod requests;
+
+pub use requests::Audited;
+
+/// The target of audit records in the process's log.
+pub const LOG_TARGET: &str = "braid::audit";
+/// Longer names and keys are cut.
+const TEXT_BYTES_MAX: usize = 1_024;
+/// A record whose list of keys has reached this size takes no more of them.
+const KEYS_BYTES_MAX: usize = 256 << 10;
+
+static FILE: OnceLock<File> = OnceLock::new();
+
+/// The audit file of the process.
+pub struct File {
+    /// Queues the members of a JSON object, without braces. Must not block.
+    pub append: fn(Kind, &str),
+    /// `--audit-writes`.
+    pub has_writes: bool,
+}
+
+/// Sends all further records to `file`. Call it once.
+pub fn install(file: File) {
+    assert!(FILE.set(file).is_ok(), "a process has one audit file");
+}
+
+/// Whether the process has an audit file.
+#[inline]
+pub fn has_file() -> bool {
+    FILE.get().is_some()
+}
+
+/// Whether writes to keys are recorded.
+#[inline]
+pub fn has_writes() -> bool {
+    FILE.get().is_some_and(|file| file.has_writes)
+}
+
+/// Where a call is recorded. A denied call of any kind goes only to the file, because anyone can cause those.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Kind {
+    /// Nowhere.
+    #[default]
+    Query,
+    /// In the file: a login or a write.
+    Access,
+    /// In the file and the log: an administrative change, a backup or a restore.
+    Admin,
+}
+
+/// The other end of a connection. Requests on the peer port have it as an extension.
+#[derive(Clone, Debug, Default)]
+pub struct Remote {
+    pub address: Arc<str>,
+    /// On the peer port, the common name of the certificate.
+    pub user: Option<Arc<str>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Started,
+    Ok,
+    Denied,
+    Failed,
+    Unknown,
+}
+
+impl Outcome {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Started => "started",
+            Self::Ok => "ok",
+            Self::Denied => "denied",
+            Self::Failed => "failed",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// The record of one call. Dropping it writes it.
+#[derive(Debug)]
+pub struct Record {
+    pub kind: Kind,
+    pub remote: Remote,
+    /// The revision in the response to a write.
+    pub revision: Option<i64>,
+    port: &'static str,
+    method: Cow<'static, str>,
+    /// The members of a JSON object.
+    object: String,
+    /// The elements of a JSON array.
+    keys: String,
+    keys_omitted: usize,
+    outcome: Outcome,
+    error: String,
+}
+
+impl Record {
+    /// A query with an unknown result. `port` is `client` or `peer`.
+    pub fn new(port: &'static str, method: Cow<'static, str>, remote: Remote) -> Self {
+        Self {
+            kind: Kind::Query,
+            remote,
+            revision: None,
+            port,
+            method,
+            object: String::new(),
+            keys: String::new(),
+            keys_omitted: 0,
+            outcome: Outcome::Unknown,
+            error: String::new(),
+        }
+    }
+
+    /// A new record with the same method and caller.
+    pub fn fork(&self) -> Self {
+        Self::new(self.port, self.method.clone(), self.remote.clone())
+    }
+
+    pub fn method(&self) -> &str {
+        &self.method
+    }
+
+    /// Adds a name or key to the object of the call.
+    pub fn text(&mut self, name: &'static str, text: impl AsRef<[u8]>) -> &mut Self {
+        push_member(&mut self.object, name, text.as_ref());
+        self
+    }
+
+    /// Adds a number or flag. It becomes a string, because many JSON readers round large numbers.
+    pub fn display(&mut self, name: &'static str, value: impl Display) -> &mut Self {
+        self.text(name, value.to_string())
+    }
+
+    /// Adds an operation on a key or range.
+    pub fn key(&mut self, op: &'static str, key: &[u8], range_end: &[u8]) {
+        if self.keys.len() >= KEYS_BYTES_MAX {
+            self.keys_omitted += 1;
+            return;
+        }
+        let opening = if self.keys.is_empty() { "{" } else { ",{" };
+        self.keys.reserve(32 + key.len().min(TEXT_BYTES_MAX));
+        self.keys.extend([opening, "\"op\":\"", op, "\""]);
+        push_member(&mut self.keys, "key", key);
+        if !range_end.is_empty() {
+            push_member(&mut self.keys, "range_end", range_end);
+        }
+        self.keys.push('}');
+    }
+
+    pub fn clear_keys(&mut self) {
+        self.keys.clear();
+        self.keys_omitted = 0;
+    }
+
+    /// Writes an additional record now, for a stream that may run for hours.
+    pub fn write_start(&self) {
+        self.write(Outcome::Started);
+    }
+
+    /// Sets the result from the field `failed` of an admin response, which is empty after a success.
+    pub fn end_order(&mut self, failed: &str) {
+        self.outcome = if failed.is_empty() { Outcome::Ok } else { Outcome::Failed };
+        failed.clone_into(&mut self.error);
+    }
+
+    /// Sets the result from the call's error, if it has none yet.
+    pub fn end(&mut self, error: Option<&Status>) {
+        if self.outcome != Outcome::Unknown {
+            return;
+        }
+        let Some(status) = error.filter(|status| status.code() != Code::Ok) else {
+            self.outcome = Outcome::Ok;
+            return;
+        };
+        let message = status.message();
+        let denials = [error::USER_EMPTY, error::AUTH_FAILED, error::AUTH_OLD_REVISION, error::NO_PASSWORD_USER];
+        // Except in calls about users, the user that is not found is the one in the caller's certificate.
+        let is_stranger = message == error::USER_NOT_FOUND.message && !self.method.starts_with("User");
+        self.outcome = match status.code() {
+            Code::PermissionDenied | Code::Unauthenticated => Outcome::Denied,
+            _ if is_stranger || denials.iter().any(|denial| denial.message == message) => Outcome::Denied,
+            Code::Cancelled | Code::DeadlineExceeded | Code::Unavailable | Code::Unknown | Code::Internal => {
+                Outcome::Unknown
+            }
+            _ => Outcome::Failed,
+        };
+        // etcd's texts are fixed. Others could quote the request.
+        self.error = message.strip_prefix("etcdserver: ").map_or_else(|| format!("{:?}", status.code()), str::to_owned);
+    }
+
+    /// The members of its JSON object, as printable ASCII.
+    pub fn to_json(&self) -> String {
+        self.json(self.outcome)
+    }
+
+    fn json(&self, outcome: Outcome) -> String {
+        let mut json = String::with_capacity(192 + self.object.len() + self.keys.len());
+        push_member(&mut json, "user", self.user().as_bytes());
+        push_member(&mut json, "address", self.remote.address.as_bytes());
+        json.extend([",\"port\":\"", self.port, "\""]);
+        push_member(&mut json, "method", self.method.as_bytes());
+        json.extend([",\"result\":\"", outcome.name(), "\""]);
+        if !self.error.is_empty() {
+            push_member(&mut json, "error", self.error.as_bytes());
+        }
+        // Writing to a String cannot fail.
+        if let Some(revision) = self.revision {
+            _ = write!(json, ",\"revision\":{revision}");
+        }
+        if !self.object.is_empty() {
+            json.extend([",\"object\":{", self.object.as_str(), "}"]);
+        }
+        if !self.keys.is_empty() {
+            json.extend([",\"keys\":[", self.keys.as_str(), "]"]);
+        }
+        if self.keys_omitted > 0 {
+            _ = write!(json, ",\"keys_omitted\":{}", self.keys_omitted);
+        }
+        json
+    }
+
+    fn user(&self) -> &str {
+        self.remote.user.as_deref().unwrap_or_default()
+    }
+
+    fn write(&self, outcome: Outcome) {
+        let kind = if outcome == Outcome::Denied { Kind::Access } else { self.kind };
+        if kind == Kind::Admin {
+            let (user, address, method) = (self.user(), &*self.remote.address, self.method());
+            let (port, result, object) = (self.port, outcome.name(), format!("{{{}}}", self.object));
+            let why = (!self.error.is_empty()).then_some(self.error.as_str());
+            tracing::info!(target: LOG_TARGET, user = user, address, port, method, result, why, %object, "administrative request");
+        }
+        if kind != Kind::Query
+            && let Some(file) = FILE.get()
+        {
+            (file.append)(kind, &self.json(outcome));
+        }
+    }
+}
+
+impl Drop for Record {
+    fn drop(&mut self) {
+        self.write(self.outcome);
+    }
+}
+
+/// Appends `"name":"text"`. In the decoded string, backslashes and all bytes but printable ASCII read `\xNN`, and a cut text ends in `\...`.
+fn push_member(json: &mut String, name: &str, text: &[u8]) {
+    let opening = if json.is_empty() { "\"" } else { ",\"" };
+    json.extend([opening, name, "\":\""]);
+    let kept = &text[..text.len().min(TEXT_BYTES_MAX)];
+    let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
+    match std::str::from_utf8(kept) {
+        Ok(plain) if plain.bytes().all(is_plain) => json.push_str(plain),
+        _ => {
+            let hex = |digit: u8| char::from(b"0123456789abcdef"[usize::from(digit)]);
+            for &byte in kept {
+                match byte {
+                    b'"' => json.push_str("\\\""),
+                    _ if is_plain(byte) => json.push(char::from(byte)),
+                    _ => json.extend(['\\', '\\', 'x', hex(byte >> 4), hex(byte & 0xf)]),
+                }
+            }
+        }
+    }
+    json.push_str(if kept.len() < text.len() { "\\\\...\"" } else { "\"" });
+}

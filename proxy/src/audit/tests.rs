@@ -1,0 +1,89 @@
+//! The contents of audit records.
+
+use braid_common::audit::Remote;
+use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, ResponseOp};
+use braid_scripts::dice::Dice;
+use serde_json::{Value, json};
+
+use super::*;
+
+fn new_record() -> Record {
+    Record::new("client", "Txn".into(), Remote::default())
+}
+
+fn parsed(record: &Record) -> Value {
+    let members = record.to_json();
+    assert!(members.bytes().all(|byte| matches!(byte, b' '..=b'~')), "{members:?}");
+    serde_json::from_str(&format!("{{{members}}}")).expect("JSON")
+}
+
+fn unescaped(text: &Value) -> Vec<u8> {
+    let mut parts = text.as_str().expect("a string").split("\\x");
+    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
+    for part in parts {
+        let (hex, rest) = part.split_at(2);
+        bytes.push(u8::from_str_radix(hex, 16).expect("two digits"));
+        bytes.extend(rest.bytes());
+    }
+    bytes
+}
+
+#[test]
+fn no_name_or_key_forges_an_audit_line() {
+    let pieces =
+        ["\n", "\r", "\"", "\\", "\\x0a", "\\u0022", "\u{2028}", "\x1b[2K", "\"}\n{\"", "\",\"result\":\"ok", "a"];
+    for seed in 0..1_000 {
+        let mut dice = Dice::new(seed);
+        let name: String = (0..dice.roll(8)).map(|_| dice.choose(&pieces)).collect();
+        let length = dice.roll(8);
+        let key = [dice.bytes(length), dice.choose(&pieces).as_bytes().to_vec()].concat();
+        let remote = Remote { address: name.as_str().into(), user: Some(name.as_str().into()) };
+        let mut record = Record::new("client", name.clone().into(), remote);
+        record.text("role", &name).key("delete", &key, &key);
+        let line = parsed(&record);
+        assert_eq!(line.as_object().expect("an object").len(), 7, "seed {seed}");
+        assert_eq!(line["result"], "unknown", "seed {seed}");
+        for text in [&line["user"], &line["address"], &line["method"], &line["object"]["role"]] {
+            assert_eq!(unescaped(text), name.as_bytes(), "seed {seed}");
+        }
+        for field in ["key", "range_end"] {
+            assert_eq!(unescaped(&line["keys"][0][field]), key, "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn oversized_audit_record_is_cut_and_says_so() {
+    let mut record = new_record();
+    (0..1_000).for_each(|_| record.key("put", &[b'k'; 2_000], b""));
+    let line = parsed(&record);
+    assert_eq!(line["keys"][0]["key"], "k".repeat(1_024) + "\\...");
+    assert_eq!(line["keys_omitted"], 1_000 - line["keys"].as_array().expect("keys").len());
+}
+
+#[test]
+fn timeout_is_audited_as_unknown() {
+    for (error, result) in [(error::TIMEOUT, "unknown"), (error::NO_SPACE, "failed"), (error::USER_EMPTY, "denied")] {
+        let mut record = new_record();
+        record.end(Some(&Status::from(error)));
+        assert_eq!(parsed(&record)["result"], result);
+    }
+}
+
+#[test]
+fn audited_txn_lists_the_writes_that_ran() {
+    let op = |request| RequestOp { request: Some(request) };
+    let put = |key: &'static str| op(Request::RequestPut(PutRequest { key: key.into(), ..PutRequest::default() }));
+    let inner = TxnRequest { compare: Vec::new(), success: vec![put("b")], failure: vec![put("c")] };
+    let success = vec![put("a"), op(Request::RequestTxn(inner))];
+    let txn = TxnRequest { compare: Vec::new(), success, failure: vec![put("d")] };
+    let mut record = new_record();
+    describe_txn(&mut record, &txn, None);
+    assert_eq!(parsed(&record)["keys"].as_array().map(Vec::len), Some(4));
+
+    let failed = ResponseOp { response: Some(Response::ResponseTxn(TxnResponse::default())) };
+    let response = TxnResponse { header: None, succeeded: true, responses: vec![ResponseOp::default(), failed] };
+    describe_txn(&mut record, &txn, Some(&response));
+    assert_eq!(parsed(&record)["keys"], json!([{"op": "put", "key": "a"}, {"op": "put", "key": "c"}]));
+}

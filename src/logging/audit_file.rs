@@ -1,0 +1,269 @@
+//! The file of `--audit-log`.
+//!
+//! 1. Requests append their lines to a bounded buffer. They wake no thread, and never wait for the disk.
+//! 2. A thread writes the buffer at a fixed interval. It reopens the path if the file was renamed or deleted.
+//! 3. Lines that the buffer or the file does not accept are counted, and reported in the file once it accepts lines again.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::mpsc::{self, SyncSender};
+use std::time::Duration;
+use std::{mem, thread};
+
+use anyhow::{Context as _, Result, ensure};
+use braid_common::audit::{self, Kind};
+use braid_world::world;
+use metrics::Counter;
+use parking_lot::Mutex;
+use tokio::signal::unix::{SignalKind, signal};
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
+
+/// A crash loses the records of this long.
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+/// About 40,000 puts.
+const QUEUE_BYTES_MAX: usize = 8 << 20;
+/// Additional space for administrative records, so that a flood of writes or denials cannot displace them.
+const ADMIN_RESERVE_BYTES: usize = 1 << 20;
+/// Time for logrotate to create the new file and set its owner, after it has renamed the old one.
+const ROTATION_PAUSE: Duration = Duration::from_millis(50);
+/// How long a process that ends waits for the last lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+static LOG: OnceLock<AuditLog> = OnceLock::new();
+
+struct AuditLog {
+    path: PathBuf,
+    queue: Mutex<Queue>,
+    /// Has the thread write at once, and then drop the sender that it has received.
+    flushes: SyncSender<SyncSender<()>>,
+}
+
+/// Opens the audit file, if there is one. Call it once, in a runtime, after metrics have started.
+pub fn start(path: Option<&Path>, has_writes: bool) -> Result<()> {
+    let Some(path) = path else {
+        ensure!(!has_writes, "--audit-writes requires --audit-log");
+        return Ok(());
+    };
+    let mut output = Output::open(path).with_context(|| format!("--audit-log: cannot write to {}", path.display()))?;
+    // Rotation scripts commonly send SIGHUP, which would end the process. The handler outlives its stream.
+    drop(signal(SignalKind::hangup()).context("cannot install signal handlers")?);
+    let queue = Mutex::new(Queue::new(metrics::counter!("braid_audit_records_dropped_total")));
+    let (flushes, requested) = mpsc::sync_channel::<SyncSender<()>>(1);
+    let log = LOG.get_or_init(|| AuditLog { path: path.to_owned(), queue, flushes });
+    let write = move || {
+        let mut batch = String::new();
+        loop {
+            let _flush = requested.recv_timeout(WRITE_INTERVAL);
+            output.flush(&log.queue, &mut batch);
+        }
+    };
+    thread::Builder::new().name("audit".to_owned()).spawn(write).context("cannot start the audit log's thread")?;
+    audit::install(audit::File { append, has_writes });
+    Ok(())
+}
+
+/// Waits until the queued lines are written, but only for a moment.
+pub(super) fn finish() {
+    let (flush, done) = mpsc::sync_channel(1);
+    if LOG.get().is_some_and(|log| log.flushes.try_send(flush).is_ok()) {
+        _ = done.recv_timeout(FLUSH_TIMEOUT);
+    }
+}
+
+/// Whether `path` is the audit file.
+pub(super) fn is_at(path: &Path) -> bool {
+    let own = LOG.get().and_then(|log| log.path.canonicalize().ok());
+    own.is_some() && own == path.canonicalize().ok()
+}
+
+fn append(kind: Kind, members: &str) {
+    if let Some(log) = LOG.get() {
+        log.queue.lock().push(kind, members);
+    }
+}
+
+struct Queue {
+    lines: String,
+    clock: Clock,
+    /// Dropped records that the file does not report yet.
+    dropped: u64,
+    dropped_total: Counter,
+}
+
+impl Queue {
+    fn new(dropped_total: Counter) -> Self {
+        Self { lines: String::new(), clock: Clock::default(), dropped: 0, dropped_total }
+    }
+
+    fn push(&mut self, kind: Kind, members: &str) {
+        let reserve = if kind == Kind::Admin { ADMIN_RESERVE_BYTES } else { 0 };
+        if self.lines.len() + members.len() > QUEUE_BYTES_MAX + reserve {
+            return self.count_dropped(1);
+        }
+        self.lines.extend(["{\"time\":\"", self.clock.now(), "\",", members, "}\n"]);
+    }
+
+    fn count_dropped(&mut self, records: u64) {
+        self.dropped += records;
+        self.dropped_total.increment(records);
+    }
+}
+
+/// Formats the time at most once per millisecond.
+#[derive(Default)]
+struct Clock {
+    unix_ms: u64,
+    text: String,
+}
+
+impl Clock {
+    fn now(&mut self) -> &str {
+        let unix_ms = world::unix_ms();
+        if mem::replace(&mut self.unix_ms, unix_ms) != unix_ms {
+            self.text.clear();
+            // Writing to a String cannot fail.
+            _ = SystemTime.format_time(&mut Writer::new(&mut self.text));
+        }
+        &self.text
+    }
+}
+
+struct Output {
+    path: PathBuf,
+    file: File,
+    /// Whether the last write failed. Only the first failure is logged.
+    has_failed: bool,
+}
+
+impl Output {
+    fn open(path: &Path) -> io::Result<Self> {
+        let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+        Ok(Self { path: path.to_owned(), file, has_failed: false })
+    }
+
+    /// Writes what is queued. `batch` is an empty buffer, which is exchanged with the queue's.
+    fn flush(&mut self, queue: &Mutex<Queue>, batch: &mut String) {
+        let dropped = {
+            let mut queue = queue.lock();
+            mem::swap(&mut queue.lines, batch);
+            queue.dropped
+        };
+        if batch.is_empty() && dropped == 0 {
+            return;
+        }
+        let mut unwritten = batch.as_bytes();
+        let result = self.write(&mut unwritten, dropped);
+        match &result {
+            Ok(()) => queue.lock().dropped -= dropped,
+            Err(error) => {
+                let lines = unwritten.iter().filter(|byte| **byte == b'\n').count();
+                queue.lock().count_dropped(lines as u64);
+                if !self.has_failed {
+                    tracing::warn!(path = %self.path.display(), %error, "cannot write the audit log; dropping records");
+                }
+            }
+        }
+        self.has_failed = result.is_err();
+        batch.clear();
+    }
+
+    /// Writes `lines`, and then reports `dropped`. Leaves in `lines` what the file has not accepted.
+    fn write(&mut self, lines: &mut &[u8], dropped: u64) -> io::Result<()> {
+        let open = self.file.metadata()?;
+        if !fs::metadata(&self.path).is_ok_and(|named| (named.dev(), named.ino()) == (open.dev(), open.ino())) {
+            thread::sleep(ROTATION_PAUSE);
+            self.file = Self::open(&self.path)?.file;
+        }
+        if self.ends_in_partial_line() {
+            self.file.write_all(b"\n")?;
+        }
+        while !lines.is_empty() {
+            match self.file.write(lines) {
+                Ok(0) => return Err(ErrorKind::WriteZero.into()),
+                Ok(written) => *lines = &lines[written..],
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if dropped > 0 {
+            let line = format!("{{\"time\":\"{}\",\"dropped\":{dropped}}}\n", Clock::default().now());
+            self.file.write_all(line.as_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// A full disk or a crash can leave one. Asks the file, because it may have been truncated since.
+    fn ends_in_partial_line(&self) -> bool {
+        let length = self.file.metadata().ok().filter(fs::Metadata::is_file).map_or(0, |file| file.len());
+        let mut last = [0];
+        length > 0
+            && File::open(&self.path).and_then(|file| file.read_exact_at(&mut last, length - 1)).is_ok()
+            && last[0] != b'\n'
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use super::*;
+
+    /// The lines of a file, without their times.
+    fn lines(path: &Path) -> Vec<String> {
+        let text = fs::read_to_string(path).unwrap();
+        text.lines().map(|line| line.split_once("Z\",").map_or(line, |(_, rest)| rest).to_owned()).collect()
+    }
+
+    fn write(output: &mut Output, queue: &Mutex<Queue>, members: &str) {
+        queue.lock().push(Kind::Admin, members);
+        output.flush(queue, &mut String::new());
+    }
+
+    #[test]
+    fn audit_file_follows_rename_create_and_copytruncate() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, old) = (dir.path().join("audit"), dir.path().join("audit.1"));
+        let (mut output, queue) = (Output::open(&path).unwrap(), Mutex::new(Queue::new(Counter::noop())));
+        write(&mut output, &queue, "a");
+        fs::rename(&path, &old).unwrap();
+        write(&mut output, &queue, "b");
+        assert_eq!([lines(&old), lines(&path)], [["a}"], ["b}"]]);
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+
+        fs::rename(&path, &old).unwrap();
+        fs::write(&path, "partial").unwrap();
+        write(&mut output, &queue, "c");
+        assert_eq!(lines(&path), ["partial", "c}"]);
+
+        fs::write(&path, "").unwrap();
+        write(&mut output, &queue, "d");
+        assert_eq!(lines(&path), ["d}"]);
+        assert!(fs::read(&path).unwrap().starts_with(b"{"), "no hole");
+    }
+
+    #[test]
+    fn dropped_audit_records_are_counted_in_metric_and_file() {
+        let (dir, total) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+        let path = dir.path().join("audit");
+        let mut output = Output::open(&path).unwrap();
+        let queue = Mutex::new(Queue::new(Counter::from_arc(Arc::clone(&total))));
+        // The disk blocks, so nothing empties the queue.
+        queue.lock().push(Kind::Access, &"x".repeat(QUEUE_BYTES_MAX));
+        queue.lock().push(Kind::Access, "dropped");
+        queue.lock().push(Kind::Admin, "in the reserve");
+        assert_eq!(total.load(Ordering::Relaxed), 1);
+
+        let writable = mem::replace(&mut output.file, File::open(&path).unwrap());
+        write(&mut output, &queue, "rejected");
+        output.file = writable;
+        write(&mut output, &queue, "a");
+        write(&mut output, &queue, "b");
+        assert_eq!(lines(&path), ["a}", "\"dropped\":4}", "b}"]);
+        assert_eq!(total.load(Ordering::Relaxed), 4);
+    }
+}
