@@ -74,7 +74,7 @@ pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput], recent: Rece
 
 pub fn writes_to(path: &Path) -> bool {
     let files = FILES.get().filter(|files| !files.is_empty());
-    audit_file::is_at(path) || files.is_some_and(|files| path.canonicalize().is_ok_and(|path| files.contains(&path)))
+    files.is_some_and(|files| path.canonicalize().is_ok_and(|path| files.contains(&path)))
 }
 
 fn open(output: &LogOutput) -> Result<Out<Box<dyn Write + Send>>, LogError> {

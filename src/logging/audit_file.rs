@@ -36,7 +36,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 static LOG: OnceLock<AuditLog> = OnceLock::new();
 
 struct AuditLog {
-    path: PathBuf,
     queue: Mutex<Queue>,
     /// Has the thread write at once, and then drop the sender that it has received.
     flushes: SyncSender<SyncSender<()>>,
@@ -53,7 +52,7 @@ pub fn start(path: Option<&Path>, has_writes: bool) -> Result<()> {
     drop(signal(SignalKind::hangup()).context("cannot install signal handlers")?);
     let queue = Mutex::new(Queue::new(metrics::counter!("braid_audit_records_dropped_total")));
     let (flushes, requested) = mpsc::sync_channel::<SyncSender<()>>(1);
-    let log = LOG.get_or_init(|| AuditLog { path: path.to_owned(), queue, flushes });
+    let log = LOG.get_or_init(|| AuditLog { queue, flushes });
     let write = move || {
         let mut batch = String::new();
         loop {
@@ -72,12 +71,6 @@ pub(super) fn finish() {
     if LOG.get().is_some_and(|log| log.flushes.try_send(flush).is_ok()) {
         _ = done.recv_timeout(FLUSH_TIMEOUT);
     }
-}
-
-/// Whether `path` is the audit file.
-pub(super) fn is_at(path: &Path) -> bool {
-    let own = LOG.get().and_then(|log| log.path.canonicalize().ok());
-    own.is_some() && own == path.canonicalize().ok()
 }
 
 fn append(kind: Kind, members: &str) {
