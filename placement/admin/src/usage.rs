@@ -1,0 +1,349 @@
+//! `braid admin usage`: keys and bytes by prefix, like `du`.
+//!
+//! Keys are counted by a skip scan with the user's own permissions: read a page of keys, have the stores count the rest of the last key's
+//! prefix from their stored counts, and continue behind that prefix. Pages grow while there is little to skip, as in a flat directory.
+//! The pages are not of one revision, so no compaction can fail them.
+//!
+//! `--bytes` reads all versions at one revision instead, as a backup does.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, ensure};
+use braid_command::client::{Client, Denied, Session, User};
+use braid_command::key_text::escape;
+use braid_command::progress;
+use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
+use braid_proto::key::prefix_end;
+use braid_proto::pb::archival_client::ArchivalClient;
+use braid_proto::pb::{KeepHistoryRequest, KeyVersion, ReadVersionsRequest};
+use bytes::Bytes;
+use serde::Serialize;
+use tonic::Status;
+
+use crate::answer::Answer;
+use crate::args::WayArgs;
+use crate::args::usage::UsageArgs;
+use crate::connection::{CONNECT_TIMEOUT, KEEPALIVE};
+use crate::table::{Table, size};
+
+/// Further prefixes are only part of the total.
+const PREFIXES_MAX: usize = 10_000;
+const PAGE_KEYS_MIN: i64 = 16;
+const PAGE_KEYS_MAX: i64 = 4_096;
+
+#[derive(Serialize)]
+pub struct UsageReport {
+    /// The largest first. No key is in two of them.
+    prefixes: Vec<PrefixUsage>,
+    /// Prefixes beyond `--limit`.
+    omitted: usize,
+    /// Whether there are more than [`PREFIXES_MAX`].
+    truncated: bool,
+    total: Usage,
+}
+
+#[derive(Serialize)]
+struct PrefixUsage {
+    prefix: String,
+    /// Only the keys directly under it, because its children are listed separately.
+    direct: bool,
+    #[serde(flatten)]
+    usage: Usage,
+}
+
+#[derive(Clone, Copy, Default, Serialize)]
+struct Usage {
+    keys: u64,
+    #[serde(flatten)]
+    sizes: Option<Sizes>,
+}
+
+/// Uncompressed keys and values of one replica.
+#[derive(Clone, Copy, Default, Serialize)]
+struct Sizes {
+    live_bytes: u64,
+    history_bytes: u64,
+    /// Old values and deletes that are not compacted.
+    history_versions: u64,
+}
+
+pub async fn run(way: &WayArgs, args: &UsageArgs) -> Result<UsageReport> {
+    let prefix = args.prefix.as_ref().map(|key| key.0.clone()).unwrap_or_default();
+    let rights = match (args.bytes, prefix.is_empty()) {
+        (true, _) => "the role root".to_owned(),
+        (false, true) => "read permission on all keys, or on a PREFIX that you specify".to_owned(),
+        (false, false) => format!("read permission on the prefix {}", escape(&prefix)),
+    };
+    let client = Client::open(&way.endpoints, &way.security, User { rights, ..way.user() }, |endpoint| {
+        let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(way.timeout());
+        endpoint.connect_timeout(CONNECT_TIMEOUT.min(way.timeout()))
+    })?;
+    let mut tally = Tally { prefix, depth: args.depth, ..Tally::default() };
+    match args.bytes {
+        true => measure(&mut tally, &client, way).await?,
+        false => count(&mut tally, |request| range(&client, way, request)).await?,
+    }
+    Ok(tally.into_report(args.limit.map_or(usize::MAX, |limit| limit as usize)))
+}
+
+/// Makes a call at any endpoint that responds within `--command-timeout`.
+async fn ask<T, F>(client: &Client, way: &WayArgs, call: impl Fn(Session) -> F) -> Result<T>
+where
+    F: Future<Output = Result<T, Status>>,
+{
+    let response = client.ask_any(way.timeout(), false, call).await;
+    response.map_err(|failures| {
+        let errors = failures.iter().map(|(url, status)| client.explain(url, status));
+        errors.max_by_key(anyhow::Error::is::<Denied>).expect("there is an endpoint")
+    })
+}
+
+async fn range(client: &Client, way: &WayArgs, request: RangeRequest) -> Result<RangeResponse> {
+    let request = &request;
+    let response = ask(client, way, |session| async move {
+        let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        kv.range(session.request(request.clone())).await
+    });
+    Ok(response.await?.into_inner())
+}
+
+async fn count<F>(tally: &mut Tally, range: impl Fn(RangeRequest) -> F) -> Result<()>
+where
+    F: Future<Output = Result<RangeResponse>>,
+{
+    let bar = progress::items("counting keys", None);
+    let ((mut key, end), mut limit) = (tally.range(), PAGE_KEYS_MIN);
+    loop {
+        let request = RangeRequest { key, range_end: end.clone(), limit, keys_only: true, ..RangeRequest::default() };
+        let page = range(request).await?;
+        for kv in &page.kvs {
+            tally.add(&kv.key, |usage| usage.keys += 1);
+        }
+        bar.set_position(tally.total.keys);
+        let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(()) };
+        key = [&last.key[..], &[0]].concat().into();
+        limit = (4 * limit).min(PAGE_KEYS_MAX);
+        if tally.truncated {
+            tally.total.keys += page.count as u64 - page.kvs.len() as u64;
+            return Ok(());
+        }
+        let (prefix, false) = tally.prefix_of(&last.key) else { continue };
+        let behind = prefix_end(prefix);
+        let request = RangeRequest { key, range_end: behind.clone(), count_only: true, ..RangeRequest::default() };
+        let skipped = range(request).await?.count;
+        tally.add(&last.key, |usage| usage.keys += skipped as u64);
+        if behind == end {
+            return Ok(());
+        }
+        key = behind;
+        if skipped > PAGE_KEYS_MAX / 4 {
+            limit = PAGE_KEYS_MIN;
+        }
+    }
+}
+
+async fn measure(tally: &mut Tally, client: &Client, way: &WayArgs) -> Result<()> {
+    let (start, end) = tally.range();
+    // Finds an endpoint that responds. The streams have no deadline.
+    range(client, way, RangeRequest { key: start.clone(), count_only: true, ..RangeRequest::default() }).await?;
+    let explain = |status: Status| client.explain(client.url(), &status);
+    let session = client.session().await.map_err(explain)?;
+    let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+    // Stores keep the revision while this stream is open.
+    let mut hold =
+        archival.keep_history(session.request(KeepHistoryRequest::default())).await.map_err(explain)?.into_inner();
+    let held = hold.message().await.map_err(explain)?.context("the server closed the stream; try again")?;
+    let request = ReadVersionsRequest { revision: held.revision, start, end, ordered: true, block_compacted: None };
+    let mut pages = archival.read_versions(session.request(request)).await.map_err(explain)?.into_inner();
+    let (bar, mut floor) = (progress::bytes("reading keys", None), None);
+    tally.total.sizes = Some(Sizes::default());
+    while let Some(page) = pages.message().await.map_err(explain)? {
+        floor = floor.max(page.floor);
+        for version in &page.versions {
+            tally.add_version(version, held.compacted);
+        }
+        bar.set_position(tally.total.bytes());
+    }
+    let floor = floor.context("the response was truncated; try again")?;
+    ensure!(floor <= held.revision, "the scan was overtaken by a compaction; try again");
+    Ok(())
+}
+
+#[derive(Default)]
+struct Tally {
+    prefix: Bytes,
+    depth: u8,
+    prefixes: BTreeMap<Vec<u8>, Usage>,
+    truncated: bool,
+    total: Usage,
+}
+
+impl Tally {
+    /// All keys with the prefix, as etcd's API takes them.
+    fn range(&self) -> (Bytes, Bytes) {
+        let start = if self.prefix.is_empty() { Bytes::from_static(&[0]) } else { self.prefix.clone() };
+        (start, prefix_end(&self.prefix))
+    }
+
+    /// The prefix under which `key` is listed, and whether that has fewer levels than requested. A leading slash ends no level.
+    fn prefix_of<'k>(&self, key: &'k [u8]) -> (&'k [u8], bool) {
+        let mut length = self.prefix.len().min(key.len());
+        for _ in 0..self.depth {
+            match key.iter().skip(length + 1).position(|byte| *byte == b'/') {
+                Some(at) => length += at + 2,
+                None => return (&key[..length], true),
+            }
+        }
+        (&key[..length], false)
+    }
+
+    fn add(&mut self, key: &[u8], update: impl Fn(&mut Usage)) {
+        update(&mut self.total);
+        let (prefix, _) = self.prefix_of(key);
+        if let Some(usage) = self.prefixes.get_mut(prefix) {
+            update(usage);
+        } else if self.prefixes.len() < PREFIXES_MAX {
+            update(self.prefixes.entry(prefix.to_vec()).or_default());
+        } else {
+            self.truncated = true;
+        }
+    }
+
+    fn add_version(&mut self, version: &KeyVersion, compacted: i64) {
+        let Some(kv) = &version.kv else { return };
+        let ended = if version.deleted { kv.mod_revision } else { version.until };
+        // Stores drop compacted history in the background.
+        if ended != 0 && ended <= compacted {
+            return;
+        }
+        let bytes = (kv.key.len() + kv.value.len()) as u64;
+        self.add(&kv.key, |usage| {
+            let sizes = usage.sizes.get_or_insert_default();
+            if ended == 0 {
+                usage.keys += 1;
+                sizes.live_bytes += bytes;
+            } else {
+                sizes.history_versions += 1;
+                sizes.history_bytes += bytes;
+            }
+        });
+    }
+
+    fn into_report(self, limit: usize) -> UsageReport {
+        let mut prefixes = Vec::new();
+        for (prefix, usage) in &self.prefixes {
+            prefixes.push(PrefixUsage { prefix: escape(prefix), direct: self.prefix_of(prefix).1, usage: *usage });
+        }
+        prefixes.sort_by_key(|row| Reverse((row.usage.bytes(), row.usage.keys)));
+        let omitted = prefixes.len().saturating_sub(limit);
+        prefixes.truncate(limit);
+        UsageReport { prefixes, omitted, truncated: self.truncated, total: self.total }
+    }
+}
+
+impl Usage {
+    fn bytes(&self) -> u64 {
+        self.sizes.map_or(0, |sizes| sizes.live_bytes + sizes.history_bytes)
+    }
+
+    fn cells(&self, name: String) -> Vec<String> {
+        let mut cells = vec![name, self.keys.to_string()];
+        if let Some(sizes) = self.sizes {
+            cells.extend([size(sizes.live_bytes), size(sizes.history_bytes), sizes.history_versions.to_string()]);
+        }
+        cells
+    }
+}
+
+impl Answer for UsageReport {
+    fn text(&self) -> String {
+        let total = self.total.cells("(total)".to_owned());
+        let mut table = Table::new(&["PREFIX", "KEYS", "LIVE", "HISTORY", "OLD VERSIONS"][..total.len()]);
+        for PrefixUsage { prefix, direct, usage } in &self.prefixes {
+            table.row(usage.cells(match (*direct, prefix.is_empty()) {
+                (true, true) => "(direct)".to_owned(),
+                (true, false) => format!("{prefix} (direct)"),
+                (false, _) => prefix.clone(),
+            }));
+        }
+        table.row(total);
+        let mut text = table.to_string();
+        if self.omitted > 0 {
+            text += &format!("{} more not shown; see --limit\n", self.omitted);
+        }
+        if self.truncated {
+            text += &format!(
+                "stopped after {PREFIXES_MAX} prefixes, so only the total is complete; specify a longer PREFIX or a lower --depth\n"
+            );
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use braid_proto::etcd::mvccpb::KeyValue;
+
+    use super::*;
+
+    /// The report, the number of calls, and the number of keys that they returned.
+    async fn scan(mut keys: Vec<Bytes>, prefix: &'static [u8], depth: u8) -> (UsageReport, usize, usize) {
+        keys.sort();
+        let (calls, returned) = (Cell::new(0), Cell::new(0));
+        let range = |request: RangeRequest| {
+            let end = keys.partition_point(|key| request.range_end[..] == [0] || *key < request.range_end);
+            let found = &keys[keys.partition_point(|key| *key < request.key)..end];
+            let page = found.iter().take(request.limit as usize);
+            let kvs: Vec<_> = page.map(|key| KeyValue { key: key.clone(), ..KeyValue::default() }).collect();
+            calls.set(calls.get() + 1);
+            returned.set(returned.get() + kvs.len());
+            let (count, more) = (found.len() as i64, found.len() > kvs.len());
+            std::future::ready(anyhow::Ok(RangeResponse { kvs, count, more, ..RangeResponse::default() }))
+        };
+        let mut tally = Tally { prefix: prefix.into(), depth, ..Tally::default() };
+        count(&mut tally, range).await.unwrap();
+        (tally.into_report(usize::MAX), calls.get(), returned.get())
+    }
+
+    fn keys(name: impl Fn(usize) -> String) -> Vec<Bytes> {
+        (0..20_000).map(|number| name(number).into()).collect()
+    }
+
+    fn rows(report: &UsageReport) -> Vec<(&str, bool, u64)> {
+        report.prefixes.iter().map(|row| (row.prefix.as_str(), row.direct, row.usage.keys)).collect()
+    }
+
+    #[tokio::test]
+    async fn usage_skips_the_keys_of_large_prefixes() {
+        let (report, calls, returned) = scan(keys(|number| format!("/{}/{number}", number % 10)), b"", 1).await;
+        assert_eq!((rows(&report)[9], report.total.keys, calls, returned), (("/9/", false, 2_000), 20_000, 21, 160));
+        let (report, calls, _) = scan(keys(|number| number.to_string()), b"", 0).await;
+        assert_eq!((report.total.keys, calls), (20_000, 2));
+    }
+
+    #[tokio::test]
+    async fn usage_pages_through_a_flat_directory() {
+        let (report, calls, _) = scan(keys(|number| format!("/a/{number}")), b"/a/", 1).await;
+        assert_eq!((rows(&report), calls), (vec![("/a/", true, 20_000)], 9));
+    }
+
+    #[tokio::test]
+    async fn usage_of_too_many_prefixes_has_a_complete_total() {
+        let (report, ..) = scan(keys(|number| format!("{number}/k")), b"", 1).await;
+        assert_eq!((report.truncated, report.prefixes.len(), report.total.keys), (true, PREFIXES_MAX, 20_000));
+    }
+
+    #[tokio::test]
+    async fn usage_lists_the_largest_first_and_escapes_binary_keys() {
+        let keys: [&[u8]; 5] = [b"/a/b/c/d", b"/a/k", b"top", b"\xff/\x1b\n/", b"\xff/\x1b\n/k"];
+        let (report, ..) = scan(keys.map(Bytes::from_static).to_vec(), b"", 2).await;
+        assert_eq!(
+            rows(&report),
+            [(r"\xff/\x1b\x0a/", false, 2), ("", true, 1), ("/a/", true, 1), ("/a/b/", false, 1)]
+        );
+    }
+}
