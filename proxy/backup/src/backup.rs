@@ -77,6 +77,11 @@ pub fn say(line: impl std::fmt::Display) {
     }
 }
 
+/// The same for a warning.
+pub fn warn(line: impl std::fmt::Display) {
+    _ = writeln!(io::stderr(), "warning: {line}");
+}
+
 /// Prints a line of what the command was run for. If the disk is full, the command has failed.
 pub fn print(line: impl std::fmt::Display) -> Result<()> {
     screen::write(&format!("{line}\n"))

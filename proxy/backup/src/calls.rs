@@ -1,15 +1,19 @@
-//! Calls of etcd's API that backups and migrations share.
+//! Calls that backups, restores and migrations share.
 
 use anyhow::Result;
 use braid_command::client::{Client, Session};
 use braid_proto::admin::HELD_HISTORY;
 use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{
-    HashKvRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    HashKvRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+    WatchResponse,
 };
+use braid_proto::pb::restoration_client::RestorationClient;
+use braid_proto::pb::{RestorePart, RestoreStep, RestoredLease};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
@@ -69,6 +73,39 @@ pub async fn hash(client: &Client, revision: i64) -> Result<Option<u32>> {
         }
     });
     asked.await
+}
+
+/// Grants a lease, unless it exists.
+pub async fn grant_lease(client: &Client, id: i64, ttl: i64) -> Result<()> {
+    let granted = client.ask(async |session| {
+        let request = LeaseGrantRequest { id, ttl };
+        match LeaseClient::new(session.channel.clone()).lease_grant(session.request(request)).await {
+            Err(status) if status.message() != error::LEASE_EXISTS.message => Err(status),
+            _ => Ok(()),
+        }
+    });
+    granted.await
+}
+
+/// A lease with its full TTL, and with its `keys` if requested. `None` if it has ended.
+pub async fn look_up_lease(client: &Client, id: i64, keys: bool) -> Result<Option<RestoredLease>> {
+    let asked = client.ask(async |session| {
+        let mut lessor = LeaseClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        let request = LeaseTimeToLiveRequest { id, keys };
+        let answer = lessor.lease_time_to_live(session.request(request)).await?.into_inner();
+        let lease = RestoredLease { id, ttl: answer.granted_ttl, keys: answer.keys };
+        Ok((answer.granted_ttl > 0).then_some(lease))
+    });
+    asked.await
+}
+
+/// Sends one step of a restore in a separate call. Returns the newest revision that reads see after it.
+pub async fn one_step(session: &Session, part: RestorePart) -> Result<i64, Status> {
+    let step = futures::stream::iter([RestoreStep { part: Some(part), again: true }]);
+    let mut client = RestorationClient::new(session.channel.clone());
+    let mut answers = client.restore_steps(session.request(step)).await?.into_inner();
+    let done = answers.message().await?.ok_or_else(|| Status::unavailable("the stream was closed"))?;
+    Ok(done.revision)
 }
 
 /// Whether a watch was ended for its user's rights or token. It then ends as compacted, but can be resumed.

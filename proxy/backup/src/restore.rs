@@ -79,11 +79,7 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
         _ = writeln!(io::stderr(), "warning: {warning}");
     }
     let summary = scan.summary;
-    let highest = match &*source {
-        Source::Own(past, _) if args.bump_revision > 0 => past.highest_revision().await?,
-        _ => summary.revision,
-    };
-    let end = end(args, &summary, highest)?;
+    let end = end(args, &summary, source.bumped_revision(summary.revision, args.full_bump()).await?)?;
     let begun = target.begin(false).await?;
     target.load(&source, &mut scan, begun).await.context(UNFINISHED)?;
     let done = target.finish(scan, end).await.context(UNFINISHED)?;
@@ -106,13 +102,10 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
     Ok(())
 }
 
-/// The revision at which the cluster continues. `highest` may be far above the restored one: recoveries and restores skip revisions too.
-fn end(args: &RestoreArgs, summary: &Summary, highest: i64) -> Result<RestoreEnd> {
-    let bump = i64::try_from(args.bump_revision).unwrap_or(i64::MAX);
-    let revision = highest.checked_add(bump).filter(|revision| *revision < 1 << 61);
-    let revision = revision.with_context(|| format!("--bump-revision {bump} is too large"))?;
+/// How a restore ends whose cluster continues at `revision`.
+fn end(args: &RestoreArgs, summary: &Summary, revision: i64) -> Result<RestoreEnd> {
     let mark = marks_compacted(args);
-    if mark && bump == 0 {
+    if mark && args.full_bump() == 0 {
         bail!("--mark-compacted needs --bump-revision: otherwise, watches could start only at the newest revision");
     }
     let compacted = if mark { revision } else { summary.compacted_when_restored() };
@@ -121,5 +114,5 @@ fn end(args: &RestoreArgs, summary: &Summary, highest: i64) -> Result<RestoreEnd
 }
 
 fn marks_compacted(args: &RestoreArgs) -> bool {
-    args.mark_compacted.unwrap_or(args.bump_revision > 0)
+    args.mark_compacted.unwrap_or(args.full_bump() > 0)
 }

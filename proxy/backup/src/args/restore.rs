@@ -35,7 +35,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "ID", value_parser = cluster)]
     pub cluster: Option<u64>,
 
-    /// Overwrite keys with this prefix in a live cluster with their backed-up values; keys with a lease are skipped
+    /// Overwrite keys with this prefix in a live cluster with their backed-up values; see --with-leases and --bump-revision
     #[arg(long, value_name = "KEY", group = "keys", conflicts_with_all = ["from", "to"])]
     pub prefix: Option<Key>,
 
@@ -46,6 +46,14 @@ pub struct RestoreArgs {
     /// Like --prefix, for the range that ends at this key (exclusive); can be combined with --from
     #[arg(long, value_name = "KEY", group = "keys")]
     pub to: Option<Key>,
+
+    /// With --prefix: replace that prefix with this one
+    #[arg(long = "as", value_name = "KEY", requires = "prefix", conflicts_with_all = ["from", "to", "branch", "mark_compacted"])]
+    pub new_prefix: Option<Key>,
+
+    /// With --prefix: also restore keys with a lease, and grant those leases with their ids and full TTLs
+    #[arg(long, requires = "keys")]
+    pub with_leases: bool,
 
     /// With --prefix: delete keys that did not exist at the restored revision
     #[arg(long, requires = "keys")]
@@ -67,9 +75,10 @@ pub struct RestoreArgs {
     #[arg(long)]
     pub skip_hash_check: bool,
 
-    /// Start this many revisions above all backups, so that no revision is reused; 0 starts at the restored revision
-    #[arg(long, value_name = "COUNT", default_value_t = 1_000_000_000)]
-    pub bump_revision: u64,
+    /// Continue at least this many revisions above all backups, so that no revision is reused; 0 skips none. Specify it to import another
+    /// cluster's keys [default: 1000000000; with --prefix, --from or --to: 0]
+    #[arg(long, value_name = "COUNT")]
+    pub bump_revision: Option<u64>,
 
     /// Cancel watches on earlier revisions with "compacted", so that clients relist; the default if the revision is bumped
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
@@ -83,12 +92,20 @@ impl RestoreArgs {
         match (key(&self.prefix), key(&self.from), key(&self.to)) {
             (None, None, None) => None,
             (None, from, to) => Some((from.unwrap_or_default(), to.unwrap_or_default())),
-            (Some(prefix), ..) => {
-                let end = prefix_end(&prefix);
-                Some((prefix, if end[..] == [0] { Bytes::new() } else { end }))
-            }
+            (Some(prefix), ..) => Some(prefix_range(prefix)),
         }
     }
+
+    /// `--bump-revision` for a new cluster.
+    pub(crate) fn full_bump(&self) -> u64 {
+        self.bump_revision.unwrap_or(1_000_000_000)
+    }
+}
+
+/// The keys with `prefix`, as in [`RestoreArgs::keys`].
+pub(crate) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
+    let end = prefix_end(&prefix);
+    (prefix, if end[..] == [0] { Bytes::new() } else { end })
 }
 
 /// Length of a time up to its minutes.

@@ -35,7 +35,7 @@ pub struct Others {
     /// Leases that are restored even without keys.
     leases: BTreeSet<i64>,
     /// The TTLs of those, and of others around the moment.
-    ttls: BTreeMap<i64, i64>,
+    pub ttls: BTreeMap<i64, i64>,
 }
 
 /// One reading in a backup.

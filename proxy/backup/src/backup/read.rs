@@ -205,7 +205,8 @@ impl Past {
     }
 }
 
-fn copied(mut change: RestoredChange) -> RestoredChange {
+/// Detaches a change from the block or response that it would otherwise keep in memory.
+pub fn copied(mut change: RestoredChange) -> RestoredChange {
     if let Some(kv) = &mut change.kv {
         (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::copy_from_slice(&kv.value));
     }

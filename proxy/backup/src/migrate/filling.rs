@@ -10,6 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::interruption::Interruption;
+pub use crate::calls::one_step;
 use crate::restore::parts::Parts;
 
 /// Maximum number of steps in progress.
@@ -62,15 +63,6 @@ impl Filling {
         answer.ok_or_else(|| Status::unavailable("the stream was closed"))?;
         Ok(self.under_way.pop_front().unwrap_or_default())
     }
-}
-
-/// Sends one step in a separate call. Returns the newest revision that reads see after it.
-pub async fn one_step(session: &Session, part: RestorePart) -> Result<i64, Status> {
-    let step = futures::stream::iter([RestoreStep { part: Some(part), again: true }]);
-    let mut client = RestorationClient::new(session.channel.clone());
-    let mut answers = client.restore_steps(session.request(step)).await?.into_inner();
-    let done = answers.message().await?.ok_or_else(|| Status::unavailable("the stream was closed"))?;
-    Ok(done.revision)
 }
 
 /// Groups transactions into steps, each with the revision up to which the data is complete after it.

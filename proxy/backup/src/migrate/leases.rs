@@ -6,14 +6,14 @@ use anyhow::{Context as _, Result, bail};
 use braid_command::client::Client;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
-use braid_proto::etcd::etcdserverpb::{
-    LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-};
+use braid_proto::etcd::etcdserverpb::{LeaseLeasesRequest, LeaseRevokeRequest};
 use braid_proto::pb::RestoredLease;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use super::claim;
 use super::sides::{self, NEW, OLD, Sides};
+pub use crate::calls::grant_lease as grant;
+use crate::calls::look_up_lease;
 
 /// Leases that are queried or changed in parallel.
 const AT_ONCE: usize = 32;
@@ -77,18 +77,6 @@ pub async fn ids(client: &Client) -> Result<BTreeSet<i64>> {
     asked.await
 }
 
-/// Grants a lease, unless it exists.
-pub async fn grant(client: &Client, id: i64, ttl: i64) -> Result<()> {
-    let granted = client.ask(async |session| {
-        let request = LeaseGrantRequest { id, ttl };
-        match LeaseClient::new(session.channel.clone()).lease_grant(session.request(request)).await {
-            Err(status) if status.message() != error::LEASE_EXISTS.message => Err(status),
-            _ => Ok(()),
-        }
-    });
-    granted.await
-}
-
 /// Revokes a lease, if it exists.
 pub async fn revoke(client: &Client, id: i64) -> Result<()> {
     let revoked = client.ask(async |session| {
@@ -103,21 +91,10 @@ pub async fn revoke(client: &Client, id: i64) -> Result<()> {
 
 /// The full TTL of a lease in seconds. `None` if it has ended.
 pub async fn ttl(client: &Client, id: i64) -> Result<Option<i64>> {
-    Ok(look_up(client, id, false).await?.map(|lease| lease.ttl))
+    Ok(look_up_lease(client, id, false).await?.map(|lease| lease.ttl))
 }
 
 /// A lease with its full TTL and its keys. `None` if it has ended.
 async fn one(client: &Client, id: i64) -> Result<Option<RestoredLease>> {
-    look_up(client, id, true).await
-}
-
-async fn look_up(client: &Client, id: i64, keys: bool) -> Result<Option<RestoredLease>> {
-    let asked = client.ask(async |session| {
-        let mut lessor = LeaseClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        let request = LeaseTimeToLiveRequest { id, keys };
-        let answer = lessor.lease_time_to_live(session.request(request)).await?.into_inner();
-        let lease = RestoredLease { id, ttl: answer.granted_ttl, keys: answer.keys };
-        Ok((answer.granted_ttl > 0).then_some(lease))
-    });
-    asked.await
+    look_up_lease(client, id, true).await
 }

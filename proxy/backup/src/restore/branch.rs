@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub async fn run(program: &dyn Program, mut args: RestoreArgs, source: Arc<Source>, url: Url) -> Result<()> {
     let folder = tempfile::tempdir()?;
     // No client has seen revisions of this cluster before, so it can keep those of the backup.
-    args.bump_revision = 0;
+    args.bump_revision = Some(0);
     args.connection.endpoints = vec![Target::Url(url.clone())];
     let filled = async {
         // It listens before it is ready, and answers once it is.

@@ -1,5 +1,6 @@
 //! The backup to restore: a file in etcd's format, or a folder or bucket written by `braid backup`.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
@@ -10,7 +11,7 @@ use braid_archive::manifest::{Part, hex, unhex};
 use braid_archive::name::shown;
 use braid_archive::order::{Order, Version, key_of};
 use braid_command::progress;
-use braid_proto::pb::{RestorePart, RestoreProgress, RestoredChange, RestoredTxn};
+use braid_proto::pb::{RestorePart, RestoreProgress, RestoredTxn};
 use braid_proto::text::counted;
 use braid_snapshot::saved::Saved;
 use bytes::Bytes;
@@ -21,7 +22,8 @@ use super::parts::Parts;
 use crate::args::restore::RestoreArgs;
 use crate::backup::moment::Others;
 use crate::backup::place::{Place, dest_around};
-use crate::backup::read::{Past, Target};
+use crate::backup::read::{Past, Target, copied};
+use crate::backup::warn;
 use crate::sort::{SNAPSHOT_RUN_BYTES, Sorter, Versions};
 
 /// Receives parts, until it fails.
@@ -33,6 +35,17 @@ pub struct LoadTask {
     pub start: Bytes,
     /// Empty for a file in etcd's format, which is a single task.
     files: Vec<Part>,
+}
+
+/// What a backup has of a key range.
+pub struct SortedRange {
+    /// In [`Order::Key`]. Older versions of a key may be missing.
+    pub versions: Versions,
+    pub count: u64,
+    /// The revision of the whole backup.
+    pub revision: i64,
+    /// Seconds, by lease id.
+    pub ttls: BTreeMap<i64, i64>,
 }
 
 /// A backup.
@@ -53,6 +66,9 @@ impl Source {
             (None, None) => Target::Newest,
         };
         if args.backup.starts_with("s3://") || path.is_dir() {
+            if args.skip_hash_check {
+                warn("--skip-hash-check has no effect on backups made by braid backup");
+            }
             let past = Past::find(Place::open(&args.backup, false)?, args.cluster, target).await;
             let past = match dest_around(&args.backup) {
                 Some(dest) => past
@@ -66,7 +82,8 @@ impl Source {
                 past.revision,
                 counted(past.links.len(), "backup", "backups")
             ));
-            let others = if args.keys().is_some() { Others::default() } else { past.others().await? };
+            let others =
+                if args.keys().is_some() && !args.with_leases { Others::default() } else { past.others().await? };
             return Ok(Self::Own(past, Box::new(others)));
         }
         let (path, skip_hash) = (path.to_owned(), args.skip_hash_check);
@@ -87,6 +104,9 @@ impl Source {
             target == Target::Newest,
             "a file in etcd's format has only one revision: --revision and --at are for backups made by braid backup"
         );
+        if args.cluster.is_some() {
+            warn("--cluster has no effect on a file in etcd's format");
+        }
         Ok(Self::Etcds(saved))
     }
 
@@ -137,26 +157,46 @@ impl Source {
         parts.rest().map_or(Ok(()), take)
     }
 
-    /// Passes changes of the keys in `[start, end)` to `take`, ending with the newest of each. An empty `end` means up to the last key.
-    pub fn changes(&self, (start, end): (&[u8], &[u8]), take: &mut dyn FnMut(i64, RestoredChange)) -> Result<()> {
+    /// The revision `bump` above all backups. They may be far above the `restored` one: recoveries and restores skip revisions too.
+    pub async fn bumped_revision(&self, restored: i64, bump: u64) -> Result<i64> {
+        let highest = match self {
+            Self::Own(past, _) if bump > 0 => past.highest_revision().await?,
+            _ => restored,
+        };
+        let revision = highest.checked_add_unsigned(bump).filter(|revision| *revision < 1 << 61);
+        revision.with_context(|| format!("--bump-revision {bump} is too large"))
+    }
+
+    /// Reads and sorts the keys in `[start, end)`. An empty `end` means up to the last key. Blocks.
+    pub fn sort_range(&self, (start, end): (&[u8], &[u8])) -> Result<SortedRange> {
         let bar = progress::items("reading changes", None);
-        let mut take = |revision, change: RestoredChange| {
+        let (mut sorter, mut added, mut count) = (Sorter::new(Order::Key, SNAPSHOT_RUN_BYTES), anyhow::Ok(()), 0);
+        let mut add = |(revision, change): Version| {
             bar.inc(1);
-            let key = change.kv.as_ref().map_or(&[][..], |kv| &kv.key[..]);
-            if key >= start && (end.is_empty() || key < end) {
-                take(revision, change);
+            let key = &key_of(&change)[..];
+            if added.is_ok() && key >= start && (end.is_empty() || key < end) {
+                count += 1;
+                added = sorter.add((revision, copied(change)));
+            }
+            added.is_ok()
+        };
+        let mut ttls = BTreeMap::new();
+        let revision = match self {
+            Self::Etcds(saved) => {
+                let read = saved.read(&mut |part| {
+                    ttls.extend(part.leases.iter().map(|lease| (lease.id, lease.ttl)));
+                    versions_of(part).all(&mut add)
+                });
+                read.map(|summary| summary.revision).map_err(anyhow::Error::from)
+            }
+            Self::Own(past, others) => {
+                ttls.clone_from(&others.ttls);
+                past.read((start, end), &mut |revision, change| _ = add((revision, change))).map(|()| past.revision)
             }
         };
-        match self {
-            Self::Etcds(saved) => {
-                saved.read(&mut |part| {
-                    versions_of(part).for_each(|(revision, change)| take(revision, change));
-                    true
-                })?;
-            }
-            Self::Own(past, _) => past.read((start, end), &mut take)?,
-        }
-        Ok(())
+        // If the sorter has failed, the reader only knows that it was stopped.
+        added?;
+        Ok(SortedRange { revision: revision?, versions: sorter.finish()?, count, ttls })
     }
 }
 

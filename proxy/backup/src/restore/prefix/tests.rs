@@ -1,60 +1,171 @@
-//! What becomes of changes whose answer is lost.
+//! Plans and writes against a fake cluster.
 
-use std::mem;
+use std::collections::BTreeMap;
 
-use braid_proto::etcd::etcdserverpb::{RangeResponse, ResponseOp};
+use braid_archive::order::{Order, Version};
+use braid_command::client::Client;
+use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
+use braid_proto::etcd::etcdserverpb::request_op::Request;
+use braid_proto::etcd::etcdserverpb::response_op::Response;
+use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, ResponseOp, TxnRequest, TxnResponse};
+use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::pb::RestoredChange;
 use parking_lot::Mutex;
 use tonic::Status;
 
 use super::*;
+use crate::sort::{RUN_BYTES, Sorter};
 use crate::tests::{FakeKv, serve_kv};
 
-/// A cluster with a single key.
 #[derive(Clone, Default)]
 struct Cluster(Arc<Mutex<Contents>>);
 
 #[derive(Default)]
 struct Contents {
-    kv: Option<KeyValue>,
-    /// The next answer is lost.
+    kvs: BTreeMap<Bytes, KeyValue>,
+    revision: i64,
+    ops_max: Option<usize>,
+    /// It is full from this revision on.
+    full_at: Option<i64>,
+    /// The next response is lost.
     forgets: bool,
 }
 
 impl FakeKv for Cluster {
     fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let TxnRequest { compare, success, .. } = request;
         let mut held = self.0.lock();
-        let now = held.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        let succeeded = compare.iter().all(|compare| compare.target_union == Some(TargetUnion::ModRevision(now)));
-        if succeeded {
-            held.kv = success.into_iter().find_map(|op| match op.request {
-                Some(Request::RequestPut(PutRequest { value, .. })) => {
-                    Some(KeyValue { value, mod_revision: now + 1, ..KeyValue::default() })
-                }
-                _ => None,
-            });
+        if held.ops_max.is_some_and(|max| request.success.len() > max) {
+            return Err(error::TOO_MANY_OPS.into());
         }
-        if mem::take(&mut held.forgets) {
+        if held.full_at == Some(held.revision) {
+            return Err(error::NO_SPACE.into());
+        }
+        let succeeded = request.compare.iter().all(|compare| {
+            let now = held.kvs.get(&compare.key).map_or(0, |kv| kv.mod_revision);
+            compare.target_union == Some(TargetUnion::ModRevision(now))
+        });
+        held.revision += i64::from(succeeded);
+        let (mod_revision, mut responses) = (held.revision, Vec::new());
+        let ops = if succeeded { request.success } else { request.failure };
+        for op in ops {
+            match op.request.expect("a request") {
+                Request::RequestPut(PutRequest { key, value, lease, .. }) => {
+                    held.kvs.insert(key.clone(), KeyValue { key, value, lease, mod_revision, ..KeyValue::default() });
+                }
+                Request::RequestDeleteRange(delete) => _ = held.kvs.remove(&delete.key),
+                Request::RequestRange(get) => {
+                    let kvs = held.kvs.get(&get.key).into_iter().cloned().collect();
+                    let range = RangeResponse { kvs, ..RangeResponse::default() };
+                    responses.push(ResponseOp { response: Some(Response::ResponseRange(range)) });
+                }
+                Request::RequestTxn(_) => unreachable!("none is nested"),
+            }
+        }
+        if std::mem::take(&mut held.forgets) {
             return Err(Status::unavailable("the connection is lost"));
         }
-        let range = RangeResponse { kvs: held.kv.iter().cloned().collect(), ..RangeResponse::default() };
-        let responses = vec![ResponseOp { response: Some(response_op::Response::ResponseRange(range)) }];
         Ok(TxnResponse { succeeded, responses, ..TxnResponse::default() })
     }
+
+    fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let held = self.0.lock();
+        let mut rest = held.kvs.values().filter(|kv| kv.key >= request.key).cloned();
+        let kvs = rest.by_ref().take(request.limit as usize).collect();
+        let more = rest.next().is_some();
+        Ok(RangeResponse { kvs, more, ..RangeResponse::default() })
+    }
+}
+
+fn start() -> (Cluster, Client) {
+    let cluster = Cluster::default();
+    (cluster.clone(), serve_kv(cluster))
+}
+
+fn put(revision: i64, key: &str, value: &'static str, lease: i64) -> Version {
+    let (key, value) = (key.to_owned().into(), value.into());
+    let kv = Some(KeyValue { key, value, lease, create_revision: revision, ..KeyValue::default() });
+    (revision, RestoredChange { kv, sub: 0, deleted: false })
+}
+
+fn numbered(count: usize) -> Vec<Version> {
+    (0..count).map(|number| put(1, &format!("k{number:04}"), "v", 0)).collect()
+}
+
+async fn compare(client: &Client, options: &PlanOptions, saved: &[Version]) -> Result<Plan> {
+    let versions = Sorter::new(Order::Key, RUN_BYTES).sort(saved.iter().cloned().map(Ok))?;
+    Plan::compare(client, options, versions, saved.len() as u64).await
+}
+
+async fn apply(client: &Client, plan: Plan) -> Result<(u64, u64)> {
+    let writer = KeyWriter::new(client, true, plan.missing + plan.different + plan.extra);
+    writer.write(plan.deletes.finish()?).await?;
+    writer.write(plan.puts.finish()?).await?;
+    writer.write_in_order(plan.leased_puts.finish()?).await?;
+    Ok(writer.finish())
+}
+
+async fn import(client: &Client, options: &PlanOptions, saved: &[Version]) -> Result<(u64, u64)> {
+    apply(client, compare(client, options, saved).await?).await
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_change_whose_answer_is_lost_does_not_count_as_somebody_elses() {
-    let cluster = Cluster::default();
-    let client = serve_kv(cluster.clone());
-    let key = Bytes::from_static(b"k");
-    let put = PutRequest { key: key.clone(), value: Bytes::from_static(b"old"), ..PutRequest::default() };
-    let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-    for (seen, request) in [(0, Request::RequestPut(put.clone())), (1, Request::RequestDeleteRange(delete))] {
+    let ((cluster, client), options) = (start(), PlanOptions { delete: true, ..PlanOptions::default() });
+    // A put, a delete, and a batch of each.
+    for (keys, written) in [(1, 1), (0, 1), (3, 3), (0, 3)] {
         cluster.0.lock().forgets = true;
-        assert!(change(&client, key.clone(), seen, request).await.expect("it answers"), "seen at {seen}");
+        assert_eq!(import(&client, &options, &numbered(keys)).await.unwrap(), (written, 0));
     }
-    let value = Bytes::from_static(b"new");
-    cluster.0.lock().kv = Some(KeyValue { value, mod_revision: 9, ..KeyValue::default() });
-    assert!(!change(&client, key, 0, Request::RequestPut(put)).await.expect("it answers"), "a client has put it");
+    let plan = compare(&client, &options, &numbered(3)).await.unwrap();
+    import(&client, &options, &[put(1, "k0001", "a client's", 0)]).await.unwrap();
+    assert_eq!(apply(&client, plan).await.unwrap(), (2, 1));
+    assert_eq!(cluster.0.lock().kvs[&b"k0001"[..]].value, "a client's");
+}
+
+#[tokio::test(start_paused = true)]
+async fn interrupted_import_writes_only_the_rest_in_batches() {
+    let ((cluster, client), options, saved) = (start(), PlanOptions::default(), numbered(4 * 128));
+    cluster.0.lock().full_at = Some(3);
+    import(&client, &options, &saved).await.unwrap_err();
+    cluster.0.lock().full_at = None;
+    assert_eq!(import(&client, &options, &saved).await.unwrap(), (128, 0));
+    assert_eq!(cluster.0.lock().revision, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn import_respects_a_lower_max_txn_ops() {
+    let (cluster, client) = start();
+    cluster.0.lock().ops_max = Some(4);
+    assert_eq!(import(&client, &PlanOptions::default(), &numbered(9)).await.unwrap(), (9, 0));
+    assert_eq!(cluster.0.lock().kvs.len(), 9);
+}
+
+#[tokio::test(start_paused = true)]
+async fn import_keeps_the_order_of_lock_queues_and_batches_kubernetes_events() {
+    let ((cluster, client), options) = (start(), PlanOptions { with_leases: true, ..PlanOptions::default() });
+    let saved = [
+        put(2, "e1", "k8s\0", 9),
+        put(3, "e2", "k8s\0", 9),
+        put(5, "l1", "", 1),
+        put(4, "l2", "", 2),
+        put(6, "z", "", 0),
+    ];
+    import(&client, &options, &saved).await.unwrap();
+    let revisions: Vec<i64> = cluster.0.lock().kvs.values().map(|kv| kv.mod_revision).collect();
+    assert_eq!(revisions, [2, 2, 4, 3, 1]);
+    assert!(!compare(&client, &options, &saved).await.unwrap().reorders_leased_keys());
+    cluster.0.lock().kvs.remove(&b"l2"[..]);
+    assert!(compare(&client, &options, &saved).await.unwrap().reorders_leased_keys());
+}
+
+#[tokio::test(start_paused = true)]
+async fn import_refuses_to_rename_values_that_kubernetes_has_encrypted() {
+    let (_, client) = start();
+    let renamed = PlanOptions { start: "/b/".into(), replaced: Some("/a/".into()), ..PlanOptions::default() };
+    let saved = [put(2, "/a/secret", "k8s:enc:aesgcm:v1:", 0), put(3, "/a/secret", "decrypted", 0)];
+    let error = import(&client, &renamed, &saved[..1]).await.unwrap_err();
+    assert!(error.to_string().contains("/a/secret is encrypted"), "{error}");
+    assert_eq!(import(&client, &renamed, &saved).await.unwrap(), (1, 0));
+    assert_eq!(import(&client, &PlanOptions::default(), &saved[..1]).await.unwrap(), (1, 0));
 }

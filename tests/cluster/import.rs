@@ -1,0 +1,89 @@
+//! A second cluster moves into one that is in use, and `braid admin usage` shows both.
+
+use braid_proto::pb::BeginRestoreRequest;
+use braid_proto::pb::restoration_client::RestorationClient;
+use serde_json::json;
+
+use crate::etcdctl::Etcdctl;
+use crate::harness::Cluster;
+use crate::past::{command, said};
+
+const ROOT: &str = "--user=root:secret";
+const ANN: &str = "--user=ann:pass";
+
+#[test]
+fn import_raises_the_revision_keeps_leases_and_shows_in_usage() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let file = folder.path().join("old.db").display().to_string();
+    let (seen, lease) = {
+        let old = Cluster::dev(&[]);
+        let server = Etcdctl::of(&old);
+        for key in ["/outside", "/old/d/1", "/old/d/2"].repeat(2) {
+            server.put(key, "v");
+        }
+        let lease = server.lines(&["lease", "grant", "3600"])[0].split(' ').nth(1).expect("its id").to_owned();
+        server.lines(&["put", "/old/lock", "v", "--lease", &lease]);
+        server.lines(&["snapshot", "save", &file]);
+        (server.revision_of("/old/lock"), lease)
+    };
+    let cluster = Cluster::dev(&["--bcrypt-cost", "4"]);
+    let (server, url) = (Etcdctl::of(&cluster), cluster.endpoints[0].as_str());
+    let etcdctl = |line: &str| server.lines(&line.split(' ').collect::<Vec<_>>());
+    for line in [
+        "put /b/k v",
+        "role add a",
+        "role grant-permission a readwrite /a/ --prefix",
+        "user add ann:pass",
+        "user grant-role ann a",
+        "user add root:secret",
+        "user grant-role root root",
+        "auth enable",
+    ] {
+        etcdctl(line);
+    }
+    let restore = |user: &str, flags: &str, succeeds: bool, expected: &str| {
+        let (done, output) = said(command(&["restore", &file, "--endpoints", url, user]).args(flags.split(' ')));
+        assert!(done == succeeds && output.contains(expected), "{flags}: {output}");
+    };
+    // A full restore logs in, and gets the real reason.
+    restore(ROOT, "--bump-revision 0", false, "this cluster is in use");
+    restore(ANN, "--prefix /old/ --as /a/", true, "would miss events");
+    let import = "--prefix /old/ --as /a/ --bump-revision 1000000 --with-leases";
+    restore(ANN, import, false, "the role root");
+    restore(ROOT, import, true, "3 keys restored");
+    restore(ROOT, import, true, "0 keys restored");
+    restore(ROOT, "--prefix /old/ --as /c/ --with-leases", false, "is in use in this cluster, by /a/lock");
+
+    let found = server.json(&[ANN, "get", "/a/", "--prefix"]);
+    for kv in found["kvs"].as_array().expect("keys") {
+        assert!(kv["mod_revision"].as_i64() > Some(seen + 1_000_000), "{found}");
+    }
+    let held = server.lines(&[ANN, "lease", "timetolive", &lease, "--keys"]).concat();
+    assert!(held.contains("TTL(3600s)") && held.contains("/a/lock"), "{held}");
+    assert_eq!(server.lines(&[ROOT, "get", "/b/k", "--rev", &seen.to_string()]), ["/b/k", "v"], "history stays");
+
+    assert_eq!(
+        cluster.admin(&["usage", "/a/", ANN])["prefixes"],
+        json!([{"prefix": "/a/d/", "direct": false, "keys": 2}, {"prefix": "/a/", "direct": true, "keys": 1}])
+    );
+    assert!(cluster.admin_gives_up(&["usage", ANN]).1.contains("read permission on all keys"));
+    assert!(cluster.admin_gives_up(&["usage", "/a/", "--bytes", ANN]).1.contains("the role root"));
+    assert_eq!(
+        cluster.admin(&["usage", "--bytes", ROOT])["total"],
+        json!({"keys": 4, "live_bytes": 27, "history_bytes": 14, "history_versions": 2})
+    );
+}
+
+#[test]
+fn import_is_refused_during_an_unfinished_restore() {
+    let cluster = Cluster::dev(&[]);
+    let url = cluster.endpoints[0].as_str();
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/proxy/tests/fixtures/etcd-3.7.1.snapshot");
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        let mut client = RestorationClient::connect(url.to_owned()).await.expect("a connection");
+        let request = BeginRestoreRequest { source: "another backup".to_owned(), dry_run: false };
+        client.begin_restore(request).await.expect("the cluster is empty");
+    });
+    let (done, output) = said(&mut command(&["restore", file, "--endpoints", url, "--prefix=a", "--bump-revision=9"]));
+    assert!(!done && output.contains("cannot raise the cluster's revision"), "{output}");
+}
