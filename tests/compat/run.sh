@@ -2,7 +2,7 @@
 # Runs programs that were written for etcd against braid, while its servers end and come back.
 #
 #   tests/compat/run.sh BRAID          all of them
-#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver chart upgrade
+#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver kubeadm chart upgrade
 #   tests/compat/run.sh --tools        only looks whether everything is installed
 #
 # `upgrade` replaces the servers of a released braid, whose path is in RELEASED, by this one.
@@ -21,7 +21,7 @@ braid=$(realpath "$1")
 [ -z "${RELEASED:-}" ] || RELEASED=$(realpath "$RELEASED")
 shift
 cd "$(dirname "$0")"
-[ $# -gt 0 ] || set -- go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver chart upgrade
+[ $# -gt 0 ] || set -- go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver kubeadm chart upgrade
 
 work=${BRAID_CACHE:-$HOME/.cache/braid}/compat
 mkdir -p "$work"
@@ -200,6 +200,17 @@ run_apiserver() {
     (cd "$integration" && go test -c -o "$work/integration.test" .)
     # Each test keeps its objects under a random name of hexadecimal digits.
     same "$integration" integration.test none /4,/8,/c
+}
+
+# kubeadm replaces all servers of a stacked control plane.
+run_kubeadm() {
+    for tool in kubeadm kubectl kube-apiserver ip; do
+        if ! command -v "$tool" >/dev/null || [ "$(id -u)" != 0 ]; then
+            echo "kubeadm: left out, because it needs root and $tool; conda-forge has Kubernetes' programs in the package kubernetes"
+            return
+        fi
+    done
+    unshare --net python3 kubeadm/replace.py "$braid"
 }
 
 # The Helm chart: what it makes is taken by an API server on braid, and started.
