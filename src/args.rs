@@ -32,6 +32,7 @@ mod go_flags;
 pub mod groups;
 mod headings;
 pub mod http;
+mod ignored;
 mod layers;
 pub mod lists;
 pub mod replica_check;
@@ -152,10 +153,13 @@ fn parse_with(argv: impl IntoIterator<Item = OsString>, variables: &Variables) -
     let argv = lists::on_line(&command, called_etcd(&command, argv.into_iter().collect())?);
     let role = argv.get(1).and_then(|word| word.to_str()).filter(|word| ROLES.contains(word)).map(str::to_owned);
     let Some(role) = role else {
-        let matches = command.try_get_matches_from(&argv).map_err(|error| {
+        let matches = command.clone().try_get_matches_from(&argv).map_err(|error| {
             let one_dash = usage::one_dash(&error, &argv).or_else(|| usage::as_etcdutl(&error, &argv));
             one_dash.map_or_else(|| Exit::of(&error, None), Exit::Usage)
         })?;
+        for warning in ignored::warnings(&command, &matches) {
+            braid_admin::stderr::say(format_args!("warning: {warning}\n"));
+        }
         return Cli::from_arg_matches(&matches).map_err(|error| Exit::of(&error, None));
     };
     let strays = variables.strays(&command);

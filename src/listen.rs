@@ -245,7 +245,7 @@ async fn serve(
         .add_routes(routes);
     let served = async {
         match tls {
-            None => server.serve_with_incoming_shutdown(incoming, stop.wanted()).await,
+            None => server.serve_with_incoming_shutdown(handshakes::without_tls(incoming), stop.wanted()).await,
             Some(tls) => server.serve_with_incoming_shutdown(Handshakes::of(incoming, tls), stop.wanted()).await,
         }
     };

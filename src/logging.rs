@@ -10,8 +10,7 @@
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::path::PathBuf;
 
 use braid_admin::stderr::with_causes;
 use braid_common::audit;
@@ -33,8 +32,6 @@ mod repeats;
 
 /// All log lines of the process pass through it.
 static OUTLET: Outlet = Outlet::new();
-/// The full paths of the log files.
-static FILES: OnceLock<Vec<PathBuf>> = OnceLock::new();
 
 #[derive(Debug, Error)]
 pub enum LogError {
@@ -52,11 +49,6 @@ pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput], recent: Rece
     let is_new = |(at, output): &(usize, &LogOutput)| !outputs[..*at].contains(output);
     let outs = outputs.iter().enumerate().filter(is_new).map(|(_, output)| open(output));
     OUTLET.start(outs.collect::<Result<_, _>>()?)?;
-    let file = |output: &LogOutput| match output {
-        LogOutput::File(path) => path.canonicalize().ok(),
-        LogOutput::Stderr | LogOutput::Stdout => None,
-    };
-    _ = FILES.set(outputs.iter().filter_map(file).collect());
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(Lines);
     match format {
         LogFormat::Text => lines.with_ansi(false).finish().with(recent.clone()).init(),
@@ -70,11 +62,6 @@ pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput], recent: Rece
         }
     }));
     Ok(())
-}
-
-pub fn writes_to(path: &Path) -> bool {
-    let files = FILES.get().filter(|files| !files.is_empty());
-    files.is_some_and(|files| path.canonicalize().is_ok_and(|path| files.contains(&path)))
 }
 
 fn open(output: &LogOutput) -> Result<Out<Box<dyn Write + Send>>, LogError> {

@@ -47,6 +47,7 @@ use crate::membership::{self, Gate, outdated};
 use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
 use crate::planning::Planning;
 use crate::replica_check;
+use crate::service::admin::audit::AuditedAdmin;
 use crate::service::{AdminService, MembersService, PlacementService, RelayService, SequencerService};
 use crate::users;
 
@@ -209,7 +210,7 @@ impl Placement {
     pub fn add_to(&self, routes: Routes) -> Routes {
         let shared = || Arc::clone(&self.shared);
         let placement = PlacementServer::new(PlacementService::new(shared()));
-        let admin = AdminServer::new(AdminService::new(shared()));
+        let admin = AdminServer::new(AuditedAdmin(AdminService::new(shared())));
         let knows = shared();
         routes
             .add_service(RelayService::new(move |address| knows.has_process_at(address)))
@@ -581,6 +582,7 @@ async fn lead(shared: &Shared, term: Term) {
         founding::found(shared, term),
         dispatch::run::run(shared, term),
         membership::leave::run(shared, term),
+        membership::change::end_surges(shared, term),
         crate::service::admin::recovery::tend(shared, term),
         users::renew_keys(shared, term)
     );

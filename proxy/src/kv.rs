@@ -76,7 +76,8 @@ impl KvService {
         let timeouts = range_timeouts(request, timeouts, is_page(request.get_ref()));
         let asked = self.may_range(request, timeouts).await?;
         if ready::is_probe(request.get_ref()) {
-            Box::pin(ready::probe(&self.shared)).await?;
+            // A rejection is the correct response to a probe.
+            Box::pin(ready::probe(&self.shared)).await.inspect_err(|_| note::discard())?;
         }
         let answer = range::range(&self.shared, request.get_ref().clone(), timeouts.reporting_shortage()).await?;
         asked.still_may().and(Ok(answer))

@@ -28,6 +28,7 @@
 //! | `cluster` | members, maintenance, admin calls, comparing replicas |
 //! | `auth_service`, `http`, `console` | the other services |
 //! | `requests` | records slow calls, and the sources of load |
+//! | `audit` | the audit record of each call |
 //! | `metrics` | metrics with etcd's names |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
@@ -52,6 +53,7 @@ mod transact;
 pub mod watch;
 
 mod admission;
+mod audit;
 mod auth_service;
 mod capabilities;
 mod cluster;

@@ -40,6 +40,14 @@ pub struct ProcessArgs {
     #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "stderr")]
     pub log_outputs: Vec<LogOutput>,
 
+    /// File to append audit records to, as JSON lines: administrative requests, logins and denied requests
+    #[arg(long, value_name = "FILE")]
+    pub audit_log: Option<PathBuf>,
+
+    /// Also record the keys and revisions of writes in the audit log
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
+    pub audit_writes: bool,
+
     /// URLs that serve /metrics and /health, in addition to the client URLs
     #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
     pub listen_metrics_urls: Vec<Url>,

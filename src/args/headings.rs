@@ -14,7 +14,7 @@ const HEADINGS: [(&str, &[&str]); 10] = [
     ("Users", &["auth-token", "bcrypt"]),
     ("TLS", &["tls", "tls-m", "cert", "key-", "ca-", "crl", "cipher"]),
     ("Peer TLS", &["peer-"]),
-    ("Logging and diagnostics", &["log-", "warning", "slow-", "record-requests"]),
+    ("Logging and diagnostics", &["log-", "audit-", "warning", "slow-", "record-requests"]),
     ("Discovery", &["discovery-"]),
     ("Tuning", &["raft-log"]),
 ];

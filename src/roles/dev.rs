@@ -60,7 +60,7 @@ pub async fn run(args: DevArgs) -> Result<()> {
     let client_ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let client_ports = process.wait_at(client_ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&args.data_dir, crate::logging::writes_to)?;
+    let mut folder = Folder::open(&args.data_dir)?;
     let known = folder.identity().is_some();
     let stores = args.stores.or(folder.identity().and_then(|identity| identity.stores())).unwrap_or(1);
     let cluster_id =
@@ -113,7 +113,7 @@ impl Dev {
     async fn open_stores(&self, links: &Links, stores: &mut Vec<OpenStore>) -> Result<()> {
         for number in 1..=self.stores {
             let name = format!("store-{number}");
-            let mut folder = Folder::open_without_reserve(&self.folder.part(&name)?, crate::logging::writes_to)?;
+            let mut folder = Folder::open_without_reserve(&self.folder.part(&name)?)?;
             let claim = claim(Role::Store, &name, self.membership.cluster_id, None);
             folder.claim(claim.clone())?;
             let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;

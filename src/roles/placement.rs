@@ -35,7 +35,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let process = Process::begin(&args.process, &security)?;
     let ports = Ports::bind("--listen-peer-urls", &args.member.listen_peer_urls, security.peer_port()).await?;
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&path, crate::logging::writes_to)?;
+    let mut folder = Folder::open(&path)?;
     braid_member::force::record_flag(&settings, &folder)?;
     let found = member::discover(listed, &args.member, Role::Placement, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };

@@ -77,6 +77,7 @@ impl Process {
         open_files::share_out();
         let metrics = Metrics::install().context("cannot start metrics")?;
         metrics.keep_folded();
+        logging::audit_file::start(args.audit_log.as_deref(), args.audit_writes)?;
         security.begin();
         let stop = stop::on_signals().context("cannot install signal handlers")?;
         // The flags, the environment and the data folder have everything that a restart needs.

@@ -71,13 +71,14 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let client_ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let client_ports = process.wait_at(client_ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&path, crate::logging::writes_to)?;
+    let mut folder = Folder::open(&path)?;
     braid_member::force::record_flag(&settings, &folder)?;
     let found = member::discover(listed, &args.member, Role::Server, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let layout = member::layout(&args.member.bootstrap, listed.first_members())?;
     let settled = member::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
     let Some(Settled { membership, ports: peer_ports }) = settled else { return Ok(ExitCode::SUCCESS) };
+    args.member.name.clone_from(&membership.me().name);
 
     let run = braid_member::Run::begin(&folder);
     let _own = Peer::own(&membership.me().url.addr, peer_ports.addresses());

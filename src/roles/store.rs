@@ -52,7 +52,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         (Ports::bind("--listen-peer-urls", &args.listen_peer_urls, security.peer_port()).await?, None)
     };
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&path, crate::logging::writes_to)?;
+    let mut folder = Folder::open(&path)?;
     // A new folder is only written to after placement has admitted the store.
     let claim = Claim::new(Role::Store, &args.name);
     folder.admit(claim.clone())?;

@@ -24,6 +24,7 @@ use braid_proto::pb::{
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_proto::span::{txn_within, txn_writes};
 use braid_store_client::operation::rule;
+use braid_store_client::stores::connection::{ACCEPTS_DRAIN_KEY, drained};
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::eval::Request;
 use braid_store_core::pipeline::{Decision, LeaseWork, Work, busy, timed_out};
@@ -31,7 +32,7 @@ use braid_world::cpu_saturation;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use prost::Message as _;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -457,6 +458,8 @@ pub struct RegionStoreService {
     regions: Arc<Regions>,
     local: Arc<dyn RegionService>,
     orders: Arc<orders::Orders>,
+    /// True once the store closes, after it has handed over its leaders.
+    stopped: watch::Receiver<bool>,
 }
 
 impl RegionStoreService {
@@ -466,8 +469,9 @@ impl RegionStoreService {
         regions: Arc<Regions>,
         local: Arc<LocalRegions>,
         orders: Arc<orders::Orders>,
+        stopped: watch::Receiver<bool>,
     ) -> Self {
-        Self { cluster_id, store_id, regions, local, orders }
+        Self { cluster_id, store_id, regions, local, orders, stopped }
     }
 
     /// Requests go through `local`, which passes them on to the store's regions.
@@ -497,6 +501,10 @@ impl RegionStore for RegionStoreService {
         &self,
         request: tonic::Request<Streaming<RequestFrame>>,
     ) -> Result<Response<Self::ServeStream>, Status> {
+        if *self.stopped.borrow() {
+            return Err(drained(0));
+        }
+        let stopped = request.metadata().contains_key(ACCEPTS_DRAIN_KEY).then(|| self.stopped.clone());
         let mut frames = request.into_inner();
         let first = frames.message().await?;
         if let Some(frame) = &first {
@@ -507,7 +515,7 @@ impl RegionStore for RegionStoreService {
         let budget = self.regions.shared().cluster.budget().clone();
         let regions = Arc::clone(&self.regions);
         tokio::spawn(async move {
-            connection::serve(local.clone(), budget, first, frames, answers).await;
+            connection::serve(local.clone(), budget, first, frames, answers, stopped).await;
             local.abort_transactions(&regions);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))

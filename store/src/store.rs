@@ -252,6 +252,7 @@ impl Store {
             Arc::clone(&self.regions),
             Arc::clone(&self.local),
             Arc::clone(&self.orders),
+            self.stop.subscribe(),
         )
     }
 

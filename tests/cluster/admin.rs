@@ -141,6 +141,9 @@ fn many_splits_can_be_repeated_and_regions_are_sorted() {
     std::fs::write(&file, "\u{feff}d\r\n  \r\nt\rd\n").unwrap();
     assert_eq!(cluster.admin(&["region", "split", "--keys-from", &file])["skipped"], 1);
     assert_eq!(regions(&cluster).iter().map(start_key).collect::<Vec<_>>(), ["", "d", "m", "t"]);
+    std::fs::write(&file, "d\n \\q\n").unwrap();
+    let padded = cluster.admin_output(&["region", "split", "--keys-from", &file]);
+    assert!(String::from_utf8_lossy(&padded.stderr).contains("whitespace is part of a key, first in line 2"));
     Etcdctl::of(&cluster).put("n", &"x".repeat(10_000));
     wait_for("the largest region to be listed alone", || {
         let listed = cluster.admin(&["region", "list", "--sort", "size", "--limit", "1"]);

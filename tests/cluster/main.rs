@@ -10,6 +10,7 @@
 //! - `tls`: certificates on every port: good ones, bad ones, new ones.
 //! - `guards`: a process that joins refuses what the members refuse; the manual's TLS, and its growth, word for word.
 //! - `access`: who is served on which port: every call, asked by programs and by web pages.
+//! - `audit`: the audit log.
 //! - `web`: `/health`, `/version`, `/metrics`.
 //! - `alerts`: alert rules, braid's own and those by etcd's names, on clusters that are well and others.
 //! - `gateway`: etcd's API as JSON, every answer compared with etcd's.
@@ -26,6 +27,7 @@
 //! - `backup_resume`: interrupted backups and restores continue, through compactions and restarts.
 //! - `backups_at_once`: several backup commands in one folder or bucket, killed at any moment.
 //! - `worst_day`: all data is lost, and the manual brings it back from a backup while others are made.
+//! - `import`: a second cluster moves into one that is in use; usage by prefix.
 //! - `migrate`: a running etcd moves to a new cluster, and back.
 //! - `restart`: stop, start again, everything is there.
 //! - `differential`: random programs, every answer compared with a model of etcd.
@@ -61,6 +63,7 @@ mod admin;
 mod alerts;
 mod applications;
 mod as_etcd;
+mod audit;
 mod auth;
 mod backup;
 mod backup_resume;
@@ -87,6 +90,7 @@ mod guards;
 mod harness;
 mod health;
 mod hot_keys;
+mod import;
 mod joining;
 mod kill;
 mod large_txns;

@@ -16,6 +16,7 @@ pub mod size;
 pub mod store;
 pub mod top;
 pub mod types;
+pub mod usage;
 
 use member::MemberCommand;
 use recent::RecentCommand;
@@ -111,6 +112,8 @@ pub enum AdminCommand {
     Why,
     /// Shows whether the cluster is bootstrapped, the placement leader, and the latest revision
     Status,
+    /// Counts keys by prefix, largest first, like du; requires only read permission on them
+    Usage(usage::UsageArgs),
     /// The last hour.
     #[command(flatten)]
     Recent(RecentCommand),

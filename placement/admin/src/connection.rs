@@ -31,7 +31,7 @@ pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most that servers allow for one call that compares replicas. They end it sooner if it stalls.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Interval of the pings that notice a dead endpoint during a long call.
-const KEEPALIVE: Duration = Duration::from_secs(45);
+pub const KEEPALIVE: Duration = Duration::from_secs(45);
 /// The pauses before an order that came too early is repeated.
 const EARLY: Backoff = Backoff::from_millis(50, 1_000);
 

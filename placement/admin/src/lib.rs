@@ -37,6 +37,7 @@ pub mod stderr;
 mod store;
 pub mod table;
 pub mod top;
+mod usage;
 
 use connection::Connection;
 
@@ -75,6 +76,7 @@ async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> R
         AdminCommand::Rebalance { timeout, .. } => cluster::rebalance::run(connection, output, timeout).await,
         AdminCommand::Recover(args) => recover::run(connection, output, args).await,
         AdminCommand::Recent(command) => recent::run(connection, output, command).await,
+        AdminCommand::Usage(flags) => answer::print(output, &usage::run(&args.way, &flags).await?),
         AdminCommand::Why => answer::print(output, &cluster::why::run(connection).await?),
         AdminCommand::Status => answer::print(output, &cluster::status::run(connection).await?),
         AdminCommand::Health | AdminCommand::Bundle(_) => unreachable!("handled above"),

@@ -436,7 +436,9 @@ fn dialled(url: &Url) -> Url {
 fn entries(settings: &Settings) -> Result<Vec<(String, Url)>, MembershipError> {
     let Some(text) = &settings.initial_cluster else { return Ok(Vec::new()) };
     let mut entries: Vec<(String, Url)> = Vec::new();
-    for entry in without_gaps(text).split(',') {
+    // Tools that build the flag from the member list include proxies.
+    let is_member = |entry: &&str| !entry.trim().ends_with(braid_proto::url::PROXY_PEER_URL_SUFFIX);
+    for entry in without_gaps(text).split(',').filter(is_member) {
         let (name, url) = entry
             .trim()
             .split_once('=')
@@ -476,6 +478,12 @@ mod tests {
         let mut settings = Settings::of_flags(&format!("--name n1 --initial-cluster {members}"));
         restart::continue_as(&mut settings, "n1", roster.clone());
         Membership::new(&MemberList::of(&settings)?, &roster)
+    }
+
+    #[test]
+    fn proxies_in_initial_cluster_are_ignored() {
+        let flags = format!("--name n1 --initial-cluster {THREE}");
+        assert_eq!(listed(&format!("{flags},x1=http://1f.proxy.invalid:2380")).unwrap(), listed(&flags).unwrap());
     }
 
     #[test]

@@ -153,6 +153,11 @@ impl Member {
         self.placement.number_service()
     }
 
+    /// See [`Placement::drain`].
+    pub async fn drain(&self) -> Option<String> {
+        self.placement.drain().await
+    }
+
     pub async fn shutdown(self) {
         self.placement.shutdown().await;
         self.marking.abort();

@@ -59,6 +59,9 @@ pub fn accepts_for_balance(store: &StoreView, bytes: u64, config: &Config) -> Re
 
 /// Says that a store has missed heartbeats.
 pub fn silent(store: &StoreView) -> String {
+    if store.is_stopping && store.silent_ms < 1_000 {
+        return format!("{} is shutting down", store.id);
+    }
     format!("{} has sent no heartbeat for {} s", store.id, store.silent_ms / 1_000)
 }
 

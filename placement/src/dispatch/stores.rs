@@ -70,6 +70,8 @@ impl Dispatch {
         store.state = presence.planner_state(id, removed, now, now_ms);
         store.silent_ms = presence.silence(id, now).as_millis() as u64;
         store.pace = presence.pace(id);
+        store.is_warming_up = presence.is_warming_up(id, now);
+        store.streams_snapshots = !matches!(record.store.version.get(..4), Some("0.1." | "0.2." | "0.3."));
         // A removed store that comes back serves as long as regions depend on it, and is drained meanwhile.
         store.draining = if removed { speaks } else { emptied || record.drain.is_some() };
         store.removal = match (removed, emptied) {

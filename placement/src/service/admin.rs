@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 use super::insight;
 use crate::leader::{CommitError, Shared};
 
+pub mod audit;
 mod balance;
 pub mod health;
 mod members;

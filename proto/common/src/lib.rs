@@ -5,6 +5,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
+pub mod audit;
 pub mod backup_versions;
 pub mod backups;
 pub mod budget;

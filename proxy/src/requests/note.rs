@@ -91,6 +91,11 @@ pub fn chunk_counter() -> impl Fn(&RangeResponse) + Send + 'static {
     }
 }
 
+/// Stops recording the call, so that `health` does not count its error as a failure. Its gRPC metrics are unaffected.
+pub fn discard() {
+    CURRENT.set(None);
+}
+
 /// The meter of its connection.
 pub fn meter() -> Option<Arc<ClientMeter>> {
     with(|notes| Arc::clone(&notes.meter))
@@ -168,4 +173,31 @@ fn first_keys(txn: &TxnRequest, of_write: bool) -> Option<(Bytes, Bytes)> {
 
 fn with<T>(change: impl FnOnce(&mut Notes) -> T) -> Option<T> {
     CURRENT.with_borrow_mut(|notes| notes.as_mut().map(change))
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::id::ClusterId;
+    use tonic::Code;
+
+    use super::*;
+    use crate::config::ProxyConfig;
+    use crate::metrics::call_metrics::CallMetrics;
+    use crate::requests::{Recording, Requests};
+
+    #[tokio::test]
+    async fn a_discarded_call_is_not_reported_as_a_failure() {
+        let meter = Requests::new(&ProxyConfig::new(ClusterId(1), 1, "p1")).meter("client:1");
+        let calls = Arc::new(CallMetrics::new());
+        for is_discarded in [false, true] {
+            let call = calls.start("/etcdserverpb.KV/Range", &http::HeaderMap::new());
+            let mut recording = Recording::begin(meter.as_ref(), &call, false);
+            if is_discarded {
+                recording.enter(discard);
+            }
+            recording.end(&call, Code::Unavailable, "braid: r7 is missing");
+            call.end(Code::Unavailable);
+            assert_eq!(calls.recent.take()[0].failures.is_empty(), is_discarded);
+        }
+    }
 }

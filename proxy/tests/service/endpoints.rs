@@ -157,6 +157,16 @@ async fn a_defragmentation_names_the_store_that_stays_full() {
 }
 
 #[tokio::test]
+async fn a_snapshot_without_quorum_fails_and_names_recovery() {
+    let cluster = Cluster::silent(World::new(&[]), |_| {}).await;
+    let mut client = MaintenanceClient::new(cluster.channel().await);
+    let first = async { client.snapshot(SnapshotRequest {}).await?.into_inner().message().await };
+    let status = first.await.expect_err("there is no quorum");
+    assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
+    assert!(status.message().contains("no leader") && status.message().contains("braid admin recover"), "{status}");
+}
+
+#[tokio::test]
 async fn status_without_placement_names_the_trouble() {
     let cluster = Cluster::silent(World::new(&[]), |_| {}).await;
     let mut client = MaintenanceClient::new(cluster.channel().await);

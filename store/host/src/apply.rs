@@ -533,6 +533,7 @@ impl Delegate {
         // CRASH: the split may be undone, and the child's raft group has written nothing. Safe: it starts at the initial index once the
         // split is durable, and keeps a vote that an uninitialised peer may have stored in the log.
         let leads = self.handle.0.view.load().leading;
+        core.machine.before_split(&parent, &child);
         let handle = PeerHandle::new(child.clone(), own, Some(ApplyState::INITIAL), core.post(child.id).clone());
         {
             let mut table = core.table.lock();

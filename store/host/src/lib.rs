@@ -109,6 +109,9 @@ pub trait StateMachine: Send + Sync + 'static {
     /// the same peer after a snapshot has replaced the region's data; that peer then gets a new machine.
     fn open_region(&self, db: Arc<DB>, peer: PeerHandle) -> Arc<dyn RegionMachine>;
 
+    /// A split is being applied. Next, the parent gets its new range, and the child is opened.
+    fn before_split(&self, _parent: &Region, _child: &Region) {}
+
     /// The key ranges that contain the data of `region`: snapshots copy them, and destroying a peer deletes them. Data that the machine
     /// derives from them and keeps elsewhere is handled in [`Self::before_clear`] and [`Self::on_snapshot`].
     fn data_ranges(&self, region: &Region) -> Vec<DataRange>;
@@ -283,6 +286,11 @@ pub trait RegionMachine: Send + Sync + 'static {
     /// This peer does not lead in `term`, or no longer does. `leader` is the current leader, if known. Called on a raft worker as soon as
     /// that is clear. This call and [`Self::on_leader`] come from different threads and may overtake each other, so compare the terms.
     fn on_follower(&self, term: Term, leader: Option<Peer>);
+
+    /// Called instead of [`Self::on_follower`] if this peer has stepped down in a transfer, and its successor is not elected yet.
+    fn on_handed_over(&self, term: Term, _successor: Peer) {
+        self.on_follower(term, None);
+    }
 
     /// An applied entry has changed the region's range, peers or epoch. Called on the apply thread in log order.
     fn on_region(&self, region: &Region);

@@ -179,14 +179,23 @@ fn call(local: &dyn RegionService, budget: &Budget, request: RegionRequest) -> B
         _ => 0,
     };
     if bytes * WRITE_COPIES < UNCOUNTED_BYTES {
-        return local.call(request);
+        return local.call(detached(request, budget));
     }
     match budget.try_take(bytes * WRITE_COPIES) {
-        Some(charge) => local.call(request).inspect(move |_| drop(charge)).boxed(),
+        Some(charge) => local.call(detached(request, budget)).inspect(move |_| drop(charge)).boxed(),
         // It waits at its proxy, which holds it anyway.
         None if budget.fits_alone(bytes * WRITE_COPIES) => ready(refusal(busy(WAITING_FOR_MEMORY))),
         None => ready(RegionResponse { result: Some(region_response::Result::Error(budget.refusal())), phases: None }),
     }
+}
+
+/// Copies `request` out of the receive buffer while memory is short. Its keys and values are slices of that buffer, so a small request
+/// would keep the megabytes of its rejected neighbours allocated, which nothing counts.
+fn detached(request: RegionRequest, budget: &Budget) -> RegionRequest {
+    if !budget.is_tight() {
+        return request;
+    }
+    RegionRequest::decode(bytes::Bytes::from(request.encode_to_vec())).expect("an encoded request decodes")
 }
 
 async fn write(

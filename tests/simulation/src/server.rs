@@ -252,7 +252,12 @@ impl Machine {
             proxy.stop();
         }
         if let Some(store) = store {
-            store.shutdown().await;
+            let sequencer = match &member {
+                Some(member) => member.drain().await,
+                None => None,
+            };
+            store.drain(sequencer.as_deref()).await;
+            store.close().await;
         }
         numbers.stop();
         if let Some(member) = member {
@@ -293,7 +298,7 @@ impl Machine {
         disks.iter().zip([PLACEMENT, STORE]).for_each(|(disk, part)| disk.mount(&dir.join(part)));
         // A small disk here has less room than a real process needs to start.
         machine::set_disk(self.number, None);
-        let folder = DataFolder::open_without_reserve(&dir, |_| false)?;
+        let folder = DataFolder::open_without_reserve(&dir)?;
         machine::set_disk(self.number, self.disk_bytes.map(|bytes| (bytes, disks[1].clone())));
         Ok(folder)
     }
@@ -352,7 +357,7 @@ impl Machine {
     /// # Errors
     /// It is refused.
     pub async fn start_copy(&self, dir: &Path) -> anyhow::Result<Membership> {
-        let mut folder = DataFolder::open_without_reserve(dir, |_| false)?;
+        let mut folder = DataFolder::open_without_reserve(dir)?;
         self.settle(&mut folder, !self.has_moved.load(Ordering::Relaxed), async |_| pending().await).await
     }
 

@@ -110,6 +110,8 @@ pub struct StoreView {
     pub full: bool,
     /// It has set all its replicas aside, and regions still miss them. They could not come back beside new ones, so it takes none.
     pub is_set_aside: bool,
+    /// Its last heartbeat announced a shutdown.
+    pub is_stopping: bool,
     /// The most bytes that were still available when it became full. Filling it that far again would only move the replicas back.
     pub full_at_bytes: u64,
     /// Set while it is short of space: how many bytes of replicas it may keep.
@@ -166,6 +168,7 @@ impl StoreView {
             aversion: None,
             full: false,
             is_set_aside: false,
+            is_stopping: false,
             full_at_bytes: 0,
             bytes_limit: None,
             cost_factor: 1,
@@ -216,9 +219,9 @@ impl StoreView {
     }
 
     /// Whether its last heartbeats have arrived. A store that has just died would delay an operator until its time limit. So a store is not
-    /// chosen for anything new long before it counts as disconnected.
+    /// chosen for anything new long before it counts as disconnected. Neither is one that has announced its shutdown.
     pub fn is_fresh(&self) -> bool {
-        self.is_up() && self.silent_ms <= FRESH_MS
+        self.is_up() && self.silent_ms <= FRESH_MS && !self.is_stopping
     }
 
     /// Whether its replicas should be rebuilt elsewhere.
@@ -343,6 +346,7 @@ impl RegionMap {
                 store.full_at_bytes = store.full_at_bytes.max(stats.available_bytes);
             }
             store.full = full;
+            store.is_stopping = stats.is_stopping;
             store.is_set_aside = stats.damaged_replicas > 0 && stats.regions == 0;
             store.sendable_bytes = match stats.disk_free_bytes {
                 // Unknown.

@@ -58,7 +58,10 @@ impl Peer {
             && let Some(machine) = self.machine()
         {
             // A candidate may still become the leader of its term. In all other roles that is no longer possible.
-            machine.on_follower(Term(role.term), leader);
+            match self.pending_successor() {
+                Some(successor) => machine.on_handed_over(Term(role.term), successor),
+                None => machine.on_follower(Term(role.term), leader),
+            }
         }
         self.watch_transfer(false);
     }

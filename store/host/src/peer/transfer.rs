@@ -117,6 +117,14 @@ impl Peer {
         }
     }
 
+    /// The target of the transfer for which this peer has stepped down, while that campaigns.
+    pub(super) fn pending_successor(&self) -> Option<braid_proto::pb::Peer> {
+        let (transfer, role) = (self.transfer.as_ref()?, self.role);
+        let awaits_leader = role.state == raft::StateRole::Follower && role.leader == raft::INVALID_ID;
+        let is_pending = awaits_leader && transfer.lap.is_none() && role.term == transfer.term + 1;
+        self.members.peers.iter().find(|peer| is_pending && peer.id == transfer.to).copied()
+    }
+
     fn transfer_deadline(&self, env: &Env) -> u64 {
         self.clock.ticks + 2 * env.timing.election_ticks as u64
     }

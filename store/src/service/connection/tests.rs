@@ -379,3 +379,26 @@ async fn a_draining_connection_begins_nothing_and_ends_after_its_last_answer() {
     assert_eq!(end.metadata().clone().into_headers(), drained(1).metadata().clone().into_headers());
     assert!(requests.try_recv().is_err());
 }
+
+#[test]
+fn an_admitted_write_does_not_pin_the_receive_buffer_while_memory_is_short() {
+    #[derive(Default)]
+    struct Retaining(parking_lot::Mutex<Vec<RegionRequest>>);
+    impl RegionService for Retaining {
+        fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
+            self.0.lock().push(request);
+            Box::pin(std::future::pending())
+        }
+    }
+    let (store, budget) = (Retaining::default(), Budget::new(16 << 20));
+    let _held = budget.take_anyway(13 << 20);
+    let buffer = Bytes::from(vec![7; 2 << 20]);
+    let put = |bytes: usize| {
+        let (key, value) = (buffer.slice(..8), buffer.slice(..bytes));
+        let put = braid_proto::etcd::etcdserverpb::PutRequest { key, value, ..Default::default() };
+        RegionRequest { op: Some(region_request::Op::Put(put)), ..RegionRequest::default() }
+    };
+    let _calls = [200, 1 << 20, 30_000].map(|bytes| super::call(&store, &budget, put(bytes)));
+    assert_eq!(*store.0.lock(), [put(200), put(30_000)]);
+    assert!(buffer.is_unique());
+}
