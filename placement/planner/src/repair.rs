@@ -226,7 +226,11 @@ fn plan(pass: &Pass, region: &RegionView) -> Result<(Plan, String), String> {
 /// Plans to keep only the best of the replicas on `stores`.
 fn shrink(pass: &Pass, region: &RegionView, mut stores: Vec<StoreId>) -> Result<(Plan, String), String> {
     let replicas = pass.config.replicas;
-    let copied = newest(region).filter(|_| stores.len() == replicas + 1);
+    // After a surge, one store has the newest replica of every region. If it kept them all, balancing would copy them back.
+    let fill = |id: &StoreId| pass.map.store(*id).map_or(0.0, StoreView::fill);
+    let is_kept =
+        |new: &StoreId| region.rest.failures() > 0 || stores.iter().any(|id| id != new && fill(id) >= fill(new));
+    let copied = newest(region).filter(|new| stores.len() == replicas + 1 && is_kept(new));
     while stores.len() > replicas {
         let surplus = surplus(pass, region, &stores, copied);
         stores.retain(|store| *store != surplus);

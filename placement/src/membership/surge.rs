@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use braid_planner::StoreView;
+use braid_planner::{RegionMap, StoreView};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::Roll;
 use tokio::time::{Instant, timeout};
@@ -56,7 +56,6 @@ pub async fn wait_for_end(shared: &Shared, term: Term) -> &'static str {
 /// Why not every store should hold all data.
 fn obstacle(state: &State, roll: &Roll, dispatch: &Dispatch) -> Option<&'static str> {
     let (map, reserve) = (dispatch.planner().map(), dispatch.settings().config.space_reserve);
-    let largest = map.index().by_bytes.last().map_or(0, |(bytes, _)| *bytes);
     let of_servers: Vec<StoreId> = roll.members.iter().flat_map(|member| roll::stores_of(state, member)).collect();
     state.present_stores().find_map(|record| {
         let id = StoreId(record.store.id);
@@ -65,10 +64,18 @@ fn obstacle(state: &State, roll: &Roll, dispatch: &Dispatch) -> Option<&'static 
         } else if record.drain.is_some() {
             Some("a store is being drained")
         } else {
-            let is_short = map.store(id).is_some_and(|store| store.is_up() && !store.has_space(largest, reserve));
+            let is_short = map.store(id).is_some_and(|store| store.is_up() && !can_hold_all(map, store, reserve));
             is_short.then_some("a store is short of space")
         }
     })
+}
+
+/// Whether a store has space for all replicas that it lacks, and at least for the largest region.
+fn can_hold_all(map: &RegionMap, store: &StoreView, reserve: f64) -> bool {
+    let largest = map.index().by_bytes.last().map_or(0, |(bytes, _)| *bytes);
+    let all: u64 = map.regions().map(|region| region.news.bytes).sum();
+    let missing = all.saturating_sub(store.held.reported_bytes.max(store.planned.reported_bytes));
+    store.has_space(missing.max(largest), reserve)
 }
 
 /// Whether a running server still lacks replicas, or that is not known yet.
@@ -77,4 +84,31 @@ fn is_copying(dispatch: &Dispatch) -> bool {
     let receives = |store: &&StoreView| store.is_up() && (!store.draining || learning.contains(&store.id));
     let lacks = |store: &StoreView| store.receiving > 0 || store.replicas.len() < map.regions().len();
     dispatch.ready().is_err() || map.stores().filter(receives).any(lacks)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use braid_planner::RegionNews;
+    use braid_proto::id::PeerId;
+    use braid_proto::pb::{Peer, Region, RegionEpoch};
+
+    use super::*;
+
+    #[test]
+    fn small_server_is_short_of_space_before_anything_is_copied() {
+        let mut map = RegionMap::new(Vec::new());
+        for (id, available_gib) in [(1, 3), (2, 3), (3, 5)] {
+            map.put_store(StoreId(id), BTreeMap::new(), 1.0);
+            map.set_space(StoreId(id), 8 << 30, available_gib << 30);
+        }
+        for (id, start, end) in [(1, "", "m"), (2, "m", "")] {
+            let (epoch, peers) = (Some(RegionEpoch { conf_ver: 1, version: 1 }), vec![Peer::voter(id, 1)]);
+            let region = Region { id, start: start.into(), end: end.into(), epoch, peers };
+            map.take(RegionNews { leader: PeerId(id), region, bytes: 2 << 30, ..RegionNews::default() }, 0);
+        }
+        let fits: Vec<bool> = map.stores().map(|store| can_hold_all(&map, store, 0.0)).collect();
+        assert_eq!(fits, [true, false, true]);
+    }
 }

@@ -3,7 +3,7 @@
 use braid_proto::id::{PeerId, RegionId, StoreId};
 
 use super::sim::{Sim, config};
-use crate::{Config, Load, OperatorOutcome, Plan, Removal};
+use crate::{Config, Kind, Load, OperatorOutcome, Plan, Removal};
 
 const REGION: RegionId = RegionId(1);
 
@@ -82,6 +82,19 @@ fn learner_replaces_the_voter_on_a_removed_store_without_another_copy() {
     drain(&mut sim, 3, Removal::Done);
     run_without_needing(&mut sim, 3);
     assert_eq!((voters(&sim), sim.counts.copies), (vec![1, 2, 4], 1));
+}
+
+#[test]
+fn surplus_of_a_surge_is_also_dropped_from_the_new_store() {
+    let mut sim = Sim::new(Config { plans_per_round: 2, ..config() }, 1);
+    Kind::ALL.into_iter().filter(|kind| *kind != Kind::Repair).for_each(|kind| sim.planner.pause(kind));
+    sim.add_stores(1..=4);
+    let voters = [[1, 2, 3, 4], [2, 3, 1, 4], [3, 1, 2, 4]];
+    sim.add_regions(48, |_, at| (voters[at % 3].to_vec(), 8 << 20, Load::default()));
+    sim.run_to_rest(1_000);
+    sim.check_replicas(3);
+    let held: Vec<usize> = sim.planner.map().stores().map(|store| store.replicas.len()).collect();
+    assert!(held.iter().all(|count| *count <= 42), "{held:?}");
 }
 
 #[test]
