@@ -74,6 +74,11 @@ pub enum FolderError {
         path = .0.display()
     )]
     Etcds(PathBuf),
+    #[error(
+        "the new data directory contains an existing one, {path}; correct --data-dir, or move that directory away",
+        path = .0.display()
+    )]
+    Nested(PathBuf),
     #[error("another process is using the data directory {path}; stop it or specify another --data-dir", path = .0.display())]
     InUse(PathBuf),
     #[error(
@@ -225,13 +230,15 @@ fn check_new(path: &Path) -> Result<(), FolderError> {
     if let Some(found) = DATA_NAMES.into_iter().find(|name| path.join(name).exists()) {
         return Err(FolderError::Nameless { path: path.to_owned(), found });
     }
-    // An interrupted first start has logged the warning, and left files of its own.
-    if path.join(LOCK_FILE).exists() {
-        return Ok(());
-    }
     let entries =
         fs::read_dir(path).map_err(|source| FolderError::Io { what: "read", path: path.to_owned(), source })?;
-    if let Some(example) = entries.flatten().map(|entry| entry.file_name()).find(|name| name != "lost+found") {
+    let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).filter(|name| name != "lost+found").collect();
+    // A server that is given the parent of its data directory must not start an empty cluster.
+    if let Some(inner) = names.iter().map(|name| path.join(name)).find(|inner| inner.join(IDENTITY_FILE).exists()) {
+        return Err(FolderError::Nested(inner));
+    }
+    // An interrupted first start has logged the warning, and left files of its own.
+    if let Some(example) = names.first().filter(|_| !path.join(LOCK_FILE).exists()) {
         warn!(folder = %path.display(), ?example, "the new data directory contains other files; ignoring them");
     }
     Ok(())

@@ -136,6 +136,14 @@ fn a_new_data_directory_may_contain_unrelated_files() {
 }
 
 #[test]
+fn parent_of_a_data_directory_is_rejected() {
+    let dir = tempdir().unwrap();
+    let inner = dir.path().join("braid");
+    Folder::open(&inner).unwrap().claim(claim()).unwrap();
+    assert!(matches!(Folder::open(dir.path()), Err(FolderError::Nested(named)) if named == inner));
+}
+
+#[test]
 fn a_restored_etcd_member_directory_stops_a_restart() {
     for name in ["member/wal", "member/snap"] {
         let dir = tempdir().unwrap();
