@@ -29,7 +29,7 @@ use braid_proto::pb::{
 use braid_proto::{elections, error};
 use braid_snapshot::spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
 use braid_store_client::bound::{self, Bound};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::deadline::{Timeouts, lost_after};
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_world::low_priority::at_low_priority;
 use futures::future::BoxFuture;
@@ -115,10 +115,17 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     // With the code UNAVAILABLE, etcd's clients would repeat the request for ever.
     must_be_whole(shared).await.map_err(|why| Status::failed_precondition(why.message()))?;
     let _charge = shared.budget().take(run_bytes(shared) + MERGE_BYTES)?;
+    let leaderless = async {
+        // After a restart of the whole cluster, the first election may still be running.
+        if !shared.presence.status().is_heard() {
+            tokio::time::sleep(lost_after()).await;
+        }
+        shared.presence.leaderless().await;
+    };
     let bound = tokio::select! {
         biased;
         bound = bound::take(&shared.numbers, timeouts()) => bound?,
-        () = shared.presence.leaderless() => return Err(error::NO_LEADER.into()),
+        () = leaderless => return Err(error::NO_LEADER.into()),
     };
     shared.presence.begin_backup(bound.revision);
     let read = async {
