@@ -293,10 +293,14 @@ impl RegionClient {
         let has_news =
             || has_new_leader || self.router.known(key).is_some_and(|known| known.newness() > route.newness());
         if refresh && route.trouble.may_ask(Instant::now()) {
-            let refreshed = self.spawn_refresh(route, key);
+            let (changed, refreshed) = (route.changed(), self.spawn_refresh(route, key));
             if !has_news() {
                 // Only briefly: placement may have no leader either, and meanwhile another replica may say who leads.
-                _ = timeout_at(timeouts.deadline.min(Instant::now() + REFRESH_WAIT), refreshed).await;
+                tokio::select! {
+                    biased;
+                    () = changed => {}
+                    _ = timeout_at(timeouts.deadline.min(Instant::now() + REFRESH_WAIT), refreshed) => {}
+                }
                 // Placement may still name the store that has just refused.
                 if attempts.shunned == Some(store) && !route.is_confirmed() {
                     route.forget_leader(store);
@@ -846,6 +850,16 @@ mod tests {
         let reason = Some(refusal::Reason::EpochMismatch(EpochMismatch { current }));
         regions.heed(b"k", StoreId(1), Some(Refusal { reason }), 0, Timeouts::within(Duration::from_secs(1))).await;
         assert_eq!(route.leader(), Some(StoreId(1)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_of_the_leader_ends_the_wait_for_placement() {
+        let (regions, route) = led_by_first_store();
+        let refusal = Refusal { reason: Some(refusal::Reason::RegionNotFound(RegionNotFound {})) };
+        let mut wait = pin!(regions.heed(b"k", StoreId(1), Some(refusal), 3, Timeouts::within(Duration::from_secs(1))));
+        assert!(wait.as_mut().now_or_never().is_none());
+        route.answered(StoreId(2));
+        assert!(wait.now_or_never().is_some());
     }
 
     fn peer(store_id: u64, learner: bool) -> Peer {

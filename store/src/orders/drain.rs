@@ -81,7 +81,7 @@ impl Orders {
 
     /// False also if no other store could take over, as when the whole cluster stops.
     fn needs_transfer(&self, region: &RegionPeer) -> bool {
-        region.handle().is_leader_or_candidate() && !self.successors(&region.handle().region(), &[]).is_empty()
+        may_lead(region) && !self.successors(&region.handle().region(), &[]).is_empty()
     }
 
     /// Retries, because a region rejects transfers during an election, a split or a configuration change.
@@ -116,6 +116,11 @@ impl Orders {
     }
 }
 
+/// Whether the peer leads, or soon may: the child of a split campaigns only once the split is durable.
+fn may_lead(region: &RegionPeer) -> bool {
+    region.handle().is_leader_or_candidate() || region.awaits_leader()
+}
+
 fn rank(mut stores: Vec<u64>, region_id: u64, preferred: &[u64]) -> Vec<u64> {
     // Hashed, because region ids are often a fixed distance apart.
     let hash = (region_id.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 48) as usize;
@@ -127,7 +132,21 @@ fn rank(mut stores: Vec<u64>, region_id: u64, preferred: &[u64]) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
+    use braid_proto::pb::{Peer, RegionEpoch};
+
     use super::*;
+    use crate::tests::TestStore;
+
+    #[tokio::test]
+    async fn drain_waits_for_the_child_of_a_split_before_it_campaigns() {
+        let store = TestStore::open(0);
+        let (epoch, peers) = (RegionEpoch { conf_ver: 1, version: 2 }, vec![Peer::voter(1, 1), Peer::voter(2, 2)]);
+        let child = Region { id: 2, epoch: Some(epoch), peers, ..Region::default() };
+        store.regions.before_split(RegionId(1), &child);
+        store.host.create_regions(vec![child]).expect("created");
+        assert!(may_lead(&store.regions.get(RegionId(2)).expect("just created")));
+        store.close().await;
+    }
 
     #[test]
     fn leaders_go_to_the_preferred_store_or_are_spread() {

@@ -39,6 +39,8 @@ pub(super) const TICK: Duration = Duration::from_millis(100);
 const REST: u32 = 8;
 /// The longest pause. If a store owes a proxy an answer and sends nothing for most of a second, the proxy considers it silent.
 const REST_MAX: Duration = Duration::from_millis(300);
+/// The most time that a flush counts for each region that it looks at. Beyond that, its thread was most likely interrupted.
+const REGION_COST_MAX: Duration = Duration::from_micros(10);
 /// There is no pause after flushes that are shorter than this.
 const SHORT: Duration = Duration::from_micros(50);
 /// Flushes over all feeds between two checks that no followed region was forgotten.
@@ -276,8 +278,9 @@ fn send_frontier(feed: &Arc<Feed>, follows: &mut Follows, mut next: FeedFrontier
 }
 
 /// How long to pause after a flush that `took` this long. If a light one took long, its thread was interrupted, and a pause would only
-/// multiply that delay.
+/// multiply that delay. While another store restarts, every flush looks at all followed regions.
 fn rest(weight: usize, took: Duration) -> Duration {
+    let took = took.min(REGION_COST_MAX * u32::try_from(weight).unwrap_or(u32::MAX));
     if weight <= PROMPT_WEIGHT_MAX || took <= SHORT { Duration::ZERO } else { (took * REST).min(REST_MAX) }
 }
 
@@ -375,5 +378,11 @@ mod tests {
         assert_eq!(rest(24, Duration::from_millis(2)), Duration::ZERO);
         assert_eq!(rest(1_000, Duration::from_millis(2)), Duration::from_millis(16));
         assert!(rest(1_000, Duration::from_millis(200)) < Duration::from_millis(400));
+        assert_eq!(rest(100_000, Duration::from_millis(200)), REST_MAX);
+    }
+
+    #[test]
+    fn pause_after_a_preempted_flush_is_bounded_by_its_regions() {
+        assert!(rest(240, Duration::from_millis(30)) < Duration::from_millis(20));
     }
 }
