@@ -157,15 +157,16 @@ fn parse_with(argv: impl IntoIterator<Item = OsString>, variables: &Variables) -
             let one_dash = usage::one_dash(&error, &argv).or_else(|| usage::as_etcdutl(&error, &argv));
             one_dash.map_or_else(|| Exit::of(&error, None), Exit::Usage)
         })?;
-        for warning in ignored::warnings(&command, &matches) {
+        for warning in ignored::warnings(&command, &matches, false) {
             braid_admin::stderr::say(format_args!("warning: {warning}\n"));
         }
         return Cli::from_arg_matches(&matches).map_err(|error| Exit::of(&error, None));
     };
     let strays = variables.strays(&command);
     let flags = command.find_subcommand(&role).expect("a role is a command").clone();
-    let (matches, mut remarks) = read_role(command, &role, &argv, variables)?;
+    let (matches, mut remarks) = read_role(command.clone(), &role, &argv, variables)?;
     remarks.extend(strays);
+    remarks.extend(ignored::warnings(&command, &matches, true).into_iter().map(Remark::warning));
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| Exit::of(&error, None))?;
     match &mut cli.command {
         Command::Dev(args) => remarks.extend(args.client.clamp().into_iter().chain(args.compaction.remark())),

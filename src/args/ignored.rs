@@ -1,17 +1,24 @@
 //! Warnings about flags that a command accepts, but does not use in the chosen mode.
 //!
 //! They are no errors, because released versions accept these command lines. Variables cause no warning: a shell sets them for many
-//! commands. Server processes log theirs as remarks.
+//! commands. For a server process, every setting that differs from its default counts, whatever its source.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 
-use Condition::{Always, Plaintext, With, Without};
+use Condition::{Always, Equals, Plaintext, With, Without};
 
 const TLS: &str = "cacert cert key insecure-skip-tls-verify insecure-transport";
 const CONNECTION: &str = "endpoints user password cacert cert key insecure-skip-tls-verify insecure-transport";
+const DISCOVERY: &str = "discovery-dial-timeout discovery-request-timeout discovery-keepalive-time \
+                         discovery-keepalive-timeout discovery-insecure-transport discovery-insecure-skip-tls-verify \
+                         discovery-cert discovery-key discovery-cacert discovery-user discovery-password";
+/// `crate::security` warns of a port's own certificate, and of its lists.
+const PEER_TLS: &str =
+    "peer-trusted-ca-file peer-client-cert-auth peer-client-cert-file peer-client-key-file peer-tls-optional";
+const ALL_URLS: &str = "--listen-client-urls --listen-client-http-urls --listen-peer-urls --placement-endpoints";
 
 /// A command with its subcommands, a condition, and the flags that have no effect then.
 const RULES: &[(&str, Condition, &str)] = &[
@@ -35,20 +42,36 @@ const RULES: &[(&str, Condition, &str)] = &[
     ("restore", With("--dry-run"), "yes"),
     ("", Without("--user"), "password"),
     ("", Plaintext("--endpoints"), TLS),
+    ("placement", Always, "audit-writes request-memory-bytes store-streams"),
+    ("store", Always, "audit-log audit-writes"),
+    ("", Plaintext("--listen-client-urls --listen-client-http-urls"), "trusted-ca-file client-cert-auth"),
+    ("", Plaintext("--listen-peer-urls --placement-endpoints"), PEER_TLS),
+    ("", Plaintext(ALL_URLS), "tls-min-version tls-max-version cipher-suites"),
+    ("", With("--cert-file"), "auto-tls"),
+    ("", With("--peer-cert-file"), "peer-auto-tls"),
+    ("", Without("--auto-tls --peer-auto-tls"), "self-signed-cert-validity"),
+    ("", Without("--auto-compaction-retention"), "auto-compaction-mode"),
+    ("", Without("--feature-gates --experimental-compact-hash-check-enabled"), "compact-hash-check-time"),
+    ("", Without("--discovery-endpoints"), DISCOVERY),
+    ("", Without("--discovery-user"), "discovery-password"),
+    ("", Equals("--record-requests", "false"), "slow-request-threshold"),
+    ("", Equals("--grpc-keepalive-interval", "0"), "grpc-keepalive-timeout"),
 ];
 
 #[derive(Clone, Copy)]
 enum Condition {
     Always,
     With(&'static str),
+    /// None of these flags is given.
     Without(&'static str),
-    /// All URLs in this flag are without TLS.
+    Equals(&'static str, &'static str),
+    /// All URLs in these flags are without TLS.
     Plaintext(&'static str),
 }
 
 /// One warning for each flag on the command line that has no effect. `program` must not be built, so that each flag is on one level.
-pub fn warnings(program: &Command, matches: &ArgMatches) -> Vec<String> {
-    let (mut line, mut warnings) = (CommandLine::of(program, matches), Vec::new());
+pub fn warnings(program: &Command, matches: &ArgMatches, is_server: bool) -> Vec<String> {
+    let (mut line, mut warnings) = (CommandLine::of(program, matches, is_server), Vec::new());
     for (command, condition, flags) in RULES {
         let Some(reason) = line.reason(*condition).filter(|_| line.command.starts_with(command)) else { continue };
         for flag in flags.split(' ').map(|flag| format!("--{flag}")) {
@@ -72,7 +95,7 @@ struct CommandLine {
 }
 
 impl CommandLine {
-    fn of(mut command: &Command, mut matches: &ArgMatches) -> Self {
+    fn of(mut command: &Command, mut matches: &ArgMatches, is_server: bool) -> Self {
         let (mut line, mut words) = (Self::default(), Vec::new());
         while let Some((word, inner)) = matches.subcommand() {
             (command, matches) = (command.find_subcommand(word).expect("it was parsed"), inner);
@@ -81,15 +104,25 @@ impl CommandLine {
                 let id = arg.get_id().as_str();
                 let name = arg.get_long().map_or_else(|| id.to_uppercase(), |long| format!("--{long}"));
                 let Some(source) = matches.value_source(id) else { continue };
-                // `region split` has a --key of its own.
-                if source == ValueSource::CommandLine && id != "key" {
+                let values = matches.get_raw(id).into_iter().flatten();
+                let values: Vec<String> = values.map(|value| value.to_string_lossy().into_owned()).collect();
+                let defaults = arg.get_default_values().iter().map(|value| value.to_string_lossy().into_owned());
+                let (is_typed, is_given) = match is_server {
+                    // To clap, the values of config files are defaults.
+                    true => {
+                        let is_changed = values != Vec::from_iter(defaults);
+                        (is_changed, is_changed)
+                    }
+                    // `region split` has a --key of its own.
+                    false => (source == ValueSource::CommandLine && id != "key", source != ValueSource::DefaultValue),
+                };
+                if is_typed {
                     line.typed.insert(name.clone());
                 }
-                if source != ValueSource::DefaultValue {
+                if is_given {
                     line.given.insert(name.clone());
                 }
-                let values = matches.get_raw(id).into_iter().flatten();
-                line.values.insert(name, values.map(|value| value.to_string_lossy().into_owned()).collect());
+                line.values.insert(name, values);
             }
         }
         Self { command: words.join(" "), ..line }
@@ -100,10 +133,16 @@ impl CommandLine {
         match condition {
             Always => Some(format!("on braid {}", self.command)),
             With(name) => self.given.contains(name).then(|| format!("with {name}")),
-            Without(name) => (!self.given.contains(name)).then(|| format!("without {name}")),
-            Plaintext(name) => {
+            Without(names) => {
+                let are_absent = names.split(' ').all(|name| !self.given.contains(name));
+                are_absent.then(|| format!("without {}", names.replace(' ', " or ")))
+            }
+            Equals(name, value) => (*self.values.get(name)? == [value]).then(|| format!("with {name}={value}")),
+            Plaintext(names) => {
                 let is_plain = |url: &String| url.starts_with("http://") || url.starts_with("unix:");
-                self.values.get(name)?.iter().all(is_plain).then(|| format!("without an https:// URL in {name}"))
+                let names: Vec<&str> = names.split(' ').filter(|name| self.values.contains_key(*name)).collect();
+                let are_plain = !names.is_empty() && names.iter().flat_map(|name| &self.values[*name]).all(is_plain);
+                are_plain.then(|| format!("without an https:// URL in {}", names.join(" or ")))
             }
         }
     }
@@ -133,7 +172,7 @@ mod tests {
         ] {
             let words = std::iter::once("braid").chain(line.split(' '));
             let matches = program.clone().try_get_matches_from(words).expect(line);
-            assert_eq!(warnings(&program, &matches).join("\n"), expected, "{line}");
+            assert_eq!(warnings(&program, &matches, false).join("\n"), expected, "{line}");
         }
     }
 }

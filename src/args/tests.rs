@@ -436,7 +436,7 @@ fn values_that_etcd_starts_with_are_used_or_replaced_with_one_warning() {
         ("--cors http://a:1,*", ""),
         ("--cors http://*.a:1,http://a:1,unix://a:1", r#"["http://*.a:1", "unix://a:1"] can never match"#),
         ("--bcrypt-cost 99", "using 10"),
-        ("--self-signed-cert-validity 1000", "using 100"),
+        ("--auto-tls --self-signed-cert-validity 1000", "using 100"),
     ] {
         let logged = texts(&with_variables(&format!("server {flags}"), &[]).expect(flags));
         assert!(logged.contains(warning) && logged.lines().count() == warning.lines().count(), "{flags}: {logged}");
@@ -444,6 +444,26 @@ fn values_that_etcd_starts_with_are_used_or_replaced_with_one_warning() {
     let client = server("server --max-txn-ops 999999 --max-request-bytes 104857600").client;
     assert_eq!((client.max_txn_ops, client.max_request_bytes), (999_999, 50 << 20));
     assert_eq!(server("server --cors http://*.a:1").client.http.origin_policy().origins, ["http://*.a:1"]);
+}
+
+#[test]
+fn server_roles_warn_of_ignored_flags() {
+    let (_dir, path) = file("auto-compaction-mode = \"revision\"\n");
+    let from_file = format!("server --config-file {}", path.display());
+    for (line, expected) in [
+        ("store --audit-log a", "--audit-log has no effect on braid store"),
+        ("placement --audit-log a --audit-writes", "--audit-writes has no effect on braid placement"),
+        ("dev --client-cert-auth", "--client-cert-auth has no effect without an https:// URL in --listen-client-urls"),
+        ("dev --client-cert-auth --listen-client-http-urls https://a:1", ""),
+        ("server --client-cert-auth=false", ""),
+        ("proxy --placement-endpoints https://a:1 --peer-trusted-ca-file c --tls-min-version TLS1.3", ""),
+        ("server --discovery-password p", "--discovery-password has no effect without --discovery-endpoints"),
+        (from_file.as_str(), "--auto-compaction-mode has no effect without --auto-compaction-retention"),
+    ] {
+        let command = read(line).expect(line);
+        let remarks: Vec<&str> = command.process().unwrap().remarks.iter().map(|remark| remark.text.as_str()).collect();
+        assert_eq!(remarks.join("\n"), expected, "{line}");
+    }
 }
 
 #[test]
