@@ -4,23 +4,27 @@
 //! about. Without an audit file, KV and lease calls have no record, and these functions do nothing.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use braid_auth::{Access, Keys};
-use braid_common::audit::{Audited, Kind, Record, has_file, has_writes};
+use braid_common::audit::{Audited, Kind, Record, Remote, has_file, has_writes};
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse};
 use braid_store_client::trace::lend;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
 
 /// Recorded calls whose result follows a stream of responses.
 const ADMIN_STREAMS: [&str; 3] = ["Snapshot", "ReadVersions", "RestoreSteps"];
+/// With more, the oldest poller is logged again.
+const POLLERS_MAX: usize = 256;
 
 thread_local! {
     static CURRENT: RefCell<Option<Box<Record>>> = const { RefCell::new(None) };
@@ -110,6 +114,24 @@ fn add_writes(record: &mut Record, txn: &TxnRequest, response: Option<&TxnRespon
                 Some(Request::RequestRange(_)) | None => {}
             }
         }
+    }
+}
+
+/// The callers of a method that `braid backup follow` polls.
+#[derive(Default)]
+pub struct Pollers(Mutex<VecDeque<Remote>>);
+
+impl Pollers {
+    /// Keeps `record` out of the process's log, unless it is the first of its connection and user.
+    pub fn log_only_first(&self, record: &mut Record) {
+        let (mut known, caller) = (self.0.lock(), &record.remote);
+        // Each connection has its own allocation. Equal text is not enough, because ports are reused.
+        if known.iter().any(|known| Arc::ptr_eq(&known.address, &caller.address) && known.user == caller.user) {
+            record.kind = Kind::Access;
+            return;
+        }
+        known.push_front(caller.clone());
+        known.truncate(POLLERS_MAX);
     }
 }
 

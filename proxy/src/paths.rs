@@ -103,6 +103,7 @@ pub const ROWS: &[Row] = &[
     row("/braid.Bundle/", &[Clients, Cluster], Refused, Root),
     row("/braid.Archival/", &[Clients], Refused, Root),
     row("/braid.Restoration/", &[Clients], Refused, Root),
+    row("/braid.Restoration/ReportRestore", &[Clients], Refused, Keys),
     row("/braid.Raft/", &[Cluster], Refused, Nothing),
     row("/braid.RegionStore/", &[Cluster], Refused, Nothing),
     row("/braid.RegionWatch/", &[Cluster], Refused, Nothing),

@@ -24,6 +24,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_auth::Needs;
 use braid_common::pool::explain;
 use braid_placement_client::{ClientError, Numbers};
 use braid_proto::alarm::UNFINISHED_RESTORE;
@@ -36,9 +37,9 @@ use braid_proto::pb::restoration_server::Restoration;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{
     BeginRestoreRequest, BeginRestoreResponse, ChangeUsersRequest, CompactRequest, FinishRestoreRequest,
-    GrantLeaseRequest, LeaseRange, LoadRestoreRequest, LoadRestoreResponse, RaisedAlarm, RestoreDone, RestoreEnd,
-    RestorePart, RestoreRequest, RestoreStep, RestoredChange, RestoredLease, RestoredSetting, RestoredTxn, UserChange,
-    region_request, region_response,
+    GrantLeaseRequest, LeaseRange, LoadRestoreRequest, LoadRestoreResponse, RaisedAlarm, ReportRestoreRequest,
+    ReportRestoreResponse, RestoreDone, RestoreEnd, RestorePart, RestoreRequest, RestoreStep, RestoredChange,
+    RestoredLease, RestoredSetting, RestoredTxn, UserChange, region_request, region_response,
 };
 use braid_store_client::bound::unheard;
 use braid_store_client::regions::{Ask, NoAnswer};
@@ -47,12 +48,14 @@ use braid_store_client::{RegionClient, bound};
 use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use crate::audit;
+use crate::auth::RightsAge;
 use crate::backup::settings;
 use crate::backup::timeouts;
 use crate::cluster::members;
@@ -80,16 +83,20 @@ const SILENT: Duration = Duration::from_secs(15);
 pub const PART_BYTES_MAX: usize = braid_proto::check::REQUEST_BYTES_MAX + (1 << 20);
 /// Leases that are granted in parallel.
 const LEASES_AT_ONCE: usize = 64;
+/// Time between two restores that users other than root report, so that they cannot flood the log.
+const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 const WRITTEN: &str = "braid: there were writes to the cluster during the restore; start again with empty data \
                        directories, and keep clients disconnected until the restore completes";
 
 pub struct RestoreService {
     shared: Arc<Shared>,
+    /// Held for [`REPORT_INTERVAL`]. The limit on requests in flight bounds its queue.
+    report_turn: Mutex<()>,
 }
 
 impl RestoreService {
     pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
+        Self { shared, report_turn: Mutex::default() }
     }
 
     /// Restores everything that a client sends.
@@ -166,6 +173,27 @@ impl Restoration for RestoreService {
         // Placement hears at once that it is done.
         self.shared.presence.news().await;
         Ok(Response::new(restored))
+    }
+
+    async fn report_restore(
+        &self,
+        request: Request<ReportRestoreRequest>,
+    ) -> Result<Response<ReportRestoreResponse>, Status> {
+        let timeouts = self.shared.timeouts(request.metadata());
+        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        let ReportRestoreRequest { key, range_end, revision, puts, deletes, succeeded } = request.into_inner();
+        // A restore reads the whole range, but needs write permission only for the keys that differ.
+        _ = caller.asks(|| Ok(Needs::read(&key, &range_end)))?;
+        audit::with(move |record| {
+            record.text("key", key).text("range_end", range_end);
+            record.display("revision", revision).display("puts", puts).display("deletes", deletes);
+        });
+        if caller.root().is_err() {
+            let _turn = self.report_turn.lock().await;
+            sleep(REPORT_INTERVAL).await;
+        }
+        audit::with(|record| record.end_reported(succeeded));
+        Ok(Response::new(ReportRestoreResponse {}))
     }
 
     async fn restore_steps(

@@ -5,7 +5,7 @@ use braid_proto::pb::restoration_client::RestorationClient;
 use serde_json::json;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, wait_for};
 use crate::past::{command, said};
 
 const ROOT: &str = "--user=root:secret";
@@ -26,7 +26,8 @@ fn import_raises_the_revision_keeps_leases_and_shows_in_usage() {
         server.lines(&["snapshot", "save", &file]);
         (server.revision_of("/old/lock"), lease)
     };
-    let cluster = Cluster::dev(&["--bcrypt-cost", "4"]);
+    let log = folder.path().join("server.txt").display().to_string();
+    let cluster = Cluster::dev(&["--bcrypt-cost", "4", "--log-outputs", &format!("stderr,{log}")]);
     let (server, url) = (Etcdctl::of(&cluster), cluster.endpoints[0].as_str());
     let etcdctl = |line: &str| server.lines(&line.split(' ').collect::<Vec<_>>());
     for line in [
@@ -53,6 +54,14 @@ fn import_raises_the_revision_keeps_leases_and_shows_in_usage() {
     restore(ROOT, import, true, "3 keys restored");
     restore(ROOT, import, true, "0 keys restored");
     restore(ROOT, "--prefix /old/ --as /c/ --with-leases", false, "is in use in this cluster, by /a/lock");
+    for (user, record) in [
+        ("ann", r#""ReportRestore" result="started" object={"key":"/a/","range_end":"/a0""#),
+        ("ann", r#""ReportRestore" result="ok""#),
+        ("root", r#""RestoreSteps" result="ok""#),
+    ] {
+        let is_wanted = |line: &str| line.contains(&format!("user={user:?}")) && line.contains(record);
+        wait_for(record, || std::fs::read_to_string(&log).ok()?.lines().any(is_wanted).then_some(()));
+    }
 
     let found = server.json(&[ANN, "get", "/a/", "--prefix"]);
     for kv in found["kvs"].as_array().expect("keys") {

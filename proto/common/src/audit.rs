@@ -55,7 +55,7 @@ pub enum Kind {
     /// Nowhere.
     #[default]
     Query,
-    /// In the file: a login or a write.
+    /// In the file: a login, a write or a repeated poll.
     Access,
     /// In the file and the log: an administrative change, a backup or a restore.
     Admin,
@@ -175,6 +175,16 @@ impl Record {
     pub fn end_order(&mut self, failed: &str) {
         self.outcome = if failed.is_empty() { Outcome::Ok } else { Outcome::Failed };
         failed.clone_into(&mut self.error);
+    }
+
+    /// Makes it the record of an operation that the client runs itself. `None` means that it starts.
+    pub fn end_reported(&mut self, succeeded: Option<bool>) {
+        self.kind = Kind::Admin;
+        self.outcome = match succeeded {
+            None => Outcome::Started,
+            Some(true) => Outcome::Ok,
+            Some(false) => Outcome::Failed,
+        };
     }
 
     /// Sets the result from the call's error, if it has none yet.

@@ -105,6 +105,8 @@ pub async fn one_step(session: &Session, part: RestorePart) -> Result<i64, Statu
     let mut client = RestorationClient::new(session.channel.clone());
     let mut answers = client.restore_steps(session.request(step)).await?.into_inner();
     let done = answers.message().await?.ok_or_else(|| Status::unavailable("the stream was closed"))?;
+    // The step has succeeded. A stream that is dropped before its end would be audited with an unknown result.
+    _ = answers.message().await;
     Ok(done.revision)
 }
 

@@ -1,6 +1,5 @@
 //! The contents of audit records.
 
-use braid_common::audit::Remote;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, ResponseOp};
 use braid_scripts::dice::Dice;
@@ -60,6 +59,19 @@ fn oversized_audit_record_is_cut_and_says_so() {
     let line = parsed(&record);
     assert_eq!(line["keys"][0]["key"], "k".repeat(1_024) + "\\...");
     assert_eq!(line["keys_omitted"], 1_000 - line["keys"].as_array().expect("keys").len());
+}
+
+#[test]
+fn polls_are_logged_once_per_connection_and_user() {
+    let (pollers, [first, second]) = (Pollers::default(), ["host:1"; 2].map(Arc::<str>::from));
+    let kinds = [(&first, "root"), (&first, "root"), (&first, "ann"), (&second, "root")].map(|(address, user)| {
+        let mut record = new_record();
+        record.remote = Remote { address: Arc::clone(address), user: Some(user.into()) };
+        record.kind = Kind::Admin;
+        pollers.log_only_first(&mut record);
+        record.kind
+    });
+    assert_eq!(kinds, [Kind::Admin, Kind::Access, Kind::Admin, Kind::Admin]);
 }
 
 #[test]

@@ -19,6 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{PAGES_READY, Pages, hold, leases, must_be_whole, overtaken, read_in_order, timeouts, users, versions};
+use crate::audit::{self, Pollers};
 use crate::backup::settings;
 use crate::shared::Shared;
 
@@ -29,11 +30,12 @@ const PLACE_BYTES_MAX: usize = 1_024;
 
 pub struct ArchivalService {
     shared: Arc<Shared>,
+    pollers: Pollers,
 }
 
 impl ArchivalService {
     pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
+        Self { shared, pollers: Pollers::default() }
     }
 }
 
@@ -137,6 +139,7 @@ impl Archival for ArchivalService {
             leases.into_iter().map(|(id, ttl)| RestoredLease { id: id as i64, ttl, ..Default::default() }).collect();
         let users = super::book::changes(&users(&self.shared).await?);
         let settings = settings::read(&self.shared, timeouts()).await?;
+        audit::with(|record| self.pollers.log_only_first(record));
         Ok(Response::new(RestorePart { leases, users, settings, ..RestorePart::default() }))
     }
 

@@ -13,13 +13,19 @@
 //! Temporary files are read and written on the command's own thread. Connections run on others.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use braid_archive::order::key_of;
+use braid_command::client::Client;
 use braid_command::confirm::confirm_or_warn;
 use braid_command::key_text::escape;
+use braid_proto::pb::ReportRestoreRequest;
+use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::text::counted;
 use bytes::Bytes;
+use tokio::time::timeout;
+use tonic::Code;
 
 use super::source::{SortedRange, Source};
 use crate::args::restore::RestoreArgs;
@@ -34,6 +40,7 @@ use leases::ImportedLeases;
 use plan::{Plan, PlanOptions};
 use write::KeyWriter;
 
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const UNFINISHED: &str = "not all keys were written; the same command continues with the rest";
 const IN_USE: &str = "This cluster is in use, and its clients will see the restored values immediately.";
 const BUMP_RISK: &str = "A raised revision is permanent: --auto-compaction-mode revision then discards all history, \
@@ -95,14 +102,41 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
     if let Some(raised) = raised {
         let what = format!("raise the revision to {raised}, {what}");
         confirm_or_warn(args.yes, &what, &format!("{IN_USE} {BUMP_RISK}"))?;
-        let now = revision::raise(&client, raised).await?;
-        say(format_args!("raised the cluster's revision from {current} to {now}"));
     } else if puts + deletes > 0 {
         confirm_or_warn(args.yes, &what, IN_USE)?;
     }
 
-    // Only an import is batched, because its clients are stopped. Running ones may expect a revision for each key, as Kubernetes does.
-    let writer = KeyWriter::new(&client, bump.is_some(), puts + deletes);
+    let (key, range_end) = (options.first_key(), plan::bound(&options.end));
+    let started = ReportRestoreRequest { key, range_end, revision: saved, puts, deletes, succeeded: None };
+    report(&client, &started).await;
+    let restored = async {
+        if let Some(raised) = raised {
+            let now = revision::raise(&client, raised).await?;
+            say(format_args!("raised the cluster's revision from {current} to {now}"));
+        }
+        // Only an import is batched, because its clients are stopped. Running ones may expect a revision per key, as Kubernetes does.
+        let writer = KeyWriter::new(&client, bump.is_some(), puts + deletes);
+        apply(plan, &leases, writer).await
+    };
+    let restored = restored.await;
+    report(&client, &ReportRestoreRequest { succeeded: Some(restored.is_ok()), ..started }).await;
+    restored
+}
+
+/// Has the cluster log the restore, whose writes it cannot tell from others. Servers before 0.5.0 have no audit log.
+async fn report(client: &Client, request: &ReportRestoreRequest) {
+    let reported = client.ask(async |session| {
+        match RestorationClient::new(session.channel.clone()).report_restore(session.request(request.clone())).await {
+            Err(status) if status.code() != Code::Unimplemented => Err(status),
+            _ => Ok(()),
+        }
+    });
+    if let Ok(Err(error)) | Err(error) = timeout(REPORT_TIMEOUT, reported).await.context("no response") {
+        warn(format_args!("cannot record the restore in the cluster's audit log: {error:#}"));
+    }
+}
+
+async fn apply(plan: Plan, leases: &ImportedLeases<'_>, writer: KeyWriter<'_>) -> Result<()> {
     writer.write(plan.deletes.finish()?).await.context(UNFINISHED)?;
     writer.write(plan.puts.finish()?).await.context(UNFINISHED)?;
     leases.keep_during(writer.write_in_order(plan.leased_puts.finish()?)).await.context(UNFINISHED)?;

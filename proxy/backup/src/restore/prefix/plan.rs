@@ -205,7 +205,7 @@ fn print_put(put: &KeyValue) -> Result<()> {
 }
 
 /// An end of a range as etcd's API takes it.
-fn bound(key: &Bytes) -> Bytes {
+pub fn bound(key: &Bytes) -> Bytes {
     if key.is_empty() { Bytes::from_static(&[0]) } else { key.clone() }
 }
 
