@@ -15,7 +15,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::task::JoinHandle;
 use tracing::error;
 
-use crate::open_files;
+use crate::{open_files, version};
 
 /// Upper bounds in seconds for all durations: from 50 µs, a read from memory, to 10 s, when clients give up.
 const SECONDS: [f64; 17] =
@@ -72,6 +72,7 @@ impl Metrics {
             // The recorder takes the descriptions of all kinds of metrics alike.
             metrics::describe_gauge!(name, text);
         }
+        metrics::gauge!("braid_build_info", "version" => version()).set(1.0);
         let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         Ok(Self { recorder, started, stores: Arc::default() })
     }

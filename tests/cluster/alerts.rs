@@ -32,7 +32,8 @@ const SLOW_MACHINE: [&str; 6] = [
 ];
 
 /// What dashboards made for etcd show of a server that has had something to do, and what administrators ask for besides.
-const SHOWN: [&str; 26] = [
+const SHOWN: [&str; 27] = [
+    "braid_build_info",
     "etcd_disk_backend_commit_duration_seconds_count",
     "etcd_disk_wal_fsync_duration_seconds_count",
     "etcd_mvcc_db_total_size_in_bytes",
@@ -90,6 +91,10 @@ fn has_all(cluster: &mut Cluster) {
     }
     let leaders = cluster.endpoints.iter().filter_map(|url| counted(url, "etcd_server_is_leader")).sum::<f64>();
     assert_eq!(leaders, 1.0);
+    wait_for("exactly one member to report the key count", || {
+        let reporting = cluster.endpoints.iter().filter(|url| counted(url, "braid_placement_keys") > Some(0.0));
+        (reporting.count() == 1).then_some(())
+    });
 }
 
 /// Puts a key at each endpoint; what is refused is not counted here.

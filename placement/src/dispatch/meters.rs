@@ -16,6 +16,7 @@ const REGION_STATES: [&str; 4] = ["known", "leaderless", "unwell", "replicas-off
 const LATE: &str = "braid_placement_backups_late";
 /// The newest moment that any backup has, in seconds since 1970; 0 if none is known.
 const NEWEST: &str = "braid_placement_last_backup_timestamp_seconds";
+const KEYS: &str = "braid_placement_keys";
 
 pub struct Meters(());
 
@@ -30,6 +31,7 @@ impl Meters {
         let newest = backups.newest(now).map_or(0, |ago| world::unix_ms().saturating_sub(ago.as_millis() as u64));
         gauge!(NEWEST).set((newest / 1_000) as f64);
         let (map, operators) = (dispatch.planner.map(), dispatch.planner.operators());
+        gauge!(KEYS).set(map.index().keys as f64);
         for (by, name) in wanting() {
             let count = operators.active().filter(|operator| operator.plan.by == by).count();
             gauge!("braid_placement_operators", "by" => name).set(count as f64);
@@ -61,7 +63,7 @@ impl Meters {
 
 impl Drop for Meters {
     fn drop(&mut self) {
-        [LATE, NEWEST].into_iter().for_each(|name| gauge!(name).set(0.0));
+        [LATE, NEWEST, KEYS].into_iter().for_each(|name| gauge!(name).set(0.0));
         wanting().for_each(|(_, name)| gauge!("braid_placement_operators", "by" => name).set(0.0));
         STORE_STATES.into_iter().for_each(|state| gauge!("braid_placement_stores", "state" => state).set(0.0));
         REGION_STATES.into_iter().for_each(|state| gauge!("braid_placement_regions", "state" => state).set(0.0));

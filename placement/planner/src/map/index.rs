@@ -34,6 +34,8 @@ pub struct Index {
     /// Regions with an operator in progress.
     pub moving: BTreeSet<RegionId>,
     pub frozen: BTreeSet<RegionId>,
+    /// Approximate number of keys in all regions.
+    pub keys: u64,
     /// Operations per second of all regions.
     pub ops: u64,
     /// Bytes written per second to all regions. Each region counts once.
@@ -97,6 +99,7 @@ impl Index {
         if news.load.written > 0 {
             self.by_written.insert((news.load.written, id));
         }
+        self.keys += news.keys;
         self.ops += news.load.ops;
         self.written += news.load.written;
     }
@@ -108,6 +111,7 @@ impl Index {
         self.empty.remove(&id);
         self.by_ops.remove(&(news.load.ops, id));
         self.by_written.remove(&(news.load.written, id));
+        self.keys -= news.keys;
         self.ops -= news.load.ops;
         self.written -= news.load.written;
     }
