@@ -1,5 +1,5 @@
 #!/bin/sh
-# Tries packages as users get them: installs the Debian package into a fresh Debian, starts the server as its unit does, and
+# Tries packages as users get them: installs the Debian package into a fresh Debian, starts each role as its unit does, and
 # removes the package again; then starts the image with the user and the command that it names, and lets it list a bucket over HTTPS.
 # Each has a network of its own. Needs root.
 #
@@ -38,12 +38,31 @@ if [ "${1:-}" = --inside ]; then
     chroot "$root" braid version
     [ -s "$root/usr/share/man/man1/braid-server.1.gz" ] || fail "there is no page for man"
     chroot "$root" bash -c 'source /usr/share/bash-completion/completions/braid && complete -p braid' >/dev/null
-    # What systemd does for the unit.
-    chroot "$root" install -d -m 700 -o braid -g braid /var/lib/braid
-    # shellcheck disable=SC2046 # a list of words
-    chroot --userspec=braid:braid "$root" $(sed -n 's/^ExecStart=//p' "$root/usr/lib/systemd/system/braid.service") \
-        >"$work/log" 2>&1 &
+    # What systemd does for the units.
+    chroot "$root" install -d -m 700 -o braid -g braid /var/lib/braid /var/lib/braid-store
+    start_unit() {
+        # shellcheck disable=SC2046 # a list of words
+        chroot --userspec=braid:braid "$root" $(sed -n 's/^ExecStart=//p' "$root/usr/lib/systemd/system/$1.service") \
+            >>"$work/log" 2>&1 &
+    }
+    : >"$work/log"
+    start_unit braid
     serves "$root" $!
+
+    pids='' tries=0
+    for unit in braid braid-store braid-proxy; do
+        start_unit $unit
+        pids="$! $pids"
+    done
+    until chroot "$root" braid admin --endpoints http://127.0.0.1:2389 store list 2>&1 | grep -w disk1 | grep -qw up; do
+        tries=$((tries + 1))
+        [ "$tries" -lt 60 ] || fail "the proxy does not list the store: $(cat "$work/log")"
+        sleep 1
+    done
+    for pid in $pids; do
+        kill "$pid"
+        wait "$pid" || fail "a unit's process did not shut down cleanly: $(cat "$work/log")"
+    done
     chroot "$root" dpkg --remove braid
     [ ! -e "$root/usr/bin/braid" ] || fail "the program is still there"
     [ -e "$root/etc/braid.toml" ] && [ -d "$root/var/lib/braid" ] || fail "settings or data went with the program"

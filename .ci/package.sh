@@ -104,12 +104,14 @@ install -Dm644 LICENSE "$root/usr/share/doc/braid/copyright"
 install -Dm644 "$bom" "$root/usr/share/doc/braid/braid.spdx"
 pack --gzip --file "$out/$name.tar.gz" -C "$root" .
 
-install -Dm644 docs/deploy/systemd/braid.service "$root/usr/lib/systemd/system/braid.service"
-install -Dm644 docs/deploy/systemd/braid.toml "$root/etc/braid.toml"
 install -d "$root/usr/lib/sysusers.d" "$root/DEBIAN"
 echo 'u braid - "braid" /var/lib/braid' >"$root/usr/lib/sysusers.d/braid.conf"
 install -m755 docs/deploy/debian/postinst "$root/DEBIAN/postinst"
-echo /etc/braid.toml >"$root/DEBIAN/conffiles"
+for unit in braid braid-store braid-proxy; do
+    install -Dm644 "docs/deploy/systemd/$unit.service" "$root/usr/lib/systemd/system/$unit.service"
+    install -Dm644 "docs/deploy/systemd/$unit.toml" "$root/etc/$unit.toml"
+    echo "/etc/$unit.toml" >>"$root/DEBIAN/conffiles"
+done
 cat >"$root/DEBIAN/control" <<END
 Package: braid
 Version: $version
