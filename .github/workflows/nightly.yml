@@ -27,6 +27,49 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: ${{ matrix.command }}
 
+  compat:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:
+      image: rust:1.95-bookworm
+      options: --init --privileged
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-go@v5
+        with:
+          go-version-file: tests/compat/go.mod
+          cache: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - name: Install the clients' tools
+        env:
+          DEBIAN_FRONTEND: noninteractive
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends default-jdk-headless maven python3-pip iproute2 \
+            libgrpc++-dev libprotobuf-dev protobuf-compiler-grpc patroni python3-etcd postgresql
+      - run: make compat
+
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make setup-build
+      - name: Check with the rust-version of Cargo.toml
+        run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal --no-self-update
+          cargo "+$version" check --locked --workspace --all-targets
+
   # Not for each commit: a new advisory would fail changes that have nothing to do with it.
   dependencies:
     runs-on: ubuntu-24.04
