@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use braid_proto::frozen_text::BACKUP_STATE_PREFIX;
 use braid_proto::pb::{
     HeldRevisions, HistoryHold, HoldHistoryRequest, RestoreCheckpoint, SetScheduling, StoredBackupState,
 };
@@ -15,8 +16,6 @@ use prost::Message as _;
 
 use crate::state::Scheduling;
 
-/// Begins the stored name.
-pub const PREFIX: &str = "backup-state ";
 /// How long a hold counts as in use after a renewal. Proxies renew it several times meanwhile.
 const ACTIVE: Duration = Duration::from_secs(60);
 /// How long an interrupted backup can be resumed: until after the next run of an hourly job.
@@ -27,18 +26,19 @@ const HOLDS_MAX: usize = 64;
 const KEY_BYTES_MAX: usize = 1_024;
 
 fn names(scheduling: &Scheduling) -> impl Iterator<Item = &String> {
-    scheduling.paused.iter().filter(|name| name.starts_with(PREFIX))
+    scheduling.paused.iter().filter(|name| name.starts_with(BACKUP_STATE_PREFIX))
 }
 
 pub fn load(scheduling: &Scheduling) -> StoredBackupState {
-    let decode = |name: &String| StoredBackupState::decode(&STANDARD.decode(&name[PREFIX.len()..]).ok()?[..]).ok();
+    let decode =
+        |name: &String| StoredBackupState::decode(&STANDARD.decode(&name[BACKUP_STATE_PREFIX.len()..]).ok()?[..]).ok();
     names(scheduling).find_map(decode).unwrap_or_default()
 }
 
 /// The command that stores `state`; `None` if it is stored.
 pub fn save(scheduling: &Scheduling, state: &StoredBackupState) -> Option<SetScheduling> {
     (*state != load(scheduling)).then(|| SetScheduling {
-        pause: vec![format!("{PREFIX}{}", STANDARD.encode(state.encode_to_vec()))],
+        pause: vec![format!("{BACKUP_STATE_PREFIX}{}", STANDARD.encode(state.encode_to_vec()))],
         resume: names(scheduling).cloned().collect(),
         ..SetScheduling::default()
     })

@@ -24,8 +24,8 @@ use braid_planner::namesakes::Namesakes;
 use braid_planner::{
     Answer, Change, Config, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
 };
-use braid_proto::admin::TOO_EARLY;
 use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{AbsorbedRegion, LonelyPeer, Region, StoreHeartbeatRequest};
 use braid_world::{sabotage, world};

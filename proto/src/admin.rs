@@ -4,10 +4,6 @@
 /// The admin service and its messages as one encoded `google.protobuf.FileDescriptorSet`, to write them as JSON.
 pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("admin_descriptors");
 
-/// Marks the refusal of an order for which placement's leader lacks something that is on its way. Nothing was done, and `braid admin`
-/// repeats the order. Released servers use the same words.
-pub const TOO_EARLY: &str = "try again in a moment";
-
 /// Metadata key of a login for questions about the cluster's state. Such a login succeeds also while placement has no leader, but then its
 /// token is valid for nothing else.
 pub const DIAGNOSIS_LOGIN: &str = "braid-diagnosis";
@@ -15,11 +11,6 @@ pub const DIAGNOSIS_LOGIN: &str = "braid-diagnosis";
 /// Metadata key of a watch stream whose watches may start below the compacted revision, as far as stores still hold that history. It needs
 /// the role root.
 pub const HELD_HISTORY: &str = "braid-held-history";
-
-/// The error of a server that knows no users yet. It tells anyone which members are missing.
-/// Commands of other versions compare this text, so it must not change.
-pub const USERS_UNKNOWN: &str = "braid: this server has not heard from a leader since it started, so it cannot check rights; \
-                                 give --endpoints its --listen-peer-urls instead";
 
 /// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
 pub const COUNTED_BYTES_MAX: u64 = 16 << 20;

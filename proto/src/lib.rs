@@ -12,6 +12,7 @@ pub mod check;
 pub mod elections;
 pub mod error;
 pub mod etcd;
+pub mod frozen_text;
 mod guard;
 pub mod id;
 pub mod key;

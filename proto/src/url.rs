@@ -9,9 +9,6 @@ use std::str::FromStr;
 use crate::address::{AddressError, Scheme, host_port, host_port_or_file};
 use crate::typed::bare;
 
-/// The end of the placeholder peer URL that a proxy has in the member list. The domain `invalid` never resolves.
-pub const PROXY_PEER_URL_SUFFIX: &str = ".proxy.invalid:2380";
-
 /// `http://host:port` or `https://host:port`; for clients also `unix://path` or `unixs://path`. Two are equal if they have the same
 /// address, with or without TLS.
 #[derive(Clone, Debug)]

@@ -27,8 +27,8 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_auth::{Access, AuthStore, Keys, Needs};
-use braid_proto::admin::USERS_UNKNOWN;
 use braid_proto::error::{self, EtcdStatus};
+use braid_proto::frozen_text::USERS_UNKNOWN;
 use braid_proto::key::KeyRange;
 use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;

@@ -18,9 +18,9 @@ use braid_proto::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
 };
+use braid_proto::frozen_text::PROXY_PEER_URL_SUFFIX;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::{AddMember, ProxyMember, UpdateMember};
-use braid_proto::url::PROXY_PEER_URL_SUFFIX;
 use braid_store_client::deadline::Timeouts;
 use tonic::{Request, Response, Status};
 

@@ -30,6 +30,7 @@ use braid_placement_client::{ClientError, Numbers};
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{AuthRoleGrantPermissionRequest, RangeRequest};
+use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::id::Revision;
 use braid_proto::key::{KeyRange, all_leases, user_key};
 use braid_proto::pb::change_members_request::Change as MembersChange;
@@ -552,10 +553,7 @@ async fn put_in(
             Ok(region_response::Result::Restore(_)) => return Ok(SentPart { lane, left: None }),
             // Files can be ingested only where there are no keys. Otherwise the region adds what it lacks, change by change.
             Ok(region_response::Result::Error(error))
-                if may_repeat
-                    && request.by_key
-                    && !request.once_more
-                    && error.message.starts_with(blank::NOT_RESTORED) =>
+                if may_repeat && request.by_key && !request.once_more && error.message.starts_with(NOT_RESTORED) =>
             {
                 request.once_more = true;
             }

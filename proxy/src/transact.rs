@@ -34,6 +34,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use braid_common::budget::{Budget, Charge, WRITE_COPIES};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeResponse;
+use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::pb::{ClientBound, EtcdError, region_response};
 use braid_proto::span::txn_writes;
 use braid_store_client::deadline::Timeouts;
@@ -92,7 +93,7 @@ pub async fn run(
         timeouts = timeouts.prolonged();
         match in_a_task(shared, Arc::clone(&request), timeouts.restarting()).await {
             // Nothing has happened. The region says so only every few seconds, which is the pause.
-            Err(status) if status.message() == retry::WIPING => {}
+            Err(status) if status.message() == LARGE_DELETE_RUNNING => {}
             ended => return ended,
         }
     }

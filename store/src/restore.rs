@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::pb::{EtcdError, RegionEpoch, RegionResponse, RestoreRequest, RestoredTxn, region_response};
 use braid_proto::service::BoxFuture;
 use braid_store_core::pipeline::Work;
@@ -68,7 +69,7 @@ fn load(
                 let submit = move |region: &RegionPeer, reply| region.work(Work::Load(rows), epoch, span_ok, reply);
                 in_turn(region, turn, submit).await
             }
-            Err(why) => cannot(format!("braid: not restored: {why}")),
+            Err(why) => cannot(format!("{NOT_RESTORED}{why}")),
         }
     })
 }

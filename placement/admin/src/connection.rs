@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use braid_command::client::{Client, Denied, Session, reason};
-use braid_proto::admin::TOO_EARLY;
 use braid_proto::error::USER_EMPTY;
+use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::inspect_client::InspectClient;
 use braid_proto::pb::{CancelRemovalRequest, PlacementHeader, RegionCheckRequest, RegionCheckResponse, StatusRequest};
@@ -333,7 +333,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_user_logs_in_again_if_the_server_has_learned_of_users_since_the_login() {
-        for first in [Status::unavailable(braid_proto::admin::USERS_UNKNOWN), error::AUTH_NOT_ENABLED.into()] {
+        for first in [Status::unavailable(braid_proto::frozen_text::USERS_UNKNOWN), error::AUTH_NOT_ENABLED.into()] {
             let logins = Arc::new(AtomicUsize::new(0));
             let log_in = move || {
                 let is_first = logins.fetch_add(1, Ordering::Relaxed) == 0;

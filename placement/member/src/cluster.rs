@@ -437,7 +437,7 @@ fn entries(settings: &Settings) -> Result<Vec<(String, Url)>, MembershipError> {
     let Some(text) = &settings.initial_cluster else { return Ok(Vec::new()) };
     let mut entries: Vec<(String, Url)> = Vec::new();
     // Tools that build the flag from the member list include proxies.
-    let is_member = |entry: &&str| !entry.trim().ends_with(braid_proto::url::PROXY_PEER_URL_SUFFIX);
+    let is_member = |entry: &&str| !entry.trim().ends_with(braid_proto::frozen_text::PROXY_PEER_URL_SUFFIX);
     for entry in without_gaps(text).split(',').filter(is_member) {
         let (name, url) = entry
             .trim()

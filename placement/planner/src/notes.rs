@@ -9,14 +9,12 @@
 
 use std::collections::BTreeSet;
 
+use braid_proto::frozen_text::NOTE_PREFIX;
 use braid_proto::id::{RegionId, StoreId};
 
 use super::load::strain::{MEMORY_MS, STRENGTH_MIN};
 use super::map::{Goal, RegionMap, RegionView};
 use super::{By, Kind, Plan, Planner, Priority, Step};
-
-/// How every note begins, and no name of a scheduler does.
-pub const PREFIX: &str = "note ";
 
 /// The notes that hold now.
 pub fn write(planner: &Planner) -> BTreeSet<String> {
@@ -25,16 +23,17 @@ pub fn write(planner: &Planner) -> BTreeSet<String> {
     let running = plans.filter(|plan| plan.steps.iter().any(Step::changes_voters));
     let running = running.map(|plan| move_note(plan.region, &plan.by.to_string(), &plan.goal));
     let moves = running.chain(map.interrupted.iter().map(|(region, (by, goal))| move_note(*region, by, goal)));
-    let spreading = map.balance.spreads().then(|| format!("{PREFIX}spreading"));
+    let spreading = map.balance.spreads().then(|| format!("{NOTE_PREFIX}spreading"));
     let weak = map.stores().filter(|store| store.strain.strength < 1.0);
-    let weak = weak.map(|store| format!("{PREFIX}strength {} {:.2}", store.id.0, store.strain.strength));
-    let chosen = map.chosen_leaders.iter().map(|(region, store)| format!("{PREFIX}leader {} {}", region.0, store.0));
+    let weak = weak.map(|store| format!("{NOTE_PREFIX}strength {} {:.2}", store.id.0, store.strain.strength));
+    let chosen =
+        map.chosen_leaders.iter().map(|(region, store)| format!("{NOTE_PREFIX}leader {} {}", region.0, store.0));
     weak.chain(chosen).chain(spreading).chain(moves).collect()
 }
 
 /// Takes over one note of an earlier leader. Returns `None` if this version does not know it.
 pub fn read(map: &mut RegionMap, note: &str, now_ms: u64) -> Option<()> {
-    match note.strip_prefix(PREFIX)?.split(' ').collect::<Vec<_>>()[..] {
+    match note.strip_prefix(NOTE_PREFIX)?.split(' ').collect::<Vec<_>>()[..] {
         ["spreading"] => map.balance.spreads_until_ms = Some(now_ms + MEMORY_MS),
         ["strength", store, strength] => {
             let id = StoreId(store.parse().ok()?);
@@ -54,7 +53,7 @@ pub fn read(map: &mut RegionMap, note: &str, now_ms: u64) -> Option<()> {
 
 fn move_note(region: RegionId, by: &str, goal: &Goal) -> String {
     let stores: Vec<String> = goal.stores.iter().map(|id| id.0.to_string()).collect();
-    format!("{PREFIX}move {} {by} {} {}", region.0, stores.join(","), goal.leader.map_or(0, |id| id.0))
+    format!("{NOTE_PREFIX}move {} {by} {} {}", region.0, stores.join(","), goal.leader.map_or(0, |id| id.0))
 }
 
 impl Planner {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
-use braid_proto::admin::TOO_EARLY;
+use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::RegionId;
 
 use super::Config;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use braid_proto::frozen_text::{STEP_ADD_LEARNER, STEP_REMOVE_PEER, STEP_TRANSFER_LEADER};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::Peer;
 use bytes::Bytes;
@@ -146,8 +147,8 @@ impl Shape {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::AddLearner { store, peer } if peer.is_valid() => write!(f, "add learner {peer} on {store}"),
-            Self::AddLearner { store, .. } => write!(f, "add learner on {store}"),
+            Self::AddLearner { store, peer } if peer.is_valid() => write!(f, "{STEP_ADD_LEARNER} {peer} on {store}"),
+            Self::AddLearner { store, .. } => write!(f, "{STEP_ADD_LEARNER} on {store}"),
             Self::ChangePeers { promote, demote } => {
                 let (promote, demote) = (listed(promote), listed(demote));
                 match (promote.is_empty(), demote.is_empty()) {
@@ -156,8 +157,8 @@ impl fmt::Display for Step {
                     _ => write!(f, "demote {demote}"),
                 }
             }
-            Self::RemovePeer { store } => write!(f, "remove peer on {store}"),
-            Self::TransferLeader { store } => write!(f, "transfer leader to {store}"),
+            Self::RemovePeer { store } => write!(f, "{STEP_REMOVE_PEER} {store}"),
+            Self::TransferLeader { store } => write!(f, "{STEP_TRANSFER_LEADER} {store}"),
             Self::Split { at: SplitAt::Key(_), .. } => f.write_str("split at a key"),
             Self::Split { at: SplitAt::Size, .. } => f.write_str("split by size"),
             Self::Split { at: SplitAt::Load, .. } => f.write_str("split by load"),

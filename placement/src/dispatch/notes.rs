@@ -2,6 +2,7 @@
 //! name there, and ignore those that they do not know.
 
 use braid_planner::notes;
+use braid_proto::frozen_text::NOTE_PREFIX;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::SetScheduling;
 use braid_proto::pb::placement_command::Op;
@@ -46,5 +47,5 @@ pub async fn save(shared: &Shared, term: Term) -> Result<(), CommitError> {
 }
 
 fn stored(kept: &Scheduling) -> impl Iterator<Item = &String> {
-    kept.paused.iter().filter(|name| name.starts_with(notes::PREFIX))
+    kept.paused.iter().filter(|name| name.starts_with(NOTE_PREFIX))
 }

@@ -5,14 +5,13 @@
 //! reports every difference, even if the dropped state was merely older.
 
 use braid_auth::Name;
-use braid_planner::notes;
+use braid_proto::frozen_text::{BACKUP_STATE_PREFIX, NOTE_PREFIX};
 use braid_proto::id::Term;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::{JoinRequest, StateSummary};
 use crc32c::crc32c_append;
 use prost::Message as _;
 
-use crate::backup_state;
 use crate::chronicle::event;
 use crate::leader::Shared;
 use crate::state::State;
@@ -41,7 +40,7 @@ pub fn report(shared: &Shared, term: Term, request: &JoinRequest) {
 fn summarize(state: &State, applied_index: u64) -> StateSummary {
     let users = state.users().rows().into_iter().filter(|row| Name::from_key(&row.name) != Some(Name::Settings));
     let scheduling = state.scheduling();
-    let is_note = |name: &str| name.starts_with(notes::PREFIX) || name.starts_with(backup_state::PREFIX);
+    let is_note = |name: &str| name.starts_with(NOTE_PREFIX) || name.starts_with(BACKUP_STATE_PREFIX);
     let paused = scheduling.paused.iter().filter(|name| !is_note(name));
     let mut settings: Vec<String> = paused.cloned().collect();
     settings.extend(scheduling.settings.iter().map(|(name, value)| format!("{name}={value}")));
@@ -102,7 +101,7 @@ mod tests {
             |name: &str| Op::SetScheduling(SetScheduling { pause: vec![name.to_owned()], ..Default::default() });
         let mut state = State::default();
         let before = summarize(&state, 0);
-        state.apply(pause(notes::PREFIX));
+        state.apply(pause(NOTE_PREFIX));
         state.apply(Op::AdmitStore(AdmitStore { name: "n1".to_owned(), ..Default::default() }));
         assert_eq!(summarize(&state, 0), before);
         state.apply(pause("hot"));

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use braid_proto::frozen_text::NO_SUCH_REGION;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::checked_region::Verdict;
@@ -49,7 +50,7 @@ async fn check_regions(
     let mut rest = Some(KeyRange::default());
     if only.is_valid() {
         let memory = comparer.shared.memory(comparer.term);
-        rest = Some(memory.map().region(only).ok_or("there is no such region")?.news.region.range());
+        rest = Some(memory.map().region(only).ok_or(NO_SUCH_REGION)?.news.region.range());
     }
     let mut parts = Vec::new();
     while let Some(keys) = rest {

@@ -15,10 +15,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use braid_proto::admin::{DIAGNOSIS_LOGIN, USERS_UNKNOWN};
+use braid_proto::admin::DIAGNOSIS_LOGIN;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::AuthenticateRequest;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
+use braid_proto::frozen_text::USERS_UNKNOWN;
 use braid_proto::url::{Target, Url};
 use braid_world::backoff::Backoff;
 use tokio::sync::Mutex;

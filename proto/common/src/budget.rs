@@ -23,6 +23,7 @@ use std::time::Duration;
 use braid_proto::etcd::etcdserverpb::TxnResponse;
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::frozen_text::{MEMORY_IN_USE, NO_MEMORY};
 use braid_proto::limits_reached;
 use braid_proto::pb::{ClientBound, EtcdError, region_response};
 pub use braid_proto::range::{KEY_BYTES, kv_bytes};
@@ -37,18 +38,12 @@ pub const UNCOUNTED_BYTES: usize = 4 << 10;
 pub const SMALL_BYTES: usize = 256 << 10;
 /// How many times a write is in memory at once: as received, in its raft entry, in the log's batch, and in the write buffer.
 pub const WRITE_COPIES: usize = 4;
-/// Why a store is busy for a request that may find room later. Proxies compare this text.
-pub const WAITING_FOR_MEMORY: &str = "waiting for memory";
 /// A [`Tab`] pays in steps of this size, because all threads share the budget's counter.
 const STEP_BYTES: usize = 16 << 10;
 /// Keys share a charge until they have this size. So a response that is sent gives its memory back part by part.
 const GROUP_BYTES: usize = 64 << 10;
 /// The time between two checks of a request that waits. Waking it would make every release more expensive.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How every refusal begins.
-const NO_MEMORY: &str = "braid: not enough memory for this request";
-/// How a shortage continues.
-const IN_USE: &str = ": it is in use here or at a store";
 
 /// Clones share it.
 #[derive(Clone, Debug)]
@@ -185,7 +180,7 @@ impl Budget {
 
     /// A refusal that may not last. It is not counted, because the proxy may still repeat the request.
     pub fn shortage(&self) -> EtcdError {
-        self.error(IN_USE)
+        self.error(MEMORY_IN_USE)
     }
 
     fn error(&self, cause: &str) -> EtcdError {
@@ -331,7 +326,7 @@ pub fn is_refusal(status: &Status) -> bool {
 
 /// Whether `status` is a [`Budget::shortage`]. That is also a refusal.
 pub fn is_shortage(status: &Status) -> bool {
-    is_refusal(status) && status.message()[NO_MEMORY.len()..].starts_with(IN_USE)
+    is_refusal(status) && status.message()[NO_MEMORY.len()..].starts_with(MEMORY_IN_USE)
 }
 
 /// The memory that the keys in `result` take.

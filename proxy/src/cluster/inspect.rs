@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use braid_proto::frozen_text::NO_SUCH_REGION;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::checked_region::Verdict;
 use braid_proto::pb::inspect_server::Inspect;
@@ -72,6 +73,6 @@ fn not_compared(regions: Vec<RegionState>) -> RegionCheckResponse {
         ..CheckedRegion::default()
     };
     let regions: Vec<_> = regions.into_iter().filter_map(|state| state.report?.region).map(incomplete).collect();
-    let failed = if regions.is_empty() { "there is no such region" } else { "" };
+    let failed = if regions.is_empty() { NO_SUCH_REGION } else { "" };
     RegionCheckResponse { regions, failed: failed.to_owned() }
 }

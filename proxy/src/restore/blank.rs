@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RestoreRequest, RestoredChange, RestoredTxn, region_request, region_response};
 use braid_store_client::regions::{Ask, NoAnswer};
@@ -19,9 +20,6 @@ use crate::store_response::unexpected;
 
 /// The longest key before the end of a range is approximated with this many bytes.
 const TAIL_BYTES: usize = 64;
-
-/// How a region begins its refusal of keys where there are, or were, others.
-pub const NOT_RESTORED: &str = "braid: not restored: ";
 
 /// Fails unless all regions are blank. `revision` is the newest one that reads have seen.
 ///

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use braid_common::budget::{WAITING_FOR_MEMORY, is_refusal};
+use braid_common::budget::is_refusal;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
+use braid_proto::frozen_text::{CONNECTION_LOST, WAITING_FOR_MEMORY};
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{Busy, DiskFull, EpochMismatch, NotLeader, Peer, TimedOut, Unknown};
 use tokio::time::Instant;
@@ -133,7 +134,7 @@ async fn a_write_with_an_unknown_outcome_is_never_repeated() {
     let before = cluster.world.bound().0;
     cluster.world.script(1, Script::DoAndRefuse(unknown()));
     fails_as(client.put("k", "1").await, error::TIMEOUT_LEADER_FAIL);
-    let lost = Reason::Unknown(Unknown { why: braid_store_client::retry::CONNECTION_LOST.into() });
+    let lost = Reason::Unknown(Unknown { why: CONNECTION_LOST.into() });
     cluster.world.script(1, Script::DoAndRefuse(lost));
     fails_as(client.put("k", "2").await, error::TIMEOUT_CONNECTION_LOST);
     cluster.world.script(1, Script::DoAndRefuse(unknown()));

@@ -8,9 +8,9 @@ use braid_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op, response_op,
 };
 use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{Busy, LockResponse, Unknown, region_response};
-use braid_store_client::retry::CONNECTION_LOST;
 use tokio::sync::oneshot;
 use tonic::Code;
 

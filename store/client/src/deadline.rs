@@ -133,7 +133,7 @@ impl Timeouts {
         Self { step_ms: self.left_ms(), spare_ms: u32::MAX, ..self }
     }
 
-    /// The same for a request of several steps. Instead of being prolonged, a step fails with [`crate::retry::WIPING`], so that the caller
+    /// The same for a request of several steps. Instead of being prolonged, a step fails with `LARGE_DELETE_RUNNING`, so that the caller
     /// can prolong all steps, or stop if its client has left.
     pub fn restarting(self) -> Self {
         Self { restarts: true, ..self }

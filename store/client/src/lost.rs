@@ -6,13 +6,12 @@
 use std::fmt::{self, Write};
 use std::time::Duration;
 
+use braid_proto::frozen_text::REGION_UNRESPONSIVE;
 use braid_proto::id::StoreId;
 use braid_proto::key::{KeyRange, TAG_LEASE, TAG_USER};
 use tonic::{Code, Status};
 
 use crate::route::Route;
-
-const BEGINNING: &str = "braid: the request needs region";
 
 /// The error for a request that needs the region of `route`, which has not answered anyone for `lasts`.
 pub fn lost(route: &Route, lasts: Duration) -> Status {
@@ -24,14 +23,14 @@ pub fn lost(route: &Route, lasts: Duration) -> Status {
         _ = write!(stores, "{comma}{}", StoreId(peer.store_id));
     }
     Status::failed_precondition(format!(
-        "{BEGINNING} {region} ({range}), which has not answered for {seconds:.1} s; its stores are \
+        "{REGION_UNRESPONSIVE} {region} ({range}), which has not answered for {seconds:.1} s; its stores are \
          {stores}, and braid admin health says what is wrong with them"
     ))
 }
 
 /// Whether `status` comes from [`lost`].
 pub fn is(status: &Status) -> bool {
-    status.code() == Code::FailedPrecondition && status.message().starts_with(BEGINNING)
+    status.code() == Code::FailedPrecondition && status.message().starts_with(REGION_UNRESPONSIVE)
 }
 
 /// A range of internal keys, for people.

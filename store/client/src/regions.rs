@@ -18,11 +18,12 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_common::budget::{Budget, WAITING_FOR_MEMORY};
+use braid_common::budget::Budget;
 use braid_placement_client::{Detours, PlacementClient};
 use braid_proto::elections::plus_round_trips;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
+use braid_proto::frozen_text::{LARGE_DELETE_RUNNING, WAITING_FOR_MEMORY};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
@@ -194,9 +195,9 @@ impl RegionClient {
             if matches!(refusal.reason, Some(refusal::Reason::TimedOut(_))) {
                 self.doubt_leader(ask.anchor, store);
             }
-            if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == retry::WIPING) {
+            if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == LARGE_DELETE_RUNNING) {
                 if timeouts.restarts {
-                    return Err(NoAnswer::Failed(Status::unavailable(retry::WIPING)));
+                    return Err(NoAnswer::Failed(Status::unavailable(LARGE_DELETE_RUNNING)));
                 }
                 timeouts = timeouts.prolonged();
                 if any_replica && timeouts.left_ms() < retry::WIPING_REPORT_MS {

@@ -20,18 +20,14 @@
 use std::time::Duration;
 
 use braid_proto::error::{self, EtcdStatus};
+use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Refusal, Region, refusal::Reason};
 use braid_world::backoff::Backoff;
 use tonic::Status;
 
-/// Why the outcome of a write is unknown if its connection broke. The text comes from [`crate::stores`], and distinguishes this case from a
-/// leader that was replaced.
-pub const CONNECTION_LOST: &str = "connection lost";
-
-/// Why a region is busy for a request that may wait beyond its timeout. The text comes from the region's pipeline.
-pub const WIPING: &str = "a large delete of these keys advances";
-/// The milliseconds until a hash or a backup hears that again, with its pause. With less time left it would end without the reason.
+/// The milliseconds until a hash or a backup hears again that a large delete is running, with its pause. With less time left it would end
+/// without the reason.
 pub(crate) const WIPING_REPORT_MS: u32 = 1_500;
 
 /// How many retries have no pause.

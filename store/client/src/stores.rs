@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use braid_common::budget::Budget;
 use braid_placement_client::Detours;
+use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{
     EtcdError, NotLeader, Refusal, RegionRequest, RegionResponse, Saturation, Store, Unknown, refusal, region_response,
@@ -22,7 +23,6 @@ use parking_lot::RwLock;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::retry::CONNECTION_LOST;
 use outbox::Answer;
 use remote::Remote;
 

@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::error;
+use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, prefix_end, user_key};
 use braid_proto::pb::{
@@ -184,7 +185,7 @@ pub async fn carry_out(
         // A later call would have to find these out again, and might never get further.
         let has_learned = wide != was_wide || !long_lists.is_empty();
         // A wipe may take hours, and other leases need this one's turn.
-        let is_behind_wipe = why.message() == retry::WIPING && begun.elapsed() >= TURN_MAX;
+        let is_behind_wipe = why.message() == LARGE_DELETE_RUNNING && begun.elapsed() >= TURN_MAX;
         if ((timeouts.is_over() || is_behind_wipe) && !has_learned) || lost::is(&why) {
             return Err(not_done(attempts, why));
         }

@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use braid_common::budget::{Tab, WAITING_FOR_MEMORY};
+use braid_common::budget::Tab;
 use braid_proto::error;
+use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionResponse, region_response};
 use braid_rows::Hindrance;

@@ -11,7 +11,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Wake;
 
-use braid_common::budget::{Budget, UNCOUNTED_BYTES, WAITING_FOR_MEMORY, WRITE_COPIES};
+use braid_common::budget::{Budget, UNCOUNTED_BYTES, WRITE_COPIES};
+use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
     NotLeader, Refusal, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Saturation, TaggedRequest,

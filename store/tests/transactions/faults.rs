@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use braid_host::Transport;
 use braid_host::transport::GrpcTransport;
+use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::pb::{
     LockToken, NotLeader, RaftFrame, Refusal, RegionRequest, RegionResponse, TooLarge, TxnId, Unknown, refusal,
     region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_store_client::operation::rule;
-use braid_store_client::retry::{CONNECTION_LOST, Kind};
+use braid_store_client::retry::Kind;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use braid_proto::admin::TOO_EARLY;
+use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::pb::BalanceResponse;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};

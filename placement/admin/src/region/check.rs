@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
 use braid_command::client::Denied;
+use braid_proto::frozen_text::NO_SUCH_REGION;
 use braid_proto::id::{RegionId, Revision, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::checked_region::Verdict;
@@ -106,7 +107,7 @@ async fn check_rest(
     while let Some(answer) = answers.next().await {
         let RegionCheckResponse { regions, failed } = answer?;
         // If it was merged, the next round finds its keys.
-        ensure!(failed.is_empty() || failed == "there is no such region", failed);
+        ensure!(failed.is_empty() || failed == NO_SUCH_REGION, failed);
         checked.extend(regions);
         let said = format!("{} of {} compared", checked.len(), count(all as u64, "region"));
         progress.show(Some(checked.len() as f64 / all as f64), &said);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_planner::{Gap, Gaps, RegionView};
-use braid_proto::admin::TOO_EARLY;
+use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::cluster_event::Kind;

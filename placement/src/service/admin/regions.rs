@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_planner::{By, Kind, OperatorId, Plan, Priority, RegionView, Scattered};
-use braid_proto::admin::TOO_EARLY;
+use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::region_plan_request::Plan as Wanted;

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_proto::elections::plus_round_trips;
+use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::id::StoreId;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{FrontierRequest, RegionResponse, Unknown, region_request, region_response};
@@ -21,7 +22,7 @@ use super::{NoAnswer, RegionClient, refusal_for};
 use crate::deadline::Timeouts;
 use crate::lost::lost;
 use crate::operation::rule;
-use crate::retry::{CONNECTION_LOST, Kind};
+use crate::retry::Kind;
 use crate::route::Route;
 use crate::stores::Word;
 

@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
 use braid_placement_client::PlacementClient;
+use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{self, Peer, region_request, region_response};
 use braid_proto::service::{BoxFuture, RegionService};
@@ -99,7 +100,7 @@ struct WipingUntil(Instant);
 
 impl RegionService for WipingUntil {
     fn call(&self, _: pb::RegionRequest) -> BoxFuture<pb::RegionResponse> {
-        let busy = Reason::Busy(pb::Busy { what: WIPING.to_owned(), retry_after_ms: 20 });
+        let busy = Reason::Busy(pb::Busy { what: LARGE_DELETE_RUNNING.to_owned(), retry_after_ms: 20 });
         let result = Some(match Instant::now() < self.0 {
             true => region_response::Result::Refusal(refusal(busy)),
             false => region_response::Result::Versions(Default::default()),

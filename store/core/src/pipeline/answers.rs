@@ -1,6 +1,7 @@
 //! Responses to requests of a region.
 
 use braid_proto::error::EtcdStatus;
+use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::id::Term;
 use braid_proto::pb::{self, Refusal, RegionResponse, refusal, region_response};
 
@@ -41,8 +42,7 @@ pub fn busy(what: &str) -> Refusal {
 
 /// Refusal: try again, with a new timeout.
 pub fn wiping() -> Refusal {
-    // Senders know it by this text, and those of version 0.1.0 simply try again.
-    busy("a large delete of these keys advances")
+    busy(LARGE_DELETE_RUNNING)
 }
 
 /// Refusal: nothing was proposed before the deadline.

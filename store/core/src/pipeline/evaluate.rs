@@ -2,8 +2,9 @@
 //!
 //! This file handles requests of clients. `multi` and `leases` handle the work for transactions over several regions and for leases.
 
-use braid_common::budget::{Charge, Tab, WAITING_FOR_MEMORY};
+use braid_common::budget::{Charge, Tab};
 use braid_proto::error::{CORRUPT, EtcdStatus};
+use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, region_response};
 use braid_proto::room::{PARKED_MAX, Room};

@@ -11,6 +11,7 @@
 
 use std::collections::HashMap;
 
+use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
     Change, EtcdError, LoadedRows, RestoreRequest, RestoreResponse, RestoredChange, RestoredTxn, TxnEffect,
@@ -165,7 +166,7 @@ impl<R, W> Evaluator<'_, R, W> {
     }
 
     fn not_restored(&mut self, to: Option<R>, what: String) {
-        let error = EtcdError { code: FAILED_PRECONDITION, message: format!("braid: not restored: {what}") };
+        let error = EtcdError { code: FAILED_PRECONDITION, message: format!("{NOT_RESTORED}{what}") };
         self.reply(to, region_response::Result::Error(error));
     }
 }

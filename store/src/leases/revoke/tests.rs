@@ -530,5 +530,5 @@ async fn a_revocation_behind_a_wipe_leaves_its_turn_to_others() {
         world.on("lock", |_, _| Some(region_response::Result::Refusal(braid_store_core::pipeline::wiping())));
     }
     let not_done = world.revoke_within(&[("a", "b")], WAIT_TIMEOUT).await.expect_err("it is retried later");
-    assert_eq!(not_done.why.message(), retry::WIPING);
+    assert_eq!(not_done.why.message(), LARGE_DELETE_RUNNING);
 }

@@ -4,11 +4,11 @@ use std::task::Wake;
 use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::PutRequest;
+use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::pb::{DecideRequest, KeepLeaseRequest, RegionResponse, region_request, region_response};
 use braid_proto::room::{RESERVE, RESERVE_PER_REGION, Room};
 
 use super::*;
-use crate::retry::CONNECTION_LOST;
 
 #[derive(Default)]
 struct Wakes(AtomicUsize);
