@@ -151,7 +151,7 @@ pub struct CompareReport {
     pub members: usize,
     /// If set, braid has this many stores behind a proxy, and `members` replicas of each region.
     pub braid_stores: Option<usize>,
-    /// Measured in alternating bursts. The servers' CPU time then excludes background threads.
+    /// Measured in alternating bursts.
     pub bursts: bool,
     /// Number of keys loaded before.
     pub keys: u64,

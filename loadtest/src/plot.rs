@@ -1,4 +1,4 @@
-//! Line charts as SVG: stacked panels that share their x axis.
+//! Charts as SVG: lines in stacked panels that share their x axis, or bars.
 
 use std::fmt::Write;
 
@@ -83,6 +83,23 @@ impl Panel {
             }
         }
     }
+}
+
+/// Horizontal bars of named factors.
+pub(crate) fn bar_chart(title: &str, subtitle: &str, bars: &[(String, f64)]) -> String {
+    const START: f64 = 96.0;
+    const ROW: f64 = 40.0;
+    let top = |row: usize| TOP + LINE + ROW * row as f64;
+    let most = bars.iter().map(|bar| bar.1).fold(1.0, f64::max);
+    let mut out = head(title, top(bars.len()));
+    small(&mut out, 42.0, subtitle);
+    for (row, (name, factor)) in bars.iter().enumerate() {
+        let (y, width) = (top(row), (WIDTH - 2.0 * START) * factor / most);
+        text(&mut out, "text", "end", START - 8.0, y + 18.5, name);
+        _ = writeln!(out, r#"<rect class="good" x="{START}" y="{y}" width="{width:.1}" height="28"/>"#);
+        text(&mut out, "text", "start", START + width + 8.0, y + 18.5, &format!("{factor:.1}×"));
+    }
+    out + "</svg>\n"
 }
 
 /// Up to nine round numbers from 0 to `most`.

@@ -41,4 +41,8 @@ fn bursts_compare_stores_behind_a_proxy_with_servers_and_keep_the_sides_apart() 
     let outcomes: Vec<_> = row.rounds.iter().map(|round| round.each_ref().map(|side| side.operations)).collect();
     assert_eq!(outcomes, [[2, 0]; 2], "{}", table::markdown(&report));
     assert!(row.server_cpu_interval.is_some());
+    for [stores, _] in &row.rounds {
+        // Both count all threads.
+        assert!(stores.server_cpu_us_per_operation >= stores.busiest_cpu_us_per_operation, "{stores:?}");
+    }
 }

@@ -51,8 +51,8 @@ pub struct Compare {
         default_value_if("bursts", "true", "get:192,put:192,create:192")
     )]
     rows: Vec<Row>,
-    /// Send bursts to both sides in turn, on new clusters in every round, and print the CPU ratio with a confidence interval. Excludes
-    /// flushes and compactions. Changes the defaults to --rows get:192,put:192,create:192 --rounds 6 --seconds 4 --connections 3
+    /// Send bursts to both sides in turn, on new clusters in every round, and print the CPU ratio with a confidence interval. Too short
+    /// for most compactions. Changes the defaults to --rows get:192,put:192,create:192 --rounds 6 --seconds 4 --connections 3
     #[arg(long, conflicts_with_all = ["all", "sizes", "threads"])]
     bursts: bool,
     /// Measure all standard rows, with a million keys that are loaded once

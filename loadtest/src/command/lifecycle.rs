@@ -59,7 +59,7 @@ pub struct Lifecycle {
     /// Additional flag of every store, as --store-flag=--memtable-bytes=8MiB; may be repeated
     #[arg(long = "store-flag", value_name = "FLAG", allow_hyphen_values = true)]
     store_flags: Vec<String>,
-    /// Draw p99 and each store's size over time into this SVG file
+    /// Draw p99 and each store's size over time into this SVG file. Phases after a join are omitted
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
     /// Format of the result

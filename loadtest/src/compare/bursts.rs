@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::Context;
 use serde::Serialize;
 
-use super::{CompareReport, Options, Row, RowOutcome, plan, roles, run_on_pair, server_cpu, summarize};
+use super::{CompareReport, Options, Row, RowOutcome, plan, run_on_pair, server_cpu, summarize};
 use crate::cluster::Cluster;
 use crate::report::Report;
 use crate::runner::{self, Plan};
@@ -67,18 +67,10 @@ pub(super) fn measure(
 ) -> anyhow::Result<[Report; 2]> {
     let workload = row.burst_workload()?;
     let plans = [0, 1].map(|side| Plan { workload, ..plan(options, row, 0, &clusters[side]) });
-    let reports = runner::bursts::run(&plans).with_context(|| row.to_string())?.map(without_background);
+    let reports = runner::bursts::run(&plans).with_context(|| row.to_string())?;
     let ([a, b], [x, y]) = (&options.names, reports.each_ref().map(server_cpu));
     tell(&format!("{row}: {a} {x:.1}, {b} {y:.1} µs of server CPU/op"));
     Ok(reports)
-}
-
-/// Flushes and compactions are too rare to average out in seconds. The other threads are added up, because the kernel reports their time
-/// in nanoseconds, but that of a process in ticks of 10 ms.
-fn without_background(report: Report) -> Report {
-    let mut by_role = roles::by_role(&report.server_cpu_us_by_threads);
-    by_role.retain(|role, _| !roles::BACKGROUND.contains(role));
-    Report { server_cpu_us_per_operation: Some(by_role.values().sum()), ..report }
 }
 
 #[cfg(test)]
@@ -95,13 +87,5 @@ mod tests {
             }
         }
         assert_eq!(Interval::of([1.0]), None);
-    }
-
-    #[test]
-    fn flushes_and_compactions_do_not_count() {
-        let threads = [("raft", 20.0), ("spill", 5.0), ("rocksdb:low", 30.0), ("log-gc", 1.0)];
-        let server_cpu_us_by_threads = threads.map(|(name, time)| (name.to_owned(), time)).into();
-        let report = Report { server_cpu_us_per_operation: Some(100.0), server_cpu_us_by_threads, ..Report::default() };
-        assert_eq!(server_cpu(&without_background(report)), 20.0);
     }
 }

@@ -8,9 +8,6 @@ use std::collections::BTreeMap;
 /// The roles in the order of a table's columns.
 pub const ROLES: [&str; 6] = ["proxy and services", "raft", "log", "apply", "RocksDB", "other"];
 
-/// The roles that no request waits for.
-pub const BACKGROUND: [&str; 2] = ["log", "RocksDB"];
-
 /// The role of a group of threads (`Usage::groups`).
 pub fn role(group: &str) -> &'static str {
     match group {

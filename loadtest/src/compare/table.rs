@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::roles::ROLES;
-use super::{CompareReport, Footprint, Interval, Medians, Ratio, RowOutcome, Side, errors, median};
+use super::{CompareReport, Footprint, Interval, Medians, Ratio, RowOutcome, Side, errors, median, server_cpu};
 use crate::histogram::Summary;
 use crate::markdown::table_header;
 use crate::measure::IDLE_WATCHES;
@@ -28,8 +28,9 @@ pub fn markdown(outcome: &CompareReport) -> String {
     _ = writeln!(
         text,
         "\nRatios above 1 are in favour of {a}. Speed is throughput, or latency where it says p50 or p99. All \
-         values are medians of the rounds."
+         values are medians of the rounds. Server CPU counts all threads on both sides."
     );
+    about_ranges(&mut text, outcome);
     about_bursts(&mut text, outcome);
     about_noise(&mut text, outcome);
     about_roles(&mut text, outcome);
@@ -64,8 +65,35 @@ fn line(row: &RowOutcome) -> String {
 
 /// A ratio with its lowest and highest round.
 pub(super) fn spread(ratio: Ratio) -> String {
-    let Ratio { median, min, max } = ratio;
-    if median.is_nan() { "–".to_owned() } else { format!("{median:.2} ({min:.2}..{max:.2})") }
+    with_range(ratio, 2)
+}
+
+fn with_range(Ratio { median, min, max }: Ratio, digits: usize) -> String {
+    if median.is_nan() { "–".to_owned() } else { format!("{median:.digits$} ({min:.digits$}..{max:.digits$})") }
+}
+
+/// Each side's own figures, with their lowest and highest round.
+fn about_ranges(text: &mut String, outcome: &CompareReport) {
+    if outcome.rows.iter().all(|row| row.rounds.len() < 2) {
+        return;
+    }
+    let titles = "median (min..max) | side | ops/s | p50 ms | p99 ms | server CPU µs/op | busiest process, µs/op";
+    _ = writeln!(text, "\n{}", table_header(2, titles));
+    for row in &outcome.rows {
+        for (number, side) in outcome.sides.iter().enumerate() {
+            let cell = |figure: fn(&Report) -> f64, digits: usize| {
+                with_range(Ratio::of(row.rounds.iter().map(|round| figure(&round[number])).collect()), digits)
+            };
+            let cells = [
+                cell(|report| report.operations_per_second, 0),
+                cell(|report| report.latency.p50_us / 1e3, 2),
+                cell(|report| report.latency.p99_us / 1e3, 2),
+                cell(server_cpu, 1),
+                cell(|report| report.busiest_cpu_us_per_operation.unwrap_or(f64::NAN), 1),
+            ];
+            _ = writeln!(text, "| {} | {} | {} |", row.row, side.name, cells.join(" | "));
+        }
+    }
 }
 
 /// The confidence intervals.
@@ -82,7 +110,7 @@ fn about_bursts(text: &mut String, outcome: &CompareReport) {
         };
         _ = writeln!(text, "| {row} | {cells} |");
     }
-    _ = writeln!(text, "\nMeasured in alternating bursts. Server CPU excludes braid's log and RocksDB threads.");
+    _ = writeln!(text, "\nMeasured in alternating bursts: throughput is not sustained, and compactions are rare.");
 }
 
 /// If both sides are the same, the ratios say how large a difference must be to mean something.

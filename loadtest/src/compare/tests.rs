@@ -128,6 +128,14 @@ fn the_table_shows_both_sides_and_hides_no_failure() {
 }
 
 #[test]
+fn the_table_has_ranges_of_throughput_latency_and_cpu() {
+    let rounds = [(10.0, 3e3), (30.0, 1e3), (20.0, 2e3)].map(|(rate, p50)| [report(1.0, 1.0), report(rate, p50)]);
+    let text = markdown(&outcome(rounds.to_vec()));
+    let want = "| put:64 | etcd | 20 (10..30) | 2.00 (1.00..3.00) | 4.00 (2.00..6.00) | 100.0 (100.0..100.0) | – |";
+    assert!(text.contains(want), "{text}");
+}
+
+#[test]
 fn rows_at_a_rate_are_compared_by_latency() {
     let row = summarize("watch-latency:300".parse().unwrap(), vec![[report(300.0, 1_000.0), report(300.0, 3_000.0)]]);
     assert_eq!((row.yardstick, row.ratio.median), (Yardstick::Latency, 3.0));

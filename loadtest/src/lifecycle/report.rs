@@ -129,20 +129,27 @@ impl Report {
         Ok(())
     }
 
-    /// Draws the phases that ran under traffic.
+    /// Draws the phases that ran under traffic, but none after a join: their latency peaks would dwarf it.
     pub fn svg(&self) -> String {
         let without_traffic = [Phase::Load, Phase::Verify, Phase::Restore].map(Phase::name);
         let rows = self.rows.iter().filter(|row| !without_traffic.contains(&row.phase));
         let origin = rows.clone().next().map_or(0.0, |row| row.start_seconds);
+        let mut from_join = rows.clone().skip_while(|row| row.phase != Phase::Join.name());
+        let subject = if from_join.next().is_some() { "Stores join" } else { "Life cycle of" };
+        let end = from_join.next().map_or(f64::INFINITY, |row| row.start_seconds);
+        let rows = rows.filter(|row| row.start_seconds < end);
+        // A p99 is drawn in the middle of its window, which must not reach into the next phase.
+        let half_window = self.p99_ms.windows(2).next().map_or(0.0, |pair| (pair[1].0 - pair[0].0) / 2.0);
+        let shown = origin..end - half_window;
         let line = |name: &str, points: &[(f64, f64)]| {
-            let points = points.iter().filter(|point| point.0 >= origin).map(|&(time, value)| (time - origin, value));
-            (name.to_owned(), points.collect())
+            let points = points.iter().filter(|point| shown.contains(&point.0));
+            (name.to_owned(), points.map(|&(time, value)| (time - origin, value)).collect())
         };
         let Shape { keys, value_bytes, replicas, .. } = self.shape;
         let gigabytes = (keys * value_bytes as u64 / 1_000_000) as f64 / 1e3;
         let stores = self.store_mib.iter().map(|(name, points)| line(name, points)).collect();
         Plot {
-            title: format!("Life cycle of a cluster with {gigabytes} GB"),
+            title: format!("{subject} a cluster with {gigabytes} GB"),
             subtitle: format!("{}; {keys} values of {value_bytes} bytes; replicas: {replicas}", self.version),
             x_unit: "s",
             marks: rows.map(|row| (row.start_seconds - origin, row.phase.clone())).collect(),
@@ -210,6 +217,20 @@ impl fmt::Display for Row {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn chart_omits_the_phases_after_a_join() {
+        let row = |phase: Phase, start_seconds: f64| Row { phase: phase.name(), start_seconds, ..Row::default() };
+        let mut report = Report {
+            rows: vec![row(Phase::Steady, 0.0), row(Phase::Join, 3.0)],
+            p99_ms: vec![(1.5, 5.0), (4.5, 50.0)],
+            ..Report::default()
+        };
+        let join_alone = report.svg();
+        report.rows.push(row(Phase::Lost, 8.0));
+        report.p99_ms.push((7.5, 900.0));
+        assert_eq!(report.svg(), join_alone);
+    }
 
     #[test]
     fn cpu_per_gib_counts_all_store_cpu_and_needs_moved_bytes() {

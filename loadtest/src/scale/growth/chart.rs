@@ -2,42 +2,28 @@
 
 use std::collections::BTreeSet;
 
-use super::scaling::{BUSIEST_SHARE, THROUGHPUT};
+use super::scaling::THROUGHPUT;
 use super::{FIRST_STORES, Row};
 use crate::compare::median;
-use crate::plot::{Panel, Plot};
+use crate::plot::{Panel, Plot, bar_chart};
 
 /// Draws the first part that has a chart.
 pub fn svg(rows: &[Row]) -> Option<String> {
     let first = rows.iter().find(|row| row.part.has_chart())?;
     let rows: Vec<&Row> = rows.iter().filter(|row| row.part == first.part).collect();
-    Some(if first.share_percent.is_some() { goodput(&rows) } else { capacity(&rows) }.svg())
+    Some(if first.share_percent.is_some() { goodput(&rows).svg() } else { capacity(&rows) })
 }
 
-fn capacity(rows: &[&Row]) -> Plot {
+fn capacity(rows: &[&Row]) -> String {
     let (sizes, fewest) = (rows.iter().map(|row| row.stores).collect::<BTreeSet<_>>(), rows[0].stores);
-    let figure = |name: &str, stores: usize| {
+    let throughput = |stores: usize| {
         let figures = rows.iter().filter(|row| row.stores == stores).flat_map(|row| &row.figures);
-        median(figures.filter(|figure| figure.name == name).map(|figure| figure.value).collect::<Vec<_>>())
+        median(figures.filter(|figure| figure.name == THROUGHPUT).map(|figure| figure.value).collect::<Vec<_>>())
     };
-    let line = |name: &str, of: &dyn Fn(usize) -> f64| {
-        (name.to_owned(), sizes.iter().map(|&stores| (stores as f64, of(stores) / of(fewest))).collect())
-    };
-    let lines = vec![
-        line("measured throughput", &|stores| figure(THROUGHPUT, stores)),
-        line("by the busiest store", &|stores| 1.0 / figure(BUSIEST_SHARE, stores)),
-        line("linear", &|stores| stores as f64),
-    ];
-    let base = figure(THROUGHPUT, fewest);
-    Plot {
-        title: "Capacity by number of stores".to_owned(),
-        subtitle: format!(
-            "One machine, with raft logs of limited speed: {fewest} stores serve {base:.0} puts per second."
-        ),
-        x_unit: "stores",
-        marks: sizes.iter().map(|&stores| (stores as f64, stores.to_string())).collect(),
-        panels: vec![Panel { title: "Relative capacity", lines }],
-    }
+    let bar = |stores: usize| (format!("{stores} stores"), throughput(stores) / throughput(fewest));
+    let bars: Vec<_> = sizes.into_iter().map(bar).collect();
+    let subtitle = "A model on one machine: each store's raft log is throttled, and skips fsync.";
+    bar_chart(&format!("Put throughput, relative to {fewest} stores"), subtitle, &bars)
 }
 
 fn goodput(rows: &[&Row]) -> Plot {
@@ -72,13 +58,14 @@ mod tests {
 
     #[test]
     fn capacity_is_relative_to_the_fewest_stores() {
-        let rows = [(3, 40.0, 32.0), (12, 120.0, 16.0)].map(|(stores, puts, share)| {
+        let rows = [(3, 40.0), (12, 120.0)].map(|(stores, puts)| {
             let mut row = Row::new(Part::Scaling, stores, Rebalanced::default());
             row.add_relative(THROUGHPUT, puts);
-            row.add_absolute(BUSIEST_SHARE, share);
             row
         });
-        let ends: Vec<_> = capacity(&rows.each_ref()).panels[0].lines.iter().map(|line| line.1[1]).collect();
-        assert_eq!(ends, [(12.0, 3.0), (12.0, 2.0), (12.0, 4.0)]);
+        let drawn = capacity(&rows.each_ref());
+        for want in [">3 stores<", r#"width="269.3""#, ">1.0×<", ">12 stores<", r#"width="808.0""#, ">3.0×<"] {
+            assert!(drawn.contains(want), "{want} is missing in {drawn}");
+        }
     }
 }

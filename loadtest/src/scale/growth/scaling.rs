@@ -9,7 +9,7 @@ use crate::workload::Workload;
 
 /// The names of the figures that the chart shows.
 pub(super) const THROUGHPUT: &str = "puts per second";
-pub(super) const BUSIEST_SHARE: &str = "busiest store's share of applied entries, %";
+const BUSIEST_SHARE: &str = "busiest store's share of applied entries, %";
 /// The fixed rate, as a part of what the logs of all stores can take.
 const UTILISATION: f64 = 0.6;
 
