@@ -15,7 +15,7 @@
 # make install-test  installs the last commit by `cargo install --git`, starts it, puts a key and gets it
 #
 # All first install what they need and a Debian machine with cargo, gcc and make lacks (as root), or print the command that
-# does; `make setup` does nothing else. RocksDB, three minutes of compiling, is built once and kept in $(BRAID_CACHE).
+# does; `make setup` does nothing else. RocksDB is built once and kept in $(BRAID_CACHE).
 
 CARGO ?= cargo
 BRAID_CACHE ?= $(HOME)/.cache/braid
