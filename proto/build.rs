@@ -46,14 +46,14 @@ fn builder() -> tonic_prost_build::Builder {
     tonic_prost_build::configure().bytes(".").build_client(true).build_server(true)
 }
 
-/// The `.proto` files of one folder under the import root, sorted; none if the folder does not exist.
-fn proto_files(folder: &str) -> io::Result<Vec<PathBuf>> {
-    let folder = Path::new(ROOT).join(folder);
-    if !folder.exists() {
+/// The `.proto` files of one directory under the import root, sorted; none if the directory does not exist.
+fn proto_files(dir: &str) -> io::Result<Vec<PathBuf>> {
+    let dir = Path::new(ROOT).join(dir);
+    if !dir.exists() {
         return Ok(Vec::new());
     }
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "proto") {
             files.push(path);

@@ -67,7 +67,7 @@ fn start(cli: Cli) -> Result<ExitCode> {
         braid_host::lower_priority();
     }
     if let Some(process) = cli.command.process() {
-        braid_proto::elections::set(process.elections.read().0);
+        braid_proto::election_timing::set(process.elections.read().0);
         if let Some(keys) = process.keys_at_once {
             braid_store_core::eval::at_once(keys);
         }

@@ -12,7 +12,7 @@ use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use braid_common::pool::FRAME_BYTES_MAX;
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proxy::paths;
 use braid_proxy::port::guard;
 use braid_proxy::port::serve::arrivals::Arrivals;

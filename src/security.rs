@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use braid_proto::pb::{CertificateEnd, ClientBound, Guard};
-use braid_proto::{certificate, limits_reached};
+use braid_proto::{cert_expiry, limits_reached};
 use braid_tls::{
     Acceptor, Allowed, Credentials, Dialler, File, Identity, LoadError, Loaded, Protocol, ProtocolError, Settings,
 };
@@ -234,7 +234,7 @@ impl Security {
             .unwrap_or_default();
         let mut guards = self.guards(false);
         guards.lists.retain(|guard| guard.is_inherited);
-        certificate::tell(first.map(|(file, ends)| CertificateEnd {
+        cert_expiry::set_first_to_expire(first.map(|(file, ends)| CertificateEnd {
             file,
             ends,
             unnamed_host,

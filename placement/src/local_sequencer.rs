@@ -17,7 +17,7 @@ use braid_proto::id::{ClusterId, PeerId, Revision, Term};
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{CloseWindow, LeaderCause, NumberAnswer, NumberRequest, OpenWindow, StoredAnswer};
-use braid_proto::service::NumberService;
+use braid_proto::service::InProcessSequencer;
 use braid_world::backoff::Backoff;
 use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
@@ -352,8 +352,8 @@ fn lags(handle: &PeerHandle, member: PeerId) -> bool {
     report.catching_up.contains(&member.0) || report.down_peers.contains(&member.0)
 }
 
-impl NumberService for LocalSequencer {
-    fn number(&self, request: &NumberRequest) -> NumberAnswer {
+impl InProcessSequencer for LocalSequencer {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
         let mut sequencer = self.sequencer.lock();
         let prepared = sequencer.prepare(request, self.now());
         let answer = self.release(&mut sequencer, prepared);

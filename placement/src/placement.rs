@@ -22,7 +22,7 @@ use braid_proto::pb::placement_server::PlacementServer;
 use braid_proto::pb::sequencer_server::SequencerServer;
 use braid_proto::pb::users_server::UsersServer;
 use braid_proto::pb::{Domain, LeaderCause, Peer, ProxyMember, Region, RegionEpoch, Roll};
-use braid_proto::service::NumberService;
+use braid_proto::service::InProcessSequencer;
 use braid_world::world;
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
@@ -228,8 +228,8 @@ impl Placement {
     }
 
     /// The sequencer, for the store and proxy of the same process.
-    pub fn number_service(&self) -> Arc<dyn NumberService> {
-        Arc::clone(&self.shared.sequencer) as Arc<dyn NumberService>
+    pub fn number_service(&self) -> Arc<dyn InProcessSequencer> {
+        Arc::clone(&self.shared.sequencer) as Arc<dyn InProcessSequencer>
     }
 
     /// The receiver of raft messages for this member.

@@ -131,7 +131,7 @@ fn report(shared: &Shared, term: Term, difference: ReplicaDifference, is_partial
         return;
     }
     let ReplicaDifference { region_id, stores, .. } = difference;
-    let name = |id: StoreId| id.called(&shared.record(id).map(|record| record.name).unwrap_or_default());
+    let name = |id: StoreId| id.with_name(&shared.record(id).map(|record| record.name).unwrap_or_default());
     let names: Vec<String> = stores.iter().copied().map(StoreId).map(name).collect();
     let text = format!("the replicas of {} differ, on {}", RegionId(region_id), names.join(", "));
     tracing::error!("{text}");

@@ -51,7 +51,7 @@ impl RegionId {
 
 impl StoreId {
     /// `n3 (s1)`: first its name, which people have chosen and which need not have the same number. Without a name only `s1`.
-    pub fn called(self, name: &str) -> String {
+    pub fn with_name(self, name: &str) -> String {
         if name.is_empty() { self.to_string() } else { format!("{name} ({self})") }
     }
 }
@@ -69,7 +69,7 @@ id!(
     Term(u64), "t{}"
 );
 id!(
-    /// Counts the starts of a process on its data folder. Late messages from an earlier start have a lower number.
+    /// Counts the starts of a process on its data directory. Late messages from an earlier start have a lower number.
     Incarnation(u64), "i{}"
 );
 id!(

@@ -3,31 +3,31 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
+mod access_list;
 pub mod address;
 pub mod admin;
 pub mod alarm;
 pub mod byte_size;
-pub mod certificate;
-pub mod check;
-pub mod elections;
+pub mod cert_expiry;
+pub mod election_timing;
 pub mod error;
 pub mod etcd;
 pub mod frozen_text;
-mod guard;
 pub mod id;
 pub mod key;
 pub mod key_set;
 pub mod limits_reached;
-pub mod pace;
+pub mod queue_limits;
 pub mod range;
 pub mod region;
 pub mod relay;
-pub mod room;
 pub mod service;
+pub mod slow_thresholds;
 pub mod span;
 pub mod text;
-pub mod typed;
 pub mod url;
+pub mod user_input;
+pub mod validate;
 
 #[allow(clippy::all, reason = "generated from proto/braid/*.proto, where the docs are")]
 mod generated {

@@ -44,7 +44,7 @@ pub fn reached(bound: ClientBound) -> bool {
 }
 
 /// Records that `bound`, a limit for all clients together, has turned one away. The first time in a minute is logged.
-pub fn turned_away(bound: ClientBound) {
+pub fn record_rejection(bound: ClientBound) {
     if reached(bound) {
         tracing::warn!(bound = bound.as_str_name(), "rejecting client requests: a limit was reached");
     }
@@ -52,7 +52,7 @@ pub fn turned_away(bound: ClientBound) {
 
 /// The same, and returns the error for the client.
 pub fn too_many(bound: ClientBound) -> Status {
-    turned_away(bound);
+    record_rejection(bound);
     TOO_MANY_REQUESTS.into()
 }
 

@@ -5,7 +5,7 @@
 //!
 //! 1. Read the keys in key order: only the first `limit + 1` if the request has no filters and its order is NONE, or ASCEND by KEY;
 //!    otherwise all of them ([`fetch`]).
-//! 2. Drop the keys that do not pass every [`Filter`].
+//! 2. Drop the keys that do not pass every [`RevisionFilter`].
 //! 3. Sort. Order NONE with a target other than KEY sorts ascending. Because of step 1, NONE with such a target and a limit sorts only the
 //!    first `limit + 1` keys.
 //! 4. Cut to `limit`. If this removed keys, `more` is set.
@@ -28,7 +28,7 @@ use crate::etcd::mvccpb::KeyValue;
 mod filter;
 mod top_k;
 
-pub use filter::Filter;
+pub use filter::RevisionFilter;
 pub use top_k::TopK;
 
 /// How many keys of a range must be read, in key order.
@@ -66,11 +66,11 @@ pub fn needs_values(request: &RangeRequest) -> bool {
 }
 
 pub fn has_filters(request: &RangeRequest) -> bool {
-    Filter::of(request).next().is_some()
+    RevisionFilter::of(request).next().is_some()
 }
 
 fn passes(request: &RangeRequest, kv: &KeyValue) -> bool {
-    Filter::of(request).all(|filter| filter.revision_of(kv).cmp(&filter.bound) != filter.dropped())
+    RevisionFilter::of(request).all(|filter| filter.revision_of(kv).cmp(&filter.bound) != filter.dropped())
 }
 
 /// Makes the response of one region. `kvs` are the keys that [`fetch`] asked for, in key order; those that do not pass the filters may

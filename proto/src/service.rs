@@ -56,7 +56,7 @@ pub trait RegionService: Send + Sync + 'static {
 }
 
 /// The sequencer of this process's placement member. store -> placement, proxy -> placement.
-pub trait NumberService: Send + Sync + 'static {
+pub trait InProcessSequencer: Send + Sync + 'static {
     /// Answers at once, from memory: with numbers, or with a refusal that says where to ask.
-    fn number(&self, request: &NumberRequest) -> NumberAnswer;
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer;
 }

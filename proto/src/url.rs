@@ -7,7 +7,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use crate::address::{AddressError, Scheme, host_port, host_port_or_file};
-use crate::typed::bare;
+use crate::user_input::trim_input;
 
 /// `http://host:port` or `https://host:port`; for clients also `unix://path` or `unixs://path`. Two are equal if they have the same
 /// address, with or without TLS.
@@ -40,17 +40,17 @@ impl Ord for Url {
 }
 
 impl Url {
-    /// A process's address without a scheme, as in folders and messages: a cluster uses TLS everywhere or nowhere.
+    /// A process's address without a scheme, as in directories and messages: a cluster uses TLS everywhere or nowhere.
     pub fn of_address(addr: String) -> Self {
         Self { addr, scheme: Scheme::Http }
     }
 
     /// Parses an address for clients, which may be a socket.
     pub fn or_socket(text: &str) -> Result<Self, AddressError> {
-        host_port_or_file(bare(text)).map(|(scheme, addr)| Self { addr, scheme })
+        host_port_or_file(trim_input(text)).map(|(scheme, addr)| Self { addr, scheme })
     }
 
-    /// The same place without TLS, as in folders and ids.
+    /// The same place without TLS, as in directories and ids.
     pub fn without_tls(&self) -> Self {
         Self::of_address(self.addr.clone())
     }
@@ -80,7 +80,7 @@ impl FromStr for Url {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        host_port(bare(text)).map(|(scheme, addr)| Self { addr, scheme })
+        host_port(trim_input(text)).map(|(scheme, addr)| Self { addr, scheme })
     }
 }
 
@@ -98,17 +98,17 @@ impl fmt::Display for Url {
 
 /// An address in `--endpoints`, which may also be `host:port`, as in etcdctl.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum EndpointArg {
     Url(Url),
     /// Without a scheme: it uses TLS if certificates are given.
     Address(Url),
 }
 
-impl FromStr for Target {
+impl FromStr for EndpointArg {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let text = bare(text);
+        let text = trim_input(text);
         if text.contains("://") || text.starts_with("unix:") || text.starts_with("unixs:") {
             Url::or_socket(text).map(Self::Url)
         } else {
@@ -117,7 +117,7 @@ impl FromStr for Target {
     }
 }
 
-impl Target {
+impl EndpointArg {
     /// The address. `has_certificates`: whether certificates are given.
     pub fn url(&self, has_certificates: bool) -> Url {
         match self {
@@ -132,7 +132,7 @@ impl Target {
 
 /// Parses a host name or address, also from a URL or `host:port`.
 pub fn host(text: &str) -> Result<String, String> {
-    let given = bare(text);
+    let given = trim_input(text);
     let given = given.split_once("://").map_or(given, |(_, rest)| rest).trim_end_matches('/');
     let is_port = |port: &str| port.parse::<u16>().is_ok();
     let host = match given.rsplit_once(':') {
@@ -170,7 +170,8 @@ mod tests {
 
     #[test]
     fn an_endpoint_needs_no_scheme() {
-        let read = |text: &str, has_certificates| text.parse::<Target>().map(|it| it.url(has_certificates).to_string());
+        let read =
+            |text: &str, has_certificates| text.parse::<EndpointArg>().map(|it| it.url(has_certificates).to_string());
         for text in ["127.0.0.1:2379", " http://127.0.0.1:2379"] {
             assert_eq!(read(text, false).unwrap(), "http://127.0.0.1:2379");
         }

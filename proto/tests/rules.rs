@@ -60,11 +60,11 @@ fn listed<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
     listed
 }
 
-/// All files below `folder` whose names end like this, by their paths from the root.
-fn texts(folder: PathBuf, endings: &[&str]) -> BTreeMap<PathBuf, String> {
-    let (mut texts, mut folders) = (BTreeMap::new(), vec![folder]);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder of the repository") {
+/// All files below `dir` whose names end like this, by their paths from the root.
+fn texts(dir: PathBuf, endings: &[&str]) -> BTreeMap<PathBuf, String> {
+    let (mut texts, mut folders) = (BTreeMap::new(), vec![dir]);
+    while let Some(dir) = folders.pop() {
+        for entry in fs::read_dir(&dir).expect("a folder of the repository") {
             let path = entry.expect("an entry").path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             if path.is_dir() && name != "target" && !name.starts_with('.') {
@@ -144,7 +144,7 @@ fn the_source_files_that_pages_name_exist() {
     for (page, text) in texts(root().join("docs"), &[".md"]) {
         for name in text.split('`').skip(1).step_by(2).filter(|name| name.ends_with(".rs") && !name.contains('{')) {
             // Some pages name files from the root of a crate, after they have named the crate.
-            let is_from_root = name.split_once('/').is_some_and(|(folder, _)| root().join(folder).is_dir());
+            let is_from_root = name.split_once('/').is_some_and(|(dir, _)| root().join(dir).is_dir());
             if is_from_root {
                 assert!(sources.contains_key(Path::new(name)), "{} names {name}, which does not exist", page.display());
                 checked += 1;
@@ -176,7 +176,7 @@ fn the_manual_lists_the_metrics_of_the_program_and_no_others() {
     assert!(differing.is_empty(), "only one of the program and docs/operations/metrics.md has {differing:?}");
 }
 
-/// `tests/cluster/partial_folders.rs` also compares the page with the folder of a server.
+/// `tests/cluster/partial_folders.rs` also compares the page with the directory of a server.
 #[test]
 fn the_manual_lists_the_files_of_the_program_and_no_others() {
     let (code, page) = (product(), manual("files"));

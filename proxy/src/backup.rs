@@ -26,7 +26,7 @@ use braid_proto::key::{KeyRange, all_leases};
 use braid_proto::pb::{
     FollowUsersRequest, VersionPlace, VersionsRequest, VersionsResponse, region_request, region_response,
 };
-use braid_proto::{elections, error};
+use braid_proto::{election_timing, error};
 use braid_snapshot::spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::{Timeouts, lost_after};
@@ -67,7 +67,7 @@ const ENDED_TTL: i64 = 1;
 
 /// Time limit for a region or placement to process one request of a backup or a restore, also if it has no leader at first.
 pub(crate) fn timeouts() -> Timeouts {
-    Timeouts::within(elections::plus_elections(STEP_TIMEOUT))
+    Timeouts::within(election_timing::plus_elections(STEP_TIMEOUT))
 }
 
 /// Makes a backup and sends it. Stops if the client disconnects.

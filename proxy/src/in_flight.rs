@@ -191,7 +191,7 @@ impl Client {
             return true;
         }
         if own <= all.max / CAUSE_SHARE {
-            limits_reached::turned_away(bound);
+            limits_reached::record_rejection(bound);
             return false;
         }
         limits_reached::note_leaking_client(&self.from, user, own);

@@ -14,7 +14,7 @@ use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::pb::{
     FollowingBackup, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, RaisedAlarm, StoresSize,
 };
-use braid_proto::{certificate, elections, error, limits_reached};
+use braid_proto::{cert_expiry, election_timing, error, limits_reached};
 use braid_store_client::RegionClient;
 use braid_world::invariant;
 use parking_lot::Mutex;
@@ -266,7 +266,7 @@ impl Presence {
         ProxyHeartbeatRequest {
             backup_revision: backup.map_or(0, |(revision, _)| revision),
             broken_invariants: invariant::count(),
-            certificate: certificate::first_to_end(),
+            certificate: cert_expiry::first_to_expire(),
             held_back_region: held_back.map_or(0, |held_back| held_back.region.0),
             held_back_ms: held_back.map_or(0, |held_back| held_back.held.as_millis() as u64),
             backups: self.backups.lock().say(Instant::now()),
@@ -299,7 +299,7 @@ impl Presence {
 
     /// Resolves when several checks in a row have found no leader. Streams of clients that require one then end.
     pub async fn leaderless(&self) {
-        let mut ticks = tokio::time::interval(elections::current().timeout());
+        let mut ticks = tokio::time::interval(election_timing::current().timeout());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut misses = 0;
         while misses < LEADER_MISSES_MAX {
@@ -408,14 +408,14 @@ impl ClusterStatus {
 
     /// Placement's leader, if placement has responded recently; 0 if there is none.
     pub fn leader(&self) -> u64 {
-        let fresh = self.heard.is_some_and(|heard| heard.elapsed() < elections::plus_elections(STALE));
+        let fresh = self.heard.is_some_and(|heard| heard.elapsed() < election_timing::plus_elections(STALE));
         if fresh { self.leader_member } else { 0 }
     }
 
     /// See [`Presence::is_cut_off`].
     fn is_cut_off(&self) -> bool {
         let (since, usual) = self.heard.map_or((self.begun, STARTING), |heard| (heard, STALE));
-        self.unanswered >= UNANSWERED_MIN && since.elapsed() >= elections::plus_elections(usual)
+        self.unanswered >= UNANSWERED_MIN && since.elapsed() >= election_timing::plus_elections(usual)
     }
 
     pub fn is_learner(&self, member: u64) -> bool {

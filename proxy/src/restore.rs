@@ -81,7 +81,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Placement does not enable authentication until a server that has stopped was silent for ten seconds. The restore waits for longer.
 const SILENT: Duration = Duration::from_secs(15);
 /// Maximum size of a part. That is several times the usual size, because a single value may be large.
-pub const PART_BYTES_MAX: usize = braid_proto::check::REQUEST_BYTES_MAX + (1 << 20);
+pub const PART_BYTES_MAX: usize = braid_proto::validate::REQUEST_BYTES_MAX + (1 << 20);
 /// Leases that are granted in parallel.
 const LEASES_AT_ONCE: usize = 64;
 /// Time between two restores that users other than root report, so that they cannot flood the log.
@@ -665,7 +665,7 @@ mod tests {
         EpochMismatch, NumberAnswer, NumberRequest, Peer, Refusal, Region, RegionEpoch, RegionRequest, RegionResponse,
         RestoreResponse, Unknown, number_answer, refusal,
     };
-    use braid_proto::service::{BoxFuture, NumberService, RegionService};
+    use braid_proto::service::{BoxFuture, InProcessSequencer, RegionService};
     use parking_lot::Mutex;
 
     use super::*;
@@ -765,8 +765,8 @@ mod tests {
         lost: Mutex<Option<u64>>,
     }
 
-    impl NumberService for Forgetful {
-        fn number(&self, request: &NumberRequest) -> NumberAnswer {
+    impl InProcessSequencer for Forgetful {
+        fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
             let NumberRequest { seq, count, above, .. } = *request;
             let (mut newest, mut lost) = (self.newest.lock(), self.lost.lock());
             let is_first = count > 0 && lost.is_none();
@@ -787,7 +787,7 @@ mod tests {
         const END: i64 = 3_000_000;
         let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()]));
         let sequencer = Arc::new(Forgetful::default());
-        let local = Arc::clone(&sequencer) as Arc<dyn NumberService>;
+        let local = Arc::clone(&sequencer) as Arc<dyn InProcessSequencer>;
         let numbers = Numbers::start(NumbersConfig::new(1, 1), placement, Some(local));
         until_known(false, |_| skip_to(&numbers, END)).await.expect("it has skipped them");
         assert!(sequencer.lost.lock().is_some());

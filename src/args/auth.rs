@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::typed::{bare, without_gaps};
+use braid_proto::user_input::{trim_input, without_gaps};
 use braid_proxy::auth::config::TokenKind;
 use braid_proxy::auth::jwt::{Jwt, TTL};
 
@@ -32,7 +32,7 @@ impl FromStr for Tokens {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let wrong = |why: String| Err(TokensError(why));
         let list = without_gaps(text);
-        let mut parts = list.split(',').map(bare);
+        let mut parts = list.split(',').map(trim_input);
         let (kind, mut warnings) = (parts.next().unwrap_or_default(), Vec::new());
         if !["simple", "jwt"].contains(&kind) {
             return wrong(format!("{text:?} must be simple, or jwt,sign-method=METHOD,priv-key=FILE"));

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use braid_command::duration::duration;
 use braid_placement::AutoCompaction;
-use braid_proto::typed::whole_number;
+use braid_proto::user_input::whole_number;
 use clap::Args;
 use thiserror::Error;
 

@@ -7,14 +7,14 @@ use braid_command::security::{CertificateFlags, SecurityArgs};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
-use super::types::{Target, Time};
+use super::types::{EndpointArg, Time};
 
 /// Where to find the other members.
 #[derive(Args, Clone, Debug)]
 pub struct DiscoveryArgs {
     /// Client URLs of the discovery service (a running etcd or braid) that bootstraps a new cluster, instead of --initial-cluster
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
-    pub discovery_endpoints: Vec<Target>,
+    pub discovery_endpoints: Vec<EndpointArg>,
 
     /// Name of the new cluster in the discovery service. /_etcd/registry/TOKEN/_config/size must contain its member count
     #[arg(long, value_name = "TOKEN")]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use braid_command::duration::duration;
-use braid_proto::elections::{Elections, HEARTBEAT, TIMEOUT};
+use braid_proto::election_timing::{ElectionTiming, HEARTBEAT, TIMEOUT};
 use clap::Args;
 
 use super::etcd::Remark;
@@ -30,7 +30,7 @@ pub struct ElectionArgs {
 /// Parses a number of milliseconds. Version 0.1.0 (508803b) did not use these flags, and started with every whole number, also one below
 /// 0 or of any size. It did not read the variables at all, so these can have durations.
 fn milliseconds(text: &str) -> Result<u64, String> {
-    let number = braid_proto::typed::whole_number(text);
+    let number = braid_proto::user_input::whole_number(text);
     let number = number.or_else(|| i128::try_from(duration(text.trim())?.as_millis()).ok());
     let number = number.ok_or_else(|| format!("{text:?} must be a whole number of milliseconds"))?;
     Ok(u64::try_from(number.max(0)).unwrap_or(u64::MAX))
@@ -39,10 +39,10 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 impl ElectionArgs {
     /// The meaning of both flags together, and a message if other times are used than the given ones. etcd does not start with some of
     /// those, but braid 0.1.0 (508803b) did, whatever was given. There is also a warning if the servers seem too far apart.
-    pub fn read(self) -> (Elections, Vec<Remark>) {
+    pub fn read(self) -> (ElectionTiming, Vec<Remark>) {
         let given = [self.heartbeat_interval, self.election_timeout];
         let [heartbeat, timeout] = given.map(Duration::from_millis);
-        let used = Elections::new(heartbeat.min(HEARTBEAT_MAX), timeout.min(TIMEOUT_MAX));
+        let used = ElectionTiming::new(heartbeat.min(HEARTBEAT_MAX), timeout.min(TIMEOUT_MAX));
         let [heartbeat, timeout] = [used.heartbeat(), used.timeout()].map(|time| time.as_millis() as u64);
         let remark = || {
             Remark::note(format!(

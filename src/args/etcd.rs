@@ -10,7 +10,7 @@
 use std::fmt;
 
 use braid_command::duration::duration;
-use braid_proto::typed::whole_number;
+use braid_proto::user_input::whole_number;
 use clap::{Arg, ArgMatches, Command};
 use tracing::{info, warn};
 

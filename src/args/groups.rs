@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use braid_host::config::THREADS_MAX;
 use braid_member::Settings;
-use braid_proto::check::REQUEST_BYTES_MAX;
+use braid_proto::validate::REQUEST_BYTES_MAX;
 use braid_proxy::auth::config::{BCRYPT_COST, TOKEN_TTL};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};

@@ -1,6 +1,6 @@
 //! Flags for clients that speak HTTP without gRPC, with etcd's names and meanings.
 
-use braid_proto::typed::{bare, entry};
+use braid_proto::user_input::{entry, trim_input};
 use braid_proxy::config::origin_policy::OriginPolicy;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
@@ -51,7 +51,7 @@ impl HttpArgs {
 
 /// Parses a URL with one of etcd's schemes, normalised as browsers send origins: in lower case, without a trailing slash.
 fn origin(text: &str) -> Result<String, String> {
-    let given = bare(text).trim_end_matches('/').to_lowercase();
+    let given = trim_input(text).trim_end_matches('/').to_lowercase();
     let has_scheme = matches!(given.split_once("://"), Some(("http" | "https" | "unix" | "unixs", _)));
     if has_scheme || given.is_empty() || given == "*" {
         return Ok(given);

@@ -8,7 +8,7 @@
 use std::env;
 use std::ffi::{OsStr, OsString};
 
-use braid_proto::typed::without_gaps;
+use braid_proto::user_input::without_gaps;
 use clap::{Arg, Command};
 
 use super::go_flags::split;

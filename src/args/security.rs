@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use braid_proto::typed::entry;
+use braid_proto::user_input::entry;
 use braid_tls::Version;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};

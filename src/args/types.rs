@@ -6,9 +6,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 pub use braid_admin::args::size::size;
-pub use braid_admin::args::types::{Key, Target, Url, host};
+pub use braid_admin::args::types::{EndpointArg, Key, Url, host};
 use braid_command::duration::duration;
-use braid_proto::typed::{bare, whole_number};
+use braid_proto::user_input::{trim_input, whole_number};
 use braid_proxy::config::WATCH_PROGRESS_INTERVAL;
 use clap::ValueEnum;
 
@@ -39,7 +39,7 @@ impl FromStr for Label {
     type Err = LabelError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match bare(text).split_once('=').map(|(name, value)| (bare(name), bare(value))) {
+        match trim_input(text).split_once('=').map(|(name, value)| (trim_input(name), trim_input(value))) {
             Some((name, value)) if !name.is_empty() => Ok(Self { name: name.to_owned(), value: value.to_owned() }),
             _ => Err(LabelError(text.to_owned())),
         }
@@ -98,7 +98,7 @@ impl FromStr for LogOutput {
     type Err = Infallible;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(match bare(text) {
+        Ok(match trim_input(text) {
             // systemd writes a service's stderr to the journal.
             "" | "default" | "stderr" | "/dev/stderr" | "systemd/journal" => Self::Stderr,
             "stdout" | "/dev/stdout" => Self::Stdout,

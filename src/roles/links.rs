@@ -6,7 +6,7 @@ use std::time::Duration;
 use braid_common::budget::Budget;
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::id::ClusterId;
-use braid_proto::service::NumberService;
+use braid_proto::service::InProcessSequencer;
 use braid_store_client::RegionClient;
 use braid_world::world;
 
@@ -30,7 +30,7 @@ impl Links {
     pub fn new(
         cluster_id: ClusterId,
         placement: Arc<PlacementClient>,
-        member: Option<Arc<dyn NumberService>>,
+        member: Option<Arc<dyn InProcessSequencer>>,
         args: &ProcessArgs,
     ) -> Self {
         placement.belong_to(cluster_id);

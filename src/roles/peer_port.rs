@@ -46,7 +46,7 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a frame of requests to a store.
 const REQUESTS_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 // A client's largest request can follow others of up to a MiB.
-const _: () = assert!(braid_proto::check::REQUEST_BYTES_MAX + (4 << 20) <= REQUESTS_BYTES_MAX);
+const _: () = assert!(braid_proto::validate::REQUEST_BYTES_MAX + (4 << 20) <= REQUESTS_BYTES_MAX);
 /// How long peers may take to finish. When the cluster port stops, all parts behind it have stopped, so this is only for responses that are
 /// being sent.
 const GRACE: Duration = Duration::from_millis(200);

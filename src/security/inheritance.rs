@@ -20,7 +20,7 @@ use braid_common::guards;
 use braid_common::pool::Peer;
 use braid_member::folder::{self, Folder};
 use braid_placement_client::{CLUSTER_KEY, PlacementClient};
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Guard, GuardKind, Guards};
 use braid_tls::{error_text, merge_crls};

@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use braid_proto::elections::Elections;
+use braid_proto::election_timing::ElectionTiming;
 use braid_proto::pb::{HeldRevisions, Shortage};
 use braid_rows::DB;
 use braid_world::world;
@@ -51,7 +51,7 @@ pub const GRACE: Duration = Duration::from_secs(30);
 const WAITING_MAX: usize = 64;
 
 /// How long events below a new boundary are kept: longer than a region needs to find another leader.
-pub fn grace(elections: Elections) -> Duration {
+pub fn grace(elections: ElectionTiming) -> Duration {
     elections.plus_elections(GRACE)
 }
 

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_host::{Host, Pace};
-use braid_proto::pace::SATURATED_SYNC_MS;
+use braid_proto::slow_thresholds::SATURATED_SYNC_MS;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 

@@ -12,7 +12,7 @@ use braid_proto::pb::{
     Domain, Holdings, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,
     StorePace, StoreStats, UnledReplica,
 };
-use braid_proto::{certificate, elections};
+use braid_proto::{cert_expiry, election_timing};
 use braid_world::{invariant, world};
 use prost::Message as _;
 use tokio::sync::{Notify, watch};
@@ -154,7 +154,7 @@ impl Heartbeat {
             }),
             broken_invariants: invariant::count(),
             recent_crashes: braid_world::crashes::recent(),
-            certificate: certificate::first_to_end(),
+            certificate: cert_expiry::first_to_expire(),
             links: self.links(),
             unled,
             absorbed,
@@ -288,12 +288,12 @@ impl Heartbeat {
         let wants_census = self.unled.wants_census;
         // This reads the end of each replica's log.
         let search = self.unled.search.insert(world::off_thread(move || {
-            let mut unled = host.unled(elections::plus_elections(UNLED), after, UNLED_MAX);
+            let mut unled = host.unled(election_timing::plus_elections(UNLED), after, UNLED_MAX);
             for replica in &mut unled {
                 let id = replica.region.as_ref().map(Region::region_id).unwrap_or_default();
                 replica.bytes = regions.get(id).map_or(0, |region| region.data().approximate_size().0);
             }
-            let census = wants_census.then(|| force::census(&host, &regions, elections::plus_elections(UNLED)));
+            let census = wants_census.then(|| force::census(&host, &regions, election_timing::plus_elections(UNLED)));
             let aside = crate::aside::sweep(host.db().path(), world::unix_ms());
             (unled, Holdings { census, missed: missed(&host), aside, ..Holdings::default() })
         }));

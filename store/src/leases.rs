@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_proto::elections::{self, Elections};
+use braid_proto::election_timing::{self, ElectionTiming};
 use braid_proto::id::Term;
 use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::{
@@ -31,7 +31,7 @@ const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 const REVOCATIONS_MAX: usize = 256;
 
 /// How long a revocation may go without progress. This leaves time for the others after waiting for a region that is lost.
-fn revoke_timeout(elections: Elections) -> Duration {
+fn revoke_timeout(elections: ElectionTiming) -> Duration {
     elections.plus_elections(REVOKE_TIMEOUT)
 }
 
@@ -184,7 +184,7 @@ pub async fn register(region: Weak<RegionPeer>, question: u64, id: i64, range: K
     let op = region_request::Op::RegisterLease(RegisterLeaseRequest { id, range: Some(range) });
     let anchor = lease_key(id);
     let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-    let registered = match cluster.ask(ask, Timeouts::within(elections::plus_elections(REGISTER_TIMEOUT))).await {
+    let registered = match cluster.ask(ask, Timeouts::within(election_timing::plus_elections(REGISTER_TIMEOUT))).await {
         Ok(region_response::Result::RegisterLease(answer)) if answer.found => Registered::Found,
         Ok(region_response::Result::RegisterLease(_)) => Registered::Missing,
         other => {
@@ -247,7 +247,7 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
     let ranges: Vec<KeyRange> = ranges.into_iter().map(range).collect();
     let carried_out = async {
         let _turn = shared.turns.acquire().await;
-        let timeouts = Timeouts::within(revoke_timeout(elections::current())).naming_lost();
+        let timeouts = Timeouts::within(revoke_timeout(election_timing::current())).naming_lost();
         let confirm = || is_revoking(Weak::clone(&region), id).boxed();
         revoke::carry_out(&cluster, &shared.terms, &shared.large, id, &ranges, &confirm, timeouts).await
     };

@@ -8,7 +8,7 @@ use braid_host::config::{HostConfig, RaftQueues};
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, PeerHandle, Transport};
 use braid_placement_client::{Numbers, PlacementClient, report_steps};
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{Domain, InsightStep, Region, Reporter, StoreVitals};
 use braid_proto::service::RegionService;
@@ -381,7 +381,7 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
 /// Starts the thread that frees disk space. It notifies `news` when a pass has ended.
 fn start_compaction(store: StoreId, host: &Host, shared: &Shared, news: Arc<Notify>) -> Result<Compaction, OpenError> {
     let delay = COMPACTION_STAGGER * (store.0 % COMPACTION_TURNS) as u32;
-    let grace = world::span(compaction::grace(elections::current()));
+    let grace = world::span(compaction::grace(election_timing::current()));
     let started = Compaction::start(host.db(), Arc::clone(&shared.boundary), grace, delay, move || news.notify_one());
     started.map_err(OpenError::Thread)
 }

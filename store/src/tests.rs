@@ -13,7 +13,7 @@ use braid_proto::pb::{
     Domain, NumberAnswer, NumberRequest, Peer, RaftFrame, Region, RegionEpoch, RegionRequest, RegionResponse,
     region_request,
 };
-use braid_proto::service::{NumberService, RegionService};
+use braid_proto::service::{InProcessSequencer, RegionService};
 use braid_store_client::RegionClient;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -55,8 +55,8 @@ impl Transport for Alone {
 
 struct Counter(Mutex<i64>);
 
-impl NumberService for Counter {
-    fn number(&self, request: &NumberRequest) -> NumberAnswer {
+impl InProcessSequencer for Counter {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
         let mut counter = self.0.lock();
         let base = *counter;
         *counter += i64::from(request.count);

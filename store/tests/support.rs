@@ -8,7 +8,7 @@ use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{CreateRegionsRequest, Domain, NumberAnswer, NumberRequest, Region};
-use braid_proto::service::NumberService;
+use braid_proto::service::InProcessSequencer;
 use braid_store::{SpaceLimits, Store, StoreConfig};
 use braid_store_client::RegionClient;
 use braid_world::world;
@@ -25,8 +25,8 @@ pub const UNLIMITED: SpaceLimits = SpaceLimits { quota_bytes: 0, free_bytes_min:
 /// A sequencer that always leads.
 struct Counter(AtomicI64);
 
-impl NumberService for Counter {
-    fn number(&self, request: &NumberRequest) -> NumberAnswer {
+impl InProcessSequencer for Counter {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
         let base = self.0.fetch_add(i64::from(request.count), Ordering::SeqCst);
         NumberAnswer { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
     }
@@ -36,7 +36,7 @@ impl NumberService for Counter {
 pub struct Site {
     /// Delivers their raft messages.
     pub registry: LocalRegistry,
-    sequencer: Arc<dyn NumberService>,
+    sequencer: Arc<dyn InProcessSequencer>,
     space: SpaceLimits,
 }
 

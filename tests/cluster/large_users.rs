@@ -1,10 +1,10 @@
 //! What programs that have outgrown etcd rely on: raised limits, large leases, and terms in headers.
 
 use braid_loadtest::client::range;
-use braid_proto::check::REQUEST_BYTES_MAX;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::PutRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_proto::validate::REQUEST_BYTES_MAX;
 use etcd_client::{Client, ConnectOptions, Permission, PutOptions};
 
 use crate::harness::{Cluster, NO_FAILOVER};

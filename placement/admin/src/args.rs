@@ -24,7 +24,7 @@ use recover::RecoverArgs;
 use region::RegionCommand;
 use scheduler::{OperatorCommand, SchedulerCommand};
 use store::StoreCommand;
-use types::{Output, Target, seconds};
+use types::{EndpointArg, Output, seconds};
 
 /// `braid admin`.
 #[derive(Args, Clone, Debug)]
@@ -47,7 +47,7 @@ pub struct AdminArgs {
 pub struct WayArgs {
     /// Client URLs of the cluster; unresponsive ones are skipped
     #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://127.0.0.1:2379", global = true)]
-    pub endpoints: Vec<Target>,
+    pub endpoints: Vec<EndpointArg>,
 
     #[command(flatten)]
     pub security: SecurityArgs,

@@ -263,12 +263,12 @@ mod tests {
     use tonic::transport::server::TcpIncoming;
 
     use super::*;
-    use crate::args::types::Target;
+    use crate::args::types::EndpointArg;
 
     impl Connection {
         /// Without TLS and without a user.
         pub fn to(urls: &[Url], timeout: Duration) -> Self {
-            let endpoints = urls.iter().cloned().map(Target::Url).collect();
+            let endpoints = urls.iter().cloned().map(EndpointArg::Url).collect();
             let way = WayArgs {
                 endpoints,
                 security: Default::default(),

@@ -153,7 +153,8 @@ mod tests {
     #[test]
     fn the_stores_that_keep_a_replica_are_named() {
         let state = region(5, &[1, 2, 3]);
-        let said = without_one(StoreId(2), region_of(&state).unwrap(), |store| store.called(&format!("n{}", store.0)));
+        let said =
+            without_one(StoreId(2), region_of(&state).unwrap(), |store| store.with_name(&format!("n{}", store.0)));
         assert_eq!(
             said,
             "r5 keeps 2 of 3 replicas, on n1 (s1) and n3 (s3). With two replicas, a region stops serving as soon as \

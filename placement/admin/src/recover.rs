@@ -228,7 +228,7 @@ impl Recovery {
         if self.lost.is_empty() {
             return "the damaged replicas".to_owned();
         }
-        self.lost.iter().map(|lost| StoreId(lost.id).called(&lost.name)).collect::<Vec<_>>().join(" and ")
+        self.lost.iter().map(|lost| StoreId(lost.id).with_name(&lost.name)).collect::<Vec<_>>().join(" and ")
     }
 
     fn risk(&self) -> String {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use braid_common::generation::{Generation, MINIMUM_HEADER};
 use braid_common::pool::precheck::CLUSTER_KEY;
 use braid_common::pool::{Link, Peer, explain};
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::backup_state_client::BackupStateClient;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use braid_common::generation::Generations;
 use braid_common::pool::{self, Peer};
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use parking_lot::Mutex;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::generation::Generations;
-use braid_proto::elections::plus_elections;
+use braid_proto::election_timing::plus_elections;
 
 use crate::{Numbers, PlacementClient};
 

@@ -19,10 +19,10 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_common::pool::{Link, explain};
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_proto::pb::sequencer_client::SequencerClient;
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
-use braid_proto::service::NumberService;
+use braid_proto::service::InProcessSequencer;
 use braid_world::backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
@@ -62,8 +62,8 @@ pub struct NumbersConfig {
 impl NumbersConfig {
     /// The usual time limits: five seconds in total, and two for each attempt. An election takes one or two, or longer if it is set so.
     pub fn new(client_id: u64, cluster_id: u64) -> Self {
-        let request_timeout = elections::plus_elections(Duration::from_secs(5));
-        let answer_timeout = elections::plus_round_trips(Duration::from_secs(2));
+        let request_timeout = election_timing::plus_elections(Duration::from_secs(5));
+        let answer_timeout = election_timing::plus_round_trips(Duration::from_secs(2));
         Self { client_id, cluster_id, request_timeout, answer_timeout }
     }
 }
@@ -71,7 +71,7 @@ impl NumbersConfig {
 /// The sequencer's client. Each process has one.
 pub struct Numbers {
     state: Mutex<State>,
-    local: Option<Arc<dyn NumberService>>,
+    local: Option<Arc<dyn InProcessSequencer>>,
     /// Whether the local sequencer led when it was last asked.
     local_leads: AtomicBool,
     /// See [`Self::term`].
@@ -126,7 +126,7 @@ impl Numbers {
     pub fn start(
         config: NumbersConfig,
         placement: Arc<PlacementClient>,
-        local: Option<Arc<dyn NumberService>>,
+        local: Option<Arc<dyn InProcessSequencer>>,
     ) -> Arc<Self> {
         let core = Core::new(config.client_id, config.cluster_id, config.request_timeout);
         let numbers = Arc::new(Self {
@@ -274,7 +274,7 @@ impl Numbers {
 
     /// The local sequencer's answer, or `None` if it does not lead. Any other refusal is an answer.
     fn ask_local(&self, request: &NumberRequest) -> Option<NumberAnswer> {
-        let answer = self.local.as_ref()?.number(request);
+        let answer = self.local.as_ref()?.assign_revisions(request);
         let leads = match &answer.refusal {
             Some(Refusal::NotLeader(leader)) => {
                 // A member that is cut off, or whose disk hangs, keeps naming an old leader. That must not undo what others have said.

@@ -11,8 +11,8 @@ use std::fmt;
 use braid_placement::MEMBERS_MAX;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Roll, RollMember};
-use braid_proto::typed::without_gaps;
 use braid_proto::url::Url;
+use braid_proto::user_input::without_gaps;
 use thiserror::Error;
 
 use crate::Settings;

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use braid_common::free_space;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::typed::oddity;
+use braid_proto::user_input::likely_mistake;
 use braid_world::durable;
 use thiserror::Error;
 use tracing::{info, warn};
@@ -209,7 +209,7 @@ impl Folder {
 
 /// Starting without an existing folder means a new store or a new cluster. If the name is a mistake, that would hide the right folder.
 fn refuse_mistyped(path: &Path) -> Result<(), FolderError> {
-    match oddity(&path.to_string_lossy()) {
+    match likely_mistake(&path.to_string_lossy()) {
         Some(oddity) if !path.exists() => Err(FolderError::Mistyped { path: path.to_owned(), oddity }),
         _ => Ok(()),
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::pool::{Link, Peer};
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::pb::meeting_client::MeetingClient;
 use braid_proto::pb::meeting_server::{Meeting, MeetingServer};
 use braid_proto::pb::{MeetRequest, MeetResponse};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Result, anyhow, bail};
 use braid_placement::{AutoCompaction, CheckSchedule, MemberConfig, Placement, PlacementConfig};
 use braid_proto::pb::{Domain, ProxyMember};
-use braid_proto::service::NumberService;
+use braid_proto::service::InProcessSequencer;
 use bytes::Bytes;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::service::Routes;
@@ -149,7 +149,7 @@ impl Member {
     }
 
     /// The sequencer, for parts of the same process.
-    pub fn number_service(&self) -> Arc<dyn NumberService> {
+    pub fn number_service(&self) -> Arc<dyn InProcessSequencer> {
         self.placement.number_service()
     }
 

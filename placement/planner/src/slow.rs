@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use braid_proto::id::StoreId;
-use braid_proto::pace::{BUSY_PERCENT, DEGRADED_SYNC_MS, OCCUPIED_PERCENT, SLOW_MS, SLOW_ROUND_TRIP_MS};
 use braid_proto::pb::StorePace;
+use braid_proto::slow_thresholds::{BUSY_PERCENT, DEGRADED_SYNC_MS, OCCUPIED_PERCENT, SLOW_MS, SLOW_ROUND_TRIP_MS};
 
 pub use super::condition::{Measure, Slowness};
 use super::map::{RegionMap, StoreState, StoreView};

@@ -11,7 +11,7 @@ use super::{Chronicle, event, store_event};
 
 pub fn store_set(chronicle: &Chronicle, term: Term, name: &str, set: &SetStore) {
     let id = StoreId(set.store_id);
-    let name = id.called(name);
+    let name = id.with_name(name);
     let record = |kind, text: String| chronicle.record(store_event(term, kind, id), || text);
     let how = |has_begun| if has_begun { "has started" } else { "was stopped" };
     if let Some(has_begun) = set.drain {

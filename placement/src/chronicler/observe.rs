@@ -34,7 +34,7 @@ pub fn registered(shared: &Shared, term: Term, id: StoreId, request: &RegisterSt
     let (kind, what) =
         if request.store_id == 0 { (Kind::StoreJoined, "joined") } else { (Kind::StoreRestarted, "started") };
     let how = if request.has_crashed { " after an unclean shutdown" } else { "" };
-    let text = || format!("{} has {what}{how}, with version {}", id.called(&request.name), request.version);
+    let text = || format!("{} has {what}{how}, with version {}", id.with_name(&request.name), request.version);
     shared.chronicle.record(ClusterEvent { is_warning: request.has_crashed, ..store_event(term, kind, id) }, text);
 }
 
@@ -105,7 +105,7 @@ impl<'a> Observer<'a> {
                 continue;
             }
             self.stores.insert(id, kind);
-            let (name, silence) = (id.called(&record.name), presence.silence_in_all(id, now).as_secs());
+            let (name, silence) = (id.with_name(&record.name), presence.silence_in_all(id, now).as_secs());
             self.chronicle.record(store_event(self.term, kind, id), || match (&record.removed, kind) {
                 (Some(why), _) => format!("{name} was removed: {why}"),
                 (None, Kind::StoreBack) => format!("{name} is back"),
@@ -129,7 +129,7 @@ impl<'a> Observer<'a> {
                 Full::Disk => "rejects puts, because its disk is full",
             };
             let event = ClusterEvent { is_warning, ..store_event(self.term, Kind::StoreFull, id) };
-            self.chronicle.record(event, || format!("{} {what}", id.called(&record.name)));
+            self.chronicle.record(event, || format!("{} {what}", id.with_name(&record.name)));
         }
     }
 
@@ -189,7 +189,7 @@ impl<'a> Observer<'a> {
         };
         let [store_id, other_store_id] = [store, other].map(|store| store.map_or(0, |store| store.0));
         let event = ClusterEvent { region_id: region.0, store_id, other_store_id, ..event(self.term, kind) };
-        let name = |id: StoreId| id.called(state.store(id).map_or("", |record| record.name.as_str()));
+        let name = |id: StoreId| id.with_name(state.store(id).map_or("", |record| record.name.as_str()));
         self.chronicle.record(event, || match (change, store.map(name), other.map(name)) {
             (Change::Elected { cause, .. }, Some(store), other) => {
                 let after = other.map(|other| format!(", after {other}")).unwrap_or_default();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use braid_common::pool::{Peer, Who};
 use braid_host::transport::AddressBook;
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::{ChronicleCopy, Domain, JoinRequest, JoinResponse, MemberRequest, MemberResponse};

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use braid_common::generation::Generation;
 use braid_host::{Host, has_leapt};
-use braid_proto::elections::{plus_elections, plus_round_trips};
+use braid_proto::election_timing::{plus_elections, plus_round_trips};
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::{MemberResponse, Store};
 use braid_world::backoff::Backoff;

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use braid_insight::replicas::minority;
 use braid_proto::alarm;
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::refusal::Reason;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use braid_common::pool::precheck::CLUSTER_KEY;
 use braid_common::pool::{Peer as Process, Who};
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::admin_server::Admin;
@@ -57,7 +57,7 @@ async fn health_at(shared: &Shared, leader: &MemberState) -> Option<HealthRespon
     request.metadata_mut().insert(CLUSTER_KEY, shared.cluster_id.to_string().parse().expect("an id is ASCII"));
     let link = Process::at(&leader.peer_addr).link().to(Who::Member(shared.cluster_id, leader.member_id));
     let mut client = AdminClient::new(link);
-    let answer = timeout(elections::plus_round_trips(HEALTH_TIMEOUT), Box::pin(client.health(request))).await;
+    let answer = timeout(election_timing::plus_round_trips(HEALTH_TIMEOUT), Box::pin(client.health(request))).await;
     Some(answer.ok()?.ok()?.into_inner())
 }
 

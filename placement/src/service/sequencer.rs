@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use braid_proto::pb::sequencer_server::Sequencer;
 use braid_proto::pb::{NumberAnswer, NumberRequest};
-use braid_proto::service::NumberService;
+use braid_proto::service::InProcessSequencer;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -27,7 +27,8 @@ impl Sequencer for SequencerService {
 
     async fn number(&self, request: Request<Streaming<NumberRequest>>) -> Result<Response<Self::NumberStream>, Status> {
         let sequencer = Arc::clone(&self.sequencer);
-        let answers = request.into_inner().map(move |request| request.map(|request| sequencer.number(&request)));
+        let answers =
+            request.into_inner().map(move |request| request.map(|request| sequencer.assign_revisions(&request)));
         Ok(Response::new(answers.boxed()))
     }
 }

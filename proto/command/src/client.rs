@@ -20,7 +20,7 @@ use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::AuthenticateRequest;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::frozen_text::USERS_UNKNOWN;
-use braid_proto::url::{Target, Url};
+use braid_proto::url::{EndpointArg, Url};
 use braid_world::backoff::Backoff;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -131,7 +131,7 @@ impl Session {
 impl Client {
     /// Reads the certificates, and dials nothing yet. `configure` sets the time limits of connections.
     pub fn open(
-        endpoints: &[Target],
+        endpoints: &[EndpointArg],
         security: &SecurityArgs,
         user: User,
         configure: impl Fn(Endpoint) -> Endpoint,

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use braid_proto::typed::bare;
+use braid_proto::user_input::trim_input;
 use bytes::Bytes;
 use thiserror::Error;
 
@@ -13,7 +13,7 @@ pub struct Key(pub Bytes);
 impl Key {
     /// Parses one key of a list. To keep spaces and quotes at its ends, write them as `\xNN`.
     pub fn entry(text: &str) -> Result<Self, KeyTextError> {
-        bare(text).parse()
+        trim_input(text).parse()
     }
 }
 

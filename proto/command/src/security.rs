@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use braid_proto::url::{Target, Url};
+use braid_proto::url::{EndpointArg, Url};
 use braid_tls::{Credentials, Dialler, File, Settings};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
@@ -73,7 +73,7 @@ pub struct Dial {
 
 impl Dial {
     /// Returns the endpoints' URLs, and how to dial them.
-    pub fn of(endpoints: &[Target], security: &SecurityArgs) -> Result<(Vec<Url>, Self)> {
+    pub fn of(endpoints: &[EndpointArg], security: &SecurityArgs) -> Result<(Vec<Url>, Self)> {
         let urls: Vec<Url> = endpoints.iter().map(|target| target.url(security.wants_tls())).collect();
         let tls = match urls.iter().any(Url::has_tls) {
             true => {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::pool::Link;
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::pb::bundle_client::BundleClient;
 use braid_proto::pb::{DescribeRequest, Guard, GuardKind, Guards};
 use tonic::{Code, Request, Status};

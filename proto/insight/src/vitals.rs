@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use braid_proto::pace::{LATE_WORKERS_MS, SATURATED_PERCENT, THROTTLED_PERCENT};
 use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{ProcessVitals, Reporter, SlowRequest, StoreFigures, StoreVitals};
+use braid_proto::slow_thresholds::{LATE_WORKERS_MS, SATURATED_PERCENT, THROTTLED_PERCENT};
 
 use crate::{STEP_MS, STEPS};
 

@@ -7,21 +7,21 @@ use crate::etcd::mvccpb::KeyValue;
 
 /// A limit on one of a key's revisions.
 #[derive(Clone, Copy, Debug)]
-pub struct Filter {
-    kind: Kind,
+pub struct RevisionFilter {
+    kind: RevisionFilterKind,
     /// Inclusive. Never 0, which turns a filter off.
     pub bound: i64,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum RevisionFilterKind {
     MaxMod,
     MinMod,
     MaxCreate,
     MinCreate,
 }
 
-impl Filter {
+impl RevisionFilter {
     pub fn of(request: &RangeRequest) -> impl Iterator<Item = Self> {
         // Without `..`, so that a new field does not compile until it is known whether it filters.
         let RangeRequest {
@@ -40,10 +40,10 @@ impl Filter {
             max_create_revision,
         } = *request;
         let all = [
-            Self { kind: Kind::MaxMod, bound: max_mod_revision },
-            Self { kind: Kind::MinMod, bound: min_mod_revision },
-            Self { kind: Kind::MaxCreate, bound: max_create_revision },
-            Self { kind: Kind::MinCreate, bound: min_create_revision },
+            Self { kind: RevisionFilterKind::MaxMod, bound: max_mod_revision },
+            Self { kind: RevisionFilterKind::MinMod, bound: min_mod_revision },
+            Self { kind: RevisionFilterKind::MaxCreate, bound: max_create_revision },
+            Self { kind: RevisionFilterKind::MinCreate, bound: min_create_revision },
         ];
         all.into_iter().filter(|filter| filter.bound != 0)
     }
@@ -51,16 +51,16 @@ impl Filter {
     /// The revision of `kv` that is compared with the bound.
     pub fn revision_of(self, kv: &KeyValue) -> i64 {
         match self.kind {
-            Kind::MaxMod | Kind::MinMod => kv.mod_revision,
-            Kind::MaxCreate | Kind::MinCreate => kv.create_revision,
+            RevisionFilterKind::MaxMod | RevisionFilterKind::MinMod => kv.mod_revision,
+            RevisionFilterKind::MaxCreate | RevisionFilterKind::MinCreate => kv.create_revision,
         }
     }
 
     /// A key is dropped if its revision compares with the bound in this way.
     pub fn dropped(self) -> Ordering {
         match self.kind {
-            Kind::MaxMod | Kind::MaxCreate => Ordering::Greater,
-            Kind::MinMod | Kind::MinCreate => Ordering::Less,
+            RevisionFilterKind::MaxMod | RevisionFilterKind::MaxCreate => Ordering::Greater,
+            RevisionFilterKind::MinMod | RevisionFilterKind::MinCreate => Ordering::Less,
         }
     }
 

@@ -38,14 +38,14 @@ fn region(request: &RangeRequest, rows: &[Row]) -> RangeResponse {
     finish(request, fetched, rows.len() as i64)
 }
 
-fn keys(answer: &RangeResponse) -> String {
-    answer.kvs.iter().map(|kv| std::str::from_utf8(&kv.key).expect("test keys are text")).collect()
+fn keys(response: &RangeResponse) -> String {
+    response.kvs.iter().map(|kv| std::str::from_utf8(&kv.key).expect("test keys are text")).collect()
 }
 
 /// `expect` is the keys in order, and `more`; `count` is always all six.
 fn check(request: RangeRequest, expect: (&str, bool)) {
-    let answer = region(&request, &ROWS);
-    assert_eq!((keys(&answer).as_str(), answer.more, answer.count), (expect.0, expect.1, 6), "{request:?}");
+    let response = region(&request, &ROWS);
+    assert_eq!((keys(&response).as_str(), response.more, response.count), (expect.0, expect.1, 6), "{request:?}");
 }
 
 use SortOrder::{Ascend, Descend, None as Unsorted};
@@ -128,8 +128,8 @@ fn filters_come_before_the_limit() {
 
 #[test]
 fn keys_only_keeps_everything_but_the_value() {
-    let answer = region(&RangeRequest { keys_only: true, ..request(Unsorted, Key, 1) }, &ROWS);
-    assert_eq!(answer.kvs, [KeyValue { value: "".into(), ..kv(ROWS[0]) }]);
+    let response = region(&RangeRequest { keys_only: true, ..request(Unsorted, Key, 1) }, &ROWS);
+    assert_eq!(response.kvs, [KeyValue { value: "".into(), ..kv(ROWS[0]) }]);
     let sorted = RangeRequest { keys_only: true, ..request(Ascend, Value, 2) };
     assert!(needs_values(&sorted));
     check(sorted, ("fe", true));

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use braid_proto::check;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, ResponseHeader};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{region_request, region_response};
+use braid_proto::validate;
 use braid_store_core::eval::Request;
 use tonic::Status;
 
@@ -26,8 +26,8 @@ pub async fn delete_range(
     request: DeleteRangeRequest,
     timeouts: Timeouts,
 ) -> Result<DeleteRangeResponse, Status> {
-    check::delete_range(&request)?;
-    check::size(&request, shared.config.max_request_bytes)?;
+    validate::delete_range(&request)?;
+    validate::size(&request, shared.config.max_request_bytes)?;
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
         let revision = bound::take(&shared.numbers, timeouts).await?.revision;

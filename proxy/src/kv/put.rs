@@ -3,7 +3,7 @@
 use braid_proto::etcd::etcdserverpb::{PutRequest, PutResponse};
 use braid_proto::key::user_key;
 use braid_proto::pb::{region_request, region_response};
-use braid_proto::{check, error};
+use braid_proto::{error, validate};
 use tonic::Status;
 
 use crate::shared::Shared;
@@ -16,8 +16,8 @@ use braid_store_client::regions::{Ask, NoAnswer};
 /// # Errors
 /// The same as etcd's.
 pub async fn put(shared: &Shared, request: PutRequest, timeouts: Timeouts) -> Result<PutResponse, Status> {
-    check::put(&request)?;
-    check::size(&request, shared.config.max_request_bytes)?;
+    validate::put(&request)?;
+    validate::size(&request, shared.config.max_request_bytes)?;
     let anchor = user_key(&request.key);
     let op = region_request::Op::Put(request);
     let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };

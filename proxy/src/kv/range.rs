@@ -16,13 +16,13 @@ use std::sync::Arc;
 
 use braid_common::budget;
 use braid_proto::alarm::UNFINISHED_RESTORE;
-use braid_proto::check;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{ReadRequest, region_request, region_response};
 use braid_proto::range::{ends_early, for_each_region, has_filters, merge};
+use braid_proto::validate;
 use braid_world::sabotage;
 use futures::future::{BoxFuture, try_join};
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
@@ -52,7 +52,7 @@ type Piece = (Arc<Route>, KeyRange);
 /// # Errors
 /// The same as etcd's.
 pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeouts) -> Result<RangeResponse, Status> {
-    check::range(&request)?;
+    validate::range(&request)?;
     if request.serializable {
         // Boxed, like the code below: each case needs its own space, and most requests need none of it.
         match Box::pin(replicas::range(shared, &request, timeouts)).await {

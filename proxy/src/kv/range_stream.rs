@@ -17,13 +17,13 @@ use std::sync::Arc;
 
 use braid_common::budget;
 use braid_common::pieces::Parts;
-use braid_proto::check;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::ClientBound;
 use braid_proto::range::{forget_leases, has_filters};
+use braid_proto::validate;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use prost::Message;
@@ -50,7 +50,7 @@ type Messages = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 /// # Errors
 /// The same as etcd's before the first chunk.
 pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, timeouts: Timeouts) -> Result<Messages, Status> {
-    check::range(&request)?;
+    validate::range(&request)?;
     let by_key = request.sort_target() == SortTarget::Key;
     match request.sort_order() {
         SortOrder::None => {}

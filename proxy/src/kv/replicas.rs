@@ -12,7 +12,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{FrontierRequest, FrontierResponse, region_request, region_response};
-use braid_proto::range::{Filter, for_each_region, merge};
+use braid_proto::range::{RevisionFilter, for_each_region, merge};
 use braid_store_client::bound::{Bound, is_compacted};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
@@ -33,7 +33,7 @@ const FANOUT: usize = 64;
 /// The same as etcd's; also "future" for a revision that the replicas have not reached yet.
 pub async fn range(shared: &Shared, request: &RangeRequest, timeouts: Timeouts) -> Result<RangeResponse, Status> {
     // A `revision` above the floor is left to the leaders. A filter would silently get older data.
-    let filter = Filter::of(request).map(Filter::seen_revision).fold(0, i64::max);
+    let filter = RevisionFilter::of(request).map(RevisionFilter::seen_revision).fold(0, i64::max);
     let floor = shared.seen.floor_naming(&shared.numbers, filter, timeouts.deadline).await;
     sabotage!(N7, let floor = floor.max(request.revision));
     if is_compacted(request.revision, shared.seen.compacted()) {

@@ -7,7 +7,6 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use braid_proto::check;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
@@ -15,6 +14,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::key::{KeyRange, TAG_USER};
 use braid_proto::pb::{region_request, region_response};
 use braid_proto::span::{txn_spans, txn_within};
+use braid_proto::validate;
 use braid_store_core::eval::{Request, is_compacted_in_txn};
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -42,8 +42,8 @@ const FANOUT: usize = 16;
 /// # Errors
 /// The same as etcd's. It is also refused if transactions are nested too deeply.
 pub async fn txn(shared: &Arc<Shared>, request: TxnRequest, timeouts: Timeouts) -> Result<TxnResponse, Status> {
-    check::txn(&request, shared.config.max_txn_ops)?;
-    check::size(&request, shared.config.max_request_bytes)?;
+    validate::txn(&request, shared.config.max_txn_ops)?;
+    validate::size(&request, shared.config.max_request_bytes)?;
     if !has_at_most(LEVELS_MAX, &request) {
         return Err(nested_too_deeply());
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
 use braid_proto::pb::{GrantLeaseRequest, region_request, region_response};
-use braid_proto::{elections, error};
+use braid_proto::{election_timing, error};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
 use braid_store_client::route::Route;
@@ -38,7 +38,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Minimum TTL in seconds, as in etcd: one and a half election timeouts, rounded up.
 pub fn ttl_min() -> i64 {
-    (elections::current().timeout() * 3 / 2).as_millis().div_ceil(1_000) as i64
+    (election_timing::current().timeout() * 3 / 2).as_millis().div_ceil(1_000) as i64
 }
 
 /// Handles a LeaseGrant.

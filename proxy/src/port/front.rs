@@ -359,7 +359,7 @@ impl shed::Judge for Front {
             return false;
         }
         score.note_shed(now);
-        limits_reached::turned_away(ClientBound::Time);
+        limits_reached::record_rejection(ClientBound::Time);
         let counted = self.call_metrics.start(path, headers);
         self.note_turned_away(&counted, error::TOO_MANY_REQUESTS.message);
         counted.end(Code::ResourceExhausted);

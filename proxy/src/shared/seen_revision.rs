@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_placement_client::{Block, NumberError, Numbers};
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_store_client::bound;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -108,7 +108,7 @@ impl SeenRevision {
         if self.floor(numbers).await >= named {
             return self.revision();
         }
-        let longest = elections::plus_elections(NAMED_TIMEOUT);
+        let longest = election_timing::plus_elections(NAMED_TIMEOUT);
         let wait = longest.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let asks = !self.question.lock().is_unanswered(longest);
         // A request that is already on its way may be older than the revision (rule Q1).
@@ -156,7 +156,7 @@ mod tests {
 
     use braid_placement_client::{NumbersConfig, PlacementClient};
     use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
-    use braid_proto::service::NumberService;
+    use braid_proto::service::InProcessSequencer;
     use tokio::net::TcpSocket;
 
     use super::*;
@@ -169,8 +169,8 @@ mod tests {
         others: TcpSocket,
     }
 
-    impl NumberService for Counter {
-        fn number(&self, request: &NumberRequest) -> NumberAnswer {
+    impl InProcessSequencer for Counter {
+        fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
             let refusal = (!self.leads.load(Ordering::SeqCst)).then(|| Refusal::NotLeader(String::new()));
             let base = self.newest.load(Ordering::SeqCst);
             NumberAnswer { seq: request.seq, epoch: 1, base, compacted: base / 2, refusal, ..NumberAnswer::default() }
@@ -182,7 +182,7 @@ mod tests {
         others.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let counter = Arc::new(Counter { newest: 0.into(), leads: true.into(), others });
         let placement = Arc::new(PlacementClient::new(vec![counter.others.local_addr().expect("bound").to_string()]));
-        let local = Arc::clone(&counter) as Arc<dyn NumberService>;
+        let local = Arc::clone(&counter) as Arc<dyn InProcessSequencer>;
         (Arc::default(), counter, Numbers::start(NumbersConfig::new(1, 1), placement, Some(local)))
     }
 

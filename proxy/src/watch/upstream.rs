@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use braid_common::pool::{MUTE, POLL_INTERVAL, Pause, Peer, State, Who};
 use braid_placement_client::Detours;
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_watch_client::RegionWatchClient;
 use braid_proto::pb::watch_order::Order;

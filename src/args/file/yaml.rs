@@ -219,7 +219,7 @@ fn setting(key: String, flag: String, value: Value) -> Setting {
     let text = |value: Value| match value {
         Value::Nothing => Some(String::new()),
         Value::Text(text) if is_time(&flag) && text != "0" => {
-            Some(braid_proto::typed::whole_number(&text).map_or(text, |nanos| format!("{nanos}ns")))
+            Some(braid_proto::user_input::whole_number(&text).map_or(text, |nanos| format!("{nanos}ns")))
         }
         Value::Text(text) => Some(text),
         Value::List(_) | Value::Section(_) => None,

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest, request_op};
 use braid_proto::pb::{ReadRequest, region_request};
 use braid_proto::range::{Fetch, fetch};
@@ -33,7 +33,7 @@ static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The time limit of a request. As in etcd, it is 5 s plus two election timeouts.
 pub fn request_timeout() -> Duration {
-    elections::plus_elections(REQUEST_TIMEOUT)
+    election_timing::plus_elections(REQUEST_TIMEOUT)
 }
 
 /// Whether `range` may be read for as long as its client waits. The memory budget limits its size. Serializable ranges divide their time
@@ -56,7 +56,7 @@ pub fn reads_pages(txn: &TxnRequest) -> bool {
 /// A region that has not answered anyone for this long counts as lost, and requests stop waiting for it. Elections take less, even on a
 /// busy machine.
 pub fn lost_after() -> Duration {
-    elections::plus_elections(LOST_AFTER)
+    election_timing::plus_elections(LOST_AFTER)
 }
 
 /// How long something may take if its caller waits for `timeout`, and should still get the answer.
@@ -175,7 +175,7 @@ impl Timeouts {
         Self { lost_after: Some(lost_after()), ..self }
     }
 
-    /// The same while the request has locks. Connections have more [room](braid_proto::room) for it.
+    /// The same while the request has locks. Connections have more [room](braid_proto::queue_limits) for it.
     pub fn under_locks(self) -> Self {
         Self { holds_locks: true, ..self }
     }
@@ -183,7 +183,7 @@ impl Timeouts {
     /// The same in a process that most likely does not reach the others. Each step of the request looks for a leader only for a moment, so
     /// that its client can soon try another server. Whoever does respond may take as long as before.
     pub fn cut_off(self) -> Self {
-        Self { leader_by: Some(Instant::now() + elections::plus_round_trips(LEADER_SEARCH_TIMEOUT)), ..self }
+        Self { leader_by: Some(Instant::now() + election_timing::plus_round_trips(LEADER_SEARCH_TIMEOUT)), ..self }
     }
 
     /// The same for the next step of the request. The steps before have found their leaders, so this one may look for its own as long as

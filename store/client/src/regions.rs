@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use braid_common::budget::Budget;
 use braid_placement_client::{Detours, PlacementClient};
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::frozen_text::{LARGE_DELETE_RUNNING, WAITING_FOR_MEMORY};

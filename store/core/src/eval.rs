@@ -55,7 +55,7 @@ use run::{Run, Stop};
 /// several regions (rule M8), because evaluating and applying them at once would stall the region.
 pub const EFFECT_CHANGES_MAX: usize = 16_384;
 /// The maximum size of the changes of one request in one entry, in bytes: the largest request, and the overhead of its changes.
-pub const EFFECT_BYTES_MAX: usize = braid_proto::check::REQUEST_BYTES_MAX + (4 << 20);
+pub const EFFECT_BYTES_MAX: usize = braid_proto::validate::REQUEST_BYTES_MAX + (4 << 20);
 /// The number of records that one request may read while all others of its region wait. That takes a few milliseconds. Requests that have
 /// to read more also use the protocol for several regions, which reads ranges and large compares outside the region's pipeline.
 pub const RECORDS_READ_MAX: usize = 4_096;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use braid_proto::elections::{self, Elections};
+use braid_proto::election_timing::{self, ElectionTiming};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::Domain;
 use braid_rows::BufferOptions;
@@ -33,8 +33,8 @@ pub const SUPPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// How much earlier a holder considers its support over, because clocks run at different rates (1 %) and timers fire late.
 pub const SUPPORT_MARGIN: Duration = Duration::from_millis(20);
 
-const _: () = assert!(SUPPORT.as_millis() + 2 * TICK.as_millis() <= elections::TIMEOUT.as_millis());
-const _: () = assert!(TICK.as_millis() <= elections::HEARTBEAT.as_millis());
+const _: () = assert!(SUPPORT.as_millis() + 2 * TICK.as_millis() <= election_timing::TIMEOUT.as_millis());
+const _: () = assert!(TICK.as_millis() <= election_timing::HEARTBEAT.as_millis());
 const _: () = assert!(SUPPORT_INTERVAL.as_millis() * 3 <= SUPPORT.as_millis());
 
 /// Limits on the raft entries that wait in memory. The defaults are the largest.
@@ -136,7 +136,7 @@ impl HostConfig {
     }
 }
 
-/// Intervals and timeouts of a host. Elections follow the settings of the process ([`elections`]); tests shorten the ticks.
+/// Intervals and timeouts of a host. Elections follow the settings of the process ([`election_timing`]); tests shorten the ticks.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     pub tick: Duration,
@@ -158,12 +158,12 @@ pub struct Timing {
 
 impl Default for Timing {
     fn default() -> Self {
-        Self::of(elections::current())
+        Self::of(election_timing::current())
     }
 }
 
 impl Timing {
-    pub fn of(elections: Elections) -> Self {
+    pub fn of(elections: ElectionTiming) -> Self {
         let ticks = |time: Duration| time.as_millis() / TICK.as_millis();
         Self {
             tick: TICK,
@@ -174,7 +174,10 @@ impl Timing {
             purge: Duration::from_secs(10),
             peer_down: Duration::from_secs(10),
             lonely: world::span(Duration::from_secs(60)),
-            support: SupportConfig { grace: elections.timeout() - elections::TIMEOUT, ..SupportConfig::default() },
+            support: SupportConfig {
+                grace: elections.timeout() - election_timing::TIMEOUT,
+                ..SupportConfig::default()
+            },
         }
     }
 
@@ -199,16 +202,16 @@ mod tests {
     use super::*;
 
     /// Every pair of settings that a server can start with, in steps of 70 ms.
-    fn all() -> impl Iterator<Item = Elections> {
+    fn all() -> impl Iterator<Item = ElectionTiming> {
         let ms = |ms: u64| Duration::from_millis(ms);
         (1..=10_000).step_by(70).flat_map(move |heartbeat| {
-            (5 * heartbeat..=50_000).step_by(70).map(move |timeout| Elections::new(ms(heartbeat), ms(timeout)))
+            (5 * heartbeat..=50_000).step_by(70).map(move |timeout| ElectionTiming::new(ms(heartbeat), ms(timeout)))
         })
     }
 
     #[test]
     fn no_setting_changes_how_long_a_promise_can_last_or_shortens_a_wait_for_one() {
-        let usual = Timing::of(Elections::default());
+        let usual = Timing::of(ElectionTiming::default());
         assert_eq!((usual.heartbeat_ticks, usual.election_ticks, usual.support.grace), (1, 10, Duration::ZERO));
         for elections in all() {
             let timing = Timing::of(elections);

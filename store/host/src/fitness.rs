@@ -16,7 +16,7 @@
 
 use std::time::Duration;
 
-use braid_proto::elections::{plus_elections, plus_round_trips};
+use braid_proto::election_timing::{plus_elections, plus_round_trips};
 use braid_proto::pb::Fitness;
 use braid_world::sabotage;
 use parking_lot::Mutex;

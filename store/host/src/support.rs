@@ -39,7 +39,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_proto::pb::{Domain, Fitness, Shortage};
-use braid_proto::{elections, pb};
+use braid_proto::{election_timing, pb};
 pub use braid_world::clocks::Now;
 #[cfg(not(test))]
 use braid_world::clocks::cycles;
@@ -407,7 +407,7 @@ impl Pair {
         if self.grace.replace(theirs) == Some(theirs) || theirs == own {
             return;
         }
-        let ms = |grace: Duration| (elections::TIMEOUT + grace).as_millis() as u64;
+        let ms = |grace: Duration| (election_timing::TIMEOUT + grace).as_millis() as u64;
         tracing::warn!(
             host = from,
             theirs_ms = ms(theirs),

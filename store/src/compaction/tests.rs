@@ -20,7 +20,7 @@ const MB: u64 = 1 << 20;
 #[test]
 fn events_are_kept_for_longer_than_an_election_may_take() {
     for seconds in [1, 10, 50] {
-        let elections = Elections::new(Duration::ZERO, Duration::from_secs(seconds));
+        let elections = ElectionTiming::new(Duration::ZERO, Duration::from_secs(seconds));
         assert!(grace(elections) > 2 * elections.timeout(), "{elections:?}");
     }
 }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_host::Host;
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::{GrantLeaseRequest, LeaseRange, RegisterLeaseRequest, region_response};
@@ -139,5 +139,5 @@ async fn check(cluster: &RegionClient, id: i64, range: KeyRange) {
 
 async fn ask(cluster: &RegionClient, anchor: &[u8], op: &Op) -> Option<region_response::Result> {
     let ask = Ask { anchor, within: |_: &_| true, op };
-    Box::pin(cluster.ask(ask, Timeouts::within(elections::plus_elections(REQUEST_TIMEOUT)))).await.ok()
+    Box::pin(cluster.ask(ask, Timeouts::within(election_timing::plus_elections(REQUEST_TIMEOUT)))).await.ok()
 }

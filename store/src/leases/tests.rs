@@ -20,7 +20,7 @@ const LEASE: i64 = 7;
 fn a_revocation_has_time_left_after_it_has_waited_for_a_lost_region() {
     let usual = lost_after();
     for seconds in [1, 4, 50] {
-        let elections = Elections::new(Duration::ZERO, Duration::from_secs(seconds));
+        let elections = ElectionTiming::new(Duration::ZERO, Duration::from_secs(seconds));
         assert!(revoke_timeout(elections) >= elections.plus_elections(usual) + Duration::from_secs(5), "{elections:?}");
     }
 }

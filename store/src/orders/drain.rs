@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::RegionId;
 use braid_proto::pb::{LeaderCause, Region, TransferLeaderRequest};
 use braid_world::backoff::Backoff;

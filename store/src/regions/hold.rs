@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::RegionId;
 use braid_proto::pb::RegionEpoch;
 use braid_store_core::epoch;

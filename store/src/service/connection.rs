@@ -18,7 +18,7 @@ use braid_proto::pb::{
     NotLeader, Refusal, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Saturation, TaggedRequest,
     TaggedResponse, region_request, region_response,
 };
-use braid_proto::room::{Full, RESERVE, Reserve, Room};
+use braid_proto::queue_limits::{ConnectionFull, QueueClass, QueueReserve, RESERVE};
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_store_client::stores::connection::drained;
 use braid_store_client::trace;
@@ -92,11 +92,11 @@ async fn answer(
     stopped: Option<watch::Receiver<bool>>,
 ) {
     // There is room for the answers to all requests that may be in progress, so sending one hardly ever waits.
-    let (sender, receiver) = mpsc::channel(Room::Ending.limit() + RESERVE);
+    let (sender, receiver) = mpsc::channel(QueueClass::NonBlocking.limit() + RESERVE);
     let in_pieces = first.as_ref().is_some_and(|frame| frame.takes_pieces);
     let writer = tokio::spawn(write(Arc::clone(&local), in_pieces, receiver, outgoing.clone()));
     let mut frames = futures::stream::iter(first.map(Ok)).chain(frames).fuse();
-    let (mut in_progress, mut reserve) = (InProgress::new(), Reserve::default());
+    let (mut in_progress, mut reserve) = (InProgress::new(), QueueReserve::default());
     let mut stop = pin!(async move { stopped?.wait_for(|stopped| *stopped).await.ok().map(drop) }.fuse());
     let (mut is_draining, mut last_begun_id) = (false, 0_u64);
     while in_progress.len() > 0 || !(is_draining || frames.is_done()) {
@@ -147,7 +147,7 @@ async fn answer(
                             _ if age_ms > 0 && timeout_ms == 0 => ready(refusal(timed_out("the request arrived after its deadline"))),
                             Ok(None) => start(request),
                             Ok(Some(place)) => start(request).inspect(move |_| drop(place)).boxed(),
-                            Err(Full) => ready(refusal(busy("too many requests of this connection are in progress"))),
+                            Err(ConnectionFull) => ready(refusal(busy("too many requests of this connection are in progress"))),
                         };
                         in_progress.push(id, timeout_ms, now, answer);
                     }

@@ -13,7 +13,7 @@ use braid_proto::pb::{
     Domain, FrontierRequest, MergeRegionRequest, MergeRegionResponse, Peer, Region, RegionEpoch, RegionRequest,
     SplitRegionRequest, SplitRegionResponse, TransferLeaderRequest, refusal, region_request, region_response,
 };
-use braid_proto::service::{NumberService, RegionService};
+use braid_proto::service::{InProcessSequencer, RegionService};
 use braid_store::{RegionStoreService, Store};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
@@ -120,7 +120,7 @@ impl Cluster {
         let numbers = Numbers::start(
             NumbersConfig { request_timeout: NUMBER_TIMEOUT, ..NumbersConfig::new(self.opened, CLUSTER.0) },
             Arc::clone(&placement),
-            Some(Arc::clone(&self.world.sequencer) as Arc<dyn NumberService>),
+            Some(Arc::clone(&self.world.sequencer) as Arc<dyn InProcessSequencer>),
         );
         let config = config(id, &self.dirs[id as usize - 1], UNLIMITED);
         let way = way_to_regions(id, &faults);

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
-use braid_proto::service::NumberService;
+use braid_proto::service::InProcessSequencer;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -112,8 +112,8 @@ impl Sequencer {
     }
 }
 
-impl NumberService for Sequencer {
-    fn number(&self, request: &NumberRequest) -> NumberAnswer {
+impl InProcessSequencer for Sequencer {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
         let mut state = self.state.lock();
         let refuse = |refusal| NumberAnswer { seq: request.seq, refusal: Some(refusal), ..Default::default() };
         if !*self.running.borrow() {

@@ -9,7 +9,7 @@ use braid_proto::pb::{
     BalanceResponse, HealthResponse, NotLeader, NumberAnswer, NumberRequest, Refusal, RegionRequest, RegionResponse,
     StoreListResponse, WatchFeed, WatchNews, WatchOrder, refusal, region_request, region_response, watch_news,
 };
-use braid_proto::service::{BoxFuture, NumberService, RegionService};
+use braid_proto::service::{BoxFuture, InProcessSequencer, RegionService};
 use braid_world::world;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -151,7 +151,7 @@ impl Words for BalanceResponse {
 /// A sequencer with a bug.
 pub struct Sequencer {
     /// The real one.
-    pub real: Arc<dyn NumberService>,
+    pub real: Arc<dyn InProcessSequencer>,
     /// What is wrong with it.
     pub bug: Bug,
     /// What it answered last.
@@ -167,7 +167,7 @@ impl Sequencer {
         if let Some(reserved) = reserved.filter(|reserved| reserved.base >= request.heard_revision) {
             return NumberAnswer { seq: request.seq, ..reserved };
         }
-        let mut answer = self.real.number(&NumberRequest { count: 2, ..*request });
+        let mut answer = self.real.assign_revisions(&NumberRequest { count: 2, ..*request });
         if answer.refusal.is_none() {
             answer.count = 1;
             self.reserved.lock().insert(request.client_id, NumberAnswer { base: answer.base + 1, ..answer.clone() });
@@ -176,8 +176,8 @@ impl Sequencer {
     }
 }
 
-impl NumberService for Sequencer {
-    fn number(&self, request: &NumberRequest) -> NumberAnswer {
+impl InProcessSequencer for Sequencer {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
         if self.bug == Bug::Prefetches && request.count == 1 {
             return self.number_with_prefetch(request);
         }
@@ -187,7 +187,7 @@ impl NumberService for Sequencer {
         {
             return NumberAnswer { seq: request.seq, count: 0, ..last };
         }
-        let mut answer = self.real.number(request);
+        let mut answer = self.real.assign_revisions(request);
         if answer.refusal.is_none() {
             *self.last.lock() = Some(answer.clone());
         }

@@ -24,7 +24,7 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStoreServer;
 use braid_proto::pb::region_watch_server::RegionWatchServer;
 use braid_proto::pb::{Domain, Region, RegisterStoreRequest};
-use braid_proto::service::NumberService;
+use braid_proto::service::InProcessSequencer;
 use braid_proto::url::Url;
 use braid_proxy::auth::config::AuthConfig;
 use braid_proxy::port::serve::{CANCELLED_MAX, STRAY_FRAMES_MAX};
@@ -448,7 +448,7 @@ impl Machine {
         pending().await
     }
 
-    fn sequencer(&self, real: Arc<dyn NumberService>) -> Arc<dyn NumberService> {
+    fn sequencer(&self, real: Arc<dyn InProcessSequencer>) -> Arc<dyn InProcessSequencer> {
         match self.bug {
             Some(bug) => Arc::new(planted::Sequencer { real, bug, last: Mutex::default(), reserved: Mutex::default() }),
             None => real,

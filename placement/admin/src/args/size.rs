@@ -30,7 +30,7 @@ where
 
 /// etcd also accepts negative quotas.
 fn bytes(text: &str) -> Option<i64> {
-    if let Some(number) = braid_proto::typed::whole_number(text) {
+    if let Some(number) = braid_proto::user_input::whole_number(text) {
         return Some(number.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
     }
     let (sign, text) = text.strip_prefix('-').map_or((1, text), |text| (-1, text));

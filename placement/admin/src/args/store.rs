@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use braid_proto::id::StoreId;
-use braid_proto::typed::bare;
+use braid_proto::user_input::trim_input;
 use clap::Subcommand;
 
 use super::{Wait, Yes};
@@ -151,7 +151,7 @@ impl FromStr for LabelChange {
     type Err = LabelChangeError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text.split_once('=').map(|(name, value)| (bare(name), bare(value))) {
+        match text.split_once('=').map(|(name, value)| (trim_input(name), trim_input(value))) {
             Some((name, value)) if !name.is_empty() => Ok(Self { name: name.to_owned(), value: value.to_owned() }),
             _ => Err(LabelChangeError(text.to_owned())),
         }

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use braid_command::duration::duration;
 pub use braid_command::key_text::Key;
-pub use braid_proto::url::{Target, Url, host};
+pub use braid_proto::url::{EndpointArg, Url, host};
 use clap::ValueEnum;
 
 /// An id as braid prints it (`r7`, `s3`) or as a bare number.

@@ -12,7 +12,7 @@ use super::Bundle;
 use super::processes::Endpoint;
 use crate::args::WayArgs;
 use crate::args::recent::LIMIT_MAX;
-use crate::args::types::Target;
+use crate::args::types::EndpointArg;
 use crate::cluster::{health::Health, status, why};
 use crate::connection::Connection;
 use crate::member::MemberList;
@@ -27,7 +27,7 @@ const PAGE_REGIONS: u32 = 2_000;
 /// Adds what placement knows.
 pub(super) async fn add(bundle: &mut Bundle, given: &WayArgs, endpoints: &[Endpoint]) -> Result<()> {
     let way = WayArgs {
-        endpoints: endpoints.iter().map(|endpoint| Target::Url(endpoint.url.clone())).collect(),
+        endpoints: endpoints.iter().map(|endpoint| EndpointArg::Url(endpoint.url.clone())).collect(),
         // Cluster ports have no users.
         user: given.user.clone().filter(|_| endpoints.iter().any(Endpoint::is_proxy)),
         ..given.clone()

@@ -29,7 +29,7 @@ impl CoverageView {
             coverage.unwrap_or_default();
         let title = |reporter: &Reporter| match reporter.store_id {
             0 => format!("proxy {}", reporter.name),
-            id => format!("store {}", StoreId(id).called(&reporter.name)),
+            id => format!("store {}", StoreId(id).with_name(&reporter.name)),
         };
         let missing = missing.iter().map(title).collect();
         Self { from_ms, until_ms, complete_from_ms, reporting, missing_count, missing, redacted }

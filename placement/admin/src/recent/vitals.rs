@@ -160,7 +160,7 @@ impl VitalsView {
         sheet.say_lines("sync of the log", (now.sync_micros > 0).then_some(sync), "none");
         sheet.say("cache hits", percent(now.cache_hits.into(), now.cache_lookups.into()));
         let trip =
-            |trip: &RoundTripView| format!("{}: {}", StoreId(trip.store).called(&trip.name), latency(trip.micros));
+            |trip: &RoundTripView| format!("{}: {}", StoreId(trip.store).with_name(&trip.name), latency(trip.micros));
         sheet.say_lines("round trips", self.round_trips.iter().map(trip), "none");
     }
 }
@@ -210,7 +210,7 @@ impl Answer for VitalsList {
     fn text(&self) -> String {
         let mut table = table(if self.processes.is_empty() { "STORE" } else { "PROCESS" });
         for store in &self.stores {
-            table.row(row(StoreId(store.id).called(&store.name), std::slice::from_ref(&store.figures)));
+            table.row(row(StoreId(store.id).with_name(&store.name), std::slice::from_ref(&store.figures)));
         }
         for ProcessView { role, name, figures, .. } in &self.processes {
             table.row(row(format!("{name} ({role})"), std::slice::from_ref(figures)));

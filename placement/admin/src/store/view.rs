@@ -218,7 +218,7 @@ impl StoreView {
 
     /// `name (s3)`.
     pub fn title(&self) -> String {
-        StoreId(self.id).called(&self.name)
+        StoreId(self.id).with_name(&self.name)
     }
 
     fn state(&self) -> String {

@@ -68,8 +68,8 @@ impl Sequencer for Scripted {
 
 struct Local(Script);
 
-impl NumberService for Local {
-    fn number(&self, request: &NumberRequest) -> NumberAnswer {
+impl InProcessSequencer for Local {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
         (self.0)(request).expect("a local sequencer always answers")
     }
 }
@@ -107,7 +107,7 @@ fn refusal(request: &NumberRequest, refusal: Refusal) -> NumberAnswer {
 fn client(addresses: &[&str], local: Option<Script>, request_timeout: Duration) -> Arc<Numbers> {
     braid_test_clock::ignore_stalls();
     let placement = PlacementClient::new(addresses.iter().map(|&address| address.to_owned()).collect());
-    let local = local.map(|script| Arc::new(Local(script)) as Arc<dyn NumberService>);
+    let local = local.map(|script| Arc::new(Local(script)) as Arc<dyn InProcessSequencer>);
     let answer_timeout = Duration::from_millis(200);
     let config = NumbersConfig { request_timeout, answer_timeout, ..NumbersConfig::new(77, 9) };
     Numbers::start(config, Arc::new(placement), local)

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::typed::oddity;
+use braid_proto::user_input::likely_mistake;
 use braid_world::durable;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -179,7 +179,7 @@ impl Identity {
 
     /// The identity of a new folder. Its name is permanent, so names that look like mistakes are refused.
     pub fn first(claim: Claim) -> Result<Self, IdentityError> {
-        match oddity(&claim.name) {
+        match likely_mistake(&claim.name) {
             Some(oddity) => Err(IdentityError::Mistyped { asked: claim.name, oddity }),
             None => Ok(Self::of(claim)),
         }

@@ -7,7 +7,7 @@
 //! region, leaders gather beside the sequencer until a store is saturated. They return only when the load has long been so low that one
 //! store bears it.
 
-use braid_proto::pace::{self, SATURATED_SYNC_MS};
+use braid_proto::slow_thresholds::{self, SATURATED_SYNC_MS};
 
 use crate::condition::Strain;
 use crate::map::{Load, RegionMap, StoreView};
@@ -25,11 +25,11 @@ const COPIES_LINGER_MS: u64 = 60_000;
 const CLEARLY: f64 = 20.0;
 /// If every store has every region, more regions make all writes dearer. That is worth it only at this usage, for this long, and if another
 /// store is this far below it, on a machine that is used less than the last figure: servers may share their cores.
-const SATURATED_PERCENT: f64 = pace::SATURATED_PERCENT as f64;
+const SATURATED_PERCENT: f64 = slow_thresholds::SATURATED_PERCENT as f64;
 const SATURATED_MS: u64 = 30_000;
 const SPARE_PERCENT: f64 = 50.0;
 const MACHINE_PERCENT_MAX: u32 = 70;
-pub(super) const GATHER_PERCENT: f64 = pace::GATHER_PERCENT as f64;
+pub(super) const GATHER_PERCENT: f64 = slow_thresholds::GATHER_PERCENT as f64;
 /// Most regions with which even idle leaders gather. All of them elect if the store fails, and follow placement's leader.
 const SMALL_REGIONS_MAX: usize = 256;
 /// Ticks over which the lasting usage is smoothed.

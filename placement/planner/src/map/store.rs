@@ -190,7 +190,7 @@ impl StoreView {
 
     /// `name (s3)`.
     pub fn title(&self) -> String {
-        self.id.called(&self.name)
+        self.id.with_name(&self.name)
     }
 
     /// Whether it responds.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_proto::elections;
+use braid_proto::election_timing;
 
 /// Changes of leader with less time between them follow each other.
 const CLOSE: Duration = Duration::from_secs(15);
@@ -34,6 +34,6 @@ impl Turnover {
     }
 
     fn is_recent(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.last_ms) < elections::plus_elections(CLOSE).as_millis() as u64
+        now_ms.saturating_sub(self.last_ms) < election_timing::plus_elections(CLOSE).as_millis() as u64
     }
 }

@@ -34,7 +34,10 @@ impl Group {
         let request =
             NumberRequest { client_id: 1, incarnation: 1, seq, count, cluster_id: CLUSTER.0, ..Default::default() };
         let service = self.leader().await.number_service();
-        eventually("an answer", async || Some(service.number(&request)).filter(|answer| answer.refusal.is_none())).await
+        eventually("an answer", async || {
+            Some(service.assign_revisions(&request)).filter(|answer| answer.refusal.is_none())
+        })
+        .await
     }
 
     /// A heartbeat of store 1, which has registered before.

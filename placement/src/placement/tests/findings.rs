@@ -47,7 +47,7 @@ async fn a_server_that_is_down_is_one_finding_which_also_names_a_full_disk() {
     let (id, name) = (world.ids[full], format!("n{}", full + 1));
     let stats = Some(StoreStats { full: Full::Disk.into(), ..StoreStats::default() });
     world.group.beat(StoreHeartbeatRequest { stats, ..world.group.stores.full_beat(id) }).await;
-    let (health, name) = (world.health().await, StoreId(id).called(&name));
+    let (health, name) = (world.health().await, StoreId(id).with_name(&name));
     let begins =
         format!("error: n{down} is down. Restart it, and free some space on {name}: puts may fail until then.");
     assert!(health.starts_with(&begins), "{health}");
@@ -105,7 +105,7 @@ async fn stores_without_which_keys_cannot_be_read_come_before_a_drain_that_waits
     silence().await;
     world.beat_all().await;
     let health = world.health().await;
-    let name = |at: usize| StoreId(world.ids[at]).called(&format!("n{}", at + 1));
+    let name = |at: usize| StoreId(world.ids[at]).with_name(&format!("n{}", at + 1));
     let begins =
         format!("error: {} is down. Restart it; some keys cannot be read or written until then. It has", name(0));
     assert!(health.starts_with(&begins), "{health}");
@@ -127,7 +127,7 @@ async fn a_new_leader_does_not_call_silent_stores_empty() {
     world.ids[..3].iter().for_each(|store| world.group.stores.take_down(*store));
     world.group.stop(1).await;
     world.group.open(1).await;
-    let name = StoreId(world.ids[0]).called("n1");
+    let name = StoreId(world.ids[0]).with_name("n1");
     let begins =
         format!("error: {name} is down. Restart it; some keys cannot be read or written until then. It has been");
     let told = async |world: &World| Some(world.health().await).filter(|health| health.contains(&begins));
@@ -231,7 +231,7 @@ async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
     let (id, shared) = (world.ids[0], Arc::clone(&world.group.leader().await.shared));
-    let name = StoreId(id).called("n1");
+    let name = StoreId(id).with_name("n1");
     let count = |text: &str| shared.chronicle.events(0).iter().filter(|event| event.text == text).count();
     for drain in [true, true, false] {
         assert_eq!(world.drain(id, drain).await, "");

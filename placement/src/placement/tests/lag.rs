@@ -11,7 +11,7 @@ async fn health_warns_while_a_store_lags_in_applying() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
     let id = world.ids[1];
-    let warning = format!("warning: {} lags 21 s in applying writes", StoreId(id).called("n2"));
+    let warning = format!("warning: {} lags 21 s in applying writes", StoreId(id).with_name("n2"));
     for (apply_lag_ms, is_told) in [(900, false), (21_300, true), (0, false)] {
         let pace = Some(StorePace { apply_lag_ms, ..StorePace::default() });
         world.group.beat(StoreHeartbeatRequest { pace, ..world.group.stores.full_beat(id) }).await;
@@ -28,7 +28,7 @@ async fn health_names_a_lack_of_cpu_before_the_network() {
     let (first, second) = (world.ids[0], world.ids[1]);
     let starved = format!(
         "{} waits 400 ms for a CPU, so add CPU capacity first; if that does not help, ",
-        StoreId(second).called("n2")
+        StoreId(second).with_name("n2")
     );
     for (wake_ms, cpu) in [(1, ""), (400, starved.as_str())] {
         for (id, other, wake_ms) in [(first, second, 0), (second, first, wake_ms)] {

@@ -18,7 +18,7 @@ const CLIENT_PAUSE: Duration = Duration::from_millis(1);
 
 /// The sequencers of the running members, as clients reach them.
 #[derive(Default)]
-struct Sequencers(Mutex<BTreeMap<u64, Arc<dyn NumberService>>>);
+struct Sequencers(Mutex<BTreeMap<u64, Arc<dyn InProcessSequencer>>>);
 
 /// What all clients together know.
 #[derive(Default)]
@@ -39,7 +39,7 @@ impl Sequencers {
     /// Asks one member after the other, like a client that does not know the leader.
     fn ask(&self, request: &NumberRequest) -> Option<NumberAnswer> {
         let services: Vec<_> = self.0.lock().values().cloned().collect();
-        services.iter().map(|service| service.number(request)).find(|answer| {
+        services.iter().map(|service| service.assign_revisions(request)).find(|answer| {
             assert!(!matches!(answer.refusal, Some(Refusal::Behind(_) | Refusal::Stale(_))), "{answer:?}");
             answer.refusal.is_none()
         })
@@ -252,7 +252,8 @@ async fn a_single_member_goes_on_exactly_where_it_stopped_and_above_where_it_die
             NumberRequest { client_id: 1, incarnation: 1, seq, count: 3, cluster_id: CLUSTER.0, ..Default::default() };
         let service = group.leader().await.number_service();
         let answer =
-            eventually("an answer", async || Some(service.number(&request)).filter(|a| a.refusal.is_none())).await;
+            eventually("an answer", async || Some(service.assign_revisions(&request)).filter(|a| a.refusal.is_none()))
+                .await;
         (answer.epoch, answer.base)
     };
     assert_eq!(take(&group, 1).await, (1, 1));

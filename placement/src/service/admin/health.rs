@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use braid_insight::calls::Failing;
 use braid_planner::{RegionMap, RegionView, Settings, StoreState, StoreView};
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::{HealthFinding, HealthResponse, MemberState, Peer};
 use braid_world::backoff::Backoff;
@@ -159,7 +159,7 @@ pub struct Scene<'a> {
 impl Scene<'_> {
     /// `name (s3)`.
     fn name(&self, id: StoreId) -> String {
-        id.called(self.records.get(&id).map_or("", |record| &record.name))
+        id.with_name(self.records.get(&id).map_or("", |record| &record.name))
     }
 
     /// Whether a store has missed several heartbeats that this leader could have received (rule K3).
@@ -210,7 +210,7 @@ impl Scene<'_> {
 
 /// The answer of `check`, as soon as it awaits no report, or when the call that was `asked` cannot wait any longer.
 pub async fn settled(asked: Instant, check: impl Fn() -> HealthResponse) -> HealthResponse {
-    let (deadline, mut pause) = (asked + elections::plus_round_trips(REPORTS_TIMEOUT), PAUSE);
+    let (deadline, mut pause) = (asked + election_timing::plus_round_trips(REPORTS_TIMEOUT), PAUSE);
     loop {
         let found = check();
         sabotage!(K3, return found);

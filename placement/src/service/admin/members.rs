@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_proto::pb::{HealthResponse, MemberState, PlacementHeader, RegionReport};
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -41,7 +41,7 @@ pub async fn list(shared: &Shared) -> Vec<MemberState> {
 
 /// The same, as soon as one of them leads, or after more time than an election takes.
 pub async fn led(shared: &Shared) -> Vec<MemberState> {
-    let deadline = Instant::now() + elections::plus_elections(ELECTION);
+    let deadline = Instant::now() + election_timing::plus_elections(ELECTION);
     loop {
         let members = list(shared).await;
         if members.iter().any(|member| member.leads) || Instant::now() >= deadline {

@@ -386,7 +386,7 @@ fn in_words(gaps: &[KeyRange]) -> String {
 
 /// `n3 (s3)`.
 fn title(shared: &Shared, store: StoreId) -> String {
-    store.called(&shared.record(store).map(|record| record.name).unwrap_or_default())
+    store.with_name(&shared.record(store).map(|record| record.name).unwrap_or_default())
 }
 
 fn titles(shared: &Shared, stores: impl Iterator<Item = StoreId>) -> String {

@@ -7,7 +7,7 @@ use braid_command::client::{Client, User};
 use braid_command::duration::duration;
 use braid_command::security::SecurityArgs;
 use braid_proto::byte_size;
-use braid_proto::url::{Target, Url};
+use braid_proto::url::{EndpointArg, Url};
 use clap::{Args, Subcommand, ValueEnum};
 
 /// Time limit for connecting to an endpoint.
@@ -35,7 +35,7 @@ pub struct BackupArgs {
 pub struct ConnectionArgs {
     /// Client URLs of the cluster; unresponsive ones are skipped
     #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://127.0.0.1:2379", global = true)]
-    pub endpoints: Vec<Target>,
+    pub endpoints: Vec<EndpointArg>,
 
     /// Certificates.
     #[command(flatten)]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use braid_command::security::{CertificateFlags, SecurityArgs};
-use braid_proto::url::{Target, Url};
+use braid_proto::url::{EndpointArg, Url};
 use clap::{Args, Subcommand};
 
 use super::backup::{ConnectionArgs, time};
@@ -26,11 +26,11 @@ pub struct MigrateArgs {
 pub struct SidesArgs {
     /// Client URLs of the source etcd cluster (the old side)
     #[arg(long, value_name = "URLS", value_delimiter = ',', global = true)]
-    pub from: Vec<Target>,
+    pub from: Vec<EndpointArg>,
 
     /// Client URLs of the target braid cluster (the new side)
     #[arg(long, value_name = "URLS", value_delimiter = ',', global = true)]
-    pub to: Vec<Target>,
+    pub to: Vec<EndpointArg>,
 
     /// CA bundle for verifying --from; defaults to the system's CAs
     #[arg(long, value_name = "FILE", global = true)]
@@ -80,7 +80,7 @@ impl SidesArgs {
         self.side(&self.to, [&self.to_cacert, &self.to_cert, &self.to_key], flags)
     }
 
-    fn side(&self, endpoints: &[Target], files: [&Option<PathBuf>; 3], flags: CertificateFlags) -> ConnectionArgs {
+    fn side(&self, endpoints: &[EndpointArg], files: [&Option<PathBuf>; 3], flags: CertificateFlags) -> ConnectionArgs {
         let [cacert, cert, cert_key] = files.map(Clone::clone);
         // As if --insecure-transport were not given: an address without a scheme uses TLS only if there is a certificate.
         let security =

@@ -6,7 +6,7 @@ use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, ResponseHeader};
 use braid_proto::pb::RestorePart;
 use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::url::Target;
+use braid_proto::url::EndpointArg;
 use tokio::sync::{Mutex, RwLock};
 use tonic::{Code, Status};
 
@@ -87,7 +87,7 @@ impl Sides {
         }
         let open = |target| ConnectionArgs { endpoints: vec![target], ..side.clone() }.client().context("--to");
         let mut ways: Vec<Client> = side.endpoints.iter().cloned().map(open).collect::<Result<_>>()?;
-        let others = more.iter().filter_map(|url| url.parse::<Target>().ok());
+        let others = more.iter().filter_map(|url| url.parse::<EndpointArg>().ok());
         let others = others.filter(|target| !side.endpoints.contains(target));
         // An address that is not usable from here is like one that does not answer.
         ways.extend(others.filter_map(|target| open(target).ok()));
@@ -97,7 +97,7 @@ impl Sides {
     /// A separate connection to each address of the old side, without a user.
     pub fn old_each(&self) -> Result<Vec<Client>> {
         let side = ConnectionArgs { user: None, password: None, ..self.args.old_side() };
-        let open = |target: &Target| {
+        let open = |target: &EndpointArg| {
             ConnectionArgs { endpoints: vec![target.clone()], ..side.clone() }.client().context("--from")
         };
         side.endpoints.iter().map(open).collect()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use braid_command::security::Dial;
-use braid_proto::url::{Target, Url};
+use braid_proto::url::{EndpointArg, Url};
 use tonic::transport::Endpoint;
 
 use super::source::Source;
@@ -20,7 +20,7 @@ pub async fn run(program: &dyn Program, mut args: RestoreArgs, source: Arc<Sourc
     let folder = tempfile::tempdir()?;
     // No client has seen revisions of this cluster before, so it can keep those of the backup.
     args.bump_revision = Some(0);
-    args.connection.endpoints = vec![Target::Url(url.clone())];
+    args.connection.endpoints = vec![EndpointArg::Url(url.clone())];
     let filled = async {
         // It listens before it is ready, and answers once it is.
         let (urls, dial) = Dial::of(&args.connection.endpoints, &args.connection.security)?;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use braid_placement_client::{NumbersConfig, PlacementClient};
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
-use braid_proto::service::NumberService;
+use braid_proto::service::InProcessSequencer;
 use futures::FutureExt;
 use tokio::sync::oneshot;
 
@@ -20,8 +20,8 @@ struct Sequencer {
     answers: AtomicBool,
 }
 
-impl NumberService for Sequencer {
-    fn number(&self, request: &NumberRequest) -> NumberAnswer {
+impl InProcessSequencer for Sequencer {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
         let answer = NumberAnswer { seq: request.seq, epoch: 1, count: request.count, ..NumberAnswer::default() };
         if !self.answers.load(Ordering::SeqCst) {
             return NumberAnswer { refusal: Some(Refusal::Busy("silent".to_owned())), ..answer };
@@ -35,7 +35,7 @@ fn world(answers: bool) -> (Arc<WatchStarts>, Arc<Sequencer>) {
     braid_test_clock::ignore_stalls();
     let sequencer = Arc::new(Sequencer { counter: AtomicI64::new(41), answers: AtomicBool::new(answers) });
     let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()]));
-    let local: Arc<dyn NumberService> = sequencer.clone();
+    let local: Arc<dyn InProcessSequencer> = sequencer.clone();
     let numbers = Numbers::start(NumbersConfig::new(1, 1), placement, Some(local));
     (WatchStarts::new(numbers, Arc::default()), sequencer)
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_proto::pb::refusal::Reason;
 
 use super::{Home, Merge, Trouble};
@@ -28,7 +28,7 @@ impl Merge {
 
     /// The subscriptions among `ids` with keys that have no leader.
     pub fn leaderless(&self, ids: &[SubscriptionId]) -> Vec<SubscriptionId> {
-        let checks_min = elections::plus_elections(LEADERLESS).as_secs();
+        let checks_min = election_timing::plus_elections(LEADERLESS).as_secs();
         let is_so = |id: &&SubscriptionId| match self.homes.get(*id) {
             Some(Home::Group(name)) if self.silent.contains(name) => self.groups.get(name).is_some_and(|group| {
                 // A store that refuses because it has no lease is the leader.

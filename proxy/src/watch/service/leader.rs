@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use braid_proto::{elections, error};
+use braid_proto::{election_timing, error};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tonic::Status;
 
@@ -31,7 +31,7 @@ pub struct LeaderWatch {
 impl LeaderWatch {
     /// For a new stream. Must be called inside a tokio runtime.
     pub fn new(source: Arc<dyn Source>, outside: Arc<dyn Outside>) -> Self {
-        let pause = elections::current().timeout();
+        let pause = election_timing::current().timeout();
         let mut ticks = interval_at(Instant::now() + pause, pause);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { source, outside, ticks, misses: 0 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::id::StoreId;
 use braid_proto::pb::refusal::Reason;

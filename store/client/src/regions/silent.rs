@@ -7,7 +7,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{RegionResponse, Unknown, refusal, region_request, region_response};
 use braid_world::batch;

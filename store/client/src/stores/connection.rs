@@ -4,7 +4,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use braid_common::pool::explain;
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use thiserror::Error;
 use tokio::time::{error::Elapsed, timeout};
 use tonic::{Response, Status};

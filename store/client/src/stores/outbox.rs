@@ -28,7 +28,7 @@ use braid_proto::pb::region_request::Op;
 use braid_proto::pb::{
     Busy, EtcdError, RegionRequest, RegionResponse, TaggedRequest, TaggedResponse, TooLarge, refusal,
 };
-use braid_proto::room::{Full, Place, Reserve};
+use braid_proto::queue_limits::{ConnectionFull, QueueReserve, ReservePermit};
 use braid_proto::span::txn_writes;
 use braid_world::batch;
 use bytes::Bytes;
@@ -79,7 +79,7 @@ pub struct Next {
 struct WaitingRequest {
     request: RegionRequest,
     reply: Reply,
-    place: Option<Place>,
+    place: Option<ReservePermit>,
     since: Instant,
     on_lock_wait: Option<Waker>,
 }
@@ -150,9 +150,9 @@ struct State {
     ended: u64,
     waiting: VecDeque<WaitingRequest>,
     sent: BTreeMap<u64, SentRequest>,
-    reserve: Reserve,
+    reserve: QueueReserve,
     /// The places in the reserve of requests that were sent.
-    places: BTreeMap<u64, Place>,
+    places: BTreeMap<u64, ReservePermit>,
     /// Requests whose pieces still arrive although no caller waits, so the store has to be told. There is at most one entry for each piece
     /// that was already on its way.
     unwanted: Vec<u64>,
@@ -422,11 +422,11 @@ fn wake_writer(mut state: MutexGuard<'_, State>) {
 }
 
 impl State {
-    fn admit(&mut self, request: &RegionRequest) -> Result<Option<Place>, Box<RegionResponse>> {
+    fn admit(&mut self, request: &RegionRequest) -> Result<Option<ReservePermit>, Box<RegionResponse>> {
         if self.gate == Gate::Shut {
             return Err(not_sent().into());
         }
-        self.reserve.admit(request, self.waiting.len() + self.sent.len()).map_err(|Full| {
+        self.reserve.admit(request, self.waiting.len() + self.sent.len()).map_err(|ConnectionFull| {
             let what = "too many requests to one store are in progress".to_owned();
             refusal_of(refusal::Reason::Busy(Busy { what, retry_after_ms: 20 })).into()
         })

@@ -24,7 +24,7 @@ use braid_common::budget::Budget;
 use braid_common::pieces;
 use braid_common::pool::{MUTE, POLL_INTERVAL, Pause, Peer, Who};
 use braid_placement_client::Detours;
-use braid_proto::elections::plus_round_trips;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, RegionId, StoreId};
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::region_store_client::RegionStoreClient;

@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
-use braid_proto::range::{Fetch, Filter, TopK, fetch, finish, finish_filtered, has_filters};
+use braid_proto::range::{Fetch, RevisionFilter, TopK, fetch, finish, finish_filtered, has_filters};
 
 use super::run::{ON, Run, Stop, key_value};
 use super::{WaitFor, fail, own_revision};
@@ -217,7 +217,7 @@ fn shape(run: &Run<'_>, request: &RangeRequest, mut kvs: Vec<KeyValue>, count: i
 /// Whether `kv` passes the filters. `None`: that depends on the item's own number.
 fn passes(run: &Run<'_>, request: &RangeRequest, kv: &KeyValue) -> Result<Option<bool>, Stop> {
     let mut all_sure = true;
-    for filter in Filter::of(request) {
+    for filter in RevisionFilter::of(request) {
         match compare(run, filter.revision_of(kv), filter.bound)? {
             Some(ordering) if ordering == filter.dropped() => return Ok(Some(false)),
             ordering => all_sure &= ordering.is_some(),

@@ -3,7 +3,7 @@
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{self, LeaseRange, LockToken, RegionResponse, Share, TxnId};
-use braid_proto::room::Room;
+use braid_proto::queue_limits::QueueClass;
 use bytes::Bytes;
 
 use super::barrier::BarrierId;
@@ -152,18 +152,18 @@ pub enum Work {
 }
 
 impl Work {
-    /// See [`Room`].
-    pub(super) fn room(&self) -> Room {
+    /// See [`QueueClass`].
+    pub(super) fn room(&self) -> QueueClass {
         match self {
-            Self::Lock(lock) => lock.room(),
-            Self::LastAgent(_) => Room::Owner,
+            Self::Lock(lock) => lock.queue_class(),
+            Self::LastAgent(_) => QueueClass::LockOwner,
             Self::Decide(_) | Self::Release(_) | Self::GiveBack(_) | Self::Commit(_) | Self::Step(_) | Self::Tidy => {
-                Room::Ending
+                QueueClass::NonBlocking
             }
             // A keep-alive waits for it.
-            Self::Lease(LeaseWork::ClearRest(_)) => Room::Ending,
-            Self::Lease(LeaseWork::Keys { close: true, .. } | LeaseWork::Detach(_)) => Room::Owner,
-            Self::Evaluate(_) | Self::Lease(_) | Self::Restore(_) | Self::Load(_) => Room::Usual,
+            Self::Lease(LeaseWork::ClearRest(_)) => QueueClass::NonBlocking,
+            Self::Lease(LeaseWork::Keys { close: true, .. } | LeaseWork::Detach(_)) => QueueClass::LockOwner,
+            Self::Evaluate(_) | Self::Lease(_) | Self::Restore(_) | Self::Load(_) => QueueClass::Normal,
         }
     }
 }

@@ -7,7 +7,7 @@ use braid_proto::error::{CORRUPT, EtcdStatus};
 use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, region_response};
-use braid_proto::room::{PARKED_MAX, Room};
+use braid_proto::queue_limits::{PARKED_MAX, QueueClass};
 
 use super::answers::{busy, error, judge, refuse, reply, too_large};
 use super::barrier::Barrier;
@@ -153,7 +153,10 @@ impl<R, W> Evaluator<'_, R, W> {
     pub fn park(&mut self, mut head: Queued<R>, accesses: Vec<(KeyRange, bool)>) {
         head.to.iter_mut().for_each(self.lasting.on_parked);
         self.poll_primaries(&accesses);
-        match !head.was_parked && head.work.room() == Room::Usual && self.reign.queue.parked().len() >= PARKED_MAX {
+        match !head.was_parked
+            && head.work.room() == QueueClass::Normal
+            && self.reign.queue.parked().len() >= PARKED_MAX
+        {
             true => self.refuse(head.to, busy("too many requests are waiting for locks")),
             false => self.reign.queue.park(head, accesses),
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_proto::elections::Elections;
+use braid_proto::election_timing::ElectionTiming;
 use braid_proto::id::Term;
 use braid_proto::pb::{Peer as PeerMeta, Region, RegionEpoch, SnapshotManifest};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
@@ -49,7 +49,7 @@ fn env(seed: u64) -> Env {
 /// The same with an election timeout of so many seconds, and a tenth of that between heartbeats.
 fn env_far_away(seconds: u64) -> Env {
     let timeout = Duration::from_secs(seconds);
-    Env { timing: Timing::of(Elections::new(timeout / 10, timeout)), ..env(1) }
+    Env { timing: Timing::of(ElectionTiming::new(timeout / 10, timeout)), ..env(1) }
 }
 
 /// Region 1, on hosts 1 to 3.

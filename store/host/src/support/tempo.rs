@@ -17,8 +17,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use braid_proto::pace::DOUBTFUL_SYNC_MS;
 use braid_proto::pb::{RoundTrip, StoreFigures, StorePace};
+use braid_proto::slow_thresholds::DOUBTFUL_SYNC_MS;
 use parking_lot::Mutex;
 
 use super::Now;

@@ -13,7 +13,7 @@ use braid_proto::pb::{
     MergeRegionResponse, RegionRequest, RegionResponse, SplitRegionRequest, SplitRegionResponse, TransferLeaderRequest,
     TransferLeaderResponse, region_request, region_response,
 };
-use braid_proto::room::RESERVE_PER_REGION;
+use braid_proto::queue_limits::RESERVE_PER_REGION;
 use braid_proto::service::BoxFuture;
 use braid_store_client::stores::connection::ACCEPTS_DRAIN_KEY;
 use braid_store_client::stores::remote::{Remote, whole};
@@ -271,7 +271,7 @@ async fn an_older_proxy_gets_whole_answers() {
 #[tokio::test]
 async fn a_region_whose_requests_wait_does_not_take_the_whole_connection() {
     let (begun, requests) = mpsc::unbounded_channel();
-    let taken = Room::Usual.limit() + RESERVE_PER_REGION;
+    let taken = QueueClass::Normal.limit() + RESERVE_PER_REGION;
     let regions = std::iter::repeat_n(1, taken).chain([2, 1]);
     let tagged = (1..).zip(regions).map(|(id, region)| TaggedRequest { id, request: Some(values(region)) });
     let frame = RequestFrame { requests: tagged.collect(), ..RequestFrame::default() };

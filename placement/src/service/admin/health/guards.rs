@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use braid_common::guards;
 use braid_common::pool::Peer;
-use braid_proto::certificate;
+use braid_proto::cert_expiry;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Guard, Guards, MemberState};
 use futures::{StreamExt as _, stream};
@@ -24,7 +24,7 @@ pub type Asked = BTreeMap<String, Guards>;
 
 /// Asks the processes whose heartbeats do not say enough, if this member leads a cluster with TLS.
 pub async fn ask(shared: &Shared, members: &[MemberState]) -> Asked {
-    let (Some(term), Some(_)) = (shared.header().1, certificate::first_to_end()) else { return Asked::new() };
+    let (Some(term), Some(_)) = (shared.header().1, cert_expiry::first_to_expire()) else { return Asked::new() };
     let mut older = Vec::new();
     {
         let (stores, now) = (shared.stores(), Instant::now());

@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::StoreId;
-use braid_proto::pace::LATE_WORKERS_MS;
 use braid_proto::pb::StoreLink;
+use braid_proto::slow_thresholds::LATE_WORKERS_MS;
 
 use super::{Findings, Kind, Scene};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{CertificateEnd, ClientBound};
-use braid_proto::{certificate, elections};
+use braid_proto::{cert_expiry, election_timing};
 use braid_world::invariant;
 
 use super::links::cpu_first;
@@ -52,14 +52,14 @@ pub fn all(scene: &Scene<'_>) -> Vec<Process> {
         processes.push(Process {
             who: format!("placement member {}", member.name),
             broken: invariant::count(),
-            certificate: certificate::first_to_end(),
+            certificate: cert_expiry::first_to_expire(),
         });
     }
     processes
 }
 
 pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    let held_back_min = elections::plus_elections(HELD_BACK_MIN);
+    let held_back_min = election_timing::plus_elections(HELD_BACK_MIN);
     for proxy in scene.memory.presence.proxies(scene.now) {
         if let Some((region, waited)) = proxy.held_back.filter(|(_, waited)| *waited >= held_back_min) {
             let who = &proxy.member.name;

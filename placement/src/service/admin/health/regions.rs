@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_planner::{Gaps, RegionMap, RegionView};
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::Peer;
 use braid_proto::text::counted;
@@ -76,7 +76,7 @@ fn is_lasting(scene: &Scene<'_>, age: Duration) -> bool {
 /// Regions that have a quorum, but no known leader.
 fn no_leader(scene: &Scene<'_>, ids: &BTreeSet<RegionId>, found: &mut Findings) {
     let is_awaited = |region: &RegionView| {
-        !region.news.leader.is_valid() && age(scene, region.led_since_ms) < elections::plus_round_trips(HANDOVER)
+        !region.news.leader.is_valid() && age(scene, region.led_since_ms) < election_timing::plus_round_trips(HANDOVER)
     };
     let (awaited, unled): (Vec<RegionId>, Vec<RegionId>) =
         ids.iter().copied().partition(|id| scene.map().region(*id).is_some_and(is_awaited));
@@ -124,7 +124,8 @@ fn restless(scene: &Scene<'_>, found: &mut Findings) {
 
 /// Regions that serve nothing because a merge has frozen them, although they have a quorum and a leader: those are not among the `ill`.
 fn frozen(scene: &Scene<'_>, ill: &BTreeSet<RegionId>, found: &mut Findings) {
-    let long = scene.map().frozen(elections::plus_elections(FROZEN).as_millis() as u64, scene.dispatch().now_ms());
+    let long =
+        scene.map().frozen(election_timing::plus_elections(FROZEN).as_millis() as u64, scene.dispatch().now_ms());
     let frozen: Vec<&RegionView> = long.filter(|region| !ill.contains(&region.id())).collect();
     if frozen.is_empty() {
         return;
@@ -148,7 +149,7 @@ fn frozen(scene: &Scene<'_>, ill: &BTreeSet<RegionId>, found: &mut Findings) {
 /// be ill. Before the leader is ready, it returns nothing: see [`awaited`].
 pub fn gaps(scene: &Scene<'_>, known: impl Fn(RegionId) -> bool) -> Option<Gaps> {
     let dispatch = scene.dispatch();
-    let is_long = dispatch.ready().is_ok() && dispatch.unknown_for() >= elections::plus_elections(GAP);
+    let is_long = dispatch.ready().is_ok() && dispatch.unknown_for() >= election_timing::plus_elections(GAP);
     scene.map().gaps(|id| !known(id)).filter(|_| is_long)
 }
 
@@ -156,7 +157,7 @@ pub fn gaps(scene: &Scene<'_>, known: impl Fn(RegionId) -> bool) -> Option<Gaps>
 /// that is on its way from a region without a quorum. Even if the leader is ready, they are awaited until [`gaps`] names them.
 pub fn awaited(scene: &Scene<'_>) -> Option<Gaps> {
     let dispatch = scene.dispatch();
-    let is_new = dispatch.has_never_known_all() && dispatch.unknown_for() < elections::plus_elections(GAP);
+    let is_new = dispatch.has_never_known_all() && dispatch.unknown_for() < election_timing::plus_elections(GAP);
     scene.map().gaps(|_| true).filter(|_| dispatch.ready().is_err() || is_new)
 }
 

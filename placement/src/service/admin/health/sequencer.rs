@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_proto::elections;
+use braid_proto::election_timing;
 
 use super::{Findings, Kind, Scene, regions};
 
@@ -13,7 +13,9 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let status = scene.shared.sequencer.status();
     if let Some(why) = status.behind {
         found.outage(Kind::SequencerStopped, format!("the sequencer has stopped: {why}"));
-    } else if let Some((time, why)) = status.stalled.filter(|(time, _)| *time >= elections::plus_elections(STALLED)) {
+    } else if let Some((time, why)) =
+        status.stalled.filter(|(time, _)| *time >= election_timing::plus_elections(STALLED))
+    {
         found.outage(
             Kind::SequencerStopped,
             format!("writes are unavailable: no revision has been assigned for {} s: {why}", time.as_secs()),

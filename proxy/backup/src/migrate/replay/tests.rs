@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use braid_proto::check;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, TxnResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::validate;
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::service::Routes;
@@ -114,7 +114,7 @@ async fn keys_that_were_changed_twice_are_changed_again_as_etcd_accepts_it() {
         let changes: Vec<_> = changes.iter().copied().map(change).collect();
         let ops = ops(&old, &changes, RepeatedKeys::of(&changes)).await.expect("the old side is not asked");
         let success = ops.iter().map(|op| RequestOp { request: Some(op.clone()) }).collect();
-        assert_eq!(check::txn(&TxnRequest { success, ..TxnRequest::default() }, OPS_MAX), Ok(()));
+        assert_eq!(validate::txn(&TxnRequest { success, ..TxnRequest::default() }, OPS_MAX), Ok(()));
         shown(&ops)
     };
     let replaced = [("a", true), ("c", true), ("d", true), ("c", false), ("e", false)];

@@ -6,7 +6,7 @@ use std::time::Duration;
 use braid_proto::etcd::etcdserverpb::PutRequest;
 use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::pb::{DecideRequest, KeepLeaseRequest, RegionResponse, region_request, region_response};
-use braid_proto::room::{RESERVE, RESERVE_PER_REGION, Room};
+use braid_proto::queue_limits::{QueueClass, RESERVE, RESERVE_PER_REGION};
 
 use super::*;
 
@@ -286,7 +286,7 @@ fn requests_that_wait_in_one_region_leave_room_for_keep_alives_and_other_regions
         answer.try_recv().is_err().then(|| kept.push(answer)).is_some()
     };
     while is_taken(request(1)) {}
-    assert_eq!((0..Room::Usual.limit()).filter(|_| is_taken(request(2))).count(), RESERVE_PER_REGION);
+    assert_eq!((0..QueueClass::Normal.limit()).filter(|_| is_taken(request(2))).count(), RESERVE_PER_REGION);
     let last = std::iter::from_fn(|| frame(&outbox)).flatten().last().expect("sent");
     assert!(!is_taken(request(2)), "they keep their places until they are answered");
     outbox.answer(vec![TaggedResponse { id: last.id, ..TaggedResponse::default() }]);

@@ -19,7 +19,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use braid_proto::elections;
+use braid_proto::election_timing;
 use braid_proto::pb::{LeaseRange, LeaseRow, StoredLease};
 use braid_world::{sabotage, world};
 
@@ -50,7 +50,7 @@ const UNRENEWED_MAX: usize = 1_024;
 /// A new leader gives every lease this many milliseconds in addition to its own time: one election timeout, as in etcd, because clients
 /// could not renew it meanwhile. The former leader may have answered keep-alives that nobody else knows of, for less than that (rule L4).
 pub fn extension_ms() -> u64 {
-    elections::current().timeout().as_millis() as u64
+    election_timing::current().timeout().as_millis() as u64
 }
 
 /// If a lease has not been renewed for this many milliseconds, its remaining time is stored: five minutes, as in etcd.

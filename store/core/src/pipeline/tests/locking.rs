@@ -6,7 +6,7 @@ use braid_proto::pb::{
     Change, CommitRequest, DecideRequest, LockRange, LockRead, LockRequest, LockToken, LockedData, Share, StoredLock,
     TxnId, Wipe,
 };
-use braid_proto::room::{PARKED_MAX, Room};
+use braid_proto::queue_limits::{PARKED_MAX, QueueClass};
 
 use super::*;
 use crate::eval::RECORDS_READ_MAX;
@@ -241,7 +241,7 @@ fn work_that_waits_for_a_lock_leaves_room_for_its_owner() {
     for _ in 0..PARKED_MAX {
         script.pipeline.submit(2, Work::Evaluate(put("k", "waits")), EPOCH, true, &mut script.effects);
     }
-    for _ in PARKED_MAX..Room::Usual.limit() {
+    for _ in PARKED_MAX..QueueClass::Normal.limit() {
         script.pipeline.submit(2, lock(OTHER, "a", &["k"], true), EPOCH, true, &mut script.effects);
     }
     script.pump();
@@ -258,9 +258,9 @@ fn work_that_waits_for_a_lock_leaves_room_for_its_owner() {
 fn work_that_waits_for_a_lock_leaves_room_for_other_keys() {
     let mut script = Script::leading(10);
     script.locked(1, lock(M, "a", &["k"], true));
-    (0..Room::Usual.limit()).for_each(|_| script.submit(2, put("k", "waits")));
+    (0..QueueClass::Normal.limit()).for_each(|_| script.submit(2, put("k", "waits")));
     let refused = script.answers();
-    assert_eq!(refused.iter().filter(|answer| answer.contains("usy")).count(), Room::Usual.limit() - PARKED_MAX);
+    assert_eq!(refused.iter().filter(|answer| answer.contains("usy")).count(), QueueClass::Normal.limit() - PARKED_MAX);
     script.submit(3, put("other", "passes"));
     script.number(10);
     assert_eq!(script.answers(), ["3 put @11"]);

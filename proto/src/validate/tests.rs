@@ -183,12 +183,12 @@ fn a_delete_without_an_end_collides_with_nothing_as_in_etcd() {
 #[test]
 fn merged_ranges_hold_exactly_what_was_inserted() {
     const KEYS: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
-    let mut dice = Dice::new(1);
+    let mut rng = Dice::new(1);
     for _ in 0..2_000 {
-        let mut ranges = Ranges::default();
+        let mut ranges = KeysAndRanges::default();
         let mut held = [false; KEYS.len()];
-        for _ in 0..dice.roll(6) {
-            let (from, to) = (dice.roll(KEYS.len()), dice.roll(KEYS.len() + 1));
+        for _ in 0..rng.roll(6) {
+            let (from, to) = (rng.roll(KEYS.len()), rng.roll(KEYS.len() + 1));
             let end = KEYS.get(to).copied().unwrap_or("j");
             ranges.insert(KEYS[from].as_bytes(), end.as_bytes());
             (from..to.max(from)).for_each(|index| held[index] = true);

@@ -1,5 +1,5 @@
 //! When the certificates of this process expire. Heartbeats report it to placement, and `braid admin health` shows it. The code that loads
-//! the files calls [`tell`].
+//! the files calls [`set_first_to_expire`].
 
 use std::sync::{Mutex, PoisonError};
 
@@ -8,10 +8,10 @@ use crate::pb::CertificateEnd;
 static FIRST: Mutex<Option<CertificateEnd>> = Mutex::new(None);
 
 /// Sets the certificate that expires first; `None`: the process has none.
-pub fn tell(certificate: Option<CertificateEnd>) {
+pub fn set_first_to_expire(certificate: Option<CertificateEnd>) {
     *FIRST.lock().unwrap_or_else(PoisonError::into_inner) = certificate;
 }
 
-pub fn first_to_end() -> Option<CertificateEnd> {
+pub fn first_to_expire() -> Option<CertificateEnd> {
     FIRST.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }

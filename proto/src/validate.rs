@@ -1,5 +1,5 @@
 //! Checks requests as etcd does, before anything is read or written: their size, keys, options and number of operations. Pure. The checks
-//! are in etcd's order, so that a request with several faults gets the same error as from etcd. What only braid refuses is checked in the
+//! are in etcd's order, so that a request with several faults gets the same error as from etcd. What only braid rejects is checked in the
 //! proxy, and its errors start with `braid: `.
 //!
 //! A transaction is checked in this order: number of operations, empty keys of compares, each operation of both branches (nested
@@ -108,18 +108,18 @@ fn changed_once(branch: &[RequestOp]) -> Result<(), EtcdStatus> {
     match branch {
         [] => Ok(()),
         [RequestOp { request }] if !matches!(request, Some(Op::RequestTxn(_))) => Ok(()),
-        _ => Changes::of(branch).map(|_| ()),
+        _ => BranchWrites::of(branch).map(|_| ()),
     }
 }
 
 /// The keys that the operations of a branch may change, including nested ones.
 #[derive(Default)]
-struct Changes<'a> {
+struct BranchWrites<'a> {
     puts: HashSet<&'a [u8]>,
-    deletes: Ranges<'a>,
+    deletes: KeysAndRanges<'a>,
 }
 
-impl<'a> Changes<'a> {
+impl<'a> BranchWrites<'a> {
     fn of(branch: &'a [RequestOp]) -> Result<Self, EtcdStatus> {
         let mut changes = Self::default();
         for op in branch {
@@ -170,12 +170,12 @@ fn by_size<'a>(a: HashSet<&'a [u8]>, b: HashSet<&'a [u8]>) -> (HashSet<&'a [u8]>
 /// A set of single keys, and of disjoint ranges by their start. A lookup costs at most the logarithm of their number, so that the cost of a
 /// request with many deletes and puts is not the product of both.
 #[derive(Default)]
-struct Ranges<'a> {
+struct KeysAndRanges<'a> {
     keys: HashSet<&'a [u8]>,
     ranges: BTreeMap<&'a [u8], &'a [u8]>,
 }
 
-impl<'a> Ranges<'a> {
+impl<'a> KeysAndRanges<'a> {
     /// To etcd, a delete that is open to the right contains no keys here: its end is one zero byte, which is below every key.
     fn insert(&mut self, key: &'a [u8], range_end: &'a [u8]) {
         match range_end {

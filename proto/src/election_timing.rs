@@ -12,22 +12,22 @@ pub const HEARTBEAT: Duration = Duration::from_millis(100);
 /// The default of `--election-timeout`, in etcd as well. Shorter ones are not used, because a leader lease may last for most of this time.
 pub const TIMEOUT: Duration = Duration::from_secs(1);
 
-static OF_PROCESS: OnceLock<Elections> = OnceLock::new();
+static OF_PROCESS: OnceLock<ElectionTiming> = OnceLock::new();
 
 /// The two settings. Never below their defaults, and the timeout is at least five times the heartbeat interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Elections {
+pub struct ElectionTiming {
     heartbeat: Duration,
     timeout: Duration,
 }
 
-impl Default for Elections {
+impl Default for ElectionTiming {
     fn default() -> Self {
         Self { heartbeat: HEARTBEAT, timeout: TIMEOUT }
     }
 }
 
-impl Elections {
+impl ElectionTiming {
     /// These settings, or the shortest ones that are possible if they are shorter.
     pub fn new(heartbeat: Duration, timeout: Duration) -> Self {
         let heartbeat = heartbeat.max(HEARTBEAT);
@@ -56,12 +56,12 @@ impl Elections {
 }
 
 /// Makes the settings of this process. Only the first call counts.
-pub fn set(elections: Elections) {
+pub fn set(elections: ElectionTiming) {
     OF_PROCESS.get_or_init(|| elections);
 }
 
 /// The settings of this process.
-pub fn current() -> Elections {
+pub fn current() -> ElectionTiming {
     OF_PROCESS.get().copied().unwrap_or_default()
 }
 
@@ -84,18 +84,18 @@ mod tests {
     #[test]
     fn short_settings_are_the_defaults_and_change_no_limit() {
         for (heartbeat, timeout) in [(100, 1_000), (10, 50), (1, 999), (0, 0)] {
-            let elections = Elections::new(MS * heartbeat, MS * timeout);
-            assert_eq!(elections, Elections::default());
+            let elections = ElectionTiming::new(MS * heartbeat, MS * timeout);
+            assert_eq!(elections, ElectionTiming::default());
             assert_eq!((elections.plus_elections(MS * 7), elections.plus_round_trips(MS * 3)), (MS * 7, MS * 3));
         }
     }
 
     #[test]
     fn limits_grow_with_elections_and_distances() {
-        let far = Elections::new(MS * 300, MS * 3_000);
+        let far = ElectionTiming::new(MS * 300, MS * 3_000);
         // A request to etcd may take 5 seconds and two election timeouts.
         assert_eq!(far.plus_elections(MS * 7_000), MS * 11_000);
         assert_eq!(far.plus_round_trips(MS * 1_000), MS * 1_600);
-        assert_eq!(Elections::new(MS * 300, MS * 1_000).timeout(), MS * 1_500);
+        assert_eq!(ElectionTiming::new(MS * 300, MS * 1_000).timeout(), MS * 1_500);
     }
 }
