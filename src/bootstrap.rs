@@ -6,7 +6,7 @@ use braid_proto::text::counted;
 use bytes::Bytes;
 use thiserror::Error;
 
-use crate::args::types::Key;
+use crate::args::types::KeyArg;
 
 /// First and number of the printable ASCII characters.
 const ASCII_FIRST: u8 = 0x20;
@@ -31,7 +31,7 @@ pub enum BootstrapError {
 /// The internal keys at which the data is split initially: the named ones, or those of `count` even ranges.
 pub fn split_keys(
     count: Option<u32>,
-    named: &[Key],
+    named: &[KeyArg],
     regions: &'static str,
     keys: &'static str,
 ) -> Result<Vec<Bytes>, BootstrapError> {
@@ -125,10 +125,10 @@ mod tests {
 
     #[test]
     fn named_cuts_are_sorted_and_not_mixed_with_a_count() {
-        let keys = [Key("m".into()), Key("d".into())];
+        let keys = [KeyArg("m".into()), KeyArg("d".into())];
         assert_eq!(split_keys(None, &keys, "regions", "split-keys").unwrap(), [user_key(b"d"), user_key(b"m")]);
         assert!(split_keys(Some(2), &keys, "regions", "split-keys").is_err());
-        let twice = [Key("m".into()), Key("m".into())];
+        let twice = [KeyArg("m".into()), KeyArg("m".into())];
         assert!(matches!(split_keys(None, &twice, "regions", "split-keys"), Err(BootstrapError::Twice { .. })));
         assert_eq!(split_keys(None, &[], "regions", "split-keys").unwrap(), Vec::<Bytes>::new());
     }

@@ -31,7 +31,7 @@ use tracing::{debug, info, warn};
 
 use crate::args::types::Url;
 use crate::open_files::PEERS;
-use crate::stop::Stop;
+use crate::stop::StopSignal;
 
 mod bind;
 mod handshakes;
@@ -170,7 +170,7 @@ impl Ports {
     }
 
     /// Serves `routes` on all ports until `stop`, then gives running requests `grace` to finish. Returns early only with an error.
-    pub async fn serve(self, routes: Routes, stop: Stop, grace: Duration) -> Result<(), ListenError> {
+    pub async fn serve(self, routes: Routes, stop: StopSignal, grace: Duration) -> Result<(), ListenError> {
         let kind = self.kind;
         let guard = from_fn(move |request: Request, next: Next| guarded(kind, request, next));
         let routes = Routes::from(routes.into_axum_router().layer(guard));
@@ -227,7 +227,7 @@ async fn serve(
     listener: Listener,
     tls: Option<Acceptor>,
     routes: Routes,
-    stop: Stop,
+    stop: StopSignal,
     grace: Duration,
 ) -> Result<(), ListenError> {
     let incoming = Incoming { listener, limit: &PEERS, pause: None };
@@ -245,12 +245,12 @@ async fn serve(
         .add_routes(routes);
     let served = async {
         match tls {
-            None => server.serve_with_incoming_shutdown(handshakes::without_tls(incoming), stop.wanted()).await,
-            Some(tls) => server.serve_with_incoming_shutdown(Handshakes::of(incoming, tls), stop.wanted()).await,
+            None => server.serve_with_incoming_shutdown(handshakes::without_tls(incoming), stop.requested()).await,
+            Some(tls) => server.serve_with_incoming_shutdown(Handshakes::of(incoming, tls), stop.requested()).await,
         }
     };
     let overdue = async {
-        stop.wanted().await;
+        stop.requested().await;
         tokio::time::sleep(grace).await;
     };
     tokio::select! {
@@ -362,7 +362,7 @@ mod tests {
 
     #[tokio::test]
     async fn serving_ends_when_asked() {
-        let (sender, stop) = Stop::by_hand();
+        let (sender, stop) = StopSignal::manual();
         let ports = Ports::bind_any().await.unwrap();
         let serving = tokio::spawn(ports.serve(Routes::default(), stop, Duration::from_secs(5)));
         sender.send_replace(true);

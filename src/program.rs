@@ -16,7 +16,7 @@ use crate::args::{self, Command};
 use crate::listen::Ports;
 use crate::metrics::Metrics;
 use crate::roles::dev;
-use crate::stop::{self, Stop};
+use crate::stop::{self, StopSignal};
 
 /// When the process stops, how long a request for the page may still take.
 const PAGES_GRACE: Duration = Duration::from_millis(200);
@@ -24,11 +24,11 @@ const PAGES_GRACE: Duration = Duration::from_millis(200);
 pub struct Braid;
 
 impl Program for Braid {
-    fn stop_on_signals(&self) -> io::Result<Stop> {
+    fn stop_on_signals(&self) -> io::Result<StopSignal> {
         stop::on_signals()
     }
 
-    fn start_metrics<'a>(&self, urls: &'a [Url], stop: &'a Stop) -> Task<'a> {
+    fn start_metrics<'a>(&self, urls: &'a [Url], stop: &'a StopSignal) -> Task<'a> {
         Box::pin(async move {
             let metrics = Metrics::install().context("cannot start metrics")?;
             let page = move || std::future::ready(metrics.render());

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-pub use braid_command::stop::Stop;
+pub use braid_command::stop::StopSignal;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{info, warn};
 
@@ -20,10 +20,10 @@ unsafe extern "C" {
     safe fn _exit(status: std::ffi::c_int) -> !;
 }
 
-pub fn on_signals() -> io::Result<Stop> {
+pub fn on_signals() -> io::Result<StopSignal> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let (sender, stop) = Stop::by_hand();
+    let (sender, stop) = StopSignal::manual();
     tokio::spawn(async move {
         let first = either(&mut terminate, &mut interrupt).await;
         info!(signal = first, "shutting down; a second signal forces an immediate exit");

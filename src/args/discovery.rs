@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use braid_command::client::User;
+use braid_command::client::ClientUser;
 use braid_command::security::{CertificateFlags, SecurityArgs};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
@@ -88,8 +88,8 @@ impl DiscoveryArgs {
     }
 
     /// The user there, who needs `rights`.
-    pub fn user(&self, rights: &str) -> User {
-        let user = User::new(self.discovery_user.as_deref(), self.discovery_password.as_deref(), rights);
-        User { flag_prefix: "discovery-", ..user }
+    pub fn user(&self, rights: &str) -> ClientUser {
+        let user = ClientUser::new(self.discovery_user.as_deref(), self.discovery_password.as_deref(), rights);
+        ClientUser { flag_prefix: "discovery-", ..user }
     }
 }

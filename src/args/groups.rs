@@ -16,7 +16,7 @@ use super::elections::ElectionArgs;
 use super::etcd::Remark;
 use super::http::HttpArgs;
 use super::security::{ClientTlsArgs, PeerTlsArgs, ProtocolArgs};
-use super::types::{ClusterState, Key, Label, LogFormat, LogOutput, NoticeInterval, Time, Url, count, size};
+use super::types::{ClusterState, KeyArg, Label, LogFormat, LogOutput, NoticeInterval, Time, Url, count, size};
 
 /// A week: after that, placement may have dropped the key that signed a token.
 const TOKEN_TTL_SECONDS_MAX: u32 = 604_800;
@@ -359,8 +359,8 @@ pub struct BootstrapArgs {
     pub initial_regions: Option<u32>,
 
     /// Keys at which to pre-split a new cluster, instead of --initial-regions; escape bytes as \xNN
-    #[arg(long, value_name = "KEYS", value_delimiter = ',', value_parser = Key::entry)]
-    pub initial_split_keys: Vec<Key>,
+    #[arg(long, value_name = "KEYS", value_delimiter = ',', value_parser = KeyArg::entry)]
+    pub initial_split_keys: Vec<KeyArg>,
 
     /// Number of regions for lease records, split evenly over lease ids; all but the last are in addition to the regions for keys
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000))]

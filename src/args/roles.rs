@@ -8,7 +8,7 @@ use super::compaction::CompactionArgs;
 use super::groups::{ClientArgs, LabelArgs, MemberArgs, ProcessArgs, StorageArgs};
 use super::replica_check::ReplicaCheckArgs;
 use super::security::PeerTlsArgs;
-use super::types::{Key, Url, host};
+use super::types::{KeyArg, Url, host};
 
 /// `braid server`.
 #[derive(Args, Clone, Debug)]
@@ -136,8 +136,8 @@ pub struct DevArgs {
     pub regions: Option<u32>,
 
     /// Keys at which to pre-split a new cluster, instead of --regions; escape bytes as \xNN
-    #[arg(long, alias = "initial-split-keys", value_name = "KEYS", value_delimiter = ',', value_parser = Key::entry)]
-    pub split_keys: Vec<Key>,
+    #[arg(long, alias = "initial-split-keys", value_name = "KEYS", value_delimiter = ',', value_parser = KeyArg::entry)]
+    pub split_keys: Vec<KeyArg>,
 
     #[command(flatten)]
     pub compaction: CompactionArgs,

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 pub use braid_admin::args::size::size;
-pub use braid_admin::args::types::{EndpointArg, Key, Url, host};
+pub use braid_admin::args::types::{EndpointArg, KeyArg, Url, host};
 use braid_command::duration::duration;
 use braid_proto::user_input::{trim_input, whole_number};
 use braid_proxy::config::WATCH_PROGRESS_INTERVAL;

@@ -127,7 +127,7 @@ impl Dev {
             };
             let registered = tokio::select! {
                 registered = admitted => registered?,
-                () = self.process.stop.wanted() => return Ok(()),
+                () = self.process.stop.requested() => return Ok(()),
             };
             folder.claim(Claim { store_id: Some(registered.store_id), ..claim })?;
             let deferred = DeferredStore::default();
@@ -163,7 +163,7 @@ impl Dev {
         let proxy = ProxyPart::start(identity, &self.args.client, links, colocated, ports, &self.process);
         let result = tokio::select! {
             () = self.say_ready(&client_urls) => Ok(()),
-            () = self.process.stop.wanted() => Ok(()),
+            () = self.process.stop.requested() => Ok(()),
             error = peers.failed() => Err(error),
         };
         proxy.stop().await;

@@ -21,7 +21,7 @@ use crate::listen::Ports;
 use crate::roles::description::OwnDescription;
 use crate::roles::process::Process;
 use crate::security::inheritance::Inheritance;
-use crate::stop::Stop;
+use crate::stop::StopSignal;
 
 mod registry_client;
 
@@ -85,7 +85,7 @@ pub async fn discover(
     args: &MemberArgs,
     role: Role,
     folder: &Folder,
-    stop: &Stop,
+    stop: &StopSignal,
 ) -> Result<Option<MemberList>> {
     let settings = args.settings();
     let register = async |token: &str, me: &(String, Url)| registry_client::meet(&args.discovery, token, me).await;
@@ -93,7 +93,7 @@ pub async fn discover(
     tokio::select! {
         biased;
         found = discovery::complete(listed, &settings, role, folder, register, size) => found.map(Some),
-        () = stop.wanted() => Ok(None),
+        () = stop.requested() => Ok(None),
     }
 }
 
@@ -119,14 +119,14 @@ pub async fn settle(
         }
     }
     let tls = ports.tls();
-    let (stop, wish) = Stop::by_hand();
+    let (stop, wish) = StopSignal::manual();
     let (mut unused, mut serving) = (Some(ports), None);
     let serve = async |routes: Routes| -> Result<()> {
         let routes = routes.add_service(OwnDescription::server(process, Default::default()));
         let ports = unused.take().expect("this is called once");
         let task = serving.insert(tokio::spawn(ports.serve(process.with_pages(routes), wish, GRACE)));
         tokio::select! {
-            () = process.stop.wanted() => Ok(()),
+            () = process.stop.requested() => Ok(()),
             ended = task => {
                 ended??;
                 Err(anyhow!("the peer listener has stopped"))

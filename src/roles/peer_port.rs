@@ -17,7 +17,7 @@ use super::process::Process;
 use super::process_health::StorePage;
 use crate::deferred_service::DeferredService;
 use crate::listen::{ListenError, Ports};
-use crate::stop::Stop;
+use crate::stop::StopSignal;
 
 /// The services of a store that registers after its port is already being served.
 #[derive(Clone, Default)]
@@ -71,7 +71,7 @@ pub struct PeerPort {
 
 impl PeerPort {
     pub fn serve(fabric: &Fabric, ports: Ports, routes: Routes, process: &Process) -> Self {
-        let (stop, wish) = Stop::by_hand();
+        let (stop, wish) = StopSignal::manual();
         let routes = routes.add_service(OwnDescription::server(process, fabric.addresses.clone()));
         let serving = ports.serve(process.with_pages(fabric.guard(routes)), wish, GRACE);
         Self { stop, raft: fabric.raft.clone(), serving: tokio::spawn(serving) }
@@ -106,7 +106,7 @@ mod tests {
     /// Otherwise the process would end with a panic instead of the reason.
     #[tokio::test]
     async fn a_port_that_has_failed_can_still_be_stopped() {
-        let (stop, _wish) = Stop::by_hand();
+        let (stop, _wish) = StopSignal::manual();
         let raft = RaftService::new(ClusterId(1), LocalRegistry::default());
         let mut port = PeerPort { stop, raft, serving: tokio::spawn(async { Ok(()) }) };
         assert_eq!(port.failed().await.to_string(), "the peer listener has stopped");

@@ -50,12 +50,12 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     member.remember_in(folder.path(), membership.roster());
     let mut peers = PeerPort::serve(&fabric, ports, member.add_to(fabric.routes()), &process);
     let serving = async {
-        if member.continue_alone_if_wanted(process.stop.wanted()).await?.is_break() {
+        if member.continue_alone_if_wanted(process.stop.requested()).await?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
         process.set_ready();
         tokio::select! {
-            () = process.stop.wanted() => Ok(ExitCode::SUCCESS),
+            () = process.stop.requested() => Ok(ExitCode::SUCCESS),
             () = member.removed() => Ok(member::say_removed()),
             error = member.left_behind() => Err(error),
             error = peers.failed() => Err(error),

@@ -26,7 +26,7 @@ use crate::listen::{self, Ports, Waiting};
 use crate::logging::recent::RecentLog;
 use crate::metrics::Metrics;
 use crate::security::Security;
-use crate::stop::{self, Stop};
+use crate::stop::{self, StopSignal};
 use crate::{logging, notify, open_files, version};
 
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -58,7 +58,7 @@ pub struct Process {
     pub command_line: Vec<String>,
     /// Its certificates and guards.
     pub security: Security,
-    pub stop: Stop,
+    pub stop: StopSignal,
     health: Arc<OnceLock<Health>>,
     /// The services of its cluster port. While a member waits for others, there are fewer.
     services: Mutex<Router>,
@@ -99,7 +99,7 @@ impl Process {
         tokio::select! {
             biased;
             done = work => done.map(Some),
-            () = self.stop.wanted() => Ok(None),
+            () = self.stop.requested() => Ok(None),
         }
     }
 

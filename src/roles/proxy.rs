@@ -65,7 +65,7 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
     };
     let proxy = ProxyPart::start(identity, &args.client, &links, Colocated::default(), ports, &process);
     let result = tokio::select! {
-        () = process.stop.wanted() => Ok(()),
+        () = process.stop.requested() => Ok(()),
         () = links.placement.is_left_behind() => Err(anyhow!(
             "the placement group was recovered without the members that this proxy connects to: set \
              --placement-endpoints to the recovered members"

@@ -117,7 +117,7 @@ impl Server {
         ports: Waiting,
         peers: &mut PeerPort,
     ) -> Result<ExitCode> {
-        if member.continue_alone_if_wanted(self.process.stop.wanted()).await?.is_break() {
+        if member.continue_alone_if_wanted(self.process.stop.requested()).await?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
         placement.belong_to(self.membership.cluster_id);
@@ -128,7 +128,7 @@ impl Server {
         let admitted = tokio::select! {
             biased;
             admitted = registration::admit(&placement, request.clone(), &mut self.folder, claim) => admitted?,
-            () = self.process.stop.wanted() => return Ok(ExitCode::SUCCESS),
+            () = self.process.stop.requested() => return Ok(ExitCode::SUCCESS),
             error = peers.failed() => return Err(error),
             error = member.left_behind() => return Err(error),
         };
@@ -177,7 +177,7 @@ impl Server {
         };
         let result = tokio::select! {
             biased;
-            () = self.process.stop.wanted() => Ok(ExitCode::SUCCESS),
+            () = self.process.stop.requested() => Ok(ExitCode::SUCCESS),
             error = peers.failed() => Err(error),
             error = member.left_behind() => Err(error),
             error = copied(&links.placement) => Err(error),

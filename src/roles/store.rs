@@ -89,7 +89,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let store = StorePart::open(dir, registered, &args.storage, Roles::STORE, &links, &fabric, &deferred).await?;
     process.set_ready();
     let result = tokio::select! {
-        () = process.stop.wanted() => Ok(()),
+        () = process.stop.requested() => Ok(()),
         error = peers.failed() => Err(error),
         error = refused(&placement, request, registered) => Err(error),
         why = store.refused() => Err(anyhow!("the placement driver rejected this store: {why}")),

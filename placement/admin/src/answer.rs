@@ -1,7 +1,7 @@
 //! Prints the result of a command, for people or for programs.
 
 use anyhow::{Context as _, Result};
-pub use braid_command::screen::write;
+pub use braid_command::terminal::write;
 use serde::Serialize;
 
 use super::table::is_interpreted;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use braid_command::client::User;
+use braid_command::client::ClientUser;
 use braid_command::security::SecurityArgs;
 use clap::{Args, Subcommand};
 
@@ -67,8 +67,8 @@ pub struct WayArgs {
 
 impl WayArgs {
     /// The user that makes the calls.
-    pub fn user(&self) -> User {
-        User::new(self.user.as_deref(), self.password.as_deref(), "the role braid-admin or root")
+    pub fn user(&self) -> ClientUser {
+        ClientUser::new(self.user.as_deref(), self.password.as_deref(), "the role braid-admin or root")
     }
 
     /// How long to wait for a response.

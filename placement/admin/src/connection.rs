@@ -1,4 +1,4 @@
-//! Calls placement's admin service through a [`Client`], and explains refusals.
+//! Calls placement's admin service through a [`CommandClient`], and explains refusals.
 //!
 //! 1. A query goes to any endpoint that answers. So one that hangs or is cut off from placement does not use up the command's time.
 //! 2. An order without a response is not repeated, because it may have been carried out. It goes to an endpoint that has just
@@ -9,7 +9,7 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use braid_command::client::{Client, Denied, Session, reason};
+use braid_command::client::{AuthDeniedError, CommandClient, EndpointSession, reason};
 use braid_proto::error::USER_EMPTY;
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::pb::admin_client::AdminClient;
@@ -38,7 +38,7 @@ const EARLY: Backoff = Backoff::from_millis(50, 1_000);
 /// The cluster's admin service.
 pub struct Connection {
     way: WayArgs,
-    client: Client,
+    client: CommandClient,
     /// Whether the client's current endpoint has answered before.
     answered: bool,
     timeout: Duration,
@@ -71,7 +71,7 @@ impl<A> From<Status> for QueryError<A> {
 impl Connection {
     /// Dials nothing yet.
     pub fn open(way: &WayArgs) -> Result<Self> {
-        let client = Client::open(&way.endpoints, &way.security, way.user(), |endpoint| {
+        let client = CommandClient::open(&way.endpoints, &way.security, way.user(), |endpoint| {
             let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(way.timeout());
             endpoint.connect_timeout(CONNECT_TIMEOUT.min(way.timeout()))
         })?;
@@ -96,12 +96,12 @@ impl Connection {
     /// Returns the answer of placement's leader.
     pub async fn ask<Q: Ask>(&mut self, question: Q) -> Result<Q::Answer> {
         let call = |session| send(session, question.clone());
-        let mut asked = self.client.ask_any(self.timeout, Q::IS_DIAGNOSIS, call).await;
+        let mut asked = self.client.call_hedged(self.timeout, Q::IS_DIAGNOSIS, call).await;
         // A server may learn that authentication is on between the login and the call.
         let needs_login = asked.as_ref().is_err_and(|failures| failures.iter().any(|(_, failed)| failed.needs_login()));
         if needs_login && self.way.user.is_some() {
             self.reopen()?;
-            asked = self.client.ask_any(self.timeout, Q::IS_DIAGNOSIS, call).await;
+            asked = self.client.call_hedged(self.timeout, Q::IS_DIAGNOSIS, call).await;
         }
         self.answered |= asked.is_ok();
         match (asked.or_else(|failures| self.best(failures)), &self.done) {
@@ -133,7 +133,7 @@ impl Connection {
         self.find_endpoint().await?;
         // The login before it may fail too.
         let mut is_sent = false;
-        let sending = self.client.ask_once(self.timeout, |session| {
+        let sending = self.client.call_once(self.timeout, |session| {
             is_sent = true;
             send(session, order)
         });
@@ -153,7 +153,7 @@ impl Connection {
     /// Compares the replicas of a region, or with 0 of all. That is expensive, so only the current endpoint is asked.
     pub async fn region_check(&self, region_id: u64) -> Result<RegionCheckResponse> {
         let timeout = if self.has_timeout() { self.timeout } else { CHECK_TIMEOUT };
-        let call = self.client.ask_once(timeout, |session| async move {
+        let call = self.client.call_once(timeout, |session| async move {
             let mut client = InspectClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
             client.region_check(session.request(RegionCheckRequest { region_id })).await.map(Response::into_inner)
         });
@@ -165,7 +165,7 @@ impl Connection {
 
     pub async fn cancel_removal(&mut self, message: CancelRemovalRequest) -> Result<()> {
         self.find_endpoint().await?;
-        let call = self.client.ask_once(self.timeout, |session| async move {
+        let call = self.client.call_once(self.timeout, |session| async move {
             InspectClient::new(session.channel.clone()).cancel_removal(session.request(message)).await.map(drop)
         });
         call.await.map_err(|status| self.explain(self.client.url(), &status))
@@ -190,7 +190,7 @@ impl Connection {
             }
         }
         // All endpoints know the same users, so one of them speaks for all.
-        if let Some(only) = why.iter().rposition(|error| why.len() == 1 || error.is::<Denied>()) {
+        if let Some(only) = why.iter().rposition(|error| why.len() == 1 || error.is::<AuthDeniedError>()) {
             return Err(why.remove(only));
         }
         let why: Vec<String> = why.iter().map(|error| format!("{error:#}")).collect();
@@ -210,7 +210,7 @@ impl Connection {
     }
 }
 
-async fn send<Q: Ask>(session: Session, question: Q) -> Result<Q::Answer, QueryError<Q::Answer>> {
+async fn send<Q: Ask>(session: EndpointSession, question: Q) -> Result<Q::Answer, QueryError<Q::Answer>> {
     let mut client = AdminClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
     let answer = Q::send(&mut client, session.request(question)).await?.into_inner();
     match Q::header(&answer) {

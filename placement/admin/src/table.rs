@@ -9,7 +9,7 @@ use std::{fmt, io};
 mod fit;
 mod plain;
 
-pub use braid_command::screen::{size_of, wrap};
+pub use braid_command::terminal::{size_of, wrap};
 pub use braid_proto::byte_size::rounded as size;
 pub use plain::{is_interpreted, plain};
 
@@ -89,7 +89,7 @@ impl fmt::Display for Table {
 
 /// The width for lines on `output`, if there is one. Tests must not depend on the terminal that they run in.
 pub fn columns(output: impl io::IsTerminal + AsFd) -> Option<usize> {
-    braid_command::screen::columns(output).filter(|_| !cfg!(test))
+    braid_command::terminal::columns(output).filter(|_| !cfg!(test))
 }
 
 /// One row. Text that is wider than its column continues on the next line, if `room` is limited.

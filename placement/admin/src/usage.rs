@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use braid_command::client::{Client, Denied, Session, User};
+use braid_command::client::{AuthDeniedError, ClientUser, CommandClient, EndpointSession};
 use braid_command::key_text::escape;
 use braid_command::progress;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -76,7 +76,7 @@ pub async fn run(way: &WayArgs, args: &UsageArgs) -> Result<UsageReport> {
         (false, true) => "read permission on all keys, or on a PREFIX that you specify".to_owned(),
         (false, false) => format!("read permission on the prefix {}", escape(&prefix)),
     };
-    let client = Client::open(&way.endpoints, &way.security, User { rights, ..way.user() }, |endpoint| {
+    let client = CommandClient::open(&way.endpoints, &way.security, ClientUser { rights, ..way.user() }, |endpoint| {
         let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(way.timeout());
         endpoint.connect_timeout(CONNECT_TIMEOUT.min(way.timeout()))
     })?;
@@ -89,18 +89,18 @@ pub async fn run(way: &WayArgs, args: &UsageArgs) -> Result<UsageReport> {
 }
 
 /// Makes a call at any endpoint that responds within `--command-timeout`.
-async fn ask<T, F>(client: &Client, way: &WayArgs, call: impl Fn(Session) -> F) -> Result<T>
+async fn ask<T, F>(client: &CommandClient, way: &WayArgs, call: impl Fn(EndpointSession) -> F) -> Result<T>
 where
     F: Future<Output = Result<T, Status>>,
 {
-    let response = client.ask_any(way.timeout(), false, call).await;
+    let response = client.call_hedged(way.timeout(), false, call).await;
     response.map_err(|failures| {
         let errors = failures.iter().map(|(url, status)| client.explain(url, status));
-        errors.max_by_key(anyhow::Error::is::<Denied>).expect("there is an endpoint")
+        errors.max_by_key(anyhow::Error::is::<AuthDeniedError>).expect("there is an endpoint")
     })
 }
 
-async fn range(client: &Client, way: &WayArgs, request: RangeRequest) -> Result<RangeResponse> {
+async fn range(client: &CommandClient, way: &WayArgs, request: RangeRequest) -> Result<RangeResponse> {
     let request = &request;
     let response = ask(client, way, |session| async move {
         let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -144,7 +144,7 @@ where
     }
 }
 
-async fn measure(tally: &mut Tally, client: &Client, way: &WayArgs) -> Result<()> {
+async fn measure(tally: &mut Tally, client: &CommandClient, way: &WayArgs) -> Result<()> {
     let (start, end) = tally.range();
     // Finds an endpoint that responds. The streams have no deadline.
     range(client, way, RangeRequest { key: start.clone(), count_only: true, ..RangeRequest::default() }).await?;

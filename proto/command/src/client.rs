@@ -2,11 +2,11 @@
 //!
 //! The caller knows whether a call may be repeated, and chooses:
 //!
-//! - [`Client::ask`] repeats a call at the next endpoint. It fails if none has answered for a minute (for a few seconds at first), or at
+//! - [`CommandClient::call_with_retry`] repeats a call at the next endpoint. It fails if none has answered for a minute (for a few seconds at first), or at
 //!   once if every endpoint would return the same error.
-//! - [`Client::ask_any`] is for a person who waits. It asks each endpoint at most once, and does not wait for one that hangs.
-//! - [`Client::ask_once`] never repeats a call.
-//! - [`Client::session`] leaves the retries to the caller.
+//! - [`CommandClient::call_hedged`] is for a person who waits. It asks each endpoint at most once, and does not wait for one that hangs.
+//! - [`CommandClient::call_once`] never repeats a call.
+//! - [`CommandClient::session`] leaves the retries to the caller.
 //!
 //! The user logs in at each endpoint that is used, so a login that hangs does not hold up the others.
 
@@ -28,9 +28,9 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::security::{Dial, SecurityArgs};
+use crate::security::{EndpointDialler, SecurityArgs};
 
-mod turns;
+mod hedge;
 
 /// How long calls are retried without any response.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,13 +39,13 @@ const FIRST_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A call that lasted this long was being answered. Otherwise its connection would have ended for a missing ping.
 const LONG_CALL: Duration = Duration::from_secs(30);
 const RETRY: Backoff = Backoff::from_millis(150, 1_000);
-/// After this time without a response, [`Client::ask_any`] asks the next endpoint too.
+/// After this time without a response, [`CommandClient::call_hedged`] asks the next endpoint too.
 const NEXT_ENDPOINT_AFTER: Duration = Duration::from_millis(1_500);
 /// Errors that end with a new login, or by themselves.
 const PASSING: [EtcdStatus; 3] = [error::INVALID_AUTH_TOKEN, error::AUTH_OLD_REVISION, error::TOO_MANY_REQUESTS];
 /// The error of a member of etcd that is still a learner.
 const AT_LEARNER: &str = "etcdserver: rpc not supported for learner";
-/// How long a token is used. Servers forget the tokens of users who are silent for five minutes.
+/// How long a token is used. Servers forget the tokens of users who are unresponsive for five minutes.
 const TOKEN_LASTS: Duration = Duration::from_secs(60);
 
 type Token = AsciiMetadataValue;
@@ -53,16 +53,16 @@ type Token = AsciiMetadataValue;
 /// No endpoint has answered for a while. A later call may succeed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Unanswered(String);
+pub struct NoResponseError(String);
 
 /// The user is missing or unknown, or has too few rights. Every endpoint would say the same.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Denied(String);
+pub struct AuthDeniedError(String);
 
 /// The user that makes the calls.
 #[derive(Default)]
-pub struct User {
+pub struct ClientUser {
     /// Name and password, if given.
     pub login: Option<(String, String)>,
     /// What the user needs, for errors: "the role root".
@@ -71,7 +71,7 @@ pub struct User {
     pub flag_prefix: &'static str,
 }
 
-impl User {
+impl ClientUser {
     /// From `--user` and `--password`. As in etcdctl, the first may contain both.
     pub fn new(user: Option<&str>, password: Option<&str>, rights: &str) -> Self {
         let login = user.map(|user| match password {
@@ -87,34 +87,34 @@ impl User {
 }
 
 /// A cluster, and the user that makes the calls.
-pub struct Client {
-    servers: Vec<Server>,
-    dial: Dial,
-    user: User,
+pub struct CommandClient {
+    servers: Vec<EndpointState>,
+    dial: EndpointDialler,
+    user: ClientUser,
     /// The endpoint to ask first, modulo their number.
     at: AtomicUsize,
-    /// Whether [`Self::ask`] has had an answer.
+    /// Whether [`Self::call_with_retry`] has had an answer.
     answered: AtomicBool,
 }
 
-struct Server {
+struct EndpointState {
     url: Url,
     channel: Channel,
     /// With the time of its login.
     token: Mutex<Option<(Instant, Token)>>,
-    /// Whether a login has shown that. Each one counts as a refused call, so [`Self::call`] makes no further one. Other calls do, because
+    /// Whether a login has shown that. Each one counts as a rejected call, so [`Self::call`] makes no further one. Other calls do, because
     /// they may go on for days, and migrations turn authentication on.
     is_auth_off: AtomicBool,
 }
 
 /// One endpoint, for one call.
-pub struct Session {
+pub struct EndpointSession {
     pub channel: Channel,
     token: Option<Token>,
     deadline: Option<Instant>,
 }
 
-impl Session {
+impl EndpointSession {
     /// A request with the user's token, and with the time that is left, if there is a limit.
     pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
@@ -128,17 +128,17 @@ impl Session {
     }
 }
 
-impl Client {
+impl CommandClient {
     /// Reads the certificates, and dials nothing yet. `configure` sets the time limits of connections.
     pub fn open(
         endpoints: &[EndpointArg],
         security: &SecurityArgs,
-        user: User,
+        user: ClientUser,
         configure: impl Fn(Endpoint) -> Endpoint,
     ) -> Result<Self> {
-        let (urls, dial) = Dial::of(endpoints, security)?;
+        let (urls, dial) = EndpointDialler::of(endpoints, security)?;
         let server = |url: Url| {
-            anyhow::Ok(Server {
+            anyhow::Ok(EndpointState {
                 channel: dial.channel(&url, &configure)?,
                 url,
                 token: Mutex::default(),
@@ -151,25 +151,31 @@ impl Client {
 
     /// For tests: a cluster without users behind a single channel.
     pub fn through(channel: Channel) -> Self {
-        let servers = vec![Server {
+        let servers = vec![EndpointState {
             url: Url::of_address("127.0.0.1:1".to_owned()),
             channel,
             token: Mutex::default(),
             is_auth_off: false.into(),
         }];
-        Self { servers, dial: Dial::plain(), user: User::default(), at: 0.into(), answered: false.into() }
+        Self {
+            servers,
+            dial: EndpointDialler::plain(),
+            user: ClientUser::default(),
+            at: 0.into(),
+            answered: false.into(),
+        }
     }
 
     /// Repeats a call until it succeeds at one of the endpoints.
-    pub async fn ask<T>(&self, call: impl AsyncFnMut(Session) -> Result<T, Status>) -> Result<T> {
-        self.ask_in_turn(0, call).await
+    pub async fn call_with_retry<T>(&self, call: impl AsyncFnMut(EndpointSession) -> Result<T, Status>) -> Result<T> {
+        self.call_round_robin(0, call).await
     }
 
     /// The same, at another endpoint for each `turn`. This spreads long calls that run in parallel over all endpoints.
-    pub async fn ask_in_turn<T>(
+    pub async fn call_round_robin<T>(
         &self,
         mut turn: usize,
-        mut call: impl AsyncFnMut(Session) -> Result<T, Status>,
+        mut call: impl AsyncFnMut(EndpointSession) -> Result<T, Status>,
     ) -> Result<T> {
         let (mut heard, mut tries, mut backoff) = (Instant::now(), 0, RETRY);
         loop {
@@ -180,9 +186,9 @@ impl Client {
                 Err(status) => Err(status),
             };
             let status = match asked {
-                Ok(answer) => {
+                Ok(response) => {
                     self.answered.store(true, Ordering::Relaxed);
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Err(status) => status,
             };
@@ -197,41 +203,41 @@ impl Client {
             tracing::debug!(url = %server.url, %status, "retrying the request");
             *server.token.lock().await = None;
             match turn {
-                0 => self.pass_over(),
+                0 => self.skip_endpoint(),
                 _ => turn += 1,
             }
             sleep(backoff.advance()).await;
         }
     }
 
-    /// Asks the endpoint that answered last, and also the next ones if it fails or is silent for a moment. Returns the first answer, or the
+    /// Asks the endpoint that answered last, and also the next ones if it fails or is unresponsive for a moment. Returns the first answer, or the
     /// errors of all. `is_diagnosis`: the call is about the cluster's state, so the user can log in for it without a leader.
-    pub async fn ask_any<T, E: From<Status>, F: Future<Output = Result<T, E>>>(
+    pub async fn call_hedged<T, E: From<Status>, F: Future<Output = Result<T, E>>>(
         &self,
         timeout: Duration,
         is_diagnosis: bool,
-        call: impl Fn(Session) -> F,
+        call: impl Fn(EndpointSession) -> F,
     ) -> Result<T, Vec<(Url, E)>> {
         let (count, deadline) = (self.servers.len(), Instant::now() + timeout);
         let ask = |turn: usize| self.server(turn).call(&self.user, is_diagnosis, deadline, &call);
-        let asked = turns::first(0..count, NEXT_ENDPOINT_AFTER.min(timeout / (count as u32 + 1)), ask).await;
+        let asked = hedge::first(0..count, NEXT_ENDPOINT_AFTER.min(timeout / (count as u32 + 1)), ask).await;
         let named = |(turn, error): (usize, E)| (self.server(turn).url.clone(), error);
-        let (turn, answer) = asked.map_err(|failures| failures.into_iter().map(named).collect::<Vec<_>>())?;
+        let (turn, response) = asked.map_err(|failures| failures.into_iter().map(named).collect::<Vec<_>>())?;
         self.at.fetch_add(turn, Ordering::Relaxed);
-        Ok(answer)
+        Ok(response)
     }
 
     /// Makes a call at the endpoint that answered last, and never repeats it.
-    pub async fn ask_once<T, E: From<Status>, F: Future<Output = Result<T, E>>>(
+    pub async fn call_once<T, E: From<Status>, F: Future<Output = Result<T, E>>>(
         &self,
         timeout: Duration,
-        call: impl FnOnce(Session) -> F,
+        call: impl FnOnce(EndpointSession) -> F,
     ) -> Result<T, E> {
         self.server(0).call(&self.user, false, Instant::now() + timeout, call).await
     }
 
     /// Logs in at the endpoint that answered last.
-    pub async fn session(&self) -> Result<Session, Status> {
+    pub async fn session(&self) -> Result<EndpointSession, Status> {
         self.server(0).session(&self.user, false).await
     }
 
@@ -240,8 +246,8 @@ impl Client {
         &self.server(0).url
     }
 
-    /// Switches to the next endpoint. The last one may have refused a certificate that has been renewed since, or a token that is void.
-    pub fn pass_over(&self) {
+    /// Switches to the next endpoint. The last one may have rejected a certificate that has been renewed since, or a token that is void.
+    pub fn skip_endpoint(&self) {
         self.dial.reload_changed();
         // If one is locked, a new token is on its way.
         for mut token in self.servers.iter().filter_map(|server| server.token.try_lock().ok()) {
@@ -257,13 +263,13 @@ impl Client {
 
     /// The error of a call at `url`, with what the user can do about it.
     pub fn explain(&self, url: &Url, status: &Status) -> anyhow::Error {
-        let User { login, rights, flag_prefix } = &self.user;
+        let ClientUser { login, rights, flag_prefix } = &self.user;
         let (user, password) = (format!("--{flag_prefix}user"), format!("--{flag_prefix}password"));
         match status.code() {
-            _ if status.message() == error::USER_EMPTY.message && login.is_none() => {
-                Denied(format!("{url} requires authentication; specify {user} and {password} for a user with {rights}"))
-                    .into()
-            }
+            _ if status.message() == error::USER_EMPTY.message && login.is_none() => AuthDeniedError(format!(
+                "{url} requires authentication; specify {user} and {password} for a user with {rights}"
+            ))
+            .into(),
             _ if status.message() == error::AUTH_FAILED.message => {
                 let has_both = login.as_ref().is_some_and(|(name, _)| name.contains(':'));
                 let all = if has_both {
@@ -271,14 +277,14 @@ impl Client {
                 } else {
                     ""
                 };
-                Denied(format!("{user}: wrong name or password{all}")).into()
+                AuthDeniedError(format!("{user}: wrong name or password{all}")).into()
             }
-            Code::PermissionDenied => Denied(format!("{url}: this requires a user with {rights}")).into(),
+            Code::PermissionDenied => AuthDeniedError(format!("{url}: this requires a user with {rights}")).into(),
             Code::Unimplemented => anyhow!(
                 "{url} is not the client URL of a braid server that supports this request: check the address, and \
                  whether it or the placement leader runs an older version"
             ),
-            _ if self.may_help(status) => Unanswered(format!("{url}: {}", reason(status))).into(),
+            _ if self.may_help(status) => NoResponseError(format!("{url}: {}", reason(status))).into(),
             _ => anyhow!("{url}: {}", reason(status)),
         }
     }
@@ -292,33 +298,33 @@ impl Client {
         }
     }
 
-    fn server(&self, turn: usize) -> &Server {
+    fn server(&self, turn: usize) -> &EndpointState {
         &self.servers[(self.at.load(Ordering::Relaxed) + turn) % self.servers.len()]
     }
 }
 
-impl Server {
+impl EndpointState {
     /// Logs in and makes a call. gRPC's own timeout starts only once there is a connection.
     async fn call<T, E: From<Status>, F: Future<Output = Result<T, E>>>(
         &self,
-        user: &User,
+        user: &ClientUser,
         is_diagnosis: bool,
         deadline: Instant,
-        call: impl FnOnce(Session) -> F,
+        call: impl FnOnce(EndpointSession) -> F,
     ) -> Result<T, E> {
         let called = async {
-            let nobody = User::default();
+            let nobody = ClientUser::default();
             let user = if self.is_auth_off.load(Ordering::Relaxed) { &nobody } else { user };
             let session = self.session(user, is_diagnosis).await.map_err(E::from)?;
-            call(Session { deadline: Some(deadline), ..session }).await
+            call(EndpointSession { deadline: Some(deadline), ..session }).await
         };
         timeout_at(deadline, called)
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out waiting for a response").into()))
     }
 
-    async fn session(&self, user: &User, is_diagnosis: bool) -> Result<Session, Status> {
-        let session = |token: Option<Token>| Session { channel: self.channel.clone(), token, deadline: None };
+    async fn session(&self, user: &ClientUser, is_diagnosis: bool) -> Result<EndpointSession, Status> {
+        let session = |token: Option<Token>| EndpointSession { channel: self.channel.clone(), token, deadline: None };
         let Some((name, password)) = user.login.clone() else { return Ok(session(None)) };
         let mut kept = self.token.lock().await;
         // A server of 0.2.0 issues no token without a leader, so a diagnosis tries an old one.
@@ -330,7 +336,7 @@ impl Server {
             login.metadata_mut().insert(DIAGNOSIS_LOGIN, AsciiMetadataValue::from_static("true"));
         }
         let token = match AuthClient::new(self.channel.clone()).authenticate(login).await {
-            Ok(answer) => answer.into_inner().token,
+            Ok(response) => response.into_inner().token,
             Err(status) if status.message() == error::AUTH_NOT_ENABLED.message => {
                 self.is_auth_off.store(true, Ordering::Relaxed);
                 return Ok(session(None));
@@ -363,8 +369,11 @@ mod tests {
     use super::*;
 
     /// Nothing is dialled.
-    fn open(url: &str, security: &SecurityArgs, user: Option<&str>) -> Client {
-        Client::open(&[url.parse().unwrap()], security, User::new(user, None, "rights"), |endpoint| endpoint).unwrap()
+    fn open(url: &str, security: &SecurityArgs, user: Option<&str>) -> CommandClient {
+        CommandClient::open(&[url.parse().unwrap()], security, ClientUser::new(user, None, "rights"), |endpoint| {
+            endpoint
+        })
+        .unwrap()
     }
 
     /// Writes a certificate that is valid for `days` into `folder`, in place of the previous one. Returns the flags for it.
@@ -383,12 +392,13 @@ mod tests {
     async fn a_call_that_has_failed_for_its_token_is_made_again_with_a_new_one() {
         let [user, nobody] =
             [Some("root:secret"), None].map(|user| open("http://127.0.0.1:1", &SecurityArgs::default(), user));
-        let ends = |client: &Client, error: EtcdStatus| client.must_end(&Status::permission_denied(error.message));
+        let ends =
+            |client: &CommandClient, error: EtcdStatus| client.must_end(&Status::permission_denied(error.message));
         assert!(ends(&user, error::INVALID_AUTH_TOKEN).is_none() && ends(&user, error::USER_EMPTY).is_none());
-        assert!(ends(&nobody, error::USER_EMPTY).is_some_and(|error| error.is::<Denied>()));
-        assert!(ends(&user, error::PERMISSION_DENIED).is_some_and(|error| error.is::<Denied>()));
+        assert!(ends(&nobody, error::USER_EMPTY).is_some_and(|error| error.is::<AuthDeniedError>()));
+        assert!(ends(&user, error::PERMISSION_DENIED).is_some_and(|error| error.is::<AuthDeniedError>()));
         *user.servers[0].token.lock().await = Some((Instant::now(), Token::from_static("old")));
-        user.pass_over();
+        user.skip_endpoint();
         assert!(user.servers[0].token.lock().await.is_none());
     }
 
@@ -403,9 +413,9 @@ mod tests {
     async fn renewed_certificates_are_used_once_an_endpoint_has_failed() {
         let (dir, authority) = (tempfile::tempdir().expect("a folder"), Authority::new("it").expect("an authority"));
         let client = open("https://127.0.0.1:1", &renewed(dir.path(), &authority, 10), None);
-        let before = client.dial.ends();
+        let before = client.dial.first_expiry();
         renewed(dir.path(), &authority, 20);
-        client.pass_over();
-        assert!(before.is_some() && client.dial.ends() > before, "{before:?}");
+        client.skip_endpoint();
+        assert!(before.is_some() && client.dial.first_expiry() > before, "{before:?}");
     }
 }

@@ -4,7 +4,7 @@ use std::io::{self, BufRead, IsTerminal as _, Write};
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::screen::{columns, wrap};
+use crate::terminal::{columns, wrap};
 
 /// Returns if `what` is confirmed, by `--yes` or by the administrator's answer. `risk` is a sentence about the consequences.
 pub fn confirm(yes: bool, what: &str, risk: &str) -> Result<()> {
@@ -24,19 +24,19 @@ pub fn confirm_or_warn(yes: bool, what: &str, risk: &str) -> Result<()> {
         _ = writeln!(io::stderr(), "warning: about to {what}. {risk}");
         return Ok(());
     }
-    put_to(&mut io::stdin().lock(), &mut io::stderr(), what, risk)
+    prompt_on(&mut io::stdin().lock(), &mut io::stderr(), what, risk)
 }
 
 fn is_at_terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-fn put_to(answers: &mut impl BufRead, questions: &mut impl Write, what: &str, risk: &str) -> Result<()> {
+fn prompt_on(answers: &mut impl BufRead, questions: &mut impl Write, what: &str, risk: &str) -> Result<()> {
     let risk = wrap(risk, columns(io::stderr()).unwrap_or(usize::MAX)).join("\n");
     write!(questions, "{risk}\n{what}? (y/N) ").and_then(|()| questions.flush()).context("asking")?;
-    let mut answer = String::new();
-    answers.read_line(&mut answer).context("reading the confirmation")?;
-    match answer.trim().to_lowercase().as_str() {
+    let mut response = String::new();
+    answers.read_line(&mut response).context("reading the confirmation")?;
+    match response.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => bail!("not confirmed; nothing was changed"),
     }
@@ -48,9 +48,9 @@ mod tests {
 
     #[test]
     fn only_a_clear_yes_is_one() {
-        let ask = |answer: &str| {
+        let ask = |response: &str| {
             let mut shown = Vec::new();
-            let said = put_to(&mut answer.as_bytes(), &mut shown, "remove s3", "It never comes back.");
+            let said = prompt_on(&mut response.as_bytes(), &mut shown, "remove s3", "It never comes back.");
             assert_eq!(String::from_utf8(shown).unwrap(), "It never comes back.\nremove s3? (y/N) ");
             said.map_err(|error| error.to_string())
         };

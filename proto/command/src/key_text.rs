@@ -8,16 +8,16 @@ use thiserror::Error;
 
 /// An etcd key, as the value of a flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Key(pub Bytes);
+pub struct KeyArg(pub Bytes);
 
-impl Key {
+impl KeyArg {
     /// Parses one key of a list. To keep spaces and quotes at its ends, write them as `\xNN`.
     pub fn entry(text: &str) -> Result<Self, KeyTextError> {
         trim_input(text).parse()
     }
 }
 
-impl FromStr for Key {
+impl FromStr for KeyArg {
     type Err = KeyTextError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {

@@ -5,6 +5,6 @@ pub mod confirm;
 pub mod duration;
 pub mod key_text;
 pub mod progress;
-pub mod screen;
 pub mod security;
 pub mod stop;
+pub mod terminal;

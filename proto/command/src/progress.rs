@@ -34,7 +34,9 @@ pub fn waiting(label: &str) -> ProgressBar {
 pub fn draw_target(interval: Duration) -> ProgressDrawTarget {
     let terminal = ProgressDrawTarget::stderr();
     match terminal.is_hidden() {
-        true => ProgressDrawTarget::term_like_with_hz(Box::new(Lines::new(interval, Box::new(io::stderr()))), 2),
+        true => {
+            ProgressDrawTarget::term_like_with_hz(Box::new(LogLineTarget::new(interval, Box::new(io::stderr()))), 2)
+        }
         false => terminal,
     }
 }
@@ -73,35 +75,35 @@ fn status(unit: fn(u64) -> String, done: u64, total: Option<u64>, elapsed: Durat
 }
 
 /// Receives the terminal output and passes on what belongs in a log: one line per interval, without cursor movements.
-struct Lines {
+struct LogLineTarget {
     every: Duration,
-    state: Mutex<State>,
+    state: Mutex<LogLineState>,
 }
 
-struct State {
+struct LogLineState {
     /// The output since the last flush.
     drawn: String,
     last: Instant,
     out: Box<dyn Write + Send>,
 }
 
-impl Lines {
+impl LogLineTarget {
     fn new(every: Duration, out: Box<dyn Write + Send>) -> Self {
-        Self { every, state: Mutex::new(State { drawn: String::new(), last: Instant::now(), out }) }
+        Self { every, state: Mutex::new(LogLineState { drawn: String::new(), last: Instant::now(), out }) }
     }
 
-    fn with(&self, action: impl FnOnce(&mut State) -> io::Result<()>) -> io::Result<()> {
+    fn with(&self, action: impl FnOnce(&mut LogLineState) -> io::Result<()>) -> io::Result<()> {
         action(&mut self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
     }
 }
 
-impl fmt::Debug for Lines {
+impl fmt::Debug for LogLineTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lines").field("every", &self.every).finish_non_exhaustive()
     }
 }
 
-impl TermLike for Lines {
+impl TermLike for LogLineTarget {
     fn width(&self) -> u16 {
         100
     }
@@ -172,7 +174,7 @@ mod tests {
 
     fn drawn(every: Duration) -> String {
         let log = Log::default();
-        let target = ProgressDrawTarget::term_like(Box::new(Lines::new(every, Box::new(log.clone()))));
+        let target = ProgressDrawTarget::term_like(Box::new(LogLineTarget::new(every, Box::new(log.clone()))));
         let style = ProgressStyle::with_template("{msg} {pos}/{len}").unwrap();
         let bar = ProgressBar::with_draw_target(Some(3), target).with_style(style).with_message("loading");
         bar.tick();
@@ -195,7 +197,7 @@ mod tests {
     #[test]
     fn a_stalled_command_keeps_printing_lines() {
         let (reader, writer) = io::pipe().unwrap();
-        let target = ProgressDrawTarget::term_like(Box::new(Lines::new(Duration::ZERO, Box::new(writer))));
+        let target = ProgressDrawTarget::term_like(Box::new(LogLineTarget::new(Duration::ZERO, Box::new(writer))));
         let _bar = start("copying", Some(5), counting(|count| count.to_string()), target);
         for line in io::BufRead::lines(io::BufReader::new(reader)).take(2).map(Result::unwrap) {
             assert!(line.starts_with("copying: ") && line.ends_with("0 of 5, 0/min"), "{line}");

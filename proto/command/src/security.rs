@@ -65,13 +65,13 @@ impl SecurityArgs {
 
 /// Connects to endpoints with and without TLS.
 #[derive(Clone)]
-pub struct Dial {
+pub struct EndpointDialler {
     plain: Dialler,
     /// `None` if no endpoint speaks TLS.
     tls: Option<(Arc<Credentials>, Dialler)>,
 }
 
-impl Dial {
+impl EndpointDialler {
     /// Returns the endpoints' URLs, and how to dial them.
     pub fn of(endpoints: &[EndpointArg], security: &SecurityArgs) -> Result<(Vec<Url>, Self)> {
         let urls: Vec<Url> = endpoints.iter().map(|target| target.url(security.wants_tls())).collect();
@@ -105,7 +105,7 @@ impl Dial {
 
     /// When the first certificate expires, in seconds since 1970.
     #[cfg(test)]
-    pub(crate) fn ends(&self) -> Option<i64> {
+    pub(crate) fn first_expiry(&self) -> Option<i64> {
         let (credentials, _) = self.tls.as_ref()?;
         credentials.loaded().into_iter().map(|loaded| loaded.ends).min()
     }

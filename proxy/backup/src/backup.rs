@@ -11,7 +11,7 @@
 use std::io::{self, Write as _};
 
 use anyhow::Result;
-use braid_command::screen;
+use braid_command::terminal;
 use braid_world::world;
 use rustix::fs::Mode;
 
@@ -84,7 +84,7 @@ pub fn warn(line: impl std::fmt::Display) {
 
 /// Prints a line of what the command was run for. If the disk is full, the command has failed.
 pub fn print(line: impl std::fmt::Display) -> Result<()> {
-    screen::write(&format!("{line}\n"))
+    terminal::write(&format!("{line}\n"))
 }
 
 /// Seconds since 1970, rounded up, so that everything observed so far happened no later than this.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_command::stop::Stop;
+use braid_command::stop::StopSignal;
 use braid_proto::url::Url;
 use parking_lot::Mutex;
 
@@ -27,7 +27,7 @@ impl Behind {
     }
 
     /// Starts serving `braid_WHAT_behind_seconds` and `braid_WHAT_revision` on `pages`.
-    pub async fn show(&self, program: &dyn Program, what: &str, pages: &[Url], stop: &Stop) -> Result<()> {
+    pub async fn show(&self, program: &dyn Program, what: &str, pages: &[Url], stop: &StopSignal) -> Result<()> {
         if !pages.is_empty() {
             program.start_metrics(pages, stop).await?;
         }

@@ -1,7 +1,7 @@
 //! Calls that backups, restores and migrations share.
 
 use anyhow::Result;
-use braid_command::client::{Client, Session};
+use braid_command::client::{CommandClient, EndpointSession};
 use braid_proto::admin::HELD_HISTORY;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
@@ -26,12 +26,12 @@ pub struct WatchAll {
 }
 
 impl WatchAll {
-    pub async fn start(session: &Session, start_revision: i64) -> Result<Self, Status> {
+    pub async fn start(session: &EndpointSession, start_revision: i64) -> Result<Self, Status> {
         Self::open(session, start_revision, false).await
     }
 
     /// `is_held`: the caller holds the history, so the watch may start below the compacted revision.
-    pub async fn open(session: &Session, start_revision: i64, is_held: bool) -> Result<Self, Status> {
+    pub async fn open(session: &EndpointSession, start_revision: i64, is_held: bool) -> Result<Self, Status> {
         let (requests, queued) = mpsc::channel(2);
         let create = WatchCreateRequest {
             key: vec![0].into(),
@@ -63,8 +63,8 @@ impl WatchAll {
 }
 
 /// The hash of the cluster's keys at `revision`; `None` if it is compacted.
-pub async fn hash(client: &Client, revision: i64) -> Result<Option<u32>> {
-    let asked = client.ask(async |session| {
+pub async fn hash(client: &CommandClient, revision: i64) -> Result<Option<u32>> {
+    let asked = client.call_with_retry(async |session| {
         let mut maintenance = MaintenanceClient::new(session.channel.clone());
         match maintenance.hash_kv(session.request(HashKvRequest { revision })).await {
             Ok(answer) => Ok(Some(answer.into_inner().hash)),
@@ -76,8 +76,8 @@ pub async fn hash(client: &Client, revision: i64) -> Result<Option<u32>> {
 }
 
 /// Grants a lease, unless it exists.
-pub async fn grant_lease(client: &Client, id: i64, ttl: i64) -> Result<()> {
-    let granted = client.ask(async |session| {
+pub async fn grant_lease(client: &CommandClient, id: i64, ttl: i64) -> Result<()> {
+    let granted = client.call_with_retry(async |session| {
         let request = LeaseGrantRequest { id, ttl };
         match LeaseClient::new(session.channel.clone()).lease_grant(session.request(request)).await {
             Err(status) if status.message() != error::LEASE_EXISTS.message => Err(status),
@@ -88,8 +88,8 @@ pub async fn grant_lease(client: &Client, id: i64, ttl: i64) -> Result<()> {
 }
 
 /// A lease with its full TTL, and with its `keys` if requested. `None` if it has ended.
-pub async fn look_up_lease(client: &Client, id: i64, keys: bool) -> Result<Option<RestoredLease>> {
-    let asked = client.ask(async |session| {
+pub async fn look_up_lease(client: &CommandClient, id: i64, keys: bool) -> Result<Option<RestoredLease>> {
+    let asked = client.call_with_retry(async |session| {
         let mut lessor = LeaseClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let request = LeaseTimeToLiveRequest { id, keys };
         let answer = lessor.lease_time_to_live(session.request(request)).await?.into_inner();
@@ -100,7 +100,7 @@ pub async fn look_up_lease(client: &Client, id: i64, keys: bool) -> Result<Optio
 }
 
 /// Sends one step of a restore in a separate call. Returns the newest revision that reads see after it.
-pub async fn one_step(session: &Session, part: RestorePart) -> Result<i64, Status> {
+pub async fn one_step(session: &EndpointSession, part: RestorePart) -> Result<i64, Status> {
     let step = futures::stream::iter([RestoreStep { part: Some(part), again: true }]);
     let mut client = RestorationClient::new(session.channel.clone());
     let mut answers = client.restore_steps(session.request(step)).await?.into_inner();

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use anyhow::Result;
-use braid_command::stop::Stop;
+use braid_command::stop::StopSignal;
 use braid_proto::url::Url;
 use futures::future::LocalBoxFuture;
 
@@ -23,10 +23,10 @@ pub type Task<'a> = LocalBoxFuture<'a, Result<()>>;
 
 /// What the commands need from the program that runs them.
 pub trait Program {
-    fn stop_on_signals(&self) -> io::Result<Stop>;
+    fn stop_on_signals(&self) -> io::Result<StopSignal>;
 
     /// Starts recording metrics, and serving them at `urls` until `stop`.
-    fn start_metrics<'a>(&self, urls: &'a [Url], stop: &'a Stop) -> Task<'a>;
+    fn start_metrics<'a>(&self, urls: &'a [Url], stop: &'a StopSignal) -> Task<'a>;
 
     /// Serves a new cluster in `folder` at `url`, until a signal or a failure.
     fn serve_cluster<'a>(&self, url: &'a Url, folder: PathBuf) -> Task<'a>;

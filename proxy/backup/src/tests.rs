@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::io;
 
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_proto::etcd::etcdserverpb::kv_server::{Kv, KvServer};
 use braid_proto::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
@@ -30,7 +30,7 @@ pub fn put(key: &str, bytes: usize) -> RestoredChange {
 }
 
 /// A cluster whose only server has these services. It ends with the runtime.
-pub fn serve(services: Routes) -> Client {
+pub fn serve(services: Routes) -> CommandClient {
     let (pipes, accepted) = mpsc::channel(1);
     let accepted = ReceiverStream::new(accepted).map(Ok::<_, Infallible>);
     tokio::spawn(Server::builder().add_routes(services).serve_with_incoming(accepted));
@@ -42,7 +42,7 @@ pub fn serve(services: Routes) -> Client {
             Ok::<_, io::Error>(TokioIo::new(near))
         }
     });
-    Client::through(Endpoint::from_static("http://cluster").connect_with_connector_lazy(connect))
+    CommandClient::through(Endpoint::from_static("http://cluster").connect_with_connector_lazy(connect))
 }
 
 /// The part of the KV service that tests fake.
@@ -54,7 +54,7 @@ pub trait FakeKv: Send + Sync + 'static {
     }
 }
 
-pub fn serve_kv(fake: impl FakeKv) -> Client {
+pub fn serve_kv(fake: impl FakeKv) -> CommandClient {
     serve(Routes::new(KvServer::new(Service(fake))))
 }
 

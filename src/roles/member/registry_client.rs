@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use braid_command::client::{Client, Denied, Session, reason};
+use braid_command::client::{AuthDeniedError, CommandClient, EndpointSession, reason};
 use braid_member::discovery::registry::{Entry, Next, Registry};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
@@ -62,7 +62,7 @@ pub async fn size(args: &DiscoveryArgs, token: &str) -> Result<usize> {
     Ok(registry.size(&entries)?)
 }
 
-fn open(args: &DiscoveryArgs, folder: &str) -> Result<Client> {
+fn open(args: &DiscoveryArgs, folder: &str) -> Result<CommandClient> {
     let configure = |mut endpoint: Endpoint| {
         if let Some(limit) = args.discovery_dial_timeout.unless_zero() {
             endpoint = endpoint.connect_timeout(limit);
@@ -76,14 +76,14 @@ fn open(args: &DiscoveryArgs, folder: &str) -> Result<Client> {
         }
     };
     let rights = format!("a role with this permission: etcdctl role grant-permission ROLE readwrite --prefix {folder}");
-    Client::open(&args.discovery_endpoints, &args.security(), args.user(&rights), configure)
+    CommandClient::open(&args.discovery_endpoints, &args.security(), args.user(&rights), configure)
 }
 
 /// Makes a call until an endpoint has answered it, or says what every endpoint would say at any time. Each may take as long as `limit`.
 async fn ask<T>(
-    client: &Client,
+    client: &CommandClient,
     limit: Option<Duration>,
-    mut call: impl AsyncFnMut(Session) -> Result<T, Status>,
+    mut call: impl AsyncFnMut(EndpointSession) -> Result<T, Status>,
 ) -> Result<T> {
     let mut backoff = RETRY;
     loop {
@@ -101,17 +101,17 @@ async fn ask<T>(
         if status.code() == Code::Unimplemented {
             bail!("--discovery-endpoints: {url} is not an etcd or braid client URL");
         }
-        if let Some(denied) = client.must_end(&status).filter(|error| error.is::<Denied>()) {
+        if let Some(denied) = client.must_end(&status).filter(|error| error.is::<AuthDeniedError>()) {
             return Err(denied);
         }
         warn!(%url, why = reason(&status), again_in = ?backoff.pause(), "--discovery-endpoints: request failed");
-        client.pass_over();
+        client.skip_endpoint();
         tokio::time::sleep(backoff.advance()).await;
     }
 }
 
 /// Everything below `folder`, and the revision of that.
-async fn read(session: Session, folder: &str) -> Result<(Vec<Entry>, i64), Status> {
+async fn read(session: EndpointSession, folder: &str) -> Result<(Vec<Entry>, i64), Status> {
     let key = folder.as_bytes().to_vec();
     let request = RangeRequest { range_end: prefix_end(&key), key: key.into(), ..RangeRequest::default() };
     let answer = KvClient::new(session.channel.clone()).range(session.request(request)).await?.into_inner();
@@ -121,14 +121,14 @@ async fn read(session: Session, folder: &str) -> Result<(Vec<Entry>, i64), Statu
     Ok((entries.collect(), answer.header.map_or(0, |header| header.revision)))
 }
 
-async fn put(session: Session, key: &str, value: &str) -> Result<(), Status> {
+async fn put(session: EndpointSession, key: &str, value: &str) -> Result<(), Status> {
     let (key, value) = (key.as_bytes().to_vec().into(), value.as_bytes().to_vec().into());
     let request = PutRequest { key, value, ..PutRequest::default() };
     KvClient::new(session.channel.clone()).put(session.request(request)).await.map(drop)
 }
 
 /// Returns once something below `folder` has changed after `revision`, or may have.
-async fn changed(session: Session, folder: &str, revision: i64) -> Result<(), Status> {
+async fn changed(session: EndpointSession, folder: &str, revision: i64) -> Result<(), Status> {
     let key = folder.as_bytes().to_vec();
     let create = WatchCreateRequest {
         range_end: prefix_end(&key),

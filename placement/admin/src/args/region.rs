@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
 use super::store::WhichStore;
 use super::{Wait, Yes};
-use crate::args::types::{Id, Key};
+use crate::args::types::{Id, KeyArg};
 
 /// `braid admin region`.
 #[derive(Subcommand, Clone, Debug)]
@@ -21,7 +21,7 @@ pub enum RegionCommand {
     /// Shows the region that holds a key
     AtKey {
         /// The key; \xNN for non-printable bytes
-        key: Key,
+        key: KeyArg,
     },
     /// Compares the replicas of regions; exits with 1 if some differ or cannot be compared
     Check {
@@ -93,10 +93,10 @@ pub enum RegionCommand {
 pub struct ListFlags {
     /// Only regions with keys at or after this one
     #[arg(long, value_name = "KEY")]
-    pub start: Option<Key>,
+    pub start: Option<KeyArg>,
     /// Only regions with keys before this one
     #[arg(long, value_name = "KEY")]
-    pub end: Option<Key>,
+    pub end: Option<KeyArg>,
     /// Only regions with a replica on this store, by name or id
     #[arg(long, value_name = "ID")]
     pub store: Option<WhichStore>,
@@ -112,9 +112,9 @@ pub struct ListFlags {
 #[derive(Clone, Debug, Default)]
 pub struct ListArgs {
     /// Only regions with keys at or after this one.
-    pub start: Option<Key>,
+    pub start: Option<KeyArg>,
     /// Only regions with keys before this one.
-    pub end: Option<Key>,
+    pub end: Option<KeyArg>,
     /// Only regions with a replica on this store.
     pub store: Option<Id<'s'>>,
     /// The order, if not by key.
@@ -142,10 +142,10 @@ pub enum Sort {
 pub struct SplitArgs {
     /// The keys to split at; \xNN for non-printable bytes
     #[arg(value_name = "KEY")]
-    pub at: Vec<Key>,
+    pub at: Vec<KeyArg>,
     /// The same as KEY
     #[arg(long, value_name = "KEY")]
-    pub key: Vec<Key>,
+    pub key: Vec<KeyArg>,
     /// A file with one split key per line; - for standard input
     #[arg(long, value_name = "FILE")]
     pub keys_from: Option<PathBuf>,
@@ -178,8 +178,8 @@ pub struct ScatterArgs {
     pub all: bool,
     /// Regions with keys at or after this one
     #[arg(long, value_name = "KEY")]
-    pub start: Option<Key>,
+    pub start: Option<KeyArg>,
     /// Regions with keys before this one
     #[arg(long, value_name = "KEY")]
-    pub end: Option<Key>,
+    pub end: Option<KeyArg>,
 }

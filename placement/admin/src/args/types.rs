@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use braid_command::duration::duration;
-pub use braid_command::key_text::Key;
+pub use braid_command::key_text::KeyArg;
 pub use braid_proto::url::{EndpointArg, Url, host};
 use clap::ValueEnum;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_command::client::reason;
-use braid_command::security::Dial;
+use braid_command::security::EndpointDialler;
 use braid_proto::error;
 use braid_proto::pb::bundle_client::BundleClient;
 use braid_proto::pb::{DescribeRequest, DescribeResponse, HealthResponse, KnownProcess};
@@ -37,7 +37,7 @@ const FOLDER_CHARS_MAX: usize = 32;
 #[derive(Clone)]
 pub struct Caller {
     urls: Vec<Url>,
-    dial: Dial,
+    dial: EndpointDialler,
     timeout: Duration,
     /// With only the user and the password. For `urls` alone.
     signed: DescribeRequest,
@@ -159,7 +159,7 @@ fn add(bundle: &mut Bundle, answer: &DescribeResponse) -> Result<()> {
 
 impl Caller {
     pub fn new(way: &WayArgs) -> Result<Self> {
-        let (urls, dial) = Dial::of(&way.endpoints, &way.security)?;
+        let (urls, dial) = EndpointDialler::of(&way.endpoints, &way.security)?;
         let (user, password) = way.user().login.unwrap_or_default();
         let signed = DescribeRequest { user, password, ..Default::default() };
         Ok(Self { urls, dial, timeout: way.timeout(), signed })

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
-use braid_command::client::Denied;
+use braid_command::client::AuthDeniedError;
 use braid_proto::frozen_text::NO_SUCH_REGION;
 use braid_proto::id::{RegionId, Revision, StoreId};
 use braid_proto::key::KeyRange;
@@ -81,7 +81,7 @@ pub async fn run(connection: &mut Connection, output: Output, region: Option<u64
             return RegionCheck::of(id, RegionCheckResponse { regions, failed: String::new() });
         };
         retries = if regions.len() > before { 0 } else { retries + 1 };
-        if retries > RETRIES_MAX || error.is::<Denied>() {
+        if retries > RETRIES_MAX || error.is::<AuthDeniedError>() {
             let done = count(regions.len() as u64, "region");
             let so_far = RegionCheck { same: false, regions: regions.into_iter().map(RegionVerdict::from).collect() };
             let found = so_far.verdict().err().map(|found| format!(" ({found})")).unwrap_or_default();

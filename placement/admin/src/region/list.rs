@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::view::RegionView;
 use crate::answer::Answer;
 use crate::args::region::{ListArgs, Sort};
-use crate::args::types::Key;
+use crate::args::types::KeyArg;
 use crate::connection::Connection;
 
 /// Regions in the requested order.
@@ -21,13 +21,13 @@ pub struct RegionList {
 }
 
 /// Converts a range of etcd keys to internal keys. Empty means unbounded.
-pub fn bounds(start: Option<&Key>, end: Option<&Key>) -> Result<(Bytes, Bytes)> {
+pub fn bounds(start: Option<&KeyArg>, end: Option<&KeyArg>) -> Result<(Bytes, Bytes)> {
     if let (Some(start), Some(end)) = (start, end)
         && start.0 >= end.0
     {
         bail!("--start must sort before --end");
     }
-    let internal = |key: Option<&Key>| key.map(|key| user_key(&key.0)).unwrap_or_default();
+    let internal = |key: Option<&KeyArg>| key.map(|key| user_key(&key.0)).unwrap_or_default();
     Ok((internal(start), internal(end)))
 }
 
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn ranges_are_internal_keys() {
-        let key = |text: &str| text.parse::<Key>().unwrap();
+        let key = |text: &str| text.parse::<KeyArg>().unwrap();
         let (start, end) = bounds(Some(&key("a")), Some(&key("b"))).unwrap();
         assert_eq!((&start[..], &end[..]), (&b"\x20a"[..], &b"\x20b"[..]));
         assert_eq!(bounds(None, None).unwrap(), (Bytes::new(), Bytes::new()));

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::view::RegionView;
 use crate::answer::Answer;
-use crate::args::types::Key;
+use crate::args::types::KeyArg;
 use crate::connection::Connection;
 use crate::key_text::escape;
 
@@ -26,7 +26,7 @@ pub async fn by_id(connection: &mut Connection, id: u64) -> Result<RegionShow> {
     Ok(RegionShow { region })
 }
 
-pub async fn at_key(connection: &mut Connection, key: &Key) -> Result<RegionShow> {
+pub async fn at_key(connection: &mut Connection, key: &KeyArg) -> Result<RegionShow> {
     let start = user_key(&key.0);
     // The range with only this key.
     let mut end = BytesMut::from(&start[..]);

@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::view::RegionShape;
 use crate::answer::Answer;
 use crate::args::region::{By, SplitArgs};
-use crate::args::types::{Id, Key};
+use crate::args::types::{Id, KeyArg};
 use crate::connection::{CHANGE_TIMEOUT, Connection};
 use crate::key_text::escape;
 use crate::stderr::say;
@@ -60,7 +60,7 @@ pub async fn at_all(connection: &mut Connection, args: SplitArgs) -> Result<Regi
     Ok(RegionSplits { created, skipped: (keys.len() - missing.len()) as u64 })
 }
 
-fn read_keys(path: &Path) -> Result<Vec<Key>> {
+fn read_keys(path: &Path) -> Result<Vec<KeyArg>> {
     let text =
         if path == Path::new("-") { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) };
     let text = text.with_context(|| format!("cannot read {} as UTF-8 text", path.display()))?;
@@ -78,9 +78,9 @@ fn read_keys(path: &Path) -> Result<Vec<Key>> {
             path.display()
         ));
     }
-    let keys =
-        lines.map(|(at, line)| line.parse::<Key>().with_context(|| format!("line {} of {}", at + 1, path.display())));
-    let keys = keys.collect::<Result<Vec<Key>>>()?;
+    let keys = lines
+        .map(|(at, line)| line.parse::<KeyArg>().with_context(|| format!("line {} of {}", at + 1, path.display())));
+    let keys = keys.collect::<Result<Vec<KeyArg>>>()?;
     ensure!(!keys.is_empty(), "there are no keys in {}", path.display());
     Ok(keys)
 }
@@ -96,7 +96,7 @@ pub async fn run(connection: &mut Connection, args: SplitArgs) -> Result<RegionS
 
 /// The request, and a description for error messages.
 fn order(args: SplitArgs) -> Option<(AdminSplitRequest, String)> {
-    if let Some(Key(key)) = args.at.first().or(args.key.first()) {
+    if let Some(KeyArg(key)) = args.at.first().or(args.key.first()) {
         return Some(order_at(key));
     }
     match args {

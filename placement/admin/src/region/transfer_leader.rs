@@ -39,7 +39,7 @@ mod tests {
 
     use super::*;
     use crate::args::region::SplitArgs;
-    use crate::args::types::{Key, Url};
+    use crate::args::types::{KeyArg, Url};
     use crate::region::split;
 
     #[tokio::test]
@@ -48,7 +48,7 @@ mod tests {
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let urls = [Url::of_address(hangs.local_addr().unwrap().to_string())];
         let connection = || Connection::to(&urls, Duration::from_millis(300));
-        let args = SplitArgs { at: vec![Key("k".into())], key: Vec::new(), keys_from: None, region: None, by: None };
+        let args = SplitArgs { at: vec![KeyArg("k".into())], key: Vec::new(), keys_from: None, region: None, by: None };
         let (mut one, mut other) = (connection().answered(), connection().answered());
         let first = async {
             tokio::select! {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use braid_archive::name::Name;
-use braid_command::client::{Client, User};
+use braid_command::client::{ClientUser, CommandClient};
 use braid_command::duration::duration;
 use braid_command::security::SecurityArgs;
 use braid_proto::byte_size;
@@ -52,9 +52,9 @@ pub struct ConnectionArgs {
 
 impl ConnectionArgs {
     /// A client for long-running work. Dials nothing yet.
-    pub(crate) fn client(&self) -> anyhow::Result<Client> {
-        let user = User::new(self.user.as_deref(), self.password.as_deref(), "the role root");
-        Client::open(&self.endpoints, &self.security, user, |endpoint| {
+    pub(crate) fn client(&self) -> anyhow::Result<CommandClient> {
+        let user = ClientUser::new(self.user.as_deref(), self.password.as_deref(), "the role root");
+        CommandClient::open(&self.endpoints, &self.security, user, |endpoint| {
             let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).keep_alive_while_idle(true);
             let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
             endpoint.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW)

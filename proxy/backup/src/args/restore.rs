@@ -1,6 +1,6 @@
 //! The flags of `braid restore`.
 
-use braid_command::key_text::Key;
+use braid_command::key_text::KeyArg;
 use braid_proto::key::prefix_end;
 use braid_proto::url::Url;
 use bytes::Bytes;
@@ -37,19 +37,19 @@ pub struct RestoreArgs {
 
     /// Overwrite keys with this prefix in a live cluster with their backed-up values; see --with-leases and --bump-revision
     #[arg(long, value_name = "KEY", group = "keys", conflicts_with_all = ["from", "to"])]
-    pub prefix: Option<Key>,
+    pub prefix: Option<KeyArg>,
 
     /// Like --prefix, for the range that starts at this key (inclusive)
     #[arg(long, value_name = "KEY", group = "keys")]
-    pub from: Option<Key>,
+    pub from: Option<KeyArg>,
 
     /// Like --prefix, for the range that ends at this key (exclusive); can be combined with --from
     #[arg(long, value_name = "KEY", group = "keys")]
-    pub to: Option<Key>,
+    pub to: Option<KeyArg>,
 
     /// With --prefix: replace that prefix with this one
     #[arg(long = "as", value_name = "KEY", requires = "prefix", conflicts_with_all = ["from", "to", "branch", "mark_compacted"])]
-    pub new_prefix: Option<Key>,
+    pub new_prefix: Option<KeyArg>,
 
     /// With --prefix: also restore keys with a lease, and grant those leases with their ids and full TTLs
     #[arg(long, requires = "keys")]
@@ -88,7 +88,7 @@ pub struct RestoreArgs {
 impl RestoreArgs {
     /// The first key to restore and the first one not to, if only some are restored. An empty one is no bound.
     pub fn keys(&self) -> Option<(Bytes, Bytes)> {
-        let key = |key: &Option<Key>| key.as_ref().map(|key| key.0.clone());
+        let key = |key: &Option<KeyArg>| key.as_ref().map(|key| key.0.clone());
         match (key(&self.prefix), key(&self.from), key(&self.to)) {
             (None, None, None) => None,
             (None, from, to) => Some((from.unwrap_or_default(), to.unwrap_or_default())),

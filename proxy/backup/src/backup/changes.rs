@@ -18,7 +18,7 @@ use braid_archive::manifest::{Manifest, Part};
 use braid_archive::name::Name;
 use braid_archive::tail::{Tail, TailBuilder};
 use braid_archive::timeline::Timeline;
-use braid_command::client::Session;
+use braid_command::client::EndpointSession;
 use braid_command::progress;
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::RestoredChange;
@@ -224,7 +224,7 @@ impl Changes {
         if self.is_at_limit && self.reading().is_some_and(|reading| reading.moment.revision == self.revision()) {
             return Ok(None);
         }
-        let taken = work.client.ask(async |session| {
+        let taken = work.client.call_with_retry(async |session| {
             let taken = self.listen(work, &session, then).await;
             if !matches!(taken, Ok(Ok(WatchOutcome::UpTo(_)))) {
                 self.watch = None;
@@ -251,7 +251,7 @@ impl Changes {
     async fn listen(
         &mut self,
         work: &Work,
-        session: &Session,
+        session: &EndpointSession,
         then: Instant,
     ) -> Result<io::Result<WatchOutcome>, Status> {
         if self.is_at_limit {
@@ -336,7 +336,7 @@ impl Changes {
         self.tail.revision()
     }
 
-    async fn begin(&self, session: &Session) -> Result<Watch, Status> {
+    async fn begin(&self, session: &EndpointSession) -> Result<Watch, Status> {
         let stream = WatchAll::open(session, self.start_revision(), self.is_held).await?;
         Ok(Watch { stream, heard: (0, 0), skipped: Some(TailBuilder::new(Tail::empty(self.start_revision()))) })
     }

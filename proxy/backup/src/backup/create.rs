@@ -15,7 +15,7 @@ use anyhow::{Result, bail, ensure};
 use braid_archive::chain::Chain;
 use braid_archive::manifest::Manifest;
 use braid_archive::name::{Name, shown};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::text::counted;
@@ -65,7 +65,7 @@ pub async fn run(
 }
 
 /// Prepares what commands that read a cluster need.
-pub fn begin(client: Arc<Client>, dest: &str, rate: Option<u64>) -> Result<Arc<Work>> {
+pub fn begin(client: Arc<CommandClient>, dest: &str, rate: Option<u64>) -> Result<Arc<Work>> {
     Ok(Arc::new(Work { client, place: Place::open(dest, true)?, pace: Pace::new(rate.unwrap_or(0)) }))
 }
 
@@ -213,10 +213,10 @@ async fn must_have_reached(work: &Work, last: Name) -> Result<()> {
 
 /// Whether the cluster has any key. Its revision does not tell, because it skips some when placement's leader changes. Deleted keys do not
 /// count.
-async fn has_keys(client: &Client) -> Result<bool> {
+async fn has_keys(client: &CommandClient) -> Result<bool> {
     let all = Bytes::from_static(&[0]);
     let all = RangeRequest { key: all.clone(), range_end: all, count_only: true, ..RangeRequest::default() };
-    let counted = client.ask(async |session| {
+    let counted = client.call_with_retry(async |session| {
         let mut kv = KvClient::new(session.channel.clone());
         Ok(kv.range(session.request(all.clone())).await?.into_inner().count)
     });

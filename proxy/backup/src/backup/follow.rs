@@ -17,7 +17,7 @@ use braid_archive::manifest::Manifest;
 use braid_archive::name::{Name, shown};
 use braid_archive::timeline;
 use braid_command::progress;
-use braid_command::stop::Stop;
+use braid_command::stop::StopSignal;
 use braid_proto::url::Url;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -93,12 +93,12 @@ async fn tell(report: impl Future<Output = Result<()>>) {
 }
 
 /// The same, with everything prepared.
-pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behind, stop: &Stop) -> Result<()> {
+pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behind, stop: &StopSignal) -> Result<()> {
     let mut restart_reason = None;
     loop {
         let base = tokio::select! {
             base = make_base(work) => Some(base?),
-            () = stop.wanted() => None,
+            () = stop.requested() => None,
         };
         let Some((last, history)) = base else {
             if let Some(reason) = restart_reason {
@@ -145,7 +145,7 @@ async fn follow(
     history: History,
     every: Duration,
     behind: &Behind,
-    stop: &Stop,
+    stop: &StopSignal,
 ) -> Result<End> {
     let bar = progress::items("following revisions", Some(history.said.newest.abs_diff(last.revision)));
     let (mut changes, mut hold) =
@@ -170,7 +170,7 @@ async fn follow(
         let then = Instant::now() + every;
         let (taken, is_last) = tokio::select! {
             taken = changes.take_until(work, then) => (taken, false),
-            () = stop.wanted() => {
+            () = stop.requested() => {
                 stopped.get_or_insert_with(Instant::now);
                 let last = timeout(DRAIN_TIMEOUT, changes.take_until(work, Instant::now())).await;
                 (last.unwrap_or_else(|_| Err(anyhow!("the cluster does not report its latest changes"))), true)

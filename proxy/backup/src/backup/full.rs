@@ -17,7 +17,7 @@ use anyhow::{Context as _, Result};
 use braid_archive::manifest::{Manifest, Moment, Part, hex};
 use braid_archive::name::Name;
 use braid_archive::tail::Tail;
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_command::progress;
 use braid_store_core::hash::{RangeHash, never_zero};
 use braid_world::pace::Pace;
@@ -61,7 +61,7 @@ struct ResumeState {
 
 /// What every part needs.
 pub struct Work {
-    pub client: Arc<Client>,
+    pub client: Arc<CommandClient>,
     pub place: Place,
     pub pace: Pace,
 }
@@ -192,7 +192,7 @@ async fn write(work: &Work, plan: Plan, run: &str, with_hash: bool) -> Result<Ma
     all.extend(copy_parts(work, name, compacted, missing).await?);
     all.sort_by(|one, other| one.part.from.cmp(&other.part.from));
 
-    work.client.ask(async |session| must_be(name.cluster, &session).await).await?;
+    work.client.call_with_retry(async |session| must_be(name.cluster, &session).await).await?;
     let compacted = all.iter().map(|done| done.floor).fold(compacted, i64::max);
     let hash = all.iter().map(FinishedPart::hash).fold(RangeHash::default(), RangeHash::then).crc;
     if with_hash && reuses_parts {

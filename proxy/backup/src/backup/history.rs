@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_command::client::{Client, Session};
+use braid_command::client::{CommandClient, EndpointSession};
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{KeepHistoryRequest, KeepHistoryResponse};
 use braid_world::backoff::Backoff;
@@ -39,17 +39,17 @@ pub struct OtherCluster {
 
 impl History {
     /// Keeps the history from `revision` on; 0 means from the newest revision on.
-    pub async fn keep(client: &Arc<Client>, revision: i64) -> Result<Self> {
+    pub async fn keep(client: &Arc<CommandClient>, revision: i64) -> Result<Self> {
         Self::request(client, KeepHistoryRequest { revision, ..KeepHistoryRequest::default() }).await
     }
 
     /// The same for a full backup. The hold outlasts this process, until it expires or is [`release`]d.
-    pub async fn keep_resumable(client: &Arc<Client>, revision: i64) -> Result<Self> {
+    pub async fn keep_resumable(client: &Arc<CommandClient>, revision: i64) -> Result<Self> {
         Self::request(client, KeepHistoryRequest { revision, resumable: true, release: false }).await
     }
 
-    async fn request(client: &Arc<Client>, request: KeepHistoryRequest) -> Result<Self> {
-        let (said, answers) = client.ask(async |session| ask(&session, request).await).await?;
+    async fn request(client: &Arc<CommandClient>, request: KeepHistoryRequest) -> Result<Self> {
+        let (said, answers) = client.call_with_retry(async |session| ask(&session, request).await).await?;
         let request = KeepHistoryRequest { revision: said.revision, ..request };
         Ok(Self { said, asking: tokio::spawn(go_on(Arc::clone(client), answers, request)) })
     }
@@ -62,21 +62,21 @@ impl Drop for History {
 }
 
 /// Tells the cluster that the backup at `revision` will not be resumed. If that fails, the hold expires.
-pub async fn release(client: &Client, revision: i64) {
+pub async fn release(client: &CommandClient, revision: i64) {
     let request = KeepHistoryRequest { revision, resumable: false, release: true };
-    let released = client.ask(async |session| ask(&session, request).await);
+    let released = client.call_with_retry(async |session| ask(&session, request).await);
     if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, released).await, Ok(Ok(_))) {
         tracing::debug!(revision, "cannot release the hold on history");
     }
 }
 
-pub async fn cluster_at(session: &Session) -> Result<u64, Status> {
+pub async fn cluster_at(session: &EndpointSession) -> Result<u64, Status> {
     Ok(ask(session, KeepHistoryRequest::default()).await?.0.cluster_id)
 }
 
 /// Fails if another cluster than `cluster` answers at `session` by now. Requests are repeated for so long that a lost cluster can be replaced
 /// in the meantime, and nothing of the new one belongs into the backup. Returns the newest revision.
-pub async fn must_be(cluster: u64, session: &Session) -> Result<i64, Status> {
+pub async fn must_be(cluster: u64, session: &EndpointSession) -> Result<i64, Status> {
     let (said, _) = ask(session, KeepHistoryRequest::default()).await?;
     match said.cluster_id {
         same if same == cluster => Ok(said.newest),
@@ -85,13 +85,13 @@ pub async fn must_be(cluster: u64, session: &Session) -> Result<i64, Status> {
 }
 
 /// The revision at which the cluster at `session` is compacted; 0 if it never was.
-pub async fn compacted_at(session: &Session) -> Result<i64, Status> {
+pub async fn compacted_at(session: &EndpointSession) -> Result<i64, Status> {
     Ok(ask(session, KeepHistoryRequest::default()).await?.0.compacted)
 }
 
 type Answers = Streaming<KeepHistoryResponse>;
 
-async fn ask(session: &Session, request: KeepHistoryRequest) -> Result<(KeepHistoryResponse, Answers), Status> {
+async fn ask(session: &EndpointSession, request: KeepHistoryRequest) -> Result<(KeepHistoryResponse, Answers), Status> {
     let mut client = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
     let mut answers = client.keep_history(session.request(request)).await?.into_inner();
     let said = answers.message().await?.ok_or_else(|| Status::unavailable("no response"))?;
@@ -99,12 +99,12 @@ async fn ask(session: &Session, request: KeepHistoryRequest) -> Result<(KeepHist
 }
 
 /// Whenever the call ends, because its endpoint has gone, starts it again at another one.
-async fn go_on(client: Arc<Client>, mut answers: Answers, request: KeepHistoryRequest) {
+async fn go_on(client: Arc<CommandClient>, mut answers: Answers, request: KeepHistoryRequest) {
     loop {
         while let Ok(Some(_)) = answers.message().await {}
         let mut backoff = BACKOFF;
         answers = loop {
-            client.pass_over();
+            client.skip_endpoint();
             if let Ok(session) = client.session().await
                 && let Ok((_, answers)) = ask(&session, request).await
             {

@@ -33,7 +33,7 @@ pub struct Stored {
 
 /// Reads them from `cluster`, whose newest revision was `revision` a moment ago.
 pub async fn read(work: &Work, cluster: u64, revision: i64) -> Result<Reading> {
-    let read = work.client.ask(async |session| {
+    let read = work.client.call_with_retry(async |session| {
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         // Names no leases, because the cluster would make up a TTL for those that have ended.
         let others = archival.read_others(session.request(ReadOthersRequest::default())).await?.into_inner();

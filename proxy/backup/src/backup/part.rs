@@ -7,7 +7,7 @@ use braid_archive::manifest::{Part, PartCounts, unhex};
 use braid_archive::name::Name;
 use braid_archive::order::Order;
 use braid_archive::tail::{Tail, TailBuilder};
-use braid_command::client::Session;
+use braid_command::client::EndpointSession;
 use braid_common::backup_versions::visible;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{BackupBlock, ReadVersionsRequest, ReadVersionsResponse, RestoredChange};
@@ -60,7 +60,7 @@ pub struct PartCopier<'a> {
 impl PartCopier<'_> {
     /// Each `turn` uses another endpoint, because servers read from their own replicas.
     pub async fn copy(&self, part: Part, turn: usize) -> Result<FinishedPart> {
-        let copied = self.work.client.ask_in_turn(turn, async |session| {
+        let copied = self.work.client.call_round_robin(turn, async |session| {
             match self.attempt(&session, &part).await.map_err(anyhow::Error::downcast::<Status>) {
                 Ok(done) => Ok(Ok(done)),
                 Err(Ok(status)) if status.code() == Code::OutOfRange => {
@@ -74,7 +74,7 @@ impl PartCopier<'_> {
     }
 
     /// Errors of the cluster are a [`Status`].
-    async fn attempt(&self, session: &Session, part: &Part) -> Result<FinishedPart> {
+    async fn attempt(&self, session: &EndpointSession, part: &Part) -> Result<FinishedPart> {
         must_be(self.backup.cluster, session).await?;
         let (start, end) = (unhex(&part.from), unhex(&part.to));
         let request = ReadVersionsRequest {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_common::backups;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{FollowedRequest, FollowingBackup};
@@ -29,12 +29,12 @@ fn bare(place: &str) -> &str {
 }
 
 /// Reports that a backup is about to be made, which should be complete within `next`; 0: it follows the cluster.
-pub async fn announce(client: &Client, place: &str, next: Duration) -> Result<()> {
+pub async fn announce(client: &CommandClient, place: &str, next: Duration) -> Result<()> {
     tell(client, || backups::announced(bare(place), next)).await
 }
 
 /// Reports that the backup has everything up to `time`, in seconds since 1970. The next report is due after `next`, if that is not 0.
-pub async fn is_at(client: &Client, place: &str, time: i64, next: Duration) -> Result<()> {
+pub async fn is_at(client: &CommandClient, place: &str, time: i64, next: Duration) -> Result<()> {
     let next_ms = next.as_millis() as u64;
     tell(client, || {
         let behind_ms = (now() - time).max(0).unsigned_abs() * 1_000;
@@ -44,7 +44,7 @@ pub async fn is_at(client: &Client, place: &str, time: i64, next: Duration) -> R
 }
 
 /// Reports that the backup ends on purpose.
-pub async fn end(client: &Client, place: &str) -> Result<()> {
+pub async fn end(client: &CommandClient, place: &str) -> Result<()> {
     tell(client, || FollowingBackup { place: bare(place).to_owned(), ended: true, ..FollowingBackup::default() }).await
 }
 
@@ -59,8 +59,8 @@ pub async fn forget(args: &ConnectionArgs, dest: &str) -> Result<()> {
 }
 
 /// Asks one endpoint after another until one of them has taken the report, which is made anew for each.
-async fn tell(client: &Client, report: impl Fn() -> FollowingBackup) -> Result<()> {
-    let told = client.ask(async |session| {
+async fn tell(client: &CommandClient, report: impl Fn() -> FollowingBackup) -> Result<()> {
+    let told = client.call_with_retry(async |session| {
         let request = session.request(FollowedRequest { backup: Some(report()) });
         let told = timeout(RESPONSE_TIMEOUT, ArchivalClient::new(session.channel.clone()).followed(request)).await;
         told.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))).map(drop)

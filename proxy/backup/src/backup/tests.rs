@@ -12,9 +12,9 @@ use anyhow::{Context as _, Result};
 use braid_archive::chain::Chain;
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::Name;
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_command::security::SecurityArgs;
-use braid_command::stop::Stop;
+use braid_command::stop::StopSignal;
 use braid_common::backups::announced;
 use braid_judges::seeds;
 use braid_world::pace::Pace;
@@ -173,7 +173,7 @@ impl World {
     }
 
     fn work(&self, place: Place) -> Arc<Work> {
-        Arc::new(Work { client: Arc::new(Client::through(self.cluster.dial())), place, pace: Pace::new(0) })
+        Arc::new(Work { client: Arc::new(CommandClient::through(self.cluster.dial())), place, pace: Pace::new(0) })
     }
 
     async fn create(&self, place: Place, full: bool) -> Result<()> {
@@ -186,7 +186,7 @@ impl World {
 
     /// Follows for a while. Once stopped, everything up to then must be backed up.
     async fn follow(&self, place: Place, life: Duration) -> Result<()> {
-        let (wish, stop) = Stop::by_hand();
+        let (wish, stop) = StopSignal::manual();
         let stopping = async {
             sleep(life).await;
             let newest = self.cluster.newest();
@@ -352,9 +352,9 @@ const BYTES: usize = 1_000;
 
 /// Follows a cluster with `steps`, until everything is backed up.
 async fn follow_changes(cluster: &Cluster, dice: &SharedDice, steps: &Steps) -> Result<()> {
-    let (client, place) = (Arc::new(Client::through(cluster.dial())), Place::within(Arc::new(steps.clone())));
+    let (client, place) = (Arc::new(CommandClient::through(cluster.dial())), Place::within(Arc::new(steps.clone())));
     let work = Arc::new(Work { client, place, pace: Pace::new(0) });
-    let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+    let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
     let living = async {
         for _ in 0..CHANGES {
             // No compressor makes it smaller.
@@ -417,7 +417,7 @@ fn users_are_backed_up_though_no_key_has_changed() {
         assert_eq!(users(&world, &dice, Target::Newest).await, 1);
         assert_eq!(users(&world, &dice, Target::Time(first.last.time)).await, 0);
 
-        let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+        let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
         let work = world.work(world.place(&dice));
         let following = follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop);
         let living = async {
@@ -584,7 +584,7 @@ fn large_increment_is_split_into_several_backups() {
 fn somebody_who_follows_a_cluster_that_goes_back_begins_anew() {
     simulated(1, |dice: SharedDice| async move {
         let world = World::new();
-        let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+        let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
         let work = world.work(world.place(&dice));
         let following = follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop);
         let living = async {

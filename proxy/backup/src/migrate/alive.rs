@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use braid_command::client::{Client, Session};
+use braid_command::client::{CommandClient, EndpointSession};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
@@ -44,7 +44,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Renews all leases once. If one has expired, another member is made the leader first.
-pub async fn renew_all(old: &Client) -> Result<()> {
+pub async fn renew_all(old: &CommandClient) -> Result<()> {
     let ids = leases::ids(old).await.context(OLD)?;
     let mut renewed = renew(old, &ids).await.context(OLD)?;
     if renewed.is_none() && has_another_lead(old).await? {
@@ -55,7 +55,7 @@ pub async fn renew_all(old: &Client) -> Result<()> {
 
 /// Removes the fence of the old side. If it is up, all leases are renewed first, because etcd can end those that have run out as soon as it
 /// accepts writes.
-pub async fn lower_fence(old: &Client, id: u64) -> Result<()> {
+pub async fn lower_fence(old: &CommandClient, id: u64) -> Result<()> {
     if fence::is_up(old, id).await.context(OLD)? {
         renew_all(old).await?;
     }
@@ -91,7 +91,7 @@ fn must_be_alive(renewed: Option<Duration>) -> Result<Duration> {
 }
 
 /// Renews leases. Returns the shortest TTL, or `None` if a lease has expired.
-pub async fn renew(client: &Client, ids: &BTreeSet<i64>) -> Result<Option<Duration>> {
+pub async fn renew(client: &CommandClient, ids: &BTreeSet<i64>) -> Result<Option<Duration>> {
     let ids: Vec<i64> = ids.iter().copied().collect();
     let parts = ids.chunks(ids.len().div_ceil(AT_ONCE).max(1)).map(|part| renew_part(client, part));
     let renewed: Option<Vec<Duration>> = try_join_all(parts).await?.into_iter().collect();
@@ -99,8 +99,8 @@ pub async fn renew(client: &Client, ids: &BTreeSet<i64>) -> Result<Option<Durati
 }
 
 /// Renews leases in one call.
-async fn renew_part(client: &Client, ids: &[i64]) -> Result<Option<Duration>> {
-    let renewed = client.ask(async |session| {
+async fn renew_part(client: &CommandClient, ids: &[i64]) -> Result<Option<Duration>> {
+    let renewed = client.call_with_retry(async |session| {
         let requests: Vec<_> = ids.iter().map(|id| LeaseKeepAliveRequest { id: *id }).collect();
         let mut lessor = LeaseClient::new(session.channel.clone());
         let answers = lessor.lease_keep_alive(session.request(stream::iter(requests)));
@@ -126,15 +126,15 @@ async fn renew_part(client: &Client, ids: &[i64]) -> Result<Option<Duration>> {
     renewed.await
 }
 
-async fn has_expired(session: &Session, id: i64) -> Result<bool, Status> {
+async fn has_expired(session: &EndpointSession, id: i64) -> Result<bool, Status> {
     let request = session.request(LeaseTimeToLiveRequest { id, keys: false });
     let answer = LeaseClient::new(session.channel.clone()).lease_time_to_live(request).await?;
     Ok(answer.into_inner().ttl < 0)
 }
 
 /// Transfers the leadership to another member. Returns false if there is none, or if it does not take over.
-async fn has_another_lead(old: &Client) -> Result<bool> {
-    let moved = old.ask(async |session| {
+async fn has_another_lead(old: &CommandClient) -> Result<bool> {
+    let moved = old.call_with_retry(async |session| {
         let request = session.request(MemberListRequest::default());
         let members = ClusterClient::new(session.channel.clone()).member_list(request).await?.into_inner().members;
         let mut maintenance = MaintenanceClient::new(session.channel.clone());

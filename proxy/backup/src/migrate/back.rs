@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use braid_command::client::{Client, Session};
-use braid_command::stop::Stop;
+use braid_command::client::{CommandClient, EndpointSession};
+use braid_command::stop::StopSignal;
 use braid_proto::pb::RestoredTxn;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
@@ -144,8 +144,8 @@ async fn until(sides: &Sides, notes: &mut Notes, at: &mut i64, goal: Goal) -> Re
 struct Replaying<'r> {
     sides: &'r Sides,
     notes: &'r mut Notes,
-    old: &'r Client,
-    new: &'r Client,
+    old: &'r CommandClient,
+    new: &'r CommandClient,
     /// The old side's revision.
     at: i64,
     leases: BTreeSet<i64>,
@@ -216,7 +216,7 @@ impl Replaying<'_> {
     }
 
     /// Compacts the old side where the new one is compacted, because otherwise it would keep all history until its quota is used up.
-    async fn compact(&mut self, new: &Session) -> Result<(), Interruption> {
+    async fn compact(&mut self, new: &EndpointSession) -> Result<(), Interruption> {
         let revision = history::compacted_at(new).await.map_err(Interruption::New)?.min(self.at);
         if revision > self.compacted {
             compact(self.old, revision).await?;
@@ -227,7 +227,7 @@ impl Replaying<'_> {
 }
 
 /// Moves clients back to an old side that was kept in sync, without losing a write.
-pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Stop) -> Result<()> {
+pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &StopSignal) -> Result<()> {
     let moving = async {
         let mut sync = prepare(sides, notes).await?;
         let begun = Instant::now();
@@ -237,7 +237,7 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
     };
     let moved = tokio::select! {
         moved = moving => moved,
-        () = stop.wanted() => Err(anyhow!("it was stopped")),
+        () = stop.requested() => Err(anyhow!("it was stopped")),
     };
     let why = match moved {
         Ok(seconds) => {

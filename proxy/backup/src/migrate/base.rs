@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_command::progress;
 use braid_proto::etcd::etcdserverpb::SnapshotRequest;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -21,10 +21,10 @@ use super::sides::OLD;
 const PARTS_READY: usize = 2;
 
 /// Saves a snapshot at `place`. The file appears only if it is complete and its hash is correct.
-pub async fn take(client: &Client, place: &Path) -> Result<Saved> {
+pub async fn take(client: &CommandClient, place: &Path) -> Result<Saved> {
     let part = place.with_extension("part");
     let taken = progress::bytes("downloading the snapshot", None);
-    let saved = client.ask(async |session| {
+    let saved = client.call_with_retry(async |session| {
         taken.reset();
         let mut maintenance = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pieces = maintenance.snapshot(session.request(SnapshotRequest {})).await?.into_inner();

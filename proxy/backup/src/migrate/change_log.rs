@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use braid_command::client::{Client, Session};
+use braid_command::client::{CommandClient, EndpointSession};
 use braid_proto::pb::RestoredTxn;
 use braid_world::backoff::Backoff;
 use braid_world::durable::BulkWriter;
@@ -52,7 +52,7 @@ impl Drop for Writer {
 
 impl ChangeLog {
     /// Starts a new file with the changes after `revision`. The watch is open when this returns.
-    pub async fn begin(old: Client, place: PathBuf, revision: i64) -> Result<Self> {
+    pub async fn begin(old: CommandClient, place: PathBuf, revision: i64) -> Result<Self> {
         let file = File::options().create(true).write(true).truncate(true).mode(0o600).open(&place);
         let file = file.with_context(|| format!("cannot write {}", place.display()))?;
         Self::write(old, place, file, revision).await
@@ -60,7 +60,7 @@ impl ChangeLog {
 
     /// Continues the file of an earlier command. `None` if there is none, or if the new side, which has everything up to `revision`, has
     /// all of it. The snapshot has everything up to `base`.
-    pub async fn resume(old: Client, place: PathBuf, revision: i64, base: i64) -> Result<Option<Self>> {
+    pub async fn resume(old: CommandClient, place: PathBuf, revision: i64, base: i64) -> Result<Option<Self>> {
         let failed = || format!("cannot use {}", place.display());
         let file = match File::options().read(true).write(true).open(&place) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -78,8 +78,8 @@ impl ChangeLog {
         Ok(Some(Self::write(old, place, file, after).await?))
     }
 
-    async fn write(old: Client, place: PathBuf, file: File, revision: i64) -> Result<Self> {
-        let events = old.ask(async |session| match open(&session, revision).await {
+    async fn write(old: CommandClient, place: PathBuf, file: File, revision: i64) -> Result<Self> {
+        let events = old.call_with_retry(async |session| match open(&session, revision).await {
             Ok(events) => Ok(Ok(events)),
             Err(Interruption::Old(status) | Interruption::New(status)) => Err(status),
             Err(Interruption::Ended(error)) => Ok(Err(error)),
@@ -98,7 +98,7 @@ fn continues_after(written: i64, revision: i64, base: i64) -> Option<i64> {
 }
 
 /// Opens a watch, and waits until the old side has registered it.
-async fn open(session: &Session, revision: i64) -> Result<Events, Interruption> {
+async fn open(session: &EndpointSession, revision: i64) -> Result<Events, Interruption> {
     let mut events = Events::of_old(session, revision).await?;
     // The first response only confirms the creation.
     events.next().await?;
@@ -107,7 +107,7 @@ async fn open(session: &Session, revision: i64) -> Result<Events, Interruption> 
 
 /// Writes `events` to the file until the watch is asked for.
 async fn write(
-    old: Client,
+    old: CommandClient,
     mut events: Events,
     mut file: BulkWriter,
     mut revision: i64,
@@ -134,7 +134,7 @@ async fn write(
             if let Some(why) = old.must_end(&status) {
                 return Err(Interruption::Ended(why.context(OLD)));
             }
-            old.pass_over();
+            old.skip_endpoint();
             sleep(backoff.advance()).await;
             let opened = match old.session().await {
                 Ok(session) => open(&session, revision).await,
@@ -215,7 +215,7 @@ fn is_read(read: io::Result<()>) -> io::Result<bool> {
 /// The changes of the old side: first from the file, if there is one, then live.
 pub struct Changes<'a> {
     change_log: &'a mut Option<ChangeLog>,
-    session: &'a Session,
+    session: &'a EndpointSession,
     file: Option<Reader>,
     live: Option<Events>,
     after: i64,
@@ -227,7 +227,7 @@ impl<'a> Changes<'a> {
         revision: i64,
         change_log: &'a mut Option<ChangeLog>,
         paused: Option<Events>,
-        session: &'a Session,
+        session: &'a EndpointSession,
     ) -> Result<Self, Interruption> {
         let file = change_log.as_ref().map(|change_log| {
             let opened = Reader::open(&change_log.place, revision);

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_command::client::{Client, Session};
+use braid_command::client::{CommandClient, EndpointSession};
 use bytes::Bytes;
 use tokio::time::timeout;
 
@@ -57,8 +57,8 @@ impl ChangedKeys {
     }
 
     /// Opens the watch if necessary, and receives the changes up to `revision`, or the next part of them.
-    pub async fn receive(&mut self, client: &Client, revision: i64) -> Result<()> {
-        let received = client.ask(async |session| match self.receive_by(&session, revision).await {
+    pub async fn receive(&mut self, client: &CommandClient, revision: i64) -> Result<()> {
+        let received = client.call_with_retry(async |session| match self.receive_by(&session, revision).await {
             Ok(()) => Ok(Ok(())),
             Err(Interruption::Old(status) | Interruption::New(status)) => Err(status),
             Err(Interruption::Ended(_)) => Ok(Err(MissedChanges(self.received))),
@@ -66,7 +66,7 @@ impl ChangedKeys {
         Ok(received.await??)
     }
 
-    async fn receive_by(&mut self, session: &Session, revision: i64) -> Result<(), Interruption> {
+    async fn receive_by(&mut self, session: &EndpointSession, revision: i64) -> Result<(), Interruption> {
         let mut watch = match (self.watch.take(), self.source) {
             (Some(watch), _) => watch,
             (None, Source::Old) => Events::of_old(session, self.received).await?,

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use braid_command::client::Unanswered;
+use braid_command::client::NoResponseError;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use tokio::time::timeout;
 
@@ -29,7 +29,7 @@ pub async fn must_be_free(sides: &Sides, id: u64) -> Result<()> {
     has_old(sides, id).await?;
     fence::must_be_alone(&sides.new, id).await.context(NEW)?;
     // The new side itself checks whether it is empty, and the error says what it has.
-    sides.new.ask(async |session| Filling::begin(&session, false).await.map(drop)).await.context(NEW)
+    sides.new.call_with_retry(async |session| Filling::begin(&session, false).await.map(drop)).await.context(NEW)
 }
 
 /// Claims the old side. Idempotent.
@@ -122,7 +122,7 @@ fn is_open(side: &str) -> String {
 async fn unless_silent(side: &str, check: impl Future<Output = Result<()>>) -> Result<()> {
     match timeout(RESPONSE_TIMEOUT, check).await {
         Ok(Ok(())) => {}
-        Ok(Err(why)) if !why.is::<Unanswered>() => return Err(why),
+        Ok(Err(why)) if !why.is::<NoResponseError>() => return Err(why),
         _ => say(format_args!("{side} does not respond; according to the state directory, it rejects writes")),
     }
     Ok(())

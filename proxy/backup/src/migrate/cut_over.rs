@@ -15,7 +15,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use braid_command::client::Unanswered;
+use braid_command::client::NoResponseError;
 use braid_proto::pb::{RestoreEnd, RestorePart, RestoredLease, UserChange};
 use prost::Message as _;
 use tokio::time::{Instant, timeout};
@@ -70,9 +70,9 @@ pub async fn run(
     let was_killed = matches!(notes.state()?.stage, Stage::Moving | Stage::Granting);
     let prepared = tokio::select! {
         prepared = prepare(sides, notes) => prepared,
-        () = stop.wanted() => Err(anyhow!("stopped before anything was changed")),
+        () = stop.requested() => Err(anyhow!("stopped before anything was changed")),
     };
-    let prepared = prepared.map_err(|why| match why.is::<Unanswered>() {
+    let prepared = prepared.map_err(|why| match why.is::<NoResponseError>() {
         true => why.context("cannot reach both clusters; if etcd is permanently lost, use --old-side-is-gone"),
         false => why,
     });
@@ -89,7 +89,7 @@ pub async fn run(
         moved = timeout(at_most, go(sides, notes, &users, &mut comparison)) => {
             moved.unwrap_or_else(|_| Err(anyhow!("it took longer than --at-most {at_most:?}")))
         }
-        () = stop.wanted() => Err(anyhow!("it was stopped")),
+        () = stop.requested() => Err(anyhow!("it was stopped")),
     };
     let Err(why) = moved else {
         say(format_args!(
@@ -275,7 +275,7 @@ fn lease_steps(mut leases: &[RestoredLease]) -> impl Iterator<Item = &[RestoredL
 
 /// Sends one step to the new side. Returns the newest revision that reads see.
 async fn step(sides: &Sides, part: RestorePart) -> Result<i64> {
-    sides.new.ask(async |session| one_step(&session, part.clone()).await).await.context(NEW)
+    sides.new.call_with_retry(async |session| one_step(&session, part.clone()).await).await.context(NEW)
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use anyhow::anyhow;
-use braid_command::client::Session;
+use braid_command::client::EndpointSession;
 use braid_proto::etcd::etcdserverpb::WatchResponse;
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::{RestoredChange, RestoredTxn};
@@ -59,7 +59,7 @@ pub struct ChangeBatch {
 
 impl Events {
     /// The changes of the old side after `revision`.
-    pub async fn of_old(session: &Session, revision: i64) -> Result<Self, Interruption> {
+    pub async fn of_old(session: &EndpointSession, revision: i64) -> Result<Self, Interruption> {
         let advice =
             "Start again with empty directories for the new cluster and for this migration, and keep it running";
         Self::begin(session, revision + 1, Interruption::Old, advice).await
@@ -67,13 +67,13 @@ impl Events {
 
     /// The changes of the new side from `revision` on. It must not be in the future, because braid does not report the progress of such a
     /// watch.
-    pub async fn of_new(session: &Session, revision: i64) -> Result<Self, Interruption> {
+    pub async fn of_new(session: &EndpointSession, revision: i64) -> Result<Self, Interruption> {
         let advice = "The old side can no longer be kept in sync; to roll back, restore a snapshot of the new side";
         Self::begin(session, revision, Interruption::New, advice).await
     }
 
     async fn begin(
-        session: &Session,
+        session: &EndpointSession,
         start_revision: i64,
         broken: fn(Status) -> Interruption,
         advice: &'static str,

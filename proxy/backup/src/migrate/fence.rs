@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
@@ -30,7 +30,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Blocks writes, and verifies that.
-pub async fn raise(client: &Client, id: u64) -> Result<()> {
+pub async fn raise(client: &CommandClient, id: u64) -> Result<()> {
     alarm(client, AlarmAction::Activate, id).await?;
     let raised = Instant::now();
     while !refuses(client).await? {
@@ -44,7 +44,7 @@ pub async fn raise(client: &Client, id: u64) -> Result<()> {
 }
 
 /// Removes this fence, and verifies that writes are accepted.
-pub async fn lower(client: &Client, id: u64) -> Result<()> {
+pub async fn lower(client: &CommandClient, id: u64) -> Result<()> {
     withdraw(client, id).await?;
     while refuses(client).await? {
         if let Some(other) = foreign(client, id).await? {
@@ -56,51 +56,51 @@ pub async fn lower(client: &Client, id: u64) -> Result<()> {
 }
 
 /// Removes this fence, whatever else blocks writes.
-pub async fn withdraw(client: &Client, id: u64) -> Result<()> {
+pub async fn withdraw(client: &CommandClient, id: u64) -> Result<()> {
     alarm(client, AlarmAction::Deactivate, id).await.map(drop)
 }
 
 /// Fails if a fence other than `id` is up.
-pub async fn must_be_alone(client: &Client, id: u64) -> Result<()> {
+pub async fn must_be_alone(client: &CommandClient, id: u64) -> Result<()> {
     match foreign(client, id).await? {
         Some(other) => bail!("it has an alarm of another migration, or is damaged (CORRUPT of member {other})"),
         None => Ok(()),
     }
 }
 
-pub async fn is_up(client: &Client, id: u64) -> Result<bool> {
+pub async fn is_up(client: &CommandClient, id: u64) -> Result<bool> {
     Ok(raised(client).await?.contains(&id))
 }
 
 /// Whether a cluster has a fence, or is full.
-pub async fn has_any_alarm(client: &Client) -> Result<bool> {
+pub async fn has_any_alarm(client: &CommandClient) -> Result<bool> {
     Ok(!alarm(client, AlarmAction::Get, 0).await?.alarms.is_empty())
 }
 
 /// The numbers of all fences that are up.
-async fn raised(client: &Client) -> Result<Vec<u64>> {
+async fn raised(client: &CommandClient) -> Result<Vec<u64>> {
     let alarms = alarm(client, AlarmAction::Get, 0).await?.alarms;
     let corrupt = alarms.iter().filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
     Ok(corrupt.map(|alarm| alarm.member_id).collect())
 }
 
 /// The number of a fence other than `id`, if one is up.
-async fn foreign(client: &Client, id: u64) -> Result<Option<u64>> {
+async fn foreign(client: &CommandClient, id: u64) -> Result<Option<u64>> {
     Ok(raised(client).await?.into_iter().find(|other| ![id, UNFINISHED_MOVE.member_id].contains(other)))
 }
 
-async fn alarm(client: &Client, action: AlarmAction, id: u64) -> Result<AlarmResponse> {
+async fn alarm(client: &CommandClient, action: AlarmAction, id: u64) -> Result<AlarmResponse> {
     let alarm = if action == AlarmAction::Get { AlarmType::None } else { AlarmType::Corrupt };
     let request = AlarmRequest { action: action.into(), member_id: id, alarm: alarm.into() };
-    let answered = client.ask(async |session| {
+    let answered = client.call_with_retry(async |session| {
         Ok(MaintenanceClient::new(session.channel.clone()).alarm(session.request(request)).await?.into_inner())
     });
     answered.await
 }
 
 /// Checks whether writes are refused, with a write that changes nothing.
-async fn refuses(client: &Client) -> Result<bool> {
-    let tried = client.ask(async |session| {
+async fn refuses(client: &CommandClient) -> Result<bool> {
+    let tried = client.call_with_retry(async |session| {
         let delete = DeleteRangeRequest { key: UNUSED_KEY.into(), ..DeleteRangeRequest::default() };
         match KvClient::new(session.channel.clone()).delete_range(session.request(delete)).await {
             Ok(_) => Ok(false),

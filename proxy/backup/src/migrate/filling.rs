@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use braid_command::client::Session;
+use braid_command::client::EndpointSession;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{RestoreDone, RestorePart, RestoreStep, RestoredTxn};
 use tokio::sync::mpsc;
@@ -26,7 +26,7 @@ pub struct Filling {
 
 impl Filling {
     /// Starts in an empty cluster, or continues in one that has already received steps.
-    pub async fn begin(session: &Session, again: bool) -> Result<Self, Status> {
+    pub async fn begin(session: &EndpointSession, again: bool) -> Result<Self, Status> {
         let (steps, sent) = mpsc::channel(AHEAD + 1);
         _ = steps.send(RestoreStep { part: None, again }).await;
         let mut client = RestorationClient::new(session.channel.clone());

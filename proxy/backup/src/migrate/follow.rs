@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use braid_command::client::Unanswered;
+use braid_command::client::NoResponseError;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::pb::{RestorePart, RestoredTxn};
 use braid_proto::text::counted;
@@ -76,7 +76,7 @@ pub async fn run(program: &dyn Program, sides: &Sides, notes: &mut Notes, pages:
             notes.set_compared(None)?;
             until(sides, notes, Goal::Never).await
         } => ended?,
-        () = stop.wanted() => {}
+        () = stop.requested() => {}
     }
     notes.write()?;
     if let Some(state) = notes.begun().filter(|state| state.stage == Stage::Following) {
@@ -226,7 +226,7 @@ pub async fn through(sides: &Sides, mut session: impl AsyncFnMut() -> Result<(),
             say(format_args!("{what} does not respond, retrying: {}", status.message()));
             complained = Some(Instant::now());
         }
-        side.pass_over();
+        side.skip_endpoint();
         // A session that lasted has either worked or waited by itself.
         if begun.elapsed() > BACKOFF.longest() {
             backoff = BACKOFF;
@@ -239,7 +239,7 @@ pub async fn through(sides: &Sides, mut session: impl AsyncFnMut() -> Result<(),
 pub async fn retry_unanswered<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     loop {
         match attempt().await {
-            Err(why) if why.is::<Unanswered>() => say(format_args!("a side does not respond, retrying: {why:#}")),
+            Err(why) if why.is::<NoResponseError>() => say(format_args!("a side does not respond, retrying: {why:#}")),
             ended => return ended,
         }
     }
@@ -337,7 +337,7 @@ mod tests {
     use std::io;
 
     use anyhow::anyhow;
-    use braid_command::client::Client;
+    use braid_command::client::CommandClient;
     use hyper_util::rt::TokioIo;
     use tokio::io::DuplexStream;
     use tonic::transport::{Endpoint, Uri};
@@ -351,7 +351,7 @@ mod tests {
         let refuse =
             |_: Uri| async { Err::<TokioIo<DuplexStream>, _>(io::Error::from(io::ErrorKind::ConnectionRefused)) };
         let nobody = Endpoint::from_static("http://nobody").connect_with_connector_lazy(service_fn(refuse));
-        let (nobody, mut attempts) = (Client::through(nobody), 0);
+        let (nobody, mut attempts) = (CommandClient::through(nobody), 0);
         let ended = retry_unanswered(async || {
             attempts += 1;
             match attempts {

@@ -5,7 +5,7 @@
 //! their passwords. Nor can a client be locked out whose certificate has the name of that user, which etcd does not let anybody choose.
 
 use anyhow::{Context as _, Result};
-use braid_command::client::{Client, Session};
+use braid_command::client::{CommandClient, EndpointSession};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::{
@@ -36,16 +36,16 @@ pub async fn leak(sides: &Sides) -> Result<Option<String>> {
     }))
 }
 
-pub async fn has_users(client: &Client) -> Result<bool> {
-    let users = client.ask(async |session| {
+pub async fn has_users(client: &CommandClient) -> Result<bool> {
+    let users = client.call_with_retry(async |session| {
         Ok(auth(&session).user_list(session.request(AuthUserListRequest {})).await?.into_inner().users)
     });
     Ok(!users.await?.is_empty())
 }
 
 /// Locks out everyone without `password`. Idempotent.
-pub async fn close(client: &Client, password: &str) -> Result<()> {
-    let closed = client.ask(async |session| {
+pub async fn close(client: &CommandClient, password: &str) -> Result<()> {
+    let closed = client.call_with_retry(async |session| {
         let mut auth = auth(&session);
         let role = AuthRoleAddRequest { name: ROOT.to_owned() };
         unless(auth.role_add(session.request(role)).await, &[error::ROLE_EXISTS.message])?;
@@ -60,8 +60,8 @@ pub async fn close(client: &Client, password: &str) -> Result<()> {
 }
 
 /// Serves everyone again. Idempotent.
-pub async fn open(client: &Client) -> Result<()> {
-    let opened = client.ask(async |session| {
+pub async fn open(client: &CommandClient) -> Result<()> {
+    let opened = client.call_with_retry(async |session| {
         let mut auth = auth(&session);
         auth.auth_disable(session.request(AuthDisableRequest {})).await?;
         let user = AuthUserDeleteRequest { name: ROOT.to_owned() };
@@ -72,7 +72,7 @@ pub async fn open(client: &Client) -> Result<()> {
     opened.await.context(OLD)
 }
 
-fn auth(session: &Session) -> AuthClient<tonic::transport::Channel> {
+fn auth(session: &EndpointSession) -> AuthClient<tonic::transport::Channel> {
     AuthClient::new(session.channel.clone())
 }
 

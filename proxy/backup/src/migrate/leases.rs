@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::{LeaseLeasesRequest, LeaseRevokeRequest};
@@ -19,13 +19,13 @@ use crate::calls::look_up_lease;
 const AT_ONCE: usize = 32;
 
 /// All leases with their full TTL and their keys, including expired ones that could not be ended.
-pub async fn of(client: &Client) -> Result<Vec<RestoredLease>> {
+pub async fn of(client: &CommandClient) -> Result<Vec<RestoredLease>> {
     let asked = stream::iter(ids(client).await?).map(|id| one(client, id)).buffer_unordered(AT_ONCE);
     Ok(asked.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
 }
 
 /// Fails unless both sides have the same leases.
-pub async fn are_the_same(old: &[RestoredLease], new: &Client) -> Result<()> {
+pub async fn are_the_same(old: &[RestoredLease], new: &CommandClient) -> Result<()> {
     let (old, new): (BTreeSet<i64>, _) = (old.iter().map(|lease| lease.id).collect(), ids(new).await?);
     if let Some(id) = old.symmetric_difference(&new).next() {
         let only = if old.contains(id) { "old" } else { "new" };
@@ -66,8 +66,8 @@ async fn revoke_empty(sides: &Sides, id: i64) -> Result<Option<i64>> {
 }
 
 /// The ids of all clients' leases.
-pub async fn ids(client: &Client) -> Result<BTreeSet<i64>> {
-    let asked = client.ask(async |session| {
+pub async fn ids(client: &CommandClient) -> Result<BTreeSet<i64>> {
+    let asked = client.call_with_retry(async |session| {
         // Members of etcd list what they know themselves. After a read, that is every lease granted so far.
         sides::now_by(&session).await?;
         let mut lessor = LeaseClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -78,8 +78,8 @@ pub async fn ids(client: &Client) -> Result<BTreeSet<i64>> {
 }
 
 /// Revokes a lease, if it exists.
-pub async fn revoke(client: &Client, id: i64) -> Result<()> {
-    let revoked = client.ask(async |session| {
+pub async fn revoke(client: &CommandClient, id: i64) -> Result<()> {
+    let revoked = client.call_with_retry(async |session| {
         let request = LeaseRevokeRequest { id };
         match LeaseClient::new(session.channel.clone()).lease_revoke(session.request(request)).await {
             Err(status) if status.message() != error::LEASE_NOT_FOUND.message => Err(status),
@@ -90,11 +90,11 @@ pub async fn revoke(client: &Client, id: i64) -> Result<()> {
 }
 
 /// The full TTL of a lease in seconds. `None` if it has ended.
-pub async fn ttl(client: &Client, id: i64) -> Result<Option<i64>> {
+pub async fn ttl(client: &CommandClient, id: i64) -> Result<Option<i64>> {
     Ok(look_up_lease(client, id, false).await?.map(|lease| lease.ttl))
 }
 
 /// A lease with its full TTL and its keys. `None` if it has ended.
-async fn one(client: &Client, id: i64) -> Result<Option<RestoredLease>> {
+async fn one(client: &CommandClient, id: i64) -> Result<Option<RestoredLease>> {
     look_up_lease(client, id, true).await
 }

@@ -1,7 +1,7 @@
 //! Reads of one side at one revision. They leave out [`VOID`], which belongs to the migration.
 
 use anyhow::{Context as _, Result};
-use braid_command::client::{Client, Session};
+use braid_command::client::{CommandClient, EndpointSession};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op, response_op};
@@ -32,7 +32,7 @@ pub struct Compacted(i64);
 
 #[derive(Clone, Copy)]
 pub struct View<'a> {
-    pub client: &'a Client,
+    pub client: &'a CommandClient,
     /// The side's name in errors.
     pub side: &'static str,
     pub revision: i64,
@@ -121,8 +121,8 @@ impl View<'_> {
             .await
     }
 
-    async fn ask<T>(self, mut call: impl AsyncFnMut(Session) -> Result<T, Status>) -> Result<T> {
-        let asked = self.client.ask(async |session| match call(session).await {
+    async fn ask<T>(self, mut call: impl AsyncFnMut(EndpointSession) -> Result<T, Status>) -> Result<T> {
+        let asked = self.client.call_with_retry(async |session| match call(session).await {
             Err(status) if status.message() == error::COMPACTED.message => Ok(Err(Compacted(self.revision))),
             response => response.map(Ok),
         });
@@ -131,7 +131,7 @@ impl View<'_> {
 }
 
 /// `can_shrink`: the caller asks for fewer keys if the response is too large.
-fn kv(session: &Session, can_shrink: bool) -> KvClient<Channel> {
+fn kv(session: &EndpointSession, can_shrink: bool) -> KvClient<Channel> {
     KvClient::new(session.channel.clone()).max_decoding_message_size(if can_shrink {
         PAGE_BYTES_MAX
     } else {

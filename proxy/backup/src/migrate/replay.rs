@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::future::ready;
 
 use anyhow::{Context as _, Result, ensure};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -47,7 +47,7 @@ pub struct Diverged {
     revision: i64,
 }
 
-pub async fn replay(old: &Client, txn: &RestoredTxn) -> Result<()> {
+pub async fn replay(old: &CommandClient, txn: &RestoredTxn) -> Result<()> {
     let twice = RepeatedKeys::of(&txn.changes);
     let is_shown_by_void = !twice.is_empty();
     let mut ops = ops(old, &txn.changes, twice).await?;
@@ -78,7 +78,7 @@ fn is_unchanged(first: &RestoredChange) -> Compare {
 /// Uses up the revisions after `at` up to `revision` without changing any client's key. There are thousands after a failover.
 ///
 /// The last put of the key makes the condition false for all others. So they can be sent in parallel, and repeated, without going too far.
-pub async fn void(old: &Client, at: i64, revision: i64) -> Result<()> {
+pub async fn void(old: &CommandClient, at: i64, revision: i64) -> Result<()> {
     // Not how often by now, because a late put of an earlier attempt may have followed.
     let before = voids(old, at).await?;
     let puts = stream::iter(at..revision).map(|_| put_void(old, revision)).buffer_unordered(VOIDS_AT_ONCE);
@@ -88,27 +88,28 @@ pub async fn void(old: &Client, at: i64, revision: i64) -> Result<()> {
 }
 
 /// Deletes [`VOID`], so that neither clients nor another move find it.
-pub async fn delete_void(old: &Client) -> Result<()> {
+pub async fn delete_void(old: &CommandClient) -> Result<()> {
     let request = DeleteRangeRequest { key: VOID.into(), ..DeleteRangeRequest::default() };
-    let deleted = old.ask(async |session| {
+    let deleted = old.call_with_retry(async |session| {
         KvClient::new(session.channel.clone()).delete_range(session.request(request.clone())).await.map(drop)
     });
     deleted.await.context(OLD)
 }
 
 /// Compacts the old side, unless it is compacted there already.
-pub async fn compact(old: &Client, revision: i64) -> Result<()> {
+pub async fn compact(old: &CommandClient, revision: i64) -> Result<()> {
     let request = CompactionRequest { revision, physical: false };
-    let compacted =
-        old.ask(async |session| match KvClient::new(session.channel.clone()).compact(session.request(request)).await {
+    let compacted = old.call_with_retry(async |session| {
+        match KvClient::new(session.channel.clone()).compact(session.request(request)).await {
             Err(status) if status.message() != error::COMPACTED.message => Err(status),
             _ => Ok(()),
-        });
+        }
+    });
     compacted.await.context(OLD)
 }
 
 /// Returns the revision after it.
-async fn put_void(old: &Client, last: i64) -> Result<i64> {
+async fn put_void(old: &CommandClient, last: i64) -> Result<i64> {
     commit(old, void_is_before(last), vec![put_of_void()]).await
 }
 
@@ -128,16 +129,16 @@ fn void_is_before(revision: i64) -> Compare {
 }
 
 /// How often [`VOID`] had been put at `revision`.
-async fn voids(old: &Client, revision: i64) -> Result<i64> {
+async fn voids(old: &CommandClient, revision: i64) -> Result<i64> {
     let found = range(old, RangeRequest { key: VOID.into(), revision, ..RangeRequest::default() }).await?;
     Ok(found.kvs.first().map_or(0, |kv| kv.version))
 }
 
 /// Runs `ops` in one transaction if `before` holds. Returns the revision after it.
-async fn commit(old: &Client, before: Compare, ops: Vec<Request>) -> Result<i64> {
+async fn commit(old: &CommandClient, before: Compare, ops: Vec<Request>) -> Result<i64> {
     let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
     let request = TxnRequest { compare: vec![before], success, failure: Vec::new() };
-    let answer = old.ask(async |session| {
+    let answer = old.call_with_retry(async |session| {
         Ok(KvClient::new(session.channel.clone()).txn(session.request(request.clone())).await?.into_inner())
     });
     Ok(answer.await.context(OLD)?.header.unwrap_or_default().revision)
@@ -196,7 +197,7 @@ impl RepeatedKeys {
     }
 }
 
-async fn ops(old: &Client, changes: &[RestoredChange], twice: RepeatedKeys) -> Result<Vec<Request>> {
+async fn ops(old: &CommandClient, changes: &[RestoredChange], twice: RepeatedKeys) -> Result<Vec<Request>> {
     let kvs = changes.iter().map(|change| (change.deleted, change.kv.clone().unwrap_or_default()));
     let deleted = kvs.clone().filter(|(deleted, kv)| *deleted && !twice.deletes(&kv.key));
     let deleted: Vec<Bytes> = deleted.map(|(_, kv)| kv.key).collect();
@@ -235,7 +236,7 @@ fn nested(mut ops: Vec<Request>) -> Vec<Request> {
 }
 
 /// Deletes exactly these keys, using ranges, which are smaller than a list of all keys. etcd refuses a range with a key that is `put`.
-async fn ranges(old: &Client, mut keys: Vec<Bytes>, put: &BTreeSet<Bytes>) -> Result<Vec<Request>> {
+async fn ranges(old: &CommandClient, mut keys: Vec<Bytes>, put: &BTreeSet<Bytes>) -> Result<Vec<Request>> {
     keys.sort_unstable();
     let (mut ops, mut left) = (Vec::new(), VecDeque::from([&keys[..]]));
     while let Some(keys) = left.pop_front() {
@@ -256,12 +257,12 @@ fn delete(key: Bytes, range_end: Bytes) -> Request {
     Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() })
 }
 
-async fn count(old: &Client, key: Bytes, range_end: Bytes) -> Result<i64> {
+async fn count(old: &CommandClient, key: Bytes, range_end: Bytes) -> Result<i64> {
     Ok(range(old, RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }).await?.count)
 }
 
-async fn range(old: &Client, request: RangeRequest) -> Result<RangeResponse> {
-    let asked = old.ask(async |session| {
+async fn range(old: &CommandClient, request: RangeRequest) -> Result<RangeResponse> {
+    let asked = old.call_with_retry(async |session| {
         Ok(KvClient::new(session.channel.clone()).range(session.request(request.clone())).await?.into_inner())
     });
     asked.await.context(OLD)

@@ -4,7 +4,7 @@
 //! changes at any of them, the old side is also compacted beyond them: watches then end with "compacted", and clients read again.
 
 use anyhow::{Context as _, Result, ensure};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 
 use super::notes::ClosedRevisions;
 use super::replay::{Diverged, compact, void};
@@ -15,7 +15,7 @@ use crate::backup::say;
 const SKIPPED_MAX: i64 = 1_000_000;
 
 /// Brings the old side, which accepts the move's writes, beyond what clients have seen. Idempotent.
-pub async fn pass(old: &Client, seen: ClosedRevisions) -> Result<()> {
+pub async fn pass(old: &CommandClient, seen: ClosedRevisions) -> Result<()> {
     // A watch continues at the next revision, and ends only if that is below the compacted one.
     let beyond = seen.new + 2;
     let at = sides::now(old).await.context(OLD)?.revision;

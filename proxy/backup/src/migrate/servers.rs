@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, Member, MemberListRequest, StatusRequest};
@@ -55,7 +55,7 @@ pub async fn must_refuse(sides: &Sides, state: &MoveState) -> Result<()> {
 }
 
 /// Notes where the servers of the new side are, for when that side is gone.
-pub async fn note(new: &Client, notes: &mut Notes) -> Result<()> {
+pub async fn note(new: &CommandClient, notes: &mut Notes) -> Result<()> {
     let members = members(new).await.context(NEW)?;
     let servers: BTreeSet<String> = members.into_iter().flat_map(|member| member.client_ur_ls).collect();
     if notes.state()?.servers != servers {
@@ -89,7 +89,7 @@ pub async fn old_must_be_gone(sides: &Sides, state: &MoveState) -> Result<()> {
     Ok(())
 }
 
-async fn any_running(ways: &[Client], cluster: u64) -> Option<String> {
+async fn any_running(ways: &[CommandClient], cluster: u64) -> Option<String> {
     join_all(ways.iter().map(|way| running(way, cluster))).await.into_iter().flatten().next()
 }
 
@@ -118,8 +118,8 @@ async fn silent(sides: &Sides, state: &MoveState, enough: impl Fn(&ServerReply) 
 }
 
 /// The members that serve clients.
-async fn members(new: &Client) -> Result<Vec<Member>> {
-    let asked = new.ask(async |session| {
+async fn members(new: &CommandClient) -> Result<Vec<Member>> {
+    let asked = new.call_with_retry(async |session| {
         let request = MemberListRequest { linearizable: true };
         Ok(ClusterClient::new(session.channel.clone())
             .member_list(session.request(request))
@@ -134,7 +134,7 @@ async fn members(new: &Client) -> Result<Vec<Member>> {
 
 /// The address behind `way` if a server of `cluster` may be running there. One that is paused or wants a certificate accepts connections,
 /// but answers nothing. So only an answer from another cluster proves that it is not there.
-async fn running(way: &Client, cluster: u64) -> Option<String> {
+async fn running(way: &CommandClient, cluster: u64) -> Option<String> {
     // This sends nothing, because there is no login.
     let (url, session) = (way.url(), way.session().await.ok()?);
     if !accepts(url).await {
@@ -159,7 +159,7 @@ async fn accepts(url: &Url) -> bool {
 }
 
 /// `None` if nobody answers in time. An address may also lead to another cluster, for example if it is a loopback address.
-async fn ask(way: &Client) -> Option<ServerReply> {
+async fn ask(way: &CommandClient) -> Option<ServerReply> {
     let asked = async {
         let session = way.session().await.ok()?;
         // Without an action, it lists all alarms.

@@ -1,7 +1,7 @@
 //! The two clusters.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use braid_command::client::{Client, Session};
+use braid_command::client::{CommandClient, EndpointSession};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, ResponseHeader};
 use braid_proto::pb::RestorePart;
@@ -29,9 +29,9 @@ pub const NEW: &str = "the new side (--to)";
 /// Both clusters.
 pub struct Sides {
     /// The etcd that clients have used.
-    pub old: Client,
+    pub old: CommandClient,
     /// The braid that they will use.
-    pub new: Client,
+    pub new: CommandClient,
     /// How far the following side lags behind.
     pub behind: Behind,
     /// Changes of the old side that the new one cannot receive yet.
@@ -75,18 +75,18 @@ impl Sides {
     }
 
     /// Another connection to the old side, for work in parallel.
-    pub fn old_anew(&self) -> Result<Client> {
+    pub fn old_anew(&self) -> Result<CommandClient> {
         self.args.old_side().client().context("--from")
     }
 
     /// A separate connection to each address of the new side: those in --to, and `more`. Without `logs_in` they have no user.
-    pub fn new_each(&self, more: &[&str], logs_in: bool) -> Result<Vec<Client>> {
+    pub fn new_each(&self, more: &[&str], logs_in: bool) -> Result<Vec<CommandClient>> {
         let mut side = self.args.new_side();
         if !logs_in {
             (side.user, side.password) = (None, None);
         }
         let open = |target| ConnectionArgs { endpoints: vec![target], ..side.clone() }.client().context("--to");
-        let mut ways: Vec<Client> = side.endpoints.iter().cloned().map(open).collect::<Result<_>>()?;
+        let mut ways: Vec<CommandClient> = side.endpoints.iter().cloned().map(open).collect::<Result<_>>()?;
         let others = more.iter().filter_map(|url| url.parse::<EndpointArg>().ok());
         let others = others.filter(|target| !side.endpoints.contains(target));
         // An address that is not usable from here is like one that does not answer.
@@ -95,7 +95,7 @@ impl Sides {
     }
 
     /// A separate connection to each address of the old side, without a user.
-    pub fn old_each(&self) -> Result<Vec<Client>> {
+    pub fn old_each(&self) -> Result<Vec<CommandClient>> {
         let side = ConnectionArgs { user: None, password: None, ..self.args.old_side() };
         let open = |target: &EndpointArg| {
             ConnectionArgs { endpoints: vec![target.clone()], ..side.clone() }.client().context("--from")
@@ -140,7 +140,7 @@ impl Sides {
 
     /// Fails if the old side is a braid, because its alarms do not block all writes at a single moment.
     pub async fn must_come_from_etcd(&self) -> Result<()> {
-        let is_braid = self.old.ask(async |session| {
+        let is_braid = self.old.call_with_retry(async |session| {
             let nothing = futures::stream::empty::<RestorePart>();
             let asked = RestorationClient::new(session.channel.clone()).restore(session.request(nothing)).await;
             match asked {
@@ -172,12 +172,12 @@ fn must_be_cluster(state: Now, side: &str, cluster: u64) -> Result<()> {
 }
 
 /// The state of a cluster, including everything acknowledged so far.
-pub async fn now(client: &Client) -> Result<Now> {
-    client.ask(async |session| now_by(&session).await).await
+pub async fn now(client: &CommandClient) -> Result<Now> {
+    client.call_with_retry(async |session| now_by(&session).await).await
 }
 
 /// The same, from one endpoint.
-pub async fn now_by(session: &Session) -> Result<Now, Status> {
+pub async fn now_by(session: &EndpointSession) -> Result<Now, Status> {
     let request = RangeRequest { key: UNUSED_KEY.into(), count_only: true, ..RangeRequest::default() };
     let answer = KvClient::new(session.channel.clone()).range(session.request(request)).await?.into_inner();
     let ResponseHeader { cluster_id, revision, .. } = answer.header.unwrap_or_default();

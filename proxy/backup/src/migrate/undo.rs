@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use braid_command::client::{Client, Unanswered};
+use braid_command::client::{CommandClient, NoResponseError};
 use tokio::time::{sleep, timeout};
 
 use super::events::{ChangeBatch, Events};
@@ -190,8 +190,8 @@ async fn must_be_unchanged(sides: &Sides, opened: i64, users: Option<u64>) -> Re
 }
 
 /// Whether there are changes after `since`. The revision also grows when another server takes over.
-async fn has_changes(new: &Client, since: i64, newest: i64) -> Result<bool> {
-    let found = new.ask(async |session| {
+async fn has_changes(new: &CommandClient, since: i64, newest: i64) -> Result<bool> {
+    let found = new.call_with_retry(async |session| {
         let found = async {
             let mut events = Events::of_new(&session, since).await?;
             loop {
@@ -230,7 +230,7 @@ pub async fn reopen(sides: &Sides, notes: &mut Notes) -> Result<()> {
     if let Some(seen) = state.seen {
         match alive::during(sides, seen::pass(&sides.old, seen)).await {
             // Clients have no other side to use, so it is opened even if it is full, for example.
-            Err(why) if !why.is::<Unanswered>() => say(format_args!("{why:#}: {RESTART}")),
+            Err(why) if !why.is::<NoResponseError>() => say(format_args!("{why:#}: {RESTART}")),
             passed => passed?,
         }
     }

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::{
     AuthRoleListRequest, AuthStatusRequest, AuthStatusResponse, AuthUserListRequest,
@@ -34,7 +34,7 @@ impl Users {
     /// Reads them from the old side. Takes a snapshot if there are any.
     pub async fn take(sides: &Sides, notes: &mut Notes) -> Result<Self> {
         let revision = revision(&sides.old).await.context(OLD)?;
-        let any = sides.old.ask(async |session| {
+        let any = sides.old.call_with_retry(async |session| {
             let mut client = AuthClient::new(session.channel.clone());
             let users = client.user_list(session.request(AuthUserListRequest {})).await?.into_inner().users;
             let roles = client.role_list(session.request(AuthRoleListRequest {})).await?.into_inner().roles;
@@ -51,12 +51,12 @@ impl Users {
     }
 
     /// Whether the old side still has the same users and roles.
-    pub async fn are_those_of(&self, client: &Client) -> Result<bool> {
+    pub async fn are_those_of(&self, client: &CommandClient) -> Result<bool> {
         Ok(revision(client).await? == self.revision)
     }
 
     /// If authentication is on, waits until the server behind `client` enforces it.
-    pub async fn are_heard(&self, client: &Client) -> Result<()> {
+    pub async fn are_heard(&self, client: &CommandClient) -> Result<()> {
         use braid_proto::pb::user_change::Change;
         if self.changes.iter().any(|change| matches!(change.change, Some(Change::Enable(_)))) {
             while !status(client).await?.is_some_and(|status| status.enabled) {
@@ -68,12 +68,12 @@ impl Users {
 }
 
 /// The number of changes of users and roles in a cluster. `None` if it does not report it.
-pub async fn revision(client: &Client) -> Result<Option<u64>> {
+pub async fn revision(client: &CommandClient) -> Result<Option<u64>> {
     Ok(status(client).await?.map(|status| status.auth_revision))
 }
 
-async fn status(client: &Client) -> Result<Option<AuthStatusResponse>> {
-    let asked = client.ask(async |session| {
+async fn status(client: &CommandClient) -> Result<Option<AuthStatusResponse>> {
+    let asked = client.call_with_retry(async |session| {
         match AuthClient::new(session.channel.clone()).auth_status(session.request(AuthStatusRequest {})).await {
             Ok(answer) => Ok(Some(answer.into_inner())),
             Err(status) if status.code() == Code::Unimplemented => Ok(None),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_command::security::Dial;
+use braid_command::security::EndpointDialler;
 use braid_proto::url::{EndpointArg, Url};
 use tonic::transport::Endpoint;
 
@@ -23,7 +23,7 @@ pub async fn run(program: &dyn Program, mut args: RestoreArgs, source: Arc<Sourc
     args.connection.endpoints = vec![EndpointArg::Url(url.clone())];
     let filled = async {
         // It listens before it is ready, and answers once it is.
-        let (urls, dial) = Dial::of(&args.connection.endpoints, &args.connection.security)?;
+        let (urls, dial) = EndpointDialler::of(&args.connection.endpoints, &args.connection.security)?;
         while dial.to(&urls[0]).connect(Endpoint::from_shared(urls[0].to_string())?).await.is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

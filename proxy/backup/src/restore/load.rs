@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use braid_archive::order::key_of;
-use braid_command::client::{Client, Session, reason};
+use braid_command::client::{CommandClient, EndpointSession, reason};
 use braid_command::progress;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{
@@ -41,7 +41,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The cluster that is filled.
 pub struct RestoreTarget {
-    pub client: Client,
+    pub client: CommandClient,
     /// See [`Source::identity`].
     pub source: String,
     /// False if the restore ends with a compaction of all history.
@@ -51,8 +51,9 @@ pub struct RestoreTarget {
 impl RestoreTarget {
     pub async fn begin(&self, dry_run: bool) -> Result<BeginRestoreResponse> {
         let request = BeginRestoreRequest { source: self.source.clone(), dry_run };
-        let begun =
-            self.client.ask(async |session| service(&session).begin_restore(session.request(request.clone())).await);
+        let begun = self
+            .client
+            .call_with_retry(async |session| service(&session).begin_restore(session.request(request.clone())).await);
         Ok(begun.await?.into_inner())
     }
 
@@ -137,16 +138,16 @@ impl RestoreTarget {
         let UsersAndSettings { users, settings } = scan.users;
         let part = Some(RestorePart { users, settings, end: Some(end), ..RestorePart::default() });
         requests.push(FinishRestoreRequest { source: self.source.clone(), part, spans: Vec::new() });
-        let finish = async |session: Session| {
+        let finish = async |session: EndpointSession| {
             service(&session).finish_restore(session.request(stream::iter(requests.clone()))).await
         };
         Ok(self.retry(&mut 1, finish).await?.into_inner())
     }
 
     /// Repeats `call`, and leaves `turn` at the endpoint that has completed it.
-    async fn retry<T>(&self, turn: &mut usize, call: impl AsyncFn(Session) -> Result<T, Status>) -> Result<T> {
+    async fn retry<T>(&self, turn: &mut usize, call: impl AsyncFn(EndpointSession) -> Result<T, Status>) -> Result<T> {
         let mut failing_since: Option<Instant> = None;
-        let asked = self.client.ask_in_turn(*turn, async |session| {
+        let asked = self.client.call_round_robin(*turn, async |session| {
             let status = match call(session).await {
                 Err(status) if self.client.must_end(&status).is_none() => status,
                 ended => return ended,
@@ -162,7 +163,7 @@ impl RestoreTarget {
     }
 }
 
-fn service(session: &Session) -> RestorationClient<Channel> {
+fn service(session: &EndpointSession) -> RestorationClient<Channel> {
     RestorationClient::new(session.channel.clone())
 }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use braid_archive::order::key_of;
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_command::confirm::confirm_or_warn;
 use braid_command::key_text::escape;
 use braid_proto::pb::ReportRestoreRequest;
@@ -124,8 +124,8 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
 }
 
 /// Has the cluster log the restore, whose writes it cannot tell from others. Servers before 0.5.0 have no audit log.
-async fn report(client: &Client, request: &ReportRestoreRequest) {
-    let reported = client.ask(async |session| {
+async fn report(client: &CommandClient, request: &ReportRestoreRequest) {
+    let reported = client.call_with_retry(async |session| {
         match RestorationClient::new(session.channel.clone()).report_restore(session.request(request.clone())).await {
             Err(status) if status.code() != Code::Unimplemented => Err(status),
             _ => Ok(()),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_command::stop::Stop;
+use braid_command::stop::StopSignal;
 use tokio::time::{sleep, timeout};
 
 use super::dice::SharedDice;
@@ -31,7 +31,7 @@ impl Follower {
     }
 
     async fn run_during(&self, meanwhile: impl Future<Output = ()>) -> Result<()> {
-        let ((wish, stop), work) = (Stop::by_hand(), self.world.work(Place::within(Arc::new(self.steps.clone()))));
+        let ((wish, stop), work) = (StopSignal::manual(), self.world.work(Place::within(Arc::new(self.steps.clone()))));
         let stopping = async {
             timeout(2 * STALL_TIMEOUT, meanwhile).await.expect("the awaited conditions occur");
             wish.send_replace(true);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::Name;
-use braid_command::stop::Stop;
+use braid_command::stop::StopSignal;
 use braid_judges::seeds;
 use braid_proto::pb::{RestorePart, UsersAndSettings};
 use tokio::time::{sleep, timeout};
@@ -134,7 +134,7 @@ impl Trial {
 
     /// Follows until it is stopped or killed. Returns the state that it has promised.
     async fn follow(&self, life: Duration) -> Result<Option<State>> {
-        let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+        let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
         let work = self.world.work(self.world.place(&self.dice));
         let stopping = async {
             for _ in 0..life.as_secs() {

@@ -65,7 +65,7 @@ impl Lease for Etcd {
 }
 
 impl Etcd {
-    fn serve(self) -> Client {
+    fn serve(self) -> CommandClient {
         crate::tests::serve(Routes::new(LeaseServer::new(self)))
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_command::key_text::escape;
 use braid_command::progress;
 use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
@@ -29,7 +29,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct ImportedLeases<'c> {
-    client: &'c Client,
+    client: &'c CommandClient,
     /// The longest TTL first, so that short ones start last.
     leases: Vec<ImportedLease>,
 }
@@ -43,7 +43,7 @@ struct ImportedLease {
 
 impl<'c> ImportedLeases<'c> {
     /// `used` says of each lease whether it has keys in the cluster. If so it is never granted, which would hide that those have expired.
-    pub fn new(client: &'c Client, used: &BTreeMap<i64, bool>, ttls: &BTreeMap<i64, i64>) -> Self {
+    pub fn new(client: &'c CommandClient, used: &BTreeMap<i64, bool>, ttls: &BTreeMap<i64, i64>) -> Self {
         let unknown = used.keys().filter(|id| !ttls.contains_key(*id)).count();
         if unknown > 0 {
             let leases = counted(unknown, "lease", "leases");
@@ -121,7 +121,7 @@ impl<'c> ImportedLeases<'c> {
         for leases in leases.chunks(RENEWALS_PER_STREAM) {
             let begun = Instant::now();
             let requests: Vec<_> = leases.iter().map(|lease| LeaseKeepAliveRequest { id: lease.id }).collect();
-            let expired = self.client.ask(async |session| {
+            let expired = self.client.call_with_retry(async |session| {
                 let request = session.request(stream::iter(requests.clone()).chain(stream::pending()));
                 let mut lessor = LeaseClient::new(session.channel.clone());
                 let mut responses = lessor.lease_keep_alive(request).await?.into_inner();

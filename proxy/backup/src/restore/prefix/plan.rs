@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use anyhow::{Result, ensure};
 use braid_archive::order::Order;
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_command::key_text::escape;
 use braid_command::progress;
 use braid_common::budget;
@@ -98,7 +98,12 @@ pub struct Plan {
 
 impl Plan {
     /// `versions` are in [`Order::Key`], and there are `count` of them.
-    pub async fn compare(client: &Client, options: &PlanOptions, versions: Versions, count: u64) -> Result<Self> {
+    pub async fn compare(
+        client: &CommandClient,
+        options: &PlanOptions,
+        versions: Versions,
+        count: u64,
+    ) -> Result<Self> {
         let mut plan = Self {
             deletes: Sorter::new(Order::Key, RUN_BYTES),
             puts: Sorter::new(Order::Key, SNAPSHOT_RUN_BYTES),
@@ -211,13 +216,13 @@ pub fn bound(key: &Bytes) -> Bytes {
 
 /// The cluster's keys in order, read page by page.
 struct ClusterKeys<'c> {
-    client: &'c Client,
+    client: &'c CommandClient,
     page: VecDeque<KeyValue>,
     next: Option<RangeRequest>,
 }
 
 impl<'c> ClusterKeys<'c> {
-    fn new(client: &'c Client, options: &PlanOptions) -> Self {
+    fn new(client: &'c CommandClient, options: &PlanOptions) -> Self {
         let (key, range_end) = (options.first_key(), bound(&options.end));
         let next = Some(RangeRequest { key, range_end, limit: PAGE_KEYS_FIRST, ..RangeRequest::default() });
         Self { client, page: VecDeque::new(), next }
@@ -234,7 +239,7 @@ impl<'c> ClusterKeys<'c> {
     }
 
     async fn read(&mut self, mut request: RangeRequest) -> Result<()> {
-        let response = self.client.ask(async |session| {
+        let response = self.client.call_with_retry(async |session| {
             let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
             match kv.range(session.request(request.clone())).await {
                 Err(status) if budget::is_refusal(&status) => {

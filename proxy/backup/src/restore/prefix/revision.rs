@@ -1,7 +1,7 @@
 //! Raises the revision of a cluster in use, so that clients from another cluster never see it fall.
 
 use anyhow::{Context as _, Result, ensure};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
@@ -14,16 +14,17 @@ use crate::calls::one_step;
 const FAILED: &str = "cannot raise the cluster's revision (--bump-revision)";
 
 /// The cluster's newest revision. The user must be allowed to read `key`.
-pub async fn current(client: &Client, key: Bytes) -> Result<i64> {
+pub async fn current(client: &CommandClient, key: Bytes) -> Result<i64> {
     let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
-    let response = client
-        .ask(async |session| KvClient::new(session.channel.clone()).range(session.request(request.clone())).await);
+    let response = client.call_with_retry(async |session| {
+        KvClient::new(session.channel.clone()).range(session.request(request.clone())).await
+    });
     Ok(response.await?.into_inner().header.unwrap_or_default().revision)
 }
 
 /// Fails unless the user is root, and no restore or migration is unfinished: a higher revision would expose its keys.
-pub async fn must_be_open(client: &Client) -> Result<()> {
-    let alarms = client.ask(async |session| {
+pub async fn must_be_open(client: &CommandClient) -> Result<()> {
+    let alarms = client.call_with_retry(async |session| {
         // Servers reject backups on the same conditions.
         history::cluster_at(&session).await?;
         MaintenanceClient::new(session.channel.clone()).alarm(session.request(AlarmRequest::default())).await
@@ -37,8 +38,8 @@ pub async fn must_be_open(client: &Client) -> Result<()> {
 }
 
 /// Skips all revisions up to `revision`, and compacts nothing. Returns the newest revision.
-pub async fn raise(client: &Client, revision: i64) -> Result<i64> {
+pub async fn raise(client: &CommandClient, revision: i64) -> Result<i64> {
     must_be_open(client).await?;
     let part = RestorePart { end: Some(RestoreEnd { revision, compacted: 0 }), ..RestorePart::default() };
-    client.ask(async |session| one_step(&session, part.clone()).await).await.context(FAILED)
+    client.call_with_retry(async |session| one_step(&session, part.clone()).await).await.context(FAILED)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use braid_archive::order::{Order, Version};
-use braid_command::client::Client;
+use braid_command::client::CommandClient;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
 use braid_proto::etcd::etcdserverpb::request_op::Request;
@@ -77,7 +77,7 @@ impl FakeKv for Cluster {
     }
 }
 
-fn start() -> (Cluster, Client) {
+fn start() -> (Cluster, CommandClient) {
     let cluster = Cluster::default();
     (cluster.clone(), serve_kv(cluster))
 }
@@ -92,12 +92,12 @@ fn numbered(count: usize) -> Vec<Version> {
     (0..count).map(|number| put(1, &format!("k{number:04}"), "v", 0)).collect()
 }
 
-async fn compare(client: &Client, options: &PlanOptions, saved: &[Version]) -> Result<Plan> {
+async fn compare(client: &CommandClient, options: &PlanOptions, saved: &[Version]) -> Result<Plan> {
     let versions = Sorter::new(Order::Key, RUN_BYTES).sort(saved.iter().cloned().map(Ok))?;
     Plan::compare(client, options, versions, saved.len() as u64).await
 }
 
-async fn apply(client: &Client, plan: Plan) -> Result<(u64, u64)> {
+async fn apply(client: &CommandClient, plan: Plan) -> Result<(u64, u64)> {
     let writer = KeyWriter::new(client, true, plan.missing + plan.different + plan.extra);
     writer.write(plan.deletes.finish()?).await?;
     writer.write(plan.puts.finish()?).await?;
@@ -105,7 +105,7 @@ async fn apply(client: &Client, plan: Plan) -> Result<(u64, u64)> {
     Ok(writer.finish())
 }
 
-async fn import(client: &Client, options: &PlanOptions, saved: &[Version]) -> Result<(u64, u64)> {
+async fn import(client: &CommandClient, options: &PlanOptions, saved: &[Version]) -> Result<(u64, u64)> {
     apply(client, compare(client, options, saved).await?).await
 }
 

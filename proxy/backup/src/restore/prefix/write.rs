@@ -7,7 +7,7 @@ use std::cell::Cell;
 
 use anyhow::{Context as _, Result};
 use braid_archive::order::{Version, key_of};
-use braid_command::client::{Client, Session};
+use braid_command::client::{CommandClient, EndpointSession};
 use braid_command::key_text::escape;
 use braid_command::progress;
 use braid_common::budget;
@@ -44,7 +44,7 @@ pub fn may_be_queued(kv: &KeyValue) -> bool {
 }
 
 pub struct KeyWriter<'c> {
-    client: &'c Client,
+    client: &'c CommandClient,
     /// Falls when a server rejects a batch for its size.
     batch_keys: Cell<usize>,
     at_once: usize,
@@ -54,7 +54,7 @@ pub struct KeyWriter<'c> {
 }
 
 impl<'c> KeyWriter<'c> {
-    pub fn new(client: &'c Client, is_batched: bool, total: u64) -> Self {
+    pub fn new(client: &'c CommandClient, is_batched: bool, total: u64) -> Self {
         let (batch_keys, at_once) = if is_batched { (BATCH_KEYS_MAX, BATCHES_AT_ONCE) } else { (1, KEYS_AT_ONCE) };
         let bar = progress::items("writing keys", Some(total));
         Self { client, batch_keys: Cell::new(batch_keys), at_once, conflicts: Cell::new(0), bar }
@@ -107,7 +107,7 @@ impl<'c> KeyWriter<'c> {
     async fn try_together(&self, batch: &[RestoredChange]) -> Result<bool> {
         let txn = guarded(batch);
         let too_large = [error::TOO_MANY_OPS.message, error::REQUEST_TOO_LARGE.message];
-        let succeeded = self.client.ask(async |session| match send(&session, &txn).await {
+        let succeeded = self.client.call_with_retry(async |session| match send(&session, &txn).await {
             Err(status) if too_large.contains(&status.message()) || budget::is_refusal(&status) => {
                 self.batch_keys.set(self.batch_keys.get().min(batch.len() / 2));
                 Ok(false)
@@ -122,7 +122,7 @@ impl<'c> KeyWriter<'c> {
         let get = Request::RequestRange(RangeRequest { key: key_of(change).clone(), ..RangeRequest::default() });
         let failure = vec![RequestOp { request: Some(get) }];
         let txn = TxnRequest { failure, ..guarded(std::slice::from_ref(change)) };
-        let response = self.client.ask(async |session| send(&session, &txn).await).await?;
+        let response = self.client.call_with_retry(async |session| send(&session, &txn).await).await?;
         // The response to an earlier attempt may have been lost.
         Ok(response.succeeded || is_applied(&response, change))
     }
@@ -154,7 +154,7 @@ fn guarded(changes: &[RestoredChange]) -> TxnRequest {
     txn
 }
 
-async fn send(session: &Session, txn: &TxnRequest) -> Result<TxnResponse, Status> {
+async fn send(session: &EndpointSession, txn: &TxnRequest) -> Result<TxnResponse, Status> {
     let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
     match kv.txn(session.request(txn.clone())).await {
         // Other requests hold the server's memory, so this one is retried after a pause.

@@ -21,7 +21,7 @@ async fn hour(trial: &Trial, is_enabled: bool, ttl: i64) -> i64 {
 
 /// Follows with `every` seconds, and stops as soon as `meanwhile` has ended.
 async fn follow_during(trial: &Trial, place: Place, every: u64, meanwhile: impl Future<Output = ()>) -> Result<()> {
-    let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+    let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
     let work = trial.world.work(place);
     let stopping = async {
         meanwhile.await;

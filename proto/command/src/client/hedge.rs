@@ -1,4 +1,4 @@
-//! Asks several endpoints in turn, without waiting for one that stays silent.
+//! Asks several endpoints in turn, without waiting for one that stays unresponsive.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -35,7 +35,7 @@ pub async fn first<T, E, F: Future<Output = Result<T, E>>>(
             () = sleep_until(next_at), if order.peek().is_some() => continue,
         };
         match answered {
-            (one, Ok(answer)) => return Ok((one, answer)),
+            (one, Ok(response)) => return Ok((one, response)),
             (one, Err(error)) => {
                 failed.push((one, error));
                 next_at = Instant::now();
@@ -67,7 +67,7 @@ mod tests {
 
     const SOON: Duration = Duration::from_millis(20);
 
-    /// What each of them does: `+` answers, `x` refuses, `.` stays silent, `s` answers once the next one is asked.
+    /// What each of them does: `+` answers, `x` rejects, `.` stays silent, `s` answers once the next one is asked.
     async fn asked(others: &str) -> (Result<usize, Vec<usize>>, Vec<usize>) {
         let (others, order, next) = (others.as_bytes(), RefCell::new(Vec::new()), &Notify::new());
         let ask = |one: usize| {
