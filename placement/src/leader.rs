@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use braid_common::generation::{Generation, Generations};
+use braid_common::generation::{Generation, GenerationTracker};
 use braid_host::{Host, PeerHandle};
 use braid_planner::RegionMap;
 use braid_proto::id::{ClusterId, StoreId, Term};
@@ -146,7 +146,7 @@ pub struct Shared {
     /// Whether its log may lack entries that were committed, and it has not made up for them yet ([`crate::alone`]).
     pub has_lost: watch::Sender<bool>,
     /// The newest generation that its process has heard of.
-    pub generations: Generations,
+    pub generations: GenerationTracker,
     /// Why it has to end, if placement has gone on without it.
     pub left_behind: watch::Sender<Option<&'static str>>,
     /// Asks the other members.
@@ -189,7 +189,7 @@ impl Shared {
         orders: Arc<dyn StoreOrders>,
         folder: OwnFolder,
         others: Arc<dyn Others>,
-        generations: Generations,
+        generations: GenerationTracker,
     ) -> Self {
         let memory = Memory::new(Term::INVALID, &setup, Vec::new());
         Self {

@@ -286,7 +286,7 @@ async fn ask_leader(shared: &Shared, peer_id: u64) -> Option<JoinResponse> {
     for member in others(shared) {
         let Some(answer) = shared.others.join(&member, request.clone()).await else { continue };
         let Some(header) = &answer.header else { continue };
-        shared.generations.hear(Generation(header.generation));
+        shared.generations.observe(Generation(header.generation));
         if !header.refused && !shared.generations.is_past(Generation(header.generation)) {
             return Some(answer);
         }

@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::generation::{Generations, Signed};
-use braid_common::pool::{Peer, Who};
+use braid_common::generation::{GenerationLink, GenerationTracker};
+use braid_common::pool::{Callee, PoolPeer};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::region_store_client::RegionStoreClient;
@@ -110,12 +110,12 @@ pub struct GrpcOrders {
     /// Orders state the generation of this state.
     pub replica: Arc<Replica>,
     /// Learns from their refusals.
-    pub generations: Generations,
+    pub generations: GenerationTracker,
 }
 
 impl GrpcOrders {
-    fn client(&self, store: &Store, timeout: Duration) -> RegionStoreClient<Signed> {
-        let link = Peer::at(&store.peer_addr).link().to(Who::Store(self.cluster_id, StoreId(store.id)));
+    fn client(&self, store: &Store, timeout: Duration) -> RegionStoreClient<GenerationLink> {
+        let link = PoolPeer::at(&store.peer_addr).link().to(Callee::Store(self.cluster_id, StoreId(store.id)));
         let generation = self.replica.read(State::generation);
         let client = RegionStoreClient::new(self.generations.sign_as(generation, link.until(Instant::now() + timeout)));
         client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
@@ -151,7 +151,7 @@ impl StoreOrders for GrpcOrders {
     fn greet(&self, store: &Store, timeout: Duration) -> BoxFuture<Option<MemberResponse>> {
         let request = RegionRequest { timeout_ms: timeout.as_millis() as u32, ..RegionRequest::default() };
         let answer = self.ask_replica(store, self.cluster_id, request);
-        let mut member = MembersClient::new(Peer::at(&store.peer_addr).link());
+        let mut member = MembersClient::new(PoolPeer::at(&store.peer_addr).link());
         let (id, request) = (StoreId(store.id), MemberRequest { cluster_id: self.cluster_id.0 });
         Box::pin(async move { tokio::join!(answer, in_time(id, timeout, member.get_member(request))).1.ok() })
     }
@@ -159,7 +159,7 @@ impl StoreOrders for GrpcOrders {
 
 /// Opens a stream for a frame with one request. Reads it to its end, so that it need not be reset.
 async fn serve_one(
-    mut client: RegionStoreClient<Signed>,
+    mut client: RegionStoreClient<GenerationLink>,
     frame: RequestFrame,
 ) -> Result<Response<RegionResponse>, Status> {
     let mut frames = client.serve(futures::stream::iter([frame])).await?.into_inner();

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::generation::Generations;
+use braid_common::generation::GenerationTracker;
 use braid_host::config::{HostConfig, Timing};
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, Transport};
@@ -131,7 +131,7 @@ impl Placement {
         config: PlacementConfig,
         transport: Arc<dyn Transport>,
         addresses: AddressBook,
-        generations: Generations,
+        generations: GenerationTracker,
     ) -> Result<Self, PlacementError> {
         let others = Arc::new(GrpcOthers::new(config.cluster_id, addresses));
         let (cluster_id, heard) = (config.cluster_id, generations.clone());
@@ -144,7 +144,7 @@ impl Placement {
         transport: Arc<dyn Transport>,
         orders: impl FnOnce(Arc<Replica>) -> Arc<dyn StoreOrders>,
         others: Arc<dyn Others>,
-        generations: Generations,
+        generations: GenerationTracker,
         tuning: Tuning,
     ) -> Result<Self, PlacementError> {
         let plan = check(&config)?;
@@ -187,7 +187,7 @@ impl Placement {
             )));
         }
         let gate = Arc::new(Gate::new(host.inbound()));
-        shared.generations.hear(shared.generation());
+        shared.generations.observe(shared.generation());
         let keeping = begin(&config, &shared, &host, &gate).await?;
         let planning = Planning::start();
         let leader = tokio::spawn(lead_when_elected(Arc::clone(&shared), planning.clone(), config.auto_compaction));

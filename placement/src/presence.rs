@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use braid_common::backups::Backups;
+use braid_common::backup_status::BackupTracker;
 use braid_planner::StoreState;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{
@@ -108,14 +108,14 @@ pub struct Presence {
     /// The last sign of a restore, or `since`.
     restore_heard: Instant,
     /// Backups that follow the cluster, as reported by proxies.
-    pub backups: Backups,
+    pub backups: BackupTracker,
 }
 
 impl Presence {
     /// A leader that starts to receive reports.
     pub fn new(now: Instant) -> Self {
         let (stores, starts, proxies) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let (before, backups) = (EarlierLeaders::default(), Backups::default());
+        let (before, backups) = (EarlierLeaders::default(), BackupTracker::default());
         Self {
             since: now,
             ran_at: now,
@@ -351,7 +351,7 @@ impl Presence {
     }
 
     pub fn proxy_beat(&mut self, beat: &ProxyHeartbeatRequest, now: Instant) {
-        self.backups.hear(&beat.backups, now);
+        self.backups.merge_reports(&beat.backups, now);
         if beat.restoring {
             self.note_restore(now);
         }

@@ -110,7 +110,7 @@ fn respond(shared: &Shared, term: Term, process: &Process<'_>) -> ProxyHeartbeat
         full: shared
             .replica
             .read(|state| full_stores(state.present_stores().map(|record| &record.store), &memory.presence, now)),
-        backups: memory.presence.backups.say(now),
+        backups: memory.presence.backups.to_reports(now),
         restoring: memory.presence.is_restoring(now),
         readiness: Some(readiness),
         ..Default::default()

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use braid_auth::{Access, Keys};
-use braid_common::audit::{Audited, Kind, Record, Remote, has_file, has_writes};
+use braid_common::audit::{AuditKind, AuditRecord, Audited, RemoteCaller, has_file, has_writes};
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse};
@@ -27,16 +27,16 @@ const ADMIN_STREAMS: [&str; 3] = ["Snapshot", "ReadVersions", "RestoreSteps"];
 const POLLERS_MAX: usize = 256;
 
 thread_local! {
-    static CURRENT: RefCell<Option<Box<Record>>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<Box<AuditRecord>>> = const { RefCell::new(None) };
 }
 
 /// Runs a part of the call that `record` belongs to.
-pub fn enter<T>(record: &mut Option<Box<Record>>, work: impl FnOnce() -> T) -> T {
+pub fn enter<T>(record: &mut Option<Box<AuditRecord>>, work: impl FnOnce() -> T) -> T {
     if record.is_none() { work() } else { lend(&CURRENT, record, work) }
 }
 
 /// Ends `record` with `response` or, if that begins a stream, at the end of the stream.
-pub fn end(mut record: Box<Record>, response: http::Response<Body>, is_stream: bool) -> http::Response<Body> {
+pub fn end(mut record: Box<AuditRecord>, response: http::Response<Body>, is_stream: bool) -> http::Response<Body> {
     let status = Status::from_header_map(response.headers());
     if status.is_none() && ((is_stream && has_file()) || ADMIN_STREAMS.contains(&record.method())) {
         record.write_start();
@@ -47,7 +47,7 @@ pub fn end(mut record: Box<Record>, response: http::Response<Body>, is_stream: b
 }
 
 /// Changes the current record, if there is one.
-pub fn with(change: impl FnOnce(&mut Record)) {
+pub fn with(change: impl FnOnce(&mut AuditRecord)) {
     CURRENT.with_borrow_mut(|record| {
         if let Some(record) = record {
             change(record);
@@ -62,7 +62,7 @@ pub fn request(request: &impl Audited) {
 
 /// It checks the password of `user`. Unknown names are left out, because they are often mistyped passwords.
 pub fn login(user: Option<&str>) {
-    with(|record| (record.kind, record.remote.user) = (Kind::Access, user.map(Arc::from)));
+    with(|record| (record.kind, record.remote.user) = (AuditKind::Access, user.map(Arc::from)));
 }
 
 /// It lacks the permission for at least one of `ranges`.
@@ -75,10 +75,10 @@ pub fn denied(ranges: &[(Access, Keys)]) {
 }
 
 /// It is about to send the write that `describe` adds to its record.
-pub fn write(describe: impl FnOnce(&mut Record)) {
+pub fn write(describe: impl FnOnce(&mut AuditRecord)) {
     if has_writes() {
         with(|record| {
-            record.kind = Kind::Access;
+            record.kind = AuditKind::Access;
             describe(record);
         });
     }
@@ -90,13 +90,13 @@ pub fn written(header: Option<&ResponseHeader>) {
 }
 
 /// Lists the writes of `txn`: with a response those that ran, otherwise all.
-pub fn describe_txn(record: &mut Record, txn: &TxnRequest, response: Option<&TxnResponse>) {
+pub fn describe_txn(record: &mut AuditRecord, txn: &TxnRequest, response: Option<&TxnResponse>) {
     record.clear_keys();
     record.revision = response.and_then(|response| response.header.as_ref()).map(|header| header.revision);
     add_writes(record, txn, response);
 }
 
-fn add_writes(record: &mut Record, txn: &TxnRequest, response: Option<&TxnResponse>) {
+fn add_writes(record: &mut AuditRecord, txn: &TxnRequest, response: Option<&TxnResponse>) {
     for (ops, succeeded) in [(&txn.success, true), (&txn.failure, false)] {
         if response.is_some_and(|response| response.succeeded != succeeded) {
             continue;
@@ -119,15 +119,15 @@ fn add_writes(record: &mut Record, txn: &TxnRequest, response: Option<&TxnRespon
 
 /// The callers of a method that `braid backup follow` polls.
 #[derive(Default)]
-pub struct Pollers(Mutex<VecDeque<Remote>>);
+pub struct Pollers(Mutex<VecDeque<RemoteCaller>>);
 
 impl Pollers {
     /// Keeps `record` out of the process's log, unless it is the first of its connection and user.
-    pub fn log_only_first(&self, record: &mut Record) {
+    pub fn log_only_first(&self, record: &mut AuditRecord) {
         let (mut known, caller) = (self.0.lock(), &record.remote);
         // Each connection has its own allocation. Equal text is not enough, because ports are reused.
         if known.iter().any(|known| Arc::ptr_eq(&known.address, &caller.address) && known.user == caller.user) {
-            record.kind = Kind::Access;
+            record.kind = AuditKind::Access;
             return;
         }
         known.push_front(caller.clone());
@@ -137,7 +137,7 @@ impl Pollers {
 
 /// Makes further records for a call, also in other tasks and after its end. Empty without an audit file.
 #[derive(Clone, Default)]
-pub struct AuditContext(Option<Arc<Record>>);
+pub struct AuditContext(Option<Arc<AuditRecord>>);
 
 impl AuditContext {
     /// That of the current call.
@@ -150,14 +150,14 @@ impl AuditContext {
     }
 
     /// A new record with the call's method and caller.
-    pub fn record(&self) -> Option<Record> {
-        self.0.as_deref().map(Record::fork)
+    pub fn record(&self) -> Option<AuditRecord> {
+        self.0.as_deref().map(AuditRecord::fork)
     }
 
     /// Begins the record of a transaction that is about to be sent.
     pub fn begin_txn(&self, txn: &TxnRequest) -> AuditedTxn {
         AuditedTxn(self.record().filter(|_| has_writes()).map(|mut record| {
-            record.kind = Kind::Access;
+            record.kind = AuditKind::Access;
             describe_txn(&mut record, txn, None);
             Box::new((record, txn.clone()))
         }))
@@ -165,7 +165,7 @@ impl AuditContext {
 }
 
 /// A transaction that a lock or an election runs for its caller.
-pub struct AuditedTxn(Option<Box<(Record, TxnRequest)>>);
+pub struct AuditedTxn(Option<Box<(AuditRecord, TxnRequest)>>);
 
 impl AuditedTxn {
     pub fn end(mut self, result: &Result<TxnResponse, Status>) {
@@ -179,7 +179,7 @@ impl AuditedTxn {
 /// A stream of responses, whose trailers end its record.
 struct AuditedStream {
     body: Body,
-    record: Option<Box<Record>>,
+    record: Option<Box<AuditRecord>>,
 }
 
 impl hyper::body::Body for AuditedStream {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{DescribeResponse, ProxyMember};
 use braid_proto::service::BoxFuture;
@@ -163,7 +163,7 @@ impl ProxyConfig {
     }
 
     /// Derives the limits for requests and idle streams from `budget`: neither may take more than its size.
-    pub fn within(self, budget: &Budget) -> Self {
+    pub fn within(self, budget: &MemoryBudget) -> Self {
         let (max_in_flight, max_resting) = (budget.limit() / REQUEST_BYTES, budget.limit() / RESTING_BYTES);
         let max_in_flight_of_client = self.max_in_flight_of_client.max(max_in_flight / 4);
         let max_resting_of_client = self.max_resting_of_client.max(max_resting / 20);

@@ -10,7 +10,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_gateway::{Route, admin_route, error_text, http_status, route};
 use braid_store_client::deadline::Timeouts;
 use bytes::Bytes;
@@ -61,7 +61,7 @@ pub async fn answer(
     front: Front,
     request: Request<Incoming>,
     receive_bytes_max: usize,
-    budget: Budget,
+    budget: MemoryBudget,
 ) -> Response<Body> {
     let path = request.uri().path();
     let admin = path.strip_prefix(console::API);
@@ -119,7 +119,7 @@ fn deadline(headers: &HeaderMap) -> Option<Instant> {
 }
 
 /// The response of a unary call.
-fn whole(route: &'static Route, answer: Option<Result<Bytes, Status>>, budget: Budget) -> Response<Body> {
+fn whole(route: &'static Route, answer: Option<Result<Bytes, Status>>, budget: MemoryBudget) -> Response<Body> {
     let message = match answer {
         Some(Ok(message)) => message,
         Some(Err(status)) => return failed(&status),

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_proto::limits_reached;
 pub use braid_proto::limits_reached::too_many;
 use braid_proto::pb::ClientBound;
@@ -128,7 +128,7 @@ pub struct Client {
 
 impl Client {
     /// A client at `from`, without requests.
-    pub fn new(config: &ProxyConfig, budget: &Budget, from: String) -> Arc<Self> {
+    pub fn new(config: &ProxyConfig, budget: &MemoryBudget, from: String) -> Arc<Self> {
         let requests = InFlight::new(config.max_in_flight_of_client);
         let flow = Flow::new(from.rsplit_once(':').map_or(&from, |(host, _)| host), world::draw());
         let resting = InFlight::new(config.max_resting_of_client);
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn each_client_that_leaks_watches_leaves_some_for_the_next() {
         let (config, all) = (ProxyConfig::new(ClusterId(1), 1, "p1"), InFlight::new(800));
-        let clients = [(); 3].map(|()| Client::new(&config, &Budget::default(), String::new()));
+        let clients = [(); 3].map(|()| Client::new(&config, &MemoryBudget::default(), String::new()));
         for (range_bytes, counts) in [(10, [800, 50, 25]), (2 * WATCH_BYTES, [160, 10, 5])] {
             let leak = |client: &Arc<Client>| {
                 std::iter::from_fn(|| client.begin_watch(&all, range_bytes, None)).collect::<Vec<_>>()

@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use braid_common::backups::Backups;
-use braid_common::readiness::Standing;
+use braid_common::backup_status::BackupTracker;
+use braid_common::readiness::ReadinessState;
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::pb::{
@@ -81,7 +81,7 @@ pub struct ClusterStatus {
     /// When this proxy started.
     begun: Instant,
     /// Whether its server has its data.
-    standing: Standing,
+    standing: ReadinessState,
 }
 
 /// Why placement has not carried out a change of its members.
@@ -118,7 +118,7 @@ pub struct Presence {
     status: ArcSwap<ClusterStatus>,
     held_back: OnceLock<Box<dyn Fn() -> Option<HeldBack> + Send + Sync>>,
     regions: Arc<RegionClient>,
-    backups: Mutex<Backups>,
+    backups: Mutex<BackupTracker>,
     /// The revision of the last backup through this proxy, and when it began.
     last_backup: Mutex<Option<(i64, Instant)>>,
     /// Restores through this proxy.
@@ -168,7 +168,7 @@ impl Presence {
 
     /// Records the progress of a backup that follows the cluster. Placement learns of it with the next heartbeat.
     pub fn followed(&self, backup: FollowingBackup) {
-        self.backups.lock().hear(&[backup], Instant::now());
+        self.backups.lock().merge_reports(&[backup], Instant::now());
     }
 
     /// Records that a backup begins to read all keys at `revision`. Placement makes an event of it.
@@ -269,7 +269,7 @@ impl Presence {
             certificate: cert_expiry::first_to_expire(),
             held_back_region: held_back.map_or(0, |held_back| held_back.region.0),
             held_back_ms: held_back.map_or(0, |held_back| held_back.held.as_millis() as u64),
-            backups: self.backups.lock().say(Instant::now()),
+            backups: self.backups.lock().to_reports(Instant::now()),
             bounds_reached: limits_reached::reached_lately().into_iter().map(Into::into).collect(),
             leaking_client: limits_reached::leaking_client().unwrap_or_default(),
             restoring: self.restores.load(Ordering::Relaxed) > 0,
@@ -282,7 +282,7 @@ impl Presence {
         let now = Instant::now();
         self.placement.know(&answer.placement);
         self.placement.generations().set_removed(answer.given_up.clone());
-        self.backups.lock().hear(&answer.backups, now);
+        self.backups.lock().merge_reports(&answer.backups, now);
         self.status.rcu(|status| status.after(answer, asked, now).recheck_if_promoted(status, self.request.member_id));
         self.status()
     }
@@ -353,7 +353,7 @@ impl ClusterStatus {
             asked: now,
             knows_others,
             begun: now,
-            standing: Standing::default(),
+            standing: ReadinessState::default(),
         }
     }
 
@@ -388,7 +388,7 @@ impl ClusterStatus {
     /// Forgets that the server is ready if its `member` was promoted since `before`: its replicas need their votes too.
     fn recheck_if_promoted(mut self, before: &Self, member: u64) -> Self {
         if before.is_learner(member) && !self.is_learner(member) {
-            self.standing = Standing::default();
+            self.standing = ReadinessState::default();
         }
         self
     }
@@ -427,7 +427,7 @@ impl ClusterStatus {
     /// # Errors
     /// What is missing, or that it is unknown.
     pub fn has_data(&self) -> Result<(), String> {
-        self.standing.judge(self.begun.elapsed())
+        self.standing.check_ready(self.begun.elapsed())
     }
 
     /// Whether placement has responded since this proxy started.
@@ -478,7 +478,7 @@ mod tests {
     #[test]
     fn promotion_resets_readiness() {
         let (now, myself) = (Instant::now(), ProxyMember { member_id: 2, is_learner: true, ..Default::default() });
-        let learner = ClusterStatus { standing: Standing::Ready, ..ClusterStatus::new(myself, &[], now) };
+        let learner = ClusterStatus { standing: ReadinessState::Ready, ..ClusterStatus::new(myself, &[], now) };
         assert_eq!(learner.clone().recheck_if_promoted(&learner, 2).has_data(), Ok(()));
         assert!(learner.after(&answer(5, &[2]), now, now).recheck_if_promoted(&learner, 2).has_data().is_err());
     }

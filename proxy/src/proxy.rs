@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_placement_client::{Numbers, PlacementClient, ProcessMeter, report_steps};
 use braid_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use braid_proto::etcd::etcdserverpb::cluster_server::ClusterServer;
@@ -86,8 +86,8 @@ impl Proxy {
         meters::introduce(config.member_id);
         let seen = Arc::default();
         let presence = Presence::new(Arc::clone(&placement), Arc::clone(&regions), &config);
-        let inbox = Budget::new(Self::inbox_bytes(regions.budget().limit()));
-        let request_share = Budget::new(regions.budget().limit() / 2);
+        let inbox = MemoryBudget::new(Self::inbox_bytes(regions.budget().limit()));
+        let request_share = MemoryBudget::new(regions.budget().limit() / 2);
         let in_flight = InFlight::new(config.max_in_flight);
         let admission = admission(&config, Arc::clone(&regions), Arc::clone(&in_flight));
         let shared = Arc::new(Shared {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::audit::Audited;
-use braid_common::budget::{Budget, WaitQueue};
+use braid_common::budget::{MemoryBudget, WaitQueue};
 use braid_placement_client::{Numbers, PlacementClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
@@ -68,9 +68,9 @@ pub struct Shared {
     /// Decides which calls begin under load.
     pub(crate) admission: Admission,
     /// The memory for requests that arrive or wait. It is apart from the budget, or they could hold all the memory that they wait for.
-    pub inbox: Budget,
+    pub inbox: MemoryBudget,
     /// The half of the budget that requests in progress may take. They need the rest for the values that they read or replace.
-    pub(crate) request_share: Budget,
+    pub(crate) request_share: MemoryBudget,
     /// Reads that wait for memory.
     pub(crate) rereads: WaitQueue,
     /// Held while a read that found no memory is measured. That costs a scan, so only one is measured at a time.
@@ -95,7 +95,7 @@ pub struct Changing {
 
 impl Shared {
     /// The memory for requests.
-    pub fn budget(&self) -> &Budget {
+    pub fn budget(&self) -> &MemoryBudget {
         self.regions.budget()
     }
 

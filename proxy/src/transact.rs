@@ -31,7 +31,7 @@ mod wipe;
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use braid_common::budget::{Budget, Charge, WRITE_COPIES};
+use braid_common::budget::{MemoryBudget, MemoryCharge, WRITE_COPIES};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeResponse;
 use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
@@ -101,9 +101,9 @@ pub async fn run(
 
 /// A call has paid for its request. If it ends before its task, this lets the task pay instead.
 struct Handover<'a> {
-    budget: &'a Budget,
+    budget: &'a MemoryBudget,
     bytes: usize,
-    to: Weak<OnceLock<Charge>>,
+    to: Weak<OnceLock<MemoryCharge>>,
 }
 
 impl Drop for Handover<'_> {

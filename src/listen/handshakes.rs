@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use braid_common::audit::Remote;
+use braid_common::audit::RemoteCaller;
 use braid_tls::{Acceptor, Caller, CommonName, Secured, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::JoinSet;
@@ -67,14 +67,14 @@ pub enum ClusterStream {
 }
 
 impl Connected for ClusterStream {
-    type ConnectInfo = Remote;
+    type ConnectInfo = RemoteCaller;
 
-    fn connect_info(&self) -> Remote {
+    fn connect_info(&self) -> RemoteCaller {
         let (socket, name) = match self {
             Self::Tls(stream, name) => (stream.get_ref().0.get_ref(), name.clone()),
             Self::Plain(socket) => (socket, None),
         };
-        Remote { address: socket.peer_name().into(), user: name.map(|name| name.0) }
+        RemoteCaller { address: socket.peer_name().into(), user: name.map(|name| name.0) }
     }
 }
 

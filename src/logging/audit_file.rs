@@ -14,7 +14,7 @@ use std::time::Duration;
 use std::{mem, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use braid_common::audit::{self, Kind};
+use braid_common::audit::{self, AuditKind};
 use braid_world::world;
 use metrics::Counter;
 use parking_lot::Mutex;
@@ -61,7 +61,7 @@ pub fn start(path: Option<&Path>, has_writes: bool) -> Result<()> {
         }
     };
     thread::Builder::new().name("audit".to_owned()).spawn(write).context("cannot start the audit log's thread")?;
-    audit::install(audit::File { append, has_writes });
+    audit::install(audit::AuditSink { append, has_writes });
     Ok(())
 }
 
@@ -73,7 +73,7 @@ pub(super) fn finish() {
     }
 }
 
-fn append(kind: Kind, members: &str) {
+fn append(kind: AuditKind, members: &str) {
     if let Some(log) = LOG.get() {
         log.queue.lock().push(kind, members);
     }
@@ -92,8 +92,8 @@ impl Queue {
         Self { lines: String::new(), clock: Clock::default(), dropped: 0, dropped_total }
     }
 
-    fn push(&mut self, kind: Kind, members: &str) {
-        let reserve = if kind == Kind::Admin { ADMIN_RESERVE_BYTES } else { 0 };
+    fn push(&mut self, kind: AuditKind, members: &str) {
+        let reserve = if kind == AuditKind::Admin { ADMIN_RESERVE_BYTES } else { 0 };
         if self.lines.len() + members.len() > QUEUE_BYTES_MAX + reserve {
             return self.count_dropped(1);
         }
@@ -213,7 +213,7 @@ mod tests {
     }
 
     fn write(output: &mut Output, queue: &Mutex<Queue>, members: &str) {
-        queue.lock().push(Kind::Admin, members);
+        queue.lock().push(AuditKind::Admin, members);
         output.flush(queue, &mut String::new());
     }
 
@@ -246,9 +246,9 @@ mod tests {
         let mut output = Output::open(&path).unwrap();
         let queue = Mutex::new(Queue::new(Counter::from_arc(Arc::clone(&total))));
         // The disk blocks, so nothing empties the queue.
-        queue.lock().push(Kind::Access, &"x".repeat(QUEUE_BYTES_MAX));
-        queue.lock().push(Kind::Access, "dropped");
-        queue.lock().push(Kind::Admin, "in the reserve");
+        queue.lock().push(AuditKind::Access, &"x".repeat(QUEUE_BYTES_MAX));
+        queue.lock().push(AuditKind::Access, "dropped");
+        queue.lock().push(AuditKind::Admin, "in the reserve");
         assert_eq!(total.load(Ordering::Relaxed), 1);
 
         let writable = mem::replace(&mut output.file, File::open(&path).unwrap());

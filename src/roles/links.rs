@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::id::ClusterId;
 use braid_proto::service::InProcessSequencer;
@@ -38,14 +38,14 @@ impl Links {
             Numbers::start(NumbersConfig::new(world::draw().max(1), cluster_id.0), Arc::clone(&placement), member);
         let streams = threads::store_streams(args, threads::cores());
         let bytes = args.request_memory_bytes.unwrap_or_else(shares::request_memory);
-        let budget = Budget::new(usize::try_from(bytes).unwrap_or(usize::MAX));
+        let budget = MemoryBudget::new(usize::try_from(bytes).unwrap_or(usize::MAX));
         tokio::spawn(show(budget.clone()));
         let regions = RegionClient::with_streams(cluster_id, Arc::clone(&placement), streams, budget);
         Self { placement, numbers, regions }
     }
 }
 
-async fn show(budget: Budget) {
+async fn show(budget: MemoryBudget) {
     metrics::gauge!("braid_request_memory_limit_bytes").set(budget.limit() as f64);
     let held = metrics::gauge!("braid_request_memory_bytes");
     loop {

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Result;
-use braid_common::generation::Generations;
-use braid_common::pool::Peer;
+use braid_common::generation::GenerationTracker;
+use braid_common::pool::PoolPeer;
 use braid_member::Member;
 use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
@@ -43,8 +43,8 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let Some(Settled { membership, ports }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let run = braid_member::Run::begin(&folder);
-    let _own = Peer::own(&membership.me().url.addr, ports.addresses());
-    let fabric = Arc::new(Fabric::new(membership.cluster_id, Generations::default()));
+    let _own = PoolPeer::own(&membership.me().url.addr, ports.addresses());
+    let fabric = Arc::new(Fabric::new(membership.cluster_id, GenerationTracker::default()));
     let mut member =
         Member::open(&membership, settings.is_new, layout, auto_compaction, checks, &folder, &fabric).await?;
     member.remember_in(folder.path(), membership.roster());

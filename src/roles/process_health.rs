@@ -17,7 +17,7 @@ use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use axum::response::IntoResponse;
 use axum::routing::{MethodRouter, get};
-use braid_common::pool::Peer;
+use braid_common::pool::PoolPeer;
 use braid_proto::id::StoreId;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::number_answer::Refusal;
@@ -75,7 +75,7 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
         }
     };
     // An idle group does not notice that its leader has gone.
-    let mut sequencer = SequencerClient::new(Peer::at(&leader).link());
+    let mut sequencer = SequencerClient::new(PoolPeer::at(&leader).link());
     let asked = refusal(sequencer.number(question(cluster_id)));
     match tokio::time::timeout(LEADER_TIMEOUT, asked).await {
         Ok(Ok(None)) => Ok(()),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_common::pool::Peer;
+use braid_common::pool::PoolPeer;
 use braid_member::Member;
 use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
@@ -81,7 +81,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     args.member.name.clone_from(&membership.me().name);
 
     let run = braid_member::Run::begin(&folder);
-    let _own = Peer::own(&membership.me().url.addr, peer_ports.addresses());
+    let _own = PoolPeer::own(&membership.me().url.addr, peer_ports.addresses());
     let placement = Arc::new(PlacementClient::new(membership.endpoints()));
     let fabric = Arc::new(Fabric::new(membership.cluster_id, placement.generations().clone()));
     let mut server = Server { args, membership, client_urls, process, folder, fabric, store: DeferredStore::default() };

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use braid_common::guards;
-use braid_common::pool::Peer;
+use braid_common::access_lists;
+use braid_common::pool::PoolPeer;
 use braid_member::folder::{self, Folder};
 use braid_placement_client::{CLUSTER_KEY, PlacementClient};
 use braid_proto::election_timing::plus_round_trips;
@@ -203,12 +203,12 @@ impl Inheritance {
 
     async fn ask_all(&self, members: &[String], with_revoked: bool, limit: Duration) -> Answers {
         let asked = members.iter().map(|member| {
-            let mut question = guards::question(with_revoked);
+            let mut question = access_lists::guards_request(with_revoked);
             if let Some(cluster) = self.cluster {
                 question.metadata_mut().insert(CLUSTER_KEY, cluster.to_string().parse().expect("an id is ASCII"));
             }
             async move {
-                let answer = timeout(limit, guards::ask(Peer::at(member).link(), question)).await;
+                let answer = timeout(limit, access_lists::fetch(PoolPeer::at(member).link(), question)).await;
                 match answer.map_err(|_| "no response".to_owned())? {
                     Ok(guards) => Ok(guards.unwrap_or_default()),
                     Err(status) => Err(error_text::of_call(&status).unwrap_or_else(|| status.message().to_owned())),

@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use braid_common::readiness::Standing;
+use braid_common::readiness::ReadinessState;
 use braid_proto::id::StoreId;
 use braid_proto::pb::Readiness;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-static STORES: Mutex<BTreeMap<StoreId, (Instant, Standing)>> = Mutex::new(BTreeMap::new());
+static STORES: Mutex<BTreeMap<StoreId, (Instant, ReadinessState)>> = Mutex::new(BTreeMap::new());
 
 /// Records what placement's leader has answered to a heartbeat of `store`.
 pub(crate) fn hear(store: StoreId, word: Option<&Readiness>) {
     let mut stores = STORES.lock();
-    let (since, standing) = stores.entry(store).or_insert_with(|| (Instant::now(), Standing::default()));
+    let (since, standing) = stores.entry(store).or_insert_with(|| (Instant::now(), ReadinessState::default()));
     *standing = standing.after(word, since.elapsed());
 }
 
@@ -25,6 +25,8 @@ pub(crate) fn hear(store: StoreId, word: Option<&Readiness>) {
 /// What is missing, or that it is not known.
 pub fn of(store: StoreId) -> Result<(), String> {
     let stores = STORES.lock();
-    let Some((since, standing)) = stores.get(&store) else { return Standing::default().judge(Duration::ZERO) };
-    standing.judge(since.elapsed())
+    let Some((since, standing)) = stores.get(&store) else {
+        return ReadinessState::default().check_ready(Duration::ZERO);
+    };
+    standing.check_ready(since.elapsed())
 }

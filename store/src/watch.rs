@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_host::Host;
 use braid_placement_client::Numbers;
 use braid_proto::id::{RegionId, Term};
@@ -59,7 +59,7 @@ const FOLLOWS_MAX: usize = 1 << 18;
 /// Sends events and frontiers to all proxies that follow regions of this store.
 pub struct Publisher {
     numbers: Arc<Numbers>,
-    budget: Budget,
+    budget: MemoryBudget,
     regions: OnceLock<Weak<Regions>>,
     /// By id, so that proxies are served in the order in which they connected.
     feeds: Mutex<BTreeMap<u64, Arc<Feed>>>,
@@ -87,7 +87,7 @@ pub enum BadOrder {
 
 impl Publisher {
     /// Starts without proxies. `unrest` has the regions that have stirred.
-    pub fn new(numbers: Arc<Numbers>, unrest: Arc<Unrest<RegionId>>, budget: Budget) -> Arc<Self> {
+    pub fn new(numbers: Arc<Numbers>, unrest: Arc<Unrest<RegionId>>, budget: MemoryBudget) -> Arc<Self> {
         Arc::new(Self {
             numbers,
             read_ahead: Mutex::new(ReadAheadCache::new(budget.clone())),

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_common::budget::{is_refusal, is_shortage};
+use braid_common::budget::{is_rejection, is_shortage};
 use braid_loadtest::client::range;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
@@ -80,7 +80,7 @@ fn wait_until_nothing_is_held(url: &str) {
 #[track_caller]
 fn refused<T>(answer: Result<T, Status>) {
     let Err(status) = answer else { panic!("it was served") };
-    assert!(is_refusal(&status) && status.message().contains("RangeStream"), "{status}");
+    assert!(is_rejection(&status) && status.message().contains("RangeStream"), "{status}");
 }
 
 /// A request that has waited in vain ends with a shortage instead.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use braid_common::generation::{Generation, MINIMUM_HEADER};
 use braid_common::pool::precheck::CLUSTER_KEY;
-use braid_common::pool::{Link, Peer, explain};
+use braid_common::pool::{PeerChannel, PoolPeer, explain};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::admin_client::AdminClient;
@@ -266,14 +266,14 @@ impl PlacementClient {
     }
 
     /// The member to ask next, and a channel to it.
-    pub(crate) fn channel(&self) -> (String, Link) {
+    pub(crate) fn channel(&self) -> (String, PeerChannel) {
         let target = self.state.lock().members.target().to_owned();
         let channel = self.channel_to(&target);
         (target, channel)
     }
 
-    fn channel_to(&self, member: &str) -> Link {
-        Peer::through(member, self.detours.via(member).as_deref()).link()
+    fn channel_to(&self, member: &str) -> PeerChannel {
+        PoolPeer::through(member, self.detours.via(member).as_deref()).link()
     }
 
     /// How this process gets around broken links.
@@ -308,7 +308,7 @@ impl PlacementClient {
     pub(crate) fn refused(&self, member: &str, leader: &str) {
         if leader == member {
             // Most likely the connection leads to a member that had the leader's IP address before.
-            Peer::at(member).reconnect();
+            PoolPeer::at(member).reconnect();
         }
         self.state.lock().members.refused(member, leader);
     }
@@ -323,7 +323,7 @@ impl PlacementClient {
     /// # Errors
     /// If it belongs to another cluster, or to a placement that a recovery has replaced.
     fn see(&self, member: &str, header: &PlacementHeader) -> Result<(), String> {
-        self.state.lock().faces.see(member, header).inspect_err(|_| Peer::at(member).reconnect())?;
+        self.state.lock().faces.see(member, header).inspect_err(|_| PoolPeer::at(member).reconnect())?;
         self.state.lock().faces.see_generation(member, header, self.generations())?;
         if !header.refused && header.leader != 0 {
             self.leader.send_if_modified(|known| std::mem::replace(known, header.leader) != header.leader);
@@ -345,7 +345,7 @@ impl PlacementClient {
         &self,
         repeat: Repeat,
         deadline: Instant,
-        send: impl Fn(Link) -> F,
+        send: impl Fn(PeerChannel) -> F,
         header: impl Fn(&R) -> Option<&PlacementHeader>,
     ) -> Result<R, ClientError>
     where
@@ -403,7 +403,7 @@ impl PlacementClient {
     ///
     /// # Errors
     /// It does not lead, or does not say so.
-    async fn leads(&self, member: &str, channel: Link) -> Result<(), String> {
+    async fn leads(&self, member: &str, channel: PeerChannel) -> Result<(), String> {
         let asked =
             timeout(plus_round_trips(LEADER_QUERY_TIMEOUT), Grpc::new(channel).get_status(StatusRequest {})).await;
         let why = match asked {
@@ -509,13 +509,13 @@ impl PlacementClient {
 }
 
 /// A member's header, which says who it is and who leads.
-async fn header_of(channel: Link) -> Option<PlacementHeader> {
+async fn header_of(channel: PeerChannel) -> Option<PlacementHeader> {
     Grpc::new(channel).get_status(StatusRequest {}).await.ok()?.into_inner().header
 }
 
 /// No placement member has answered at `address`: drops the connection, and returns the error.
 pub(crate) fn no_member(address: &str) -> String {
-    Peer::at(address).reconnect();
+    PoolPeer::at(address).reconnect();
     format!(
         "the process at {address} is not a placement member: use the peer addresses of placement members (their --listen-peer-urls), not \
          client addresses"

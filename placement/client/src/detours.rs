@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_common::generation::Generations;
-use braid_common::pool::{self, Peer};
+use braid_common::generation::GenerationTracker;
+use braid_common::pool::{self, PoolPeer};
 use braid_proto::election_timing::plus_round_trips;
 use braid_world::backoff::Backoff;
 use braid_world::sabotage;
@@ -38,7 +38,7 @@ const LASTING_SEARCHES: u32 = 3;
 #[derive(Default)]
 pub struct Detours {
     /// What calls to stores state, whichever way they take (rule G3).
-    pub generations: Generations,
+    pub generations: GenerationTracker,
     /// The member through which each address is reached. Other addresses are dialled directly.
     vias: watch::Sender<BTreeMap<String, String>>,
     state: Mutex<State>,
@@ -47,7 +47,7 @@ pub struct Detours {
 #[derive(Default)]
 struct State {
     /// Held, so that the pool keeps them connected.
-    members: Vec<Peer>,
+    members: Vec<PoolPeer>,
     /// Notifies the search for each address of further doubts.
     searches: BTreeMap<String, Arc<Notify>>,
 }
@@ -56,9 +56,9 @@ impl Detours {
     /// Sets the addresses of placement's members, and connects to new ones.
     pub(crate) fn know(&self, members: &[String]) {
         let mut state = self.state.lock();
-        if !state.members.iter().map(Peer::address).eq(members.iter().map(String::as_str)) {
-            state.members = members.iter().map(|member| Peer::at(member)).collect();
-            state.members.iter().for_each(Peer::doubt);
+        if !state.members.iter().map(PoolPeer::address).eq(members.iter().map(String::as_str)) {
+            state.members = members.iter().map(|member| PoolPeer::at(member)).collect();
+            state.members.iter().for_each(PoolPeer::probe_now);
         }
     }
 
@@ -88,12 +88,12 @@ impl Detours {
             return;
         }
         let doubted = Arc::clone(state.searches.entry(address.to_owned()).or_default());
-        tokio::spawn(keep_searching(Arc::downgrade(self), Peer::at(address), doubted));
+        tokio::spawn(keep_searching(Arc::downgrade(self), PoolPeer::at(address), doubted));
     }
 
     /// The member to go through; `None`: `peer` answers directly, or not at all.
-    async fn search(&self, peer: &Peer) -> Option<String> {
-        if peer.is_heard_within(plus_round_trips(DIRECT_TIMEOUT)).await {
+    async fn search(&self, peer: &PoolPeer) -> Option<String> {
+        if peer.responds_within(plus_round_trips(DIRECT_TIMEOUT)).await {
             return None;
         }
         let (address, begun) = (peer.address(), Instant::now());
@@ -106,8 +106,8 @@ impl Detours {
             }
         };
         // A link that is merely long is not replaced by a longer way.
-        let is_back = peer.is_heard_within(plus_round_trips(DIRECT_TIMEOUT).max(begun.elapsed())).await;
-        (!is_back && peer.state() != pool::State::Answers).then_some(via)
+        let is_back = peer.responds_within(plus_round_trips(DIRECT_TIMEOUT).max(begun.elapsed())).await;
+        (!is_back && peer.state() != pool::PeerHealth::Responsive).then_some(via)
     }
 
     fn set(&self, address: &str, via: Option<&str>) {
@@ -128,7 +128,7 @@ impl Detours {
     }
 }
 
-async fn keep_searching(detours: Weak<Detours>, peer: Peer, doubted: Arc<Notify>) {
+async fn keep_searching(detours: Weak<Detours>, peer: PoolPeer, doubted: Arc<Notify>) {
     let (mut backoff, mut found) = (BACKOFF, 0);
     while let Some(detours) = detours.upgrade() {
         let via = detours.search(&peer).await;
@@ -149,7 +149,7 @@ async fn keep_searching(detours: Weak<Detours>, peer: Peer, doubted: Arc<Notify>
         };
         tokio::select! {
             biased;
-            () = peer.becomes(pool::State::Answers), if via.is_some() => detours.set(peer.address(), None),
+            () = peer.wait_for_state(pool::PeerHealth::Responsive), if via.is_some() => detours.set(peer.address(), None),
             doubt = rest => if doubt.is_err() && via.is_none() {
                 return drop(detours.state.lock().searches.remove(peer.address()));
             }
@@ -161,7 +161,8 @@ async fn keep_searching(detours: Weak<Detours>, peer: Peer, doubted: Arc<Notify>
 async fn first_through(address: &str, members: Vec<String>) -> Option<String> {
     let mut probes = JoinSet::new();
     for member in members.into_iter().filter(|member| member != address) {
-        let probe = timeout(plus_round_trips(RELAYED_TIMEOUT), Peer::through(address, Some(&member)).link().responds());
+        let probe =
+            timeout(plus_round_trips(RELAYED_TIMEOUT), PoolPeer::through(address, Some(&member)).link().responds());
         probes.spawn(async move { (probe.await == Ok(true)).then_some(member) });
     }
     loop {

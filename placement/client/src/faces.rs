@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use braid_common::generation::{Generation, Generations};
+use braid_common::generation::{Generation, GenerationTracker};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::PlacementHeader;
 
@@ -59,14 +59,14 @@ impl MemberIds {
         &self,
         address: &str,
         header: &PlacementHeader,
-        generations: &Generations,
+        generations: &GenerationTracker,
     ) -> Result<(), String> {
         let generation = Generation(header.generation);
         if generations.is_invalid(address, generation) {
             return Err(format!("{address} was permanently removed, and has recovered a separate placement group"));
         }
         if self.cluster.is_valid() && ClusterId(header.cluster_id) == self.cluster {
-            generations.hear(generation);
+            generations.observe(generation);
         }
         match generations.is_past(generation) {
             true => Err(format!("{address} has placement state that predates a recovery")),
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_recovery_counts_only_in_the_own_cluster_and_not_at_a_server_that_was_given_up() {
-        let (mut faces, generations) = (MemberIds::default(), Generations::default());
+        let (mut faces, generations) = (MemberIds::default(), GenerationTracker::default());
         let see = |faces: &MemberIds, address, cluster, generation| {
             let seen = faces.see_generation(address, &PlacementHeader { generation, ..of(cluster, 1) }, &generations);
             (seen.is_ok(), generations.newest().0)

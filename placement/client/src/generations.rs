@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::generation::Generations;
+use braid_common::generation::GenerationTracker;
 use braid_proto::election_timing::plus_elections;
 
 use crate::{Numbers, PlacementClient};
@@ -13,7 +13,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl PlacementClient {
     /// The newest generation of placement that this process has heard of. Answers of older ones are ignored.
-    pub fn generations(&self) -> &Generations {
+    pub fn generations(&self) -> &GenerationTracker {
         &self.detours().generations
     }
 
@@ -33,7 +33,7 @@ impl PlacementClient {
 
 impl Numbers {
     /// From now on, refuses the sequencers of past generations like any that was replaced (rule N3).
-    pub(crate) fn follow(self: &Arc<Self>, generations: Generations) {
+    pub(crate) fn follow(self: &Arc<Self>, generations: GenerationTracker) {
         let (numbers, mut known) = (Arc::downgrade(self), generations.newest());
         self.hear(known.first_epoch(), 0);
         tokio::spawn(async move {

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_common::pool::{Link, explain};
+use braid_common::pool::{PeerChannel, explain};
 use braid_proto::election_timing;
 use braid_proto::pb::sequencer_client::SequencerClient;
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
@@ -516,7 +516,7 @@ impl Stream {
     async fn open(
         member: &str,
         via: Option<String>,
-        channel: Link,
+        channel: PeerChannel,
         placement: &PlacementClient,
     ) -> Result<Self, String> {
         let (requests, outgoing) = mpsc::channel(1);

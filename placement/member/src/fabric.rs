@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::Response;
-use braid_common::generation::{Generation, Generations};
+use braid_common::generation::{Generation, GenerationTracker};
 use braid_common::pool::precheck;
 use braid_host::Transport;
 use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService};
@@ -23,7 +23,7 @@ pub struct Fabric {
     /// Where its parts save the addresses of hosts in other processes.
     pub addresses: AddressBook,
     /// What the process knows of recoveries.
-    pub generations: Generations,
+    pub generations: GenerationTracker,
     cluster_id: ClusterId,
     /// Receives from other processes.
     pub raft: RaftService,
@@ -32,7 +32,7 @@ pub struct Fabric {
 
 impl Fabric {
     /// A transport for hosts of cluster `cluster_id`, in this process and others.
-    pub fn new(cluster_id: ClusterId, generations: Generations) -> Self {
+    pub fn new(cluster_id: ClusterId, generations: GenerationTracker) -> Self {
         let addresses = AddressBook::default();
         Self { generations, ..Self::with(cluster_id, addresses.clone(), addresses) }
     }
@@ -48,7 +48,7 @@ impl Fabric {
         let runtime = Handle::current();
         let transport = Arc::new(GrpcTransport::new(runtime, cluster_id, reached, registry.clone()));
         let raft = RaftService::new(cluster_id, registry.clone());
-        Self { registry, addresses, generations: Generations::default(), cluster_id, raft, transport }
+        Self { registry, addresses, generations: GenerationTracker::default(), cluster_id, raft, transport }
     }
 
     /// For a host to send with.
@@ -73,29 +73,29 @@ impl Fabric {
 async fn checked(
     ours: ClusterId,
     hosts: LocalRegistry,
-    generations: Generations,
+    generations: GenerationTracker,
     request: Request,
     next: Next,
 ) -> Response {
-    match precheck::refusal(&request, ours, |domain, id| hosts.get(domain, id).is_some()) {
+    match precheck::rejection(&request, ours, |domain, id| hosts.get(domain, id).is_some()) {
         Some(refusal) => refusal,
         None => precheck::stamped(in_its_generation(&generations, request, next).await),
     }
 }
 
 /// Serves a call that states a generation only while that is the newest one (rule G3).
-async fn in_its_generation(generations: &Generations, request: Request, next: Next) -> Response {
+async fn in_its_generation(generations: &GenerationTracker, request: Request, next: Next) -> Response {
     if relay::is_wrapped(&request) {
         return next.run(request).await;
     }
     // Placement refuses such a heartbeat itself, after it has asked the store for confirmation.
-    if let Some(refusal) = generations.refusal_of_newer(request.headers())
+    if let Some(refusal) = generations.rejection_of_newer(request.headers())
         && request.uri().path() != braid_placement::STORE_HEARTBEAT
     {
         return refusal;
     }
     let Some(theirs) = Generation::stated(request.headers()) else { return next.run(request).await };
-    if let Some(refusal) = generations.refusal(theirs) {
+    if let Some(refusal) = generations.rejection(theirs) {
         return refusal;
     }
     // Streams last for days. What is in progress is answered, and the caller then connects again.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::pool::{Link, Peer};
+use braid_common::pool::{PeerChannel, PoolPeer};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::pb::meeting_client::MeetingClient;
 use braid_proto::pb::meeting_server::{Meeting, MeetingServer};
@@ -36,7 +36,7 @@ impl Meeting for IdentityService {
 /// The connection is a new one, because a name may lead to another process by now.
 pub async fn ask(addr: &str, request: MeetRequest, timeout: Duration) -> Reply {
     let asked = async {
-        match Peer::at(addr).connect().await {
+        match PoolPeer::at(addr).connect().await {
             Ok(link) => ask_on(link, request).await,
             Err(error) => unreachable(&error),
         }
@@ -54,7 +54,7 @@ fn unreachable(error: &dyn std::error::Error) -> Reply {
 }
 
 /// Like [`ask`], on an existing connection and without a time limit.
-pub async fn ask_on(channel: Link, request: MeetRequest) -> Reply {
+pub async fn ask_on(channel: PeerChannel, request: MeetRequest) -> Reply {
     match MeetingClient::new(channel).meet(request).await {
         Ok(answer) => Reply::Member(answer.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => {

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::pool::Peer;
+use braid_common::pool::PoolPeer;
 use braid_host::transport::AddressBook;
 use braid_proto::pb::meeting_server::MeetingServer;
 use braid_proto::pb::{ClusterMember, Domain, MeetRequest, MeetResponse, Roll, RollMember};
@@ -226,7 +226,7 @@ impl Directory {
             let reply = self.ask(&addr).await;
             let is_found = matches!(&reply, Reply::Member(it) if it.cluster_id == cluster && it.name == member.name);
             if !is_found && matches!(reply, Reply::Member(_)) {
-                Peer::at(&addr).reconnect();
+                PoolPeer::at(&addr).reconnect();
             }
             match reply {
                 Reply::Member(_) if is_found => {
@@ -260,7 +260,7 @@ impl Directory {
             (membership.me().clone(), membership.cluster_id)
         };
         let request = MeetRequest { name: me.name, cluster_id: cluster.0, member_id: me.id, peer_addr: me.url.addr };
-        identify::within(REPLY_TIMEOUT, identify::ask_on(Peer::at(addr).link(), request)).await
+        identify::within(REPLY_TIMEOUT, identify::ask_on(PoolPeer::at(addr).link(), request)).await
     }
 }
 

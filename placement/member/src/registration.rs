@@ -170,7 +170,7 @@ pub async fn cluster_of(placement: &PlacementClient) -> Result<ClusterId> {
             Some(cluster) => {
                 placement.belong_to(cluster);
                 if cluster == leads {
-                    placement.generations().hear(Generation(header.generation));
+                    placement.generations().observe(Generation(header.generation));
                     return Ok(cluster);
                 }
             }

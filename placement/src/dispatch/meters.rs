@@ -1,6 +1,6 @@
 //! Metrics of placement's leader about regions, stores, moves and backups. Gauges are set to 0 when it stops leading.
 
-use braid_common::backups::Backups;
+use braid_common::backup_status::BackupTracker;
 use braid_planner::{By, Kind, StoreState, StoreView, Tally};
 use braid_world::world;
 use metrics::{counter, gauge};
@@ -12,7 +12,7 @@ use super::Dispatch;
 const STORE_STATES: [&str; 5] = ["up", "disconnected", "down", "replaced", "removed"];
 const REGION_STATES: [&str; 4] = ["known", "leaderless", "unwell", "replicas-off"];
 
-/// Backups that [`Backups::late`] names.
+/// Backups that [`BackupTracker::late`] names.
 const LATE: &str = "braid_placement_backups_late";
 /// The newest moment that any backup has, in seconds since 1970; 0 if none is known.
 const NEWEST: &str = "braid_placement_last_backup_timestamp_seconds";
@@ -26,7 +26,7 @@ impl Meters {
     }
 
     /// Updates the metrics. Must be called about once a second.
-    pub fn set(&self, dispatch: &mut Dispatch, backups: &Backups, now: Instant) {
+    pub fn set(&self, dispatch: &mut Dispatch, backups: &BackupTracker, now: Instant) {
         gauge!(LATE).set(backups.late(now).count() as f64);
         let newest = backups.newest(now).map_or(0, |ago| world::unix_ms().saturating_sub(ago.as_millis() as u64));
         gauge!(NEWEST).set((newest / 1_000) as f64);

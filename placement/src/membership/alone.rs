@@ -269,7 +269,7 @@ async fn campaign(handle: &PeerHandle) {
 /// If entries are lost, the leader of `term` makes up for them, and only then begins to work. The only member also begins a generation.
 pub(crate) async fn make_up(shared: &Shared, term: Term) {
     // If it has joined a recovered leader of 0.2.0, only its state knows the generation that callers will ask for.
-    shared.generations.hear(shared.generation());
+    shared.generations.observe(shared.generation());
     if !*shared.has_lost.borrow() {
         return;
     }
@@ -278,7 +278,7 @@ pub(crate) async fn make_up(shared: &Shared, term: Term) {
         tracing::warn!(%error, "failed to recover from lost placement log entries; will retry");
         tokio::time::sleep(PAUSE * 10).await;
     }
-    shared.generations.hear(shared.generation());
+    shared.generations.observe(shared.generation());
     is_made_up_for(shared);
     if shared.leads(term) && shared.may_lead() {
         shared.sequencer.begin(term);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_common::pool::{Peer, Who};
+use braid_common::pool::{Callee, PoolPeer};
 use braid_host::transport::AddressBook;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::ClusterId;
@@ -51,15 +51,15 @@ impl GrpcOthers {
         Self { cluster_id, addresses }
     }
 
-    fn peer(&self, member: &MemberConfig) -> Peer {
-        Peer::at(&self.addr_of(member))
+    fn peer(&self, member: &MemberConfig) -> PoolPeer {
+        PoolPeer::at(&self.addr_of(member))
     }
 }
 
 impl Others for GrpcOthers {
     fn ask(&self, member: &MemberConfig) -> BoxFuture<Says> {
         let (peer, id) = (self.peer(member), member.id);
-        let mut client = MembersClient::new(peer.link().to(Who::Member(self.cluster_id, id)));
+        let mut client = MembersClient::new(peer.link().to(Callee::Member(self.cluster_id, id)));
         let request = MemberRequest { cluster_id: self.cluster_id.0 };
         Box::pin(async move {
             let answer = tokio::time::timeout(plus_round_trips(REPLY_TIMEOUT), client.get_member(request)).await;

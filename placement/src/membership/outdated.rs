@@ -51,7 +51,7 @@ pub(super) async fn noticed(shared: &Shared) {
             let members: Vec<u64> = unheard(shared).into_iter().filter(counts).collect();
             let asked = members.into_iter().map(async |member| {
                 let says = shared.ask(member).await.unwrap_or_default();
-                shared.generations.hear(Generation(says.generation));
+                shared.generations.observe(Generation(says.generation));
             });
             if join_all(asked).await.is_empty() { 0 } else { unanswered + 1 }
         };

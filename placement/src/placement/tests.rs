@@ -128,7 +128,8 @@ impl Group {
         let dir = self.dirs[&id].path().to_owned();
         let config = PlacementConfig { dir, member_id: id, ..self.config.clone() };
         let (port, stores) = (Arc::new(Port(Arc::clone(&self.net))), Arc::clone(&self.stores));
-        Placement::open_with(config, port, |_| stores, self.company(id), Generations::default(), self.tuning).await
+        Placement::open_with(config, port, |_| stores, self.company(id), GenerationTracker::default(), self.tuning)
+            .await
     }
 
     fn company(&self, from: u64) -> Arc<Company> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::pool::precheck::CLUSTER_KEY;
-use braid_common::pool::{Peer as Process, Who};
+use braid_common::pool::{Callee, PoolPeer as Process};
 use braid_proto::election_timing;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::admin_client::AdminClient;
@@ -55,7 +55,7 @@ fn not_committed(error: CommitError) -> Failed {
 async fn health_at(shared: &Shared, leader: &MemberState) -> Option<HealthResponse> {
     let mut request = Request::new(HealthRequest {});
     request.metadata_mut().insert(CLUSTER_KEY, shared.cluster_id.to_string().parse().expect("an id is ASCII"));
-    let link = Process::at(&leader.peer_addr).link().to(Who::Member(shared.cluster_id, leader.member_id));
+    let link = Process::at(&leader.peer_addr).link().to(Callee::Member(shared.cluster_id, leader.member_id));
     let mut client = AdminClient::new(link);
     let answer = timeout(election_timing::plus_round_trips(HEALTH_TIMEOUT), Box::pin(client.health(request))).await;
     Some(answer.ok()?.ok()?.into_inner())

@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use braid_common::pool::Peer;
+use braid_common::pool::PoolPeer;
 use braid_proto::relay;
 use braid_proto::service::BoxFuture;
 use tonic::Status;
@@ -33,7 +33,7 @@ impl RelayService {
         if !(self.is_known)(&target) {
             return Err(Status::unavailable(format!("{target:?} is neither a member nor a store of this cluster")));
         }
-        let mut channel = Peer::at(&target).link();
+        let mut channel = PoolPeer::at(&target).link();
         let failed = |error| format!("failed to relay a request to {target}: {error}");
         poll_fn(|context| channel.poll_ready(context)).await.map_err(|error| Status::unavailable(failed(error)))?;
         // Not "unavailable", which tells the caller that the call was certainly not executed.

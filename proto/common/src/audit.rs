@@ -1,6 +1,6 @@
 //! Audit records: who did what, from where, and with which result (`docs/operations/audit.md`).
 //!
-//! A [`Record`] is filled in while its call runs, and written when it is dropped, so that abandoned calls are recorded too. Its [`Kind`] and
+//! A [`AuditRecord`] is filled in while its call runs, and written when it is dropped, so that abandoned calls are recorded too. Its [`AuditKind`] and
 //! result decide whether it goes to the process's log, to the audit file, or nowhere. Fields are copied from requests one by one
 //! ([`Audited`]), which keeps values and passwords out.
 
@@ -22,18 +22,18 @@ const TEXT_BYTES_MAX: usize = 1_024;
 /// A record whose list of keys has reached this size takes no more of them.
 const KEYS_BYTES_MAX: usize = 256 << 10;
 
-static FILE: OnceLock<File> = OnceLock::new();
+static FILE: OnceLock<AuditSink> = OnceLock::new();
 
 /// The audit file of the process.
-pub struct File {
+pub struct AuditSink {
     /// Queues the members of a JSON object, without braces. Must not block.
-    pub append: fn(Kind, &str),
+    pub append: fn(AuditKind, &str),
     /// `--audit-writes`.
     pub has_writes: bool,
 }
 
 /// Sends all further records to `file`. Call it once.
-pub fn install(file: File) {
+pub fn install(file: AuditSink) {
     assert!(FILE.set(file).is_ok(), "a process has one audit file");
 }
 
@@ -51,7 +51,7 @@ pub fn has_writes() -> bool {
 
 /// Where a call is recorded. A denied call of any kind goes only to the file, because anyone can cause those.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Kind {
+pub enum AuditKind {
     /// Nowhere.
     #[default]
     Query,
@@ -63,14 +63,14 @@ pub enum Kind {
 
 /// The other end of a connection. Requests on the peer port have it as an extension.
 #[derive(Clone, Debug, Default)]
-pub struct Remote {
+pub struct RemoteCaller {
     pub address: Arc<str>,
     /// On the peer port, the common name of the certificate.
     pub user: Option<Arc<str>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
+enum AuditOutcome {
     Started,
     Ok,
     Denied,
@@ -78,7 +78,7 @@ enum Outcome {
     Unknown,
 }
 
-impl Outcome {
+impl AuditOutcome {
     fn name(self) -> &'static str {
         match self {
             Self::Started => "started",
@@ -92,9 +92,9 @@ impl Outcome {
 
 /// The record of one call. Dropping it writes it.
 #[derive(Debug)]
-pub struct Record {
-    pub kind: Kind,
-    pub remote: Remote,
+pub struct AuditRecord {
+    pub kind: AuditKind,
+    pub remote: RemoteCaller,
     /// The revision in the response to a write.
     pub revision: Option<i64>,
     port: &'static str,
@@ -104,15 +104,15 @@ pub struct Record {
     /// The elements of a JSON array.
     keys: String,
     keys_omitted: usize,
-    outcome: Outcome,
+    outcome: AuditOutcome,
     error: String,
 }
 
-impl Record {
+impl AuditRecord {
     /// A query with an unknown result. `port` is `client` or `peer`.
-    pub fn new(port: &'static str, method: Cow<'static, str>, remote: Remote) -> Self {
+    pub fn new(port: &'static str, method: Cow<'static, str>, remote: RemoteCaller) -> Self {
         Self {
-            kind: Kind::Query,
+            kind: AuditKind::Query,
             remote,
             revision: None,
             port,
@@ -120,7 +120,7 @@ impl Record {
             object: String::new(),
             keys: String::new(),
             keys_omitted: 0,
-            outcome: Outcome::Unknown,
+            outcome: AuditOutcome::Unknown,
             error: String::new(),
         }
     }
@@ -168,32 +168,32 @@ impl Record {
 
     /// Writes an additional record now, for a stream that may run for hours.
     pub fn write_start(&self) {
-        self.write(Outcome::Started);
+        self.write(AuditOutcome::Started);
     }
 
     /// Sets the result from the field `failed` of an admin response, which is empty after a success.
     pub fn end_order(&mut self, failed: &str) {
-        self.outcome = if failed.is_empty() { Outcome::Ok } else { Outcome::Failed };
+        self.outcome = if failed.is_empty() { AuditOutcome::Ok } else { AuditOutcome::Failed };
         failed.clone_into(&mut self.error);
     }
 
     /// Makes it the record of an operation that the client runs itself. `None` means that it starts.
     pub fn end_reported(&mut self, succeeded: Option<bool>) {
-        self.kind = Kind::Admin;
+        self.kind = AuditKind::Admin;
         self.outcome = match succeeded {
-            None => Outcome::Started,
-            Some(true) => Outcome::Ok,
-            Some(false) => Outcome::Failed,
+            None => AuditOutcome::Started,
+            Some(true) => AuditOutcome::Ok,
+            Some(false) => AuditOutcome::Failed,
         };
     }
 
     /// Sets the result from the call's error, if it has none yet.
     pub fn end(&mut self, error: Option<&Status>) {
-        if self.outcome != Outcome::Unknown {
+        if self.outcome != AuditOutcome::Unknown {
             return;
         }
         let Some(status) = error.filter(|status| status.code() != Code::Ok) else {
-            self.outcome = Outcome::Ok;
+            self.outcome = AuditOutcome::Ok;
             return;
         };
         let message = status.message();
@@ -201,12 +201,12 @@ impl Record {
         // Except in calls about users, the user that is not found is the one in the caller's certificate.
         let is_stranger = message == error::USER_NOT_FOUND.message && !self.method.starts_with("User");
         self.outcome = match status.code() {
-            Code::PermissionDenied | Code::Unauthenticated => Outcome::Denied,
-            _ if is_stranger || denials.iter().any(|denial| denial.message == message) => Outcome::Denied,
+            Code::PermissionDenied | Code::Unauthenticated => AuditOutcome::Denied,
+            _ if is_stranger || denials.iter().any(|denial| denial.message == message) => AuditOutcome::Denied,
             Code::Cancelled | Code::DeadlineExceeded | Code::Unavailable | Code::Unknown | Code::Internal => {
-                Outcome::Unknown
+                AuditOutcome::Unknown
             }
-            _ => Outcome::Failed,
+            _ => AuditOutcome::Failed,
         };
         // etcd's texts are fixed. Others could quote the request.
         self.error = message.strip_prefix("etcdserver: ").map_or_else(|| format!("{:?}", status.code()), str::to_owned);
@@ -217,7 +217,7 @@ impl Record {
         self.json(self.outcome)
     }
 
-    fn json(&self, outcome: Outcome) -> String {
+    fn json(&self, outcome: AuditOutcome) -> String {
         let mut json = String::with_capacity(192 + self.object.len() + self.keys.len());
         push_member(&mut json, "user", self.user().as_bytes());
         push_member(&mut json, "address", self.remote.address.as_bytes());
@@ -247,15 +247,15 @@ impl Record {
         self.remote.user.as_deref().unwrap_or_default()
     }
 
-    fn write(&self, outcome: Outcome) {
-        let kind = if outcome == Outcome::Denied { Kind::Access } else { self.kind };
-        if kind == Kind::Admin {
+    fn write(&self, outcome: AuditOutcome) {
+        let kind = if outcome == AuditOutcome::Denied { AuditKind::Access } else { self.kind };
+        if kind == AuditKind::Admin {
             let (user, address, method) = (self.user(), &*self.remote.address, self.method());
             let (port, result, object) = (self.port, outcome.name(), format!("{{{}}}", self.object));
             let why = (!self.error.is_empty()).then_some(self.error.as_str());
             tracing::info!(target: LOG_TARGET, user = user, address, port, method, result, why, %object, "administrative request");
         }
-        if kind != Kind::Query
+        if kind != AuditKind::Query
             && let Some(file) = FILE.get()
         {
             (file.append)(kind, &self.json(outcome));
@@ -263,7 +263,7 @@ impl Record {
     }
 }
 
-impl Drop for Record {
+impl Drop for AuditRecord {
     fn drop(&mut self) {
         self.write(self.outcome);
     }

@@ -1,19 +1,19 @@
 //! The memory that all requests of a process may hold together, in its proxy and in its stores.
 //!
-//! Code that collects or receives something takes a [`Charge`] first, and waits or is refused if there is no room. A charge can be
-//! [attached](Charge::attach) to the bytes that it pays for. It then lasts as long as they do, whoever has them by then: a response is
+//! Code that collects or receives something takes a [`MemoryCharge`] first, and waits or is rejected if there is no room. A charge can be
+//! [attached](MemoryCharge::attach) to the bytes that it pays for. It then lasts as long as they do, whoever has them by then: a response is
 //! counted from the store's read until the socket has taken it, and nothing in between has to know.
 //!
-//! | What a request holds | It is refused beyond |
+//! | What a request holds | It is rejected beyond |
 //! |---|---|
 //! | Less than [`UNCOUNTED_BYTES`] | Never. The number of requests is limited instead |
 //! | Up to [`SMALL_BYTES`] | The whole budget |
 //! | More | Seven eighths, so that small requests go on |
 //!
-//! What cannot be refused any more, such as the response to a write, is [counted anyway](Budget::take_anyway). Others are then refused
+//! What cannot be rejected any more, such as the response to a write, is [counted anyway](MemoryBudget::take_anyway). Others are then rejected
 //! sooner.
 //!
-//! A request that finds no room after it has begun gets a [shortage](Budget::shortage), and its proxy repeats it.
+//! A request that finds no room after it has begun gets a [shortage](MemoryBudget::shortage), and its proxy repeats it.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub const UNCOUNTED_BYTES: usize = 4 << 10;
 pub const SMALL_BYTES: usize = 256 << 10;
 /// How many times a write is in memory at once: as received, in its raft entry, in the log's batch, and in the write buffer.
 pub const WRITE_COPIES: usize = 4;
-/// A [`Tab`] pays in steps of this size, because all threads share the budget's counter.
+/// A [`RunningCharge`] pays in steps of this size, because all threads share the budget's counter.
 const STEP_BYTES: usize = 16 << 10;
 /// Keys share a charge until they have this size. So a response that is sent gives its memory back part by part.
 const GROUP_BYTES: usize = 64 << 10;
@@ -47,10 +47,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Clones share it.
 #[derive(Clone, Debug)]
-pub struct Budget(Arc<Account>);
+pub struct MemoryBudget(Arc<BudgetState>);
 
 #[derive(Debug)]
-struct Account {
+struct BudgetState {
     limit: usize,
     held: AtomicUsize,
     /// Small and large writes that wait for room.
@@ -59,33 +59,33 @@ struct Account {
 
 /// Memory that is counted until this is dropped.
 #[derive(Debug, Default)]
-pub struct Charge {
+pub struct MemoryCharge {
     /// `None` until it has counted something.
-    budget: Option<Budget>,
+    budget: Option<MemoryBudget>,
     bytes: usize,
 }
 
 /// Pays for what one evaluation collects, while it grows.
 #[derive(Debug)]
-pub struct Tab<'a> {
-    budget: &'a Budget,
+pub struct RunningCharge<'a> {
+    budget: &'a MemoryBudget,
     /// By how much it may exceed the budget.
     credit: usize,
     owed: Cell<usize>,
-    charge: RefCell<Charge>,
+    charge: RefCell<MemoryCharge>,
     lacked: Cell<Option<usize>>,
 }
 
-impl Default for Budget {
+impl Default for MemoryBudget {
     /// That of a process with 4 GiB.
     fn default() -> Self {
         Self::new(1 << 30)
     }
 }
 
-impl Budget {
+impl MemoryBudget {
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Account { limit, held: AtomicUsize::new(0), writes: Default::default() }))
+        Self(Arc::new(BudgetState { limit, held: AtomicUsize::new(0), writes: Default::default() }))
     }
 
     pub fn limit(&self) -> usize {
@@ -110,22 +110,22 @@ impl Budget {
     /// Takes `bytes` for a request.
     ///
     /// # Errors
-    /// The [refusal](Self::refusal), if there is no room.
-    pub fn take(&self, bytes: usize) -> Result<Charge, EtcdError> {
-        self.try_take(bytes).ok_or_else(|| self.refusal())
+    /// The [refusal](Self::rejection), if there is no room.
+    pub fn take(&self, bytes: usize) -> Result<MemoryCharge, EtcdError> {
+        self.try_take(bytes).ok_or_else(|| self.rejection())
     }
 
     /// Takes `bytes`, if there is room.
-    pub fn try_take(&self, bytes: usize) -> Option<Charge> {
-        let mut charge = Charge::default();
+    pub fn try_take(&self, bytes: usize) -> Option<MemoryCharge> {
+        let mut charge = MemoryCharge::default();
         self.resize(&mut charge, bytes).then_some(charge)
     }
 
     /// Takes the memory for a write whose request has `bytes`, and waits for it if necessary.
     ///
     /// # Errors
-    /// The [refusal](Self::refusal): at `deadline`, or at once if the write can never fit.
-    pub async fn take_for_write(&self, bytes: usize, deadline: Instant) -> Result<Charge, EtcdError> {
+    /// The [refusal](Self::rejection): at `deadline`, or at once if the write can never fit.
+    pub async fn take_for_write(&self, bytes: usize, deadline: Instant) -> Result<MemoryCharge, EtcdError> {
         let bytes = bytes.saturating_mul(WRITE_COPIES);
         let mut charge = self.try_take(bytes);
         if charge.is_none() && self.fits_alone(bytes) {
@@ -136,7 +136,7 @@ impl Budget {
             };
             Box::pin(wait_in(queue, deadline, is_taken)).await;
         }
-        charge.ok_or_else(|| self.refusal())
+        charge.ok_or_else(|| self.rejection())
     }
 
     /// Whether a request of this size fits when nothing else is held.
@@ -145,8 +145,8 @@ impl Budget {
     }
 
     /// Counts `bytes`, also if there is no room.
-    pub fn take_anyway(&self, bytes: usize) -> Charge {
-        let mut charge = Charge::default();
+    pub fn take_anyway(&self, bytes: usize) -> MemoryCharge {
+        let mut charge = MemoryCharge::default();
         self.resize_anyway(&mut charge, bytes);
         charge
     }
@@ -158,12 +158,12 @@ impl Budget {
 
     /// Makes `charge`, which is new or of this budget, one of `bytes`. Returns false, and changes nothing, if there is no room.
     #[must_use]
-    pub fn resize(&self, charge: &mut Charge, bytes: usize) -> bool {
+    pub fn resize(&self, charge: &mut MemoryCharge, bytes: usize) -> bool {
         self.resize_below(self.ceiling(bytes), charge, bytes)
     }
 
     /// The same, also if there is no room.
-    pub fn resize_anyway(&self, charge: &mut Charge, bytes: usize) {
+    pub fn resize_anyway(&self, charge: &mut MemoryCharge, bytes: usize) {
         self.resize_below(usize::MAX, charge, bytes);
     }
 
@@ -173,7 +173,7 @@ impl Budget {
     }
 
     /// Counts a refusal, and returns the error for the client. etcd's clients repeat a request only after UNAVAILABLE.
-    pub fn refusal(&self) -> EtcdError {
+    pub fn rejection(&self) -> EtcdError {
         limits_reached::reached(ClientBound::Memory);
         self.error("")
     }
@@ -197,7 +197,7 @@ impl Budget {
         if bytes <= SMALL_BYTES { self.limit() } else { self.limit() / 8 * 7 }
     }
 
-    fn resize_below(&self, ceiling: usize, charge: &mut Charge, bytes: usize) -> bool {
+    fn resize_below(&self, ceiling: usize, charge: &mut MemoryCharge, bytes: usize) -> bool {
         let bytes = if bytes < UNCOUNTED_BYTES { 0 } else { bytes };
         if bytes < charge.bytes {
             self.0.held.fetch_sub(charge.bytes - bytes, Ordering::Relaxed);
@@ -213,10 +213,10 @@ impl Budget {
     }
 }
 
-impl Charge {
+impl MemoryCharge {
     /// Returns the same bytes. The charge lasts as long as any part of them.
     pub fn attach(self, data: Bytes) -> Bytes {
-        if self.bytes == 0 { data } else { Bytes::from_owner(Paid { data, _charge: self }) }
+        if self.bytes == 0 { data } else { Bytes::from_owner(ChargedBytes { data, _charge: self }) }
     }
 
     /// Attaches to `kvs` as much of the charge as they [take](kv_bytes).
@@ -243,7 +243,7 @@ impl Charge {
     }
 }
 
-impl Drop for Charge {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
         if let Some(budget) = &self.budget {
             budget.0.held.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -251,14 +251,14 @@ impl Drop for Charge {
     }
 }
 
-impl<'a> Tab<'a> {
-    pub fn new(budget: &'a Budget) -> Self {
+impl<'a> RunningCharge<'a> {
+    pub fn new(budget: &'a MemoryBudget) -> Self {
         Self::for_write(budget, 0)
     }
 
-    /// For a write whose request has `bytes`. What was [taken](Budget::take_for_write) for those does not count against it, or a value could
+    /// For a write whose request has `bytes`. What was [taken](MemoryBudget::take_for_write) for those does not count against it, or a value could
     /// be too large to replace. So the budget can be exceeded by the charge of one request.
-    pub fn for_write(budget: &'a Budget, bytes: usize) -> Self {
+    pub fn for_write(budget: &'a MemoryBudget, bytes: usize) -> Self {
         let credit = bytes.saturating_mul(WRITE_COPIES);
         Self { budget, credit, owed: Cell::new(0), charge: RefCell::default(), lacked: Cell::new(None) }
     }
@@ -294,7 +294,7 @@ impl<'a> Tab<'a> {
     }
 
     /// Takes out what was paid.
-    pub fn settle(&self) -> Charge {
+    pub fn settle(&self) -> MemoryCharge {
         self.charge.take()
     }
 }
@@ -319,14 +319,14 @@ pub async fn wait_in(
     timeout_at(deadline, room).await.ok().filter(|_| Instant::now() < deadline)
 }
 
-/// Whether `status` is a [`Budget::refusal`], of this process or another.
-pub fn is_refusal(status: &Status) -> bool {
+/// Whether `status` is a [`MemoryBudget::rejection`], of this process or another.
+pub fn is_rejection(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted && status.message().starts_with(NO_MEMORY)
 }
 
-/// Whether `status` is a [`Budget::shortage`]. That is also a refusal.
+/// Whether `status` is a [`MemoryBudget::shortage`]. That is also a refusal.
 pub fn is_shortage(status: &Status) -> bool {
-    is_refusal(status) && status.message()[NO_MEMORY.len()..].starts_with(MEMORY_IN_USE)
+    is_rejection(status) && status.message()[NO_MEMORY.len()..].starts_with(MEMORY_IN_USE)
 }
 
 /// The memory that the keys in `result` take.
@@ -336,12 +336,12 @@ pub fn result_bytes(result: &mut region_response::Result) -> usize {
     bytes
 }
 
-struct Paid {
+struct ChargedBytes {
     data: Bytes,
-    _charge: Charge,
+    _charge: MemoryCharge,
 }
 
-impl AsRef<[u8]> for Paid {
+impl AsRef<[u8]> for ChargedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
@@ -381,12 +381,12 @@ mod tests {
 
     #[test]
     fn large_requests_leave_room_for_small_ones_and_tiny_ones_need_none() {
-        let budget = Budget::new(8 * MIB);
-        let take = |bytes| Some(Charge::default()).and_then(|mut it| budget.resize(&mut it, bytes).then_some(it));
+        let budget = MemoryBudget::new(8 * MIB);
+        let take = |bytes| Some(MemoryCharge::default()).and_then(|mut it| budget.resize(&mut it, bytes).then_some(it));
         assert!(take(7 * MIB + 1).is_none());
         let large = take(7 * MIB).expect("it is alone");
         assert!(take(SMALL_BYTES + 1).is_none());
-        let small: Vec<Charge> = std::iter::from_fn(|| take(SMALL_BYTES)).collect();
+        let small: Vec<MemoryCharge> = std::iter::from_fn(|| take(SMALL_BYTES)).collect();
         assert_eq!((small.len(), budget.held()), (4, 8 * MIB));
         assert!(take(UNCOUNTED_BYTES).is_none() && take(UNCOUNTED_BYTES - 1).is_some());
         let response = budget.count(vec![0; MIB].into()).slice(..1);
@@ -398,18 +398,18 @@ mod tests {
 
     #[test]
     fn only_one_write_at_a_time_exceeds_the_budget() {
-        let budget = Budget::new(8 * MIB);
+        let budget = MemoryBudget::new(8 * MIB);
         let _admitted = budget.take(7 * MIB).expect("it is alone");
-        let (first, second) = (Tab::for_write(&budget, MIB), Tab::for_write(&budget, MIB));
-        assert!(!Tab::new(&budget).add(MIB));
+        let (first, second) = (RunningCharge::for_write(&budget, MIB), RunningCharge::for_write(&budget, MIB));
+        assert!(!RunningCharge::new(&budget).add(MIB));
         assert!(first.add(3 * MIB) && !second.add(3 * MIB));
     }
 
     #[test]
     fn keys_are_counted_until_they_are_dropped() {
-        let budget = Budget::new(8 * MIB);
+        let budget = MemoryBudget::new(8 * MIB);
         let kv = KeyValue { key: "k".into(), value: vec![0; 4_096 - 1 - KEY_BYTES].into(), ..KeyValue::default() };
-        let (tab, mut kvs) = (Tab::new(&budget), vec![kv.clone(); 256]);
+        let (tab, mut kvs) = (RunningCharge::new(&budget), vec![kv.clone(); 256]);
         assert!(kvs.iter().all(|kv| tab.add(kv_bytes(kv))));
         tab.settle().attach_to_keys(&mut kvs);
         assert!(kvs.iter().all(|paid| *paid == kv));

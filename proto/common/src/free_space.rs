@@ -51,13 +51,13 @@ pub const ANY_COMPACTION: u64 = 8 << 30;
 pub const ANY_BATCH: u64 = 4 << 30;
 /// What a proxy's temporary files leave free. A store may be on the same disk.
 pub const SPOOL_LEAVES: u64 = 2 << 30;
-/// Those of a real store. A new data folder needs room for puts, or its store would refuse them from the start.
+/// Those of a real store. A new data directory needs room for puts, or its store would reject them from the start.
 pub const STORE: Thresholds = Thresholds::new(256 << 20);
 /// What a copy that is set aside in a recovery leaves free, for the raft log.
 pub const ASIDE_LEAVES: u64 = 128 << 20;
 /// Below this, the reserve file is released, just before deletes would wait.
 pub const RELEASE_RESERVE: u64 = 56 << 20;
-/// An existing data folder needs this, or the log could not create its next file. So a store on a full disk can restart and serve reads.
+/// An existing data directory needs this, or the log could not create its next file. So a store on a full disk can restart and serve reads.
 pub const RESTART: u64 = 4 << 20;
 
 const _: () = {

@@ -1,8 +1,8 @@
 //! Tells the placements of one cluster apart. Each recovery of placement's group begins a generation, and only the newest one counts (rule
 //! G3).
 //!
-//! Calls to a store state their sender's generation, and the store refuses them unless it has the same. A call teaches the store nothing: a
-//! copy of a folder that was recovered for a test could otherwise end the cluster. But the caller learns from the refusal, unless
+//! Calls to a store state their sender's generation, and the store rejects them unless it has the same. A call teaches the store nothing: a
+//! copy of a directory that was recovered for a test could otherwise end the cluster. But the caller learns from the refusal, unless
 //! that store was permanently removed.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tonic::codegen::http::{HeaderMap, Request, Response};
 use tonic::transport::Error;
 use tower::Service;
 
-use crate::pool::Link;
+use crate::pool::PeerChannel;
 use braid_proto::service::BoxFuture;
 
 /// The header of calls and refusals. Processes of 0.2.0 neither send nor read it.
@@ -57,18 +57,18 @@ impl Generation {
 
 /// The newest generation that a process has heard of. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Generations {
+pub struct GenerationTracker {
     newest: watch::Sender<Generation>,
     followed: Arc<AtomicU64>,
     removed: Arc<Mutex<Vec<String>>>,
 }
 
-impl Generations {
+impl GenerationTracker {
     pub fn newest(&self) -> Generation {
         *self.newest.borrow()
     }
 
-    /// The newest one that has accepted a report of this process's store, or that its folder remembered at the start. A store that returns
+    /// The newest one that has accepted a report of this process's store, or that its directory remembered at the start. A store that returns
     /// hears of a recovery before it reports, so [`Self::newest`] does not tell where its revisions come from.
     pub fn followed(&self) -> Generation {
         Generation(self.followed.load(Ordering::Relaxed)).max(Generation::FIRST)
@@ -77,11 +77,11 @@ impl Generations {
     /// See [`Self::followed`].
     pub fn follow(&self, generation: Generation) {
         self.followed.fetch_max(generation.0, Ordering::Relaxed);
-        self.hear(generation);
+        self.observe(generation);
     }
 
     /// Notes that `generation` exists.
-    pub fn hear(&self, generation: Generation) {
+    pub fn observe(&self, generation: Generation) {
         sabotage!(G3, return);
         if generation > self.newest() {
             self.newest.send_modify(|newest| *newest = generation.max(*newest));
@@ -110,24 +110,24 @@ impl Generations {
     }
 
     /// Makes calls on `link` state the newest generation.
-    pub fn sign(&self, link: Link) -> Signed {
+    pub fn sign(&self, link: PeerChannel) -> GenerationLink {
         self.sign_as(self.newest().max(Generation::FIRST), link)
     }
 
     /// Makes calls on `link` state `generation`.
-    pub fn sign_as(&self, generation: Generation, link: Link) -> Signed {
-        Signed { link, generation, generations: self.clone() }
+    pub fn sign_as(&self, generation: Generation, link: PeerChannel) -> GenerationLink {
+        GenerationLink { link, generation, generations: self.clone() }
     }
 
     /// A member's answer to a call with these headers, if the caller follows a recovery that this process has not heard of.
-    pub fn refusal_of_newer<B: Default>(&self, headers: &HeaderMap) -> Option<Response<B>> {
+    pub fn rejection_of_newer<B: Default>(&self, headers: &HeaderMap) -> Option<Response<B>> {
         let minimum = Generation(headers.get(MINIMUM_HEADER)?.to_str().ok()?.parse().ok()?);
         let why = "the caller uses a placement driver that was recovered without this member";
         (minimum > self.newest()).then(|| Status::unavailable(why).into_http())
     }
 
     /// A store's answer to a call that states the generation `theirs`, if it must not serve it.
-    pub fn refusal<B: Default>(&self, theirs: Generation) -> Option<Response<B>> {
+    pub fn rejection<B: Default>(&self, theirs: Generation) -> Option<Response<B>> {
         let ours = self.newest();
         if ours == Generation::UNKNOWN || ours == theirs {
             return None;
@@ -142,13 +142,13 @@ impl Generations {
 
 /// A link to a store, whose calls state a generation.
 #[derive(Clone)]
-pub struct Signed {
-    link: Link,
+pub struct GenerationLink {
+    link: PeerChannel,
     generation: Generation,
-    generations: Generations,
+    generations: GenerationTracker,
 }
 
-impl Service<Request<Body>> for Signed {
+impl Service<Request<Body>> for GenerationLink {
     type Response = Response<Body>;
     type Error = Error;
     type Future = BoxFuture<Result<Response<Body>, Error>>;
@@ -165,7 +165,7 @@ impl Service<Request<Body>> for Signed {
             let response = response.await?;
             let stated = Generation::stated(response.headers()).unwrap_or_default();
             if !generations.is_invalid(&address, stated) {
-                generations.hear(stated);
+                generations.observe(stated);
             }
             Ok(response)
         })
@@ -180,13 +180,13 @@ mod tests {
 
     #[test]
     fn a_store_serves_only_the_newest_generation_that_it_has_heard_of() {
-        let generations = Generations::default();
-        let refusal = |theirs| generations.refusal::<Body>(Generation(theirs));
+        let generations = GenerationTracker::default();
+        let refusal = |theirs| generations.rejection::<Body>(Generation(theirs));
         let told = |theirs| Generation::stated(refusal(theirs)?.headers());
         assert!(refusal(7).is_none(), "its placement may be of a version without generations");
-        generations.hear(Generation::FIRST);
+        generations.observe(Generation::FIRST);
         assert_eq!(generations.after(Generation::UNKNOWN).now_or_never(), None, "there was no recovery");
-        [9, 5].into_iter().for_each(|heard| generations.hear(Generation(heard)));
+        [9, 5].into_iter().for_each(|heard| generations.observe(Generation(heard)));
         assert_eq!([5, 9, 12].map(told), [Some(Generation(9)), None, Some(Generation(9))]);
         assert_eq!(generations.after(Generation(5)).now_or_never(), Some(Generation(9)));
         assert_eq!([0, 5, 9].map(|theirs| generations.is_past(Generation(theirs))), [false, true, false]);

@@ -5,13 +5,13 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
+pub mod access_lists;
 pub mod audit;
+pub mod backup_status;
 pub mod backup_versions;
-pub mod backups;
 pub mod budget;
+pub mod chunked_response;
 pub mod free_space;
 pub mod generation;
-pub mod guards;
-pub mod pieces;
 pub mod pool;
 pub mod readiness;

@@ -1,8 +1,8 @@
 //! Makes every connection between braid's processes, and knows whether each peer answers (rules P1 to P4).
 //!
 //! ```text
-//!   Peer: one for an address ─┬─ its name, which is looked up apart from connecting (`name`)
-//!                             ├─ one connection that calls share, and one for each stream that carries much ([`Link`])
+//!   Peer: one for an address ─┬─ its name, which is looked up apart from connecting (`resolver`)
+//!                             ├─ one connection that calls share, and one for each stream that carries much ([`PeerChannel`])
 //!                             └─ its state, and its clock
 //! ```
 //!
@@ -10,8 +10,8 @@
 //! other end is not the one that a call was for ([`precheck`]).
 
 mod link;
-mod name;
 pub mod precheck;
+mod resolver;
 
 use std::collections::HashMap;
 use std::io;
@@ -24,10 +24,10 @@ use braid_proto::election_timing::plus_round_trips;
 use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use hyper_util::rt::TokioIo;
-pub use link::Link;
-use name::Name;
+pub use link::PeerChannel;
 use parking_lot::Mutex;
-pub use precheck::Who;
+pub use precheck::Callee;
+use resolver::NameResolver;
 use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -37,9 +37,9 @@ use tower::{Service, service_fn};
 /// Pause between two checks whether an answer has come. Checks are counted instead of time: if this process itself was suspended, it reads
 /// what has arrived before the next one.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A peer that owes an answer and sends none for this long is silent.
+/// A peer that owes an answer and sends none for this long is unresponsive.
 const SILENT_AFTER: Duration = Duration::from_millis(400);
-/// A stream that stays silent for this long is broken, even if its peer answers otherwise.
+/// A stream that stays unresponsive for this long is broken, even if its peer answers otherwise.
 pub const MUTE: Duration = Duration::from_secs(10);
 /// A connection on which nothing arrives for this long is pinged.
 const PING: Duration = Duration::from_secs(1);
@@ -62,43 +62,43 @@ const WINDOW_BYTES: u32 = 256 << 20;
 pub const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// A runtime, the address of one of its peers, and that of the member through which the peer is called.
-type Key = (runtime::Id, String, Option<String>);
+type PoolKey = (runtime::Id, String, Option<String>);
 
 /// A process has one runtime, and so has each computer of a simulation.
-static PEERS: LazyLock<Mutex<HashMap<Key, Weak<Shared>>>> = LazyLock::new(Mutex::default);
+static PEERS: LazyLock<Mutex<HashMap<PoolKey, Weak<PoolPeerInner>>>> = LazyLock::new(Mutex::default);
 
 /// What is known of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum PeerHealth {
     /// It owes nothing, or keeps answering.
-    Answers,
+    Responsive,
     /// It owes an answer and sends none: it is frozen or cut off.
-    Silent,
+    Unresponsive,
     /// There is no connection to it, or somebody else has its address.
     Gone,
 }
 
 /// Another process. While it is held, there is a connection to it if there can be one.
 #[derive(Clone)]
-pub struct Peer(Arc<Shared>);
+pub struct PoolPeer(Arc<PoolPeerInner>);
 
-struct Shared {
-    name: Arc<Name>,
+struct PoolPeerInner {
+    name: Arc<NameResolver>,
     /// The placement member that passes calls on to it (rule V3).
-    via: Option<Peer>,
+    via: Option<PoolPeer>,
     channel: Mutex<Option<Channel>>,
-    state: watch::Sender<State>,
+    state: watch::Sender<PeerHealth>,
     /// How many answers it has sent.
-    heard: AtomicU64,
-    doubted: Notify,
+    response_count: AtomicU64,
+    probe_requested: Notify,
     unused: AtomicU32,
     /// Who it has last confirmed to be.
-    who: Mutex<Option<Who>>,
+    who: Mutex<Option<Callee>>,
     /// By how many nanoseconds its clock is ahead.
     ahead: Mutex<Option<i64>>,
 }
 
-impl Peer {
+impl PoolPeer {
     /// The peer at `address` ("host:port").
     pub fn at(address: &str) -> Self {
         Self::through(address, None)
@@ -113,13 +113,13 @@ impl Peer {
             known.unused.store(0, Relaxed);
             return Self(known);
         }
-        let shared = Arc::new(Shared {
-            name: Arc::new(Name::new(address)),
+        let shared = Arc::new(PoolPeerInner {
+            name: Arc::new(NameResolver::new(address)),
             via,
             channel: Mutex::default(),
-            state: watch::Sender::new(State::Answers),
-            heard: AtomicU64::default(),
-            doubted: Notify::new(),
+            state: watch::Sender::new(PeerHealth::Responsive),
+            response_count: AtomicU64::default(),
+            probe_requested: Notify::new(),
             unused: AtomicU32::default(),
             who: Mutex::default(),
             ahead: Mutex::default(),
@@ -143,22 +143,22 @@ impl Peer {
     }
 
     /// For calls on the shared connection, which is made when it is needed.
-    pub fn link(&self) -> Link {
+    pub fn link(&self) -> PeerChannel {
         let dialled = self.dialled();
         let connect = || dialled.endpoint(CALL_WINDOW_BYTES).connect_with_connector_lazy(dialled.connector());
         let channel = dialled.0.channel.lock().get_or_insert_with(connect).clone();
-        Link::new(self.clone(), channel, true)
+        PeerChannel::new(self.clone(), channel, true)
     }
 
     /// Makes a connection for one stream. When that is dropped, so is whatever has not been delivered.
     ///
     /// # Errors
     /// If the peer cannot be reached in time.
-    pub fn connect(&self) -> braid_proto::service::BoxFuture<Result<Link, Error>> {
+    pub fn connect(&self) -> braid_proto::service::BoxFuture<Result<PeerChannel, Error>> {
         let (peer, dialled) = (self.clone(), self.dialled());
         let (endpoint, connector) = (dialled.endpoint(STREAM_WINDOW_BYTES), dialled.connector());
         // Boxed, so that HTTP/2 is compiled here and not in every crate that awaits it.
-        Box::pin(async move { Ok(Link::new(peer, endpoint.connect_with_connector(connector).await?, false)) })
+        Box::pin(async move { Ok(PeerChannel::new(peer, endpoint.connect_with_connector(connector).await?, false)) })
     }
 
     /// Somebody else has answered on the shared connection: later calls get a new one.
@@ -168,56 +168,56 @@ impl Peer {
     }
 
     /// What is known of it now.
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> PeerHealth {
         *self.0.state.borrow()
     }
 
     /// Resolves as soon as it is in `state`.
-    pub async fn becomes(&self, state: State) {
+    pub async fn wait_for_state(&self, state: PeerHealth) {
         _ = self.0.state.subscribe().wait_for(|now| *now == state).await;
     }
 
     /// It has answered something. Messages that it sends unasked do not count, because a link may be broken in one direction.
-    pub fn heard(&self) {
-        self.0.heard.fetch_add(1, Relaxed);
-        if self.state() != State::Answers {
-            self.0.state.send_replace(State::Answers);
+    pub fn record_response(&self) {
+        self.0.response_count.fetch_add(1, Relaxed);
+        if self.state() != PeerHealth::Responsive {
+            self.0.state.send_replace(PeerHealth::Responsive);
         }
     }
 
     /// Probes it now, in the background, and connects if that is needed.
-    pub fn doubt(&self) {
-        self.0.doubted.notify_one();
+    pub fn probe_now(&self) {
+        self.0.probe_requested.notify_one();
     }
 
     /// Probes it, and says after `time` whether it has answered anything meanwhile.
-    pub async fn is_heard_within(&self, time: Duration) -> bool {
-        let heard = self.0.heard.load(Relaxed);
-        self.doubt();
+    pub async fn responds_within(&self, time: Duration) -> bool {
+        let heard = self.0.response_count.load(Relaxed);
+        self.probe_now();
         sleep(time).await;
-        self.0.heard.load(Relaxed) != heard
+        self.0.response_count.load(Relaxed) != heard
     }
 
-    /// For a caller that has asked something that even a busy process answers at once. Resolves when the peer is silent. A peer that
+    /// For a caller that has asked something that even a busy process answers at once. Resolves when the peer is unresponsive. A peer that
     /// answers anybody else in this process is not.
-    pub async fn silence(&self) {
+    pub async fn until_unresponsive(&self) {
         let mut quiet = Duration::ZERO;
         while quiet < plus_round_trips(SILENT_AFTER) {
-            let heard = self.0.heard.load(Relaxed);
+            let heard = self.0.response_count.load(Relaxed);
             sleep(POLL_INTERVAL).await;
-            match (self.0.heard.load(Relaxed) == heard, self.state()) {
+            match (self.0.response_count.load(Relaxed) == heard, self.state()) {
                 (false, _) => quiet = Duration::ZERO,
-                (true, State::Silent) => return,
+                (true, PeerHealth::Unresponsive) => return,
                 (true, _) => quiet += POLL_INTERVAL,
             }
         }
-        self.0.state.send_replace(State::Silent);
+        self.0.state.send_replace(PeerHealth::Unresponsive);
     }
 
     /// Probes the peer when it is doubted, and regularly while it is held.
     async fn monitor(self) {
         loop {
-            if timeout(PROBE_EVERY, self.0.doubted.notified()).await.is_err() {
+            if timeout(PROBE_EVERY, self.0.probe_requested.notified()).await.is_err() {
                 let _peers = PEERS.lock();
                 if Arc::strong_count(&self.0) == 1 {
                     if self.0.unused.fetch_add(1, Relaxed) == UNUSED_MAX {
@@ -227,9 +227,9 @@ impl Peer {
                     continue;
                 }
             }
-            let heard = self.0.heard.load(Relaxed);
+            let heard = self.0.response_count.load(Relaxed);
             let silence = async {
-                self.silence().await;
+                self.until_unresponsive().await;
                 std::future::pending().await
             };
             tokio::select! {
@@ -237,8 +237,8 @@ impl Peer {
                 _ = self.link().responds() => {}
                 () = silence => {}
             }
-            if self.0.heard.load(Relaxed) == heard {
-                self.0.state.send_replace(State::Gone);
+            if self.0.response_count.load(Relaxed) == heard {
+                self.0.state.send_replace(PeerHealth::Gone);
             }
         }
     }
@@ -262,7 +262,9 @@ impl Peer {
             .keep_alive_while_idle(true)
     }
 
-    fn connector(&self) -> impl Service<Uri, Response = name::Wire, Error = io::Error, Future: Send> + Send + use<> {
+    fn connector(
+        &self,
+    ) -> impl Service<Uri, Response = resolver::BoxedConnection, Error = io::Error, Future: Send> + Send + use<> {
         let name = Arc::clone(&self.0.name);
         service_fn(move |uri| {
             let dialling = Arc::clone(&name).dial(uri, PING + plus_round_trips(PING_TIMEOUT));
@@ -273,16 +275,16 @@ impl Peer {
 
 /// Pauses between attempts to keep a stream to one peer.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Pause(u32);
+pub struct ReconnectBackoff(u32);
 
-impl Pause {
+impl ReconnectBackoff {
     /// The pause after a stream that lasted for `stood`. It doubles until one has lasted for a while.
     pub fn after(&mut self, stood: Duration) -> Duration {
         self.0 = if stood > BACKOFF.longest() { 1 } else { self.0.saturating_add(1) };
         BACKOFF.after(self.0 - 1)
     }
 
-    /// The same for a stream that is opened on demand, and whose users are refused during the pause. It grows linearly, so that it is
+    /// The same for a stream that is opened on demand, and whose users are rejected during the pause. It grows linearly, so that it is
     /// over before a restarted store leads again.
     pub fn linear_after(&mut self, stood: Duration) -> Duration {
         self.after(stood).min(PAUSE_STEP * self.0)

@@ -13,29 +13,29 @@ const FRESH: Duration = Duration::from_secs(5);
 
 /// What a process knows. Times count from its start.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Standing {
+pub enum ReadinessState {
     /// There has been no definite answer yet, for this reason.
     Unknown(String),
     /// Data is missing: which, and when placement's leader said so.
-    Lacks(String, Duration),
+    MissingData(String, Duration),
     /// Placement's leader has version 0.1.0 (508803b), which does not report this.
-    Unsaid,
+    NotReported,
     /// Everything is there.
     Ready,
 }
 
-impl Default for Standing {
+impl Default for ReadinessState {
     fn default() -> Self {
         Self::Unknown("the placement leader has not responded yet".to_owned())
     }
 }
 
-impl Standing {
+impl ReadinessState {
     /// The state after placement's leader has answered `word`.
     #[must_use]
     pub fn after(&self, word: Option<&Readiness>, now: Duration) -> Self {
         let Some(word) = word else {
-            return if *self == Self::Ready { Self::Ready } else { Self::Unsaid };
+            return if *self == Self::Ready { Self::Ready } else { Self::NotReported };
         };
         match (self, word.known()) {
             (Self::Ready, _) => Self::Ready,
@@ -43,7 +43,7 @@ impl Standing {
             (_, Known::Ready) => {
                 Self::Unknown("the placement driver may not know yet what this server has missed".to_owned())
             }
-            (_, Known::Lacks) => Self::Lacks(word.why.clone(), now),
+            (_, Known::Lacks) => Self::MissingData(word.why.clone(), now),
             (Self::Unknown(_), Known::Unknown) => Self::Unknown(word.why.clone()),
             (known, Known::Unknown) => known.clone(),
         }
@@ -53,12 +53,14 @@ impl Standing {
     ///
     /// # Errors
     /// The error says what is missing, or that it is not known.
-    pub fn judge(&self, now: Duration) -> Result<(), String> {
+    pub fn check_ready(&self, now: Duration) -> Result<(), String> {
         match self {
-            Self::Ready | Self::Unsaid => Ok(()),
+            Self::Ready | Self::NotReported => Ok(()),
             Self::Unknown(why) => Err(format!("it is not known whether this server has its data: {why}")),
-            Self::Lacks(what, at) if now.saturating_sub(*at) <= FRESH => Err(what.clone()),
-            Self::Lacks(what, at) => Err(format!("{what}; last updated {} s ago", now.saturating_sub(*at).as_secs())),
+            Self::MissingData(what, at) if now.saturating_sub(*at) <= FRESH => Err(what.clone()),
+            Self::MissingData(what, at) => {
+                Err(format!("{what}; last updated {} s ago", now.saturating_sub(*at).as_secs()))
+            }
         }
     }
 }
@@ -73,11 +75,11 @@ mod tests {
 
     /// The result after these answers, one per second.
     fn after(words: &[Option<Readiness>]) -> Result<(), String> {
-        let mut standing = Standing::default();
+        let mut standing = ReadinessState::default();
         for (second, word) in (1..).zip(words) {
             standing = standing.after(word.as_ref(), Duration::from_secs(second));
         }
-        standing.judge(Duration::from_secs(words.len() as u64))
+        standing.check_ready(Duration::from_secs(words.len() as u64))
     }
 
     #[test]
@@ -96,8 +98,8 @@ mod tests {
 
     #[test]
     fn an_old_word_says_how_old_it_is() {
-        let standing = Standing::default().after(Some(&word(Known::Lacks, 0)), Duration::from_secs(1));
-        let result = standing.judge(Duration::from_secs(8));
+        let standing = ReadinessState::default().after(Some(&word(Known::Lacks, 0)), Duration::from_secs(1));
+        let result = standing.check_ready(Duration::from_secs(8));
         assert_eq!(result, Err("r7 is missing; last updated 7 s ago".to_owned()));
     }
 }

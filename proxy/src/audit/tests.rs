@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn new_record() -> Record {
-    Record::new("client", "Txn".into(), Remote::default())
+fn new_record() -> AuditRecord {
+    AuditRecord::new("client", "Txn".into(), RemoteCaller::default())
 }
 
-fn parsed(record: &Record) -> Value {
+fn parsed(record: &AuditRecord) -> Value {
     let members = record.to_json();
     assert!(members.bytes().all(|byte| matches!(byte, b' '..=b'~')), "{members:?}");
     serde_json::from_str(&format!("{{{members}}}")).expect("JSON")
@@ -37,8 +37,8 @@ fn no_name_or_key_forges_an_audit_line() {
         let name: String = (0..dice.roll(8)).map(|_| dice.choose(&pieces)).collect();
         let length = dice.roll(8);
         let key = [dice.bytes(length), dice.choose(&pieces).as_bytes().to_vec()].concat();
-        let remote = Remote { address: name.as_str().into(), user: Some(name.as_str().into()) };
-        let mut record = Record::new("client", name.clone().into(), remote);
+        let remote = RemoteCaller { address: name.as_str().into(), user: Some(name.as_str().into()) };
+        let mut record = AuditRecord::new("client", name.clone().into(), remote);
         record.text("role", &name).key("delete", &key, &key);
         let line = parsed(&record);
         assert_eq!(line.as_object().expect("an object").len(), 7, "seed {seed}");
@@ -66,12 +66,12 @@ fn polls_are_logged_once_per_connection_and_user() {
     let (pollers, [first, second]) = (Pollers::default(), ["host:1"; 2].map(Arc::<str>::from));
     let kinds = [(&first, "root"), (&first, "root"), (&first, "ann"), (&second, "root")].map(|(address, user)| {
         let mut record = new_record();
-        record.remote = Remote { address: Arc::clone(address), user: Some(user.into()) };
-        record.kind = Kind::Admin;
+        record.remote = RemoteCaller { address: Arc::clone(address), user: Some(user.into()) };
+        record.kind = AuditKind::Admin;
         pollers.log_only_first(&mut record);
         record.kind
     });
-    assert_eq!(kinds, [Kind::Admin, Kind::Access, Kind::Admin, Kind::Admin]);
+    assert_eq!(kinds, [AuditKind::Admin, AuditKind::Access, AuditKind::Admin, AuditKind::Admin]);
 }
 
 #[test]

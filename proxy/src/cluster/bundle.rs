@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::pool::Peer;
+use braid_common::pool::PoolPeer;
 use braid_placement_client::CLUSTER_KEY;
 use braid_proto::address::host_port;
 use braid_proto::pb::admin_client::AdminClient;
@@ -92,7 +92,7 @@ impl BundleService {
         for address in self.shared.placement.endpoints() {
             let request = self.with_cluster_id(HealthRequest {});
             asked.spawn(async move {
-                let mut client = AdminClient::new(Peer::at(&address).link());
+                let mut client = AdminClient::new(PoolPeer::at(&address).link());
                 let answer = Box::pin(client.health(request)).await.ok()?.into_inner();
                 // A member that knows a leader only names it.
                 (!answer.members.is_empty()).then_some(answer)
@@ -120,7 +120,7 @@ impl BundleService {
             return Err(Status::not_found("braid: no known process has that address"));
         }
         let ask = self.with_cluster_id(DescribeRequest { log_bytes_max: request.log_bytes_max, ..Default::default() });
-        let mut client = BundleClient::new(Peer::at(address).link());
+        let mut client = BundleClient::new(PoolPeer::at(address).link());
         let answer = timeout_at(timeouts.deadline, Box::pin(client.describe(ask))).await;
         answer.map_err(|_| Status::deadline_exceeded("braid: the process does not respond"))?.map(Response::into_inner)
     }

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_gateway::{Route, Writer, error_text};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::FutureExt as _;
@@ -28,12 +28,12 @@ pub struct Answers {
     begun: BytesMut,
     /// The result of the call.
     end: Option<Result<(), Status>>,
-    budget: Budget,
+    budget: MemoryBudget,
 }
 
 impl Answers {
     /// The messages of `call`, which is cancelled at `deadline`.
-    pub fn new(call: FrontFuture, deadline: Option<Instant>, budget: Budget) -> Self {
+    pub fn new(call: FrontFuture, deadline: Option<Instant>, budget: MemoryBudget) -> Self {
         let late = match deadline {
             Some(deadline) => sleep_until(deadline).boxed(),
             None => std::future::pending().boxed(),
@@ -140,12 +140,12 @@ pub struct Text {
     writer: Option<Writer<'static>>,
     /// What comes last.
     end: Vec<u8>,
-    budget: Budget,
+    budget: MemoryBudget,
 }
 
 impl Text {
     /// The text of `answer`. In a stream, it is wrapped in an object that says whether it is a result or an error.
-    pub fn new(route: &'static Route, answer: Result<Bytes, Status>, budget: Budget) -> Self {
+    pub fn new(route: &'static Route, answer: Result<Bytes, Status>, budget: MemoryBudget) -> Self {
         let name = if answer.is_ok() { "result" } else { "error" };
         let (mut begun, end) = match route.gives_stream {
             true => (format!("{{\"{name}\":").into_bytes(), b"}".to_vec()),

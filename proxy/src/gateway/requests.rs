@@ -4,7 +4,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use braid_common::budget::{Budget, Charge, WRITE_COPIES};
+use braid_common::budget::{MemoryBudget, MemoryCharge, WRITE_COPIES};
 use braid_gateway::{Malformed, Route, Scan, read};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use hyper::body::{Body, Frame};
@@ -26,9 +26,9 @@ pub struct Requests<B> {
     text: BytesMut,
     /// Its maximum size.
     text_max: usize,
-    budget: Budget,
+    budget: MemoryBudget,
     /// For `text`, and what is made of it.
-    charge: Charge,
+    charge: MemoryCharge,
     /// Bytes received beyond the maximum, or since there was no memory.
     overrun: usize,
     /// Whether it was the latter.
@@ -46,7 +46,7 @@ where
     B: Body<Data = Bytes, Error: fmt::Display> + Unpin,
 {
     /// Reads requests for the method of `route` from `body`, with messages of at most `text_max` bytes.
-    pub fn new(body: B, route: &'static Route, text_max: usize, budget: Budget) -> Self {
+    pub fn new(body: B, route: &'static Route, text_max: usize, budget: MemoryBudget) -> Self {
         Self {
             body,
             route,
@@ -54,7 +54,7 @@ where
             text: BytesMut::new(),
             text_max,
             budget,
-            charge: Charge::default(),
+            charge: MemoryCharge::default(),
             overrun: 0,
             lacks_memory: false,
             found: None,
@@ -106,7 +106,7 @@ where
             }
             if self.overrun > 0 && (self.is_read || self.overrun > self.text_max.saturating_mul(OVERRUN_FACTOR)) {
                 if self.lacks_memory {
-                    return Poll::Ready(Err(self.budget.refusal().into()));
+                    return Poll::Ready(Err(self.budget.rejection().into()));
                 }
                 let most = self.text_max;
                 return Poll::Ready(Err(Status::resource_exhausted(format!(

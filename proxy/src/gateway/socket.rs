@@ -9,7 +9,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_gateway::Route;
 use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _};
@@ -52,7 +52,7 @@ pub fn open(
     route: &'static Route,
     mut request: Request<Incoming>,
     text_max: usize,
-    budget: Budget,
+    budget: MemoryBudget,
 ) -> Response<Body> {
     let headers = request.headers();
     let key = headers.get(SEC_WEBSOCKET_KEY).filter(|_| request.method() == Method::GET);
@@ -93,7 +93,7 @@ async fn converse(
     say: mpsc::Sender<Bytes>,
     upgrade: OnUpgrade,
     text_max: usize,
-    budget: Budget,
+    budget: MemoryBudget,
 ) {
     let Ok(stream) = upgrade.await else { return };
     let config = WebSocketConfig::default().max_message_size(Some(text_max)).max_frame_size(Some(text_max));

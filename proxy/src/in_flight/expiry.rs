@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_common::budget::{Budget, SMALL_BYTES};
+use braid_common::budget::{MemoryBudget, SMALL_BYTES};
 use bytes::Bytes;
 use futures::future::AbortHandle;
 use hyper::body::{Body as HttpBody, Frame};
@@ -34,7 +34,7 @@ const STUCK_SHARE: usize = 16;
 /// The responses of one connection that can expire.
 #[derive(Debug)]
 pub struct Expiry {
-    budget: Budget,
+    budget: MemoryBudget,
     /// A task checks them exactly while this is not empty.
     responses: Mutex<Vec<Weak<Response>>>,
     connection: Mutex<Option<AbortHandle>>,
@@ -61,7 +61,7 @@ struct ExpiringBody(Arc<Response>);
 struct Chunk(Bytes, Arc<Response>);
 
 impl Expiry {
-    pub fn new(budget: Budget) -> Arc<Self> {
+    pub fn new(budget: MemoryBudget) -> Arc<Self> {
         Arc::new(Self { budget, responses: Mutex::default(), connection: Mutex::default() })
     }
 
@@ -183,8 +183,8 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(10);
 
     /// A connection with one response.
-    fn respond() -> (Budget, AbortHandle, Body) {
-        let (budget, (connection, _)) = (Budget::new(64 << 20), AbortHandle::new_pair());
+    fn respond() -> (MemoryBudget, AbortHandle, Body) {
+        let (budget, (connection, _)) = (MemoryBudget::new(64 << 20), AbortHandle::new_pair());
         let expiry = Expiry::new(budget.clone());
         expiry.set_connection(connection.clone());
         let chunks = [(); CHUNKS].map(|()| Ok::<_, Status>(budget.count(vec![0_u8; CHUNK_BYTES].into())));
@@ -222,10 +222,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_chunks_of_a_dropped_response_count_against_its_client() {
         for (limit, allows_read) in [(CHUNK_BYTES, false), (4 * CHUNK_BYTES, true)] {
-            let unsent = Unsent::new(Budget::new(limit));
+            let unsent = Unsent::new(MemoryBudget::new(limit));
             let counted = unsent.add(CHUNKS * CHUNK_BYTES, false);
             let body = Body::new(axum::body::Body::from(vec![0_u8; CHUNK_BYTES]));
-            let mut body = Expiry::new(Budget::default()).add(body, Some(counted), Instant::now());
+            let mut body = Expiry::new(MemoryBudget::default()).add(body, Some(counted), Instant::now());
             let _chunk = read(&mut body).await.expect("a chunk");
             sleep(TIMEOUT).await;
             assert_eq!(unsent.allows_large_read(), allows_read);

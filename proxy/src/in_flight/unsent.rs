@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use braid_common::budget::{Budget, Charge, SMALL_BYTES, UNCOUNTED_BYTES, WaitQueue};
+use braid_common::budget::{MemoryBudget, MemoryCharge, SMALL_BYTES, UNCOUNTED_BYTES, WaitQueue};
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
@@ -17,7 +17,7 @@ const STREAM_BYTES: usize = 1 << 10;
 
 #[derive(Debug)]
 pub struct Unsent {
-    budget: Budget,
+    budget: MemoryBudget,
     sums: Mutex<Sums>,
     /// The calls that wait for [`Self::allows_call`].
     pub calls: WaitQueue,
@@ -32,7 +32,7 @@ struct Sums {
     /// Bytes of all other responses.
     others: usize,
     /// For those, because the budget does not count small responses one by one.
-    charge: Charge,
+    charge: MemoryCharge,
 }
 
 /// Counts one response until it is dropped.
@@ -43,7 +43,7 @@ pub struct UnsentResponse {
 }
 
 impl Unsent {
-    pub fn new(budget: Budget) -> Arc<Self> {
+    pub fn new(budget: MemoryBudget) -> Arc<Self> {
         Arc::new(Self { budget, sums: Mutex::default(), calls: Arc::default(), reads: Arc::default() })
     }
 

@@ -7,8 +7,8 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use braid_common::budget::Budget;
-use braid_common::pieces::{PIECE_BYTES, Pieces};
+use braid_common::budget::MemoryBudget;
+use braid_common::chunked_response::{ChunkedMessage, PIECE_BYTES};
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use bytes::Bytes;
 use hyper::body::Frame;
@@ -25,11 +25,16 @@ struct Large {
     done: Done,
     /// Encoded.
     length: usize,
-    budget: Budget,
+    budget: MemoryBudget,
 }
 
 /// The service's response for `answer`, which is of this `kind`.
-pub fn response<T: Message + Default>(answer: T, kind: fn(T) -> Done, is_write: bool, budget: &Budget) -> Response<T> {
+pub fn response<T: Message + Default>(
+    answer: T,
+    kind: fn(T) -> Done,
+    is_write: bool,
+    budget: &MemoryBudget,
+) -> Response<T> {
     let length = answer.encoded_len();
     Origin::with(|origin| origin.response = Some(origin.client.unsent.add(length, is_write)));
     if length <= PIECE_BYTES {
@@ -46,13 +51,13 @@ pub fn written(mut response: http::Response<Body>) -> http::Response<Body> {
     let Ok(length) = u32::try_from(length) else {
         return Status::resource_exhausted("braid: the response exceeds 4 GiB; use a limit").into_http();
     };
-    let pieces = Pieces::behind([&[0], &length.to_be_bytes()[..]].concat(), done);
+    let pieces = ChunkedMessage::with_prefix([&[0], &length.to_be_bytes()[..]].concat(), done);
     response.map(|_| Body::new(Writing { pieces, budget, ended: false }))
 }
 
 struct Writing {
-    pieces: Pieces,
-    budget: Budget,
+    pieces: ChunkedMessage,
+    budget: MemoryBudget,
     ended: bool,
 }
 

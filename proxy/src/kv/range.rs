@@ -91,7 +91,7 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeout
     {
         match answer.result {
             Some(region_response::Result::Range(answer)) => return Ok(answer),
-            Some(region_response::Result::Error(error)) if budget::is_refusal(&error.clone().into()) => {
+            Some(region_response::Result::Error(error)) if budget::is_rejection(&error.clone().into()) => {
                 return Err(error.into());
             }
             _ => {}

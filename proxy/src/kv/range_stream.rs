@@ -16,7 +16,7 @@
 use std::sync::Arc;
 
 use braid_common::budget;
-use braid_common::pieces::Parts;
+use braid_common::chunked_response::RangeResponseParts;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
@@ -90,7 +90,7 @@ pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, timeouts: 
 /// Divides a complete response into chunks.
 fn cut(whole: RangeResponse, ticket: Ticket) -> Messages {
     let RangeResponse { header, kvs, more, count } = whole;
-    let parts = Parts::from(RangeResponse { kvs, ..RangeResponse::default() });
+    let parts = RangeResponseParts::from(RangeResponse { kvs, ..RangeResponse::default() });
     let messages = stream::unfold((parts, ticket), move |(mut parts, ticket)| async move {
         let part = parts.next()?;
         let chunk = if parts.is_over() { RangeResponse { header, more, count, ..part } } else { part };
@@ -165,7 +165,7 @@ impl Walk {
             match next_keys(&self.shared, request, &mut self.span, timeouts).await {
                 Ok(mut next) => kvs.append(&mut next),
                 // These keys may be much larger than those before.
-                Err(status) if budget::is_refusal(&status) && wanted > 1 => {
+                Err(status) if budget::is_rejection(&status) && wanted > 1 => {
                     wanted = (wanted / SHRINK).max(1);
                     self.chunk = wanted;
                 }

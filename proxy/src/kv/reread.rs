@@ -124,7 +124,7 @@ pub async fn with_room<T>(
     if let Some(unsent) = unsent.filter(|_| budget.held() > budget.limit() / 8) {
         let deadline = if shared.may_park() || unsent.allows_large_read() { deadline } else { Instant::now() };
         _first = Some(
-            wait_in(&unsent.reads, deadline, || unsent.allows_large_read()).await.ok_or_else(|| budget.refusal())?,
+            wait_in(&unsent.reads, deadline, || unsent.allows_large_read()).await.ok_or_else(|| budget.rejection())?,
         );
     }
     Ok(read.await)

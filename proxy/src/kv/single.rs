@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
     TxnResponse,
@@ -210,7 +210,7 @@ where
     }
 }
 
-fn http_response<A: Message>(answer: Response<A>, budget: &Budget) -> http::Response<Body> {
+fn http_response<A: Message>(answer: Response<A>, budget: &MemoryBudget) -> http::Response<Body> {
     let (metadata, message, extensions) = answer.into_parts();
     let length = message.encoded_len();
     // A `BytesMut` would take a call for each byte of a number.

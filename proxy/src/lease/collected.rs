@@ -1,6 +1,6 @@
 //! Pays for a list that one request collects from several regions at once.
 
-use braid_common::budget::Charge;
+use braid_common::budget::MemoryCharge;
 use parking_lot::Mutex;
 use tonic::Status;
 
@@ -8,7 +8,7 @@ use crate::shared::Shared;
 
 /// The size of the list so far, and the charge for it.
 #[derive(Default)]
-pub struct Collected(Mutex<(usize, Charge)>);
+pub struct Collected(Mutex<(usize, MemoryCharge)>);
 
 impl Collected {
     /// Pays for `more` bytes.
@@ -18,6 +18,6 @@ impl Collected {
     pub fn add(&self, shared: &Shared, more: usize) -> Result<(), Status> {
         let (bytes, charge) = &mut *self.0.lock();
         *bytes += more;
-        if shared.budget().resize(charge, *bytes) { Ok(()) } else { Err(shared.budget().refusal().into()) }
+        if shared.budget().resize(charge, *bytes) { Ok(()) } else { Err(shared.budget().rejection().into()) }
     }
 }

@@ -389,7 +389,7 @@ fn reason(code: Code, message: &str) -> &str {
 }
 
 fn lacks_memory(code: Code, message: &str) -> bool {
-    message.starts_with("braid: ") && budget::is_refusal(&Status::new(code, message))
+    message.starts_with("braid: ") && budget::is_rejection(&Status::new(code, message))
 }
 
 /// Whether the client is at fault for a call that has failed. The code alone does not say so.

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
-use braid_common::audit::{Record, Remote, has_file};
+use braid_common::audit::{AuditRecord, RemoteCaller, has_file};
 use braid_common::budget;
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
@@ -212,7 +212,7 @@ impl Front {
         FrontFuture { call, recording, record, origin, answer }
     }
 
-    fn begin_audit(&self, call: &call_metrics::Call, path: &str, headers: &HeaderMap) -> Box<Record> {
+    fn begin_audit(&self, call: &call_metrics::Call, path: &str, headers: &HeaderMap) -> Box<AuditRecord> {
         // Metrics do not name every method.
         let method = match call.name().1 {
             name if path.ends_with(name) => Cow::Borrowed(name),
@@ -221,7 +221,11 @@ impl Front {
         // Long-lived streams identify their user only after the response has begun.
         let user =
             (has_file() && call.rests()).then(|| self.services.shared.auth.known_user(headers, self.caller.as_ref()));
-        Box::new(Record::new("client", method, Remote { address: Arc::clone(&self.address), user: user.flatten() }))
+        Box::new(AuditRecord::new(
+            "client",
+            method,
+            RemoteCaller { address: Arc::clone(&self.address), user: user.flatten() },
+        ))
     }
 
     fn note_turned_away(&self, call: &call_metrics::Call, message: &str) {
@@ -413,7 +417,7 @@ pub struct FrontFuture {
     call: Option<Call>,
     recording: Recording,
     /// For the audit log.
-    record: Option<Box<Record>>,
+    record: Option<Box<AuditRecord>>,
     origin: Option<Origin>,
     answer: PendingResponse,
 }
@@ -562,7 +566,8 @@ impl hyper::body::Body for Streaming {
 
 /// Changes the code of a long-lived stream that ends because of load to UNAVAILABLE. Clients take RESOURCE_EXHAUSTED as final.
 fn make_retryable(call: &call_metrics::Call, headers: &mut HeaderMap) {
-    let is_load = |status: Status| status.message() == error::TOO_MANY_REQUESTS.message || budget::is_refusal(&status);
+    let is_load =
+        |status: Status| status.message() == error::TOO_MANY_REQUESTS.message || budget::is_rejection(&status);
     if call.rests() && call.streams() && Status::from_header_map(headers).is_some_and(is_load) {
         headers.insert(Status::GRPC_STATUS, (Code::Unavailable as i32).into());
     }

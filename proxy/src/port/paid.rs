@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use braid_common::budget::{Budget, Charge};
+use braid_common::budget::{MemoryBudget, MemoryCharge};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -57,7 +57,7 @@ struct Receiving<B> {
     prefixes: Prefixes,
     /// For the message that has begun to arrive. One that is refused is read to its end and dropped, because HTTP/2 closes a connection
     /// after many frames for calls that have ended.
-    paid: Option<Result<Charge, Status>>,
+    paid: Option<Result<MemoryCharge, Status>>,
     /// How long such a message may pause, and the end of the current pause.
     timeout: Duration,
     stall: Option<Pin<Box<Sleep>>>,
@@ -113,7 +113,7 @@ where
 /// The body of a response.
 struct Sending<A> {
     body: A,
-    budget: Budget,
+    budget: MemoryBudget,
 }
 
 impl<A: Body<Data = Bytes> + Unpin> Body for Sending<A> {

@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::budget::{Charge, SMALL_BYTES, UNCOUNTED_BYTES, WRITE_COPIES, wait_in};
+use braid_common::budget::{MemoryCharge, SMALL_BYTES, UNCOUNTED_BYTES, WRITE_COPIES, wait_in};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
 use braid_proto::id::StoreId;
@@ -165,10 +165,10 @@ impl Shared {
     }
 
     /// Pays for a request that arrives or waits. One that could never begin is rejected here.
-    pub(crate) fn receive(&self, bytes: usize) -> Result<Charge, Status> {
+    pub(crate) fn receive(&self, bytes: usize) -> Result<MemoryCharge, Status> {
         let charge =
             self.inbox.try_take(bytes).filter(|_| self.budget().fits_alone(bytes.saturating_mul(WRITE_COPIES)));
-        charge.ok_or_else(|| self.budget().refusal().into())
+        charge.ok_or_else(|| self.budget().rejection().into())
     }
 
     /// The flow of a call with these `headers`, and this `name` in its certificate.
@@ -207,7 +207,7 @@ impl Shared {
         if !unsent.allows_call()
             && (!self.may_park() || wait_in(&unsent.calls, deadline, || unsent.allows_call()).await.is_none())
         {
-            return Err(self.budget().refusal().into());
+            return Err(self.budget().rejection().into());
         }
         if !self.config.admission_control || self.lacks_leader() {
             return Ok(None);

@@ -3,7 +3,7 @@
 //!
 //! Ranges and read-only transactions also take turns (`reread`). Writes do not: each would have to wait for the commit of the one before.
 
-use braid_common::budget::{Charge, WRITE_COPIES, is_refusal, is_shortage, kv_bytes};
+use braid_common::budget::{MemoryCharge, WRITE_COPIES, is_rejection, is_shortage, kv_bytes};
 use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
@@ -22,7 +22,7 @@ const BACKOFF: Backoff = Backoff::from_millis(20, 320);
 /// The memory for a request in progress.
 pub struct RequestMemory {
     bytes: usize,
-    charges: [Charge; 2],
+    charges: [MemoryCharge; 2],
 }
 
 /// The pauses between the attempts of one call.
@@ -119,9 +119,9 @@ pub async fn refuse_if_too_large(
     while budget.fits_alone(bytes) {
         match timeout_at(until, parts.next()).await {
             Ok(Some(Ok(part))) => bytes += part.kvs.iter().map(kv_bytes).sum::<usize>(),
-            Ok(Some(Err(refusal))) if is_refusal(&refusal) => return refusal,
+            Ok(Some(Err(refusal))) if is_rejection(&refusal) => return refusal,
             _ => return status,
         }
     }
-    budget.refusal().into()
+    budget.rejection().into()
 }

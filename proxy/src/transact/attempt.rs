@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::budget::{self, Budget, Tab};
+use braid_common::budget::{self, MemoryBudget, RunningCharge};
 use braid_placement_client::ClientError;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
@@ -438,7 +438,7 @@ async fn unchanged(
 
 /// The error for a transaction that was committed, but whose ranges could not be read. Its code leaves the outcome open.
 pub fn untold(revision: i64, why: &Status) -> Status {
-    if budget::is_refusal(why) {
+    if budget::is_rejection(why) {
         return Status::unknown(format!(
             "braid: the transaction committed at revision {revision}, but there is not enough memory for its ranges. \
              Read them with a limit, in pages or with RangeStream"
@@ -503,7 +503,7 @@ fn shares(taken: &[GrantedLock], writes: Share) -> Result<Vec<Share>, Status> {
 /// Evaluates `request` on `state`. If that may take long, it runs on another thread, because this one serves other
 /// requests.
 async fn evaluate_all(
-    budget: &Budget,
+    budget: &MemoryBudget,
     request: &Request,
     plan: &Plan,
     state: Fetched,
@@ -520,14 +520,14 @@ async fn evaluate_all(
 }
 
 fn evaluate(
-    budget: &Budget,
+    budget: &MemoryBudget,
     request: &Request,
     state: Fetched,
     bound: Bound,
     leases: Leases<'_>,
 ) -> Result<Evaluation, Failed> {
     // The fetched values are charged already. If they counted against the evaluation, it would wait for its own memory.
-    let tab = Tab::for_write(budget, request.encoded_len() + state.value_bytes() / budget::WRITE_COPIES);
+    let tab = RunningCharge::for_write(budget, request.encoded_len() + state.value_bytes() / budget::WRITE_COPIES);
     let context = Context {
         heard: bound.revision,
         heard_is_fresh: true,
@@ -548,7 +548,7 @@ fn evaluate(
         Ok(Evaluated::TooLarge) if tab.lacked().is_some_and(|bytes| budget.may_fit(bytes)) => {
             Err(budget.shortage().into())
         }
-        Ok(Evaluated::TooLarge) if tab.lacked().is_some() => Err(budget.refusal().into()),
+        Ok(Evaluated::TooLarge) if tab.lacked().is_some() => Err(budget.rejection().into()),
         Ok(Evaluated::Read { response, .. }) => Ok(Evaluation::Read(response)),
         Ok(Evaluated::Write { changes, response, .. }) => Ok(Evaluation::Write(changes, state.segments, response)),
         Ok(Evaluated::Fail { error, .. }) => Err(error.into()),

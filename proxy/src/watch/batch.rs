@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::OnceLock;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_proto::etcd::mvccpb::Event;
 use braid_proto::etcd::mvccpb::event::EventType;
 use bytes::{Buf, Bytes};
@@ -118,7 +118,7 @@ impl Batch {
     }
 
     /// Encodes the events for `view`, unless that has happened. They are counted in `budget` until no response has a part of them.
-    pub fn prepare(&self, view: View, budget: &Budget) {
+    pub fn prepare(&self, view: View, budget: &MemoryBudget) {
         self.views[view.index()].get_or_init(|| {
             let Shown { bytes, ends } = self.show(view);
             Shown { bytes: budget.count(bytes), ends }

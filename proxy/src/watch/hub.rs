@@ -15,8 +15,8 @@ use std::mem;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_common::budget::Charge;
-use braid_common::pool::Pause;
+use braid_common::budget::MemoryCharge;
+use braid_common::pool::ReconnectBackoff;
 use braid_placement_client::Numbers;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
@@ -67,13 +67,13 @@ pub struct Hub {
 struct State {
     merge: Merge,
     /// For the events in it.
-    charge: Charge,
+    charge: MemoryCharge,
     /// This hub's part of the gauges.
     reported: Counts,
     /// Whether a task is delivering delayed events.
     hands_over: bool,
     links: FxHashMap<StoreId, Link>,
-    pauses: FxHashMap<StoreId, Pause>,
+    pauses: FxHashMap<StoreId, ReconnectBackoff>,
     waiters: FxHashMap<SubscriptionId, Vec<(i64, oneshot::Sender<()>)>>,
 }
 
@@ -118,7 +118,7 @@ impl Hub {
         let (jobs, line) = mpsc::unbounded_channel();
         let state = State {
             merge: Merge::new(limits),
-            charge: Charge::default(),
+            charge: MemoryCharge::default(),
             reported: Counts::default(),
             hands_over: false,
             links: FxHashMap::default(),

@@ -39,7 +39,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Follow, HistoryLimit, Refusal, RegionEpoch, RegionEvents, StoreFrontier};
@@ -79,7 +79,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self::within(Budget::default().limit())
+        Self::within(MemoryBudget::default().limit())
     }
 }
 

@@ -15,7 +15,7 @@ use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_proto::admin::HELD_HISTORY;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, WatchRequest};
@@ -128,7 +128,7 @@ impl WatchService {
         outside: Arc<dyn Outside>,
         settings: Settings,
         resting: Arc<InFlight>,
-        budget: Budget,
+        budget: MemoryBudget,
         stopped: watch::Receiver<bool>,
     ) -> Self {
         let names = Arc::new(AtomicU64::new(1));

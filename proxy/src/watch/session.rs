@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_insight::load::Usage;
 use braid_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -88,7 +88,7 @@ pub struct Limits {
 #[derive(Clone, Debug)]
 pub struct Memory {
     /// Counts their events.
-    pub budget: Budget,
+    pub budget: MemoryBudget,
     /// Counts their watches.
     pub watches: Arc<InFlight>,
     /// Its connection, which the client port always provides. Without one, watches are not counted.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use braid_common::pool::{MUTE, POLL_INTERVAL, Pause, Peer, State, Who};
+use braid_common::pool::{Callee, MUTE, POLL_INTERVAL, PeerHealth, PoolPeer, ReconnectBackoff};
 use braid_placement_client::Detours;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, StoreId};
@@ -74,7 +74,7 @@ pub async fn run(
     store: StoreId,
     way: &Way,
     orders: mpsc::UnboundedReceiver<WatchOrder>,
-    pause: &mut Pause,
+    pause: &mut ReconnectBackoff,
 ) -> Duration {
     // Whether an order was sent since the store's last message.
     let owes = Arc::new(AtomicBool::new(false));
@@ -118,10 +118,10 @@ async fn there(
     detours: &Arc<Detours>,
     mut orders: mpsc::UnboundedReceiver<WatchOrder>,
     owes: Arc<AtomicBool>,
-) -> Result<(Feeds, Option<Peer>), Down> {
+) -> Result<(Feeds, Option<PoolPeer>), Down> {
     let via = detours.via(address);
-    let peer = Peer::through(address, via.as_deref());
-    let channel = peer.connect().await?.to(Who::Store(cluster_id, store));
+    let peer = PoolPeer::through(address, via.as_deref());
+    let channel = peer.connect().await?.to(Callee::Store(cluster_id, store));
     let mut client = RegionWatchClient::new(detours.generations.sign(channel)).max_decoding_message_size(usize::MAX);
     let mut greeted = false;
     let orders = stream::poll_fn(move |context| {
@@ -146,7 +146,7 @@ async fn serve(
     store: StoreId,
     mut feeds: Feeds,
     owes: &AtomicBool,
-    peer: Option<Peer>,
+    peer: Option<PoolPeer>,
 ) -> Down {
     let is_owed = || owes.load(Ordering::Relaxed) && listener.listens(store);
     let mut answers = false;
@@ -170,13 +170,13 @@ async fn serve(
 }
 
 /// Resolves when the store owes a response, and is silent or has owed it for too long. `None`: it is in this process.
-async fn silence(peer: Option<&Peer>, is_owed: impl Fn() -> bool) -> Option<()> {
+async fn silence(peer: Option<&PoolPeer>, is_owed: impl Fn() -> bool) -> Option<()> {
     let (peer, mut quiet) = (peer?, Duration::ZERO);
     while quiet < MUTE {
         let pause = quiet.clamp(POLL_INTERVAL, MUTE / 5);
         if quiet > POLL_INTERVAL {
-            peer.doubt();
-            if timeout(pause, peer.becomes(State::Silent)).await.is_ok() {
+            peer.probe_now();
+            if timeout(pause, peer.wait_for_state(PeerHealth::Unresponsive)).await.is_ok() {
                 break;
             }
         } else {
@@ -249,9 +249,10 @@ mod tests {
         }
         drop(say);
         let pause =
-            run(&heard, ClusterId(1), StoreId(3), &Way::Here(Arc::new(Echo)), orders, &mut Pause::default()).await;
+            run(&heard, ClusterId(1), StoreId(3), &Way::Here(Arc::new(Echo)), orders, &mut ReconnectBackoff::default())
+                .await;
         assert_eq!(*heard.0.lock(), ["s3 is at 7", "s3 is at 9"]);
-        assert_eq!(pause, Pause::default().linear_after(Duration::ZERO), "it was not silent");
+        assert_eq!(pause, ReconnectBackoff::default().linear_after(Duration::ZERO), "it was not silent");
     }
 
     #[tokio::test(start_paused = true)]
@@ -278,7 +279,7 @@ mod tests {
             });
             // Its machine still accepts connections.
             let port = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-            let peer = Peer::at(&port.local_addr().expect("bound").to_string());
+            let peer = PoolPeer::at(&port.local_addr().expect("bound").to_string());
             let serving = serve(&Deaf, StoreId(3), first.chain(frozen).boxed(), &owes, Some(peer));
             let end = tokio::time::timeout(Duration::from_secs(1), serving).await;
             assert_eq!(matches!(end, Ok(Down::Mute)), is_silent, "answers {answers}, owes {owes_it}");
@@ -306,7 +307,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reconnect_backoff_stays_short_while_a_store_restarts() {
         world::simulate(Some(Rc::new(Refusing(Cell::new(0)))));
-        let (way, mut pause) = (Way::There(Some("127.0.0.1:1".to_owned()), Arc::default()), Pause::default());
+        let (way, mut pause) =
+            (Way::There(Some("127.0.0.1:1".to_owned()), Arc::default()), ReconnectBackoff::default());
         for _ in 0..20 {
             let orders = mpsc::unbounded_channel().1;
             assert!(run(&Heard::default(), ClusterId(1), StoreId(3), &way, orders, &mut pause).await < POLL_INTERVAL);
@@ -317,7 +319,7 @@ mod tests {
     async fn a_store_that_keeps_owing_is_probed_less_and_less_until_it_is_given_up() {
         let (probes, begun) = (Rc::new(Refusing(Cell::new(0))), Instant::now());
         world::simulate(Some(probes.clone()));
-        assert_eq!(timeout(2 * MUTE, silence(Some(&Peer::at("127.0.0.1:1")), || true)).await, Ok(Some(())));
+        assert_eq!(timeout(2 * MUTE, silence(Some(&PoolPeer::at("127.0.0.1:1")), || true)).await, Ok(Some(())));
         assert!(begun.elapsed() >= MUTE);
         assert!((5..15).contains(&probes.0.get()), "{} probes", probes.0.get());
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_common::budget::{Budget, Charge};
+use braid_common::budget::{MemoryBudget, MemoryCharge};
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::MemberListRequest;
@@ -44,7 +44,7 @@ pub struct Cluster {
     pub world: Arc<World>,
     pub placement: Arc<FakePlacement>,
     pub proxy: Proxy,
-    pub budget: Budget,
+    pub budget: MemoryBudget,
     pub address: SocketAddr,
     pub serving: JoinHandle<()>,
     placement_process: Process,
@@ -132,7 +132,7 @@ impl Cluster {
     }
 
     /// Takes all of the budget that large requests may use, but for `bytes`.
-    pub fn leave_memory(&self, bytes: usize) -> Charge {
+    pub fn leave_memory(&self, bytes: usize) -> MemoryCharge {
         self.budget.take_anyway(self.budget.limit() / 8 * 7 - bytes)
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::budget::is_refusal;
+use braid_common::budget::is_rejection;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
@@ -509,7 +509,7 @@ async fn large_writes_in_progress_are_limited_by_their_size() {
     let mut election = ElectionClient::new(cluster.channel().await);
     let campaign = tokio::spawn(async move { election.campaign(campaign).await });
     client.timeout = std::time::Duration::from_secs(2);
-    assert!(is_refusal(&client.put("k", &large).await.expect_err("no room before its deadline")));
+    assert!(is_rejection(&client.put("k", &large).await.expect_err("no room before its deadline")));
     client.put("k", "1").await.expect("a small one");
     assert!(!campaign.is_finished(), "it waits for memory");
     hanging.abort();

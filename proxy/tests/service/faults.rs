@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_common::budget::is_refusal;
+use braid_common::budget::is_rejection;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
 use braid_proto::frozen_text::{CONNECTION_LOST, WAITING_FOR_MEMORY};
@@ -340,7 +340,7 @@ async fn a_write_holds_no_memory_while_it_waits_for_that_of_its_store() {
     }
     // It is still being repeated.
     cluster.world.reached(cluster.world.reached_so_far(), 1).await;
-    assert!(is_refusal(&put.await.expect("no panic").expect_err("the store never has room")));
+    assert!(is_rejection(&put.await.expect("no panic").expect_err("the store never has room")));
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_common::budget::is_refusal;
+use braid_common::budget::is_rejection;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op, response_op,
@@ -87,7 +87,7 @@ async fn a_large_transaction_takes_its_room_until_it_ends_even_without_its_clien
     }
     let mut hurried = client.clone();
     hurried.timeout = std::time::Duration::from_secs(2);
-    assert!(is_refusal(&hurried.txn(spread()).await.expect_err("no room")));
+    assert!(is_rejection(&hurried.txn(spread()).await.expect_err("no room")));
     release.send(()).expect("it goes on");
     while cluster.proxy.in_flight() > 0 {
         tokio::task::yield_now().await;

@@ -140,7 +140,7 @@ impl Timeouts {
     }
 
     /// The same, but a step for which a store has no memory is not repeated. It fails with a
-    /// [shortage](braid_common::budget::Budget::shortage), so that the caller can release its own memory before it waits.
+    /// [shortage](braid_common::budget::MemoryBudget::shortage), so that the caller can release its own memory before it waits.
     pub fn reporting_shortage(self) -> Self {
         Self { reports_shortage: true, ..self }
     }

@@ -18,7 +18,7 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_placement_client::{Detours, PlacementClient};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error;
@@ -120,7 +120,7 @@ struct Retry {
 impl RegionClient {
     /// The regions of `cluster_id`, found through `placement`, with two streams to each store and the default budget.
     pub fn connect(cluster_id: ClusterId, placement: Arc<PlacementClient>) -> Arc<Self> {
-        Self::with_streams(cluster_id, placement, 2, Budget::default())
+        Self::with_streams(cluster_id, placement, 2, MemoryBudget::default())
     }
 
     /// The same with another number of streams, and the budget of the process.
@@ -128,7 +128,7 @@ impl RegionClient {
         cluster_id: ClusterId,
         placement: Arc<PlacementClient>,
         streams: usize,
-        budget: Budget,
+        budget: MemoryBudget,
     ) -> Arc<Self> {
         let stores = Arc::new(Stores::new(cluster_id, Arc::clone(placement.detours()), streams, budget));
         let router = Router::new(placement, Arc::clone(&stores));
@@ -137,7 +137,7 @@ impl RegionClient {
     }
 
     /// The memory for requests. It is kept here because the proxy and the stores of a process share this client.
-    pub fn budget(&self) -> &Budget {
+    pub fn budget(&self) -> &MemoryBudget {
         &self.stores.budget
     }
 
@@ -213,7 +213,7 @@ impl RegionClient {
                 }
                 // A timeout would hide the reason.
                 if Instant::now() + 2 * retry::pause(attempts.count) >= timeouts.deadline {
-                    return Ok(region_response::Result::Error(self.budget().refusal()));
+                    return Ok(region_response::Result::Error(self.budget().rejection()));
                 }
             }
             match retry::decide(kind, refusal, attempts.count) {

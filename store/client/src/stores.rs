@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_placement_client::Detours;
 use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::id::{ClusterId, StoreId};
@@ -34,7 +34,7 @@ pub struct Stores {
     /// The ways around broken links.
     pub detours: Arc<Detours>,
     /// Pays for the answers of stores in other processes.
-    pub budget: Budget,
+    pub budget: MemoryBudget,
     local: RwLock<HashMap<StoreId, Arc<dyn RegionService>>>,
     /// All stores that placement has reported. Those of this process are not dialled.
     remote: RwLock<HashMap<StoreId, Remote>>,
@@ -42,7 +42,7 @@ pub struct Stores {
 
 impl Stores {
     /// Starts without stores. Those of this process are added, the others are learned from placement.
-    pub fn new(cluster_id: ClusterId, detours: Arc<Detours>, streams: usize, budget: Budget) -> Self {
+    pub fn new(cluster_id: ClusterId, detours: Arc<Detours>, streams: usize, budget: MemoryBudget) -> Self {
         Self { cluster_id, streams, detours, budget, local: RwLock::default(), remote: RwLock::default() }
     }
 

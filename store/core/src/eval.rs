@@ -17,7 +17,7 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use braid_common::budget::Tab;
+use braid_common::budget::RunningCharge;
 use braid_proto::error::EtcdStatus;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest, request_op::Request as Op};
 use braid_proto::key::KeyRange;
@@ -167,7 +167,7 @@ pub struct Context<'a> {
     /// caller reads them. Nothing that a transaction does depends on them.
     pub leaves_ranges: bool,
     /// Pays for the keys that the response returns, and for the values that are replaced. If it finds no room, the request is too large.
-    pub tab: Option<&'a Tab<'a>>,
+    pub tab: Option<&'a RunningCharge<'a>>,
 }
 
 /// What is known about leases. A put with a lease that is in neither list has to wait.

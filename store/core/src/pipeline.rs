@@ -41,7 +41,7 @@
 
 use std::sync::Arc;
 
-use braid_common::budget::Budget;
+use braid_common::budget::MemoryBudget;
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{self, Peer, Refusal, Region, RegionEpoch, refusal};
@@ -100,12 +100,12 @@ pub const BATCH_ITEMS_MAX: usize = 4_096;
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// [`BATCH_BYTES_MAX`], or less with a small budget. Each replica copies an entry many times, and its connections keep buffers of that size.
-fn batch_bytes_max(budget: &Budget) -> usize {
+fn batch_bytes_max(budget: &MemoryBudget) -> usize {
     (budget.limit() / 64).clamp(1 << 20, BATCH_BYTES_MAX)
 }
 
 /// [`IN_FLIGHT_BYTES_MAX`], or less with a small budget.
-fn in_flight_bytes_max(budget: &Budget) -> usize {
+fn in_flight_bytes_max(budget: &MemoryBudget) -> usize {
     (budget.limit() / 16).clamp(4 << 20, IN_FLIGHT_BYTES_MAX)
 }
 
@@ -153,7 +153,7 @@ struct Lasting<R> {
     on_unparked: fn(&mut R, WaitTimes),
     on_parked: fn(&mut R),
     /// See [`Pipeline::with_budget`].
-    budget: Budget,
+    budget: MemoryBudget,
     /// See [`WaitTimes`].
     numbers_ms: u64,
     entries_ms: u64,
@@ -202,7 +202,7 @@ impl<R, W> Pipeline<R, W> {
             is_gone: |_| false,
             on_unparked: |_, _| {},
             on_parked: |_| {},
-            budget: Budget::default(),
+            budget: MemoryBudget::default(),
             numbers_ms: 0,
             entries_ms: 0,
             is_held: false,
@@ -231,7 +231,7 @@ impl<R, W> Pipeline<R, W> {
     }
 
     /// Sets the budget that pays for what evaluations read.
-    pub fn with_budget(mut self, budget: Budget) -> Self {
+    pub fn with_budget(mut self, budget: MemoryBudget) -> Self {
         self.lasting.budget = budget;
         self
     }

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::ops::ControlFlow;
 
-use braid_common::budget::{Tab, kv_bytes};
+use braid_common::budget::{RunningCharge, kv_bytes};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, strip_user};
@@ -50,7 +50,7 @@ pub fn quick_records_max() -> usize {
 pub struct ReadView<'a> {
     data: &'a RegionData,
     still: Still<'a>,
-    tab: Option<&'a Tab<'a>>,
+    tab: Option<&'a RunningCharge<'a>>,
 }
 
 impl RegionData {
@@ -62,7 +62,7 @@ impl RegionData {
 
 impl ReadView<'_> {
     /// The same view, but `tab` pays for the keys of its answer, which then carry the charge. A read that finds no room is too much.
-    pub fn paying<'a>(&'a self, tab: &'a Tab<'a>) -> ReadView<'a> {
+    pub fn paying<'a>(&'a self, tab: &'a RunningCharge<'a>) -> ReadView<'a> {
         ReadView { data: self.data, still: self.still, tab: Some(tab) }
     }
 

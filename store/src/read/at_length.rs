@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use braid_common::budget::Tab;
+use braid_common::budget::RunningCharge;
 use braid_proto::error;
 use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::key::KeyRange;
@@ -104,14 +104,14 @@ async fn elsewhere<T: Send + 'static>(
         let budget = region.shared().cluster.budget();
         Err(Unanswered::from(match budget.may_fit(bytes) {
             true => refusal(busy(WAITING_FOR_MEMORY)),
-            false => RegionResponse { result: Some(region_response::Result::Error(budget.refusal())), phases: None },
+            false => RegionResponse { result: Some(region_response::Result::Error(budget.rejection())), phases: None },
         }))
     };
     in_time(waits, slowly).await?
 }
 
-fn tab(region: &RegionPeer) -> Tab<'_> {
-    Tab::new(region.shared().cluster.budget())
+fn tab(region: &RegionPeer) -> RunningCharge<'_> {
+    RunningCharge::new(region.shared().cluster.budget())
 }
 
 /// Runs `read` on another thread, for a caller who waits for this long.

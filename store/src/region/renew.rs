@@ -283,7 +283,7 @@ async fn route_of(cluster: &RegionClient, known: &Region, timeouts: Timeouts) ->
 
 async fn ask(address: Option<String>, request: ChangePeersRequest) -> Result<ChangePeersResponse, String> {
     let address = address.ok_or("its address is not known")?;
-    let link = pool::Peer::at(&address).link().until(Instant::now() + CHANGE_TIMEOUT);
+    let link = pool::PoolPeer::at(&address).link().until(Instant::now() + CHANGE_TIMEOUT);
     let answer = timeout(CHANGE_TIMEOUT, RegionStoreClient::new(link).change_peers(request)).await;
     let answer = answer.map_err(|_| "timed out waiting for a response".to_owned())?;
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())

@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Wake;
 
-use braid_common::budget::{Budget, UNCOUNTED_BYTES, WRITE_COPIES};
+use braid_common::budget::{MemoryBudget, UNCOUNTED_BYTES, WRITE_COPIES};
 use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
@@ -67,7 +67,7 @@ impl Wake for LockWaitReport {
 /// Serves a connection until it ends. `first`, if there is one, came before `frames`. It is drained once `stopped` is true.
 pub async fn serve(
     local: Arc<dyn RegionService>,
-    budget: Budget,
+    budget: MemoryBudget,
     first: Option<RequestFrame>,
     frames: impl Stream<Item = Result<RequestFrame, Status>> + Unpin,
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
@@ -85,7 +85,7 @@ pub async fn serve(
 
 async fn answer(
     local: Arc<dyn RegionService>,
-    budget: Budget,
+    budget: MemoryBudget,
     first: Option<RequestFrame>,
     frames: impl Stream<Item = Result<RequestFrame, Status>> + Unpin,
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
@@ -172,7 +172,7 @@ fn age_ms(sent_nanos: u64) -> u32 {
 }
 
 /// Starts a request. A client's write is paid for here, because its proxy has paid in another process.
-fn call(local: &dyn RegionService, budget: &Budget, request: RegionRequest) -> BoxFuture<RegionResponse> {
+fn call(local: &dyn RegionService, budget: &MemoryBudget, request: RegionRequest) -> BoxFuture<RegionResponse> {
     let bytes = match &request.op {
         Some(region_request::Op::Put(put)) => put.key.len() + put.value.len(),
         Some(region_request::Op::Txn(txn)) => txn.encoded_len(),
@@ -186,13 +186,15 @@ fn call(local: &dyn RegionService, budget: &Budget, request: RegionRequest) -> B
         Some(charge) => local.call(detached(request, budget)).inspect(move |_| drop(charge)).boxed(),
         // It waits at its proxy, which holds it anyway.
         None if budget.fits_alone(bytes * WRITE_COPIES) => ready(refusal(busy(WAITING_FOR_MEMORY))),
-        None => ready(RegionResponse { result: Some(region_response::Result::Error(budget.refusal())), phases: None }),
+        None => {
+            ready(RegionResponse { result: Some(region_response::Result::Error(budget.rejection())), phases: None })
+        }
     }
 }
 
 /// Copies `request` out of the receive buffer while memory is short. Its keys and values are slices of that buffer, so a small request
 /// would keep the megabytes of its rejected neighbours allocated, which nothing counts.
-fn detached(request: RegionRequest, budget: &Budget) -> RegionRequest {
+fn detached(request: RegionRequest, budget: &MemoryBudget) -> RegionRequest {
     if !budget.is_tight() {
         return request;
     }

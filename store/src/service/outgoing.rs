@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use braid_common::pieces::{PIECE_BYTES, Pieces, answer_bytes};
+use braid_common::chunked_response::{ChunkedMessage, PIECE_BYTES, response_bytes};
 use braid_proto::pb::{ResponseFrame, TaggedResponse};
 
 const FRAME_ANSWERS_MAX: usize = 512;
@@ -21,7 +21,7 @@ pub struct Outgoing {
     /// With their sizes.
     small: VecDeque<(TaggedResponse, usize)>,
     /// With the ids of their requests.
-    large: VecDeque<(u64, Pieces)>,
+    large: VecDeque<(u64, ChunkedMessage)>,
     /// Requests that have begun to wait for a lock.
     pub lock_waits: Vec<u64>,
 }
@@ -32,7 +32,7 @@ impl Outgoing {
     }
 
     pub fn put(&mut self, answer: TaggedResponse) {
-        let bytes = answer.response.as_ref().map_or(0, answer_bytes);
+        let bytes = answer.response.as_ref().map_or(0, response_bytes);
         match answer {
             TaggedResponse { id, response: Some(large), .. } if self.in_pieces && bytes > PIECE_BYTES => {
                 self.large.push_back((id, large.into()));
@@ -81,7 +81,7 @@ impl Outgoing {
 mod tests {
     use std::collections::BTreeMap;
 
-    use braid_common::pieces::join;
+    use braid_common::chunked_response::join;
     use braid_proto::etcd::etcdserverpb::RangeResponse;
     use braid_proto::etcd::mvccpb::KeyValue;
     use braid_proto::pb::{RegionResponse, region_response};

@@ -237,7 +237,7 @@ fn by_revision(id: u64, events: Vec<PastEvent>) -> Vec<RegionEvents> {
 mod tests {
     use std::time::Duration;
 
-    use braid_common::budget::Budget;
+    use braid_common::budget::MemoryBudget;
     use braid_proto::id::RegionId;
     use braid_proto::pb::{WatchNews, refusal, watch_news};
 
@@ -334,7 +334,7 @@ mod tests {
 
     /// Catches up over a small event at revision 2 and one at 3 that exceeds the queue. Returns the revisions sent, and where it ended.
     async fn catch_up_past_large_event(limit: Option<HistoryLimit>) -> (Vec<i64>, Option<i64>) {
-        let (store, feed) = (TestStore::open(1), Feed::new(1, Budget::new(256 << 10)));
+        let (store, feed) = (TestStore::open(1), Feed::new(1, MemoryBudget::new(256 << 10)));
         let region = store.regions.get(RegionId(1)).expect("just created");
         until("it leads", async || region.leads()).await;
         store.put(1, "small", 1).await;

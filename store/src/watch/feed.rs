@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_common::budget::{Budget, Charge, SMALL_BYTES};
+use braid_common::budget::{MemoryBudget, MemoryCharge, SMALL_BYTES};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Joined, Left, Refusal, RegionEvents, StoreFrontier, WatchNews, watch_news};
@@ -59,7 +59,7 @@ pub struct Feed {
     /// The same for follows that are nearly up to date, so that they wait for no others.
     pub short_catch_ups: Semaphore,
     queue: Mutex<Queue>,
-    budget: Budget,
+    budget: MemoryBudget,
     filled: Notify,
     room: Notify,
     /// Frontiers that it is waiting for.
@@ -72,7 +72,7 @@ struct Queue {
     /// How many of them can be taken. The others wait for a frontier.
     ready: usize,
     bytes: usize,
-    charge: Charge,
+    charge: MemoryCharge,
     closed: bool,
     last_frontier: LastFrontier,
 }
@@ -131,7 +131,7 @@ pub type Name = (u64, u64);
 pub struct Full;
 
 impl Feed {
-    pub fn new(id: u64, budget: Budget) -> Arc<Self> {
+    pub fn new(id: u64, budget: MemoryBudget) -> Arc<Self> {
         Arc::new(Self {
             id,
             follows: Mutex::default(),
@@ -359,7 +359,7 @@ impl Queue {
         self.bytes += bytes;
     }
 
-    fn count(&mut self, budget: &Budget) {
+    fn count(&mut self, budget: &MemoryBudget) {
         budget.resize_anyway(&mut self.charge, self.bytes / COUNTED_STEP * COUNTED_STEP);
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use braid_common::budget::{Budget, Charge};
+use braid_common::budget::{MemoryBudget, MemoryCharge};
 use braid_proto::key::KeyRange;
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -31,13 +31,13 @@ pub struct ReadAheadCache {
     /// The order has no visible effect.
     entries: HashMap<Position, Entry>,
     bytes: usize,
-    budget: Budget,
-    charge: Charge,
+    budget: MemoryBudget,
+    charge: MemoryCharge,
 }
 
 impl ReadAheadCache {
-    pub fn new(budget: Budget) -> Self {
-        Self { entries: HashMap::new(), bytes: 0, budget, charge: Charge::default() }
+    pub fn new(budget: MemoryBudget) -> Self {
+        Self { entries: HashMap::new(), bytes: 0, budget, charge: MemoryCharge::default() }
     }
 
     /// Removes what is known about the history of `range` above `after`, which may be nothing.
@@ -90,7 +90,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn read_ahead_cache_is_bounded_and_expires() {
-        let budget = Budget::new(1 << 20);
+        let budget = MemoryBudget::new(1 << 20);
         let mut cache = ReadAheadCache::new(budget.clone());
         for after in 0..2_000 {
             cache.insert(&KeyRange::default(), after, Ahead::default());

@@ -211,7 +211,7 @@ fn calls_from_a_recovered_copy_change_nothing() {
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let copy = PlacementClient::new(vec![url.trim_start_matches("http://").to_owned()]);
         let status = copy.get_status(StatusRequest {}, Instant::now() + WAIT_TIMEOUT).await.expect("it leads");
-        copy.generations().hear(Generation(9));
+        copy.generations().observe(Generation(9));
         let beat = StoreHeartbeatRequest {
             cluster_id: status.header.expect("a header").cluster_id,
             store_id: 1,

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::Request;
-use braid_common::pool::Peer;
+use braid_common::pool::PoolPeer;
 use braid_host::memory::MemoryDisk;
 use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
@@ -339,7 +339,7 @@ impl Machine {
         net::close(self.number, port);
         self.folder.lock().member_id = membership.me().id;
         let ip = addresses::of(self.number).expect("a machine that runs has an address");
-        let own = Peer::own(&membership.me().url.addr, vec![(ip, port).into()]);
+        let own = PoolPeer::own(&membership.me().url.addr, vec![(ip, port).into()]);
         let links = links(membership.cluster_id, membership.me().id, PlacementClient::new(membership.endpoints()));
         let layout = Layout { replicas: self.servers.min(3) as usize, replicas_max: 3, cuts: self.cuts.clone() };
         let (checks, fabric) = (CheckSchedule::default(), &links.fabric);
@@ -473,7 +473,7 @@ struct Links {
     id: u64,
     member: Option<Member>,
     /// Its member, which it reaches without DNS.
-    own: Option<Peer>,
+    own: Option<PoolPeer>,
     client: Arc<PlacementClient>,
     fabric: Arc<Fabric>,
     /// The services of its store at its member's port, once that is open.

@@ -50,10 +50,10 @@ async fn detours() -> (Arc<Detours>, String) {
 #[tokio::test]
 async fn a_busy_process_gets_no_detour() {
     let ((detours, _), (_unserved, store)) = (detours().await, port().await);
-    let peer = Peer::at(&store);
+    let peer = PoolPeer::at(&store);
     let answers_late = async {
         sleep(DIRECT_TIMEOUT + DIRECT_TIMEOUT / 2).await;
-        peer.heard();
+        peer.record_response();
         std::future::pending().await
     };
     tokio::select! {
@@ -74,6 +74,6 @@ async fn a_late_answer_ends_a_detour() {
     };
     timeout(LONG, doubts).await.expect("a detour");
     assert_eq!(detours.via(&store).as_ref(), Some(&member));
-    Peer::at(&store).heard();
+    PoolPeer::at(&store).record_response();
     timeout(LONG, detours.changed(&store, Some(&member))).await.expect("no detour");
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result};
-use braid_common::generation::{Generation, Generations};
+use braid_common::generation::{Generation, GenerationTracker};
 use braid_world::{durable, world};
 use tokio::task::JoinSet;
 
@@ -18,7 +18,7 @@ pub(super) const FILE: &str = "generation";
 const TEMPORARY_FILE: &str = "generation.new";
 
 /// Tells `generations` what `folder` remembers, and saves newer ones until the result is dropped. The folder must have its identity.
-pub fn follow(folder: &Folder, generations: &Generations) -> Result<JoinSet<()>> {
+pub fn follow(folder: &Folder, generations: &GenerationTracker) -> Result<JoinSet<()>> {
     let path = folder.path().join(FILE);
     let saved = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
@@ -32,7 +32,7 @@ pub fn follow(folder: &Folder, generations: &Generations) -> Result<JoinSet<()>>
     Ok(task)
 }
 
-async fn remember(folder: Arc<Path>, mut saved: Generation, generations: Generations) {
+async fn remember(folder: Arc<Path>, mut saved: Generation, generations: GenerationTracker) {
     let mut retry = WriteRetry::default();
     loop {
         let (to, newest) = (Arc::clone(&folder), generations.after(saved).await);

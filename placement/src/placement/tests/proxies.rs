@@ -3,7 +3,7 @@
 
 use tokio::time::Instant;
 
-use braid_common::backups::announced;
+use braid_common::backup_status::announced;
 use braid_proto::error;
 use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::{

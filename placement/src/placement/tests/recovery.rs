@@ -114,8 +114,15 @@ async fn folders_of_others_and_wrong_configurations_are_refused() {
         change(&mut changed);
         let port = Arc::new(Port(Arc::clone(&group.net)));
         let stores: Arc<dyn StoreOrders> = group.stores.clone();
-        match Placement::open_with(changed, port, |_| stores, group.company(1), Generations::default(), group.tuning)
-            .await
+        match Placement::open_with(
+            changed,
+            port,
+            |_| stores,
+            group.company(1),
+            GenerationTracker::default(),
+            group.tuning,
+        )
+        .await
         {
             Ok(_) => panic!("must be refused"),
             Err(error) => error.to_string(),

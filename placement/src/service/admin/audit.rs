@@ -2,7 +2,7 @@
 //!
 //! Calls from proxies are recorded too: any caller could claim to be one.
 
-use braid_common::audit::{Audited, Kind, Record, Remote};
+use braid_common::audit::{AuditKind, AuditRecord, Audited, RemoteCaller};
 use braid_proto::pb;
 use braid_proto::pb::admin_server::Admin;
 use tonic::{Request, Response, Status};
@@ -13,10 +13,10 @@ use super::AdminService;
 pub struct AuditedAdmin(pub AdminService);
 
 /// Begins the record of a call to `function`, which is the method's name in snake case.
-fn begin(function: &str, request: &Request<impl Audited>) -> Record {
+fn begin(function: &str, request: &Request<impl Audited>) -> AuditRecord {
     let method: String = function.split('_').map(|word| word[..1].to_uppercase() + &word[1..]).collect();
-    let remote = request.extensions().get::<Remote>().cloned().unwrap_or_default();
-    let mut record = Record::new("peer", method.into(), remote);
+    let remote = request.extensions().get::<RemoteCaller>().cloned().unwrap_or_default();
+    let mut record = AuditRecord::new("peer", method.into(), remote);
     request.get_ref().describe(&mut record);
     record
 }
@@ -27,7 +27,7 @@ macro_rules! call {
         let response = $self.0.$method($request).await;
         match response.as_ref().map(Response::get_ref) {
             // This member has only named the leader.
-            Ok(answer) if answer.header.as_ref().is_some_and(|header| header.refused) => record.kind = Kind::Query,
+            Ok(answer) if answer.header.as_ref().is_some_and(|header| header.refused) => record.kind = AuditKind::Query,
             Ok(answer) => record.end_order(&answer.failed),
             Err(status) => record.end(Some(status)),
         }

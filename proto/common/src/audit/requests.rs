@@ -6,12 +6,12 @@ use braid_proto::etcd::etcdserverpb as etcd;
 use braid_proto::pb;
 use tonic::Streaming;
 
-use super::{Kind, Record};
+use super::{AuditKind, AuditRecord};
 
 /// A request that needs the role `root` or `braid-admin`. The checks for those roles require this trait, so no new call is forgotten.
 pub trait Audited {
     /// Sets the kind and object of `record`. By default, the request is a query.
-    fn describe(&self, _record: &mut Record) {}
+    fn describe(&self, _record: &mut AuditRecord) {}
 }
 
 impl Audited for () {}
@@ -41,12 +41,12 @@ macro_rules! admin_queries {
 
 braid_proto::admin_calls!(admin_queries);
 
-/// Requests of [`Kind::Admin`], each with the code that adds its object.
+/// Requests of [`AuditKind::Admin`], each with the code that adds its object.
 macro_rules! recorded {
     ($($request:ty $(=> |$it:ident, $record:ident| $object:expr)?;)*) => {
         $(impl Audited for $request {
-            fn describe(&self, record: &mut Record) {
-                record.kind = Kind::Admin;
+            fn describe(&self, record: &mut AuditRecord) {
+                record.kind = AuditKind::Admin;
                 $(
                     let ($it, $record) = (self, record);
                     $object;
@@ -129,16 +129,16 @@ recorded! {
 }
 
 impl Audited for pb::RecoverRequest {
-    fn describe(&self, record: &mut Record) {
+    fn describe(&self, record: &mut AuditRecord) {
         if self.go {
-            record.kind = Kind::Admin;
+            record.kind = AuditKind::Admin;
         }
         record.text("stores", format!("{:?}", self.lost));
     }
 }
 
 /// Adds a member's id as etcdctl prints it.
-fn member(record: &mut Record, id: u64) -> &mut Record {
+fn member(record: &mut AuditRecord, id: u64) -> &mut AuditRecord {
     record.text("member", format!("{id:x}"))
 }
 

@@ -10,7 +10,7 @@ use tonic::transport::{Channel, Error};
 use tower::{Service, ServiceExt as _};
 
 use super::precheck::{CLOCK, STRANGER, TO, UNTIL};
-use super::{Peer, Who};
+use super::{Callee, PoolPeer};
 use braid_proto::relay;
 use braid_proto::service::BoxFuture;
 
@@ -19,16 +19,16 @@ const PROBE: &str = "/braid.Nothing/Probe";
 
 /// What gRPC clients between processes are built on.
 #[derive(Clone)]
-pub struct Link {
-    peer: Peer,
+pub struct PeerChannel {
+    peer: PoolPeer,
     channel: Channel,
     is_shared: bool,
-    who: Option<Who>,
+    who: Option<Callee>,
     deadline: Option<Instant>,
 }
 
-impl Link {
-    pub(super) fn new(peer: Peer, channel: Channel, is_shared: bool) -> Self {
+impl PeerChannel {
+    pub(super) fn new(peer: PoolPeer, channel: Channel, is_shared: bool) -> Self {
         Self { peer, channel, is_shared, who: None, deadline: None }
     }
 
@@ -36,9 +36,9 @@ impl Link {
         self.peer.address()
     }
 
-    /// Anybody but `who` refuses its calls.
+    /// Anybody but `who` rejects its calls.
     #[must_use]
-    pub fn to(self, who: Who) -> Self {
+    pub fn to(self, who: Callee) -> Self {
         Self { who: Some(who), ..self }
     }
 
@@ -68,16 +68,16 @@ impl Link {
             if self.is_shared {
                 self.peer.reconnect();
             }
-            // A restarted process refuses calls for its store until that is open. The next probe names nobody, like a relayed one, so
+            // A restarted process rejects calls for its store until that is open. The next probe names nobody, like a relayed one, so
             // the refusal is not taken for a network partition.
             if has_left {
-                self.peer.doubt();
+                self.peer.probe_now();
             }
         }
         if !self.is_from_peer(headers) {
             return;
         }
-        self.peer.heard();
+        self.peer.record_response();
         let Some(theirs) = headers.get(CLOCK).and_then(|clock| clock.to_str().ok()?.parse::<i64>().ok()) else {
             return;
         };
@@ -92,14 +92,14 @@ impl Link {
     }
 }
 
-impl Peer {
+impl PoolPeer {
     /// The time on its clock, give or take a round trip; `None`: it has not told it.
     pub fn clock(&self) -> Option<Now> {
         self.0.ahead.lock().map(|ahead| Now(Now::monotonic().0.saturating_add_signed(ahead)))
     }
 }
 
-impl Service<Request<Body>> for Link {
+impl Service<Request<Body>> for PeerChannel {
     type Response = Response<Body>;
     type Error = Error;
     type Future = BoxFuture<Result<Response<Body>, Error>>;
@@ -109,7 +109,7 @@ impl Service<Request<Body>> for Link {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // The receiver refuses an empty one.
+        // The receiver rejects an empty one.
         let header = |text: &str| HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(""));
         if let Some(who) = self.who {
             request.headers_mut().insert(TO, header(&who.header()));

@@ -11,7 +11,7 @@ use braid_world::sabotage;
 use tonic::Status;
 use tonic::codegen::http::{Request, Response};
 
-/// Metadata key for the caller's cluster. Processes of other clusters refuse the call.
+/// Metadata key for the caller's cluster. Processes of other clusters reject the call.
 pub const CLUSTER_KEY: &str = "braid-cluster";
 /// In a call: whom it is for, and the time after which it must not begin.
 pub(super) const TO: &str = "braid-to";
@@ -22,13 +22,13 @@ pub(super) const STRANGER: &str = "braid-stranger";
 
 /// Whom a call is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Who {
+pub enum Callee {
     /// The placement member with this id.
     Member(ClusterId, u64),
     Store(ClusterId, StoreId),
 }
 
-impl Who {
+impl Callee {
     pub(super) fn header(self) -> String {
         match self {
             Self::Member(cluster, id) => format!("{cluster} member {id:x}"),
@@ -38,7 +38,7 @@ impl Who {
 }
 
 /// The answer to a call that a process of cluster `ours` must not begin. `has`: whether it runs the member or store with this id.
-pub fn refusal<A, B: Default>(
+pub fn rejection<A, B: Default>(
     call: &Request<A>,
     ours: ClusterId,
     has: impl Fn(Domain, u64) -> bool,

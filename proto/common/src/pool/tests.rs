@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::generation::{Generation, Generations};
+use crate::generation::{Generation, GenerationTracker};
 use braid_proto::id::{ClusterId, StoreId};
 
 const CLUSTER: ClusterId = ClusterId(7);
@@ -88,12 +88,12 @@ impl Simulated for Net {
                 }
             }
         });
-        let generations = Generations::default();
-        generations.hear(Generation(store.into()));
+        let generations = GenerationTracker::default();
+        generations.observe(Generation(store.into()));
         let answer = service_fn(move |call: Request<Body>| {
             AT_STORE.set(true);
-            let refusal = precheck::refusal(&call, CLUSTER, |_, id| id == u64::from(store));
-            let refusal = refusal.or_else(|| generations.refusal(Generation::stated(call.headers())?));
+            let refusal = precheck::rejection(&call, CLUSTER, |_, id| id == u64::from(store));
+            let refusal = refusal.or_else(|| generations.rejection(Generation::stated(call.headers())?));
             let answer = refusal.unwrap_or_else(|| precheck::stamped(Status::ok("").into_http::<Body>()));
             AT_STORE.set(false);
             ready(Ok::<_, Infallible>(answer))
@@ -105,43 +105,45 @@ impl Simulated for Net {
 }
 
 /// The code of the answer; `None`: the connection has failed.
-async fn call(link: Link) -> Option<Code> {
+async fn call(link: PeerChannel) -> Option<Code> {
     let request = Request::post("/a/b").header("content-type", "application/grpc").body(Body::empty()).unwrap();
     let response = timeout(60 * SECOND, link.oneshot(request)).await.expect("the call ends").ok()?;
     Some(Status::from_header_map(response.headers()).expect("a status").code())
 }
 
-fn store(peer: &Peer, id: u64) -> Link {
-    peer.link().to(Who::Store(CLUSTER, StoreId(id)))
+fn store(peer: &PoolPeer, id: u64) -> PeerChannel {
+    peer.link().to(Callee::Store(CLUSTER, StoreId(id)))
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_vanishes_is_silent_and_then_found_at_its_new_address() {
-    let (net, peer) = (Net::begin(), Peer::at("db:1"));
+async fn unresponsive_peer_is_found_at_new_address() {
+    let (net, peer) = (Net::begin(), PoolPeer::at("db:1"));
     assert_eq!(call(peer.link()).await, Some(Code::Ok));
     net.cut.send_replace(1);
     net.dns.set((Some(2), Duration::ZERO));
-    assert!(!peer.is_heard_within(SECOND).await);
-    assert_eq!(peer.state(), State::Silent);
+    assert!(!peer.responds_within(SECOND).await);
+    assert_eq!(peer.state(), PeerHealth::Unresponsive);
     assert_eq!(call(peer.link()).await, None);
-    timeout(2 * PROBE_EVERY, peer.becomes(State::Answers)).await.expect("it is connected again without a call");
+    timeout(2 * PROBE_EVERY, peer.wait_for_state(PeerHealth::Responsive))
+        .await
+        .expect("it is connected again without a call");
     assert_eq!(*net.dialled.borrow(), [1, 2]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_to_somebody_else_is_replaced() {
-    let (net, peer) = (Net::begin(), Peer::at("db:1"));
+async fn connection_to_wrong_peer_is_replaced() {
+    let (net, peer) = (Net::begin(), PoolPeer::at("db:1"));
     assert_eq!(call(store(&peer, 2)).await, Some(Code::FailedPrecondition));
     net.dns.set((Some(2), Duration::ZERO));
     assert_eq!([call(store(&peer, 2)).await, call(store(&peer, 2)).await], [Some(Code::Ok); 2]);
     assert_eq!(*net.dialled.borrow(), [1, 2]);
-    let of_another_cluster = peer.link().to(Who::Store(ClusterId(8), StoreId(2)));
+    let of_another_cluster = peer.link().to(Callee::Store(ClusterId(8), StoreId(2)));
     assert_eq!(call(of_another_cluster).await, Some(Code::FailedPrecondition));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_look_up_is_shared_and_its_answer_outlasts_the_name_server() {
-    let (net, peer) = (Net::begin(), Peer::at("db:1"));
+async fn dns_lookup_is_shared_and_cached_through_outage() {
+    let (net, peer) = (Net::begin(), PoolPeer::at("db:1"));
     net.dns.set((Some(1), 3 * SECOND));
     let mut attempts = 1;
     while peer.connect().await.is_err() {
@@ -159,14 +161,14 @@ async fn a_slow_look_up_is_shared_and_its_answer_outlasts_the_name_server() {
 #[tokio::test(start_paused = true)]
 async fn the_own_address_is_not_looked_up() {
     let net = Net::begin();
-    let _own = Peer::own("db:1", vec![([10, 0, 0, 3], 2).into()]);
-    assert_eq!(call(store(&Peer::at("db:1"), 3)).await, Some(Code::Ok));
+    let _own = PoolPeer::own("db:1", vec![([10, 0, 0, 3], 2).into()]);
+    assert_eq!(call(store(&PoolPeer::at("db:1"), 3)).await, Some(Code::Ok));
     assert_eq!(net.look_ups.get(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_arrives_after_its_limit_is_not_begun() {
-    let (net, peer) = (Net::begin(), Peer::at("db:1"));
+async fn call_arriving_after_deadline_is_rejected() {
+    let (net, peer) = (Net::begin(), PoolPeer::at("db:1"));
     assert_eq!(call(peer.link()).await, Some(Code::Ok));
     // The first is held up for long, which must not make the second look younger.
     for (limit, code) in [(3 * SECOND, Code::Ok), (SECOND, Code::Unavailable)] {
@@ -181,24 +183,24 @@ async fn a_call_that_arrives_after_its_limit_is_not_begun() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_answers_anybody_is_not_silent() {
-    let (_net, peer) = (Net::begin(), Peer::at("db:1"));
+    let (_net, peer) = (Net::begin(), PoolPeer::at("db:1"));
     let busy = async {
         for _ in 0..100 {
             sleep(SILENT_AFTER - POLL_INTERVAL / 2).await;
-            peer.heard();
+            peer.record_response();
         }
     };
     tokio::select! {
         biased;
-        () = peer.silence() => panic!("it is only busy"),
+        () = peer.until_unresponsive() => panic!("it is only busy"),
         () = busy => {}
     }
-    timeout(SILENT_AFTER + POLL_INTERVAL, peer.silence()).await.expect("now it is silent");
+    timeout(SILENT_AFTER + POLL_INTERVAL, peer.until_unresponsive()).await.expect("now it is silent");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_nobody_needs_is_forgotten() {
-    let (net, peer) = (Net::begin(), Peer::at("db:1"));
+    let (net, peer) = (Net::begin(), PoolPeer::at("db:1"));
     let known = Arc::downgrade(&peer.0);
     drop(peer);
     sleep(PROBE_EVERY * (UNUSED_MAX + 2)).await;
@@ -207,7 +209,7 @@ async fn a_peer_that_nobody_needs_is_forgotten() {
 
 #[test]
 fn pauses_grow_until_a_connection_has_stood_for_a_while() {
-    let mut pause = Pause::default();
+    let mut pause = ReconnectBackoff::default();
     let short = Duration::from_millis(1);
     let pauses: Vec<u128> = (0..7).map(|_| pause.after(short).as_millis()).collect();
     assert_eq!(pauses, [50, 100, 200, 400, 800, 1_000, 1_000]);
@@ -216,9 +218,9 @@ fn pauses_grow_until_a_connection_has_stood_for_a_while() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g3_the_refusal_of_a_removed_store_does_not_advance_the_generation() {
-    let (_net, generations) = (Net::begin(), Generations::default());
-    let links = ["10.0.0.5:1", "10.0.0.9:1"].map(|address| generations.sign(Peer::at(address).link()));
+async fn g3_rejection_by_removed_store_keeps_generation() {
+    let (_net, generations) = (Net::begin(), GenerationTracker::default());
+    let links = ["10.0.0.5:1", "10.0.0.9:1"].map(|address| generations.sign(PoolPeer::at(address).link()));
     generations.set_removed(vec!["10.0.0.9:1".to_owned()]);
     for link in links {
         let request = Request::post("/a/b").header("content-type", "application/grpc").body(Body::empty()).unwrap();
@@ -230,7 +232,7 @@ async fn g3_the_refusal_of_a_removed_store_does_not_advance_the_generation() {
 
 #[test]
 fn linear_pauses_grow_to_the_same_limit() {
-    let mut pause = Pause::default();
+    let mut pause = ReconnectBackoff::default();
     let pauses: Vec<u128> = (0..600).map(|_| pause.linear_after(Duration::ZERO).as_millis()).collect();
     assert_eq!([pauses[0], pauses[9], pauses[599]], [2, 20, 1_000]);
     assert_eq!(pause.linear_after(2 * SECOND), PAUSE_STEP);
@@ -238,11 +240,11 @@ fn linear_pauses_grow_to_the_same_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn a_restarted_process_is_reachable_before_its_store_is_open() {
-    let (net, peer) = (Net::begin(), Peer::at("db:1"));
+    let (net, peer) = (Net::begin(), PoolPeer::at("db:1"));
     assert_eq!(call(store(&peer, 1)).await, Some(Code::Ok));
     // The process that answers from now on does not run store 1.
     net.dns.set((Some(2), Duration::ZERO));
     peer.reconnect();
-    assert!(peer.is_heard_within(POLL_INTERVAL).await);
-    assert_eq!(peer.state(), State::Answers);
+    assert!(peer.responds_within(POLL_INTERVAL).await);
+    assert_eq!(peer.state(), PeerHealth::Responsive);
 }

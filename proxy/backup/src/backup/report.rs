@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use braid_command::client::CommandClient;
-use braid_common::backups;
+use braid_common::backup_status;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{FollowedRequest, FollowingBackup};
 use tokio::time::timeout;
@@ -30,7 +30,7 @@ fn bare(place: &str) -> &str {
 
 /// Reports that a backup is about to be made, which should be complete within `next`; 0: it follows the cluster.
 pub async fn announce(client: &CommandClient, place: &str, next: Duration) -> Result<()> {
-    tell(client, || backups::announced(bare(place), next)).await
+    tell(client, || backup_status::announced(bare(place), next)).await
 }
 
 /// Reports that the backup has everything up to `time`, in seconds since 1970. The next report is due after `next`, if that is not 0.

@@ -15,7 +15,7 @@ use braid_archive::name::Name;
 use braid_command::client::CommandClient;
 use braid_command::security::SecurityArgs;
 use braid_command::stop::StopSignal;
-use braid_common::backups::announced;
+use braid_common::backup_status::announced;
 use braid_judges::seeds;
 use braid_world::pace::Pace;
 use braid_world::world::{self, Simulated};

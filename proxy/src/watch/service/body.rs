@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_common::budget::{Budget, UNCOUNTED_BYTES};
+use braid_common::budget::{MemoryBudget, UNCOUNTED_BYTES};
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -59,7 +59,7 @@ struct State {
 
 impl Streams {
     /// Starts without streams, and checks them as long as the result exists.
-    pub fn start(budget: Budget) -> Arc<Self> {
+    pub fn start(budget: MemoryBudget) -> Arc<Self> {
         let streams = Arc::<Self>::default();
         let weak = Arc::downgrade(&streams);
         tokio::spawn(async move {
@@ -87,7 +87,7 @@ impl Streams {
         Responses(state)
     }
 
-    fn check(&self, budget: &Budget, reports: bool) {
+    fn check(&self, budget: &MemoryBudget, reports: bool) {
         let all: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         for state in all {
             let mut state = state.lock();

@@ -52,7 +52,8 @@ async fn world(configure: impl FnOnce(&mut Settings)) -> World {
     let in_flight = InFlight::new(3);
     let (stop, stopped) = watch::channel(false);
     let (events, outside) = (Arc::clone(&source), Arc::clone(&cluster));
-    let service = WatchService::new(events, outside, settings, Arc::clone(&in_flight), Budget::default(), stopped);
+    let service =
+        WatchService::new(events, outside, settings, Arc::clone(&in_flight), MemoryBudget::default(), stopped);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
     let serving = Server::builder().add_service(service).serve_with_incoming(TcpListenerStream::new(listener));
@@ -327,8 +328,14 @@ async fn streams_count_as_requests_under_way() {
 async fn other_methods_are_unknown() {
     let (source, cluster) = (FakeSource::new(), FakeCluster::at(10));
     let settings = Settings::of(&ProxyConfig::new(braid_proto::id::ClusterId(77), 5, "p1"));
-    let mut service =
-        WatchService::new(source, cluster, settings, InFlight::new(1), Budget::default(), watch::channel(false).1);
+    let mut service = WatchService::new(
+        source,
+        cluster,
+        settings,
+        InFlight::new(1),
+        MemoryBudget::default(),
+        watch::channel(false).1,
+    );
     let request = Request::builder().uri("/etcdserverpb.Watch/Other").body(Body::empty()).expect("a request");
     let answer = service.call(request).await.expect("an answer");
     let status = Status::from_header_map(answer.headers()).expect("a status");

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use braid_common::budget::{Budget, Charge, KEY_BYTES, result_bytes};
+use braid_common::budget::{KEY_BYTES, MemoryBudget, MemoryCharge, result_bytes};
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::{
     Busy, EtcdError, RegionRequest, RegionResponse, TaggedRequest, TaggedResponse, TooLarge, refusal,
@@ -52,7 +52,7 @@ const REQUEST_BYTES_MAX: usize = 62 << 20;
 #[derive(Debug)]
 pub enum Answer {
     Whole(RegionResponse),
-    /// A large answer, which arrives in pieces ([`braid_common::pieces::join`]). All of them arrive here, once the last one has come.
+    /// A large answer, which arrives in pieces ([`braid_common::chunked_response::join`]). All of them arrive here, once the last one has come.
     Pieces(oneshot::Receiver<Received>),
     /// There is no answer yet, and the store has fallen silent. If it still answers, the answer arrives here.
     Late(oneshot::Receiver<Answer>),
@@ -112,13 +112,13 @@ impl IfNoRoom {
         }
     }
 
-    fn pay(&mut self, budget: &Budget, bytes: usize) -> Result<Charge, EtcdError> {
+    fn pay(&mut self, budget: &MemoryBudget, bytes: usize) -> Result<MemoryCharge, EtcdError> {
         match self {
             Self::Refuse(total) => {
                 *total += bytes;
                 budget
                     .try_take(bytes)
-                    .ok_or_else(|| if budget.may_fit(*total) { budget.shortage() } else { budget.refusal() })
+                    .ok_or_else(|| if budget.may_fit(*total) { budget.shortage() } else { budget.rejection() })
             }
             Self::Keep => Ok(budget.take_anyway(bytes)),
         }
@@ -140,7 +140,7 @@ pub struct Outbox {
     state: Mutex<State>,
     /// How long the store has answered nothing, on any connection.
     trouble: Arc<Trouble>,
-    budget: Budget,
+    budget: MemoryBudget,
 }
 
 #[derive(Default)]
@@ -186,7 +186,7 @@ enum Gate {
 
 impl Outbox {
     /// The outbox of one of the connections to a store, which share `trouble`.
-    pub fn new(trouble: Arc<Trouble>, budget: Budget) -> Self {
+    pub fn new(trouble: Arc<Trouble>, budget: MemoryBudget) -> Self {
         Self { state: Mutex::default(), trouble, budget }
     }
 
@@ -473,7 +473,7 @@ impl State {
     }
 
     /// Processes an answer or a piece of one. Returns what to send to the caller.
-    fn take_in(&mut self, tagged: TaggedResponse, budget: &Budget) -> Option<(Reply, Answer)> {
+    fn take_in(&mut self, tagged: TaggedResponse, budget: &MemoryBudget) -> Option<(Reply, Answer)> {
         let TaggedResponse { id, response, piece, more, keys } = tagged;
         let sent = self.sent.remove(&id);
         let place = self.places.remove(&id);

@@ -20,9 +20,9 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_common::budget::Budget;
-use braid_common::pieces;
-use braid_common::pool::{MUTE, POLL_INTERVAL, Pause, Peer, Who};
+use braid_common::budget::MemoryBudget;
+use braid_common::chunked_response;
+use braid_common::pool::{Callee, MUTE, POLL_INTERVAL, PoolPeer, ReconnectBackoff};
 use braid_placement_client::Detours;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, RegionId, StoreId};
@@ -89,7 +89,7 @@ impl Remote {
         address: &str,
         detours: &Arc<Detours>,
         streams: usize,
-        budget: &Budget,
+        budget: &MemoryBudget,
     ) -> Self {
         let (trouble, saturation) = (Arc::new(Trouble::default()), Arc::default());
         let connection = |_| {
@@ -199,7 +199,7 @@ pub async fn whole(mut answer: Result<Answer, RecvError>) -> RegionResponse {
         Err(_) => return lost(),
     };
     // This would hold up the connection or the caller's thread for too long.
-    let why = match world::off_thread(|| pieces::join(pieces)).await {
+    let why = match world::off_thread(|| chunked_response::join(pieces)).await {
         Ok(Ok(answer)) => return answer,
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
@@ -210,7 +210,7 @@ pub async fn whole(mut answer: Result<Answer, RecvError>) -> RegionResponse {
 
 impl Shared {
     async fn run(self: &Arc<Self>) {
-        let mut pause = Pause::default();
+        let mut pause = ReconnectBackoff::default();
         // Why it could not be reached. This is logged only once, because a store may be down for days.
         let mut logged = String::new();
         let (mut idle, mut wait_max) = (Duration::ZERO, CONNECT_WAIT_MAX);
@@ -221,7 +221,7 @@ impl Shared {
             let mut stood = Duration::ZERO;
             let via = self.detours.via(&self.address);
             let via = via.as_deref();
-            let peer = Peer::through(&self.address, via);
+            let peer = PoolPeer::through(&self.address, via);
             let connected = tokio::select! {
                 biased;
                 connected = self.connect_soon(&peer, wait_max) => connected,
@@ -266,7 +266,11 @@ impl Shared {
     }
 
     /// Connects. If this takes long, requests stop waiting, because the machine of a frozen process still accepts connections.
-    async fn connect_soon(self: &Arc<Self>, peer: &Peer, wait_max: Duration) -> Result<Streaming<ResponseFrame>, Down> {
+    async fn connect_soon(
+        self: &Arc<Self>,
+        peer: &PoolPeer,
+        wait_max: Duration,
+    ) -> Result<Streaming<ResponseFrame>, Down> {
         let mut connecting = pin!(self.connect(peer));
         match timeout(plus_round_trips(wait_max), &mut connecting).await {
             Ok(connected) => connected,
@@ -279,7 +283,7 @@ impl Shared {
     }
 
     /// Notices when callers leave, and when the store falls silent. Returns when it has been silent for too long.
-    async fn monitor(&self, peer: &Peer) -> Down {
+    async fn monitor(&self, peer: &PoolPeer) -> Down {
         let is_quiet = || async move {
             sleep(POLL_INTERVAL).await;
             self.outbox.find_abandoned();
@@ -292,7 +296,7 @@ impl Shared {
             }
             self.outbox.ask_for_sign();
             let silence = async {
-                peer.silence().await;
+                peer.until_unresponsive().await;
                 self.outbox.refuse();
                 self.detours.doubt(&self.address);
                 metrics::counter!("braid_proxy_store_silences_total").increment(1);
@@ -325,8 +329,8 @@ impl Shared {
         }
     }
 
-    async fn connect(self: &Arc<Self>, peer: &Peer) -> Result<Streaming<ResponseFrame>, Down> {
-        let channel = peer.connect().await?.to(Who::Store(self.cluster_id, self.store_id));
+    async fn connect(self: &Arc<Self>, peer: &PoolPeer) -> Result<Streaming<ResponseFrame>, Down> {
+        let channel = peer.connect().await?.to(Callee::Store(self.cluster_id, self.store_id));
         let signed = self.detours.generations.sign(channel);
         let mut client = RegionStoreClient::new(signed).max_decoding_message_size(usize::MAX);
         let frames =
@@ -337,12 +341,12 @@ impl Shared {
     }
 
     /// Passes on answers until the connection ends. Returns why it did.
-    async fn serve(&self, mut answers: Streaming<ResponseFrame>, peer: &Peer) -> Down {
+    async fn serve(&self, mut answers: Streaming<ResponseFrame>, peer: &PoolPeer) -> Down {
         self.outbox.open();
         loop {
             match answers.message().await {
                 Ok(Some(frame)) => {
-                    peer.heard();
+                    peer.record_response();
                     *self.saturation.lock() = frame.saturation.map(|it| (it, Instant::now() + SATURATION_TTL));
                     frame.lock_waits.into_iter().for_each(|id| self.outbox.on_lock_wait(id));
                     self.outbox.answer(frame.responses);
@@ -357,7 +361,7 @@ impl Shared {
 /// The frames to send: first an empty one, which opens the stream, then those of the outbox.
 struct Frames {
     shared: Arc<Shared>,
-    peer: Peer,
+    peer: PoolPeer,
     /// The outbox's number for this connection.
     connection: u64,
     greeted: bool,
@@ -399,7 +403,7 @@ mod tests {
 
     #[test]
     fn requests_use_all_connections_until_one_finds_the_store_silent() {
-        let remote = Remote::new(ClusterId(1), StoreId(1), "", &Arc::default(), 2, &Budget::default());
+        let remote = Remote::new(ClusterId(1), StoreId(1), "", &Arc::default(), 2, &MemoryBudget::default());
         let of_region = |region_id| remote.choose(&RegionRequest { region_id, ..RegionRequest::default() });
         assert_eq!([1, 2, 1, 2].map(of_region), [1, 0, 1, 0]);
         let read =
@@ -449,7 +453,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_store_that_stays_silent_loses_its_connection() {
         let (shared, _answer) = asked();
-        let end = timeout(Duration::from_secs(60), shared.monitor(&Peer::at("127.0.0.1:1"))).await;
+        let end = timeout(Duration::from_secs(60), shared.monitor(&PoolPeer::at("127.0.0.1:1"))).await;
         assert!(matches!(end, Ok(Down::Mute)));
     }
 }

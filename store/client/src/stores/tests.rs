@@ -82,7 +82,7 @@ async fn routed() -> (Rc<Net>, Arc<Stores>) {
     let net = Rc::new(Net::default());
     world::simulate(Some(net.clone()));
     let placement = Arc::new(PlacementClient::new(vec![format!("127.0.0.1:{PLACEMENT_PORT}")]));
-    let stores = Arc::new(Stores::new(ClusterId(1), Arc::default(), 1, Budget::default()));
+    let stores = Arc::new(Stores::new(ClusterId(1), Arc::default(), 1, MemoryBudget::default()));
     Router::new(placement, Arc::clone(&stores)).refresh(b"key", Instant::now() + HOUR).await.expect("routes");
     (net, stores)
 }

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
-use braid_common::budget::{Tab, kv_bytes};
+use braid_common::budget::{RunningCharge, kv_bytes};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
@@ -30,7 +30,7 @@ pub fn read(
     request: &RangeRequest,
     range: &KeyRange,
     revision: i64,
-    tab: Option<&Tab<'_>>,
+    tab: Option<&RunningCharge<'_>>,
 ) -> Result<RangeResponse, Damaged> {
     let (kvs, count) =
         collect(request, base, range, tab, &mut |part, visit| base.scan_at(part, revision, visit), &mut || {
@@ -125,14 +125,14 @@ fn collect<E>(
     request: &RangeRequest,
     base: &dyn BaseView,
     range: &KeyRange,
-    tab: Option<&Tab<'_>>,
+    tab: Option<&RunningCharge<'_>>,
     scan: Scan<'_, E>,
     count: &mut dyn FnMut() -> Result<u64, E>,
 ) -> Result<(Vec<KeyValue>, i64), E> {
     if request.count_only {
         return Ok((Vec::new(), count()? as i64));
     }
-    let before = tab.map_or(0, Tab::owed);
+    let before = tab.map_or(0, RunningCharge::owed);
     let holds = |bytes| tab.is_none_or(|tab| tab.set(before + bytes));
     // Rows are only read forwards, so the last keys are looked for in ever longer tails.
     if request.limit > 0 && request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Descend {

@@ -2,7 +2,7 @@
 //!
 //! This file handles requests of clients. `multi` and `leases` handle the work for transactions over several regions and for leases.
 
-use braid_common::budget::{Charge, Tab};
+use braid_common::budget::{MemoryCharge, RunningCharge};
 use braid_proto::error::{CORRUPT, EtcdStatus};
 use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::key::KeyRange;
@@ -92,7 +92,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 return Ok(());
             }
         }
-        let tab = Tab::for_write(&self.lasting.budget, request.encoded_len());
+        let tab = RunningCharge::for_write(&self.lasting.budget, request.encoded_len());
         let context = Context {
             tab: Some(&tab),
             leases: Leases { attached: Some(self.reign.attached.known()), missing: &head.missing },
@@ -108,13 +108,13 @@ impl<R, W> Evaluator<'_, R, W> {
         let evaluated = self.readable(&mut head.to, evaluated)?;
         match lacked {
             Some(bytes) if self.lasting.budget.may_fit(bytes) => self.refuse(head.to, busy(WAITING_FOR_MEMORY)),
-            Some(_) => self.reply(head.to, region_response::Result::Error(self.lasting.budget.refusal())),
+            Some(_) => self.reply(head.to, region_response::Result::Error(self.lasting.budget.rejection())),
             None => self.evaluated(head, evaluated, charge),
         }
         Ok(())
     }
 
-    fn evaluated(&mut self, head: Queued<R>, mut evaluated: Evaluated, mut charge: Charge) {
+    fn evaluated(&mut self, head: Queued<R>, mut evaluated: Evaluated, mut charge: MemoryCharge) {
         if let Evaluated::Read { response, .. } | Evaluated::Write { response, .. } = &mut evaluated {
             charge.attach_to_result(response);
         }

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use braid_common::budget::Charge;
+use braid_common::budget::MemoryCharge;
 use braid_proto::pb::{Change, LeaseRow, LoadedRows, LockRow, TxnEffect, TxnId, region_response};
 use prost::Message;
 
@@ -70,7 +70,7 @@ pub struct Item<R> {
     /// The size of what it writes in bytes. Set when it is pushed.
     pub bytes: usize,
     /// For the values that it replaces. It limits how many of them one entry has to move.
-    pub _charge: Charge,
+    pub _charge: MemoryCharge,
 }
 
 impl<R> Item<R> {
@@ -92,7 +92,7 @@ impl<R> Item<R> {
             under_locks: None,
             applied_seq: 0,
             bytes: 0,
-            _charge: Charge::default(),
+            _charge: MemoryCharge::default(),
         }
     }
 

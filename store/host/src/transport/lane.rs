@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use braid_common::pool::{Pause, Peer, explain};
+use braid_common::pool::{PoolPeer, ReconnectBackoff, explain};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, RaftMessage, Support};
@@ -101,7 +101,7 @@ impl Lane {
     /// Runs the lane until this is dropped.
     pub(super) async fn run(self: Arc<Self>, book: AddressBook) {
         let Key { domain, to, .. } = self.key;
-        let (mut pause, mut has_failed) = (Pause::default(), false);
+        let (mut pause, mut has_failed) = (ReconnectBackoff::default(), false);
         while let Some(address) = book.get(domain, to) {
             let started = Instant::now();
             let failure = tokio::select! {
@@ -129,7 +129,7 @@ impl Lane {
 
     /// Connects and serves one `Stream` call. Returns why it has ended.
     async fn call(self: &Arc<Self>, address: &str) -> String {
-        let connected = Peer::at(address).connect().await;
+        let connected = PoolPeer::at(address).connect().await;
         self.is_unreachable.store(connected.is_err(), Ordering::Relaxed);
         let channel = match connected {
             Ok(channel) => channel,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use braid_common::pool::{Peer, explain};
+use braid_common::pool::{PoolPeer, explain};
 use braid_proto::id::RegionId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{RaftDone, RaftFrame, SnapshotChunk};
@@ -98,7 +98,7 @@ impl SendSnapshot {
 }
 
 async fn over_the_network(address: &str, mut frame: RaftFrame, mut chunks: Chunks) -> Result<u64, String> {
-    let channel = Peer::at(address).connect().await.map_err(|error| explain(&error))?;
+    let channel = PoolPeer::at(address).connect().await.map_err(|error| explain(&error))?;
     let mut client = RaftClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
     let stalled = || format!("the snapshot transfer to {address} stalled");
     match timeout(STALL_TIMEOUT, client.accepts_streamed_snapshots(RaftDone {})).await.map_err(|_| stalled())? {

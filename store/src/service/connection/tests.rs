@@ -99,11 +99,18 @@ impl RegionStore for Port {
         let first = frames.message().await?;
         let (answers, outgoing) = mpsc::channel(FRAMES_READY);
         match self.0.clone() {
-            Some(service) => tokio::spawn(super::serve(service, Budget::default(), first, frames, answers, None)),
+            Some(service) => tokio::spawn(super::serve(service, MemoryBudget::default(), first, frames, answers, None)),
             None => tokio::spawn(async move {
                 let (unread, stopped) = (frames.message().await.expect("a frame"), watch::channel(accepts_drain).1);
-                super::serve(Arc::new(Contended::default()), Budget::default(), unread, frames, answers, Some(stopped))
-                    .await;
+                super::serve(
+                    Arc::new(Contended::default()),
+                    MemoryBudget::default(),
+                    unread,
+                    frames,
+                    answers,
+                    Some(stopped),
+                )
+                .await;
             }),
         };
         Ok(Response::new(ReceiverStream::new(outgoing).boxed()))
@@ -173,7 +180,8 @@ fn count(answer: RegionResponse) -> usize {
 
 #[tokio::test]
 async fn a_large_answer_comes_and_small_ones_pass_it() {
-    let remote = Arc::new(Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default()));
+    let remote =
+        Arc::new(Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &MemoryBudget::default()));
     assert_eq!(count(call(&remote, values(0)).await), 0, "there is a connection");
     let (large, small) = (call(&remote, values(200)), AtomicUsize::new(0));
     let passing = async {
@@ -193,7 +201,7 @@ async fn a_large_answer_comes_and_small_ones_pass_it() {
 
 #[tokio::test]
 async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
-    let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default());
+    let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &MemoryBudget::default());
     for _ in 0..20 {
         // The small request follows the large one. Once it is answered, nobody waits for the large answer.
         let large = call(&remote, values(100));
@@ -216,7 +224,7 @@ async fn a_request_ends_at_the_store_when_its_caller_leaves() {
         &port_of(Arc::new(Blocked(sender))).await,
         &Arc::default(),
         1,
-        &Budget::default(),
+        &MemoryBudget::default(),
     );
     let request = || RegionRequest { timeout_ms: u32::MAX, ..values(1) };
     let (_stays, leaves) = (call(&remote, request()), call(&remote, request()));
@@ -237,7 +245,7 @@ fn too_deep() -> RegionRequest {
 
 #[tokio::test]
 async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves() {
-    let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default());
+    let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &MemoryBudget::default());
     let answer = timeout(LIMIT, call(&remote, too_deep())).await.expect("the connection ends");
     assert!(matches!(answer.result, Some(region_response::Result::Refusal(_))), "{answer:?}");
     let served = async {
@@ -251,7 +259,7 @@ async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves
 
 #[tokio::test]
 async fn an_older_proxy_gets_whole_answers() {
-    let channel = braid_common::pool::Peer::at(&port().await).connect().await.expect("a connection");
+    let channel = braid_common::pool::PoolPeer::at(&port().await).connect().await.expect("a connection");
     let mut client = RegionStoreClient::new(channel).max_decoding_message_size(usize::MAX);
     let request = |id| TaggedRequest { id, request: Some(values(id)) };
     let frames =
@@ -278,7 +286,7 @@ async fn a_region_whose_requests_wait_does_not_take_the_whole_connection() {
     let (answers, mut outgoing) = mpsc::channel(FRAMES_READY);
     tokio::spawn(serve(
         Arc::new(Blocked(begun)),
-        Budget::default(),
+        MemoryBudget::default(),
         Some(frame),
         futures::stream::pending(),
         answers,
@@ -298,7 +306,7 @@ async fn a_request_that_is_older_than_its_limit_is_not_begun() {
     let (answers, mut outgoing) = mpsc::channel(FRAMES_READY);
     tokio::spawn(serve(
         Arc::new(Blocked(begun)),
-        Budget::default(),
+        MemoryBudget::default(),
         Some(frame),
         futures::stream::pending(),
         answers,
@@ -312,7 +320,7 @@ async fn a_request_that_is_older_than_its_limit_is_not_begun() {
 async fn the_store_of_a_route_is_connected_before_its_first_request() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound").to_string();
-    let stores = braid_store_client::stores::Stores::new(ClusterId(1), Arc::default(), 1, Budget::default());
+    let stores = braid_store_client::stores::Stores::new(ClusterId(1), Arc::default(), 1, MemoryBudget::default());
     stores.learn(&[braid_proto::pb::Store { id: 1, peer_addr: address, ..Default::default() }]);
     stores.connect([braid_proto::id::StoreId(1)].into_iter());
     timeout(LIMIT, listener.accept()).await.expect("it connects").expect("a connection");
@@ -322,7 +330,7 @@ async fn the_store_of_a_route_is_connected_before_its_first_request() {
 async fn saturation_and_its_end_reach_the_proxy_with_responses() {
     let store = Arc::new(Contended::default());
     let address = port_of(Arc::<Contended>::clone(&store)).await;
-    let remote = Remote::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &Budget::default());
+    let remote = Remote::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &MemoryBudget::default());
     let saturated = Saturation { writes: true, ..Saturation::default() };
     *store.0.lock() = saturated;
     // A report expires, so a stalled test needs another one.
@@ -339,7 +347,7 @@ async fn saturation_and_its_end_reach_the_proxy_with_responses() {
 #[tokio::test]
 async fn lock_wait_reaches_only_its_caller_and_needs_no_response() {
     let address = port_of(Arc::new(Contended::default())).await;
-    let remote = Remote::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &Budget::default());
+    let remote = Remote::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &MemoryBudget::default());
     let send = |region| LockWait::observe(|| call(&remote, RegionRequest { timeout_ms: u32::MAX, ..values(region) }));
     let [(locked, _unanswered), (free, answer)] = [LOCKED_REGION, 1].map(send);
     answer.await;
@@ -354,7 +362,7 @@ fn not_leader() -> RegionResponse {
 #[tokio::test]
 async fn a_request_that_crosses_a_shutdown_can_be_sent_elsewhere() {
     let address = listen(Port(None)).await;
-    let remote = Remote::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &Budget::default());
+    let remote = Remote::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &MemoryBudget::default());
     assert_eq!(timeout(LIMIT, call(&remote, values(1))).await.expect("in time"), not_leader());
 }
 
@@ -367,7 +375,14 @@ async fn a_draining_connection_begins_nothing_and_ends_after_its_last_answer() {
         RequestFrame { requests: vec![TaggedRequest { id, request }], ..RequestFrame::default() }
     };
     let frames = ReceiverStream::new(frames);
-    tokio::spawn(serve(Arc::new(Blocked(begun)), Budget::default(), Some(frame(1)), frames, answers, Some(stopped)));
+    tokio::spawn(serve(
+        Arc::new(Blocked(begun)),
+        MemoryBudget::default(),
+        Some(frame(1)),
+        frames,
+        answers,
+        Some(stopped),
+    ));
     let mut next = async || timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open");
     let _first = requests.recv().await.expect("it is begun");
     stop.send_replace(true);
@@ -390,7 +405,7 @@ fn an_admitted_write_does_not_pin_the_receive_buffer_while_memory_is_short() {
             Box::pin(std::future::pending())
         }
     }
-    let (store, budget) = (Retaining::default(), Budget::new(16 << 20));
+    let (store, budget) = (Retaining::default(), MemoryBudget::new(16 << 20));
     let _held = budget.take_anyway(13 << 20);
     let buffer = Bytes::from(vec![7; 2 << 20]);
     let put = |bytes: usize| {

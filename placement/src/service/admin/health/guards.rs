@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_common::guards;
-use braid_common::pool::Peer;
+use braid_common::access_lists;
+use braid_common::pool::PoolPeer;
 use braid_proto::cert_expiry;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Guard, Guards, MemberState};
@@ -50,7 +50,8 @@ async fn ask_at(addresses: Vec<String>) -> Asked {
 }
 
 async fn ask_one(address: String) -> Option<(String, Guards)> {
-    let guards = guards::ask(Peer::at(&address).link(), guards::question(false)).await.ok()??;
+    let guards =
+        access_lists::fetch(PoolPeer::at(&address).link(), access_lists::guards_request(false)).await.ok()??;
     Some((address, guards))
 }
 

@@ -242,7 +242,7 @@ impl<'c> ClusterKeys<'c> {
         let response = self.client.call_with_retry(async |session| {
             let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
             match kv.range(session.request(request.clone())).await {
-                Err(status) if budget::is_refusal(&status) => {
+                Err(status) if budget::is_rejection(&status) => {
                     request.limit = (request.limit / 4).max(1);
                     Err(Status::unavailable(status.message()))
                 }

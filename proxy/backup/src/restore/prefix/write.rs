@@ -108,7 +108,7 @@ impl<'c> KeyWriter<'c> {
         let txn = guarded(batch);
         let too_large = [error::TOO_MANY_OPS.message, error::REQUEST_TOO_LARGE.message];
         let succeeded = self.client.call_with_retry(async |session| match send(&session, &txn).await {
-            Err(status) if too_large.contains(&status.message()) || budget::is_refusal(&status) => {
+            Err(status) if too_large.contains(&status.message()) || budget::is_rejection(&status) => {
                 self.batch_keys.set(self.batch_keys.get().min(batch.len() / 2));
                 Ok(false)
             }

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
-use braid_common::budget::{Charge, Tab};
+use braid_common::budget::{MemoryCharge, RunningCharge};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{
     Change, DecideResponse, LastAgent, LockRow, LockToken, Share, StoredLock, TxnId, region_response,
@@ -107,7 +107,7 @@ impl<R, W> Evaluator<'_, R, W> {
             self.park(head, accesses);
             return Ok(());
         }
-        let tab = Tab::new(&self.lasting.budget);
+        let tab = RunningCharge::new(&self.lasting.budget);
         let leases = Leases { attached: Some(&decision.leases), missing: &[] };
         let context = Context { tab: Some(&tab), leases, heard: self.heard, ..Context::default() };
         let base = WithLocked { base: self.base, decision };
@@ -152,7 +152,7 @@ impl<R, W> Evaluator<'_, R, W> {
         decision: &Decision,
         changes: Vec<Change>,
         response: region_response::Result,
-        charge: Charge,
+        charge: MemoryCharge,
     ) {
         let (Share { changes, subs, .. }, shares) = decision.divide(changes);
         let seq = self.lasting.next_seq();

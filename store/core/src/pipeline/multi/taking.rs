@@ -11,7 +11,7 @@
 use std::cell::LazyCell;
 use std::ops::ControlFlow;
 
-use braid_common::budget::{Charge, kv_bytes};
+use braid_common::budget::{MemoryCharge, kv_bytes};
 use braid_proto::etcd::etcdserverpb::{TxnRequest, TxnResponse};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
@@ -256,7 +256,7 @@ impl<R, W> Evaluator<'_, R, W> {
             if bytes <= LOCK_READ_BYTES_MAX || read.count_only {
                 let mut found = read_span(&view, read, &budget)?;
                 bytes += found.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 32).sum::<usize>();
-                let (mut charge, memory) = (Charge::default(), found.kvs.iter().map(kv_bytes).sum());
+                let (mut charge, memory) = (MemoryCharge::default(), found.kvs.iter().map(kv_bytes).sum());
                 let is_paid = self.lasting.budget.resize(&mut charge, memory);
                 if (bytes <= LOCK_READ_BYTES_MAX && (is_paid || !read.may_be_left)) || read.count_only {
                     charge.attach_to_keys(&mut found.kvs);

@@ -754,7 +754,7 @@ fn locks_of_very_long_keys_do_not_end_in_one_entry() {
 #[test]
 fn small_budget_makes_entries_smaller() {
     let mut script = Script::leading(10);
-    script.pipeline.lasting.budget = Budget::new(64 << 20);
+    script.pipeline.lasting.budget = MemoryBudget::new(64 << 20);
     let long = "k".repeat(100 << 10);
     for n in 0..8 {
         let k = format!("{long}{n}");

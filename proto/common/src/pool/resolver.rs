@@ -18,15 +18,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 /// If a look-up takes longer, the last answer is dialled.
 const LATE: Duration = Duration::from_millis(100);
 
-pub(super) type Wire = TokioIo<Box<dyn world::Wire>>;
+pub(super) type BoxedConnection = TokioIo<Box<dyn world::Wire>>;
 
-pub(super) struct Name {
+pub(super) struct NameResolver {
     /// "host:port".
     pub(super) address: String,
-    known: watch::Sender<Known>,
+    known: watch::Sender<ResolverCache>,
 }
 
-struct Known {
+struct ResolverCache {
     /// The last answer, or why there has never been one.
     answer: Result<Vec<SocketAddr>, String>,
     /// When the look-up began that is running.
@@ -35,16 +35,16 @@ struct Known {
     is_fixed: bool,
 }
 
-impl Name {
+impl NameResolver {
     pub(super) fn new(address: &str) -> Self {
-        let answer = address.parse().map(|at| vec![at]).map_err(|_| format!("DNS lookup for {address} timed out"));
-        let known = Known { is_fixed: answer.is_ok(), answer, asked: None };
+        let response = address.parse().map(|at| vec![at]).map_err(|_| format!("DNS lookup for {address} timed out"));
+        let known = ResolverCache { is_fixed: response.is_ok(), answer: response, asked: None };
         Self { address: address.to_owned(), known: watch::Sender::new(known) }
     }
 
     /// From now on, the name stands for `addresses`.
     pub(super) fn fix(&self, addresses: Vec<SocketAddr>) {
-        self.known.send_replace(Known { answer: Ok(addresses), asked: None, is_fixed: true });
+        self.known.send_replace(ResolverCache { answer: Ok(addresses), asked: None, is_fixed: true });
     }
 
     /// Connects. The connection breaks when bytes stay `undelivered` for so long.
@@ -77,11 +77,11 @@ impl Name {
 
     /// A failure changes no answer: the resolver does not tell a name that is gone from a name server that is.
     async fn look_up(self: Arc<Self>) {
-        let answer = world::look_up(&self.address).await.map_err(|error| format!("{}: {error}", self.address));
+        let response = world::look_up(&self.address).await.map_err(|error| format!("{}: {error}", self.address));
         self.known.send_modify(|known| {
             known.asked = None;
-            if !known.is_fixed && (answer.is_ok() || known.answer.is_err()) {
-                known.answer = answer;
+            if !known.is_fixed && (response.is_ok() || known.answer.is_err()) {
+                known.answer = response;
             }
         });
     }

@@ -21,27 +21,27 @@ const KEY_OVERHEAD: usize = 32;
 
 /// The answer to a range request in parts. Merged, or encoded one after the other, they are the whole answer.
 #[derive(Debug)]
-pub struct Parts {
+pub struct RangeResponseParts {
     /// Everything but the keys. Sent with the first part.
     head: Option<RangeResponse>,
     kvs: vec::IntoIter<KeyValue>,
 }
 
-impl From<RangeResponse> for Parts {
+impl From<RangeResponse> for RangeResponseParts {
     fn from(whole: RangeResponse) -> Self {
         let RangeResponse { header, kvs, more, count } = whole;
         Self { head: Some(RangeResponse { header, kvs: Vec::new(), more, count }), kvs: kvs.into_iter() }
     }
 }
 
-impl Parts {
+impl RangeResponseParts {
     /// Whether there is no part left.
     pub fn is_over(&self) -> bool {
         self.head.is_none() && self.kvs.as_slice().is_empty()
     }
 }
 
-impl Iterator for Parts {
+impl Iterator for RangeResponseParts {
     type Item = RangeResponse;
 
     fn next(&mut self) -> Option<RangeResponse> {
@@ -71,13 +71,13 @@ fn key_bytes(kv: &KeyValue) -> usize {
 
 /// A message while it is being sent. Its pieces, one after the other, are its encoding.
 #[derive(Debug, Default)]
-pub struct Pieces {
+pub struct ChunkedMessage {
     rest: VecDeque<Segment>,
 }
 
 /// A part of an encoded message.
 #[derive(Debug)]
-pub struct Piece {
+pub struct MessageChunk {
     /// Not empty.
     pub bytes: Bytes,
     pub keys: u32,
@@ -91,7 +91,7 @@ enum Segment {
     Keys(u32, vec::IntoIter<KeyValue>),
 }
 
-impl From<RegionResponse> for Pieces {
+impl From<RegionResponse> for ChunkedMessage {
     fn from(answer: RegionResponse) -> Self {
         let mut pieces = Self::default();
         pieces.add_answer(answer);
@@ -99,9 +99,9 @@ impl From<RegionResponse> for Pieces {
     }
 }
 
-impl Pieces {
+impl ChunkedMessage {
     /// `prefix`, and then the response to a client that is in `done`.
-    pub fn behind(prefix: Vec<u8>, done: Done) -> Self {
+    pub fn with_prefix(prefix: Vec<u8>, done: Done) -> Self {
         let mut pieces = Self::default();
         pieces.add_encoded(prefix);
         pieces.add_response(done);
@@ -184,10 +184,10 @@ impl Pieces {
     }
 }
 
-impl Iterator for Pieces {
-    type Item = Piece;
+impl Iterator for ChunkedMessage {
+    type Item = MessageChunk;
 
-    fn next(&mut self) -> Option<Piece> {
+    fn next(&mut self) -> Option<MessageChunk> {
         if self.is_over() {
             return None;
         }
@@ -215,7 +215,7 @@ impl Iterator for Pieces {
         }
         // A piece is counted by its length.
         bytes.shrink_to_fit();
-        Some(Piece { bytes: bytes.into(), keys })
+        Some(MessageChunk { bytes: bytes.into(), keys })
     }
 }
 
@@ -229,7 +229,7 @@ fn response_len(done: &Done) -> usize {
 }
 
 /// Approximate size of an answer in bytes.
-pub fn answer_bytes(answer: &RegionResponse) -> usize {
+pub fn response_bytes(answer: &RegionResponse) -> usize {
     match &answer.result {
         Some(region_response::Result::Range(range)) => range_bytes(range),
         _ => answer.encoded_len(),
@@ -243,16 +243,16 @@ pub fn answer_bytes(answer: &RegionResponse) -> usize {
 pub fn join(pieces: Vec<Bytes>) -> Result<RegionResponse, DecodeError> {
     let left = pieces.iter().map(Bytes::len).sum();
     let pieces = pieces.into_iter().filter(|piece| !piece.is_empty()).collect();
-    RegionResponse::decode(Chain { pieces, left })
+    RegionResponse::decode(ChunkChain { pieces, left })
 }
 
 /// Several pieces that are read as one. None of them is empty.
-struct Chain {
+struct ChunkChain {
     pieces: VecDeque<Bytes>,
     left: usize,
 }
 
-impl Buf for Chain {
+impl Buf for ChunkChain {
     fn remaining(&self) -> usize {
         self.left
     }
@@ -313,7 +313,7 @@ mod tests {
     fn check(result: region_response::Result, pieces_expected: std::ops::RangeInclusive<usize>) {
         let phases = Some(Box::new(Phases { read_us: 7, ..Phases::default() }));
         let whole = RegionResponse { result: Some(result), phases };
-        let mut left = Pieces::from(whole.clone());
+        let mut left = ChunkedMessage::from(whole.clone());
         let mut pieces = Vec::new();
         while !left.is_over() {
             pieces.push(left.next().expect("a piece").bytes);
@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn parts_encoded_behind_each_other_are_the_whole() {
         let whole = range(2_000, 500);
-        let parts: Vec<RangeResponse> = Parts::from(whole.clone()).collect();
+        let parts: Vec<RangeResponse> = RangeResponseParts::from(whole.clone()).collect();
         assert!(parts.len() > 3);
         assert_eq!(parts.iter().map(Message::encoded_len).sum::<usize>(), whole.encoded_len());
         let encoded: Vec<u8> = parts.iter().flat_map(Message::encode_to_vec).collect();
@@ -357,7 +357,7 @@ mod tests {
     #[test]
     fn what_is_no_answer_is_an_error() {
         assert!(join(vec![Bytes::from_static(&[0xff; 20])]).is_err());
-        let mut pieces: Vec<Bytes> = Pieces::from(RegionResponse {
+        let mut pieces: Vec<Bytes> = ChunkedMessage::from(RegionResponse {
             result: Some(region_response::Result::Range(range(2_000, 500))),
             phases: None,
         })

@@ -22,11 +22,11 @@ const NOTHING: u64 = u64::MAX;
 
 /// See the module's documentation.
 #[derive(Clone, Debug, Default)]
-pub struct Backups(BTreeMap<String, Word>);
+pub struct BackupTracker(BTreeMap<String, TrackedBackup>);
 
 /// What is known of a backup. Of two reports about the same time, the one that comes later in this list counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum State {
+enum BackupPhase {
     /// It was announced, and nothing else is known. Any other report says more.
     Announced,
     /// It has everything up to some time.
@@ -38,8 +38,8 @@ enum State {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Word {
-    state: State,
+struct TrackedBackup {
+    state: BackupPhase,
     /// The backup has everything up to this time, or was stopped then. If neither is known: when it was announced.
     upto: Instant,
     /// From here on, the next report is expected: `upto`, or for a resumed backup the time when it was announced again.
@@ -49,7 +49,7 @@ struct Word {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Late<'b> {
+pub struct LateBackup<'b> {
     /// Where it is stored.
     pub place: &'b str,
     /// How far it is behind. If it is empty: how long ago it was announced.
@@ -65,15 +65,15 @@ pub fn announced(place: &str, next: Duration) -> FollowingBackup {
     FollowingBackup { place: place.to_owned(), behind_ms: NOTHING, next_ms, ..FollowingBackup::default() }
 }
 
-impl Word {
+impl TrackedBackup {
     /// `None`: it is older than this machine's clock can tell.
     fn of(said: &FollowingBackup, now: Instant) -> Option<Self> {
         let FollowingBackup { behind_ms, ended, next_ms, announced_ms, .. } = *said;
         let (state, upto, since) = match (behind_ms, ended, announced_ms) {
-            (NOTHING, ..) => (State::Announced, announced_ms, announced_ms),
-            (_, false, _) => (State::Made, behind_ms, behind_ms),
-            (_, true, 0) => (State::Stopped, behind_ms, behind_ms),
-            (_, true, _) => (State::Resumed, behind_ms, announced_ms),
+            (NOTHING, ..) => (BackupPhase::Announced, announced_ms, announced_ms),
+            (_, false, _) => (BackupPhase::Made, behind_ms, behind_ms),
+            (_, true, 0) => (BackupPhase::Stopped, behind_ms, behind_ms),
+            (_, true, _) => (BackupPhase::Resumed, behind_ms, announced_ms),
         };
         let ago = |ms| now.checked_sub(Duration::from_millis(ms));
         Some(Self { state, upto: ago(upto)?, since: ago(since)?, next: Duration::from_millis(next_ms) })
@@ -81,8 +81,9 @@ impl Word {
 
     /// What this says if `known` was known before: an announcement resumes a backup that was stopped.
     fn after(self, known: &Self) -> Self {
-        let resumes = self.state == State::Announced && known.state == State::Stopped && self.since >= known.upto;
-        if resumes { Self { state: State::Resumed, upto: known.upto, ..self } } else { self }
+        let resumes =
+            self.state == BackupPhase::Announced && known.state == BackupPhase::Stopped && self.since >= known.upto;
+        if resumes { Self { state: BackupPhase::Resumed, upto: known.upto, ..self } } else { self }
     }
 
     /// Whether this says more than what is known about the same backup. Reports have an order, so that all processes end up with the same
@@ -90,9 +91,9 @@ impl Word {
     fn replaces(&self, known: &Self) -> bool {
         match (self.state, known.state) {
             // Each run that fails announces the backup again, and must not seem to be the first one.
-            (State::Announced, State::Announced) => self.since < known.since,
-            (State::Announced, _) => false,
-            (_, State::Announced) => true,
+            (BackupPhase::Announced, BackupPhase::Announced) => self.since < known.since,
+            (BackupPhase::Announced, _) => false,
+            (_, BackupPhase::Announced) => true,
             (new, old) if new > old => self.upto + NEWER > known.upto,
             _ => self.upto > known.upto + NEWER,
         }
@@ -100,14 +101,14 @@ impl Word {
 
     /// Whether nothing is known to be in it, or nothing new since it was resumed.
     fn is_empty(&self) -> bool {
-        matches!(self.state, State::Announced | State::Resumed)
+        matches!(self.state, BackupPhase::Announced | BackupPhase::Resumed)
     }
 }
 
-impl Backups {
-    pub fn hear(&mut self, reports: &[FollowingBackup], now: Instant) {
+impl BackupTracker {
+    pub fn merge_reports(&mut self, reports: &[FollowingBackup], now: Instant) {
         for backup in reports {
-            let Some(word) = Word::of(backup, now) else { continue };
+            let Some(word) = TrackedBackup::of(backup, now) else { continue };
             let known = self.0.get(&backup.place);
             let word = known.map_or(word, |known| word.after(known));
             if known.is_none_or(|known| word.replaces(known)) {
@@ -122,34 +123,34 @@ impl Backups {
     }
 
     /// The reports to send to another process.
-    pub fn say(&self, now: Instant) -> Vec<FollowingBackup> {
+    pub fn to_reports(&self, now: Instant) -> Vec<FollowingBackup> {
         let ago = |time| now.saturating_duration_since(time).as_millis() as u64;
-        let backup = |(place, word): (&String, &Word)| {
+        let backup = |(place, word): (&String, &TrackedBackup)| {
             let (behind_ms, announced_ms) = match word.state {
-                State::Announced => (NOTHING, ago(word.since)),
-                State::Made | State::Stopped => (ago(word.upto), 0),
+                BackupPhase::Announced => (NOTHING, ago(word.since)),
+                BackupPhase::Made | BackupPhase::Stopped => (ago(word.upto), 0),
                 // 0 would mean that it was not announced again.
-                State::Resumed => (ago(word.upto), ago(word.since).max(1)),
+                BackupPhase::Resumed => (ago(word.upto), ago(word.since).max(1)),
             };
             // Version 0.1.0 (508803b) knows a resumed backup only as a stopped one.
-            let (ended, next_ms) = (word.state >= State::Stopped, word.next.as_millis() as u64);
+            let (ended, next_ms) = (word.state >= BackupPhase::Stopped, word.next.as_millis() as u64);
             FollowingBackup { place: place.clone(), behind_ms, ended, next_ms, announced_ms }
         };
         self.0.iter().map(backup).collect()
     }
 
     /// Backups that were not stopped and are behind by more than five minutes, or than they have announced.
-    pub fn late(&self, now: Instant) -> impl Iterator<Item = Late<'_>> {
+    pub fn late(&self, now: Instant) -> impl Iterator<Item = LateBackup<'_>> {
         self.0.iter().filter_map(move |(place, word)| {
             let by = now.saturating_duration_since(word.since);
-            let is_late = word.state != State::Stopped && by > LATE.max(word.next);
-            is_late.then_some(Late { place, by, is_empty: word.is_empty() })
+            let is_late = word.state != BackupPhase::Stopped && by > LATE.max(word.next);
+            is_late.then_some(LateBackup { place, by, is_empty: word.is_empty() })
         })
     }
 
     /// How long ago the newest moment was that any backup has. Those that were stopped do not count.
     pub fn newest(&self, now: Instant) -> Option<Duration> {
-        let made = self.0.values().filter(|word| word.state == State::Made);
+        let made = self.0.values().filter(|word| word.state == BackupPhase::Made);
         made.map(|word| now.saturating_duration_since(word.upto)).min()
     }
 }
@@ -163,7 +164,7 @@ mod tests {
         FollowingBackup { place: place.to_owned(), behind_ms, ended, ..FollowingBackup::default() }
     }
 
-    fn late(backups: &Backups, now: Instant) -> Vec<(&str, u64)> {
+    fn late(backups: &BackupTracker, now: Instant) -> Vec<(&str, u64)> {
         backups.late(now).map(|late| (late.place, late.by.as_secs())).collect()
     }
 
@@ -171,19 +172,19 @@ mod tests {
     fn the_newest_word_of_each_counts_whoever_passes_it_on() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let (mut one, mut other) = (Backups::default(), Backups::default());
-        one.hear(&[backup("a", 0, false), backup("b", 100, false)], at(0));
-        other.hear(&one.say(at(10)), at(10));
-        one.hear(&[backup("a", 0, false)], at(200));
+        let (mut one, mut other) = (BackupTracker::default(), BackupTracker::default());
+        one.merge_reports(&[backup("a", 0, false), backup("b", 100, false)], at(0));
+        other.merge_reports(&one.to_reports(at(10)), at(10));
+        one.merge_reports(&[backup("a", 0, false)], at(200));
         // An old report that arrives late changes nothing.
-        one.hear(&other.say(at(250)), at(250));
+        one.merge_reports(&other.to_reports(at(250)), at(250));
         assert_eq!(late(&one, at(250)), [("b", 350)]);
         assert_eq!(late(&other, at(301)), [("a", 301), ("b", 401)]);
-        other.hear(&one.say(at(301)), at(301));
+        other.merge_reports(&one.to_reports(at(301)), at(301));
         assert_eq!(late(&other, at(301)), [("b", 401)]);
         // Passing a report on again and again does not make it newer.
         for millis in 0..900 {
-            other.hear(&one.say(at(301)), at(301) + Duration::from_millis(millis));
+            other.merge_reports(&one.to_reports(at(301)), at(301) + Duration::from_millis(millis));
         }
         assert_eq!(late(&other, at(501)), [("a", 301), ("b", 601)]);
     }
@@ -191,28 +192,28 @@ mod tests {
     #[test]
     fn one_that_was_stopped_is_missed_by_nobody() {
         let begun = Instant::now();
-        let (mut one, mut other) = (Backups::default(), Backups::default());
-        one.hear(&[backup("a", 0, false)], begun);
-        other.hear(&[backup("a", 0, false)], begun);
-        one.hear(&[backup("a", 0, true)], begun);
-        other.hear(&one.say(begun), begun);
-        one.hear(&[backup("a", 0, false)], begun);
+        let (mut one, mut other) = (BackupTracker::default(), BackupTracker::default());
+        one.merge_reports(&[backup("a", 0, false)], begun);
+        other.merge_reports(&[backup("a", 0, false)], begun);
+        one.merge_reports(&[backup("a", 0, true)], begun);
+        other.merge_reports(&one.to_reports(begun), begun);
+        one.merge_reports(&[backup("a", 0, false)], begun);
         let later = begun + Duration::from_secs(1_000);
         assert_eq!((late(&one, later), late(&other, later)), (Vec::new(), Vec::new()));
         // It starts again, and then dies.
-        one.hear(&[backup("a", 0, false)], later);
+        one.merge_reports(&[backup("a", 0, false)], later);
         assert_eq!(late(&one, later + Duration::from_secs(400)), [("a", 400)]);
-        one.hear(&[], later + FORGOTTEN);
-        assert!(one.say(later + FORGOTTEN).is_empty());
+        one.merge_reports(&[], later + FORGOTTEN);
+        assert!(one.to_reports(later + FORGOTTEN).is_empty());
     }
 
     #[test]
     fn one_that_is_made_each_hour_is_missed_when_the_next_is_overdue() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let (mut one, mut other) = (Backups::default(), Backups::default());
-        one.hear(&[FollowingBackup { next_ms: 7_200_000, ..backup("a", 0, false) }], at(0));
-        other.hear(&one.say(at(3_600)), at(3_600));
+        let (mut one, mut other) = (BackupTracker::default(), BackupTracker::default());
+        one.merge_reports(&[FollowingBackup { next_ms: 7_200_000, ..backup("a", 0, false) }], at(0));
+        other.merge_reports(&one.to_reports(at(3_600)), at(3_600));
         assert!(late(&other, at(7_100)).is_empty());
         assert_eq!(late(&other, at(7_300)), [("a", 7_300)]);
     }
@@ -222,24 +223,24 @@ mod tests {
         let begun = Instant::now();
         let at = |minutes: u64| begun + Duration::from_secs(60 * minutes);
         let run = announced("a", Duration::from_secs(7_200));
-        let (mut one, mut other) = (Backups::default(), Backups::default());
+        let (mut one, mut other) = (BackupTracker::default(), BackupTracker::default());
         // It fails every hour.
         for minutes in [0, 60, 119] {
-            one.hear(std::slice::from_ref(&run), at(minutes));
-            other.hear(&one.say(at(minutes)), at(minutes));
-            one.hear(&other.say(at(minutes)), at(minutes));
+            one.merge_reports(std::slice::from_ref(&run), at(minutes));
+            other.merge_reports(&one.to_reports(at(minutes)), at(minutes));
+            one.merge_reports(&other.to_reports(at(minutes)), at(minutes));
             assert!(late(&other, at(minutes)).is_empty(), "{minutes}");
         }
-        let expected = Late { place: "a", by: Duration::from_secs(7_260), is_empty: true };
+        let expected = LateBackup { place: "a", by: Duration::from_secs(7_260), is_empty: true };
         assert_eq!(other.late(at(121)).collect::<Vec<_>>(), [expected]);
         assert_eq!(other.newest(at(121)), None);
 
-        one.hear(&[FollowingBackup { next_ms: run.next_ms, ..backup("a", 60, false) }], at(180));
-        one.hear(&other.say(at(180)), at(180));
-        other.hear(&one.say(at(180)), at(180));
+        one.merge_reports(&[FollowingBackup { next_ms: run.next_ms, ..backup("a", 60, false) }], at(180));
+        one.merge_reports(&other.to_reports(at(180)), at(180));
+        other.merge_reports(&one.to_reports(at(180)), at(180));
         assert_eq!((late(&other, at(180)), other.newest(at(180))), (Vec::new(), Some(Duration::from_secs(60))));
         // It fails again, and what it has counts.
-        other.hear(&[run], at(240));
+        other.merge_reports(&[run], at(240));
         assert_eq!(late(&other, at(300)), [("a", 7_260)]);
     }
 
@@ -247,15 +248,15 @@ mod tests {
     fn one_that_starts_again_after_it_was_stopped_is_missed_if_it_fails() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let (mut one, mut other) = (Backups::default(), Backups::default());
-        one.hear(&[backup("a", 0, true)], at(0));
-        other.hear(&one.say(at(0)), at(0));
-        one.hear(&[announced("a", Duration::ZERO)], at(100));
+        let (mut one, mut other) = (BackupTracker::default(), BackupTracker::default());
+        one.merge_reports(&[backup("a", 0, true)], at(0));
+        other.merge_reports(&one.to_reports(at(0)), at(0));
+        one.merge_reports(&[announced("a", Duration::ZERO)], at(100));
         // Others have heard only that it was stopped.
-        one.hear(&other.say(at(101)), at(101));
-        other.hear(&one.say(at(101)), at(101));
+        one.merge_reports(&other.to_reports(at(101)), at(101));
+        other.merge_reports(&one.to_reports(at(101)), at(101));
         assert_eq!((late(&one, at(401)), late(&other, at(401))), (vec![("a", 301)], vec![("a", 301)]));
-        other.hear(&[backup("a", 0, true)], at(500));
+        other.merge_reports(&[backup("a", 0, true)], at(500));
         assert!(late(&other, at(900)).is_empty());
     }
 
@@ -263,31 +264,32 @@ mod tests {
     fn one_that_is_restarted_at_once_is_missed_if_it_fails_whatever_others_still_know() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let (mut one, mut stopped, mut running) = (Backups::default(), Backups::default(), Backups::default());
-        one.hear(&[backup("a", 0, false)], at(0));
-        running.hear(&one.say(at(0)), at(0));
-        one.hear(&[backup("a", 0, true)], at(100));
-        stopped.hear(&one.say(at(100)), at(100));
-        one.hear(&[announced("a", Duration::ZERO)], at(100));
+        let (mut one, mut stopped, mut running) =
+            (BackupTracker::default(), BackupTracker::default(), BackupTracker::default());
+        one.merge_reports(&[backup("a", 0, false)], at(0));
+        running.merge_reports(&one.to_reports(at(0)), at(0));
+        one.merge_reports(&[backup("a", 0, true)], at(100));
+        stopped.merge_reports(&one.to_reports(at(100)), at(100));
+        one.merge_reports(&[announced("a", Duration::ZERO)], at(100));
         // For example a former leader of placement, and proxies that it has answered.
         for other in [&running, &stopped, &running] {
-            one.hear(&other.say(at(102)), at(102));
+            one.merge_reports(&other.to_reports(at(102)), at(102));
         }
         assert_eq!(late(&one, at(401)), [("a", 301)]);
         for other in [&mut running, &mut stopped] {
-            other.hear(&one.say(at(103)), at(103));
+            other.merge_reports(&one.to_reports(at(103)), at(103));
             assert_eq!(late(other, at(401)), [("a", 301)]);
         }
         // Its first backup ends the wait.
-        one.hear(&[backup("a", 0, false)], at(104));
+        one.merge_reports(&[backup("a", 0, false)], at(104));
         assert_eq!((late(&one, at(404)), one.newest(at(404))), (Vec::new(), Some(Duration::from_secs(300))));
     }
 
     #[test]
     fn their_number_is_bounded() {
-        let (now, mut backups) = (Instant::now(), Backups::default());
+        let (now, mut backups) = (Instant::now(), BackupTracker::default());
         let many: Vec<FollowingBackup> = (0..100).map(|n| backup(&n.to_string(), 1_000 - n, false)).collect();
-        backups.hear(&many, now);
+        backups.merge_reports(&many, now);
         assert_eq!(late(&backups, now).len(), BACKUPS_MAX);
         assert!(late(&backups, now).iter().any(|(place, _)| *place == "99"), "the newest stay");
     }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::pool::Link;
+use crate::pool::PeerChannel;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::pb::bundle_client::BundleClient;
 use braid_proto::pb::{DescribeRequest, Guard, GuardKind, Guards};
@@ -16,8 +16,8 @@ const TIMEOUT_WITH_REVOKED: Duration = Duration::from_secs(60);
 /// There are two files with revocation lists, of at most 16 MiB each.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// The question for [`ask`].
-pub fn question(with_revoked: bool) -> Request<DescribeRequest> {
+/// The question for [`fetch`].
+pub fn guards_request(with_revoked: bool) -> Request<DescribeRequest> {
     Request::new(DescribeRequest { only_guards: true, with_revoked, ..DescribeRequest::default() })
 }
 
@@ -25,14 +25,14 @@ pub fn question(with_revoked: bool) -> Request<DescribeRequest> {
 ///
 /// # Errors
 /// If it does not answer.
-pub async fn ask(link: Link, question: Request<DescribeRequest>) -> Result<Option<Guards>, Status> {
-    let limit = if question.get_ref().with_revoked { TIMEOUT_WITH_REVOKED } else { plus_round_trips(TIMEOUT) };
+pub async fn fetch(link: PeerChannel, request: Request<DescribeRequest>) -> Result<Option<Guards>, Status> {
+    let limit = if request.get_ref().with_revoked { TIMEOUT_WITH_REVOKED } else { plus_round_trips(TIMEOUT) };
     let mut client = BundleClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX);
-    let answer = tokio::time::timeout(limit, Box::pin(client.describe(question))).await;
-    match answer.map_err(|_| Status::deadline_exceeded("no response"))? {
-        Ok(answer) => {
-            let answer = answer.into_inner();
-            Ok(Some(answer.guards.unwrap_or_else(|| of_settings(&answer.settings))))
+    let response = tokio::time::timeout(limit, Box::pin(client.describe(request))).await;
+    match response.map_err(|_| Status::deadline_exceeded("no response"))? {
+        Ok(response) => {
+            let response = response.into_inner();
+            Ok(Some(response.guards.unwrap_or_else(|| of_settings(&response.settings))))
         }
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Ok(None),
         Err(status) => Err(status),
