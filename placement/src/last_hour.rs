@@ -1,4 +1,4 @@
-//! The leader's [`View`] of the last hour, with its clock and its thread.
+//! The leader's [`InsightView`] of the last hour, with its clock and its thread.
 //!
 //! The view has a lock and a thread of its own, so that reports and questions delay neither the sequencer nor heartbeats. Its clock begins
 //! at the time of day, and is monotonic. If the time of day is set, the view begins anew, as in a new term, and reporters send their past.
@@ -6,7 +6,7 @@
 use std::sync::OnceLock;
 
 use braid_insight::STEP_MS;
-use braid_insight::view::View;
+use braid_insight::view::InsightView;
 use braid_proto::id::Term;
 use braid_world::clocks::Now;
 use braid_world::world;
@@ -24,7 +24,7 @@ struct TermView {
     term: Term,
     begun: Now,
     begun_unix_ms: u64,
-    view: View,
+    view: InsightView,
 }
 
 impl LastHour {
@@ -34,18 +34,18 @@ impl LastHour {
     }
 
     /// Calls `work` with the view of the leader of `term`, and with the time by its clock.
-    pub fn with<T>(&self, term: Term, work: impl FnOnce(&mut View, u64) -> T) -> T {
+    pub fn with<T>(&self, term: Term, work: impl FnOnce(&mut InsightView, u64) -> T) -> T {
         self.with_at(term, Now::monotonic(), world::unix_ms(), work)
     }
 
-    fn with_at<T>(&self, term: Term, now: Now, unix_ms: u64, work: impl FnOnce(&mut View, u64) -> T) -> T {
+    fn with_at<T>(&self, term: Term, now: Now, unix_ms: u64, work: impl FnOnce(&mut InsightView, u64) -> T) -> T {
         let mut current = self.current.lock();
         drop(current.take_if(|current| current.term < term || current.time_ms(now).abs_diff(unix_ms) > STEP_MS));
         let current = current.get_or_insert_with(|| TermView {
             term,
             begun: now,
             begun_unix_ms: unix_ms,
-            view: View::new(world::draw().max(1), unix_ms),
+            view: InsightView::new(world::draw().max(1), unix_ms),
         });
         let now_ms = current.time_ms(now);
         work(&mut current.view, now_ms)
@@ -68,7 +68,7 @@ mod tests {
     fn the_view_begins_anew_in_a_new_term_and_when_the_clock_is_set() {
         let hour = LastHour::default();
         let report = |term: u64, seconds: u64, unix_ms: u64| {
-            let add = |view: &mut View, now_ms: u64| view.add(&InsightReportRequest::default(), now_ms);
+            let add = |view: &mut InsightView, now_ms: u64| view.add(&InsightReportRequest::default(), now_ms);
             hour.with_at(Term(term), Now(seconds * 1_000_000_000), unix_ms, add)
         };
         let (first, adjusted) = (report(1, 1, 900_000), report(1, 2, 899_000));

@@ -32,7 +32,7 @@ use braid_proto::frozen_text::USERS_UNKNOWN;
 use braid_proto::key::KeyRange;
 use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_tls::CommonName;
 use braid_world::clocks::{Moment, cycles::Rate};
 use http::header::AUTHORIZATION;
@@ -276,7 +276,7 @@ impl Auth {
         if self.knows(rights) {
             return Ok(());
         }
-        let _wait = trace::wait(Phase::Retry);
+        let _wait = trace::wait(RequestPhase::Retry);
         let mut heard = self.heard.subscribe();
         while !self.knows(rights) {
             if !matches!(timeout_at(timeouts.leader_deadline(), heard.changed()).await, Ok(Ok(()))) {

@@ -25,7 +25,7 @@ use braid_proto::range::{asks_for_keys, forget_leases, forget_leases_in};
 use braid_proto::span::txn_writes;
 use braid_proto::validate;
 use braid_store_client::deadline::{Timeouts, is_page, reads_pages};
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::eval;
 use braid_world::batch;
 use bytes::Bytes;
@@ -276,7 +276,7 @@ impl Kv for KvService {
         // Nobody has to wait for it, because it changes no key.
         drop(self.shared.may_change(|| false, timeouts).await?);
         let (metadata, _, request) = request.into_parts();
-        let _wait = trace::wait(Phase::Network);
+        let _wait = trace::wait(RequestPhase::Network);
         compact::compact(&self.shared, request, &metadata).await.map(Response::new)
     }
 }

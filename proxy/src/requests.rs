@@ -9,8 +9,8 @@ pub mod note;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use braid_insight::load::{self, NAME_BYTES_MAX, Names, Sketches, Usage, cut, cut_text};
-use braid_insight::slow::{Phase, Slowest, fit};
+use braid_insight::load::{self, LoadSketches, NAME_BYTES_MAX, RequestUsage, SampleLabels, cut, cut_text};
+use braid_insight::slow_requests::{RequestPhase, SlowestRequests, fit};
 use braid_proto::pb::{Failure, LoadSources, SlowRequest};
 use braid_store_client::trace::{self, Trace};
 use braid_world::clocks::Now;
@@ -26,9 +26,9 @@ use note::Notes;
 pub struct Requests {
     is_on: bool,
     slow_us_min: u64,
-    slowest: Mutex<Slowest>,
-    sketches: Mutex<Sketches>,
-    /// A copy of [`Sketches::stride`].
+    slowest: Mutex<SlowestRequests>,
+    sketches: Mutex<LoadSketches>,
+    /// A copy of [`LoadSketches::stride`].
     stride: AtomicU64,
     connections: AtomicU64,
 }
@@ -80,13 +80,13 @@ impl ClientMeter {
     }
 
     /// The weight of `usage`, if it is sampled.
-    pub fn sample(&self, usage: &Usage) -> Option<u64> {
+    pub fn sample(&self, usage: &RequestUsage) -> Option<u64> {
         let serial = self.serial.fetch_add(1, Ordering::Relaxed);
         load::weight(usage.cost(), self.requests.stride.load(Ordering::Relaxed), serial)
     }
 
     /// Counts a sample.
-    pub fn add(&self, names: &Names<'_>, usage: &Usage, weight: u64) {
+    pub fn add(&self, names: &SampleLabels<'_>, usage: &RequestUsage, weight: u64) {
         let mut sketches = self.requests.sketches.lock();
         sketches.add(names, usage, weight);
         self.requests.stride.store(sketches.stride(), Ordering::Relaxed);
@@ -94,7 +94,7 @@ impl ClientMeter {
 
     /// Counts a watch stream of `user` that was not read for `seconds`, in which `bytes` waited.
     pub fn add_unread(&self, user: &str, seconds: u64, bytes: u64) {
-        let names = Names { client: &self.host, user, method: "Watch", ..Names::default() };
+        let names = SampleLabels { client: &self.host, user, method: "Watch", ..SampleLabels::default() };
         self.requests.sketches.lock().add_unread(&names, seconds, bytes);
     }
 
@@ -144,7 +144,7 @@ impl Recording {
         if !call.is_load() {
             return;
         }
-        let usage = Usage {
+        let usage = RequestUsage {
             requests: 1,
             keys: notes.response.keys,
             further_puts: notes.response.puts.saturating_sub(1),
@@ -170,7 +170,7 @@ fn details(notes: &Notes, trace: &Trace, took_us: u64, code: Code) -> SlowReques
     let (region_id, store_id) = trace.longest.map_or((0, 0), |(_, region, store)| (region.0, store.0));
     SlowRequest {
         unix_ms: Now::monotonic().0 / 1_000_000,
-        phases: Some(fit(&trace.phases, took_us, Phase::Proxy)),
+        phases: Some(fit(&trace.phases, took_us, RequestPhase::Proxy)),
         code: code_name(code).to_owned(),
         user: cut_text(notes.user.as_deref().unwrap_or_default()),
         // Copies, because the keys share their memory with the values of the request.

@@ -39,7 +39,7 @@ use braid_proto::pb::{ClientBound, EtcdError, region_response};
 use braid_proto::span::txn_writes;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::eval::{EFFECT_BYTES_MAX, Request};
 use prost::Message as _;
 use tonic::Status;
@@ -129,7 +129,7 @@ async fn in_a_task(
         let _tickets = (ticket, charge);
         Box::pin(attempts(&shared, &request, timeouts.naming_lost())).await
     }));
-    let _wait = trace::wait(Phase::Network);
+    let _wait = trace::wait(RequestPhase::Network);
     let (result, waits) =
         work.await.map_err(|error| Status::internal(format!("braid: the transaction failed: {error}")))?;
     trace::absorb(&waits);
@@ -161,7 +161,7 @@ async fn attempts(
             Err(Failed::With(status)) => return Err(status),
             Err(Failed::Again(_)) if timeouts.is_over() => return Err(error::TIMEOUT.into()),
             Err(Failed::Again(reason)) => {
-                let _wait = trace::wait(Phase::Retry);
+                let _wait = trace::wait(RequestPhase::Retry);
                 metrics::counter!("braid_proxy_spread_retries_total", "reason" => reason).increment(1);
                 let pause = retry::pause(attempt);
                 // The shortest sleep takes a millisecond.

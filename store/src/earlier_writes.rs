@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::pipeline::{Blocker, Pipeline, Woken};
 use braid_world::backoff::Backoff;
 use tokio::sync::oneshot;
@@ -71,7 +71,7 @@ pub async fn wait_unless(
             Ok((wiped, None)) => return Some(wiped),
             Ok((wiped, Some((locked, receiver)))) => (wiped, locked, receiver),
         };
-        let _wait = trace::wait(Phase::Lock);
+        let _wait = trace::wait(RequestPhase::Lock);
         if let Some(on_lock_wait) = locked.as_ref().and_then(|_| trace::on_lock_wait()) {
             on_lock_wait.wake();
         }

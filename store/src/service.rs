@@ -25,7 +25,7 @@ use braid_proto::service::{BoxFuture, RegionService};
 use braid_proto::span::{txn_within, txn_writes};
 use braid_store_client::operation::rule;
 use braid_store_client::stores::connection::{ACCEPTS_DRAIN_KEY, drained};
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::eval::Request;
 use braid_store_core::pipeline::{Decision, LeaseWork, Work, busy, timed_out};
 use braid_world::cpu_saturation;
@@ -68,7 +68,7 @@ impl LocalRegions {
         let Some(hold) = hold else { return self.serve(self.regions.get(id), request) };
         let (local, arrived) = (Self::new(Arc::clone(&self.regions)), Instant::now());
         Box::pin(trace::with_phases(move || async move {
-            let wait = trace::wait(Phase::Retry);
+            let wait = trace::wait(RequestPhase::Retry);
             hold.await;
             drop(wait);
             request.timeout_ms = timeout.saturating_sub(arrived.elapsed()).as_millis() as u32;
@@ -408,7 +408,7 @@ pub fn in_turn(
             Box::pin(answered)
         }
         Turn::At(turn) => Box::pin(trace::with_phases(move || async move {
-            trace::sleep_until(Phase::Throttle, turn).await;
+            trace::sleep_until(RequestPhase::Throttle, turn).await;
             submit(&region, reply);
             drop(region);
             answered.await

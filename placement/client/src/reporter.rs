@@ -1,10 +1,10 @@
-//! Ends the steps of a reporter's last hour, and reports them to placement's leader. [`Journal`] decides what is sent.
+//! Ends the steps of a reporter's last hour, and reports them to placement's leader. [`InsightJournal`] decides what is sent.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use braid_insight::STEP_MS;
-use braid_insight::journal::Journal;
+use braid_insight::journal::InsightJournal;
 use braid_insight::view::REPORTED_AFTER_MS;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{InsightReportRequest, InsightStep, Reporter};
@@ -29,7 +29,7 @@ pub async fn report_steps(
 ) {
     let life = world::draw();
     let envelope = InsightReportRequest { cluster_id: cluster.0, reporter: Some(reporter), life, ..Default::default() };
-    let mut journal = Journal::new(envelope, now_ms(), world::unix_ms());
+    let mut journal = InsightJournal::new(envelope, now_ms(), world::unix_ms());
     let mut leaders = placement.leaders();
     // All steps end at the same time. This spreads the reports.
     let delay_ms = life % (REPORTED_AFTER_MS * 3 / 4);
@@ -56,7 +56,7 @@ pub async fn report_steps(
 }
 
 /// Sends one report, and returns whether the leader has responded in time.
-async fn send(placement: &PlacementClient, journal: &mut Journal) -> bool {
+async fn send(placement: &PlacementClient, journal: &mut InsightJournal) -> bool {
     let sent_ms = now_ms();
     match placement.report(journal.report(sent_ms), Instant::now() + Duration::from_millis(TIMEOUT_MS)).await {
         // This process was frozen meanwhile, so the leader's time is out of date.

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use braid_insight::replicas::minority;
+use braid_insight::hash_mismatch::minority;
 use braid_proto::alarm;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};

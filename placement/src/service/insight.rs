@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use braid_insight::view::Answers;
+use braid_insight::view::InsightQueries;
 use braid_insight::vitals::SlowStore;
 use braid_planner::RegionMap;
 use braid_planner::slow::{self, Measure, Slowness};
@@ -37,14 +37,14 @@ impl Insight for PlacementService {
 pub async fn ask<T: Send + 'static>(
     shared: &Arc<Shared>,
     term: Term,
-    question: impl FnOnce(Answers<'_>) -> T + Send + 'static,
+    question: impl FnOnce(InsightQueries<'_>) -> T + Send + 'static,
 ) -> Result<T, Status> {
     let (leader, expected) = (Arc::clone(shared), shared.replica.read(reporters));
     let job = async move {
         let slow = slow_stores(leader.memory(term).map());
         leader.last_hour.with(term, |view, now_ms| {
             view.set_slow_stores(slow);
-            question(Answers { view, expected: &expected, now_ms })
+            question(InsightQueries { view, expected: &expected, now_ms })
         })
     };
     let answer = shared.last_hour.thread().run::<T>(Box::pin(job)).await;

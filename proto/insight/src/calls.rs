@@ -10,10 +10,10 @@ use std::time::Duration;
 use braid_proto::pb::{CallCounts, CallSeries, CallSummary, Failure};
 use parking_lot::Mutex;
 
-pub(crate) mod failing;
+pub(crate) mod failure_rate;
 mod failures;
 
-pub use failing::Failing;
+pub use failure_rate::HighFailureRate;
 use failures::Failures;
 
 /// Enough for `u32::MAX` microseconds, which is 71 minutes.
@@ -57,30 +57,30 @@ impl CallKind {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum RecordedOutcome {
     /// It was served, in this time; `None` if it waits by design. Other calls are not timed: quick refusals would lower the percentiles.
     Served(Option<Duration>),
     /// With a code that etcd's alerts count, or because its client gave it up.
     Error,
     /// With any other code.
-    Refused,
+    Rejected,
 }
 
 /// Counts the calls of one proxy in the current step. A call that succeeds costs one atomic addition.
 #[derive(Default)]
 pub struct CallRecorder {
-    kinds: [Counters; NAMES.len()],
+    kinds: [CallCounters; NAMES.len()],
 }
 
 impl CallRecorder {
     #[inline]
-    pub fn record(&self, kind: CallKind, outcome: Outcome) {
+    pub fn record(&self, kind: CallKind, outcome: RecordedOutcome) {
         let counters = &self.kinds[kind as usize];
         let counter = match outcome {
-            Outcome::Served(Some(took)) => &counters.buckets[bucket_of(took)],
-            Outcome::Served(None) => &counters.untimed,
-            Outcome::Error => &counters.errors,
-            Outcome::Refused => &counters.refused,
+            RecordedOutcome::Served(Some(took)) => &counters.buckets[bucket_of(took)],
+            RecordedOutcome::Served(None) => &counters.untimed,
+            RecordedOutcome::Error => &counters.errors,
+            RecordedOutcome::Rejected => &counters.refused,
         };
         counter.fetch_add(1, Ordering::Relaxed);
     }
@@ -100,7 +100,7 @@ impl CallRecorder {
 /// The calls of all proxies in one step.
 #[derive(Default)]
 pub(crate) struct CallSums {
-    kinds: [Option<Box<Sum>>; NAMES.len()],
+    kinds: [Option<Box<CallKindSum>>; NAMES.len()],
 }
 
 impl CallSums {
@@ -112,8 +112,8 @@ impl CallSums {
         counts.failures.iter().for_each(|failure| sum.failures.add(failure.clone()));
     }
 
-    fn sum(&self, kinds: Range<usize>) -> Sum {
-        let mut sum = Sum::default();
+    fn sum(&self, kinds: Range<usize>) -> CallKindSum {
+        let mut sum = CallKindSum::default();
         self.kinds[kinds].iter().flatten().for_each(|part| sum.merge(part));
         sum
     }
@@ -129,7 +129,7 @@ pub(crate) fn series(steps: &[Option<&CallSums>]) -> Vec<CallSeries> {
 
 fn series_of(name: &str, kinds: Range<usize>, steps: &[Option<&CallSums>]) -> CallSeries {
     let mut series = CallSeries { kind: name.to_owned(), ..CallSeries::default() };
-    let mut total = Sum::default();
+    let mut total = CallKindSum::default();
     for step in steps {
         let sum = step.map(|step| step.sum(kinds.clone())).unwrap_or_default();
         total.merge(&sum);
@@ -139,14 +139,14 @@ fn series_of(name: &str, kinds: Range<usize>, steps: &[Option<&CallSums>]) -> Ca
         series.p50_micros.push(sum.percentile(50));
         series.p99_micros.push(sum.percentile(99));
     }
-    let Sum { requests, errors, refused, .. } = total;
+    let CallKindSum { requests, errors, refused, .. } = total;
     let (p50_micros, p99_micros) = (total.percentile(50), total.percentile(99));
     series.total = Some(CallSummary { requests, errors, refused, p50_micros, p99_micros });
     series.failures = total.failures.list();
     series
 }
 
-struct Counters {
+struct CallCounters {
     untimed: AtomicU32,
     errors: AtomicU32,
     refused: AtomicU32,
@@ -154,14 +154,14 @@ struct Counters {
     failures: Mutex<Failures>,
 }
 
-impl Default for Counters {
+impl Default for CallCounters {
     fn default() -> Self {
         let (untimed, errors, refused, failures) = Default::default();
         Self { untimed, errors, refused, buckets: [const { AtomicU32::new(0) }; BUCKETS], failures }
     }
 }
 
-impl Counters {
+impl CallCounters {
     fn take(&self, kind: u32) -> CallCounts {
         let take = |counter: &AtomicU32| counter.swap(0, Ordering::Relaxed);
         let (errors, refused) = (u64::from(take(&self.errors)), u64::from(take(&self.refused)));
@@ -182,7 +182,7 @@ impl Counters {
     }
 }
 
-struct Sum {
+struct CallKindSum {
     requests: u64,
     errors: u64,
     refused: u64,
@@ -190,13 +190,13 @@ struct Sum {
     failures: Failures,
 }
 
-impl Default for Sum {
+impl Default for CallKindSum {
     fn default() -> Self {
         Self { requests: 0, errors: 0, refused: 0, buckets: [0; BUCKETS], failures: Failures::default() }
     }
 }
 
-impl Sum {
+impl CallKindSum {
     fn add(&mut self, [requests, errors, refused]: [u64; 3], first_bucket: usize, buckets: impl Iterator<Item = u64>) {
         self.requests = self.requests.saturating_add(requests);
         self.errors = self.errors.saturating_add(errors);
@@ -253,9 +253,11 @@ mod tests {
         let mut sums = CallSums::default();
         for (puts, micros) in [(98, 1_152), (2, 294_912)] {
             let proxy = CallRecorder::default();
-            (0..puts).for_each(|_| proxy.record(CallKind::Put, Outcome::Served(Some(Duration::from_micros(micros)))));
-            (0..100).for_each(|_| proxy.record(CallKind::Watch, Outcome::Served(None)));
-            [Outcome::Error, Outcome::Refused, Outcome::Refused]
+            (0..puts).for_each(|_| {
+                proxy.record(CallKind::Put, RecordedOutcome::Served(Some(Duration::from_micros(micros))))
+            });
+            (0..100).for_each(|_| proxy.record(CallKind::Watch, RecordedOutcome::Served(None)));
+            [RecordedOutcome::Error, RecordedOutcome::Rejected, RecordedOutcome::Rejected]
                 .into_iter()
                 .for_each(|it| proxy.record(CallKind::Put, it));
             proxy.take().iter().for_each(|counts| sums.add(counts));

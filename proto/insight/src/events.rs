@@ -25,14 +25,14 @@ const TEXT_BYTES_MAX: usize = 300;
 
 #[derive(Debug, Default)]
 pub struct EventLog {
-    kinds: BTreeMap<i32, Ring>,
+    kinds: BTreeMap<i32, EventRing>,
     /// Counts the changes of this copy.
     version: u64,
 }
 
 /// The events of one kind.
 #[derive(Debug, Default)]
-struct Ring {
+struct EventRing {
     /// Oldest first, each with the version of its last change.
     events: VecDeque<(ClusterEvent, u64)>,
     /// When a whole [`BURST`] is allowed again.
@@ -93,7 +93,7 @@ pub fn newest(mut events: Vec<ClusterEvent>, limit: usize) -> Vec<ClusterEvent> 
     kept
 }
 
-impl Ring {
+impl EventRing {
     /// Adds `event` to the count of the newest one, if there is a storm. Returns whether it did.
     fn maybe_count(&mut self, event: &ClusterEvent, version: u64) -> bool {
         let Some(plural) = plural(event.kind()) else { return false };

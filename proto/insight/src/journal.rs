@@ -21,7 +21,7 @@ const RECENT_STEPS: usize = 3;
 /// A smaller deviation from the leader's clock is not corrected, so that steps keep their length.
 const DRIFT_MS_MAX: i64 = 200;
 
-pub struct Journal {
+pub struct InsightJournal {
     /// A report without steps.
     envelope: InsightReportRequest,
     /// Numbers and steps, the oldest first. Encoded, because that takes a fraction of the memory.
@@ -36,7 +36,7 @@ pub struct Journal {
     past_due_ms: u64,
 }
 
-impl Journal {
+impl InsightJournal {
     /// An empty journal of the reporter in `envelope`. `unix_ms` stands in for the leader's time until that responds.
     pub fn new(envelope: InsightReportRequest, now_ms: u64, unix_ms: u64) -> Self {
         let offset_ms = difference(unix_ms, now_ms);

@@ -3,11 +3,11 @@
 
 pub mod calls;
 pub mod events;
+pub mod hash_mismatch;
 pub mod journal;
 pub mod load;
-pub mod replicas;
-pub mod slow;
-pub mod suspects;
+pub mod slow_causes;
+pub mod slow_requests;
 pub mod view;
 pub mod vitals;
 

@@ -1,8 +1,8 @@
 //! The busiest clients, users, prefixes, keys and watches.
 //!
-//! 1. Each request has a [cost](Usage::cost). It is sampled with a probability in proportion to that, and then counts for those that were
+//! 1. Each request has a [cost](RequestUsage::cost). It is sampled with a probability in proportion to that, and then counts for those that were
 //!    not ([`weight`]). So no large list is missed, and most small requests touch no shared state.
-//! 2. The first requests of a step are all sampled. The more samples it has, the rarer they become ([`Sketches::stride`]).
+//! 2. The first requests of a step are all sampled. The more samples it has, the rarer they become ([`LoadSketches::stride`]).
 //! 3. Each list is a Space-Saving sketch: when it is full, the lower half is dropped, and newcomers rank as if they had been the best of
 //!    those. So a source with a large share gets in, however late it begins.
 
@@ -30,7 +30,7 @@ const STRIDE_MAX: u64 = 25_600;
 
 /// What a request did, or what a watch was sent. See [`LoadSource`].
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Usage {
+pub struct RequestUsage {
     /// Requests, or responses of a watch.
     pub requests: u64,
     /// Keys that were read or deleted, or events.
@@ -49,7 +49,7 @@ pub struct Usage {
     pub is_watch: bool,
 }
 
-impl Usage {
+impl RequestUsage {
     /// A rough estimate of the work in all servers. It leaves waits out, or the victims of a busy client would look busy themselves.
     pub fn cost(&self) -> u64 {
         match (self.is_watch, self.is_write) {
@@ -62,7 +62,7 @@ impl Usage {
 
 /// What a sample is counted under. Empty names are left out.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Names<'a> {
+pub struct SampleLabels<'a> {
     /// The client's host. With the user, that is the client.
     pub client: &'a str,
     pub user: &'a str,
@@ -85,7 +85,7 @@ pub fn weight(cost: u64, stride: u64, serial: u64) -> Option<u64> {
 
 /// The load of one proxy in one step.
 #[derive(Debug, Default)]
-pub struct Sketches {
+pub struct LoadSketches {
     samples: u64,
     total: LoadSource,
     clients: Sketch,
@@ -96,14 +96,14 @@ pub struct Sketches {
     unread: Sketch,
 }
 
-impl Sketches {
+impl LoadSketches {
     /// The mean cost between two samples from now on.
     pub fn stride(&self) -> u64 {
         (4 * self.samples.saturating_sub(EXACT_SAMPLES)).min(STRIDE_MAX)
     }
 
     /// Counts a sample `weight` times.
-    pub fn add(&mut self, names: &Names<'_>, usage: &Usage, weight: u64) {
+    pub fn add(&mut self, names: &SampleLabels<'_>, usage: &RequestUsage, weight: u64) {
         let mut load = LoadSource {
             cost: usage.cost() * weight,
             requests: usage.requests * weight,
@@ -129,7 +129,7 @@ impl Sketches {
     }
 
     /// Counts a watch stream that its client has not read for `seconds`, in which `bytes` waited. See [`LoadSources::unread`].
-    pub fn add_unread(&mut self, names: &Names<'_>, seconds: u64, bytes: u64) {
+    pub fn add_unread(&mut self, names: &SampleLabels<'_>, seconds: u64, bytes: u64) {
         self.unread
             .add_client(names, &LoadSource { requests: seconds, cost: seconds * bytes, ..LoadSource::default() });
     }
@@ -200,13 +200,13 @@ pub fn lists(sources: &mut LoadSources) -> [&mut Vec<LoadSource>; 6] {
 #[derive(Debug, Default)]
 struct Sketch {
     /// By the hash of their names, so that a lookup copies nothing.
-    entries: BTreeMap<u64, Entry>,
+    entries: BTreeMap<u64, SketchEntry>,
     /// The highest rank that was dropped.
     floor: u64,
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct SketchEntry {
     /// What was counted since it entered the sketch.
     source: LoadSource,
     /// The most that it can have cost in this step.
@@ -218,16 +218,16 @@ struct Entry {
 }
 
 impl Sketch {
-    fn add(&mut self, name: &[u8], range_end: &[u8], names: &Names<'_>, load: &LoadSource) {
+    fn add(&mut self, name: &[u8], range_end: &[u8], names: &SampleLabels<'_>, load: &LoadSource) {
         self.add_for("", name, range_end, names, load);
     }
 
-    fn add_client(&mut self, names: &Names<'_>, load: &LoadSource) {
+    fn add_client(&mut self, names: &SampleLabels<'_>, load: &LoadSource) {
         self.add_for(names.user, names.client.as_bytes(), b"", names, load);
     }
 
     /// Sources with the same name are kept apart if `user` differs.
-    fn add_for(&mut self, user: &str, name: &[u8], range_end: &[u8], names: &Names<'_>, load: &LoadSource) {
+    fn add_for(&mut self, user: &str, name: &[u8], range_end: &[u8], names: &SampleLabels<'_>, load: &LoadSource) {
         if name.is_empty() {
             return;
         }
@@ -239,7 +239,11 @@ impl Sketch {
         (user, name, range_end).hash(&mut hasher);
         let entry = self.entries.entry(hasher.finish()).or_insert_with(|| {
             let (name, range_end) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(range_end));
-            Entry { source: LoadSource { name, range_end, ..LoadSource::default() }, rank, ..Entry::default() }
+            SketchEntry {
+                source: LoadSource { name, range_end, ..LoadSource::default() },
+                rank,
+                ..SketchEntry::default()
+            }
         });
         add_figures(&mut entry.source, load);
         entry.rank += load.cost;
@@ -310,21 +314,30 @@ mod tests {
 
     #[test]
     fn a_late_lister_and_a_contended_key_stand_out_among_many() {
-        let (mut sketches, mut serial) = (Sketches::default(), 0);
-        let mut offer = |client: &str, method: &str, key: &str, usage: Usage| {
+        let (mut sketches, mut serial) = (LoadSketches::default(), 0);
+        let mut offer = |client: &str, method: &str, key: &str, usage: RequestUsage| {
             serial += 1;
             if let Some(weight) = weight(usage.cost(), sketches.stride(), serial) {
-                sketches.add(&Names { client, method, key: key.as_bytes(), ..Names::default() }, &usage, weight);
+                sketches.add(
+                    &SampleLabels { client, method, key: key.as_bytes(), ..SampleLabels::default() },
+                    &usage,
+                    weight,
+                );
             }
         };
-        let put = Usage { requests: 1, is_write: true, ..Usage::default() };
+        let put = RequestUsage { requests: 1, is_write: true, ..RequestUsage::default() };
         for at in 0..100_000_u32 {
             offer(&format!("writer {}", at % 5_000), "Put", &format!("/app/data/{at}"), put);
             if at >= 80_000 {
-                offer(&format!("rival {}", at % 8), "Txn", "/leader", Usage { is_conflict: true, ..put });
+                offer(&format!("rival {}", at % 8), "Txn", "/leader", RequestUsage { is_conflict: true, ..put });
             }
             if at >= 99_990 {
-                offer("lister", "Range", "/app/", Usage { requests: 1, keys: 100_000, ..Usage::default() });
+                offer(
+                    "lister",
+                    "Range",
+                    "/app/",
+                    RequestUsage { requests: 1, keys: 100_000, ..RequestUsage::default() },
+                );
             }
         }
         assert!(sketches.samples < 4_000 && sketches.keys.entries.len() <= TRACKED_MAX);
@@ -340,10 +353,10 @@ mod tests {
     fn merged_lists_add_up_and_stay_bounded() {
         let mut sum = LoadSources::default();
         for step in 0..200 {
-            let mut sketches = Sketches::default();
+            let mut sketches = LoadSketches::default();
             for client in ["steady", format!("passing {step}").as_str()] {
-                let names = Names { client, key: &[b'k'; 1_000], ..Names::default() };
-                sketches.add(&names, &Usage { requests: 1, ..Usage::default() }, 1);
+                let names = SampleLabels { client, key: &[b'k'; 1_000], ..SampleLabels::default() };
+                sketches.add(&names, &RequestUsage { requests: 1, ..RequestUsage::default() }, 1);
             }
             merge(&mut sum, &sketches.into_sources());
         }
@@ -355,10 +368,10 @@ mod tests {
     fn users_at_one_host_are_two_clients_but_share_a_prefix() {
         let mut sum = LoadSources::default();
         for _ in 0..2 {
-            let mut sketches = Sketches::default();
+            let mut sketches = LoadSketches::default();
             for (user, weight) in [("bob", 1), ("ann", 3)] {
-                let names = Names { client: "host", user, key: b"/a/b", ..Names::default() };
-                sketches.add(&names, &Usage { requests: 1, ..Usage::default() }, weight);
+                let names = SampleLabels { client: "host", user, key: b"/a/b", ..SampleLabels::default() };
+                sketches.add(&names, &RequestUsage { requests: 1, ..RequestUsage::default() }, weight);
                 sketches.add_unread(&names, 5, 100 * weight);
             }
             merge(&mut sum, &sketches.into_sources());

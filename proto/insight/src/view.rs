@@ -10,14 +10,14 @@ use braid_proto::pb::{InsightReportRequest, InsightReportResponse, InsightStep, 
 use prost::Message;
 
 use crate::calls::CallSums;
-use crate::vitals::{Processes, SlowStore};
+use crate::vitals::{SlowStore, VitalsTable};
 use crate::{STEP_MS, STEPS, journal, load};
 
-mod answers;
+mod queries;
 #[cfg(test)]
 mod tests;
 
-pub use answers::Answers;
+pub use queries::InsightQueries;
 
 /// A step counts as reported this long after its end.
 pub const REPORTED_AFTER_MS: u64 = 2_000;
@@ -26,29 +26,29 @@ const SLOW_REQUESTS_MAX: usize = 48;
 /// Each reporter adds this to the pause between reports of past steps. So the leader gets 100 of them a second at most.
 const PAUSE_MS_PER_REPORTER: u64 = 10;
 
-pub struct View {
+pub struct InsightView {
     id: u64,
     begun_ms: u64,
     /// Everything before this time is forgotten.
     horizon_ms: u64,
     /// By the time at which they begin.
-    steps: BTreeMap<u64, Step>,
-    stores: Processes,
-    reporters: BTreeMap<ReporterId, Contact>,
-    lives: BTreeMap<(ReporterId, u64), Received>,
+    steps: BTreeMap<u64, MergedStep>,
+    stores: VitalsTable,
+    reporters: BTreeMap<ReporterId, ReporterContact>,
+    lives: BTreeMap<(ReporterId, u64), ReceivedSteps>,
 }
 
 /// The store's id and the proxy's, of which one is 0.
 type ReporterId = (u64, u64);
 
 #[derive(Default)]
-struct Step {
+struct MergedStep {
     calls: CallSums,
     slow_requests: Vec<SlowRequest>,
     load: LoadSources,
 }
 
-struct Contact {
+struct ReporterContact {
     heard_ms: u64,
     /// When its oldest step here begins.
     oldest_ms: u64,
@@ -56,13 +56,13 @@ struct Contact {
 
 /// The steps of one life that were merged: from `first` to `last`, both inclusive.
 #[derive(Clone, Copy, Default)]
-struct Received {
+struct ReceivedSteps {
     first: u64,
     last: u64,
     heard_ms: u64,
 }
 
-impl View {
+impl InsightView {
     /// An empty view. No other one may have this `id`, which is not 0.
     pub fn new(id: u64, now_ms: u64) -> Self {
         let (steps, stores, reporters, lives) = Default::default();
@@ -86,9 +86,9 @@ impl View {
                 self.merge(from_ms, journal::decode(&step.encode_to_vec()), &reporter);
             }
         }
-        self.reporters.insert(id, Contact { heard_ms: now_ms, oldest_ms });
+        self.reporters.insert(id, ReporterContact { heard_ms: now_ms, oldest_ms });
         if received.last > 0 {
-            self.lives.insert((id, report.life), Received { heard_ms: now_ms, ..received });
+            self.lives.insert((id, report.life), ReceivedSteps { heard_ms: now_ms, ..received });
         }
         InsightReportResponse {
             header: None,
@@ -140,7 +140,7 @@ impl View {
     }
 }
 
-impl Received {
+impl ReceivedSteps {
     /// Returns whether the step is new.
     fn insert(&mut self, number: u64) -> bool {
         let is_new = !(self.first..=self.last).contains(&number);

@@ -15,9 +15,9 @@ pub const LISTED_MAX: usize = 16;
 const CURRENT_MS: u64 = 4 * STEP_MS;
 
 #[derive(Debug, Default)]
-pub struct Processes {
+pub struct VitalsTable {
     /// By the id of the store and that of the process, of which one is 0.
-    histories: BTreeMap<(u64, u64), History>,
+    histories: BTreeMap<(u64, u64), VitalsHistory>,
     pub(crate) slow: Vec<SlowStore>,
 }
 
@@ -36,7 +36,7 @@ pub struct SlowStore {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub(crate) struct VitalsHistory {
     /// Empty for a store, like `name`.
     pub role: String,
     pub name: String,
@@ -45,7 +45,7 @@ pub(crate) struct History {
     pub steps: VecDeque<StoreFigures>,
 }
 
-impl Processes {
+impl VitalsTable {
     /// Adds a store's step at `unix_ms`, or replaces it. Steps may come in any order.
     pub fn add(&mut self, unix_ms: u64, vitals: StoreVitals) {
         self.histories.entry((vitals.store_id, 0)).or_default().add(unix_ms, vitals);
@@ -79,9 +79,9 @@ impl Processes {
 
     /// The last reports of the processes without a store that still report, by role and name.
     pub fn processes(&self, now_ms: u64) -> Vec<ProcessVitals> {
-        let mut others: Vec<&History> = self.current(now_ms).filter(|history| !history.role.is_empty()).collect();
+        let mut others: Vec<&VitalsHistory> = self.current(now_ms).filter(|history| !history.role.is_empty()).collect();
         others.sort_by(|a, b| (&a.role, &a.name).cmp(&(&b.role, &b.name)));
-        let report = |history: &History| ProcessVitals {
+        let report = |history: &VitalsHistory| ProcessVitals {
             role: history.role.clone(),
             name: history.name.clone(),
             vitals: Some(history.newest.clone()),
@@ -103,18 +103,18 @@ impl Processes {
         reporters.iter().filter(is_an_end).find(was_short).map(|reporter| reporter.name.clone()).unwrap_or_default()
     }
 
-    fn store(&self, store_id: u64) -> Option<&History> {
+    fn store(&self, store_id: u64) -> Option<&VitalsHistory> {
         self.histories.get(&(store_id, 0))
     }
 
     /// Those that still report.
-    pub(crate) fn current(&self, now_ms: u64) -> impl Iterator<Item = &History> {
+    pub(crate) fn current(&self, now_ms: u64) -> impl Iterator<Item = &VitalsHistory> {
         let is_recent = move |step: &StoreFigures| now_ms <= step.unix_ms + CURRENT_MS;
         self.histories.values().filter(move |history| history.steps.back().is_some_and(is_recent))
     }
 }
 
-impl History {
+impl VitalsHistory {
     fn add(&mut self, unix_ms: u64, vitals: StoreVitals) {
         let figures = StoreFigures { unix_ms, ..vitals.figures.unwrap_or_default() };
         let Self { newest, steps, .. } = self;
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn the_newest_hour_is_kept_whatever_the_order_of_reports() {
-        let mut stores = Processes::default();
+        let mut stores = VitalsTable::default();
         for step in (200..500).chain((0..300).rev()) {
             stores.add(step, StoreVitals { store_id: 1, memory_bytes_limit: step, ..StoreVitals::default() });
         }
@@ -181,7 +181,7 @@ mod tests {
             let figures = Some(StoreFigures { wake_micros: 50_000, ..StoreFigures::default() });
             StoreVitals { store_id, figures, ..StoreVitals::default() }
         };
-        let mut stores = Processes::default();
+        let mut stores = VitalsTable::default();
         let proxy = ProcessVitals { role: "proxy".to_owned(), name: String::new(), vitals: Some(late(0)) };
         stores.add_process(0, &reporters[0], proxy);
         stores.add(STEP_MS, late(1));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use braid_common::budget::{UNCOUNTED_BYTES, is_shortage, wait_in};
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use prost::Message;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
@@ -59,7 +59,7 @@ impl Reread {
         begun: Instant,
         metadata: &mut MetadataMap,
     ) -> Result<(), Status> {
-        let (_wait, budget) = (trace::wait(Phase::Throttle), shared.budget());
+        let (_wait, budget) = (trace::wait(RequestPhase::Throttle), shared.budget());
         let now = Instant::now();
         let (first_begun, deadline) =
             *self.span.get_or_insert_with(|| (begun, shared.timeouts(metadata).client_deadline() - (now - begun)));

@@ -12,7 +12,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use braid_common::budget;
-use braid_insight::calls::{CallKind, CallRecorder, Outcome};
+use braid_insight::calls::{CallKind, CallRecorder, RecordedOutcome};
 use braid_proto::error;
 use braid_proto::pb::Failure;
 use braid_store_client::deadline::timeout_of;
@@ -348,11 +348,11 @@ impl Call {
         method.handling().observe(took.as_secs_f64());
         if let Some(series) = method.series {
             let outcome = if method.is_served(code) {
-                Outcome::Served((!method.rests).then_some(took))
+                RecordedOutcome::Served((!method.rests).then_some(took))
             } else if code == Code::Cancelled || WATCHED.contains(&code) {
-                Outcome::Error
+                RecordedOutcome::Error
             } else {
-                Outcome::Refused
+                RecordedOutcome::Rejected
             };
             self.all.recent.record(series, outcome);
         }

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use braid_insight::load::{Names, Usage};
+use braid_insight::load::{RequestUsage, SampleLabels};
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeResponse, RangeResponse, TxnRequest, TxnResponse};
@@ -86,7 +86,7 @@ pub fn chunk_counter() -> impl Fn(&RangeResponse) + Send + 'static {
     move |chunk: &RangeResponse| {
         if let Some(notes) = &notes {
             let Size { keys, bytes, .. } = Size::of(&chunk.kvs);
-            notes.count(&Usage { keys, bytes, ..Usage::default() });
+            notes.count(&RequestUsage { keys, bytes, ..RequestUsage::default() });
         }
     }
 }
@@ -122,11 +122,11 @@ impl Notes {
     }
 
     /// Counts `usage` for the call's client, user and keys, if it is sampled.
-    pub fn count(&self, usage: &Usage) {
+    pub fn count(&self, usage: &RequestUsage) {
         let Some(weight) = self.meter.sample(usage) else { return };
         let client = self.meter.host();
         let user = self.user.as_deref().unwrap_or_default();
-        let names = Names { client, user, method: self.method, key: &self.key, range_end: &self.range_end };
+        let names = SampleLabels { client, user, method: self.method, key: &self.key, range_end: &self.range_end };
         self.meter.add(&names, usage, weight);
     }
 

@@ -15,7 +15,7 @@ use braid_proto::pb::ClientBound;
 use braid_proto::span::txn_writes;
 use braid_proto::{error, limits_reached};
 use braid_store_client::deadline::{Timeouts, in_time_for, set_timeout, timeout_of};
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_tls::CommonName;
 use braid_world::cpu_saturation;
 use bytes::Bytes;
@@ -201,7 +201,7 @@ impl Shared {
         bytes: usize,
         mut deadline: Instant,
     ) -> Result<Option<Slot>, Status> {
-        let (_wait, unsent) = (trace::wait(Phase::Throttle), &client.unsent);
+        let (_wait, unsent) = (trace::wait(RequestPhase::Throttle), &client.unsent);
         let is_crowded = self.in_flight.is_nearly_full()
             || (bytes >= UNCOUNTED_BYTES && self.inbox.held() > self.inbox.limit() / 4 * 3);
         if !unsent.allows_call()

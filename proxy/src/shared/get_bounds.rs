@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use braid_store_client::bound::Bound;
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_world::batch;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -27,7 +27,7 @@ impl GetBounds {
         if deadline - now < 2 * TIMEOUT || self.timed_out.lock().is_some_and(|at| now - at < PAUSE) {
             return None;
         }
-        let _wait = trace::wait(Phase::Number);
+        let _wait = trace::wait(RequestPhase::Number);
         let answer = timeout(TIMEOUT, request()).await;
         answer.inspect_err(|_| *self.timed_out.lock() = Some(Instant::now())).ok()?.ok()
     }

@@ -8,7 +8,7 @@ use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use futures::stream::{BoxStream, StreamExt as _};
@@ -88,7 +88,7 @@ impl MemoryWait {
             limits_reached::reached(ClientBound::Memory);
             return Err(status);
         }
-        let _wait = trace::wait(Phase::Throttle);
+        let _wait = trace::wait(RequestPhase::Throttle);
         // With jitter, or calls that have failed together would collide again.
         let percent = 50 + (world::draw() % 50) as u32;
         sleep(pause * percent / 100).await;

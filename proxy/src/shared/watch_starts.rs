@@ -25,7 +25,7 @@ use std::time::Duration;
 use braid_placement_client::Numbers;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_world::sabotage;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -107,7 +107,7 @@ impl WatchStarts {
     /// Lets a write continue once every watch that was requested before it has its bound.
     pub async fn wait_for_bounds(&self) {
         if self.beginning.load(Ordering::SeqCst) > 0 {
-            let _wait = trace::wait(Phase::Number);
+            let _wait = trace::wait(RequestPhase::Number);
             // Without a response, the write gets no number either, or the watches begin after the last known revision.
             _ = timeout(SEQUENCER_TIMEOUT, bound::request(&self.numbers)).await;
         }

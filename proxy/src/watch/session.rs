@@ -34,7 +34,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
-use braid_insight::load::Usage;
+use braid_insight::load::RequestUsage;
 use braid_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -182,7 +182,7 @@ pub struct Session {
     /// The newest revision that this stream has heard of.
     newest: i64,
     /// See [`Self::take_usage`].
-    usage: Usage,
+    usage: RequestUsage,
     orders: Vec<Order>,
     /// `None` if the client may see everything.
     sight: Option<Sight>,
@@ -220,7 +220,7 @@ impl Session {
             progress: Progress::default(),
             stalled: VecDeque::new(),
             newest: FIRST_REVISION,
-            usage: Usage::default(),
+            usage: RequestUsage::default(),
             orders: Vec::new(),
             sight: None,
             memory: None,
@@ -259,7 +259,7 @@ impl Session {
     }
 
     /// Takes the count of the events that were queued since the last call.
-    pub fn take_usage(&mut self) -> Usage {
+    pub fn take_usage(&mut self) -> RequestUsage {
         mem::take(&mut self.usage)
     }
 

@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::deadline::Timeouts;
 use crate::retry;
-use crate::trace::{self, Phase};
+use crate::trace::{self, RequestPhase};
 
 /// The sequencer's answer to a request for a bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub fn request(numbers: &Numbers) -> impl Future<Output = Result<Bound, NumberEr
 /// If the sequencer does not answer in time.
 pub async fn take(numbers: &Numbers, timeouts: Timeouts) -> Result<Bound, EtcdStatus> {
     let timeouts = timeouts.for_next_step();
-    let _wait = trace::wait(Phase::Number);
+    let _wait = trace::wait(RequestPhase::Number);
     let mut attempt = 0;
     loop {
         match ask(numbers, timeouts).await {

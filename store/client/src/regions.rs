@@ -47,7 +47,7 @@ use crate::retry::{self, Kind, RouteUpdate, Step};
 use crate::route::{PROBE_INTERVAL, Route};
 use crate::router::{NoRoute, Router};
 use crate::stores::{Answering, Stores};
-use crate::trace::{self, Phase};
+use crate::trace::{self, RequestPhase};
 
 mod overdue;
 mod silent;
@@ -220,7 +220,7 @@ impl RegionClient {
                 Step::TooLarge => return Err(NoAnswer::TooLarge),
                 Step::Fail(status) => return Err(NoAnswer::Failed(status.into())),
                 Step::Again { update, refresh, pause, reason } => {
-                    let _wait = trace::wait(Phase::Retry);
+                    let _wait = trace::wait(RequestPhase::Retry);
                     metrics::counter!("braid_proxy_retries_total", "reason" => reason).increment(1);
                     let retry = Retry { store, update, refresh, pause, any_replica };
                     // Boxed, because few requests get here.
@@ -330,7 +330,7 @@ impl RegionClient {
         let store = match probe.as_mut().now_or_never() {
             Some(store) => store,
             None => {
-                let (_wait, now) = (trace::wait(Phase::Retry), Instant::now());
+                let (_wait, now) = (trace::wait(RequestPhase::Retry), Instant::now());
                 attempts.refused.get_or_insert(now);
                 attempts.stall(&self.stalled)?;
                 // A request that gives up on a lost region has to check for that in between.
@@ -521,7 +521,7 @@ impl RegionClient {
                 Err(why) => {
                     tracing::debug!(%why, "no route yet");
                     let until = timeouts.leader_deadline().min(Instant::now() + retry::pause(attempt));
-                    trace::sleep_until(Phase::Retry, until).await;
+                    trace::sleep_until(RequestPhase::Retry, until).await;
                     attempt += 1;
                 }
             }

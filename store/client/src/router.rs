@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::route::{Pieces, Route, RouteTable};
 use crate::stores::Stores;
-use crate::trace::{self, Phase};
+use crate::trace::{self, RequestPhase};
 
 /// How many regions to ask for at once. A page of them costs placement little more than a single one.
 const ROUTES_PAGE: u32 = 256;
@@ -156,7 +156,7 @@ impl Router {
 
     /// The same for a request that did not find its route after `seen` answers. A later answer may contain it.
     async fn ask(&self, key: &[u8], seen: u64, deadline: Instant) -> Result<(), NoRoute> {
-        let _wait = trace::wait(Phase::Retry);
+        let _wait = trace::wait(RequestPhase::Retry);
         let mut covered = timeout_at(deadline, self.asking.lock()).await.map_err(|_| NoRoute::Queue)?;
         if self.answered() != seen && covered.contains(key) {
             return Ok(());

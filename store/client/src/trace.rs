@@ -11,8 +11,8 @@ use std::pin::pin;
 use std::task::Waker;
 use std::thread::LocalKey;
 
-pub use braid_insight::slow::Phase;
-use braid_insight::slow::{fit, phases};
+pub use braid_insight::slow_requests::RequestPhase;
+use braid_insight::slow_requests::{fit, phases};
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Phases, RegionResponse};
 use tokio::time::Instant;
@@ -96,7 +96,7 @@ impl Trace {
 
 /// A wait of the current request. It ends when this is dropped.
 pub struct Wait {
-    phase: Phase,
+    phase: RequestPhase,
     /// When its trace began. The future of a store in this process may be dropped while the proxy's trace is the current one.
     trace: Instant,
     begun_us: u64,
@@ -115,13 +115,13 @@ impl Drop for Wait {
 
 /// Begins a wait, if a request is being traced.
 #[must_use = "the wait ends when this is dropped"]
-pub fn wait(phase: Phase) -> Option<Wait> {
+pub fn wait(phase: RequestPhase) -> Option<Wait> {
     begin(phase, None)
 }
 
 /// Begins a wait for a region's answer.
 pub(crate) fn wait_for_region(region: RegionId, store: StoreId, is_local: bool) -> Option<Wait> {
-    begin(if is_local { Phase::Store } else { Phase::Network }, Some((region, store)))
+    begin(if is_local { RequestPhase::Store } else { RequestPhase::Network }, Some((region, store)))
 }
 
 /// Notes the phases in a region's answer, just before the wait for it ends.
@@ -135,7 +135,7 @@ pub(crate) fn answered(reported: Option<Box<Phases>>) {
 pub fn absorb(task: &Trace) {
     with(|trace| {
         let took = task.elapsed_us();
-        trace.reported = (took >= REPORTED_US_MIN).then(|| Box::new(fit(&task.phases, took, Phase::Proxy)));
+        trace.reported = (took >= REPORTED_US_MIN).then(|| Box::new(fit(&task.phases, took, RequestPhase::Proxy)));
         trace.region_requests += task.region_requests;
         trace.longest = trace.longest.max(task.longest);
     });
@@ -200,19 +200,19 @@ pub fn with_phases<F: Future<Output = RegionResponse>>(
             for (phase, micros) in response.phases.as_deref().into_iter().flat_map(phases) {
                 *phase.field(&mut trace.phases) += micros;
             }
-            response.phases = Some(Box::new(fit(&trace.phases, took, Phase::Store)));
+            response.phases = Some(Box::new(fit(&trace.phases, took, RequestPhase::Store)));
         }
         response
     })
 }
 
 /// Sleeps until `deadline`, as a wait of the current request.
-pub async fn sleep_until(phase: Phase, deadline: Instant) {
+pub async fn sleep_until(phase: RequestPhase, deadline: Instant) {
     let _wait = wait(phase);
     tokio::time::sleep_until(deadline).await;
 }
 
-fn begin(phase: Phase, target: Option<(RegionId, StoreId)>) -> Option<Wait> {
+fn begin(phase: RequestPhase, target: Option<(RegionId, StoreId)>) -> Option<Wait> {
     with(|trace| {
         let begun_us = trace.advance();
         trace.open += 1;
@@ -231,16 +231,16 @@ mod tests {
 
     use super::*;
 
-    async fn spend(phase: Phase, millis: u64) {
+    async fn spend(phase: RequestPhase, millis: u64) {
         sleep_until(phase, Instant::now() + Duration::from_millis(millis)).await;
     }
 
-    async fn serve(phase: Phase, millis: u64) -> RegionResponse {
+    async fn serve(phase: RequestPhase, millis: u64) -> RegionResponse {
         spend(phase, millis).await;
         RegionResponse::default()
     }
 
-    async fn ask(region: u64, phase: Phase, millis: u64) {
+    async fn ask(region: u64, phase: RequestPhase, millis: u64) {
         let _wait = wait_for_region(RegionId(region), StoreId(1), false);
         answered(with_phases(|| serve(phase, millis)).await.phases);
     }
@@ -248,10 +248,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn overlapping_waits_count_once_and_name_the_slowest_region() {
         let request = || async {
-            spend(Phase::Number, 5).await;
-            tokio::join!(ask(1, Phase::Read, 20), ask(2, Phase::Lock, 100));
+            spend(RequestPhase::Number, 5).await;
+            tokio::join!(ask(1, RequestPhase::Read, 20), ask(2, RequestPhase::Lock, 100));
             // Too quick for its store to say why.
-            ask(3, Phase::Read, 2).await;
+            ask(3, RequestPhase::Read, 2).await;
         };
         let ((), trace) = traced(request).await;
         let expected =
@@ -262,8 +262,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_in_one_task_keep_their_own_waits() {
-        let (((), first), ((), second), ()) =
-            tokio::join!(traced(|| spend(Phase::Lock, 3)), traced(|| spend(Phase::Read, 7)), spend(Phase::Retry, 5));
+        let (((), first), ((), second), ()) = tokio::join!(
+            traced(|| spend(RequestPhase::Lock, 3)),
+            traced(|| spend(RequestPhase::Read, 7)),
+            spend(RequestPhase::Retry, 5)
+        );
         assert_eq!(first.phases, Phases { lock_us: 3_000, ..Phases::default() });
         assert_eq!(second.phases, Phases { read_us: 7_000, ..Phases::default() });
     }

@@ -16,7 +16,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionResponse, region_response};
 use braid_rows::Hindrance;
 use braid_store_client::deadline::{in_time_for, request_timeout};
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::pipeline::{busy, timed_out};
 use braid_world::{machine, world};
 use tokio::sync::Semaphore;
@@ -55,7 +55,7 @@ pub async fn at_length<T: Send + 'static>(
     waits: Duration,
     read: impl Fn(&ReadView<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
 ) -> Result<T, Unanswered> {
-    let _wait = trace::wait(Phase::Read);
+    let _wait = trace::wait(RequestPhase::Read);
     let quick = region.with_read_view(asked, |view| {
         match cold::without_waiting(region, || read(&view.paying(&tab(region)), asked.keys, Effort::Quick)) {
             Ok(found) => found.map(Some),

@@ -18,7 +18,7 @@ use braid_proto::pb::{ReadRequest, RegionResponse, region_request};
 use braid_proto::range::{Fetch, fetch};
 use braid_store_client::deadline::{Timeouts, in_time_for, request_timeout};
 use braid_store_client::regions::Ask;
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::pipeline::timed_out;
 use braid_world::backoff::Backoff;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,7 +42,7 @@ pub async fn at_the_leader(
     asked: RequestScope<'_>,
     waits: Duration,
 ) -> Option<RegionResponse> {
-    let _wait = trace::wait(Phase::Replicas);
+    let _wait = trace::wait(RequestPhase::Replicas);
     // A longer time is for reading, not for waiting.
     let waits = waits.min(request_timeout());
     let timeouts = Timeouts::within(in_time_for(waits));

@@ -11,7 +11,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::RegionResponse;
 use braid_proto::service::BoxFuture;
 use braid_rows::Hindrance;
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -65,7 +65,7 @@ pub async fn from_disk<T: Send + 'static>(
     waits: Duration,
     read: impl FnOnce(&RegionPeer) -> T + Send + 'static,
 ) -> Result<T, RegionResponse> {
-    let _wait = trace::wait(Phase::Read);
+    let _wait = trace::wait(RequestPhase::Read);
     let (readers, region) = (&region.shared().readers, Arc::clone(region));
     let read = move || region.data().disk_waits().serve_miss(|| read(&region));
     in_a_place(&PLACES, waits, read, |read| readers.run(read)).await

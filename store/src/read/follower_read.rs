@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
 use braid_proto::service::BoxFuture;
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use parking_lot::Mutex;
@@ -54,7 +54,7 @@ pub fn range(
     }
     let (region, range) = (Arc::clone(region), range.clone());
     Some(Box::pin(async move {
-        let _wait = trace::wait(Phase::Replicas);
+        let _wait = trace::wait(RequestPhase::Replicas);
         if receiver.await != Ok(true) {
             return region.refuse_not_leader();
         }

@@ -4,7 +4,7 @@ use braid_proto::error::EtcdStatus;
 use braid_proto::id::Term;
 use braid_proto::pb::{NotLeader, Refusal, RegionEpoch, RegionResponse, refusal as refused, region_response};
 use braid_store_client::bound::{self, Bound};
-use braid_store_client::trace::{self, Phase};
+use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{busy, not_found, timed_out};
 use braid_world::sabotage;
@@ -26,7 +26,7 @@ impl RegionPeer {
     /// # Errors
     /// The response to the read, if there is no bound.
     pub async fn bound(&self) -> Result<Bound, RegionResponse> {
-        let _wait = trace::wait(Phase::Number);
+        let _wait = trace::wait(RequestPhase::Number);
         let bound = bound::request(&self.shared().numbers).await;
         bound.map_err(|error| refusal(timed_out(&error.to_string())))
     }
@@ -38,7 +38,7 @@ impl RegionPeer {
         let has_lease = self.handle.lease(term);
         sabotage!(Q2, let has_lease = true);
         if !has_lease {
-            let _wait = trace::wait(Phase::Replicas);
+            let _wait = trace::wait(RequestPhase::Replicas);
             let (to, judged) = oneshot::channel();
             self.judge(to, term, response);
             response = judged.await.unwrap_or_else(|_| refusal(timed_out("leadership could not be confirmed")));

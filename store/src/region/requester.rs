@@ -6,7 +6,7 @@
 
 use std::task::Waker;
 
-use braid_insight::slow::{Phase, fit};
+use braid_insight::slow_requests::{RequestPhase, fit};
 use braid_proto::pb::Phases;
 use braid_store_client::trace::REPORTED_US_MIN;
 use braid_store_core::pipeline::{Effect, WaitTimes};
@@ -63,7 +63,7 @@ impl Requester {
         let log_sync_us = log_us.saturating_sub(self.log_before_us).min(entries_us);
         let number_us = 1_000 * (now.numbers_ms - self.before.numbers_ms);
         let unparked = Phases { number_us, log_sync_us, replicas_us: entries_us - log_sync_us, ..Phases::default() };
-        Some(Phases { lock_us, ..fit(&unparked, took_us.saturating_sub(lock_us), Phase::Store) })
+        Some(Phases { lock_us, ..fit(&unparked, took_us.saturating_sub(lock_us), RequestPhase::Store) })
     }
 }
 

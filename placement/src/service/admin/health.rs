@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use braid_insight::calls::Failing;
+use braid_insight::calls::HighFailureRate;
 use braid_planner::{RegionMap, RegionView, Settings, StoreState, StoreView};
 use braid_proto::election_timing;
 use braid_proto::id::{PeerId, StoreId, Term};
@@ -148,7 +148,7 @@ pub struct Scene<'a> {
     /// What processes have said about their guards.
     guards: &'a guards::Asked,
     /// The calls that fail, if they are many.
-    failing: Option<&'a Failing>,
+    failing: Option<&'a HighFailureRate>,
     /// What a new cluster is waiting for before it starts; empty: it has started.
     waiting_for: String,
     /// Every store that ever joined.
@@ -227,7 +227,7 @@ pub fn findings(
     term: Term,
     members: &[MemberState],
     guards: &guards::Asked,
-    failing: Option<&Failing>,
+    failing: Option<&HighFailureRate>,
 ) -> HealthResponse {
     let waiting_for = founding::waiting_for(shared, term);
     let record = |record: &StoreRecord| (StoreId(record.store.id), record.clone());

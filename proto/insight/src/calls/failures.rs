@@ -12,20 +12,20 @@ const CANDIDATES_MAX: usize = 8;
 
 /// The failures of one proxy, or of several proxies and steps.
 #[derive(Default)]
-pub(super) struct Failures(Vec<Tally>);
+pub(super) struct Failures(Vec<FailureTally>);
 
-struct Tally {
+struct FailureTally {
     /// Its names are out of date: they are those of the first call.
     failure: Failure,
     /// Hosts with their users.
-    clients: Frequent<(String, String)>,
-    prefixes: Frequent<Bytes>,
-    stores: Frequent<u64>,
+    clients: FrequentValues<(String, String)>,
+    prefixes: FrequentValues<Bytes>,
+    stores: FrequentValues<u64>,
 }
 
 impl Failures {
     pub fn add(&mut self, failure: Failure) {
-        let is_alike = |Tally { failure: known, .. }: &Tally| {
+        let is_alike = |FailureTally { failure: known, .. }: &FailureTally| {
             known.code == failure.code && known.reason == failure.reason && known.is_mistake == failure.is_mistake
         };
         let at = self.0.iter().position(is_alike).unwrap_or_else(|| self.begin(&failure));
@@ -44,7 +44,7 @@ impl Failures {
 
     /// One failure for each reason, the most frequent first.
     pub fn list(&self) -> Vec<Failure> {
-        let named = |tally: &Tally| {
+        let named = |tally: &FailureTally| {
             let ((client, user), prefix) = (tally.clients.top(), tally.prefixes.top());
             Failure { client, user, prefix, store_id: tally.stores.top(), ..tally.failure.clone() }
         };
@@ -58,16 +58,16 @@ impl Failures {
         self.0.sort_by_key(|tally| Reverse(tally.failure.calls));
         self.0.truncate(REASONS_MAX - 1);
         let (clients, prefixes, stores) = Default::default();
-        self.0.push(Tally { failure: Failure { calls: 0, ..failure.clone() }, clients, prefixes, stores });
+        self.0.push(FailureTally { failure: Failure { calls: 0, ..failure.clone() }, clients, prefixes, stores });
         self.0.len() - 1
     }
 }
 
 /// Misra and Gries' summary: a value with more than a ninth of all counts is among the candidates, however many others there are.
 #[derive(Default)]
-struct Frequent<T>(Vec<(T, u64)>);
+struct FrequentValues<T>(Vec<(T, u64)>);
 
-impl<T: Clone + Default + PartialEq> Frequent<T> {
+impl<T: Clone + Default + PartialEq> FrequentValues<T> {
     fn add(&mut self, value: T, count: u64) {
         match self.0.iter_mut().find(|(known, _)| *known == value) {
             Some((_, sum)) => *sum = sum.saturating_add(count),

@@ -6,8 +6,8 @@ use braid_proto::pb::{
 };
 
 use super::*;
-use crate::calls::{CallKind, CallRecorder, Outcome};
-use crate::journal::Journal;
+use crate::calls::{CallKind, CallRecorder, RecordedOutcome};
+use crate::journal::InsightJournal;
 
 const EPOCH_MS: u64 = 1_800_000_000_000;
 const TICK_MS: u64 = 500;
@@ -17,9 +17,9 @@ struct Cluster {
     now_ms: u64,
     /// The leader's clock minus `now_ms`.
     offset_ms: u64,
-    view: View,
+    view: InsightView,
     expected: Vec<Reporter>,
-    journals: Vec<Journal>,
+    journals: Vec<InsightJournal>,
     /// What a reporter records in a step that ends at a time.
     record: fn(&Reporter, u64) -> InsightStep,
     /// Every n-th response is lost, after its report has arrived twice.
@@ -36,7 +36,7 @@ impl Cluster {
         Self {
             now_ms: 0,
             offset_ms: EPOCH_MS,
-            view: View::new(1, EPOCH_MS),
+            view: InsightView::new(1, EPOCH_MS),
             journals: expected.iter().map(|reporter| start(reporter, 0)).collect(),
             expected,
             record: one_put,
@@ -74,11 +74,11 @@ impl Cluster {
 
     fn elect(&mut self, offset_ms: u64) {
         self.offset_ms = offset_ms;
-        self.view = View::new(self.view.id + 1, self.now_ms + offset_ms);
+        self.view = InsightView::new(self.view.id + 1, self.now_ms + offset_ms);
     }
 
-    fn answers(&self) -> Answers<'_> {
-        Answers { view: &self.view, expected: &self.expected, now_ms: self.now_ms + self.offset_ms }
+    fn answers(&self) -> InsightQueries<'_> {
+        InsightQueries { view: &self.view, expected: &self.expected, now_ms: self.now_ms + self.offset_ms }
     }
 
     fn calls(&self) -> CallsResponse {
@@ -91,9 +91,9 @@ impl Cluster {
     }
 }
 
-fn start(reporter: &Reporter, now_ms: u64) -> Journal {
+fn start(reporter: &Reporter, now_ms: u64) -> InsightJournal {
     let envelope = InsightReportRequest { reporter: Some(reporter.clone()), life: now_ms, ..Default::default() };
-    Journal::new(envelope, now_ms, reporter.member_id * 700_000_000_003)
+    InsightJournal::new(envelope, now_ms, reporter.member_id * 700_000_000_003)
 }
 
 fn one_put(reporter: &Reporter, now_ms: u64) -> InsightStep {
@@ -104,7 +104,7 @@ fn one_put(reporter: &Reporter, now_ms: u64) -> InsightStep {
         return InsightStep { vitals: Some(vitals), ..InsightStep::default() };
     }
     let calls = CallRecorder::default();
-    calls.record(CallKind::Put, Outcome::Served(Some(Duration::from_millis(200))));
+    calls.record(CallKind::Put, RecordedOutcome::Served(Some(Duration::from_millis(200))));
     let slow = SlowRequest { unix_ms: now_ms - 1, method: "Put".to_owned(), took_us: 200_000, ..Default::default() };
     InsightStep { calls: calls.take(), slow_requests: vec![slow], ..InsightStep::default() }
 }

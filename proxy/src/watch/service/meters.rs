@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use braid_insight::load::{Names, Usage};
+use braid_insight::load::{RequestUsage, SampleLabels};
 use braid_proto::key::KeyRange;
 use prometheus::{Histogram, register_histogram};
 use rustc_hash::FxHashMap;
@@ -119,8 +119,8 @@ impl WatchLoad {
     }
 
     /// Counts what was queued for a watch, if it is sampled.
-    pub fn count(&self, id: SubscriptionId, queued: Usage) {
-        let usage = Usage { is_watch: true, ..queued };
+    pub fn count(&self, id: SubscriptionId, queued: RequestUsage) {
+        let usage = RequestUsage { is_watch: true, ..queued };
         if usage.requests > 0
             && let Some(meter) = &self.meter
             && let Some(weight) = meter.sample(&usage)
@@ -128,7 +128,11 @@ impl WatchLoad {
         {
             let ((key, range_end), user) = (user_range(range), self.viewer.as_ref().and_then(|viewer| viewer.name()));
             let (client, user) = (meter.host(), user.as_deref().unwrap_or_default());
-            meter.add(&Names { client, user, method: "Watch", key: &key, range_end: &range_end }, &usage, weight);
+            meter.add(
+                &SampleLabels { client, user, method: "Watch", key: &key, range_end: &range_end },
+                &usage,
+                weight,
+            );
         }
     }
 }

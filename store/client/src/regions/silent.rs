@@ -20,7 +20,7 @@ use crate::deadline::Timeouts;
 use crate::retry::Kind;
 use crate::route::Route;
 use crate::stores::Word;
-use crate::trace::{self, Phase};
+use crate::trace::{self, RequestPhase};
 
 /// Pause between checks whether another store leads.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,7 +58,7 @@ impl RegionClient {
         let (from, mut second) = (first.store, None);
         let asked = async {
             if from == store {
-                let _wait = trace::wait(Phase::Network);
+                let _wait = trace::wait(RequestPhase::Network);
                 // Another request would only delay its answer to the first one.
                 sleep_until(timeouts.deadline.min(Instant::now() + POLL_INTERVAL)).await;
                 return Ok(silence());

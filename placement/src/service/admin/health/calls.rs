@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use braid_insight::calls::Failing;
-use braid_insight::suspects::WINDOW_MS;
+use braid_insight::calls::HighFailureRate;
+use braid_insight::slow_causes::WINDOW_MS;
 use braid_proto::error::NO_SPACE;
 use braid_proto::id::StoreId;
 use tonic::Status;
@@ -19,7 +19,7 @@ use crate::service::insight;
 ///
 /// # Errors
 /// The process is stopping.
-pub async fn ask(shared: &Arc<Shared>) -> Result<Option<Failing>, Status> {
+pub async fn ask(shared: &Arc<Shared>) -> Result<Option<HighFailureRate>, Status> {
     let (_, Some(term)) = shared.header() else { return Ok(None) };
     insight::ask(shared, term, |answers| answers.failing()).await
 }
@@ -34,8 +34,8 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
 }
 
 /// `store` is the one that the calls waited for.
-fn judge(failing: &Failing, store: Option<String>) -> (Kind, Rank, String) {
-    let Failing { kind, requests, failed, most_frequent: most, has_lasted } = failing;
+fn judge(failing: &HighFailureRate, store: Option<String>) -> (Kind, Rank, String) {
+    let HighFailureRate { kind, requests, failed, most_frequent: most, has_lasted } = failing;
     let (percent, seconds) = (failed.saturating_mul(100) / requests, WINDOW_MS / 1_000);
     let share = format!("{percent} % of {} calls", kind.unwrap_or("all"));
     let reason = if most.reason.is_empty() { String::new() } else { format!(" ({})", most.reason) };
@@ -71,7 +71,7 @@ mod tests {
             let code = if reason == "request timed out" { "Code" } else { "ResourceExhausted" };
             let (code, reason) = (code.to_owned(), reason.to_owned());
             let most_frequent = Failure { code, reason, is_mistake, ..Failure::default() };
-            let failing = Failing { kind: Some("put"), requests: 500, failed: 400, most_frequent, has_lasted };
+            let failing = HighFailureRate { kind: Some("put"), requests: 500, failed: 400, most_frequent, has_lasted };
             judge(&failing, Some("n2 (s2)".to_owned()))
         };
         let (_, rank, text) = judged("request timed out", false, true);

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use braid_proto::pb::{LoadSources, SlowRequest, Suspect};
 
 use crate::STEP_MS;
-use crate::vitals::Processes;
+use crate::vitals::VitalsTable;
 
 mod clients;
 mod stores;
@@ -23,7 +23,7 @@ const NAMED_MAX: usize = 3;
 /// The suspects by kind, and within a kind the worst first. `slow` and `load` are those of the last [`WINDOW_MS`], of which `load` covers
 /// `load_seconds`.
 pub fn find(
-    vitals: &Processes,
+    vitals: &VitalsTable,
     now_ms: u64,
     slow: &[SlowRequest],
     load: &LoadSources,

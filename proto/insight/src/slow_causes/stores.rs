@@ -5,7 +5,7 @@ use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{SlowRequest, StoreFigures, Suspect};
 
 use super::worst;
-use crate::vitals::{History, Processes, SlowStore};
+use crate::vitals::{SlowStore, VitalsHistory, VitalsTable};
 
 #[cfg(test)]
 pub(super) mod tests;
@@ -13,7 +13,7 @@ pub(super) mod tests;
 /// Round trips that all stores have are put down to distance, unless they have grown to this multiple within the hour.
 const GROWN: u64 = 5;
 
-pub(super) fn find(stores: &Processes, now_ms: u64) -> Vec<Suspect> {
+pub(super) fn find(stores: &VitalsTable, now_ms: u64) -> Vec<Suspect> {
     // The first step of a process is that of its start.
     let judged = || stores.current(now_ms).filter(|history| history.steps.len() >= 2);
     let mut suspects = Vec::new();
@@ -33,7 +33,7 @@ pub(super) fn explains(suspect: &Suspect, request: &SlowRequest) -> bool {
 }
 
 /// A figure to order by, and the evidence.
-fn lack(history: &History, kind: Kind) -> Option<(u64, String)> {
+fn lack(history: &VitalsHistory, kind: Kind) -> Option<(u64, String)> {
     let of = |step: &StoreFigures| match kind {
         Kind::ShortOfCpu => Some((u64::from(step.wake_micros), history.lack_of_cpu(step)?)),
         Kind::ShortOfMemory => Some((step.memory_bytes, history.lack_of_memory(step)?)),
@@ -43,7 +43,7 @@ fn lack(history: &History, kind: Kind) -> Option<(u64, String)> {
     of(history.steps.back()?)
 }
 
-fn verdict(slow: &[SlowStore], history: &History, kind: Kind) -> Option<(u64, String)> {
+fn verdict(slow: &[SlowStore], history: &VitalsHistory, kind: Kind) -> Option<(u64, String)> {
     let slow = slow.iter().find(|slow| slow.store_id == history.newest.store_id && slow.kind == kind)?;
     let micros = u64::from(slow.ms) * 1_000;
     if kind != Kind::SlowNetwork || slow.stands_out {

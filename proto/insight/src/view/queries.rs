@@ -9,8 +9,8 @@ use braid_proto::pb::{
     VitalsRequest, VitalsResponse,
 };
 
-use super::{View, hour_start, id_of, reported_until, step_start};
-use crate::{STEP_MS, STEPS, calls, events, load, suspects};
+use super::{InsightView, hour_start, id_of, reported_until, step_start};
+use crate::{STEP_MS, STEPS, calls, events, load, slow_causes};
 
 const HOUR_MS: u64 = STEPS * STEP_MS;
 /// A reporter is missing after this time, in which two reports were due.
@@ -22,16 +22,16 @@ const LIMIT: usize = 100;
 const LIMIT_MAX: usize = 1_000;
 
 /// A view at one moment. Its responses lack their headers.
-pub struct Answers<'a> {
+pub struct InsightQueries<'a> {
     /// What was reported.
-    pub view: &'a View,
+    pub view: &'a InsightView,
     /// All proxies and stores of the cluster.
     pub expected: &'a [Reporter],
     /// The leader's time.
     pub now_ms: u64,
 }
 
-impl Answers<'_> {
+impl InsightQueries<'_> {
     /// The series of calls, and the suspects.
     pub fn calls(&self, request: &CallsRequest) -> CallsResponse {
         let period = self.period(request.period, HOUR_MS);
@@ -47,15 +47,15 @@ impl Answers<'_> {
     }
 
     /// The calls that fail at present, if they are many.
-    pub fn failing(&self) -> Option<calls::Failing> {
-        let Range { start, end } = self.period(None, suspects::WINDOW_MS);
+    pub fn failing(&self) -> Option<calls::HighFailureRate> {
+        let Range { start, end } = self.period(None, slow_causes::WINDOW_MS);
         // An overloaded proxy may report late. Its silence must not look like the end of its failures.
         let proxies = self.expected.iter().filter(|reporter| reporter.store_id == 0 && self.is_reporting(reporter));
         let mut contacts = proxies.filter_map(|proxy| self.view.reporters.get(&id_of(proxy)));
         let is_late = contacts.any(|contact| contact.heard_ms + STEP_MS / 2 < end);
         let back_ms = if is_late { STEP_MS } else { 0 };
         let steps = self.view.steps.range(start.saturating_sub(back_ms)..end.saturating_sub(back_ms));
-        calls::failing::find(&steps.map(|(_, step)| &step.calls).collect::<Vec<_>>())
+        calls::failure_rate::find(&steps.map(|(_, step)| &step.calls).collect::<Vec<_>>())
     }
 
     pub fn slow_requests(&self, request: &SlowRequestsRequest) -> SlowRequestsResponse {
@@ -75,7 +75,7 @@ impl Answers<'_> {
 
     /// The busiest sources of load.
     pub fn load(&self, request: &LoadRequest) -> LoadResponse {
-        let period = self.period(request.period, suspects::WINDOW_MS);
+        let period = self.period(request.period, slow_causes::WINDOW_MS);
         let (coverage, sources) = (Some(self.coverage(&period)), Some(self.load_in(&period)));
         LoadResponse { coverage, sources, ..LoadResponse::default() }
     }
@@ -112,9 +112,9 @@ impl Answers<'_> {
     }
 
     fn suspects(&self) -> Vec<Suspect> {
-        let period = self.period(None, suspects::WINDOW_MS);
+        let period = self.period(None, slow_causes::WINDOW_MS);
         let slow: Vec<SlowRequest> = self.slow_in(&period).into_iter().cloned().collect();
-        suspects::find(&self.view.stores, self.now_ms, &slow, &self.load_in(&period), suspects::WINDOW_MS / 1_000)
+        slow_causes::find(&self.view.stores, self.now_ms, &slow, &self.load_in(&period), slow_causes::WINDOW_MS / 1_000)
     }
 
     fn slow_in(&self, period: &Range<u64>) -> Vec<&SlowRequest> {

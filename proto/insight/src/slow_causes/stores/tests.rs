@@ -19,19 +19,19 @@ fn vitals(store_id: u64, figures: StoreFigures) -> StoreVitals {
 }
 
 /// Adds three steps of a store with round trips of `trip_ms`, and the verdict that it now takes `ms`.
-fn add_slow(stores: &mut Processes, store_id: u64, trip_ms: u32, kind: Kind, ms: u32, stands_out: bool) {
+fn add_slow(stores: &mut VitalsTable, store_id: u64, trip_ms: u32, kind: Kind, ms: u32, stands_out: bool) {
     let figures = StoreFigures { round_trip_micros: 1_000 * trip_ms, ..StoreFigures::default() };
     (0..3).for_each(|step| stores.add(step * STEP_MS, vitals(store_id, figures)));
     stores.slow.push(SlowStore { store_id, kind, evidence: format!("{ms} ms"), ms, stands_out });
 }
 
-pub(in crate::suspects) fn with_slow_disk(store_id: u64) -> Processes {
-    let mut stores = Processes::default();
+pub(in crate::slow_causes) fn with_slow_disk(store_id: u64) -> VitalsTable {
+    let mut stores = VitalsTable::default();
     add_slow(&mut stores, store_id, 1, Kind::SlowDisk, 700, true);
     stores
 }
 
-fn named(stores: &Processes, now_ms: u64) -> Vec<(Kind, u64)> {
+fn named(stores: &VitalsTable, now_ms: u64) -> Vec<(Kind, u64)> {
     find(stores, now_ms).iter().map(|suspect| (suspect.kind(), suspect.store_id)).collect()
 }
 
@@ -44,7 +44,7 @@ fn every_verdict_is_shown_except_for_distance() {
         ("a network that has become slow for all", 1, Kind::SlowNetwork, false, true),
         ("distant sites", 290, Kind::SlowNetwork, false, false),
     ] {
-        let mut stores = Processes::default();
+        let mut stores = VitalsTable::default();
         add_slow(&mut stores, 2, earlier_ms, kind, 300, stands_out);
         assert_eq!(named(&stores, NOW_MS), Vec::from_iter(is_named.then_some((kind, 2))), "{case}");
     }
@@ -52,7 +52,7 @@ fn every_verdict_is_shown_except_for_distance() {
 
 #[test]
 fn of_many_slow_stores_the_worst_are_named_while_they_report() {
-    let mut stores = Processes::default();
+    let mut stores = VitalsTable::default();
     (1..=1_000_u32).for_each(|id| add_slow(&mut stores, id.into(), 1, Kind::SlowDisk, 100 + id, false));
     assert_eq!(named(&stores, NOW_MS), [1_000, 999, 998].map(|store| (Kind::SlowDisk, store)));
     assert!(named(&stores, 3 * NOW_MS).is_empty());
@@ -76,7 +76,8 @@ fn any_process_is_named_for_a_lack_of_cpu_or_memory_that_lasts() {
         ("throttled in bursts", [[60, 5, 30, 0]; 2], Some(Kind::ShortOfCpu)),
         ("full", [[0, 0, 0, 950]; 2], Some(Kind::ShortOfMemory)),
     ] {
-        let (mut stores, proxy) = (Processes::default(), Reporter { store_id: 0, member_id: 7, name: "x1".to_owned() });
+        let (mut stores, proxy) =
+            (VitalsTable::default(), Reporter { store_id: 0, member_id: 7, name: "x1".to_owned() });
         for (unix_ms, step) in [STEP_MS, 2 * STEP_MS].into_iter().zip(steps) {
             stores.add(unix_ms, vitals(1, figures(step)));
             let vitals = Some(vitals(0, figures(step)));

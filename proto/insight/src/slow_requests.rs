@@ -11,7 +11,7 @@ const ALIKE_MAX: usize = 4;
 
 /// What a request spends time on. The fields of [`Phases`] have the details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Phase {
+pub enum RequestPhase {
     /// The sequencer.
     Number,
     /// Locks, and earlier writes.
@@ -34,7 +34,7 @@ pub enum Phase {
     Proxy,
 }
 
-impl Phase {
+impl RequestPhase {
     pub const ALL: [Self; 10] = [
         Self::Number,
         Self::Lock,
@@ -82,17 +82,17 @@ impl Phase {
 }
 
 /// Each phase with its microseconds.
-pub fn phases(phases: &Phases) -> [(Phase, u64); 10] {
+pub fn phases(phases: &Phases) -> [(RequestPhase, u64); 10] {
     let mut phases = *phases;
-    Phase::ALL.map(|phase| (phase, *phase.field(&mut phases)))
+    RequestPhase::ALL.map(|phase| (phase, *phase.field(&mut phases)))
 }
 
-pub fn longest(of: &Phases) -> Phase {
-    phases(of).into_iter().max_by_key(|(_, micros)| *micros).map_or(Phase::Proxy, |(phase, _)| phase)
+pub fn longest(of: &Phases) -> RequestPhase {
+    phases(of).into_iter().max_by_key(|(_, micros)| *micros).map_or(RequestPhase::Proxy, |(phase, _)| phase)
 }
 
 /// Makes `measured` add up to `total_us`. Phases that overlapped shrink in proportion, and time that none covers goes to `rest`.
-pub fn fit(measured: &Phases, total_us: u64, rest: Phase) -> Phases {
+pub fn fit(measured: &Phases, total_us: u64, rest: RequestPhase) -> Phases {
     let measured = phases(measured);
     let sum: u128 = measured.iter().map(|(_, micros)| u128::from(*micros)).sum();
     let (mut fitted, mut left, total) = (Phases::default(), total_us, u128::from(total_us));
@@ -106,9 +106,9 @@ pub fn fit(measured: &Phases, total_us: u64, rest: Phase) -> Phases {
 }
 
 #[derive(Debug, Default)]
-pub struct Slowest(Vec<SlowRequest>);
+pub struct SlowestRequests(Vec<SlowRequest>);
 
-impl Slowest {
+impl SlowestRequests {
     /// Adds a request if it is among the slowest. Only then is `details` called, for its other fields.
     pub fn offer(&mut self, client: &str, method: &str, took_us: u64, details: impl FnOnce() -> SlowRequest) {
         let is_alike = |kept: &SlowRequest| kept.client == client && kept.method == method;
@@ -137,16 +137,16 @@ mod tests {
     #[test]
     fn phases_are_fitted_to_the_duration() {
         let measured = Phases { number_us: 10, lock_us: 30, ..Phases::default() };
-        assert_eq!(fit(&measured, 100, Phase::Store), Phases { store_us: 60, ..measured });
-        assert_eq!(fit(&measured, 20, Phase::Store), Phases { number_us: 5, lock_us: 15, ..measured });
-        assert_eq!(longest(&measured), Phase::Lock);
+        assert_eq!(fit(&measured, 100, RequestPhase::Store), Phases { store_us: 60, ..measured });
+        assert_eq!(fit(&measured, 20, RequestPhase::Store), Phases { number_us: 5, lock_us: 15, ..measured });
+        assert_eq!(longest(&measured), RequestPhase::Lock);
         let absurd = Phases { number_us: u64::MAX, lock_us: u64::MAX, ..measured };
-        assert_eq!(fit(&absurd, 3, Phase::Store), Phases { number_us: 1, lock_us: 1, store_us: 1, ..measured });
+        assert_eq!(fit(&absurd, 3, RequestPhase::Store), Phases { number_us: 1, lock_us: 1, store_us: 1, ..measured });
     }
 
     #[test]
     fn one_client_does_not_crowd_out_the_others() {
-        let mut slowest = Slowest::default();
+        let mut slowest = SlowestRequests::default();
         for took in 0..100 {
             slowest.offer("lister", "Range", 1_000 + took, SlowRequest::default);
             slowest.offer(&format!("writer {took}"), "Put", took, SlowRequest::default);

@@ -28,7 +28,7 @@ fn the_busiest_client_is_named_only_for_lists_or_for_harm() {
         let clients =
             vec![LoadSource { name: "a".into(), client: "a".into(), cost, requests, keys, ..LoadSource::default() }];
         let found =
-            find(&Processes::default(), NOW_MS, &slow, &LoadSources { total, clients, ..LoadSources::default() }, 30);
+            find(&VitalsTable::default(), NOW_MS, &slow, &LoadSources { total, clients, ..LoadSources::default() }, 30);
         let found: Vec<_> = found.iter().map(|suspect| (suspect.kind(), suspect.client.as_str())).collect();
         assert_eq!(found, Vec::from_iter(is_named.then_some((Kind::HeavyClient, "a"))), "{case}");
     }
@@ -38,7 +38,7 @@ fn the_busiest_client_is_named_only_for_lists_or_for_harm() {
 fn lists_from_many_hosts_are_found_by_their_prefix() {
     let prefixes =
         vec![LoadSource { name: "/pods/".into(), cost: 9, requests: 300, keys: 900_000, ..LoadSource::default() }];
-    let found = find(&Processes::default(), NOW_MS, &[], &LoadSources { prefixes, ..LoadSources::default() }, 30);
+    let found = find(&VitalsTable::default(), NOW_MS, &[], &LoadSources { prefixes, ..LoadSources::default() }, 30);
     assert_eq!((found[0].kind(), &found[0].key[..]), (Kind::HeavyClient, &b"/pods/"[..]));
 }
 

@@ -5,7 +5,7 @@
 
 use braid_proto::pb::Failure;
 
-use super::{ALL, CallSums, NAMES, Sum};
+use super::{ALL, CallKindSum, CallSums, NAMES};
 
 /// From this share on, calls count as failing.
 const PERCENT_MIN: u64 = 5;
@@ -14,7 +14,7 @@ const FAILURES_MIN: u64 = 3;
 const MISTAKES_MIN: u64 = 10;
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Failing {
+pub struct HighFailureRate {
     /// The kind of calls that the figures are about; `None` for all.
     pub kind: Option<&'static str>,
     /// How many were made.
@@ -29,31 +29,31 @@ pub struct Failing {
 }
 
 /// What is worst in `steps`, of which the newest is the last.
-pub(crate) fn find(steps: &[&CallSums]) -> Option<Failing> {
+pub(crate) fn find(steps: &[&CallSums]) -> Option<HighFailureRate> {
     let kinds = ALL.map(|kind| (Some(NAMES[kind]), kind..kind + 1));
     let judged = std::iter::once((None, ALL)).chain(kinds).flat_map(|(name, kinds)| {
-        let sums: Vec<Sum> = steps.iter().map(|step| step.sum(kinds.clone())).collect();
+        let sums: Vec<CallKindSum> = steps.iter().map(|step| step.sum(kinds.clone())).collect();
         [true, false].map(|is_mistake| judge(name, &sums, is_mistake))
     });
     // Of equal ones this is the last, so a kind is named if no other one fails.
     judged.flatten().max_by_key(|failing| (failing.has_lasted, failing.failed))
 }
 
-fn judge(kind: Option<&'static str>, steps: &[Sum], is_mistake: bool) -> Option<Failing> {
-    let fails = |sum: &Sum| {
+fn judge(kind: Option<&'static str>, steps: &[CallKindSum], is_mistake: bool) -> Option<HighFailureRate> {
+    let fails = |sum: &CallKindSum| {
         let failed = sum.failures.calls(is_mistake);
         failed > 0 && failed.saturating_mul(100) >= sum.requests.saturating_mul(PERCENT_MIN)
     };
-    let mut total = Sum::default();
+    let mut total = CallKindSum::default();
     steps.iter().for_each(|step| total.merge(step));
     let failed = total.failures.calls(is_mistake);
     let least = if is_mistake { MISTAKES_MIN } else { FAILURES_MIN };
     if failed < least || !fails(&total) || !steps.last().is_some_and(fails) {
         return None;
     }
-    let mostly_fails = |step: &&Sum| step.failures.calls(is_mistake) > step.requests / 2;
+    let mostly_fails = |step: &&CallKindSum| step.failures.calls(is_mistake) > step.requests / 2;
     let is_long = steps.iter().filter(|step| fails(step)).count() > 2 || steps.iter().filter(mostly_fails).count() > 1;
-    Some(Failing {
+    Some(HighFailureRate {
         kind,
         // A call's failure may be in one step, and its count in the next.
         requests: total.requests.max(failed),
