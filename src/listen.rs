@@ -18,7 +18,7 @@ use braid_proxy::port::guard;
 use braid_proxy::port::serve::arrivals::Arrivals;
 use braid_proxy::port::serve::descriptor_limit::DescriptorLimit;
 use braid_proxy::port::serve::{ACCEPT_PAUSE, CANCELLED_MAX, STRAY_FRAMES_MAX};
-use braid_tls::{Acceptor, Listener, Socket};
+use braid_tls::{Acceptor, Socket, SocketListener};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -95,7 +95,7 @@ impl Waiting {
 struct Port {
     url: Url,
     /// One for each address of its host that no other port is using.
-    listeners: Vec<Listener>,
+    listeners: Vec<SocketListener>,
     /// Does the TLS handshakes if a URL is `https://` or `unixs://`.
     tls: Option<Acceptor>,
 }
@@ -209,8 +209,8 @@ impl Port {
 
     fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.listeners.iter().filter_map(|listener| match listener {
-            Listener::Tcp(listener) => listener.local_addr().ok(),
-            Listener::Unix(_) => None,
+            SocketListener::Tcp(listener) => listener.local_addr().ok(),
+            SocketListener::Unix(_) => None,
         })
     }
 }
@@ -224,7 +224,7 @@ async fn guarded(port: paths::Port, request: Request, next: Next) -> Response {
 
 async fn serve(
     url: Url,
-    listener: Listener,
+    listener: SocketListener,
     tls: Option<Acceptor>,
     routes: Routes,
     stop: StopSignal,
@@ -264,7 +264,7 @@ async fn serve(
 
 /// Incoming connections. Failing to accept one does not end the server, and is followed by a pause.
 struct Incoming {
-    listener: Listener,
+    listener: SocketListener,
     limit: &'static DescriptorLimit,
     /// Set after a failure.
     pause: Option<Pin<Box<Sleep>>>,
@@ -282,7 +282,7 @@ impl Stream for Incoming {
             match ready!(self.listener.poll_accept(context)) {
                 Ok(connection) if self.limit.has_one_for(&connection) => {
                     // This fails only if the other side has disconnected, which the next read reports.
-                    _ = connection.hurry();
+                    _ = connection.enable_nodelay();
                     return Poll::Ready(Some(Ok(connection)));
                 }
                 Ok(_) => {}
@@ -356,7 +356,7 @@ mod tests {
     async fn a_socket_named_like_a_port_is_served_beside_it() {
         let url = |scheme| Url { addr: "127.0.0.1:0".to_owned(), scheme };
         let ports = Ports::bind("--listen-client-urls", &[Scheme::Unix, Scheme::Http].map(url), None).await.unwrap();
-        let is_socket = |port: &Port| matches!(port.listeners[..], [Listener::Unix(_)]);
+        let is_socket = |port: &Port| matches!(port.listeners[..], [SocketListener::Unix(_)]);
         assert_eq!(ports.bound.iter().map(is_socket).collect::<Vec<_>>(), [true, false]);
     }
 

@@ -21,7 +21,8 @@ use std::time::Duration;
 use braid_proto::pb::{CertificateEnd, ClientBound, Guard};
 use braid_proto::{cert_expiry, limits_reached};
 use braid_tls::{
-    Acceptor, Allowed, Credentials, Dialler, File, Identity, LoadError, Loaded, Protocol, ProtocolError, Settings,
+    Acceptor, AllowedCertNames, Dialler, LoadError, LoadedCertFile, Protocol, ProtocolError, TlsCredentials, TlsFile,
+    TlsIdentity, TlsSettings,
 };
 use braid_world::world;
 use tracing::{error, warn};
@@ -58,8 +59,8 @@ pub enum SecurityError {
 
 #[derive(Clone, Default)]
 pub struct Security {
-    clients: Option<Arc<Credentials>>,
-    peers: Option<Arc<Credentials>>,
+    clients: Option<Arc<TlsCredentials>>,
+    peers: Option<Arc<TlsCredentials>>,
     /// Whether the process has a cluster port.
     listens: bool,
     /// Whether processes without TLS are accepted too.
@@ -87,7 +88,7 @@ impl Security {
             ("--client-cert-allowed-hostname", &tls.client_cert_allowed_hostname),
         ]));
         match urls.iter().find(|url| url.has_tls()) {
-            Some(url) if settings.identity == Identity::Nobody => {
+            Some(url) if settings.identity == TlsIdentity::Nobody => {
                 return Err(SecurityError::NoCertificate {
                     url: url.clone(),
                     certificate: "--cert-file",
@@ -95,7 +96,7 @@ impl Security {
                     own: "--auto-tls",
                 });
             }
-            Some(_) => self.clients = Some(Arc::new(Credentials::load(settings)?)),
+            Some(_) => self.clients = Some(Arc::new(TlsCredentials::load(settings)?)),
             None if tls.cert_file.is_some() || tls.auto_tls => self.idle.push("--listen-client-urls"),
             None => {}
         }
@@ -125,7 +126,7 @@ impl Security {
             (Some(tls), Some(plain)) => {
                 return Err(SecurityError::Mixed { tls: (*tls).clone(), plain: (*plain).clone() });
             }
-            (Some(url), None) if listens && settings.identity == Identity::Nobody => {
+            (Some(url), None) if listens && settings.identity == TlsIdentity::Nobody => {
                 return Err(SecurityError::NoCertificate {
                     url: (*url).clone(),
                     certificate: "--peer-cert-file",
@@ -134,7 +135,7 @@ impl Security {
                 });
             }
             (Some(_), None) => {
-                self.peers = Some(Arc::new(Credentials::load(settings)?));
+                self.peers = Some(Arc::new(TlsCredentials::load(settings)?));
                 (self.listens, self.plain_peers) = (listens, tls.peer_tls_optional);
             }
             (None, _) if tls.peer_cert_file.is_some() || tls.peer_auto_tls => self.idle.push("--listen-peer-urls"),
@@ -209,19 +210,19 @@ impl Security {
         });
     }
 
-    fn all(&self) -> impl Iterator<Item = &Arc<Credentials>> {
+    fn all(&self) -> impl Iterator<Item = &Arc<TlsCredentials>> {
         self.clients.iter().chain(&self.peers)
     }
 
     /// Reports when the certificates expire, in the metrics and in the process's health, which announced host they do not name, and which
     /// guards the process lacks or has inherited.
     fn tell(&self) {
-        let loaded: Vec<Loaded> = self.all().flat_map(|credentials| credentials.loaded()).collect();
-        for Loaded { file, ends } in &loaded {
+        let loaded: Vec<LoadedCertFile> = self.all().flat_map(|credentials| credentials.loaded()).collect();
+        for LoadedCertFile { file, ends } in &loaded {
             metrics::gauge!("braid_certificate_expiry_timestamp_seconds", "file" => file.to_string()).set(*ends as f64);
         }
         let first = loaded.into_iter().min_by_key(|loaded| loaded.ends);
-        let first = first.map(|Loaded { file, ends }| (file.to_string(), ends));
+        let first = first.map(|LoadedCertFile { file, ends }| (file.to_string(), ends));
         // A process without certificates reports its ineffective lists too.
         let first = first.or_else(|| (!self.ineffective.is_empty()).then(|| (String::new(), i64::MAX)));
         let clients = self.client_urls.iter().map(|url| (&self.clients, url));
@@ -245,20 +246,20 @@ impl Security {
 }
 
 /// An acceptor that reports to the health checks when there are too many handshakes at once.
-fn acceptor(credentials: Arc<Credentials>) -> Acceptor {
+fn acceptor(credentials: Arc<TlsCredentials>) -> Acceptor {
     Acceptor::new(credentials).when_full(|| _ = limits_reached::reached(ClientBound::Handshakes))
 }
 
-fn file(flag: &'static str, path: &Option<PathBuf>) -> Option<File> {
-    path.clone().map(|path| File { flag, path })
+fn file(flag: &'static str, path: &Option<PathBuf>) -> Option<TlsFile> {
+    path.clone().map(|path| TlsFile { flag, path })
 }
 
 /// Certificate and key, which must be given together.
 fn pair(
-    certificate: Option<File>,
-    key: Option<File>,
+    certificate: Option<TlsFile>,
+    key: Option<TlsFile>,
     flags: [&'static str; 2],
-) -> Result<Option<(File, File)>, SecurityError> {
+) -> Result<Option<(TlsFile, TlsFile)>, SecurityError> {
     match (certificate, key) {
         (Some(certificate), Some(key)) => Ok(Some((certificate, key))),
         (None, None) => Ok(None),
@@ -269,20 +270,20 @@ fn pair(
 
 /// The given files, or a self-signed certificate for the hosts of `urls` if `own`.
 fn identity<'a>(
-    files: Option<(File, File)>,
+    files: Option<(TlsFile, TlsFile)>,
     own: bool,
     protocol: &ProtocolArgs,
     urls: impl IntoIterator<Item = &'a Url>,
-) -> Identity {
+) -> TlsIdentity {
     match files {
-        Some((certificate, key)) => Identity::Files { certificate, key },
+        Some((certificate, key)) => TlsIdentity::Files { certificate, key },
         None if own => {
             let mut hosts: Vec<String> = urls.into_iter().map(|url| url.host().to_owned()).collect();
             hosts.sort();
             hosts.dedup();
-            Identity::Own { hosts, days: YEAR_DAYS * i64::from(protocol.self_signed_cert_validity) }
+            TlsIdentity::Own { hosts, days: YEAR_DAYS * i64::from(protocol.self_signed_cert_validity) }
         }
-        None => Identity::Nobody,
+        None => TlsIdentity::Nobody,
     }
 }
 
@@ -295,29 +296,29 @@ fn versions(protocol: &ProtocolArgs) -> Result<Protocol, ProtocolError> {
     Protocol::new(protocol.tls_min_version, protocol.tls_max_version, &protocol.cipher_suites)
 }
 
-fn clients(tls: &ClientTlsArgs, protocol: &ProtocolArgs, urls: &[Url]) -> Result<Settings, SecurityError> {
+fn clients(tls: &ClientTlsArgs, protocol: &ProtocolArgs, urls: &[Url]) -> Result<TlsSettings, SecurityError> {
     if !tls.client_cert_allowed_cn.is_empty() && !tls.client_cert_allowed_hostname.is_empty() {
         return Err(SecurityError::Both { one: "--client-cert-allowed-cn", other: "--client-cert-allowed-hostname" });
     }
     let (certificate, key) = (file("--cert-file", &tls.cert_file), file("--key-file", &tls.key_file));
     let files = pair(certificate, key, ["--cert-file", "--key-file"])?;
-    Ok(Settings {
+    Ok(TlsSettings {
         identity: identity(files, tls.auto_tls, protocol, urls),
         authorities: file("--trusted-ca-file", &tls.trusted_ca_file),
         revoked: file("--client-crl-file", &tls.client_crl_file),
         require_client_cert: tls.client_cert_auth || tls.trusted_ca_file.is_some(),
         // The client port's certificates are not used for outgoing connections.
         trusts_anybody: true,
-        allowed: Allowed {
+        allowed: AllowedCertNames {
             common_names: tls.client_cert_allowed_cn.clone(),
             hosts: tls.client_cert_allowed_hostname.clone(),
         },
         protocol: versions(protocol)?,
-        ..Settings::default()
+        ..TlsSettings::default()
     })
 }
 
-fn peers(tls: &PeerTlsArgs, protocol: &ProtocolArgs, urls: &[&Url]) -> Result<Settings, SecurityError> {
+fn peers(tls: &PeerTlsArgs, protocol: &ProtocolArgs, urls: &[&Url]) -> Result<TlsSettings, SecurityError> {
     if !tls.peer_cert_allowed_cn.is_empty() && !tls.peer_cert_allowed_hostname.is_empty() {
         return Err(SecurityError::Both { one: "--peer-cert-allowed-cn", other: "--peer-cert-allowed-hostname" });
     }
@@ -329,15 +330,15 @@ fn peers(tls: &PeerTlsArgs, protocol: &ProtocolArgs, urls: &[&Url]) -> Result<Se
         file("--peer-client-key-file", &tls.peer_client_key_file),
     );
     let identity = identity(files, tls.peer_auto_tls, protocol, urls.iter().copied());
-    Ok(Settings {
+    Ok(TlsSettings {
         // Without a common authority, a process cannot verify the self-signed certificates of others.
-        trusts_anybody: matches!(identity, Identity::Own { .. }),
+        trusts_anybody: matches!(identity, TlsIdentity::Own { .. }),
         identity,
         dials_as: pair(certificate, key, ["--peer-client-cert-file", "--peer-client-key-file"])?,
         authorities: file("--peer-trusted-ca-file", &tls.peer_trusted_ca_file),
         revoked: file("--peer-crl-file", &tls.peer_crl_file),
         require_client_cert: tls.peer_client_cert_auth || tls.peer_trusted_ca_file.is_some(),
-        allowed: Allowed {
+        allowed: AllowedCertNames {
             common_names: tls.peer_cert_allowed_cn.clone(),
             hosts: tls.peer_cert_allowed_hostname.clone(),
         },
@@ -351,7 +352,7 @@ mod tests {
     use crate::args::{Command, parse};
 
     /// The settings of a server's client port and of its connections to others, with these flags.
-    fn settings(flags: &[&str]) -> Result<[Settings; 2], SecurityError> {
+    fn settings(flags: &[&str]) -> Result<[TlsSettings; 2], SecurityError> {
         let line = ["braid", "server"].iter().chain(flags).map(Into::into);
         let Ok(Command::Server(args)) = parse(line).map(|cli| cli.command) else { panic!("{flags:?}") };
         let protocol = &args.process.protocol;

@@ -14,7 +14,7 @@ use braid_judges::{Answer, Request, rules_out};
 use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
-use braid_tls::{Credentials, Dialler};
+use braid_tls::{Dialler, TlsCredentials};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -54,7 +54,7 @@ impl Interceptor for Bearer {
 #[derive(Clone)]
 pub struct Address {
     url: String,
-    tls: Option<Arc<Credentials>>,
+    tls: Option<Arc<TlsCredentials>>,
     bearer: Bearer,
 }
 
@@ -74,7 +74,7 @@ impl Eq for Address {}
 
 impl Address {
     /// `https://host:port`, with these certificates.
-    pub fn secure(url: String, tls: Arc<Credentials>) -> Self {
+    pub fn secure(url: String, tls: Arc<TlsCredentials>) -> Self {
         Self { url, tls: Some(tls), bearer: Bearer::default() }
     }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use braid_proto::user_input::entry;
-use braid_tls::Version;
+use braid_tls::TlsVersion;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
@@ -14,11 +14,11 @@ use super::etcd::Remark;
 pub struct ProtocolArgs {
     /// Minimum TLS version: TLS1.2 or TLS1.3
     #[arg(long, value_name = "VERSION")]
-    pub tls_min_version: Option<Version>,
+    pub tls_min_version: Option<TlsVersion>,
 
     /// Maximum TLS version
     #[arg(long, value_name = "VERSION")]
-    pub tls_max_version: Option<Version>,
+    pub tls_max_version: Option<TlsVersion>,
 
     /// TLS 1.2 cipher suites, by IANA name; defaults to all supported suites
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = entry)]

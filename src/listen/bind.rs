@@ -16,7 +16,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use braid_tls::{Listener, SocketFile};
+use braid_tls::{SocketFile, SocketListener};
 use rustix::io::Errno;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, UnixListener, UnixStream};
@@ -37,9 +37,9 @@ pub fn share_ports() {
 }
 
 /// Listens on `url`, which `flag` names, except for addresses in `held`, which are already bound.
-pub async fn bind(flag: &'static str, url: &Url, held: &[SocketAddr]) -> Result<Vec<Listener>, ListenError> {
+pub async fn bind(flag: &'static str, url: &Url, held: &[SocketAddr]) -> Result<Vec<SocketListener>, ListenError> {
     let bound = match url.socket() {
-        Some(path) => file(path).await.map(|file| vec![Listener::Unix(file)]),
+        Some(path) => file(path).await.map(|file| vec![SocketListener::Unix(file)]),
         None => port(&url.addr, held).await,
     };
     bound.map_err(|source| {
@@ -54,7 +54,7 @@ pub async fn bind(flag: &'static str, url: &Url, held: &[SocketAddr]) -> Result<
     })
 }
 
-async fn port(addr: &str, held: &[SocketAddr]) -> io::Result<Vec<Listener>> {
+async fn port(addr: &str, held: &[SocketAddr]) -> io::Result<Vec<SocketListener>> {
     let mut addresses = braid_world::world::look_up(addr).await?;
     addresses.sort();
     addresses.dedup();
@@ -62,7 +62,7 @@ async fn port(addr: &str, held: &[SocketAddr]) -> io::Result<Vec<Listener>> {
 }
 
 /// Listens on those of `addresses` that this machine has. A name may also lead to other machines, and IPv6 may be disabled.
-fn all_here(addresses: &[SocketAddr], held: &[SocketAddr]) -> io::Result<Vec<Listener>> {
+fn all_here(addresses: &[SocketAddr], held: &[SocketAddr]) -> io::Result<Vec<SocketListener>> {
     let (mut listeners, mut is_here) = (Vec::new(), false);
     let mut missing = io::Error::new(ErrorKind::AddrNotAvailable, "the host name does not resolve to an address");
     for address in addresses {
@@ -73,7 +73,7 @@ fn all_here(addresses: &[SocketAddr], held: &[SocketAddr]) -> io::Result<Vec<Lis
         match socket_for(*address).and_then(|socket| listen(socket, *address)) {
             Ok(listener) => {
                 let twin = if address.ip() == Ipv4Addr::UNSPECIFIED { all_of_ipv6(address.port()) } else { None };
-                listeners.extend([listener].into_iter().chain(twin).map(Listener::Tcp));
+                listeners.extend([listener].into_iter().chain(twin).map(SocketListener::Tcp));
             }
             Err(error) if is_elsewhere(&error) => missing = error,
             Err(error) => return Err(error),
@@ -136,7 +136,7 @@ async fn file(path: &Path) -> io::Result<SocketFile> {
 mod tests {
     use super::*;
 
-    async fn bound(path: &Path) -> Result<Listener, String> {
+    async fn bound(path: &Path) -> Result<SocketListener, String> {
         let url = Url::or_socket(&format!("unix://{}", path.display())).unwrap();
         let bound = bind("--listen-client-urls", &url, &[]).await;
         bound.map(|mut listeners| listeners.remove(0)).map_err(|error| error.to_string())
@@ -147,7 +147,7 @@ mod tests {
         let free = TcpListener::bind("127.0.0.2:0").await.unwrap().local_addr().unwrap().port();
         let [one, other, elsewhere] =
             ["127.0.0.1", "127.0.0.2", "192.0.2.1"].map(|ip| SocketAddr::new(ip.parse().unwrap(), free));
-        let count = |listeners: io::Result<Vec<Listener>>| listeners.map(|listeners| listeners.len());
+        let count = |listeners: io::Result<Vec<SocketListener>>| listeners.map(|listeners| listeners.len());
         let listeners = all_here(&[one, elsewhere, other], &[]).expect("two are here");
         for address in [one, other] {
             tokio::net::TcpStream::connect(address).await.expect("it is listened on");

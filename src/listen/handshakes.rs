@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use braid_common::audit::RemoteCaller;
-use braid_tls::{Acceptor, Caller, CommonName, Secured, Socket};
+use braid_tls::{Acceptor, CommonName, MaybeTlsAccepted, ServerTlsStream, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::JoinSet;
 use tokio_stream::{Stream, StreamExt as _};
@@ -17,7 +17,7 @@ use super::Incoming;
 pub struct Handshakes {
     incoming: Incoming,
     tls: Acceptor,
-    under_way: JoinSet<Option<Caller>>,
+    under_way: JoinSet<Option<MaybeTlsAccepted>>,
 }
 
 impl Handshakes {
@@ -34,10 +34,10 @@ impl Stream for Handshakes {
             match self.under_way.poll_join_next(context) {
                 Poll::Ready(Some(Ok(Some(caller)))) => {
                     return Poll::Ready(Some(Ok(match caller {
-                        Caller::Secured(accepted) => {
+                        MaybeTlsAccepted::Secured(accepted) => {
                             ClusterStream::Tls(Box::new(accepted.stream), accepted.common_name)
                         }
-                        Caller::Plain(stream) => ClusterStream::Plain(stream),
+                        MaybeTlsAccepted::Plain(stream) => ClusterStream::Plain(stream),
                     })));
                 }
                 Poll::Ready(Some(_)) => continue,
@@ -62,7 +62,7 @@ pub(super) fn without_tls(incoming: Incoming) -> impl Stream<Item = io::Result<C
 
 /// A connection after its handshake, or one that needs none.
 pub enum ClusterStream {
-    Tls(Box<Secured>, Option<CommonName>),
+    Tls(Box<ServerTlsStream>, Option<CommonName>),
     Plain(Socket),
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use braid_proto::pb::{Guard, GuardKind, Guards};
 use braid_proto::url::Url;
-use braid_tls::{Allowed, Credentials, Lists, LoadError, Settings};
+use braid_tls::{AllowedCertNames, CertAccessLists, LoadError, TlsCredentials, TlsSettings};
 
 use super::Security;
 
@@ -22,11 +22,11 @@ pub fn needs_tls(urls: &[Url]) -> bool {
 }
 
 /// The guards that `settings` set in vain, because their port asks for no certificates.
-pub fn ineffective(settings: &Settings, has_tls: bool, [names, revoked]: Kinds) -> Vec<Guard> {
+pub fn ineffective(settings: &TlsSettings, has_tls: bool, [names, revoked]: Kinds) -> Vec<Guard> {
     if has_tls && settings.require_client_cert {
         return Vec::new();
     }
-    let Allowed { common_names, hosts } = settings.allowed.clone();
+    let AllowedCertNames { common_names, hosts } = settings.allowed.clone();
     let names = Guard { kind: names.into(), common_names, hosts, ..Guard::default() };
     let revoked = settings.revoked.as_ref().map(|_| Guard { kind: revoked.into(), ..Guard::default() });
     Some(names).filter(|names| names.has_names() && !names.allows_all()).into_iter().chain(revoked).collect()
@@ -39,7 +39,7 @@ impl Security {
         for (credentials, [names, revoked]) in self.checking() {
             let (settings, in_force) = (credentials.settings(), credentials.in_force());
             if !in_force.lists.allowed.is_empty() {
-                let Allowed { mut common_names, hosts } = in_force.lists.allowed.clone();
+                let AllowedCertNames { mut common_names, hosts } = in_force.lists.allowed.clone();
                 let is_inherited = settings.allowed.is_empty();
                 // A member need not list itself, but those who inherit its list must accept it.
                 if names == GuardKind::PeerNames && !is_inherited && hosts.is_empty() && common_names != ["*"] {
@@ -69,7 +69,7 @@ impl Security {
         let lacking = peers.chain(clients).filter(|kind| lists.iter().all(|guard| guard.kind() != *kind));
         let ports = [("client", &self.clients), ("peer", &self.peers)].into_iter();
         let refusals = ports.filter_map(|(port, credentials)| {
-            Some(format!("{port} port, from {}", credentials.as_ref()?.recent_refusal()?))
+            Some(format!("{port} port, from {}", credentials.as_ref()?.recent_rejection()?))
         });
         Guards {
             lacking: lacking.map(Into::into).collect(),
@@ -90,20 +90,24 @@ impl Security {
         unset.flatten().collect()
     }
 
-    /// Applies `guards` where the flags have none. See [`Lists::is_unconfirmed`].
+    /// Applies `guards` where the flags have none. See [`CertAccessLists::is_unconfirmed`].
     pub(super) fn inherit(&self, guards: &[Guard], is_unconfirmed: bool) -> Result<(), LoadError> {
         let of = |kind| guards.iter().find(|guard| guard.kind() == kind).cloned().unwrap_or_default();
         for (credentials, [names, revoked]) in self.checking() {
             let Guard { common_names, hosts, .. } = of(names);
             let revoked = of(revoked).revoked.into_iter().map(Vec::from).collect();
-            credentials.inherit(Lists { allowed: Allowed { common_names, hosts }, revoked, is_unconfirmed })?;
+            credentials.inherit(CertAccessLists {
+                allowed: AllowedCertNames { common_names, hosts },
+                revoked,
+                is_unconfirmed,
+            })?;
         }
         self.tell();
         Ok(())
     }
 
     /// The credentials that guards have an effect on. A port that asks for no certificates lets everybody in.
-    fn checking(&self) -> impl Iterator<Item = (&Credentials, Kinds)> {
+    fn checking(&self) -> impl Iterator<Item = (&TlsCredentials, Kinds)> {
         let peers = self.peers.as_deref().filter(|peers| peers.settings().require_client_cert || !self.listens);
         let clients = self.clients.as_deref().filter(|clients| clients.settings().require_client_cert);
         peers.map(|peers| (peers, PEERS)).into_iter().chain(clients.map(|clients| (clients, CLIENTS)))

@@ -362,7 +362,7 @@ mod tests {
 
     #[test]
     fn a_revocation_is_inherited_until_all_members_answer_without_it() {
-        let ca = braid_tls::Authority::new("ca").unwrap();
+        let ca = braid_tls::CertificateAuthority::new("ca").unwrap();
         let [a, b] = ["a", "b"].map(|name| ca.certificate(name, &[], 1).unwrap().certificate);
         let list = |digest, revoked: &[&str]| {
             let der = braid_tls::pem::revocation_lists(ca.revoke(revoked).unwrap().as_bytes()).unwrap()[0].to_vec();

@@ -14,7 +14,7 @@ use braid_loadtest::process::{Process, free_port};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use braid_proxy::paths::{self, Port};
-use braid_tls::{Credentials, Dialler, File, Settings};
+use braid_tls::{Dialler, TlsCredentials, TlsFile, TlsSettings};
 use bytes::Bytes;
 use futures::future::join_all;
 use tonic::body::Body;
@@ -173,10 +173,11 @@ impl Connection {
             return Self { url, shows: Vec::new(), channel };
         }
         let [ca, certificate, key] = [("--cacert", "ca"), ("--cert", "root"), ("--key", "root-key")]
-            .map(|(flag, name)| File { flag, path: files.path(name).into() });
+            .map(|(flag, name)| TlsFile { flag, path: files.path(name).into() });
         let shows = [&ca, &certificate, &key].map(|file| [file.flag.to_owned(), file.path.display().to_string()]);
-        let settings = Settings { dials_as: Some((certificate, key)), authorities: Some(ca), ..Settings::default() };
-        let dialler = Dialler::new(Some(Credentials::load(settings).expect("they go together").into()));
+        let settings =
+            TlsSettings { dials_as: Some((certificate, key)), authorities: Some(ca), ..TlsSettings::default() };
+        let dialler = Dialler::new(Some(TlsCredentials::load(settings).expect("they go together").into()));
         let channel = dialler.connect(endpoint).await.expect("it listens");
         Self { url, shows: shows.concat(), channel }
     }

@@ -7,7 +7,7 @@ use std::process::Command;
 use braid_loadtest::process::{Process, free_port};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
-use braid_tls::{Authority, Credentials, Dialler, File, Pair, Settings};
+use braid_tls::{CertAndKey, CertificateAuthority, Dialler, TlsCredentials, TlsFile, TlsSettings};
 use tempfile::TempDir;
 use tonic::transport::Endpoint;
 
@@ -21,13 +21,13 @@ const HOST: &str = "127.0.0.1";
 /// Certificates in a folder.
 pub struct Files {
     dir: TempDir,
-    authority: Authority,
+    authority: CertificateAuthority,
 }
 
 impl Files {
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("braid-tls-").tempdir().expect("a temporary folder");
-        let files = Self { dir, authority: Authority::new("the cluster's").expect("an authority") };
+        let files = Self { dir, authority: CertificateAuthority::new("the cluster's").expect("an authority") };
         fs::write(files.path("ca"), &files.authority.pair().certificate).expect("written");
         files
     }
@@ -37,13 +37,13 @@ impl Files {
         self.dir.path().join(format!("{name}.pem")).display().to_string()
     }
 
-    fn write(&self, name: &str, pair: &Pair) {
+    fn write(&self, name: &str, pair: &CertAndKey) {
         fs::write(self.path(&format!("{name}-key")), &pair.key).expect("written");
         fs::write(self.path(name), &pair.certificate).expect("written");
     }
 
     /// Signs a certificate, for this machine, that counts for so many days.
-    pub fn sign(&self, name: &str, days: i64) -> Pair {
+    pub fn sign(&self, name: &str, days: i64) -> CertAndKey {
         let pair = self.authority.certificate(name, &[HOST.to_owned()], days).expect("a certificate");
         self.write(name, &pair);
         pair
@@ -59,10 +59,10 @@ impl Files {
 
     /// Makes connections with certificate `name`.
     pub fn dialler(&self, name: &str) -> Dialler {
-        let file = |flag, name: &str| File { flag, path: self.path(name).into() };
+        let file = |flag, name: &str| TlsFile { flag, path: self.path(name).into() };
         let dials_as = Some((file("--cert", name), file("--key", &format!("{name}-key"))));
-        let settings = Settings { dials_as, authorities: Some(file("--cacert", "ca")), ..Settings::default() };
-        Dialler::new(Some(Credentials::load(settings).expect("they go together").into()))
+        let settings = TlsSettings { dials_as, authorities: Some(file("--cacert", "ca")), ..TlsSettings::default() };
+        Dialler::new(Some(TlsCredentials::load(settings).expect("they go together").into()))
     }
 
     /// Flags `--PREFIX-cert-file` and so on for certificate `name`.
@@ -152,7 +152,7 @@ async fn only_good_certificates_are_served_and_new_ones_are_taken_at_once() {
     files.sign("late", -1);
     files.sign("lost", 100);
     files.revoke(&["lost"]);
-    let strangers = Authority::new("somebody else's").unwrap();
+    let strangers = CertificateAuthority::new("somebody else's").unwrap();
     files.write("stranger", &strangers.certificate("stranger", &[], 100).unwrap());
     fs::write(files.path("strangers-ca"), &strangers.pair().certificate).unwrap();
 

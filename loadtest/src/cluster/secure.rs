@@ -11,7 +11,7 @@ use braid_proto::etcd::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest, AuthenticateRequest,
 };
-use braid_tls::{Authority, Credentials, File, Settings};
+use braid_tls::{CertificateAuthority, TlsCredentials, TlsFile, TlsSettings};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::Status;
@@ -27,8 +27,8 @@ const AT_ONCE: usize = 32;
 
 /// Creates certificates in `folder`. Returns the credentials for clients, and the flags for members, which use the certificates for clients
 /// and for each other.
-pub fn certificates(folder: &Path) -> anyhow::Result<(Arc<Credentials>, Vec<String>)> {
-    let authority = Authority::new("loadtest")?;
+pub fn certificates(folder: &Path) -> anyhow::Result<(Arc<TlsCredentials>, Vec<String>)> {
+    let authority = CertificateAuthority::new("loadtest")?;
     let member = authority.certificate("member", &["127.0.0.1".to_owned(), "localhost".to_owned()], DAYS)?;
     let write = |name: &str, text: &str| {
         let path = folder.join(name);
@@ -37,8 +37,8 @@ pub fn certificates(folder: &Path) -> anyhow::Result<(Arc<Credentials>, Vec<Stri
     };
     let trusted = write("ca.pem", &authority.pair().certificate)?;
     let [certificate, key] = [write("member.pem", &member.certificate)?, write("member-key.pem", &member.key)?];
-    let authorities = Some(File { flag: "the certificate", path: trusted.clone() });
-    let credentials = Credentials::load(Settings { authorities, ..Settings::default() })?;
+    let authorities = Some(TlsFile { flag: "the certificate", path: trusted.clone() });
+    let credentials = TlsCredentials::load(TlsSettings { authorities, ..TlsSettings::default() })?;
     let flags = [
         ("--cert-file", &certificate),
         ("--key-file", &key),

@@ -364,7 +364,7 @@ pub fn reason(status: &Status) -> String {
 mod tests {
     use std::path::Path;
 
-    use braid_tls::Authority;
+    use braid_tls::CertificateAuthority;
 
     use super::*;
 
@@ -377,7 +377,7 @@ mod tests {
     }
 
     /// Writes a certificate that is valid for `days` into `folder`, in place of the previous one. Returns the flags for it.
-    fn renewed(folder: &Path, authority: &Authority, days: i64) -> SecurityArgs {
+    fn renewed(folder: &Path, authority: &CertificateAuthority, days: i64) -> SecurityArgs {
         let pair = authority.certificate("me", &[], days).expect("a certificate");
         let files = [("ca", &authority.pair().certificate), ("cert", &pair.certificate), ("key", &pair.key)];
         let [cacert, cert, cert_key] = files.map(|(name, text)| {
@@ -411,7 +411,8 @@ mod tests {
 
     #[tokio::test]
     async fn renewed_certificates_are_used_once_an_endpoint_has_failed() {
-        let (dir, authority) = (tempfile::tempdir().expect("a folder"), Authority::new("it").expect("an authority"));
+        let (dir, authority) =
+            (tempfile::tempdir().expect("a folder"), CertificateAuthority::new("it").expect("an authority"));
         let client = open("https://127.0.0.1:1", &renewed(dir.path(), &authority, 10), None);
         let before = client.dial.first_expiry();
         renewed(dir.path(), &authority, 20);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use braid_proto::url::{EndpointArg, Url};
-use braid_tls::{Credentials, Dialler, File, Settings};
+use braid_tls::{Dialler, TlsCredentials, TlsFile, TlsSettings};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 use tonic::transport::{Channel, Endpoint};
@@ -68,7 +68,7 @@ impl SecurityArgs {
 pub struct EndpointDialler {
     plain: Dialler,
     /// `None` if no endpoint speaks TLS.
-    tls: Option<(Arc<Credentials>, Dialler)>,
+    tls: Option<(Arc<TlsCredentials>, Dialler)>,
 }
 
 impl EndpointDialler {
@@ -77,7 +77,7 @@ impl EndpointDialler {
         let urls: Vec<Url> = endpoints.iter().map(|target| target.url(security.wants_tls())).collect();
         let tls = match urls.iter().any(Url::has_tls) {
             true => {
-                let credentials = Arc::new(Credentials::load(settings(security)?)?);
+                let credentials = Arc::new(TlsCredentials::load(settings(security)?)?);
                 Some((Arc::clone(&credentials), Dialler::new(Some(credentials))))
             }
             false => None,
@@ -115,8 +115,8 @@ impl EndpointDialler {
     }
 }
 
-fn settings(args: &SecurityArgs) -> Result<Settings> {
-    let file = |flag, path: &Option<_>| path.clone().map(|path| File { flag, path });
+fn settings(args: &SecurityArgs) -> Result<TlsSettings> {
+    let file = |flag, path: &Option<_>| path.clone().map(|path| TlsFile { flag, path });
     let CertificateFlags { cacert, cert, key } = args.flags;
     let dials_as = match (file(cert, &args.cert), file(key, &args.cert_key)) {
         (Some(certificate), Some(key)) => Some((certificate, key)),
@@ -124,10 +124,10 @@ fn settings(args: &SecurityArgs) -> Result<Settings> {
         (Some(_), None) => bail!("{cert} needs {key}"),
         (None, Some(_)) => bail!("{key} needs {cert}"),
     };
-    Ok(Settings {
+    Ok(TlsSettings {
         dials_as,
         authorities: file(cacert, &args.cacert),
         trusts_anybody: args.insecure_skip_tls_verify,
-        ..Settings::default()
+        ..TlsSettings::default()
     })
 }

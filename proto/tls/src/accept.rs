@@ -16,7 +16,7 @@ use tokio_rustls::server::TlsStream;
 use crate::certificate::Certificate;
 use crate::handshake_limit::HandshakeLimit;
 use crate::read_ahead::ReadAhead;
-use crate::{CommonName, Credentials, Socket, error_text};
+use crate::{CommonName, Socket, TlsCredentials, error_text};
 
 /// Time limit for each step.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
@@ -33,39 +33,39 @@ const NO_TLS: &[u8] = b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\n
     This port speaks TLS: use https://\n";
 
 /// An incoming connection with TLS.
-pub type Secured = TlsStream<ReadAhead<Socket>>;
+pub type ServerTlsStream = TlsStream<ReadAhead<Socket>>;
 
 /// A connection after its handshake.
 pub struct Accepted {
     /// The connection, decrypted.
-    pub stream: Secured,
+    pub stream: ServerTlsStream,
     /// The name in the caller's certificate.
     pub common_name: Option<CommonName>,
 }
 
 /// A caller at a port that accepts connections with and without TLS, while a cluster changes to TLS.
-pub enum Caller {
+pub enum MaybeTlsAccepted {
     Secured(Box<Accepted>),
     Plain(Socket),
 }
 
 #[derive(Debug, Error)]
-enum NotAccepted {
+enum AcceptError {
     /// It has sent no handshake, or only half of one.
     #[error("the TLS handshake timed out after {} s", HANDSHAKE_TIME.as_secs())]
-    Slow,
+    TimedOut,
     /// There are too many other handshakes.
     #[error(
         "for {} s there were {HANDSHAKES_OF_ADDRESS_MAX} other TLS handshakes from its address, or {HANDSHAKES_MAX} in total",
         HANDSHAKE_TIME.as_secs()
     )]
-    Crowded,
+    TooManyHandshakes,
     /// It speaks plain HTTP, or anything else.
     #[error("the client sent plaintext to a TLS port: use https://")]
     Plain,
     /// One side does not accept the other's certificate, or they have no cipher in common.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// It has disconnected. Programs that only check whether the port is open do this.
     #[error("the client disconnected during the TLS handshake")]
     Gone,
@@ -74,7 +74,7 @@ enum NotAccepted {
 /// Does the handshakes of a port. Cheap to clone.
 #[derive(Clone)]
 pub struct Acceptor {
-    credentials: Arc<Credentials>,
+    credentials: Arc<TlsCredentials>,
     limit: Arc<HandshakeLimit>,
     takes_plain: bool,
     /// Called when a caller has found no place.
@@ -83,12 +83,12 @@ pub struct Acceptor {
 
 impl Acceptor {
     /// Shows the certificate that `credentials` has at the time of each handshake.
-    pub fn new(credentials: Arc<Credentials>) -> Self {
+    pub fn new(credentials: Arc<TlsCredentials>) -> Self {
         let limit = Arc::new(HandshakeLimit::new(HANDSHAKES_MAX, HANDSHAKES_OF_ADDRESS_MAX));
         Self { credentials, limit, takes_plain: false, when_full: || {} }
     }
 
-    /// Calls `tell` each time that a caller is refused because there are too many handshakes.
+    /// Calls `tell` each time that a caller is rejected because there are too many handshakes.
     pub fn when_full(self, tell: fn()) -> Self {
         Self { when_full: tell, ..self }
     }
@@ -99,14 +99,14 @@ impl Acceptor {
     }
 
     /// The same as [`Self::accept`], but also accepts callers without TLS if [`Self::with_plain`] has allowed it.
-    pub async fn accept_any(&self, stream: Socket) -> Option<Caller> {
+    pub async fn accept_any(&self, stream: Socket) -> Option<MaybeTlsAccepted> {
         if self.takes_plain {
             let heard = timeout(HANDSHAKE_TIME, stream.first_byte()).await;
             if matches!(heard, Ok(Some(first)) if first != HANDSHAKE_RECORD) {
-                return Some(Caller::Plain(stream));
+                return Some(MaybeTlsAccepted::Plain(stream));
             }
         }
-        self.accept(stream).await.map(|accepted| Caller::Secured(Box::new(accepted)))
+        self.accept(stream).await.map(|accepted| MaybeTlsAccepted::Secured(Box::new(accepted)))
     }
 
     /// Does the handshake. `None`: the connection is closed, and the log says why.
@@ -114,14 +114,14 @@ impl Acceptor {
         let from = stream.from();
         match self.shake_hands(stream).await {
             Ok(accepted) => Some(accepted),
-            Err(NotAccepted::Gone) => {
+            Err(AcceptError::Gone) => {
                 tracing::debug!(from, "connection closed during the TLS handshake");
                 None
             }
             Err(why) => {
                 match &why {
-                    NotAccepted::Crowded => (self.when_full)(),
-                    NotAccepted::Refused(why) => self.credentials.record_refusal(&from, why),
+                    AcceptError::TooManyHandshakes => (self.when_full)(),
+                    AcceptError::Rejected(why) => self.credentials.record_rejection(&from, why),
                     _ => {}
                 }
                 tracing::warn!(from, %why, "rejected a connection");
@@ -139,14 +139,14 @@ impl Acceptor {
         false
     }
 
-    async fn shake_hands(&self, stream: Socket) -> Result<Accepted, NotAccepted> {
-        let first = timeout(HANDSHAKE_TIME, stream.first_byte()).await.map_err(|_| NotAccepted::Slow)?;
+    async fn shake_hands(&self, stream: Socket) -> Result<Accepted, AcceptError> {
+        let first = timeout(HANDSHAKE_TIME, stream.first_byte()).await.map_err(|_| AcceptError::TimedOut)?;
         let place = timeout(HANDSHAKE_TIME, self.limit.take(stream.address()));
-        let _place = place.await.map_err(|_| NotAccepted::Crowded)?;
-        timeout(HANDSHAKE_TIME, self.handshake(stream, first)).await.unwrap_or(Err(NotAccepted::Slow))
+        let _place = place.await.map_err(|_| AcceptError::TooManyHandshakes)?;
+        timeout(HANDSHAKE_TIME, self.handshake(stream, first)).await.unwrap_or(Err(AcceptError::TimedOut))
     }
 
-    async fn handshake(&self, mut stream: Socket, first: Option<u8>) -> Result<Accepted, NotAccepted> {
+    async fn handshake(&self, mut stream: Socket, first: Option<u8>) -> Result<Accepted, AcceptError> {
         match first {
             Some(HANDSHAKE_RECORD) => {}
             Some(_) => {
@@ -156,16 +156,16 @@ impl Acceptor {
                 let mut heard = [0; 4_096];
                 let rest = async { while stream.read(&mut heard).await.is_ok_and(|bytes| bytes > 0) {} };
                 _ = timeout(LAST_WORDS, rest).await;
-                return Err(NotAccepted::Plain);
+                return Err(AcceptError::Plain);
             }
-            None => return Err(NotAccepted::Gone),
+            None => return Err(AcceptError::Gone),
         }
         self.credentials.refresh().await;
-        let config = self.credentials.server().ok_or_else(|| NotAccepted::Refused("no certificate".to_owned()))?;
+        let config = self.credentials.server().ok_or_else(|| AcceptError::Rejected("no certificate".to_owned()))?;
         let accepted = TlsAcceptor::from(config).accept(ReadAhead::new(stream)).await;
         let stream = accepted.map_err(|error| match error_text::of_caller(&error) {
-            Some(why) => NotAccepted::Refused(why),
-            None => NotAccepted::Gone,
+            Some(why) => AcceptError::Rejected(why),
+            None => AcceptError::Gone,
         })?;
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| Certificate::read(chain.first()?));
         let common_name = shown.and_then(|certificate| certificate.common_name).map(|name| CommonName(name.into()));

@@ -129,13 +129,13 @@ pub fn now() -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::issue::Authority;
+    use crate::issue::CertificateAuthority;
     use crate::pem;
 
     #[test]
     fn names_and_times_are_read() {
         let hosts = ["*.example.org".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()];
-        let pair = Authority::new("the authority").unwrap().certificate("someone", &hosts, 2).unwrap();
+        let pair = CertificateAuthority::new("the authority").unwrap().certificate("someone", &hosts, 2).unwrap();
         let der = pem::certificates(pair.certificate.as_bytes()).unwrap();
         let certificate = Certificate::read(&der[0]).expect("a certificate");
         assert_eq!(certificate.common_name.as_deref(), Some("someone"));

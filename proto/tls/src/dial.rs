@@ -21,13 +21,13 @@ use tonic::transport::{Channel, Endpoint, Error};
 use tower::{Service, ServiceExt as _};
 
 use crate::read_ahead::ReadAhead;
-use crate::{Credentials, Socket, error_text};
+use crate::{Socket, TlsCredentials, error_text};
 
 /// Makes connections.
 #[derive(Clone)]
 pub struct Dialler {
     /// None: without TLS.
-    credentials: Option<Arc<Credentials>>,
+    credentials: Option<Arc<TlsCredentials>>,
     takes_plain: bool,
     /// A Unix socket for all connections, whatever their address is.
     socket: Option<Arc<Path>>,
@@ -35,7 +35,7 @@ pub struct Dialler {
 
 impl Dialler {
     /// Uses TLS with `credentials`, or no TLS.
-    pub fn new(credentials: Option<Arc<Credentials>>) -> Self {
+    pub fn new(credentials: Option<Arc<TlsCredentials>>) -> Self {
         Self { credentials, takes_plain: false, socket: None }
     }
 
@@ -66,7 +66,7 @@ impl Dialler {
     fn connector(
         &self,
         endpoint: &Endpoint,
-    ) -> impl Service<Uri, Response = TokioIo<Dialled>, Error = io::Error, Future: Send> + Send + use<> {
+    ) -> impl Service<Uri, Response = TokioIo<OutgoingStream>, Error = io::Error, Future: Send> + Send + use<> {
         // Shorter than tonic's own limit, whose error does not say that it was the connection that failed.
         let limit = endpoint.get_connect_timeout().map(|limit| limit * 9 / 10);
         let dialler = self.clone();
@@ -80,7 +80,7 @@ impl Dialler {
         })
     }
 
-    async fn look_up_and_dial(self, uri: Uri, limit: Option<Duration>) -> io::Result<TokioIo<Dialled>> {
+    async fn look_up_and_dial(self, uri: Uri, limit: Option<Duration>) -> io::Result<TokioIo<OutgoingStream>> {
         let host = uri.host().unwrap_or_default();
         let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
         let addresses = match self.socket {
@@ -90,7 +90,7 @@ impl Dialler {
         self.open(&Way { host: host.to_owned(), addresses, limit, undelivered: None }).await.map(TokioIo::new)
     }
 
-    async fn open(&self, way: &Way) -> io::Result<Dialled> {
+    async fn open(&self, way: &Way) -> io::Result<OutgoingStream> {
         let connect = || async {
             Ok::<_, io::Error>(match &self.socket {
                 Some(path) => Socket::Unix(UnixStream::connect(path).await?),
@@ -98,11 +98,11 @@ impl Dialler {
             })
         };
         let stream = connect().await?;
-        let Some(credentials) = &self.credentials else { return Ok(Dialled::Plain { stream, has_read: false }) };
+        let Some(credentials) = &self.credentials else { return Ok(OutgoingStream::Plain { stream, has_read: false }) };
         match shake_hands(credentials, &way.host, stream).await {
-            Ok(stream) => Ok(Dialled::Tls(Box::new(stream))),
-            Err(error) if self.takes_plain && error_text::speaks_none(&error) => {
-                Ok(Dialled::Plain { stream: connect().await?, has_read: false })
+            Ok(stream) => Ok(OutgoingStream::Tls(Box::new(stream))),
+            Err(error) if self.takes_plain && error_text::speaks_no_tls(&error) => {
+                Ok(OutgoingStream::Plain { stream: connect().await?, has_read: false })
             }
             Err(error) => Err(explained(error)),
         }
@@ -145,7 +145,7 @@ fn refused(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
 }
 
 async fn shake_hands(
-    credentials: &Arc<Credentials>,
+    credentials: &Arc<TlsCredentials>,
     host: &str,
     stream: Socket,
 ) -> io::Result<TlsStream<ReadAhead<Socket>>> {
@@ -174,7 +174,7 @@ fn in_words(error: io::Error) -> io::Error {
 }
 
 /// An outgoing connection.
-pub enum Dialled {
+pub enum OutgoingStream {
     Plain {
         stream: Socket,
         /// Whether the other side has sent anything yet.
@@ -189,7 +189,7 @@ fn is_foreign(first: u8) -> bool {
     matches!(first, 0x15 | b'H')
 }
 
-impl AsyncRead for Dialled {
+impl AsyncRead for OutgoingStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain { stream, has_read: true } => Pin::new(stream).poll_read(context, buffer),
@@ -231,7 +231,7 @@ fn unless_gone<T>(written: Poll<io::Result<T>>, all: T, context: &Context<'_>) -
     }
 }
 
-impl AsyncWrite for Dialled {
+impl AsyncWrite for OutgoingStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Plain { stream, .. } => Pin::new(stream).poll_write(context, bytes),
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_undelivered_goes_with_its_connection() {
+    async fn undelivered_data_is_dropped_with_connection() {
         let (ours, mut theirs, written) = clogged(Duration::from_secs(600)).await;
         drop(ours);
         let mut read = Vec::new();
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_delivers_nothing_breaks() {
+    async fn stalled_connection_times_out() {
         let (mut ours, _theirs, _) = clogged(Duration::from_secs(1)).await;
         let end = timeout(Duration::from_secs(30), ours.read_u8()).await.expect("the kernel gives up");
         assert_eq!(end.unwrap_err().kind(), io::ErrorKind::TimedOut);

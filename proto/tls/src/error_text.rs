@@ -20,18 +20,18 @@ pub fn of_dialled(error: &io::Error) -> Option<String> {
     })
 }
 
-/// What is wrong with the other side's certificate, if this side has refused it. The text continues a sentence about it.
-pub fn of_refused_certificate(error: &io::Error) -> Option<String> {
+/// What is wrong with the other side's certificate, if this side has rejected it. The text continues a sentence about it.
+pub fn of_rejected_certificate(error: &io::Error) -> Option<String> {
     let Error::InvalidCertificate(why) = tls(error)? else { return None };
     Some(of_certificate(why))
 }
 
 /// Whether the other side has answered a handshake with something other than TLS.
-pub fn speaks_none(error: &io::Error) -> bool {
+pub fn speaks_no_tls(error: &io::Error) -> bool {
     matches!(tls(error), Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)))
 }
 
-/// Why a port has refused a caller, if TLS is the reason.
+/// Why a port has rejected a caller, if TLS is the reason.
 pub fn of_caller(error: &io::Error) -> Option<String> {
     Some(match tls(error)? {
         Error::NoCertificatesPresented => {

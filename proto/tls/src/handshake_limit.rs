@@ -15,11 +15,11 @@ const ADDRESSES_MIN: usize = 1_024;
 pub struct HandshakeLimit {
     all: Arc<Semaphore>,
     of_address_max: usize,
-    addresses: Mutex<Addresses>,
+    addresses: Mutex<AddressPermits>,
 }
 
 #[derive(Debug)]
-struct Addresses {
+struct AddressPermits {
     places: HashMap<IpAddr, Arc<Semaphore>>,
     /// At this number of addresses, unused ones are removed. It is twice the number that was left the last time, so that this is rare.
     forget_at: usize,
@@ -27,7 +27,7 @@ struct Addresses {
 
 /// A place, which is taken until this is dropped.
 #[derive(Debug)]
-pub struct Place {
+pub struct HandshakePermit {
     _of_address: Option<OwnedSemaphorePermit>,
     _of_all: OwnedSemaphorePermit,
 }
@@ -35,17 +35,17 @@ pub struct Place {
 impl HandshakeLimit {
     /// Creates `all` places, of which one address can have at most `of_address_max`.
     pub fn new(all: usize, of_address_max: usize) -> Self {
-        let addresses = Addresses { places: HashMap::new(), forget_at: ADDRESSES_MIN };
+        let addresses = AddressPermits { places: HashMap::new(), forget_at: ADDRESSES_MIN };
         Self { all: Arc::new(Semaphore::new(all)), of_address_max, addresses: Mutex::new(addresses) }
     }
 
     /// Waits for a place for a caller at `from`; `None`: on this machine.
-    pub async fn take(&self, from: Option<IpAddr>) -> Place {
+    pub async fn take(&self, from: Option<IpAddr>) -> HandshakePermit {
         let of_address = match from {
             Some(address) => Some(permit(self.of_address(network(address))).await),
             None => None,
         };
-        Place { _of_address: of_address, _of_all: permit(Arc::clone(&self.all)).await }
+        HandshakePermit { _of_address: of_address, _of_all: permit(Arc::clone(&self.all)).await }
     }
 
     fn of_address(&self, address: IpAddr) -> Arc<Semaphore> {

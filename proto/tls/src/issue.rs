@@ -37,26 +37,26 @@ impl From<rcgen::Error> for IssueError {
 
 /// A certificate and its key, as PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pair {
+pub struct CertAndKey {
     pub certificate: String,
     /// Its private key.
     pub key: String,
 }
 
 /// Signs certificates.
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
-    pair: Pair,
+    pair: CertAndKey,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Makes a new one.
     ///
     /// # Errors
     /// If the machine provides no random numbers.
     pub fn new(name: &str) -> Result<Self, IssueError> {
         let (params, key) = (authority(name)?, new_key()?);
-        let pair = Pair { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() };
+        let pair = CertAndKey { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() };
         Ok(Self { issuer: Issuer::new(params, key), pair })
     }
 
@@ -64,7 +64,7 @@ impl Authority {
     ///
     /// # Errors
     /// If these are not the certificate and key of such an authority.
-    pub fn of(pair: Pair) -> Result<Self, IssueError> {
+    pub fn of(pair: CertAndKey) -> Result<Self, IssueError> {
         let der = crate::pem::certificates(pair.certificate.as_bytes()).map_err(|_| IssueError::Foreign)?;
         let key = crate::pem::key(pair.key.as_bytes()).map_err(|_| IssueError::Foreign)?;
         let key = KeyPair::try_from(&key)?;
@@ -78,7 +78,7 @@ impl Authority {
     }
 
     /// Its own certificate and key.
-    pub fn pair(&self) -> &Pair {
+    pub fn pair(&self) -> &CertAndKey {
         &self.pair
     }
 
@@ -86,10 +86,10 @@ impl Authority {
     ///
     /// # Errors
     /// If a host is neither a name nor an address.
-    pub fn certificate(&self, name: &str, hosts: &[String], days: i64) -> Result<Pair, IssueError> {
+    pub fn certificate(&self, name: &str, hosts: &[String], days: i64) -> Result<CertAndKey, IssueError> {
         let key = new_key()?;
         let certificate = leaf(name, hosts, days)?.signed_by(&key, &self.issuer)?;
-        Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
+        Ok(CertAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
     /// Makes a list that revokes these certificates, which are given as PEM.
@@ -119,10 +119,10 @@ impl Authority {
     }
 }
 
-pub fn self_signed(name: &str, hosts: &[String], days: i64) -> Result<Pair, IssueError> {
+pub fn self_signed(name: &str, hosts: &[String], days: i64) -> Result<CertAndKey, IssueError> {
     let key = new_key()?;
     let certificate = leaf(name, hosts, days)?.self_signed(&key)?;
-    Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
+    Ok(CertAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
 /// A P-256 key. With rcgen's default, P-384, a handshake takes four times the CPU.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - Files are accepted in all forms in which people save them ([`pem`]). An error names the flag of the file, and says what to do.
-//! - [`Credentials`] reads them again while the process runs. New connections use the new certificates, existing ones continue. A file that
+//! - [`TlsCredentials`] reads them again while the process runs. New connections use the new certificates, existing ones continue. A file that
 //!   cannot be used keeps its previous contents.
 //! - [`error_text`] turns TLS errors into messages that tell an administrator what to do.
 //!
@@ -18,30 +18,32 @@ use std::sync::{Arc, LazyLock};
 use rustls::crypto::CryptoProvider;
 
 mod accept;
-mod build;
 mod certificate;
-mod curve;
 mod dial;
 pub mod error_text;
 mod handshake_limit;
 mod issue;
-mod lenient;
+mod lenient_verifier;
+mod p521;
 pub mod pem;
 mod read_ahead;
 mod reload;
 mod revoked;
+mod rustls_config;
 mod settings;
 mod socket;
 mod verify;
 
-pub use accept::{Accepted, Acceptor, Caller, Secured};
+pub use accept::{Accepted, Acceptor, MaybeTlsAccepted, ServerTlsStream};
 pub use certificate::{Certificate, date};
-pub use dial::{Dialled, Dialler};
-pub use issue::{Authority, IssueError, Pair};
-pub use reload::{Credentials, InForce, LoadError, Loaded};
+pub use dial::{Dialler, OutgoingStream};
+pub use issue::{CertAndKey, CertificateAuthority, IssueError};
+pub use reload::{ActiveAccessLists, LoadError, LoadedCertFile, TlsCredentials};
 pub use revoked::merge_crls;
-pub use settings::{Allowed, File, Identity, Lists, Protocol, ProtocolError, Settings, Version};
-pub use socket::{Listener, Socket, SocketFile};
+pub use settings::{
+    AllowedCertNames, CertAccessLists, Protocol, ProtocolError, TlsFile, TlsIdentity, TlsSettings, TlsVersion,
+};
+pub use socket::{Socket, SocketFile, SocketListener};
 
 /// The common name in a client's certificate, which the port has verified. Requests on the client port have it as an extension, unless the
 /// client has sent no certificate, or one without a common name.
@@ -52,6 +54,6 @@ pub struct CommonName(pub Arc<str>);
 #[allow(deprecated, reason = "its key exchange is not proof against quantum computers; nor is etcd's before Go 1.24")]
 fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-        LazyLock::new(|| Arc::new(curve::known_to(rustls::crypto::ring::default_provider())));
+        LazyLock::new(|| Arc::new(p521::known_to(rustls::crypto::ring::default_provider())));
     Arc::clone(&PROVIDER)
 }

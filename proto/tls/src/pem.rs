@@ -67,7 +67,7 @@ pub fn key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
     });
     match key {
         Some(key) => key,
-        None if blocks.iter().any(Block::is_locked) => Err(PemError::Locked),
+        None if blocks.iter().any(PemBlock::is_locked) => Err(PemError::Locked),
         None => Err(missing("private key", &blocks)),
     }
 }
@@ -105,7 +105,7 @@ fn all(bytes: &[u8], wanted: &'static str, label: &str) -> Result<Vec<Vec<u8>>, 
     }
     let text = text(bytes);
     let blocks = blocks(&text)?;
-    let found = blocks.iter().filter(|block| block.label == label).map(Block::der).collect::<Result<Vec<_>, _>>()?;
+    let found = blocks.iter().filter(|block| block.label == label).map(PemBlock::der).collect::<Result<Vec<_>, _>>()?;
     if found.is_empty() { Err(missing(wanted, &blocks)) } else { Ok(found) }
 }
 
@@ -122,12 +122,12 @@ fn is_der(bytes: &[u8]) -> Result<bool, PemError> {
 }
 
 /// The text between a BEGIN line and its END line.
-struct Block<'a> {
+struct PemBlock<'a> {
     label: &'a str,
     body: &'a str,
 }
 
-impl Block<'_> {
+impl PemBlock<'_> {
     /// Older tools mark encryption inside the block, newer ones in its name.
     fn is_locked(&self) -> bool {
         self.label == "ENCRYPTED PRIVATE KEY" || self.body.contains("4,ENCRYPTED")
@@ -142,7 +142,7 @@ impl Block<'_> {
 }
 
 /// The blocks of `text`, wherever its lines break.
-fn blocks(text: &str) -> Result<Vec<Block<'_>>, PemError> {
+fn blocks(text: &str) -> Result<Vec<PemBlock<'_>>, PemError> {
     let (mut blocks, mut rest) = (Vec::new(), text);
     while let Some((_, begun)) = rest.split_once(BEGIN) {
         let is_label = |label: &str| label.len() <= LABEL_MAX && !label.contains(['\n', '\r']);
@@ -152,7 +152,7 @@ fn blocks(text: &str) -> Result<Vec<Block<'_>>, PemError> {
         let (body, ended) = ended.ok_or(PemError::Damaged("the END line is missing"))?;
         let ended = ended.strip_prefix(label).and_then(|ended| ended.strip_prefix(DASHES));
         rest = ended.ok_or(PemError::Damaged("an END line does not match its BEGIN line"))?;
-        blocks.push(Block { label, body });
+        blocks.push(PemBlock { label, body });
     }
     Ok(blocks)
 }
@@ -171,7 +171,7 @@ fn text(bytes: &[u8]) -> String {
     text.replace("\\r", "\r").replace("\\n", "\n")
 }
 
-fn missing(wanted: &'static str, blocks: &[Block<'_>]) -> PemError {
+fn missing(wanted: &'static str, blocks: &[PemBlock<'_>]) -> PemError {
     let found = match blocks.first().map(|block| block.label) {
         None => "; it should have a line that begins with -----BEGIN",
         Some("CERTIFICATE") => ", only a certificate",
@@ -196,11 +196,11 @@ mod tests {
     use x509_cert::der::Encode as _;
 
     use super::*;
-    use crate::issue::Authority;
+    use crate::issue::CertificateAuthority;
 
     #[test]
     fn files_are_read_as_people_save_them() {
-        let pair = Authority::new("test").unwrap().certificate("a", &["a".to_owned()], 1).unwrap();
+        let pair = CertificateAuthority::new("test").unwrap().certificate("a", &["a".to_owned()], 1).unwrap();
         let plain = certificates(pair.certificate.as_bytes()).unwrap();
         let indented = pair.certificate.replace('\n', "  \n   ");
         let wide: Vec<u8> =
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn what_is_missing_or_damaged_is_said() {
-        let pair = Authority::new("test").unwrap().certificate("a", &["a".to_owned()], 1).unwrap();
+        let pair = CertificateAuthority::new("test").unwrap().certificate("a", &["a".to_owned()], 1).unwrap();
         let message = |error: PemError| error.to_string();
         assert_eq!(
             message(certificates(pair.key.as_bytes()).unwrap_err()),
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn no_refusal_has_a_part_of_a_key_in_it() {
-        let pair = Authority::new("test").unwrap().certificate("a", &["a".to_owned()], 1).unwrap();
+        let pair = CertificateAuthority::new("test").unwrap().certificate("a", &["a".to_owned()], 1).unwrap();
         let plain = key(pair.key.as_bytes()).unwrap();
         for joined in [" ", "\\n", "\\r\\n", ""] {
             assert_eq!(key(pair.key.replace('\n', joined).as_bytes()), Ok(plain.clone_key()), "{joined:?}");

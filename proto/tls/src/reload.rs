@@ -1,13 +1,13 @@
 //! The certificates of a running process: read at the start, and again whenever their files have changed.
 //!
-//! 1. [`Credentials::reload_changed`] reads all files, and compares them with what it has read before. It is called periodically,
+//! 1. [`TlsCredentials::reload_changed`] reads all files, and compares them with what it has read before. It is called periodically,
 //!    and before a handshake if the metadata of a file has changed.
 //! 2. If they have changed, a trusted authority has expired, or the clock was set back, it builds a new configuration for the next
 //!    handshakes. Existing connections keep the old one.
 //! 3. A file that cannot be used keeps its previous contents, and does not hold up the others. It may just be being copied, so its error is
 //!    reported only if it is still there at the next check.
 //!
-//! Where the settings have no list of names or of revoked certificates, [`Credentials::inherit`] supplies that of another process.
+//! Where the settings have no list of names or of revoked certificates, [`TlsCredentials::inherit`] supplies that of another process.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,15 +20,15 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
 use thiserror::Error;
 
-use crate::build::{Built, build};
 use crate::certificate::{Certificate, now};
 use crate::issue::{IssueError, self_signed};
 use crate::pem::{self, PemError};
-use crate::settings::{File, Identity, Lists, Settings};
+use crate::rustls_config::{RustlsConfigs, build};
+use crate::settings::{CertAccessLists, TlsFile, TlsIdentity, TlsSettings};
 
 /// A certificate that braid has made itself is replaced this long before it expires.
 const RENEWED_BEFORE_SECONDS: i64 = 86_400;
-/// How long a refused handshake is reported. gRPC clients wait up to two minutes before they try again.
+/// How long a rejected handshake is reported. gRPC clients wait up to two minutes before they try again.
 const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(180);
 /// How long a handshake waits for the check of the files. Their disk may hang.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
@@ -39,28 +39,28 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 #[derive(Debug, Error)]
 pub enum LoadError {
     #[error("{file}: cannot read it: {error}")]
-    Read { file: File, error: io::Error },
+    Read { file: TlsFile, error: io::Error },
     /// It is too large.
     #[error("{file}: too large for a certificate file ({bytes} bytes); check the path")]
-    Size { file: File, bytes: u64 },
+    Size { file: TlsFile, bytes: u64 },
     /// It does not have the expected contents.
     #[error("{file}: {error}")]
-    Content { file: File, error: PemError },
+    Content { file: TlsFile, error: PemError },
     /// braid does not support this kind of key.
     #[error("{file}: unsupported key type; use RSA, ECDSA on P-256, P-384 or P-521, or Ed25519")]
-    Key { file: File },
+    Key { file: TlsFile },
     /// Certificate and key do not belong together.
     #[error("{key}: the key does not match {certificate}, whose first certificate must be the process's own")]
-    Apart { certificate: File, key: File },
+    Apart { certificate: TlsFile, key: TlsFile },
     /// None of the certificates in a file is an authority's.
     #[error("{file}: contains no usable CA certificate")]
-    NoAuthority { file: File },
+    NoAuthority { file: TlsFile },
     /// The machine has no list of authorities.
     #[error("no trusted CA file is set, and no system CAs were found")]
     NoList,
     /// A revocation list cannot be used.
     #[error("{file}: cannot use this revocation list: {why}")]
-    List { file: File, why: &'static str },
+    List { file: TlsFile, why: &'static str },
     /// The same for one that comes from another process.
     #[error("cannot use the revocation list of the cluster's members: {why}")]
     InheritedList { why: &'static str },
@@ -80,24 +80,24 @@ impl From<rustls::Error> for LoadError {
 
 /// A file that was read, and when its certificates expire.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Loaded {
-    pub file: File,
+pub struct LoadedCertFile {
+    pub file: TlsFile,
     /// Seconds since 1970.
     pub ends: i64,
 }
 
 /// The lists that new connections are checked against.
 #[derive(Debug)]
-pub struct InForce {
+pub struct ActiveAccessLists {
     /// The process's own, or inherited ones.
-    pub lists: Lists,
+    pub lists: CertAccessLists,
     /// Changes with the revocation lists. Never 0.
     pub revoked_digest: u64,
 }
 
 /// The contents of the files at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Contents {
+pub struct TlsFileContents {
     /// Certificate and key.
     pub identity: Option<[Vec<u8>; 2]>,
     /// The same for outgoing connections.
@@ -107,7 +107,7 @@ pub struct Contents {
     pub listed: Vec<CertificateDer<'static>>,
     pub revoked: Option<Vec<u8>>,
     /// From another process.
-    pub inherited: Lists,
+    pub inherited: CertAccessLists,
 }
 
 /// Files that are reloaded together.
@@ -123,14 +123,14 @@ impl FileGroup {
     const ALL: [Self; 4] = [Self::Identity, Self::OutgoingIdentity, Self::Cas, Self::Crls];
 }
 
-impl Contents {
+impl TlsFileContents {
     /// Reads one group. A certificate that the process has made itself is kept, unless it expires soon.
-    fn read(&mut self, settings: &Settings, group: FileGroup) -> Result<(), LoadError> {
+    fn read(&mut self, settings: &TlsSettings, group: FileGroup) -> Result<(), LoadError> {
         match group {
             FileGroup::Identity => match &settings.identity {
-                Identity::Nobody => {}
-                Identity::Files { certificate, key } => self.identity = Some([read(certificate)?, read(key)?]),
-                Identity::Own { hosts, days } => {
+                TlsIdentity::Nobody => {}
+                TlsIdentity::Files { certificate, key } => self.identity = Some([read(certificate)?, read(key)?]),
+                TlsIdentity::Own { hosts, days } => {
                     if !self.identity.as_ref().is_some_and(|[pem, _]| counts_on(pem)) {
                         let made = self_signed("braid", hosts, *days)?;
                         self.identity = Some([made.certificate.into_bytes(), made.key.into_bytes()]);
@@ -152,7 +152,7 @@ impl Contents {
     }
 }
 
-fn read(file: &File) -> Result<Vec<u8>, LoadError> {
+fn read(file: &TlsFile) -> Result<Vec<u8>, LoadError> {
     let failed = |error| LoadError::Read { file: file.clone(), error };
     let bytes = fs::metadata(&file.path).map_err(failed)?.len();
     if bytes > FILE_BYTES_MAX {
@@ -162,12 +162,12 @@ fn read(file: &File) -> Result<Vec<u8>, LoadError> {
 }
 
 /// Inode, size and change time of each file that exists, after following links.
-type Stamps = Vec<(u64, u64, i64, i64)>;
+type FileStamps = Vec<(u64, u64, i64, i64)>;
 
-fn stamps(settings: &Settings) -> Stamps {
-    let mut files: Vec<&File> = settings.authorities.iter().chain(&settings.revoked).collect();
+fn stamps(settings: &TlsSettings) -> FileStamps {
+    let mut files: Vec<&TlsFile> = settings.authorities.iter().chain(&settings.revoked).collect();
     files.extend(settings.dials_as.iter().flat_map(|(certificate, key)| [certificate, key]));
-    if let Identity::Files { certificate, key } = &settings.identity {
+    if let TlsIdentity::Files { certificate, key } = &settings.identity {
         files.extend([certificate, key]);
     }
     let found = files.into_iter().filter_map(|file| fs::metadata(&file.path).ok());
@@ -176,7 +176,7 @@ fn stamps(settings: &Settings) -> Stamps {
 
 /// The machine's own list of authorities, if the process needs it. While it cannot be read, because it is being replaced, the previous one
 /// counts.
-fn listed(settings: &Settings, before: &Contents) -> Vec<CertificateDer<'static>> {
+fn listed(settings: &TlsSettings, before: &TlsFileContents) -> Vec<CertificateDer<'static>> {
     if settings.authorities.is_some() || settings.trusts_anybody && !settings.require_client_cert {
         return Vec::new();
     }
@@ -190,26 +190,26 @@ fn counts_on(certificate: &[u8]) -> bool {
 }
 
 /// Certificates that are kept up to date.
-pub struct Credentials {
-    settings: Settings,
-    built: ArcSwap<Built>,
+pub struct TlsCredentials {
+    settings: TlsSettings,
+    built: ArcSwap<RustlsConfigs>,
     /// The contents in use, and the errors of the last check. Locked while files are read.
-    seen: Mutex<(Contents, Vec<String>)>,
+    seen: Mutex<(TlsFileContents, Vec<String>)>,
     reload_errors: ArcSwap<Vec<String>>,
     /// When the last [`Self::refresh`] began, and what it found.
-    refreshed: Arc<tokio::sync::Mutex<(Instant, Stamps)>>,
-    /// When the last incoming handshake was refused, with the caller and the reason.
-    refusal: Mutex<Option<(Instant, String)>>,
+    refreshed: Arc<tokio::sync::Mutex<(Instant, FileStamps)>>,
+    /// When the last incoming handshake was rejected, with the caller and the reason.
+    rejection: Mutex<Option<(Instant, String)>>,
 }
 
-impl Credentials {
+impl TlsCredentials {
     /// Reads all files.
     ///
     /// # Errors
     /// If one of them cannot be used, or they do not belong together.
-    pub fn load(settings: Settings) -> Result<Self, LoadError> {
+    pub fn load(settings: TlsSettings) -> Result<Self, LoadError> {
         let refreshed = Arc::new((Instant::now(), stamps(&settings)).into());
-        let mut contents = Contents::default();
+        let mut contents = TlsFileContents::default();
         FileGroup::ALL.into_iter().try_for_each(|group| contents.read(&settings, group))?;
         let built = ArcSwap::from_pointee(build(&settings, &contents, now())?);
         Ok(Self {
@@ -218,7 +218,7 @@ impl Credentials {
             seen: Mutex::new((contents, Vec::new())),
             reload_errors: ArcSwap::default(),
             refreshed,
-            refusal: Mutex::default(),
+            rejection: Mutex::default(),
         })
     }
 
@@ -249,20 +249,20 @@ impl Credentials {
     ///
     /// # Errors
     /// If a revocation list cannot be used. Then nothing changes.
-    pub fn inherit(&self, lists: Lists) -> Result<(), LoadError> {
+    pub fn inherit(&self, lists: CertAccessLists) -> Result<(), LoadError> {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let contents = Contents { inherited: lists, ..seen.0.clone() };
+        let contents = TlsFileContents { inherited: lists, ..seen.0.clone() };
         self.built.store(Arc::new(build(&self.settings, &contents, now())?));
         seen.0 = contents;
         Ok(())
     }
 
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &TlsSettings {
         &self.settings
     }
 
     /// The lists that it applies now.
-    pub fn in_force(&self) -> Arc<InForce> {
+    pub fn in_force(&self) -> Arc<ActiveAccessLists> {
         Arc::clone(&self.built.load().in_force)
     }
 
@@ -271,14 +271,15 @@ impl Credentials {
         self.reload_errors.load().to_vec()
     }
 
-    /// The caller and the reason of the last refused handshake, if that was recent.
-    pub fn recent_refusal(&self) -> Option<String> {
-        let (at, refusal) = self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+    /// The caller and the reason of the last rejected handshake, if that was recent.
+    pub fn recent_rejection(&self) -> Option<String> {
+        let (at, refusal) = self.rejection.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         (at.elapsed() < REFUSAL_REPORTED_FOR).then_some(refusal)
     }
 
-    pub(crate) fn record_refusal(&self, from: &str, why: &str) {
-        *self.refusal.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), format!("{from}: {why}")));
+    pub(crate) fn record_rejection(&self, from: &str, why: &str) {
+        *self.rejection.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((Instant::now(), format!("{from}: {why}")));
     }
 
     /// Checks a certificate, and the others that were shown with it, against those lists.
@@ -305,7 +306,7 @@ impl Credentials {
                 next.clone_from(contents);
             }
         }
-        let Built { since, until, .. } = **self.built.load();
+        let RustlsConfigs { since, until, .. } = **self.built.load();
         // The machine's own list always has some that expire soon, and its updates replace them.
         if now > until
             && let Some(file) = &self.settings.authorities
@@ -348,7 +349,7 @@ impl Credentials {
     }
 
     /// The file of the process's own certificate, if others cannot use it to connect to `host` because it does not name that.
-    pub fn lacks(&self, host: &str) -> Option<File> {
+    pub fn lacks(&self, host: &str) -> Option<TlsFile> {
         let built = self.built.load();
         let (file, certificate) = built.shown.as_ref()?;
         (!certificate.is_for(host)).then(|| file.clone())
@@ -360,7 +361,7 @@ impl Credentials {
     }
 
     /// The files in use, and when their certificates expire.
-    pub fn loaded(&self) -> Vec<Loaded> {
+    pub fn loaded(&self) -> Vec<LoadedCertFile> {
         self.built.load().loaded.clone()
     }
 }
@@ -373,43 +374,43 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::issue::{Authority, Pair};
+    use crate::issue::{CertAndKey, CertificateAuthority};
 
     /// Variable that is set where a test runs itself again.
     const AGAIN: &str = "BRAID_TEST_AGAIN";
 
-    /// A folder with the authority's certificate, and settings for `me.pem` there.
-    fn folder(authority: &Authority) -> (TempDir, Settings) {
+    /// A directory with the authority's certificate, and settings for `me.pem` there.
+    fn folder(authority: &CertificateAuthority) -> (TempDir, TlsSettings) {
         let dir = tempfile::tempdir().unwrap();
-        let file = |flag, name| File { flag, path: dir.path().join(name) };
-        let settings = Settings {
-            identity: Identity::Files { certificate: file("--cert-file", "me"), key: file("--key-file", "key") },
+        let file = |flag, name| TlsFile { flag, path: dir.path().join(name) };
+        let settings = TlsSettings {
+            identity: TlsIdentity::Files { certificate: file("--cert-file", "me"), key: file("--key-file", "key") },
             authorities: Some(file("--trusted-ca-file", "ca")),
             require_client_cert: true,
-            ..Settings::default()
+            ..TlsSettings::default()
         };
         fs::write(dir.path().join("ca"), &authority.pair().certificate).unwrap();
         (dir, settings)
     }
 
-    fn write(dir: &TempDir, pair: &Pair) {
+    fn write(dir: &TempDir, pair: &CertAndKey) {
         fs::write(dir.path().join("me"), &pair.certificate).unwrap();
         fs::write(dir.path().join("key"), &pair.key).unwrap();
     }
 
-    fn days_left(credentials: &Credentials) -> i64 {
+    fn days_left(credentials: &TlsCredentials) -> i64 {
         let ends = credentials.loaded().into_iter().map(|loaded| loaded.ends).min().unwrap();
         (ends - now() + 60) / 86_400
     }
 
     #[test]
     fn new_files_are_taken_and_broken_ones_change_nothing() {
-        let authority = Authority::new("authority").unwrap();
+        let authority = CertificateAuthority::new("authority").unwrap();
         let certificate = |days| authority.certificate("me", &["localhost".to_owned()], days).unwrap();
-        let cert_file = |credentials: &Credentials, host| credentials.lacks(host).map(|file| file.flag);
+        let cert_file = |credentials: &TlsCredentials, host| credentials.lacks(host).map(|file| file.flag);
         let (dir, settings) = folder(&authority);
         write(&dir, &certificate(10));
-        let credentials = Credentials::load(settings).unwrap();
+        let credentials = TlsCredentials::load(settings).unwrap();
         let first = credentials.server().unwrap();
         assert_eq!(["localhost", "n1"].map(|host| cert_file(&credentials, host)), [None, Some("--cert-file")]);
         credentials.reload_changed();
@@ -430,14 +431,14 @@ mod tests {
     #[test]
     fn an_unusable_file_is_reported_and_blocks_no_other_reload() {
         for broken in ["key", "ca", "crl"] {
-            let [old, new] = ["old", "new"].map(|name| Authority::new(name).unwrap());
+            let [old, new] = ["old", "new"].map(|name| CertificateAuthority::new(name).unwrap());
             let (dir, settings) = folder(&old);
             let put = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
             let (client, renewed) = (old.certificate("app", &[], 1).unwrap(), new.certificate("me", &[], 20).unwrap());
             write(&dir, &old.certificate("me", &[], 10).unwrap());
             put("crl", &old.revoke(&[]).unwrap());
-            let revoked = Some(File { flag: "--client-crl-file", path: dir.path().join("crl") });
-            let credentials = Credentials::load(Settings { revoked, ..settings }).unwrap();
+            let revoked = Some(TlsFile { flag: "--client-crl-file", path: dir.path().join("crl") });
+            let credentials = TlsCredentials::load(TlsSettings { revoked, ..settings }).unwrap();
             let replace_all = || {
                 write(&dir, &renewed);
                 put("ca", &new.pair().certificate);
@@ -464,12 +465,12 @@ mod tests {
 
     #[test]
     fn files_are_used_anew_when_a_trusted_certificate_expires() {
-        let authority = Authority::new("authority").unwrap();
+        let authority = CertificateAuthority::new("authority").unwrap();
         let (dir, settings) = folder(&authority);
         write(&dir, &authority.certificate("me", &[], 10).unwrap());
         let old = authority.certificate("trusted itself", &[], 2).unwrap().certificate;
         fs::write(dir.path().join("ca"), format!("{}{old}", authority.pair().certificate)).unwrap();
-        let credentials = Credentials::load(settings).unwrap();
+        let credentials = TlsCredentials::load(settings).unwrap();
         let changes_after = |days: i64| {
             let before = credentials.server().unwrap();
             credentials.check_at(now() + days * 86_400);
@@ -481,16 +482,16 @@ mod tests {
 
     #[test]
     fn what_cannot_be_used_is_named_with_its_flag() {
-        let authority = Authority::new("authority").unwrap();
+        let authority = CertificateAuthority::new("authority").unwrap();
         let (dir, settings) = folder(&authority);
         let refusal = || {
-            let refused = Credentials::load(settings.clone()).err().expect("refused");
+            let refused = TlsCredentials::load(settings.clone()).err().expect("refused");
             assert!(refused.source().is_none(), "a printed chain of errors would repeat the cause");
             refused.to_string()
         };
         assert!(refusal().starts_with(&format!("--cert-file {}/me: cannot read it", dir.path().display())));
         let pair = |name| authority.certificate(name, &[], 1).unwrap();
-        write(&dir, &Pair { key: pair("other").key, ..pair("me") });
+        write(&dir, &CertAndKey { key: pair("other").key, ..pair("me") });
         assert!(refusal().contains("the key does not match --cert-file"), "{}", refusal());
         write(&dir, &pair("me"));
         fs::write(dir.path().join("ca"), "words").unwrap();
@@ -510,9 +511,9 @@ mod tests {
             return;
         }
         let list = std::env::var_os("SSL_CERT_FILE").unwrap();
-        let put = |name: &str| fs::write(&list, &Authority::new(name).unwrap().pair().certificate).unwrap();
+        let put = |name: &str| fs::write(&list, &CertificateAuthority::new(name).unwrap().pair().certificate).unwrap();
         put("old");
-        let credentials = Credentials::load(Settings::default()).unwrap();
+        let credentials = TlsCredentials::load(TlsSettings::default()).unwrap();
         let has_changed = || {
             let before = credentials.client();
             credentials.reload_changed();
@@ -527,13 +528,13 @@ mod tests {
 
     #[test]
     fn a_certificate_of_ones_own_is_kept_while_it_counts() {
-        let own = |days| Settings {
-            identity: Identity::Own { hosts: vec!["127.0.0.1".to_owned()], days },
+        let own = |days| TlsSettings {
+            identity: TlsIdentity::Own { hosts: vec!["127.0.0.1".to_owned()], days },
             trusts_anybody: true,
-            ..Settings::default()
+            ..TlsSettings::default()
         };
         for (days, stays) in [(10, true), (1, false)] {
-            let credentials = Credentials::load(own(days)).unwrap();
+            let credentials = TlsCredentials::load(own(days)).unwrap();
             let first = credentials.server().unwrap();
             credentials.reload_changed();
             assert_eq!(Arc::ptr_eq(&first, &credentials.server().unwrap()), stays, "{days}");
@@ -542,10 +543,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_handshake_uses_replaced_files_unless_their_check_hangs() {
-        let authority = Authority::new("authority").unwrap();
+        let authority = CertificateAuthority::new("authority").unwrap();
         let (dir, settings) = folder(&authority);
         write(&dir, &authority.certificate("me", &[], 10).unwrap());
-        let credentials = Arc::new(Credentials::load(settings).unwrap());
+        let credentials = Arc::new(TlsCredentials::load(settings).unwrap());
         write(&dir, &authority.certificate("a much longer name", &[], 20).unwrap());
         let hanging = credentials.refreshed.lock().await;
         credentials.refresh().await;

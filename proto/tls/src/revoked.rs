@@ -4,8 +4,8 @@
 //! of intermediate authorities. A certificate is identified by the name of its issuer and its serial number; etcd compares only the number.
 //!
 //! The lists of all authorities with the same name apply to the certificates of each, so a number that two of them use is revoked for both.
-//! That may refuse a good certificate, but never accepts a revoked one. webpki is not asked, because it uses only the first list with the
-//! issuer's name. If another authority of that name has signed this list, webpki refuses every certificate of the issuer.
+//! That may reject a good certificate, but never accepts a revoked one. webpki is not asked, because it uses only the first list with the
+//! issuer's name. If another authority of that name has signed this list, webpki rejects every certificate of the issuer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,14 +22,14 @@ const CONTEXT_0: u8 = 0xa0;
 
 /// The serial numbers of revoked certificates, by issuer.
 #[derive(Debug, Default)]
-pub struct Revoked(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
+pub struct RevokedSerials(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
 
-impl Revoked {
+impl RevokedSerials {
     /// Reads revocation lists. The error says why one of them cannot be used.
     pub fn read(lists: &[CertificateRevocationListDer<'_>]) -> Result<Self, &'static str> {
         let mut revoked = Self::default();
         for list in lists {
-            let List { issuer, serials, is_complete } = list_of(list).ok_or("it is damaged")?;
+            let ParsedCrl { issuer, serials, is_complete } = list_of(list).ok_or("it is damaged")?;
             if !is_complete {
                 return Err("delta and indirect CRLs are not supported; specify the CA's complete list");
             }
@@ -55,7 +55,7 @@ impl Revoked {
 
 /// Appends those `others` to the DER `lists` that revoke a further certificate.
 pub fn merge_crls<T: AsRef<[u8]> + Clone>(lists: &mut Vec<T>, others: &[T]) {
-    let mut revoked = Revoked::default();
+    let mut revoked = RevokedSerials::default();
     let mut adds = |der: &T| {
         let Some(list) = list_of(der.as_ref()) else { return false };
         let serials = revoked.0.entry(list.issuer.to_vec()).or_default();
@@ -68,14 +68,14 @@ pub fn merge_crls<T: AsRef<[u8]> + Clone>(lists: &mut Vec<T>, others: &[T]) {
 }
 
 /// The contents of a revocation list.
-struct List<'a> {
+struct ParsedCrl<'a> {
     issuer: &'a [u8],
     serials: Vec<Vec<u8>>,
     is_complete: bool,
 }
 
 /// Parses a list by hand, because x509-cert does not read version 1, which `openssl ca -gencrl` makes.
-fn list_of(der: &[u8]) -> Option<List<'_>> {
+fn list_of(der: &[u8]) -> Option<ParsedCrl<'_>> {
     let fields = elements(elements(der)?.first()?)?;
     // Version 1 does not name itself.
     let [_algorithm, issuer, _time, rest @ ..] = &fields[usize::from(fields.first()?[0] == INTEGER)..] else {
@@ -97,7 +97,7 @@ fn list_of(der: &[u8]) -> Option<List<'_>> {
         is_complete &= extensions.iter().all(|extensions| is_plain(extensions));
         serials.push(serial(number)?.to_vec());
     }
-    Some(List { issuer, serials, is_complete })
+    Some(ParsedCrl { issuer, serials, is_complete })
 }
 
 /// Extensions that do not change what a list or an entry means: number, reason, time of the loss, place of the list, key of the issuer.
@@ -153,8 +153,8 @@ mod tests {
         std::fs::read(std::path::Path::new("tests/lenient").join(name)).unwrap()
     }
 
-    fn revoked(name: &str) -> Result<Revoked, &'static str> {
-        Revoked::read(&pem::revocation_lists(&read(name)).unwrap())
+    fn revoked(name: &str) -> Result<RevokedSerials, &'static str> {
+        RevokedSerials::read(&pem::revocation_lists(&read(name)).unwrap())
     }
 
     #[test]
@@ -171,6 +171,6 @@ mod tests {
     #[test]
     fn a_list_of_changes_is_refused() {
         assert!(revoked("changes.pem").expect_err("it is incomplete").contains("complete list"));
-        assert_eq!(Revoked::read(&[vec![0x30, 0].into()]).expect_err("it is empty"), "it is damaged");
+        assert_eq!(RevokedSerials::read(&[vec![0x30, 0].into()]).expect_err("it is empty"), "it is damaged");
     }
 }

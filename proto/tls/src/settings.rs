@@ -11,13 +11,13 @@ use thiserror::Error;
 
 /// A file, and the flag that names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File {
+pub struct TlsFile {
     /// With its dashes.
     pub flag: &'static str,
     pub path: PathBuf,
 }
 
-impl fmt::Display for File {
+impl fmt::Display for TlsFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.flag, self.path.display())
     }
@@ -25,15 +25,15 @@ impl fmt::Display for File {
 
 /// The identity that the process shows to others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Identity {
+pub enum TlsIdentity {
     /// None. It shows no certificate, and can only make connections, not accept them.
     #[default]
     Nobody,
     Files {
         /// Its certificate, followed by intermediate ones.
-        certificate: File,
+        certificate: TlsFile,
         /// Its private key.
-        key: File,
+        key: TlsFile,
     },
     /// A certificate that it makes itself. Connections are then encrypted, but others cannot verify who it is.
     Own {
@@ -46,17 +46,17 @@ pub enum Identity {
 
 /// Which of the certificates signed by a trusted authority are accepted. If nothing is set, all are.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Allowed {
+pub struct AllowedCertNames {
     /// Accepts certificates with one of these common names; `*` alone stands for all.
     pub common_names: Vec<String>,
     /// Accepts certificates for one of these hosts.
     pub hosts: Vec<String>,
 }
 
-/// The lists by which certificates of a trusted authority are refused.
+/// The lists by which certificates of a trusted authority are rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Lists {
-    pub allowed: Allowed,
+pub struct CertAccessLists {
+    pub allowed: AllowedCertNames,
     /// Revocation lists, as DER.
     pub revoked: Vec<Vec<u8>>,
     /// The names may be outdated, so they apply only to incoming connections: the process must be able to fetch newer ones.
@@ -65,34 +65,34 @@ pub struct Lists {
 
 /// All TLS settings for one kind of ports and connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settings {
+pub struct TlsSettings {
     /// The process's own certificate.
-    pub identity: Identity,
+    pub identity: TlsIdentity,
     /// Certificate and key for outgoing connections, if they are different.
-    pub dials_as: Option<(File, File)>,
+    pub dials_as: Option<(TlsFile, TlsFile)>,
     /// The authorities that sign the certificates of others; `None`: those in the machine's own list.
-    pub authorities: Option<File>,
+    pub authorities: Option<TlsFile>,
     /// A list of revoked certificates.
-    pub revoked: Option<File>,
+    pub revoked: Option<TlsFile>,
     /// Whether callers must show a certificate.
     pub require_client_cert: bool,
     /// Whether outgoing connections accept any certificate.
     pub trusts_anybody: bool,
     /// Which certificates are accepted.
-    pub allowed: Allowed,
+    pub allowed: AllowedCertNames,
     /// Versions and ciphers.
     pub protocol: Protocol,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Version {
+pub enum TlsVersion {
     /// 1.2
     Tls12,
     /// 1.3
     Tls13,
 }
 
-impl FromStr for Version {
+impl FromStr for TlsVersion {
     type Err = ProtocolError;
 
     fn from_str(text: &str) -> Result<Self, ProtocolError> {
@@ -124,15 +124,15 @@ pub enum ProtocolError {
 /// Versions and ciphers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Protocol {
-    least: Version,
-    greatest: Version,
+    least: TlsVersion,
+    greatest: TlsVersion,
     /// For TLS 1.2; empty: all.
     suites: Vec<String>,
 }
 
 impl Default for Protocol {
     fn default() -> Self {
-        Self { least: Version::Tls12, greatest: Version::Tls13, suites: Vec::new() }
+        Self { least: TlsVersion::Tls12, greatest: TlsVersion::Tls13, suites: Vec::new() }
     }
 }
 
@@ -142,13 +142,17 @@ impl Protocol {
     ///
     /// # Errors
     /// If they contradict each other, or there is no such suite.
-    pub fn new(least: Option<Version>, greatest: Option<Version>, suites: &[String]) -> Result<Self, ProtocolError> {
-        let least = least.unwrap_or(Version::Tls12);
-        let greatest = greatest.unwrap_or(Version::Tls13);
+    pub fn new(
+        least: Option<TlsVersion>,
+        greatest: Option<TlsVersion>,
+        suites: &[String],
+    ) -> Result<Self, ProtocolError> {
+        let least = least.unwrap_or(TlsVersion::Tls12);
+        let greatest = greatest.unwrap_or(TlsVersion::Tls13);
         if least > greatest {
             return Err(ProtocolError::Order);
         }
-        if least == Version::Tls13 && !suites.is_empty() {
+        if least == TlsVersion::Tls13 && !suites.is_empty() {
             return Err(ProtocolError::NoChoice);
         }
         let known: Vec<String> = crate::provider().cipher_suites.iter().map(|suite| name(suite.suite())).collect();
@@ -160,8 +164,8 @@ impl Protocol {
     }
 
     pub(crate) fn versions(&self) -> Vec<&'static SupportedProtocolVersion> {
-        let all = [(Version::Tls12, &rustls::version::TLS12), (Version::Tls13, &rustls::version::TLS13)];
-        let within = |version: &Version| (self.least..=self.greatest).contains(version);
+        let all = [(TlsVersion::Tls12, &rustls::version::TLS12), (TlsVersion::Tls13, &rustls::version::TLS13)];
+        let within = |version: &TlsVersion| (self.least..=self.greatest).contains(version);
         all.into_iter().filter(|(version, _)| within(version)).map(|(_, version)| version).collect()
     }
 

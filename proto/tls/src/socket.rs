@@ -24,7 +24,7 @@ pub enum Socket {
 
 /// Accepts connections.
 #[derive(Debug)]
-pub enum Listener {
+pub enum SocketListener {
     Tcp(TcpListener),
     Unix(SocketFile),
 }
@@ -51,13 +51,13 @@ impl Drop for SocketFile {
     }
 }
 
-impl From<TcpListener> for Listener {
+impl From<TcpListener> for SocketListener {
     fn from(listener: TcpListener) -> Self {
         Self::Tcp(listener)
     }
 }
 
-impl Listener {
+impl SocketListener {
     /// The next connection.
     ///
     /// # Errors
@@ -80,7 +80,7 @@ impl Socket {
     ///
     /// # Errors
     /// If the other side has disconnected.
-    pub fn hurry(&self) -> io::Result<()> {
+    pub fn enable_nodelay(&self) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.set_nodelay(true),
             Self::Unix(_) => Ok(()),

@@ -3,7 +3,7 @@
 //! | Certificate | Accepted if |
 //! |---|---|
 //! | signed by a trusted authority | rustls accepts it, and its names are allowed |
-//! | of a kind that Go accepts and rustls does not | [`lenient`] accepts it, and its names are allowed |
+//! | of a kind that Go accepts and rustls does not | [`lenient_verifier`] accepts it, and its names are allowed |
 //! | itself among the trusted ones | it is valid now, a server's is for the host that was dialled, and its names are allowed |
 //!
 //! None of them is accepted if it is [`revoked`](crate::revoked).
@@ -21,11 +21,11 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 use crate::certificate::Certificate;
-use crate::lenient::{self, Lenient};
-use crate::revoked::Revoked;
-use crate::settings::Allowed;
+use crate::lenient_verifier::{self, LenientVerifier};
+use crate::revoked::RevokedSerials;
+use crate::settings::AllowedCertNames;
 
-impl Allowed {
+impl AllowedCertNames {
     /// Whether there is no list.
     pub fn is_empty(&self) -> bool {
         self.common_names.is_empty() && self.hosts.is_empty()
@@ -61,17 +61,17 @@ fn trusted_itself(
 }
 
 #[derive(Debug)]
-pub struct Callers {
+pub struct ClientVerifier {
     /// `None`: all CAs have expired.
     pub verifier: Option<Arc<dyn ClientCertVerifier>>,
     pub algorithms: WebPkiSupportedAlgorithms,
-    pub lenient: Lenient,
+    pub lenient: LenientVerifier,
     pub trusted: Vec<CertificateDer<'static>>,
-    pub revoked: Arc<Revoked>,
-    pub allowed: Allowed,
+    pub revoked: Arc<RevokedSerials>,
+    pub allowed: AllowedCertNames,
 }
 
-impl ClientCertVerifier for Callers {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.verifier.as_ref().map_or(&[], |verifier| verifier.root_hint_subjects())
     }
@@ -83,7 +83,9 @@ impl ClientCertVerifier for Callers {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let judged = trusted_itself(&self.trusted, end_entity, now);
-        match judged.or_else(|| Some(self.lenient.judge(end_entity, lenient::CLIENT_AUTH, now)?.map_err(Error::from))) {
+        match judged
+            .or_else(|| Some(self.lenient.verify(end_entity, lenient_verifier::CLIENT_AUTH, now)?.map_err(Error::from)))
+        {
             Some(judged) => judged?,
             None => {
                 let verifier = self.verifier.as_ref().ok_or(CertificateError::UnknownIssuer)?;
@@ -121,7 +123,7 @@ impl ClientCertVerifier for Callers {
 
 /// How the certificates of servers are verified.
 #[derive(Debug)]
-pub enum Judge {
+pub enum ServerTrust {
     /// All are accepted.
     Anybody,
     /// None is accepted, except for those that are themselves trusted, because no CA is known or all have expired.
@@ -132,16 +134,16 @@ pub enum Judge {
 
 /// Verifies the certificates of servers to which this process connects.
 #[derive(Debug)]
-pub struct Dialled {
-    pub judge: Judge,
-    pub lenient: Lenient,
+pub struct ServerVerifier {
+    pub judge: ServerTrust,
+    pub lenient: LenientVerifier,
     pub provider: Arc<CryptoProvider>,
     pub trusted: Vec<CertificateDer<'static>>,
-    pub revoked: Arc<Revoked>,
-    pub allowed: Allowed,
+    pub revoked: Arc<RevokedSerials>,
+    pub allowed: AllowedCertNames,
 }
 
-impl ServerCertVerifier for Dialled {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -150,17 +152,19 @@ impl ServerCertVerifier for Dialled {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if matches!(self.judge, Judge::Anybody) {
+        if matches!(self.judge, ServerTrust::Anybody) {
             return Ok(ServerCertVerified::assertion());
         }
         let judged = trusted_itself(&self.trusted, end_entity, now);
-        match judged.or_else(|| Some(self.lenient.judge(end_entity, lenient::SERVER_AUTH, now)?.map_err(Error::from))) {
+        match judged
+            .or_else(|| Some(self.lenient.verify(end_entity, lenient_verifier::SERVER_AUTH, now)?.map_err(Error::from)))
+        {
             Some(judged) => {
                 judged?;
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
             }
             None => {
-                let Judge::By(verifier) = &self.judge else { return Err(CertificateError::UnknownIssuer.into()) };
+                let ServerTrust::By(verifier) = &self.judge else { return Err(CertificateError::UnknownIssuer.into()) };
                 verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)?;
             }
         }

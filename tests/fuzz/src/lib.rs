@@ -33,7 +33,7 @@ mod page;
 #[path = "../../../proto/tls/src"]
 mod tls {
     pub mod certificate;
-    pub mod lenient;
+    pub mod lenient_verifier;
 }
 use tls::certificate;
 

@@ -59,7 +59,7 @@ pub fn shorten(error: anyhow::Error) -> anyhow::Error {
 fn refusal(error: &(dyn Error + 'static)) -> Option<String> {
     match error.downcast_ref::<io::Error>() {
         // The source of an I/O error skips the error that it wraps.
-        Some(error) => error_text::of_refused_certificate(error).or_else(|| refusal(error.get_ref()?)),
+        Some(error) => error_text::of_rejected_certificate(error).or_else(|| refusal(error.get_ref()?)),
         None => refusal(error.source()?),
     }
 }

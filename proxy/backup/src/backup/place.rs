@@ -553,10 +553,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_certificate_is_an_error_at_the_first_attempt() {
-        use braid_tls::{Acceptor, Credentials, Identity, Settings, Socket};
+        use braid_tls::{Acceptor, Socket, TlsCredentials, TlsIdentity, TlsSettings};
 
-        let identity = Identity::Own { hosts: vec!["127.0.0.1".to_owned()], days: 30 };
-        let credentials = Credentials::load(Settings { identity, ..Settings::default() }).expect("a certificate");
+        let identity = TlsIdentity::Own { hosts: vec!["127.0.0.1".to_owned()], days: 30 };
+        let credentials =
+            TlsCredentials::load(TlsSettings { identity, ..TlsSettings::default() }).expect("a certificate");
         let acceptor = Acceptor::new(Arc::new(credentials));
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let bucket = with_retries(AmazonS3Builder::new())

@@ -1,7 +1,7 @@
 //! Tests every method with a matching key, in all supported formats of keys.
 
 use base64::engine::general_purpose::STANDARD;
-use braid_tls::Authority;
+use braid_tls::CertificateAuthority;
 
 use super::*;
 
@@ -87,7 +87,9 @@ fn keys_are_read_as_people_save_them() {
     for form in forms {
         assert_eq!(token(&form), token(RSA), "{}", String::from_utf8_lossy(&form));
     }
-    let pair = Authority::new("test").and_then(|authority| authority.certificate("a", &[], 1)).expect("a certificate");
+    let pair = CertificateAuthority::new("test")
+        .and_then(|authority| authority.certificate("a", &[], 1))
+        .expect("a certificate");
     let (certificate, key) = (pair.certificate.as_bytes(), pair.key.as_bytes());
     let signer = Jwt::new("ES256", Some(certificate), Some(key), MINUTE).expect("they belong together");
     let checker = Jwt::new("ES256", Some(certificate), None, MINUTE).expect("a public key");

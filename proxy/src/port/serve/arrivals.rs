@@ -7,7 +7,7 @@
 use std::pin::pin;
 
 use axum::Router;
-use braid_tls::{Accepted, Acceptor, Caller, Listener, Socket};
+use braid_tls::{Accepted, Acceptor, MaybeTlsAccepted, Socket, SocketListener};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -32,7 +32,7 @@ pub struct Arrivals {
 }
 
 struct Port {
-    listener: Listener,
+    listener: SocketListener,
     tls: Option<Acceptor>,
     /// Handshakes that are still running when the port closes are dropped.
     handshakes: JoinSet<Option<NewConnection>>,
@@ -54,7 +54,7 @@ pub enum Connection {
 
 impl Arrivals {
     /// Accepts connections at `listener`, with TLS if `tls` is given.
-    pub fn at(listener: impl Into<Listener>, tls: Option<Acceptor>) -> Self {
+    pub fn at(listener: impl Into<SocketListener>, tls: Option<Acceptor>) -> Self {
         let port = Port { listener: listener.into(), tls, handshakes: JoinSet::new() };
         Self { port, greeted: JoinSet::new(), kept: Vec::new() }
     }
@@ -116,15 +116,15 @@ impl Port {
                 accepted = self.listener.accept() => match accepted {
                     Ok(stream) if CLIENTS.has_one_for(&stream) => {
                         // Disables Nagle's algorithm. This fails only if the client has disconnected, which the next read reports.
-                        _ = stream.hurry();
+                        _ = stream.enable_nodelay();
                         let from = stream.peer_name();
                         let Some(tls) = self.tls.clone() else {
                             return NewConnection { from, connection: Connection::Plain(stream) };
                         };
                         self.handshakes.spawn(async move {
                             let connection = match tls.accept_any(stream).await? {
-                                Caller::Secured(accepted) => Connection::Secured(accepted),
-                                Caller::Plain(stream) => Connection::Plain(stream),
+                                MaybeTlsAccepted::Secured(accepted) => Connection::Secured(accepted),
+                                MaybeTlsAccepted::Plain(stream) => Connection::Plain(stream),
                             };
                             Some(NewConnection { from, connection })
                         });

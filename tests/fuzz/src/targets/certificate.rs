@@ -16,7 +16,7 @@ use x509_cert::{Certificate, TbsCertificate, Version};
 
 use crate::Target;
 use crate::certificate::{self, parse};
-use crate::tls::lenient::{CLIENT_AUTH, Lenient};
+use crate::tls::lenient_verifier::{CLIENT_AUTH, LenientVerifier};
 
 pub const TARGET: Target = Target { seeds, check };
 
@@ -73,8 +73,8 @@ fn check(input: &[u8]) -> Option<()> {
     }
     #[allow(deprecated, reason = "its key exchange is not used")]
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
-    let lenient = Lenient::new(&[authority.into()], algorithms);
-    let accepts = |der: &[u8]| lenient.judge(der, CLIENT_AUTH, UnixTime::since_unix_epoch(NOW)) == Some(Ok(()));
+    let lenient = LenientVerifier::new(&[authority.into()], algorithms);
+    let accepts = |der: &[u8]| lenient.verify(der, CLIENT_AUTH, UnixTime::since_unix_epoch(NOW)) == Some(Ok(()));
     let is_accepted = accepts(client);
     let mut client = parse(client)?;
     assert!(!is_accepted || GENUINE.iter().any(|genuine| genuine.tbs_certificate == client.tbs_certificate), "forged");

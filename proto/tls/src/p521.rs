@@ -40,23 +40,23 @@ pub fn known_to(provider: CryptoProvider) -> CryptoProvider {
     CryptoProvider {
         // rustls needs static references. They are made only once per process.
         signature_verification_algorithms: WebPkiSupportedAlgorithms { all: all.leak(), mapping: mapping.leak() },
-        key_provider: Box::leak(Box::new(Keys { others: provider.key_provider })),
+        key_provider: Box::leak(Box::new(P521KeyProvider { others: provider.key_provider })),
         ..provider
     }
 }
 
 /// Verifies signatures over one kind of hash.
 #[derive(Debug)]
-struct Algorithm {
+struct P521Algorithm {
     hash: &'static digest::Algorithm,
     id: AlgorithmIdentifier,
 }
 
-static WITH_SHA256: Algorithm = Algorithm { hash: &SHA256, id: alg_id::ECDSA_SHA256 };
-static WITH_SHA384: Algorithm = Algorithm { hash: &SHA384, id: alg_id::ECDSA_SHA384 };
-static WITH_SHA512: Algorithm = Algorithm { hash: &SHA512, id: alg_id::ECDSA_SHA512 };
+static WITH_SHA256: P521Algorithm = P521Algorithm { hash: &SHA256, id: alg_id::ECDSA_SHA256 };
+static WITH_SHA384: P521Algorithm = P521Algorithm { hash: &SHA384, id: alg_id::ECDSA_SHA384 };
+static WITH_SHA512: P521Algorithm = P521Algorithm { hash: &SHA512, id: alg_id::ECDSA_SHA512 };
 
-impl SignatureVerificationAlgorithm for Algorithm {
+impl SignatureVerificationAlgorithm for P521Algorithm {
     fn verify_signature(&self, public_key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
         let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
         let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
@@ -81,11 +81,11 @@ fn number(hash: &'static digest::Algorithm, message: &[u8]) -> [u8; FIELD_BYTES]
 
 /// Loads keys on this curve, and leaves all others to ring.
 #[derive(Debug)]
-struct Keys {
+struct P521KeyProvider {
     others: &'static dyn KeyProvider,
 }
 
-impl KeyProvider for Keys {
+impl KeyProvider for P521KeyProvider {
     fn load_private_key(&self, der: PrivateKeyDer<'static>) -> Result<Arc<dyn sign::SigningKey>, Error> {
         let key = match &der {
             PrivateKeyDer::Pkcs8(der) => p521::SecretKey::from_pkcs8_der(der.secret_pkcs8_der()).ok(),
@@ -93,22 +93,22 @@ impl KeyProvider for Keys {
             _ => None,
         };
         match key.and_then(|key| SigningKey::from_slice(&key.to_bytes()).ok()) {
-            Some(key) => Ok(Arc::new(Key(Arc::new(key)))),
+            Some(key) => Ok(Arc::new(P521SigningKey(Arc::new(key)))),
             None => self.others.load_private_key(der),
         }
     }
 }
 
 #[derive(Clone)]
-struct Key(Arc<SigningKey>);
+struct P521SigningKey(Arc<SigningKey>);
 
-impl std::fmt::Debug for Key {
+impl std::fmt::Debug for P521SigningKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("a P-521 key")
     }
 }
 
-impl sign::SigningKey for Key {
+impl sign::SigningKey for P521SigningKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         offered.contains(&self.scheme()).then(|| Box::new(self.clone()) as Box<dyn Signer>)
     }
@@ -123,7 +123,7 @@ impl sign::SigningKey for Key {
     }
 }
 
-impl Signer for Key {
+impl Signer for P521SigningKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         let signature: Result<Signature, _> = self.0.try_sign(message);
         let signature = signature.map_err(|_| Error::General("signing with a P-521 key failed".to_owned()))?;
@@ -143,20 +143,20 @@ mod tests {
     use rustls::pki_types::ServerName;
     use rustls::{ClientConnection, ServerConnection};
 
-    use crate::{Credentials, File, Identity, Protocol, Settings};
+    use crate::{Protocol, TlsCredentials, TlsFile, TlsIdentity, TlsSettings};
 
     /// Both sides have a certificate on this curve. Its authority signs with another hash than they do.
     #[test]
     fn both_sides_may_have_such_certificates() {
-        let file = |name| File { flag: "--cert-file", path: Path::new("tests/p521").join(name) };
+        let file = |name| TlsFile { flag: "--cert-file", path: Path::new("tests/p521").join(name) };
         for version in ["TLS1.2", "TLS1.3"] {
             let version = Some(version.parse().unwrap());
-            let credentials = Credentials::load(Settings {
-                identity: Identity::Files { certificate: file("server.pem"), key: file("server.key") },
+            let credentials = TlsCredentials::load(TlsSettings {
+                identity: TlsIdentity::Files { certificate: file("server.pem"), key: file("server.key") },
                 authorities: Some(file("ca.pem")),
                 require_client_cert: true,
                 protocol: Protocol::new(version, version, &[]).unwrap(),
-                ..Settings::default()
+                ..TlsSettings::default()
             })
             .unwrap();
             let name = ServerName::try_from("localhost").unwrap();

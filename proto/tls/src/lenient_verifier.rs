@@ -6,7 +6,7 @@
 //! | marked as an authority | `openssl req -x509 -CA ca.pem`, or one set of extensions for everything |
 //!
 //! The rules are the same as for others: signed by a trusted authority, both valid now, meant for this purpose. Nothing else is relaxed: a
-//! certificate with an unknown critical extension, or one signed by an intermediate authority, is still refused.
+//! certificate with an unknown critical extension, or one signed by an intermediate authority, is still rejected.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
@@ -28,16 +28,16 @@ pub const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.
 const ANYTHING: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0");
 
 /// Whether the other side has the key to its certificate.
-type Shown = Result<HandshakeSignatureValid, Error>;
+type SignatureResult = Result<HandshakeSignatureValid, Error>;
 
 /// Verifies such certificates.
 #[derive(Clone, Debug)]
-pub struct Lenient {
+pub struct LenientVerifier {
     authorities: Vec<TbsCertificate>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Lenient {
+impl LenientVerifier {
     /// Trusts those of `trusted` that are authorities.
     pub fn new(trusted: &[CertificateDer<'_>], algorithms: WebPkiSupportedAlgorithms) -> Self {
         let read = trusted.iter().filter_map(|der| parse(der));
@@ -46,10 +46,10 @@ impl Lenient {
     }
 
     /// Verifies a certificate for `purpose`; `None`: it is of a kind that webpki verifies.
-    pub fn judge(&self, der: &[u8], purpose: ObjectIdentifier, now: UnixTime) -> Option<Result<(), CertificateError>> {
+    pub fn verify(&self, der: &[u8], purpose: ObjectIdentifier, now: UnixTime) -> Option<Result<(), CertificateError>> {
         let certificate = parse(der)?;
         let contents = &certificate.tbs_certificate;
-        if contents.version != Version::V1 && !calls_itself_authority(contents) {
+        if contents.version != Version::V1 && !is_marked_as_ca(contents) {
             return None;
         }
         if certificate.signature_algorithm != contents.signature {
@@ -77,7 +77,7 @@ impl Lenient {
 
     /// Whether the other side has the key to its certificate of version 1, according to what it has signed in TLS 1.2; `None`: the
     /// certificate has another version.
-    pub fn has_key_tls12(&self, message: &[u8], der: &[u8], signed: &DigitallySignedStruct) -> Option<Shown> {
+    pub fn has_key_tls12(&self, message: &[u8], der: &[u8], signed: &DigitallySignedStruct) -> Option<SignatureResult> {
         let key = old_key(der)?;
         let kind = content(&key.algorithm)?;
         let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
@@ -90,7 +90,7 @@ impl Lenient {
     }
 
     /// The same in TLS 1.3.
-    pub fn has_key_tls13(&self, message: &[u8], der: &[u8], signed: &DigitallySignedStruct) -> Option<Shown> {
+    pub fn has_key_tls13(&self, message: &[u8], der: &[u8], signed: &DigitallySignedStruct) -> Option<SignatureResult> {
         let key = SubjectPublicKeyInfoDer::from(old_key(der)?.to_der().ok()?);
         Some(verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms))
     }
@@ -140,7 +140,7 @@ fn content(algorithm: &impl x509_cert::der::Encode) -> Option<Vec<u8>> {
     Some(AnyRef::from_der(&der).ok()?.value().to_vec())
 }
 
-fn calls_itself_authority(contents: &TbsCertificate) -> bool {
+fn is_marked_as_ca(contents: &TbsCertificate) -> bool {
     matches!(contents.get::<BasicConstraints>(), Ok(Some((_, constraints))) if constraints.ca)
 }
 
@@ -151,10 +151,7 @@ fn may_sign(contents: &TbsCertificate) -> bool {
         Err(_) => false,
     };
     let is_limited = contents.extensions.iter().flatten().any(|extension| extension.extn_id == NameConstraints::OID);
-    is_understood(contents)
-        && !is_limited
-        && signs
-        && (contents.version == Version::V1 || calls_itself_authority(contents))
+    is_understood(contents) && !is_limited && signs && (contents.version == Version::V1 || is_marked_as_ca(contents))
 }
 
 /// Whether it has no critical extension that is unknown here.

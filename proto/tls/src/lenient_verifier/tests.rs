@@ -7,8 +7,8 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
 
 use super::*;
-use crate::issue::{Authority, Pair};
-use crate::{Credentials, File, Identity, Protocol, Settings, pem};
+use crate::issue::{CertAndKey, CertificateAuthority};
+use crate::{Protocol, TlsCredentials, TlsFile, TlsIdentity, TlsSettings, pem};
 
 fn path(name: &str) -> PathBuf {
     Path::new("tests/lenient").join(name)
@@ -24,15 +24,15 @@ fn der(text: &str) -> CertificateDer<'static> {
 
 /// The verdict on `certificate` at the start of `year`, if `trusted` is trusted.
 fn judged(trusted: &str, certificate: &str, year: u64) -> Option<Result<(), CertificateError>> {
-    let lenient = Lenient::new(&[der(trusted)], crate::provider().signature_verification_algorithms);
+    let lenient = LenientVerifier::new(&[der(trusted)], crate::provider().signature_verification_algorithms);
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs((year - 1970) * 31_557_600));
-    lenient.judge(&der(certificate), CLIENT_AUTH, now)
+    lenient.verify(&der(certificate), CLIENT_AUTH, now)
 }
 
 #[test]
 fn they_are_judged_as_others_are() {
     let (ca, old) = (read("ca.pem"), read("old.pem"));
-    let authority = Authority::of(Pair { certificate: ca.clone(), key: read("ca.key") }).unwrap();
+    let authority = CertificateAuthority::of(CertAndKey { certificate: ca.clone(), key: read("ca.key") }).unwrap();
     let usual = authority.certificate("usual", &[], 1).unwrap().certificate;
     assert_eq!(judged(&ca, &usual, 2030), None, "webpki judges it");
     for name in ["old.pem", "any.pem"] {
@@ -45,7 +45,7 @@ fn they_are_judged_as_others_are() {
     assert_eq!(refused(&ca, &old, 2200), CertificateError::Expired);
     assert_eq!(refused(&ca, &read("serves.pem"), 2030), CertificateError::InvalidPurpose);
     // An authority with the same name and another key, and trusted certificates that have not signed this one.
-    let namesake = Authority::new("the authority").unwrap();
+    let namesake = CertificateAuthority::new("the authority").unwrap();
     for trusted in [&namesake.pair().certificate, &old, &usual] {
         assert_eq!(refused(trusted, &old, 2030), CertificateError::UnknownIssuer);
     }
@@ -59,8 +59,8 @@ fn an_authority_may_be_trusted_under_its_expired_certificate_too() {
     let expired = CertificateDer::from(expired.to_der().unwrap());
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_900_000_000));
     let judged = |trusted: &[CertificateDer<'_>]| {
-        let lenient = Lenient::new(trusted, crate::provider().signature_verification_algorithms);
-        lenient.judge(&der(&read("old.pem")), CLIENT_AUTH, now)
+        let lenient = LenientVerifier::new(trusted, crate::provider().signature_verification_algorithms);
+        lenient.verify(&der(&read("old.pem")), CLIENT_AUTH, now)
     };
     assert_eq!(judged(std::slice::from_ref(&expired)), Some(Err(CertificateError::Expired)));
     assert_eq!(judged(&[expired.clone(), renewed.clone()]), Some(Ok(())));
@@ -70,26 +70,26 @@ fn an_authority_may_be_trusted_under_its_expired_certificate_too() {
 #[test]
 fn a_byte_that_the_authority_has_not_signed_is_noticed() {
     let old = der(&read("old.pem"));
-    let lenient = Lenient::new(&[der(&read("ca.pem"))], crate::provider().signature_verification_algorithms);
+    let lenient = LenientVerifier::new(&[der(&read("ca.pem"))], crate::provider().signature_verification_algorithms);
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_900_000_000));
     for at in 0..old.len() {
         let mut changed = old.to_vec();
         changed[at] ^= 1;
-        assert_ne!(lenient.judge(&changed, CLIENT_AUTH, now), Some(Ok(())), "byte {at}");
+        assert_ne!(lenient.verify(&changed, CLIENT_AUTH, now), Some(Ok(())), "byte {at}");
     }
 }
 
 /// Does a handshake in which the client shows the certificate `name`, and returns whether the server accepts it.
 fn shakes_hands(name: &str, key: &str, version: &str) -> Result<(), Error> {
-    let file = |name: &str| File { flag: "--cert-file", path: path(name) };
+    let file = |name: &str| TlsFile { flag: "--cert-file", path: path(name) };
     let load = |certificate: &str, key: &str| {
         let version = Some(version.parse().unwrap());
-        Credentials::load(Settings {
-            identity: Identity::Files { certificate: file(certificate), key: file(key) },
+        TlsCredentials::load(TlsSettings {
+            identity: TlsIdentity::Files { certificate: file(certificate), key: file(key) },
             authorities: Some(file("ca.pem")),
             require_client_cert: true,
             protocol: Protocol::new(version, version, &[]).unwrap(),
-            ..Settings::default()
+            ..TlsSettings::default()
         })
         .unwrap()
     };
@@ -139,10 +139,10 @@ fn a_name_that_takes_long_to_sort_is_not_parsed() {
 fn both_places_must_name_the_same_algorithm() {
     let mut certificate = parse(&der(&read("old.pem"))).unwrap();
     certificate.tbs_certificate.signature.oid = ObjectIdentifier::new_unwrap("1.2.840.10045.4.3.3");
-    let lenient = Lenient::new(&[der(&read("ca.pem"))], crate::provider().signature_verification_algorithms);
+    let lenient = LenientVerifier::new(&[der(&read("ca.pem"))], crate::provider().signature_verification_algorithms);
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_900_000_000));
     assert_eq!(
-        lenient.judge(&certificate.to_der().unwrap(), CLIENT_AUTH, now),
+        lenient.verify(&certificate.to_der().unwrap(), CLIENT_AUTH, now),
         Some(Err(CertificateError::BadEncoding))
     );
 }
