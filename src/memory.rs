@@ -70,8 +70,8 @@ pub fn return_large_blocks() {}
 /// environment variables take precedence.
 #[allow(unsafe_code, reason = "the allocators have no other way to be told")]
 pub fn keep_little() {
-    braid_world::world::tidy_with(tidy);
-    let Some(bytes) = braid_world::machine::memory(Path::new("/")) else { return };
+    braid_world::world::set_idle_hook(tidy);
+    let Some(bytes) = braid_world::resource_limits::memory(Path::new("/")) else { return };
     if bytes < SMALL_BYTES {
         // SAFETY: there is only one thread, and the call touches no memory of ours.
         unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use braid_insight::STEP_MS;
 use braid_insight::view::InsightView;
 use braid_proto::id::Term;
-use braid_world::clocks::Now;
+use braid_world::clocks::MonotonicTime;
 use braid_world::world;
 use parking_lot::Mutex;
 
@@ -22,7 +22,7 @@ pub struct LastHour {
 
 struct TermView {
     term: Term,
-    begun: Now,
+    begun: MonotonicTime,
     begun_unix_ms: u64,
     view: InsightView,
 }
@@ -35,17 +35,23 @@ impl LastHour {
 
     /// Calls `work` with the view of the leader of `term`, and with the time by its clock.
     pub fn with<T>(&self, term: Term, work: impl FnOnce(&mut InsightView, u64) -> T) -> T {
-        self.with_at(term, Now::monotonic(), world::unix_ms(), work)
+        self.with_at(term, MonotonicTime::monotonic(), world::unix_ms(), work)
     }
 
-    fn with_at<T>(&self, term: Term, now: Now, unix_ms: u64, work: impl FnOnce(&mut InsightView, u64) -> T) -> T {
+    fn with_at<T>(
+        &self,
+        term: Term,
+        now: MonotonicTime,
+        unix_ms: u64,
+        work: impl FnOnce(&mut InsightView, u64) -> T,
+    ) -> T {
         let mut current = self.current.lock();
         drop(current.take_if(|current| current.term < term || current.time_ms(now).abs_diff(unix_ms) > STEP_MS));
         let current = current.get_or_insert_with(|| TermView {
             term,
             begun: now,
             begun_unix_ms: unix_ms,
-            view: InsightView::new(world::draw().max(1), unix_ms),
+            view: InsightView::new(world::random_u64().max(1), unix_ms),
         });
         let now_ms = current.time_ms(now);
         work(&mut current.view, now_ms)
@@ -53,7 +59,7 @@ impl LastHour {
 }
 
 impl TermView {
-    fn time_ms(&self, now: Now) -> u64 {
+    fn time_ms(&self, now: MonotonicTime) -> u64 {
         self.begun_unix_ms + now.since(self.begun).as_millis() as u64
     }
 }
@@ -69,7 +75,7 @@ mod tests {
         let hour = LastHour::default();
         let report = |term: u64, seconds: u64, unix_ms: u64| {
             let add = |view: &mut InsightView, now_ms: u64| view.add(&InsightReportRequest::default(), now_ms);
-            hour.with_at(Term(term), Now(seconds * 1_000_000_000), unix_ms, add)
+            hour.with_at(Term(term), MonotonicTime(seconds * 1_000_000_000), unix_ms, add)
         };
         let (first, adjusted) = (report(1, 1, 900_000), report(1, 2, 899_000));
         assert_eq!((adjusted.view, adjusted.now_ms), (first.view, 901_000));

@@ -298,7 +298,7 @@ pub async fn propose_change(
 
 /// Distinguishes this start of the process from all others.
 pub fn drawn_life() -> u64 {
-    world::draw().max(1)
+    world::random_u64().max(1)
 }
 
 fn decode(entry: &Entry) -> PlacementCommand {

@@ -217,7 +217,7 @@ pub async fn renew_keys(shared: &Shared, term: Term) {
 }
 
 fn drawn_key() -> TokenKey {
-    let secret: Vec<u8> = (0..SECRET_BYTES / 8).flat_map(|_| world::draw().to_be_bytes()).collect();
+    let secret: Vec<u8> = (0..SECRET_BYTES / 8).flat_map(|_| world::random_u64().to_be_bytes()).collect();
     TokenKey { id: 0, secret: secret.into(), since_ms: world::unix_ms() }
 }
 

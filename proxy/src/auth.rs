@@ -34,7 +34,7 @@ use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_tls::CommonName;
-use braid_world::clocks::{Moment, cycles::Rate};
+use braid_world::clocks::{DualClockTime, cycles::CycleRate};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName};
 use parking_lot::{Mutex, RwLock};
@@ -147,14 +147,14 @@ struct State {
     /// Every write that this book has allowed holds a receiver until it ends.
     writing: watch::Sender<()>,
     /// This proxy may make decisions by this book until then.
-    until: Option<Moment>,
+    until: Option<DualClockTime>,
     /// Of the cycle counter.
-    rate: Rate,
+    rate: CycleRate,
 }
 
 impl State {
     fn decides(&self) -> bool {
-        self.until.is_some_and(|until| !until.has_come())
+        self.until.is_some_and(|until| !until.is_reached())
     }
 }
 

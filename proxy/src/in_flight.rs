@@ -130,7 +130,7 @@ impl Client {
     /// A client at `from`, without requests.
     pub fn new(config: &ProxyConfig, budget: &MemoryBudget, from: String) -> Arc<Self> {
         let requests = InFlight::new(config.max_in_flight_of_client);
-        let flow = Flow::new(from.rsplit_once(':').map_or(&from, |(host, _)| host), world::draw());
+        let flow = Flow::new(from.rsplit_once(':').map_or(&from, |(host, _)| host), world::random_u64());
         let resting = InFlight::new(config.max_resting_of_client);
         let watches = InFlight::new(usize::MAX);
         let (unsent, expiry) = (Unsent::new(budget.clone()), Expiry::new(budget.clone()));

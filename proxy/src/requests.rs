@@ -13,7 +13,7 @@ use braid_insight::load::{self, LoadSketches, NAME_BYTES_MAX, RequestUsage, Samp
 use braid_insight::slow_requests::{RequestPhase, SlowestRequests, fit};
 use braid_proto::pb::{Failure, LoadSources, SlowRequest};
 use braid_store_client::trace::{self, Trace};
-use braid_world::clocks::Now;
+use braid_world::clocks::MonotonicTime;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tonic::Code;
@@ -169,7 +169,7 @@ impl Recording {
 fn details(notes: &Notes, trace: &Trace, took_us: u64, code: Code) -> SlowRequest {
     let (region_id, store_id) = trace.longest.map_or((0, 0), |(_, region, store)| (region.0, store.0));
     SlowRequest {
-        unix_ms: Now::monotonic().0 / 1_000_000,
+        unix_ms: MonotonicTime::monotonic().0 / 1_000_000,
         phases: Some(fit(&trace.phases, took_us, RequestPhase::Proxy)),
         code: code_name(code).to_owned(),
         user: cut_text(notes.user.as_deref().unwrap_or_default()),

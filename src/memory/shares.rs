@@ -7,7 +7,7 @@ use std::path::Path;
 
 use braid_host::config::RaftQueues;
 use braid_proxy::Proxy;
-use braid_world::machine::memory;
+use braid_world::resource_limits::memory;
 use tracing::warn;
 
 /// The memory that is assumed if the system does not tell.

@@ -22,7 +22,7 @@ const METRICS_BYTES_MAX: usize = 2 << 20;
 
 pub fn describer(settings: &Effective, metrics: Metrics, log: RecentLog) -> Describe {
     let constant = DescribeResponse {
-        process_id: world::draw(),
+        process_id: world::random_u64(),
         name: settings.shown.get("name").unwrap_or(&settings.role).clone(),
         role: settings.role.clone(),
         version: version().to_owned(),

@@ -64,7 +64,7 @@ pub async fn run(args: DevArgs) -> Result<()> {
     let known = folder.identity().is_some();
     let stores = args.stores.or(folder.identity().and_then(|identity| identity.stores())).unwrap_or(1);
     let cluster_id =
-        folder.identity().and_then(|identity| identity.cluster_id()).unwrap_or(ClusterId(world::draw().max(1)));
+        folder.identity().and_then(|identity| identity.cluster_id()).unwrap_or(ClusterId(world::random_u64().max(1)));
     folder.claim(claim(Role::Dev, NAME, cluster_id, Some(stores)))?;
     let run = braid_member::Run::begin(&folder);
     if known && (args.regions.is_some() || !args.split_keys.is_empty()) {

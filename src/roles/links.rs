@@ -34,8 +34,11 @@ impl Links {
         args: &ProcessArgs,
     ) -> Self {
         placement.belong_to(cluster_id);
-        let numbers =
-            Numbers::start(NumbersConfig::new(world::draw().max(1), cluster_id.0), Arc::clone(&placement), member);
+        let numbers = Numbers::start(
+            NumbersConfig::new(world::random_u64().max(1), cluster_id.0),
+            Arc::clone(&placement),
+            member,
+        );
         let streams = threads::store_streams(args, threads::cores());
         let bytes = args.request_memory_bytes.unwrap_or_else(shares::request_memory);
         let budget = MemoryBudget::new(usize::try_from(bytes).unwrap_or(usize::MAX));

@@ -86,7 +86,7 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
 /// Asks the sequencer for the newest revision, which it may only return while a majority of the placement group supports it. The request is
 /// always the same, so the sequencer has to remember only one for each process.
 fn question(cluster_id: u64) -> impl Stream<Item = NumberRequest> + Send + 'static {
-    static CLIENT: LazyLock<u64> = LazyLock::new(|| world::draw().max(1));
+    static CLIENT: LazyLock<u64> = LazyLock::new(|| world::random_u64().max(1));
     let question = NumberRequest { client_id: *CLIENT, incarnation: 1, seq: 1, cluster_id, ..Default::default() };
     tokio_stream::once(question)
 }

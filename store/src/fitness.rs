@@ -9,7 +9,7 @@ use std::time::Duration;
 use braid_host::Host;
 use braid_host::fitness::Part;
 use braid_placement_client::PlacementClient;
-use braid_world::clocks::Now;
+use braid_world::clocks::MonotonicTime;
 use braid_world::sabotage;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -27,9 +27,9 @@ pub async fn run(
     mut stop: watch::Receiver<bool>,
 ) {
     let (mut contact, mut complaint) = (Contact::default(), None);
-    host.vitals().note(Part::Sequencer, Now::monotonic());
+    host.vitals().note(Part::Sequencer, MonotonicTime::monotonic());
     while timeout(CHECK_EVERY, stop.changed()).await.is_err() {
-        let (now, (numbers, waits)) = (Now::monotonic(), shared.numbers.progress());
+        let (now, (numbers, waits)) = (MonotonicTime::monotonic(), shared.numbers.progress());
         match contact.check(numbers, placement.answers(), waits) {
             Finding::Well => host.vitals().note(Part::Sequencer, now),
             Finding::Probe => shared.numbers.request(0, Box::new(drop)),

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_host::{Host, Pace};
+use braid_host::{ByteRateLimiter, Host};
 use braid_proto::slow_thresholds::SATURATED_SYNC_MS;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -53,7 +53,7 @@ pub enum Turn {
 /// Slows down the puts of one store.
 #[derive(Debug, Default)]
 pub struct Flow {
-    pace: Pace,
+    pace: ByteRateLimiter,
     /// Bytes of entries that were proposed here since the last check.
     proposed: AtomicU64,
     is_log_saturated: AtomicBool,
@@ -71,7 +71,7 @@ impl Flow {
             return Turn::Now;
         }
         let wait_max = TURN_WAIT_MAX.min(timeout.saturating_sub(WRITING.min(timeout / 2)));
-        match self.pace.turn(bytes, now, wait_max) {
+        match self.pace.reserve(bytes, now, wait_max) {
             Ok(None) => Turn::Now,
             Ok(Some(at)) => {
                 metrics::counter!("braid_store_puts_slowed_down_total").increment(1);

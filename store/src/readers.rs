@@ -57,7 +57,7 @@ fn serve(shared: &Arc<Mutex<Queue>>) {
     });
     while let Some(job) = next {
         job();
-        world::tidy();
+        world::run_idle_hook();
         next = change(shared, |queue| queue.jobs.pop_front());
     }
 }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use braid_common::free_space::{self, Thresholds};
-use braid_host::support::{Now, SupportTable};
+use braid_host::support::{MonotonicTime, SupportTable};
 use braid_host::{Allowance, Host, PeerHandle};
 use braid_proto::etcd::EMPTY_BYTES;
 use braid_proto::pb::Shortage;
@@ -151,7 +151,8 @@ impl Space {
     pub fn shortage(&self, peer: &PeerHandle) -> Shortage {
         let own = if self.takes_puts() { Shortage::None } else { self.admission().host.shortage };
         let support = self.support.get().filter(|support| support.hears_of_shortage());
-        let majority = support.and_then(|support| support.majority_shortage(&peer.region().peers, Now::monotonic()));
+        let majority =
+            support.and_then(|support| support.majority_shortage(&peer.region().peers, MonotonicTime::monotonic()));
         own.max(majority.unwrap_or_default())
     }
 

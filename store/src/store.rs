@@ -13,8 +13,8 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{Domain, InsightStep, Region, Reporter, StoreVitals};
 use braid_proto::service::RegionService;
 use braid_store_client::RegionClient;
-use braid_world::clocks::Now;
-use braid_world::usage::Meter;
+use braid_world::clocks::MonotonicTime;
+use braid_world::usage::UsageSampler;
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch as signal};
@@ -283,14 +283,14 @@ impl Store {
                 capacity_bytes: space.sizes().0,
                 damaged_regions: all.iter().filter(|region| region.is_damaged()).count(),
                 leaderless_regions: all.iter().filter(|region| region.handle().leader().is_none()).count(),
-                unfit: host.vitals().complaint(Now::monotonic()),
+                unfit: host.vitals().complaint(MonotonicTime::monotonic()),
             }
         }
     }
 
     /// Returns a function that measures the store since its last call, without keeping the store open. After a stop it returns `None`.
     pub fn vitals(&self) -> impl FnMut() -> Option<StoreVitals> + Send + use<> {
-        let (id, host, mut meter) = (self.config.store_id, Arc::downgrade(&self.host), Meter::start());
+        let (id, host, mut meter) = (self.config.store_id, Arc::downgrade(&self.host), UsageSampler::start());
         move || host.upgrade().map(|host| crate::vitals::take(id, &host, &mut meter))
     }
 

@@ -6,11 +6,11 @@ use braid_insight::vitals::LISTED_MAX;
 use braid_placement_client::take_vitals;
 use braid_proto::id::StoreId;
 use braid_proto::pb::StoreVitals;
-use braid_world::usage::Meter;
+use braid_world::usage::UsageSampler;
 use braid_world::world;
 
 /// Ends a step of the store's `meter`, and begins the next.
-pub fn take(store_id: StoreId, host: &Host, meter: &mut Meter) -> StoreVitals {
+pub fn take(store_id: StoreId, host: &Host, meter: &mut UsageSampler) -> StoreVitals {
     let (mut figures, mut round_trips) = host.take_timings();
     let answering_stores = round_trips.len() as u32;
     round_trips.truncate(LISTED_MAX);
@@ -30,7 +30,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_running_store_has_figures() {
         let store = TestStore::open(1);
-        let vitals = take(StoreId(7), &store.host, &mut Meter::start());
+        let vitals = take(StoreId(7), &store.host, &mut UsageSampler::start());
         assert!(vitals.store_id == 7 && vitals.cpu_percent_limit > 0, "{vitals:?}");
         let has_process = vitals.figures.unwrap().memory_bytes > 0 && !vitals.threads.is_empty();
         assert_eq!(has_process, cfg!(target_os = "linux"));

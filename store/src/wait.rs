@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::Host;
-use braid_host::support::Now;
+use braid_host::support::MonotonicTime;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -23,7 +23,7 @@ pub async fn run(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receiver
         if timeout_at(due, stop.changed()).await.is_ok() {
             return;
         }
-        let now = Now::monotonic();
+        let now = MonotonicTime::monotonic();
         if shared.is_asked.swap(false, Ordering::Relaxed) {
             waits.note_work(now);
         }

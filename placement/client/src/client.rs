@@ -138,7 +138,7 @@ impl PlacementClient {
             detours: Arc::default(),
             answers: AtomicU64::new(0),
             leader: watch::Sender::new(0),
-            life: world::draw().max(1),
+            life: world::random_u64().max(1),
             is_copy: watch::Sender::new(false),
             listed_at: watch::Sender::new(None),
         }

@@ -9,7 +9,7 @@ use braid_insight::view::REPORTED_AFTER_MS;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{InsightReportRequest, InsightStep, Reporter};
 use braid_world::backoff::Backoff;
-use braid_world::clocks::Now;
+use braid_world::clocks::MonotonicTime;
 use braid_world::world;
 use tokio::time::{Instant, timeout};
 
@@ -27,7 +27,7 @@ pub async fn report_steps(
     reporter: Reporter,
     mut take: impl FnMut() -> InsightStep + Send,
 ) {
-    let life = world::draw();
+    let life = world::random_u64();
     let envelope = InsightReportRequest { cluster_id: cluster.0, reporter: Some(reporter), life, ..Default::default() };
     let mut journal = InsightJournal::new(envelope, now_ms(), world::unix_ms());
     let mut leaders = placement.leaders();
@@ -73,5 +73,5 @@ async fn send(placement: &PlacementClient, journal: &mut InsightJournal) -> bool
 }
 
 fn now_ms() -> u64 {
-    Now::monotonic().0 / 1_000_000
+    MonotonicTime::monotonic().0 / 1_000_000
 }

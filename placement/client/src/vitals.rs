@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use braid_insight::vitals::LISTED_MAX;
 use braid_proto::pb::{ProcessVitals, StoreFigures, StoreVitals, ThreadCpu};
-use braid_world::usage::Meter;
+use braid_world::usage::UsageSampler;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
@@ -17,7 +17,7 @@ const SAMPLE_PAUSE: Duration = Duration::from_millis(937);
 /// Measures a process that has no store. A store samples its workers more often, for other purposes.
 pub struct ProcessMeter {
     role: &'static str,
-    meter: Meter,
+    meter: UsageSampler,
     wakes: Arc<Mutex<Wakes>>,
 }
 
@@ -34,7 +34,7 @@ impl ProcessMeter {
     pub fn start(role: &'static str) -> Self {
         let wakes: Arc<Mutex<Wakes>> = Arc::default();
         tokio::spawn(sample(Arc::downgrade(&wakes)));
-        Self { role, meter: Meter::start(), wakes }
+        Self { role, meter: UsageSampler::start(), wakes }
     }
 
     /// Ends a step, and begins the next.
@@ -50,7 +50,7 @@ impl ProcessMeter {
 }
 
 /// Ends a step of `meter`, and adds what the process has used in it to `figures`.
-pub fn take_vitals(meter: &mut Meter, figures: StoreFigures) -> StoreVitals {
+pub fn take_vitals(meter: &mut UsageSampler, figures: StoreFigures) -> StoreVitals {
     let usage = meter.take(Duration::ZERO).unwrap_or_default();
     let (memory_bytes, memory_bytes_limit) = meter.memory();
     let figures = StoreFigures {

@@ -307,14 +307,14 @@ impl Meeting {
             return Ok(self
                 .await_callers()
                 .await?
-                .unwrap_or_else(|| self.listed().begun(ClusterId(world::draw().max(1)))));
+                .unwrap_or_else(|| self.listed().begun(ClusterId(world::random_u64().max(1)))));
         }
         loop {
             match self.next().await? {
                 Next::Join(roster) => return Ok(roster),
                 Next::Begin => {
                     let listed = self.listed();
-                    let roster = listed.begun(ClusterId(world::draw().max(1)));
+                    let roster = listed.begun(ClusterId(world::random_u64().max(1)));
                     write(&listed, &roster)?;
                     info!(cluster = format!("{:016x}", roster.cluster_id.0), "created a new cluster");
                     self.state().roster = Some(roster.clone());

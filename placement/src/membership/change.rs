@@ -177,7 +177,7 @@ async fn active_if(strict: bool, shared: &Shared, roll: &Roll) -> Option<Vec<u64
 async fn add(shared: &Shared, term: Term, new: AddMember, strict: bool, learners_max: usize) -> Result<u64, Failed> {
     let url = roll::peer_url(&new.peer_urls)?;
     let active = active_if(strict, shared, &begun(shared)).await;
-    let id = world::draw().max(1);
+    let id = world::random_u64().max(1);
     let member = RollMember { id, peer_urls: vec![url.clone()], learner: new.learner, ..Default::default() };
     edit(shared, term, |roll| {
         begin(shared, roll);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use braid_host::{Inbound, Pace};
+use braid_host::{ByteRateLimiter, Inbound};
 use braid_proto::pb::{RaftFrame, RaftMessage};
 
 /// No message passes.
@@ -71,7 +71,7 @@ impl Inbound for Gate {
         self.inner.snapshot_dir()
     }
 
-    fn snapshot_pace(&self) -> Arc<Pace> {
+    fn snapshot_pace(&self) -> Arc<ByteRateLimiter> {
         self.inner.snapshot_pace()
     }
 }
@@ -101,8 +101,8 @@ mod tests {
             Path::new("")
         }
 
-        fn snapshot_pace(&self) -> Arc<Pace> {
-            Arc::new(Pace::new(0))
+        fn snapshot_pace(&self) -> Arc<ByteRateLimiter> {
+            Arc::new(ByteRateLimiter::new(0))
         }
     }
 

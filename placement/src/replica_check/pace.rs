@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use braid_world::pace::Pace;
+use braid_world::rate_limiter::ByteRateLimiter;
 use tokio::time::Instant;
 
 /// What a store reads at most, on average, while the pass is on time.
@@ -19,7 +19,7 @@ const DOUBLINGS_MAX: u32 = 6;
 
 #[derive(Debug, Default)]
 pub struct StorePaces {
-    stores: BTreeMap<u64, Pace>,
+    stores: BTreeMap<u64, ByteRateLimiter>,
     doublings: u32,
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use braid_world::world::{self, Dial, Way, Wire};
+use braid_world::world::{self, ByteStream, Dial, DialOptions};
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -87,10 +87,10 @@ impl Dialler {
             Some(_) => Vec::new(),
             None => world::look_up(&format!("{host}:{port}")).await?,
         };
-        self.open(&Way { host: host.to_owned(), addresses, limit, undelivered: None }).await.map(TokioIo::new)
+        self.open(&DialOptions { host: host.to_owned(), addresses, limit, undelivered: None }).await.map(TokioIo::new)
     }
 
-    async fn open(&self, way: &Way) -> io::Result<OutgoingStream> {
+    async fn open(&self, way: &DialOptions) -> io::Result<OutgoingStream> {
         let connect = || async {
             Ok::<_, io::Error>(match &self.socket {
                 Some(path) => Socket::Unix(UnixStream::connect(path).await?),
@@ -110,13 +110,13 @@ impl Dialler {
 }
 
 impl Dial for Dialler {
-    fn dial(&self, way: Way) -> Pin<Box<dyn Future<Output = io::Result<Box<dyn Wire>>> + Send>> {
+    fn dial(&self, way: DialOptions) -> Pin<Box<dyn Future<Output = io::Result<Box<dyn ByteStream>>> + Send>> {
         let dialler = self.clone();
-        Box::pin(async move { Ok(Box::new(dialler.open(&way).await?) as Box<dyn Wire>) })
+        Box::pin(async move { Ok(Box::new(dialler.open(&way).await?) as Box<dyn ByteStream>) })
     }
 }
 
-async fn tcp(Way { addresses, limit, undelivered, .. }: Way) -> io::Result<TcpStream> {
+async fn tcp(DialOptions { addresses, limit, undelivered, .. }: DialOptions) -> io::Result<TcpStream> {
     let known = tower::service_fn(move |_| std::future::ready(Ok::<_, io::Error>(addresses.clone().into_iter())));
     let mut tcp = HttpConnector::new_with_resolver(known);
     tcp.set_nodelay(true);
@@ -284,10 +284,10 @@ mod tests {
     use super::*;
 
     /// Both ends of a connection whose receiver has not read, and whose sender has filled its kernel's queue.
-    async fn clogged(undelivered: Duration) -> (Box<dyn Wire>, TcpStream, usize) {
+    async fn clogged(undelivered: Duration) -> (Box<dyn ByteStream>, TcpStream, usize) {
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = vec![port.local_addr().unwrap()];
-        let way = Way { host: String::new(), addresses, limit: None, undelivered: Some(undelivered) };
+        let way = DialOptions { host: String::new(), addresses, limit: None, undelivered: Some(undelivered) };
         let (mut ours, mut written) = (Dialler::new(None).dial(way).await.unwrap(), 0);
         while let Ok(Ok(bytes)) = timeout(Duration::from_millis(50), ours.write(&[0; 1 << 14])).await {
             written += bytes;

@@ -12,11 +12,11 @@ use futures::future::Shared;
 use tokio::time::{Instant, Sleep};
 
 thread_local! {
-    static OPEN: RefCell<Option<Batch>> = const { RefCell::new(None) };
+    static OPEN: RefCell<Option<PollBatch>> = const { RefCell::new(None) };
 }
 
 #[derive(Default)]
-struct Batch {
+struct PollBatch {
     now: Option<Instant>,
     timer: Option<(Instant, Shared<Sleep>)>,
     wakers: Vec<Waker>,
@@ -28,10 +28,10 @@ pub fn run<T>(requests: impl FnOnce() -> T) -> T {
     if is_open() {
         return requests();
     }
-    OPEN.set(Some(Batch::default()));
+    OPEN.set(Some(PollBatch::default()));
     // After a panic, too, the other requests go on.
     let result = catch_unwind(AssertUnwindSafe(requests));
-    let Batch { wakers, at_end, .. } = OPEN.take().unwrap_or_default();
+    let PollBatch { wakers, at_end, .. } = OPEN.take().unwrap_or_default();
     wakers.into_iter().for_each(Waker::wake);
     at_end.into_iter().for_each(|work| work());
     result.unwrap_or_else(|panic| resume_unwind(panic))
@@ -42,7 +42,7 @@ pub fn is_open() -> bool {
     OPEN.with_borrow(Option::is_some)
 }
 
-fn with_open<T>(change: impl FnOnce(&mut Batch) -> T) -> Option<T> {
+fn with_open<T>(change: impl FnOnce(&mut PollBatch) -> T) -> Option<T> {
     OPEN.with_borrow_mut(|open| open.as_mut().map(change))
 }
 

@@ -20,8 +20,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::clocks::Now;
-use crate::{machine, world};
+use crate::clocks::MonotonicTime;
+use crate::{resource_limits, world};
 
 /// The shortest measurement. It is also the usual period of a cgroup quota.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -49,7 +49,7 @@ pub fn is_saturated() -> bool {
     if world::is_simulated() {
         return f64::from(world::cpu_percent()) >= 100.0 * BUSY_SHARE;
     }
-    let now = Now::monotonic();
+    let now = MonotonicTime::monotonic();
     let is_due = || now.0 >= EXPIRES_NANOS.load(Ordering::Relaxed);
     if is_due()
         && let Some(mut sampler) = SAMPLER.try_lock()
@@ -80,11 +80,11 @@ pub fn register_thread() {
 
 /// Runs a task that serves many requests, and includes it in the measurement.
 pub async fn metered<F: Future>(mut task: Pin<&mut F>) -> F::Output {
-    let (mut since, mut busy) = (Now::monotonic(), Duration::ZERO);
+    let (mut since, mut busy) = (MonotonicTime::monotonic(), Duration::ZERO);
     poll_fn(|context| {
-        let begun = Now::monotonic();
+        let begun = MonotonicTime::monotonic();
         let polled = task.as_mut().poll(context);
-        let now = Now::monotonic();
+        let now = MonotonicTime::monotonic();
         busy += now.since(begun);
         if now.since(since) >= INTERVAL {
             if busy.div_duration_f64(now.since(since)) >= BUSY_SHARE {
@@ -99,24 +99,24 @@ pub async fn metered<F: Future>(mut task: Pin<&mut F>) -> F::Output {
 
 /// The counters of the last sample.
 struct Sampler {
-    sampled_at: Now,
+    sampled_at: MonotonicTime,
     process_time: Duration,
     /// With their directories in `/proc`.
     threads: Vec<(ThreadTimes, PathBuf)>,
     cores: f64,
-    cores_read_at: Now,
+    cores_read_at: MonotonicTime,
 }
 
 impl Sampler {
     fn new() -> Self {
-        let (now, cores) = (Now::monotonic(), machine::cores());
+        let (now, cores) = (MonotonicTime::monotonic(), resource_limits::cores());
         Self { sampled_at: now, process_time: process_time(), threads: Vec::new(), cores, cores_read_at: now }
     }
 
     /// Whether the CPU was saturated since the last call.
-    fn sample(&mut self, now: Now) -> bool {
+    fn sample(&mut self, now: MonotonicTime) -> bool {
         if now.since(self.cores_read_at) >= QUOTA_INTERVAL {
-            (self.cores, self.cores_read_at) = (machine::cores(), now);
+            (self.cores, self.cores_read_at) = (resource_limits::cores(), now);
         }
         let elapsed = now.since(std::mem::replace(&mut self.sampled_at, now)).max(INTERVAL);
         let before = std::mem::replace(&mut self.process_time, process_time());
@@ -141,7 +141,7 @@ struct ThreadTimes {
 
 impl ThreadTimes {
     fn read(directory: &Path) -> Option<Self> {
-        let text = machine::read(directory, "schedstat");
+        let text = resource_limits::read(directory, "schedstat");
         let mut times = text.split(' ').map_while(|field| field.parse().ok()).map(Duration::from_nanos);
         Some(Self { running: times.next()?, in_run_queue: times.next()? })
     }
@@ -173,8 +173,8 @@ mod tests {
     #[test]
     fn spinning_thread_saturates_the_process_until_it_sleeps() {
         register_thread();
-        let begun = Now::monotonic();
-        let has_time = || Now::monotonic().since(begun) < Duration::from_secs(60);
+        let begun = MonotonicTime::monotonic();
+        let has_time = || MonotonicTime::monotonic().since(begun) < Duration::from_secs(60);
         while !is_saturated() {
             assert!(has_time(), "never saturated");
         }

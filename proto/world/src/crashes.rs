@@ -1,4 +1,4 @@
-//! When earlier processes on this one's data folder have stopped uncleanly. Heartbeats carry the count, so that `braid admin health` can
+//! When earlier processes on this one's data directory have stopped uncleanly. Heartbeats carry the count, so that `braid admin health` can
 //! name a server that keeps crashing, whichever member leads placement.
 
 use std::sync::OnceLock;

@@ -1,5 +1,5 @@
-//! Files and folders that survive a power failure. A file's content does once the file is synced, and its name once its folder is synced.
-//! The same holds for the name of a folder.
+//! Files and directories that survive a power failure. A file's content does once the file is synced, and its name once its directory is synced.
+//! The same holds for the name of a directory.
 
 use std::borrow::Borrow;
 use std::fs::{self, DirBuilder, File};
@@ -52,7 +52,7 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     world::sync(&File::open(dir)?)
 }
 
-/// The same for a folder of the user's choice. If it may be written but not read, it cannot be synced, and a warning says so.
+/// The same for a directory of the user's choice. If it may be written but not read, it cannot be synced, and a warning says so.
 ///
 /// # Errors
 /// It cannot be synced for another reason.
@@ -67,7 +67,7 @@ pub fn sync_dir_if_readable(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates `dir` and the folders above it, as far as they are missing.
+/// Creates `dir` and the directories above it, as far as they are missing.
 ///
 /// # Errors
 /// One of them cannot be created or synced.
@@ -75,7 +75,7 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
     create(dir, 0o777)
 }
 
-/// The same as [`create_dir`], but only the owner can enter the new folders.
+/// The same as [`create_dir`], but only the owner can enter the new directories.
 ///
 /// # Errors
 /// One of them cannot be created or synced.
@@ -83,7 +83,7 @@ pub fn create_private_dir(dir: &Path) -> io::Result<()> {
     create(dir, 0o700)
 }
 
-/// A relative path stays relative: the process may not be allowed to enter the folders above its working directory.
+/// A relative path stays relative: the process may not be allowed to enter the directories above its working directory.
 fn create(dir: &Path, mode: u32) -> io::Result<()> {
     let dir = Path::new(".").join(dir);
     let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();

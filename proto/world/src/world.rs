@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   raft host, store, placement, proxy ──► world ──┬─► the machine
-//!                                                  └─► [`Simulated`], in the thread of a simulation
+//!                                                  └─► [`SimulatedEnv`], in the thread of a simulation
 //! ```
 //!
 //! There are two kinds of clocks. Tasks use `tokio::time`, which a simulation advances by itself. Code that reads a clock of the machine,
@@ -32,12 +32,12 @@ use tokio::task::JoinHandle;
 use crate::rules::Rule;
 
 /// What a simulation provides.
-pub trait Simulated {
+pub trait SimulatedEnv {
     /// Nanoseconds on a clock that never goes back.
     fn clock(&self) -> u64;
 
     /// A random number, which depends only on the seed.
-    fn draw(&self) -> u64;
+    fn random_u64(&self) -> u64;
 
     /// See [`look_up`]. `host` has no port.
     fn look_up(&self, host: &str) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> {
@@ -45,7 +45,7 @@ pub trait Simulated {
     }
 
     /// See [`dial`].
-    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
         Box::pin(ready(Err(io::Error::other(format!("this simulation has no way to {to}")))))
     }
 
@@ -59,7 +59,7 @@ pub trait Simulated {
         None
     }
 
-    /// How much of its CPU the machine uses, for [`Meter`](crate::usage::Meter); 0: it does not tell.
+    /// How much of its CPU the machine uses, for [`UsageSampler`](crate::usage::UsageSampler); 0: it does not tell.
     fn cpu_percent(&self) -> u32 {
         0
     }
@@ -103,13 +103,13 @@ pub trait Simulated {
 }
 
 /// A connection.
-pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// Where and how to connect.
 #[derive(Clone, Debug)]
-pub struct Way {
+pub struct DialOptions {
     /// The name that a certificate must have.
     pub host: String,
     /// Any of these will do.
@@ -123,7 +123,7 @@ pub struct Way {
 /// Makes a machine's connections to other processes of its cluster.
 pub trait Dial: Send + Sync {
     /// See [`dial`].
-    fn dial(&self, way: Way) -> BoxFuture<'static, io::Result<Box<dyn Wire>>>;
+    fn dial(&self, way: DialOptions) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>>;
 }
 
 static DIAL: OnceLock<Box<dyn Dial>> = OnceLock::new();
@@ -137,11 +137,11 @@ pub fn dial_with(dial: impl Dial + 'static) {
 static ANY: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    static HERE: RefCell<Option<Rc<dyn Simulated>>> = const { RefCell::new(None) };
+    static HERE: RefCell<Option<Rc<dyn SimulatedEnv>>> = const { RefCell::new(None) };
 }
 
 /// From now on, this thread runs in `simulated`; `None`: on the machine again.
-pub fn simulate(simulated: Option<Rc<dyn Simulated>>) {
+pub fn simulate(simulated: Option<Rc<dyn SimulatedEnv>>) {
     if simulated.is_some() {
         ANY.store(true, Ordering::Relaxed);
     }
@@ -150,7 +150,7 @@ pub fn simulate(simulated: Option<Rc<dyn Simulated>>) {
 
 /// Called for every key that is read. So outside simulations it costs only one load, which is inlined.
 #[inline]
-fn here() -> Option<Rc<dyn Simulated>> {
+fn here() -> Option<Rc<dyn SimulatedEnv>> {
     if !ANY.load(Ordering::Relaxed) {
         return None;
     }
@@ -158,7 +158,7 @@ fn here() -> Option<Rc<dyn Simulated>> {
 }
 
 #[cold]
-fn simulated_here() -> Option<Rc<dyn Simulated>> {
+fn simulated_here() -> Option<Rc<dyn SimulatedEnv>> {
     HERE.with_borrow(Option::clone)
 }
 
@@ -181,8 +181,8 @@ pub fn unix_ms() -> u64 {
 }
 
 /// A random number.
-pub fn draw() -> u64 {
-    here().map_or_else(rand::random, |simulated| simulated.draw())
+pub fn random_u64() -> u64 {
+    here().map_or_else(rand::random, |simulated| simulated.random_u64())
 }
 
 /// The addresses of "host:port". The resolver cannot be interrupted, so it gets a thread for which the end of the process does not wait.
@@ -202,12 +202,12 @@ pub fn look_up(address: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>
         });
     }
     // An address with an interface, such as `[fe80::1%eth0]:2380`, is understood only without its brackets.
-    let (address, (reply, answer)) = (address.replace(['[', ']'], ""), oneshot::channel());
+    let (address, (reply, response)) = (address.replace(['[', ']'], ""), oneshot::channel());
     let resolve = move || _ = reply.send(address.to_socket_addrs().map(Vec::from_iter));
     let started = std::thread::Builder::new().name("look-up".to_owned()).spawn(resolve);
     Box::pin(async move {
         started?;
-        answer.await.map_err(io::Error::other)?
+        response.await.map_err(io::Error::other)?
     })
 }
 
@@ -215,7 +215,7 @@ pub fn look_up(address: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>
 ///
 /// # Errors
 /// If nothing answers there.
-pub async fn dial(way: Way) -> io::Result<Box<dyn Wire>> {
+pub async fn dial(way: DialOptions) -> io::Result<Box<dyn ByteStream>> {
     let first = *way.addresses.first().ok_or_else(|| io::Error::other(format!("{} has no address", way.host)))?;
     let simulated = here().map(|simulated| simulated.dial(first));
     if let Some(dialling) = simulated.or_else(|| DIAL.get().map(|dial| dial.dial(way.clone()))) {
@@ -226,7 +226,7 @@ pub async fn dial(way: Way) -> io::Result<Box<dyn Wire>> {
     Ok(Box::new(stream))
 }
 
-/// Syncs a file, or the names in a folder. In a simulation, a power failure may undo whatever was not synced with this function.
+/// Syncs a file, or the names in a directory. In a simulation, a power failure may undo whatever was not synced with this function.
 ///
 /// # Errors
 /// The disk has failed.
@@ -307,17 +307,17 @@ pub fn take_install_delay() -> Option<Duration> {
 /// How often work that is stuck looks whether it can continue.
 pub const STUCK: Duration = Duration::from_millis(20);
 
-/// See [`tidy_with`].
+/// See [`set_idle_hook`].
 static TIDY: OnceLock<fn()> = OnceLock::new();
 
 /// Has `tidy` called by each thread that has done work [off thread](off_thread). An allocator keeps memory for each thread, which no other
 /// one can give back. Only the first call counts.
-pub fn tidy_with(tidy: fn()) {
+pub fn set_idle_hook(tidy: fn()) {
     _ = TIDY.set(tidy);
 }
 
-/// This thread has done some work, and may now rest for long: see [`tidy_with`].
-pub fn tidy() {
+/// This thread has done some work, and may now rest for long: see [`set_idle_hook`].
+pub fn run_idle_hook() {
     if let Some(tidy) = TIDY.get() {
         tidy();
     }
@@ -326,7 +326,7 @@ pub fn tidy() {
 fn in_pool<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     tokio::task::spawn_blocking(move || {
         let done = work();
-        tidy();
+        run_idle_hook();
         done
     })
 }

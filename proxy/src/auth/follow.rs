@@ -12,7 +12,7 @@ use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
 use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
 use braid_world::backoff::Backoff;
-use braid_world::clocks::Moment;
+use braid_world::clocks::DualClockTime;
 use braid_world::world;
 use futures::future::join_all;
 use tokio::sync::watch;
@@ -32,7 +32,8 @@ const BACKOFF: Backoff = Backoff::from_millis(100, 400);
 impl Auth {
     /// Follows placement for ever.
     pub async fn follow(self: Arc<Self>, placement: Arc<PlacementClient>, cluster_id: ClusterId, member_id: u64) {
-        let who = FollowUsersRequest { cluster_id: cluster_id.0, member_id, life: world::draw(), ..Default::default() };
+        let who =
+            FollowUsersRequest { cluster_id: cluster_id.0, member_id, life: world::random_u64(), ..Default::default() };
         // The version reported to placement: no write that older rights have allowed is running any more. The known version may be newer.
         let (mut version, mut generation) = (None, placement.generations().newest());
         let mut backoff = BACKOFF;
@@ -62,7 +63,7 @@ impl Auth {
         version: &mut Option<u64>,
         backoff: &mut Backoff,
     ) {
-        let asked = Moment::now();
+        let asked = DualClockTime::now();
         let request = FollowUsersRequest { version: *version, ..who };
         match placement.follow_users(request, Instant::now() + POLL_TIMEOUT).await {
             Ok(answer) => {
@@ -103,7 +104,7 @@ impl Auth {
             Status::from(bound::no_leader(timeouts))
         })?;
         let (mut heard, version) = (self.heard.subscribe(), answer.version);
-        self.take_in(request.version, answer, Moment::now());
+        self.take_in(request.version, answer, DualClockTime::now());
         while self.known().is_none_or(|known| known < version) {
             if timeout_at(timeouts.deadline, heard.changed()).await.is_err() {
                 return Err(bound::no_leader(timeouts).into());
@@ -118,7 +119,7 @@ impl Auth {
     }
 
     /// Processes the response to a request that was sent at `asked` with `version`.
-    pub(super) fn take_in(&self, version: Option<u64>, answer: FollowUsersResponse, asked: Moment) {
+    pub(super) fn take_in(&self, version: Option<u64>, answer: FollowUsersResponse, asked: DualClockTime) {
         let mut state = self.state.write();
         if version.is_some() && self.known().is_none() {
             // The request was sent before the rights were forgotten.

@@ -51,7 +51,7 @@ struct Memory {
 impl Passwords {
     /// Uses this cost for new hashes.
     pub fn new(cost: u32) -> Self {
-        let secret: Vec<u8> = (0..4).flat_map(|_| world::draw().to_be_bytes()).collect();
+        let secret: Vec<u8> = (0..4).flat_map(|_| world::random_u64().to_be_bytes()).collect();
         let threads = std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1));
         Self(Arc::new(Inner {
             cost,
@@ -71,7 +71,7 @@ impl Passwords {
             return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
         }
         let cost = self.0.cost;
-        let salt: Vec<u8> = (0..2).flat_map(|_| world::draw().to_be_bytes()).collect();
+        let salt: Vec<u8> = (0..2).flat_map(|_| world::random_u64().to_be_bytes()).collect();
         let salt = <[u8; 16]>::try_from(salt).unwrap_or_default();
         let made = self.0.work(move || bcrypt::hash_with_salt(password, cost, salt)).await.ok_or_else(overloaded)?;
         // In Go's format, so that the users can be moved to etcd.

@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{FollowUsersResponse, TokenKey};
-use braid_world::world::{self, Simulated};
+use braid_world::world::{self, SimulatedEnv};
 
 use super::viewer::Viewer;
 use super::*;
@@ -55,12 +55,12 @@ struct Machine {
     suspended: Cell<Duration>,
 }
 
-impl Simulated for Machine {
+impl SimulatedEnv for Machine {
     fn clock(&self) -> u64 {
         (self.begun.elapsed() + self.suspended.get()).as_nanos() as u64
     }
 
-    fn draw(&self) -> u64 {
+    fn random_u64(&self) -> u64 {
         7
     }
 }
@@ -71,7 +71,7 @@ async fn a_proxy_that_placement_has_left_alone_decides_nothing_new() {
     world::simulate(Some(machine.clone()));
     let (auth, book) = (Auth::new(&AuthConfig::default()), book());
     assert!(caller(&auth, None, RightsAge::Known).await.is_err(), "it may be on or off");
-    auth.take_in(None, whole(&book, 3_000), Moment::now());
+    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
     let token = auth.issue("ann", book.revision()).expect("signed");
     assert!(caller(&auth, Some(&token), RightsAge::Newest).await.is_ok());
     tokio::time::advance(Duration::from_millis(3_001)).await;
@@ -81,7 +81,7 @@ async fn a_proxy_that_placement_has_left_alone_decides_nothing_new() {
     let waits = caller(&auth, Some(&token), RightsAge::Newest);
     let heard = async {
         let nothing = FollowUsersResponse { version: book.version(), decide_ms: 3_000, ..Default::default() };
-        auth.take_in(Some(book.version()), nothing, Moment::now());
+        auth.take_in(Some(book.version()), nothing, DualClockTime::now());
     };
     assert!(tokio::join!(waits, heard).0.is_ok(), "who waited goes on");
     machine.suspended.set(Duration::from_secs(3));
@@ -93,13 +93,13 @@ async fn a_proxy_that_placement_has_left_alone_decides_nothing_new() {
 async fn a_login_without_a_leader_is_for_administrators_and_for_the_state_of_the_cluster() {
     let (auth, book) = (Auth::new(&AuthConfig::default()), book());
     assert_eq!(auth.heard_once().await.expect_err("it knows nobody").message(), USERS_UNKNOWN);
-    auth.take_in(None, whole(&book, 0), Moment::now());
+    auth.take_in(None, whole(&book, 0), DualClockTime::now());
     auth.heard_once().await.expect("it knows the users");
     let refused = auth.issue_limited("ann", book.revision()).expect_err("she is no administrator");
     assert_eq!(refused.message(), error::NO_LEADER.message);
     let token = auth.issue_limited("root", book.revision()).expect("signed");
     assert_eq!(caller(&auth, Some(&token), RightsAge::Any).await.expect("known").name(), Some("root"));
-    auth.take_in(None, whole(&book, 600_000), Moment::now());
+    auth.take_in(None, whole(&book, 600_000), DualClockTime::now());
     for rights in [RightsAge::Known, RightsAge::Newest] {
         let refused = caller(&auth, Some(&token), rights).await.err().expect("it is limited, also with a leader");
         assert_eq!(refused.message(), error::INVALID_AUTH_TOKEN.message);
@@ -124,7 +124,7 @@ fn nobody_passes_while_a_proxy_learns_that_authentication_is_on() {
                 }
             });
             begin.wait();
-            auth.take_in(None, whole(&book, 60_000), Moment::now());
+            auth.take_in(None, whole(&book, 60_000), DualClockTime::now());
             asking.join().expect("it is answered")
         });
         assert!(!passed, "nobody has given a name");
@@ -136,10 +136,10 @@ async fn what_placement_has_forgotten_no_longer_applies() {
     let (auth, old) = (Auth::new(&AuthConfig::default()), book());
     let mut new = old.clone();
     new.apply(Change::AddRole(AuthRoleAddRequest { name: "lost".into() })).expect("done");
-    auth.take_in(None, whole(&new, 3_000), Moment::now());
-    auth.take_in(Some(old.version()), whole(&old, 3_000), Moment::now());
+    auth.take_in(None, whole(&new, 3_000), DualClockTime::now());
+    auth.take_in(Some(old.version()), whole(&old, 3_000), DualClockTime::now());
     assert_eq!(auth.read(AuthStore::version), new.version(), "that was a late response");
-    auth.take_in(Some(new.version()), whole(&old, 3_000), Moment::now());
+    auth.take_in(Some(new.version()), whole(&old, 3_000), DualClockTime::now());
     assert_eq!(auth.read(AuthStore::version), old.version(), "placement has continued from an older copy");
     assert!(auth.read(|book| book.permissions("lost").is_err()));
 }
@@ -147,7 +147,7 @@ async fn what_placement_has_forgotten_no_longer_applies() {
 #[tokio::test]
 async fn what_was_read_while_rights_changed_is_not_told() {
     let (auth, mut book) = (Auth::new(&AuthConfig::default()), book());
-    auth.take_in(None, whole(&book, 3_000), Moment::now());
+    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
     let token = auth.issue("ann", book.revision()).expect("signed");
     let ann = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
     let read = |key: &'static str| move || Ok(Needs::read(&key.into(), &"".into()));
@@ -163,21 +163,21 @@ async fn what_was_read_while_rights_changed_is_not_told() {
     };
     let news =
         |book: &AuthStore| FollowUsersResponse { version: book.version(), rows: rows(book), ..Default::default() };
-    auth.take_in(Some(version), news(&book), Moment::now());
+    auth.take_in(Some(version), news(&book), DualClockTime::now());
     assert!(asked.still_may().is_ok(), "that was about somebody else");
     book.apply(Change::DeleteRole(braid_proto::etcd::etcdserverpb::AuthRoleDeleteRequest { role: "as".into() }))
         .expect("done");
-    auth.take_in(None, whole(&book, 0), Moment::now());
+    auth.take_in(None, whole(&book, 0), DualClockTime::now());
     assert_eq!(asked.still_may().expect_err("taken away").message(), error::PERMISSION_DENIED.message);
     book.apply(Change::Disable(AuthDisableRequest {})).expect("done");
-    auth.take_in(None, whole(&book, 0), Moment::now());
+    auth.take_in(None, whole(&book, 0), DualClockTime::now());
     assert!(auth.is_off() && caller(&auth, None, RightsAge::Newest).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_was_let_through_ends_before_a_change_is_followed() {
     let (auth, mut book) = (Auth::new(&AuthConfig::default()), book());
-    auth.take_in(None, whole(&book, 3_000), Moment::now());
+    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
     auth.older_end().await;
     let token = auth.issue("root", book.revision()).expect("signed");
     let root = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
@@ -186,7 +186,7 @@ async fn what_was_let_through_ends_before_a_change_is_followed() {
         [Needs::delete_range(&delete), Needs::read(&"a".into(), &"".into())].map(|needs| root.asks(|| Ok(needs)));
     let (asked, _read) = (asked.expect("root may"), read.expect("root may"));
     book.apply(Change::AddRole(AuthRoleAddRequest { name: "other".into() })).expect("done");
-    auth.take_in(None, whole(&book, 3_000), Moment::now());
+    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
     let (begun, writes) = (Instant::now(), Duration::from_millis(300));
     let write = async {
         tokio::time::sleep(writes).await;
@@ -200,14 +200,14 @@ async fn what_was_let_through_ends_before_a_change_is_followed() {
 #[tokio::test(start_paused = true)]
 async fn a_change_that_comes_while_writes_are_waited_for_is_not_followed_yet() {
     let (auth, mut book) = (Auth::new(&AuthConfig::default()), book());
-    auth.take_in(None, whole(&book, 3_000), Moment::now());
+    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
     assert_eq!(auth.older_end().await, Some(book.version()));
     let token = auth.issue("root", book.revision()).expect("signed");
     let root = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
     let write = || root.writes().expect("somebody");
     let mut changes = |role: &'static str| {
         book.apply(Change::AddRole(AuthRoleAddRequest { name: role.into() })).expect("done");
-        auth.take_in(None, whole(&book, 0), Moment::now());
+        auth.take_in(None, whole(&book, 0), DualClockTime::now());
         book.version()
     };
     let before = write();
@@ -227,7 +227,7 @@ async fn a_change_that_comes_while_writes_are_waited_for_is_not_followed_yet() {
 #[tokio::test]
 async fn callers_are_known_by_token_or_else_by_certificate() {
     let (auth, book) = (Auth::new(&AuthConfig::default()), book());
-    auth.take_in(None, whole(&book, 3_000), Moment::now());
+    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
     let token = auth.issue("root", book.revision()).expect("signed");
     let (mut metadata, ann) = (MetadataMap::new(), CommonName("ann".into()));
     let name =
@@ -244,7 +244,7 @@ async fn callers_are_known_by_token_or_else_by_certificate() {
 async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_enabled() {
     let (auth, mut book) = (Auth::new(&AuthConfig::default()), book());
     book.apply(Change::Disable(AuthDisableRequest {})).expect("done");
-    auth.take_in(None, whole(&book, 0), Moment::now());
+    auth.take_in(None, whole(&book, 0), DualClockTime::now());
     let viewer = Viewer::new(Arc::clone(&auth), Credentials { token: None, common_name: None });
     let limits = Limits { responses_max: 8, bytes_max: 10_000, fragment_bytes: 600 };
     let mut session = Session::new(limits, Arc::new(AtomicU64::new(1))).for_viewer(Some(Arc::new(viewer)));
@@ -267,7 +267,7 @@ async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_ena
 #[tokio::test(start_paused = true)]
 async fn nobody_passes_while_a_recovery_has_made_the_users_unknown() {
     let (auth, book) = (Auth::new(&AuthConfig::default()), book());
-    auth.take_in(None, whole(&book, 3_000), Moment::now());
+    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
     let viewer = Viewer::new(Arc::clone(&auth), Credentials::default());
     // A token of the next key makes its request wait, after the users were found to be known.
     let mut renewed = book.clone();
@@ -280,15 +280,15 @@ async fn nobody_passes_while_a_recovery_has_made_the_users_unknown() {
     auth.heard.send_replace(());
     assert!(futures::poll!(&mut waiting).is_pending());
     assert!(viewer.may_begin(&braid_proto::key::all_leases()).is_err_and(|why| why.contains("auth store is old")));
-    auth.take_in(None, whole(&renewed, 3_000), Moment::now());
+    auth.take_in(None, whole(&renewed, 3_000), DualClockTime::now());
     assert_eq!(waiting.await.expect("known").name(), Some("ann"));
 }
 
 #[test]
 fn a_late_response_does_not_bring_forgotten_rights_back() {
     let auth = Auth::new(&AuthConfig::default());
-    auth.take_in(None, whole(&AuthStore::default(), 3_000), Moment::now());
+    auth.take_in(None, whole(&AuthStore::default(), 3_000), DualClockTime::now());
     auth.forget();
-    auth.take_in(Some(0), FollowUsersResponse::default(), Moment::now());
+    auth.take_in(Some(0), FollowUsersResponse::default(), DualClockTime::now());
     assert!(!auth.is_off());
 }

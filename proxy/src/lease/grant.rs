@@ -102,7 +102,7 @@ fn draw(shared: &Arc<Shared>, attempt: u32, timeouts: Timeouts) -> (i64, Timeout
 
 fn random() -> i64 {
     // All bits except the sign. 0 is not a valid id.
-    ((world::draw() >> 1) as i64).max(1)
+    ((world::random_u64() >> 1) as i64).max(1)
 }
 
 /// Whether there is only one region for leases.

@@ -90,7 +90,7 @@ impl MemoryWait {
         }
         let _wait = trace::wait(RequestPhase::Throttle);
         // With jitter, or calls that have failed together would collide again.
-        let percent = 50 + (world::draw() % 50) as u32;
+        let percent = 50 + (world::random_u64() % 50) as u32;
         sleep(pause * percent / 100).await;
         Ok(())
     }

@@ -200,7 +200,7 @@ mod tests {
 
     use braid_proto::pb::{RegionRequest, RegionResponse, StoreFrontier, WatchNews, watch_news, watch_order};
     use braid_proto::service::BoxFuture;
-    use braid_world::world::{self, Simulated, Wire};
+    use braid_world::world::{self, ByteStream, SimulatedEnv};
     use parking_lot::Mutex;
 
     use super::*;
@@ -289,16 +289,16 @@ mod tests {
     /// Counts connections, and refuses them. So every probe ends at once, and the store never counts as silent.
     struct Refusing(Cell<u32>);
 
-    impl Simulated for Refusing {
+    impl SimulatedEnv for Refusing {
         fn clock(&self) -> u64 {
             1
         }
 
-        fn draw(&self) -> u64 {
+        fn random_u64(&self) -> u64 {
             1
         }
 
-        fn dial(&self, _: SocketAddr) -> BoxFuture<io::Result<Box<dyn Wire>>> {
+        fn dial(&self, _: SocketAddr) -> BoxFuture<io::Result<Box<dyn ByteStream>>> {
             self.0.set(self.0.get() + 1);
             Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
         }

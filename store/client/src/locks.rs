@@ -29,7 +29,7 @@ use braid_proto::pb::{
     DecideRequest, DecideResponse, HoldRequest, LockRange, LockRead, LockRequest, LockResponse, LockToken, LockedData,
     OutcomeRequest, ReleaseRequest, Share, TxnId, outcome_response, region_request, region_response,
 };
-use braid_world::clocks::Moment;
+use braid_world::clocks::DualClockTime;
 use braid_world::world;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -130,7 +130,7 @@ pub struct Locks {
     regions: Arc<RegionClient>,
     txn: TxnId,
     /// Before the first lock was requested.
-    begun: Moment,
+    begun: DualClockTime,
     primary: Bytes,
     /// Whether the primary's lock may end with its leader, at any time.
     early: bool,
@@ -190,8 +190,8 @@ impl Locks {
     fn new(regions: &Arc<RegionClient>, parts: &[Part]) -> Self {
         Self {
             regions: Arc::clone(regions),
-            txn: TxnId { high: world::draw(), low: world::draw() },
-            begun: Moment::now(),
+            txn: TxnId { high: world::random_u64(), low: world::random_u64() },
+            begun: DualClockTime::now(),
             primary: parts[0].key().clone(),
             early: parts[0].early,
             has_last_agent: false,

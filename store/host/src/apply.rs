@@ -37,7 +37,7 @@ use crate::merge::refuse_frozen;
 use crate::meta::{Admin, ApplyState, CF_HOST, Change, Key, RegionState};
 use crate::shared::Core;
 use crate::split::halves;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::tasks::{ApplyTask, Committed, Delegate};
 use crate::waits::Queue;
 use crate::wakeup::Wakeup;
@@ -110,7 +110,7 @@ impl Applier {
 
     /// How long there is nothing to do if no task arrives; `None` if there is no limit.
     pub fn rest(&self) -> Option<Duration> {
-        self.later.rest(Now::monotonic())
+        self.later.rest(MonotonicTime::monotonic())
     }
 
     /// Handles one task, and some of the entries that have waited long enough.
@@ -128,7 +128,7 @@ impl Applier {
         backlog: &mut Backlog,
         tasks: &Receiver<ApplyTask>,
     ) -> StepResult {
-        let (now, is_cold) = (Now::monotonic(), core.db.waits().are_expected());
+        let (now, is_cold) = (MonotonicTime::monotonic(), core.db.waits().are_expected());
         let (mut ready, bytes_max) = (Ready::default(), if is_cold { ready::BYTES_MAX } else { results::BYTES_MAX });
         while ready.bytes() < bytes_max
             && let Some(committed) = later.take_due(now)
@@ -206,7 +206,7 @@ impl Applier {
 
 impl Host<'_> {
     /// Notes how long a pass has waited for this thread.
-    fn note_wait(&self, core: &Core, pass: &[Committed], sent: Now, now: Now) {
+    fn note_wait(&self, core: &Core, pass: &[Committed], sent: MonotonicTime, now: MonotonicTime) {
         // These entries have not woken the thread.
         let is_deferrable = pass.iter().all(|committed| committed.can_wait);
         let allowed = if is_deferrable { later::DELAY_MAX } else { Duration::ZERO };
@@ -228,7 +228,7 @@ impl Host<'_> {
             self.results.report(core);
         }
         if let Some(delegate) = self.own.live.get_mut(&region).filter(|it| !ended(it) && it.is_plain(&committed)) {
-            self.results.since.get_or_insert_with(Now::monotonic);
+            self.results.since.get_or_insert_with(MonotonicTime::monotonic);
             self.results.entries += committed.entries.len() as u64;
             delegate.apply_run(core, &mut committed.entries, &mut Vec::new());
             self.results.proposers.extend(committed.done.into_iter().map(|(_, done)| done));
@@ -246,7 +246,7 @@ impl Host<'_> {
         let Some(mut delegate) = self.own.live.remove(&region) else {
             fatal(format_args!("there are entries to apply to r{region}, which is not open"));
         };
-        self.results.since = Some(Now::monotonic());
+        self.results.since = Some(MonotonicTime::monotonic());
         if delegate.apply(core, committed, self) && delegate.bury(core) {
             self.own.buried.insert(region);
         } else {

@@ -17,7 +17,7 @@ pub struct Dice(AtomicU64);
 impl Dice {
     /// Random numbers with an unpredictable seed.
     pub fn fair() -> Self {
-        Self::loaded(world::draw())
+        Self::loaded(world::random_u64())
     }
 
     /// Random numbers that are the same for the same seed.

@@ -21,7 +21,7 @@ use braid_proto::pb::Fitness;
 use braid_world::sabotage;
 use parking_lot::Mutex;
 
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// A host is unsure once something has given no sign of life for this long.
 const DOUBT: Duration = Duration::from_millis(400);
@@ -71,17 +71,17 @@ pub struct Vitals(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     /// The last sign of life of each part, and for how long the process has been paused since.
-    signs: Vec<(Part, Now, Duration)>,
+    signs: Vec<(Part, MonotonicTime, Duration)>,
     /// When the workers last woke up, if that is sampled.
-    woke: Option<Now>,
+    woke: Option<MonotonicTime>,
     /// The host is at best unsure before this time.
-    sure_from: Now,
+    sure_from: MonotonicTime,
     is_draining: bool,
 }
 
 impl Vitals {
     /// `part` has made progress, or has nothing to do.
-    pub fn note(&self, part: Part, now: Now) {
+    pub fn note(&self, part: Part, now: MonotonicTime) {
         let state = &mut *self.0.lock();
         let Some((_, last, paused)) = state.signs.iter_mut().find(|(known, ..)| *known == part) else {
             return state.signs.push((part, now, Duration::ZERO));
@@ -103,20 +103,20 @@ impl Vitals {
     }
 
     /// The workers have woken up.
-    pub(crate) fn note_wake(&self, now: Now) {
+    pub(crate) fn note_wake(&self, now: MonotonicTime) {
         let state = &mut *self.0.lock();
         let woke = state.woke.replace(now);
         state.signs.iter_mut().for_each(|(_, last, paused)| *paused += pause(woke, *last, now));
     }
 
     /// The part that makes the host unfit, if there is one.
-    pub fn stalled(&self, now: Now) -> Option<Part> {
+    pub fn stalled(&self, now: MonotonicTime) -> Option<Part> {
         let state = self.0.lock();
         first(state.signs.iter().filter(|(part, last, _)| now.since(*last) >= part.timeout()))
     }
 
     /// Why the host is unfit, if it is, and what to do. A part is not blamed for time in which the whole process stood still.
-    pub fn complaint(&self, now: Now) -> Option<&'static str> {
+    pub fn complaint(&self, now: MonotonicTime) -> Option<&'static str> {
         self.stalled(now)?;
         let state = self.0.lock();
         let at_fault = state.signs.iter().filter(|(part, last, paused)| {
@@ -125,7 +125,7 @@ impl Vitals {
         Some(first(at_fault).map_or(WAS_PAUSED, Part::complaint))
     }
 
-    pub fn fitness(&self, now: Now) -> Fitness {
+    pub fn fitness(&self, now: MonotonicTime) -> Fitness {
         let is_stalled = self.stalled(now).is_some();
         sabotage!(V1, let is_stalled = false);
         if is_stalled || self.is_draining() {
@@ -139,12 +139,12 @@ impl Vitals {
 }
 
 /// How much of the time from `begun` to `now` lies in a pause of the process, whose workers last woke up at `woke`.
-pub(crate) fn pause(woke: Option<Now>, begun: Now, now: Now) -> Duration {
+pub(crate) fn pause(woke: Option<MonotonicTime>, begun: MonotonicTime, now: MonotonicTime) -> Duration {
     woke.filter(|woke| now.since(*woke) >= PAUSE).map_or(Duration::ZERO, |woke| now.since(woke.max(begun)))
 }
 
 /// The log comes first, because all else waits for it.
-fn first<'a>(signs: impl Iterator<Item = &'a (Part, Now, Duration)>) -> Option<Part> {
+fn first<'a>(signs: impl Iterator<Item = &'a (Part, MonotonicTime, Duration)>) -> Option<Part> {
     signs.map(|(part, ..)| *part).min_by_key(|part| !matches!(part, Part::Log(_)))
 }
 
@@ -152,8 +152,8 @@ fn first<'a>(signs: impl Iterator<Item = &'a (Part, Now, Duration)>) -> Option<P
 mod tests {
     use super::*;
 
-    fn at(ms: u64) -> Now {
-        Now(0).plus(Duration::from_millis(ms))
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime(0).plus(Duration::from_millis(ms))
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::log::LogError;
 use crate::mail::Note;
 use crate::room::Allowance;
 use crate::shared::Core;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::tasks::Truncated;
 
 /// How often the marks of the log's syncs are saved. After a power failure they may be this old.
@@ -44,19 +44,19 @@ pub(crate) struct Garbage {
     /// By region: the peer, and the index up to which its log is truncated but not deleted yet.
     truncated: BTreeMap<u64, (u64, u64)>,
     /// When their log is deleted at the latest.
-    due: Now,
+    due: MonotonicTime,
     /// Regions whose entries pinned files at the last purge.
     pinned: Vec<u64>,
     /// Bytes of the log after the last purge.
     left: u64,
-    next_sync: Now,
-    next_purge: Now,
-    next_marks: Now,
+    next_sync: MonotonicTime,
+    next_purge: MonotonicTime,
+    next_marks: MonotonicTime,
 }
 
 impl Garbage {
     pub fn new(core: Arc<Core>, tasks: Receiver<Truncated>) -> Self {
-        let now = Now::monotonic();
+        let now = MonotonicTime::monotonic();
         let purge = core.env.timing.purge;
         // Hosts of a cluster usually have consecutive ids, and most often there are three.
         let next_sync = now.plus(purge * (3 + (core.env.host_id % 3) as u32) / 5);
@@ -84,7 +84,7 @@ impl Garbage {
     /// it has to stop.
     pub fn turn(&mut self, first: Option<Truncated>) -> Option<Duration> {
         let core = &self.core;
-        let (now, purge) = (Now::monotonic(), core.env.timing.purge);
+        let (now, purge) = (MonotonicTime::monotonic(), core.env.timing.purge);
         for task in first.into_iter().chain(self.tasks.try_iter()) {
             match task {
                 Truncated::Region { region, peer, index } => {
@@ -153,7 +153,7 @@ impl Garbage {
     }
 
     fn rest(&self) -> Duration {
-        self.next_sync.min(self.next_purge).min(self.next_marks).since(Now::monotonic())
+        self.next_sync.min(self.next_purge).min(self.next_marks).since(MonotonicTime::monotonic())
     }
 }
 

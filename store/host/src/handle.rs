@@ -19,7 +19,7 @@ use crate::merge::Frozen;
 use crate::meta::{ApplyState, Force};
 use crate::reads::Confirmed;
 use crate::split::SplitSpec;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::tasks::{ApplyQueues, ApplyTask};
 use crate::wakeup::WakingSender;
 use crate::{Done, Outcome};
@@ -104,7 +104,7 @@ pub(crate) struct PeerShared {
     pub is_copying: AtomicBool,
     /// See [`RegionReport::catch_up_progress`].
     pub catch_up_progress: AtomicU64,
-    /// Since when no leader is known ([`Now`]); 0 if one is. Written by the worker.
+    /// Since when no leader is known ([`MonotonicTime`]); 0 if one is. Written by the worker.
     pub alone_since: AtomicU64,
     /// When this peer last received a message from a leader, or led itself.
     pub leader_heard: AtomicU64,
@@ -153,7 +153,7 @@ impl PeerHandle {
             is_copying: AtomicBool::new(false),
             catch_up_progress: AtomicU64::new(0),
             alone_since: AtomicU64::new(0),
-            leader_heard: AtomicU64::new(Now::monotonic().0),
+            leader_heard: AtomicU64::new(MonotonicTime::monotonic().0),
             is_in_the_way: AtomicBool::new(false),
             refused_term: AtomicU64::new(0),
             gone: AtomicBool::new(false),
@@ -232,7 +232,7 @@ impl PeerHandle {
     /// Whether there was a moment during this call at which no other peer could lead and everything committed before `term` was applied
     /// here. Read the data first, then call this.
     pub fn lease(&self, term: Term) -> bool {
-        self.0.lease(term.0, Now::monotonic())
+        self.0.lease(term.0, MonotonicTime::monotonic())
     }
 
     /// Like [`Self::lease`], but also requires that nothing is under way that would end the lease. The lease then lasts as long as
@@ -435,21 +435,21 @@ impl PeerHandle {
 impl PeerShared {
     /// Whether this peer has not known a leader for a long time. Even a resting leader sends messages with every patrol, so a peer that
     /// gets none has been forgotten. A peer that is in the way of another region counts as lonely after an election timeout.
-    pub fn is_lonely(&self, now: Now, timing: &Timing) -> bool {
+    pub fn is_lonely(&self, now: MonotonicTime, timing: &Timing) -> bool {
         if self.view.load().leading || self.gone.load(Ordering::Acquire) {
             return false;
         }
-        let alone = Now(self.alone_since.load(Ordering::Acquire));
-        let heard = Now(self.leader_heard.load(Ordering::Acquire));
+        let alone = MonotonicTime(self.alone_since.load(Ordering::Acquire));
+        let heard = MonotonicTime(self.leader_heard.load(Ordering::Acquire));
         let silence_max = match self.is_in_the_way.load(Ordering::Acquire) {
             true => timing.election(),
             false => timing.tick * (2 * PATROL_TICKS as u32) + timing.lonely,
         };
-        (alone != Now(0) && now.since(alone) >= timing.lonely) || now.since(heard) >= silence_max
+        (alone != MonotonicTime(0) && now.since(alone) >= timing.lonely) || now.since(heard) >= silence_max
     }
 
     /// A message from a leader has arrived.
-    pub fn hear_leader(&self, now: Now) {
+    pub fn hear_leader(&self, now: MonotonicTime) {
         self.leader_heard.store(now.0, Ordering::Release);
         self.alone_since.store(0, Ordering::Release);
         self.is_in_the_way.store(false, Ordering::Release);
@@ -468,7 +468,7 @@ impl PeerShared {
     }
 
     /// See [`PeerHandle::lease`].
-    pub fn lease(&self, term: u64, now: Now) -> bool {
+    pub fn lease(&self, term: u64, now: MonotonicTime) -> bool {
         let basis = self.basis.load();
         !self.gone.load(Ordering::Acquire)
             && basis.term == term

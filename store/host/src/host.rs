@@ -19,7 +19,7 @@ use arc_swap::ArcSwap;
 use braid_proto::id::{Incarnation, PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 use braid_rows::{DB, WriteBatch};
-use braid_world::pace::Pace;
+use braid_world::rate_limiter::ByteRateLimiter;
 use braid_world::world;
 use crossbeam_channel::Receiver;
 use parking_lot::{Condvar, Mutex};
@@ -44,7 +44,7 @@ use crate::snapshot::{self};
 use crate::spill::{AfterSync, Spiller};
 use crate::steps::{self, Steps};
 use crate::stream::Outflow;
-use crate::support::{Now, SupportTable};
+use crate::support::{MonotonicTime, SupportTable};
 use crate::table::RegionTable;
 use crate::tasks::{ApplyQueues, ApplyTask, Delegate, HelperTask, Truncated};
 use crate::waits::Waits;
@@ -66,7 +66,7 @@ const HELPERS: usize = 2;
 
 /// Uninterrupted periods of support from other hosts. If two values are equal, none of these periods has ended in between.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SupportHeld(Vec<(u64, u64, Now)>);
+pub struct SupportHeld(Vec<(u64, u64, MonotonicTime)>);
 
 /// Runs the raft groups of one process in one folder.
 pub struct Host {
@@ -141,7 +141,7 @@ impl Host {
         let support = Arc::new(SupportTable::new(config.host_id, incarnation, timing.support).of(config.domain));
         let room = Arc::clone(support.room());
         meters::begin();
-        let pace = || Pace::new(lower_rate(config.snapshot_bytes_per_second, SNAPSHOT_BYTES_PER_SECOND));
+        let pace = || ByteRateLimiter::new(lower_rate(config.snapshot_bytes_per_second, SNAPSHOT_BYTES_PER_SECOND));
         let snapshot_pace = Arc::new(pace());
         let outflow = Outflow { pace: pace(), dir: snap_dir.clone(), room: Arc::clone(&room), ..Outflow::default() };
         let core = Arc::new(Core {
@@ -174,7 +174,7 @@ impl Host {
             snapshot_pace: Arc::clone(&snapshot_pace),
             ticked: AtomicU64::new(0),
             room,
-            still_until: Now::monotonic().plus(timing.quiet()),
+            still_until: MonotonicTime::monotonic().plus(timing.quiet()),
             neighbours: ArcSwap::default(),
             apply,
             helpers,
@@ -206,7 +206,7 @@ impl Host {
         let neighbours = self.core.neighbours.load();
         let held = |host: &u64| {
             let held = self.core.env.support.cell(*host).held();
-            (Now::monotonic() < held.until).then_some((*host, held.incarnation, held.since))
+            (MonotonicTime::monotonic() < held.until).then_some((*host, held.incarnation, held.since))
         };
         neighbours.iter().map(held).collect::<Option<_>>().map(SupportHeld)
     }
@@ -237,23 +237,23 @@ impl Host {
     /// still succeed: ignoring them would block their regions for an election timeout.
     pub fn begin_drain(&self) {
         self.core.env.support.begin_drain();
-        self.core.ask_support(Now::monotonic());
+        self.core.ask_support(MonotonicTime::monotonic());
     }
 
     /// Whether the host `other` responds, and is neither stalled nor draining. False for this host.
     pub fn can_transfer_to(&self, other: u64) -> bool {
-        let fitness = self.core.env.support.fitness_of(other, Now::monotonic());
+        let fitness = self.core.env.support.fitness_of(other, MonotonicTime::monotonic());
         fitness.is_some_and(|fitness| fitness != braid_proto::pb::Fitness::Unfit)
     }
 
     /// See [`SupportTable::fitness_of`].
     #[cfg(test)]
     pub fn fitness_of(&self, other: u64) -> Option<braid_proto::pb::Fitness> {
-        self.core.env.support.fitness_of(other, Now::monotonic())
+        self.core.env.support.fitness_of(other, MonotonicTime::monotonic())
     }
 
     /// A timer of the workers, which serve connections, has fired `late`.
-    pub fn note_wake(&self, late: Duration, now: Now) {
+    pub fn note_wake(&self, late: Duration, now: MonotonicTime) {
         self.core.waits.note(crate::waits::Queue::Runtime, late, now);
         self.core.env.support.tempo().woke(late, now);
         self.vitals().note_wake(now);
@@ -262,14 +262,14 @@ impl Host {
     /// How quickly this host has done its own work recently.
     pub fn pace(&self) -> braid_proto::pb::StorePace {
         let wait_ms = self.core.waits.of_request().map_or(0, |wait| wait.as_millis() as u32);
-        let now = Now::monotonic();
+        let now = MonotonicTime::monotonic();
         let apply_lag_ms = self.core.apply.lag(now).as_millis().try_into().unwrap_or(u32::MAX);
         braid_proto::pb::StorePace { wait_ms, apply_lag_ms, ..self.core.env.support.tempo().pace(now) }
     }
 
     /// The same in more detail, since the last call; and the round trips to other hosts, the slowest first.
     pub fn take_timings(&self) -> (braid_proto::pb::StoreFigures, Vec<braid_proto::pb::RoundTrip>) {
-        self.core.env.support.tempo().take_timings(Now::monotonic())
+        self.core.env.support.tempo().take_timings(MonotonicTime::monotonic())
     }
 
     /// The longest election timeout of this host and of those that it has heard since it was opened.
@@ -280,7 +280,7 @@ impl Host {
 
     /// Whether the host `other` has answered this one just now.
     pub fn hears(&self, other: u64) -> bool {
-        self.core.env.support.holds(other, Now::monotonic())
+        self.core.env.support.holds(other, MonotonicTime::monotonic())
     }
 
     /// Distinguishes this start from earlier ones. It is higher than at the last start, and at least [`HostConfig::first_incarnation`].
@@ -348,7 +348,7 @@ impl Host {
     /// if they have no region state). They may have been removed while this host was away. Frozen peers are not included while they wait
     /// for their target. Peers that this host has given up ([`Self::missed`]) come first.
     pub fn lonely(&self, limit: usize) -> Vec<(RegionId, PeerId, RegionEpoch)> {
-        let now = Now::monotonic();
+        let now = MonotonicTime::monotonic();
         let blanks: Vec<PeerHandle> = self.core.blanks.lock().values().cloned().collect();
         let lonely = |handle: &PeerHandle| handle.0.is_lonely(now, &self.core.env.timing) && !self.core.is_kept(handle);
         let entry =
@@ -613,7 +613,10 @@ fn start_task(core: &Arc<Core>, queues: Queues, wakeup: Arc<Wakeup>) -> Executor
     let steps = Arc::new(Mutex::new(Steps {
         core: Arc::clone(core),
         workers: workers_of(core, queues.notes).collect(),
-        appliers: Applier::all(core, queues.apply.0).into_iter().map(|applier| (applier, Now::default())).collect(),
+        appliers: Applier::all(core, queues.apply.0)
+            .into_iter()
+            .map(|applier| (applier, MonotonicTime::default()))
+            .collect(),
         helpers: queues.helpers,
         garbage: Garbage::new(Arc::clone(core), queues.gc),
         spiller: Spiller::new(&core.db, queues.spill.0, &wakeup),

@@ -9,13 +9,13 @@ use std::sync::{Arc, Weak};
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::{RaftFrame, RaftMessage, Region, SnapshotManifest};
-use braid_world::pace::Pace;
+use braid_world::rate_limiter::ByteRateLimiter;
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use crate::mail::{InboundMessage, IncomingSnapshot, Mail, SnapshotDir};
 use crate::shared::Core;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::transport::name;
 use crate::{Claim, Inbound, parse};
 
@@ -23,7 +23,7 @@ use crate::{Claim, Inbound, parse};
 pub(crate) struct Inbox {
     pub core: Weak<Core>,
     pub snap_dir: PathBuf,
-    pub snapshot_pace: Arc<Pace>,
+    pub snapshot_pace: Arc<ByteRateLimiter>,
 }
 
 impl Inbox {
@@ -54,7 +54,7 @@ impl Inbound for Inbox {
         let Some(core) = self.admit(&frame) else { return };
         let (host, incarnation) = (frame.from_host, frame.from_incarnation);
         if let Some(support) = frame.support
-            && let Some(grant) = core.env.support.on_frame(host, incarnation, &support, Now::monotonic())
+            && let Some(grant) = core.env.support.on_frame(host, incarnation, &support, MonotonicTime::monotonic())
         {
             core.transport.send(RaftFrame { support: Some(grant), ..core.frame(host) });
         }
@@ -108,7 +108,7 @@ impl Inbound for Inbox {
         &self.snap_dir
     }
 
-    fn snapshot_pace(&self) -> Arc<Pace> {
+    fn snapshot_pace(&self) -> Arc<ByteRateLimiter> {
         Arc::clone(&self.snapshot_pace)
     }
 }

@@ -21,13 +21,13 @@ use std::sync::Arc;
 
 use braid_world::sabotage;
 
-use crate::support::{Now, SupportCell};
+use crate::support::{MonotonicTime, SupportCell};
 
 /// The voter was in the leader's term at some moment after `sent`, in the incarnation `incarnation` of its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
     /// When the heartbeat that it responded to was sent.
-    pub sent: Now,
+    pub sent: MonotonicTime,
     /// Incarnation of the voter's store.
     pub incarnation: u64,
 }
@@ -47,12 +47,12 @@ pub struct Voter {
 }
 
 impl Voter {
-    /// When its support for the term ends; `Now(0)`: it does not support the term. `cycles`: see [`SupportCell::held_at`].
-    fn until(&self, cycles: u64) -> Now {
+    /// When its support for the term ends; `MonotonicTime(0)`: it does not support the term. `cycles`: see [`SupportCell::held_at`].
+    fn until(&self, cycles: u64) -> MonotonicTime {
         let held = self.cell.held_at(cycles);
         match self.seen {
             Some(seen) if seen.incarnation == held.incarnation && held.since <= seen.sent => held.until,
-            _ => Now(0),
+            _ => MonotonicTime(0),
         }
     }
 }
@@ -67,27 +67,27 @@ pub struct LeaseBasis {
     /// Whether the leader itself votes in the new and in the old set.
     pub own: (bool, bool),
     /// There is no lease from this time on, because a split is in progress (rule S2). `None`: there is no split.
-    pub cap: Option<Now>,
+    pub cap: Option<MonotonicTime>,
 }
 
 impl LeaseBasis {
     /// When the lease ends if nothing changes; exclusive.
-    pub fn until(&self) -> Now {
+    pub fn until(&self) -> MonotonicTime {
         if self.term == 0 {
-            return Now(0);
+            return MonotonicTime(0);
         }
-        let cap = self.cap.unwrap_or(Now(u64::MAX));
+        let cap = self.cap.unwrap_or(MonotonicTime(u64::MAX));
         sabotage!(O8, return cap);
         let cycles = SupportCell::cycles();
         self.quorum(|voter| voter.until(cycles)).min(cap)
     }
 
     /// The latest time that a quorum of both sets of voters reaches, if each voter lasts until `end`.
-    fn quorum(&self, end: impl Fn(&Voter) -> Now) -> Now {
+    fn quorum(&self, end: impl Fn(&Voter) -> MonotonicTime) -> MonotonicTime {
         let of = |votes: &dyn Fn(&Voter) -> bool, own: bool| {
-            let mut ends: Vec<Now> = self.others.iter().filter(|voter| votes(voter)).map(&end).collect();
+            let mut ends: Vec<MonotonicTime> = self.others.iter().filter(|voter| votes(voter)).map(&end).collect();
             // The leader's own store always counts, if the leader has a vote.
-            ends.extend(own.then_some(Now(u64::MAX)));
+            ends.extend(own.then_some(MonotonicTime(u64::MAX)));
             ends.sort_unstable_by(|a, b| b.cmp(a));
             ends.get(ends.len() / 2).copied().unwrap_or_default()
         };
@@ -100,12 +100,12 @@ impl LeaseBasis {
     }
 
     /// Whether the stores of a quorum support the leader's store at `now`, even if the voters were not seen.
-    pub fn has_quorum(&self, now: Now) -> bool {
+    pub fn has_quorum(&self, now: MonotonicTime) -> bool {
         self.term != 0 && self.cap.is_none() && self.quorum(|voter| voter.cell.held().until) > now
     }
 
     /// Whether all voters whose stores support this one at `now` have been seen since that support began.
-    pub fn all_seen(&self, now: Now) -> bool {
+    pub fn all_seen(&self, now: MonotonicTime) -> bool {
         let cycles = SupportCell::cycles();
         let mut voters = self.others.iter().filter(|voter| voter.new || voter.old);
         voters.all(|voter| voter.cell.held_at(cycles).until <= now || voter.until(cycles) > now)
@@ -136,8 +136,8 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    fn at(ms: u64) -> Now {
-        Now(ms * MS)
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime(ms * MS)
     }
 
     fn config() -> SupportConfig {
@@ -171,7 +171,7 @@ mod tests {
         let mut basis = leader(&holder, &[2, 3]);
         renew(&holder, &two, 2, 5, 1000);
         renew(&holder, &three, 3, 6, 1100);
-        assert_eq!(basis.until(), Now(0));
+        assert_eq!(basis.until(), MonotonicTime(0));
         assert!(basis.saw(20, Seen { sent: at(1000), incarnation: 5 }));
         assert_eq!(basis.until(), at(1780));
         assert!(basis.has_quorum(at(1200)) && !basis.all_seen(at(1200)), "the third voter was not seen yet");
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(basis.until(), at(1300));
         assert!(!basis.has_quorum(at(1200)), "a split is in progress");
         basis.term = 0;
-        assert_eq!(basis.until(), Now(0));
+        assert_eq!(basis.until(), MonotonicTime(0));
     }
 
     #[test]
@@ -200,9 +200,9 @@ mod tests {
         renew(&holder, &two, 2, 5, 1500);
         assert_eq!(basis.until(), at(2280));
         renew(&holder, &two, 2, 5, 3000);
-        assert_eq!(basis.until(), Now(0));
+        assert_eq!(basis.until(), MonotonicTime(0));
         assert!(basis.saw(20, Seen { sent: at(2999), incarnation: 5 }));
-        assert_eq!(basis.until(), Now(0));
+        assert_eq!(basis.until(), MonotonicTime(0));
         assert!(basis.saw(20, Seen { sent: at(3001), incarnation: 5 }));
         assert_eq!(basis.until(), at(3780));
     }
@@ -214,7 +214,7 @@ mod tests {
         renew(&holder, &SupportTable::new(2, 5, config()), 2, 5, 1000);
         basis.saw(20, Seen { sent: at(1001), incarnation: 5 });
         renew(&holder, &SupportTable::new(2, 6, config()), 2, 6, 1100);
-        assert_eq!(basis.until(), Now(0));
+        assert_eq!(basis.until(), MonotonicTime(0));
         assert!(basis.saw(20, Seen { sent: at(1101), incarnation: 6 }));
         assert!(!basis.saw(20, Seen { sent: at(1200), incarnation: 5 }));
         assert_eq!(basis.until(), at(1880));
@@ -223,12 +223,12 @@ mod tests {
     #[test]
     fn a_single_voter_always_has_its_lease_and_four_need_three() {
         let holder = SupportTable::new(1, 1, config());
-        assert_eq!(leader(&holder, &[]).until(), Now(u64::MAX));
+        assert_eq!(leader(&holder, &[]).until(), MonotonicTime(u64::MAX));
         let (two, three) = (SupportTable::new(2, 5, config()), SupportTable::new(3, 6, config()));
         let mut four = leader(&holder, &[2, 3, 4]);
         renew(&holder, &two, 2, 5, 1000);
         four.saw(20, Seen { sent: at(1001), incarnation: 5 });
-        assert_eq!(four.until(), Now(0));
+        assert_eq!(four.until(), MonotonicTime(0));
         renew(&holder, &three, 3, 6, 1000);
         four.saw(30, Seen { sent: at(1001), incarnation: 6 });
         assert_eq!(four.until(), at(1780));
@@ -249,7 +249,7 @@ mod tests {
         };
         support(&mut basis, 2);
         support(&mut basis, 3);
-        assert_eq!(basis.until(), Now(0), "the new voters are missing");
+        assert_eq!(basis.until(), MonotonicTime(0), "the new voters are missing");
         assert!(!basis.has_quorum(at(1200)));
         support(&mut basis, 4);
         assert_eq!(basis.until(), at(1780));
@@ -258,7 +258,7 @@ mod tests {
         basis.others.iter_mut().for_each(|voter| voter.old = voter.new);
         assert_eq!(basis.until(), at(1780));
         basis.others.iter_mut().for_each(|voter| (voter.old, voter.new) = (voter.peer == 50, voter.peer == 50));
-        assert_eq!(basis.until(), Now(0), "learners do not count, even if they were seen");
+        assert_eq!(basis.until(), MonotonicTime(0), "learners do not count, even if they were seen");
         basis.own = (true, false);
         basis.others.iter_mut().for_each(|voter| (voter.old, voter.new) = (voter.peer <= 40, voter.peer == 40));
         assert_eq!(basis.until(), at(1780), "three old voters without the leader, two new ones with it");

@@ -83,7 +83,7 @@ mod wakeup;
 mod worker;
 
 pub use braid_rows::writes_wait_for_space;
-pub use braid_world::pace::Pace;
+pub use braid_world::rate_limiter::ByteRateLimiter;
 pub use change::{ChangeRefused, Changed, PeerChange, votes_new, votes_old};
 pub use damage::{end_damaged, is_damage, let_start_again, may_start_again, note_damage, start_again};
 pub use data_loss::{ASIDE, LOST, goes_on_without};
@@ -385,5 +385,5 @@ pub trait Inbound: Send + Sync + 'static {
     fn snapshot_dir(&self) -> &Path;
 
     /// Limits the write rate in [`Self::snapshot_dir`].
-    fn snapshot_pace(&self) -> Arc<Pace>;
+    fn snapshot_pace(&self) -> Arc<ByteRateLimiter>;
 }

@@ -18,7 +18,7 @@ use crate::meta::{ApplyState, Change, Force};
 use crate::reads::Confirmed;
 use crate::split::SplitSpec;
 use crate::storage::ReadySnapshot;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::tasks::Install;
 use crate::wakeup::Wakeup;
 use crate::{Done, Outcome, RegionMachine};
@@ -86,7 +86,7 @@ impl MailBox {
     pub fn await_burst(&self) {
         let mut until = None;
         while self.bursts.load(Ordering::SeqCst) > 0 && !self.sender.is_empty() && !world::is_simulated() {
-            let now = Now::monotonic();
+            let now = MonotonicTime::monotonic();
             match until.get_or_insert(now.plus(BURST_WAIT_MAX)).since(now) {
                 Duration::ZERO => return,
                 left => self.wakeup.wait(Some(left)),

@@ -48,7 +48,7 @@ use crate::meta::{ApplyState, RaftState};
 use crate::proposals::Proposals;
 use crate::storage::PeerStorage;
 use crate::stream::Outflow;
-use crate::support::{Now, SupportTable};
+use crate::support::{MonotonicTime, SupportTable};
 
 mod attempts;
 mod catch_up;
@@ -144,7 +144,7 @@ pub(crate) struct Peer {
 /// What a peer has of its region.
 enum Holds {
     /// Nothing. Until this time it does not tell a leader so.
-    Nothing { silent_until: Now },
+    Nothing { silent_until: MonotonicTime },
     /// Everything, through this state machine.
     Region(Arc<dyn RegionMachine>),
 }
@@ -171,7 +171,7 @@ impl Peer {
         log: Arc<dyn LogStore>,
         raft_state: Option<RaftState>,
         guard: VoteGuard,
-        now: Now,
+        now: MonotonicTime,
     ) -> Self {
         let raft_state = raft_state.unwrap_or(RaftState { peer_id: handle.peer().id, ..RaftState::default() });
         // A new learner has nothing to wait for, because its host only hears of it through these messages.
@@ -305,7 +305,7 @@ impl Peer {
     }
 
     /// The apply thread has applied everything up to `index`.
-    pub fn on_applied(&mut self, (index, bytes): (u64, usize), effect: &Applied, now: Now, env: &Env) {
+    pub fn on_applied(&mut self, (index, bytes): (u64, usize), effect: &Applied, now: MonotonicTime, env: &Env) {
         let Applied { truncated, reshaped, ref changes } = *effect;
         self.apply_bytes -= bytes;
         // If raft has accepted a snapshot meanwhile, it already uses the snapshot's configuration, which is newer than these changes.

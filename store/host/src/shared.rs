@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use braid_proto::id::{ClusterId, RegionId};
 use braid_proto::pb::{Domain, Peer, RaftFrame, Region};
 use braid_rows::DB;
-use braid_world::pace::Pace;
+use braid_world::rate_limiter::ByteRateLimiter;
 use parking_lot::{Condvar, Mutex};
 
 use crate::handle::{PeerHandle, Post};
@@ -18,7 +18,7 @@ use crate::mail::Note;
 use crate::peer::Env;
 use crate::room::Room;
 use crate::spill::AfterSync;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::table::RegionTable;
 use crate::tasks::{ApplyQueues, ApplyTask, HelperTask, Truncated};
 use crate::waits::Waits;
@@ -45,7 +45,7 @@ pub(crate) struct Core {
     pub posts: Vec<Post>,
     pub snap_dir: PathBuf,
     /// Limits incoming raft snapshots.
-    pub snapshot_pace: Arc<Pace>,
+    pub snapshot_pace: Arc<ByteRateLimiter>,
     /// See [`crate::config::HostConfig::snapshot_bytes_per_second`].
     pub snapshot_rate_max: u64,
     pub apply: ApplyQueues,
@@ -54,7 +54,7 @@ pub(crate) struct Core {
     /// Disk space for data that other hosts replicate to this one.
     pub room: Arc<Room>,
     /// Before this time, peers from an earlier start neither vote nor campaign.
-    pub still_until: Now,
+    pub still_until: MonotonicTime,
     /// Hosts that share a region with this one.
     pub neighbours: ArcSwap<Vec<u64>>,
     pub helpers: WakingSender<HelperTask>,
@@ -123,7 +123,7 @@ impl Core {
     }
 
     /// Requests support from the neighbouring hosts that are due.
-    pub fn ask_support(&self, now: Now) {
+    pub fn ask_support(&self, now: MonotonicTime) {
         let neighbours = self.neighbours.load();
         for (host, request) in self.env.support.tick(neighbours.iter().copied(), now) {
             self.transport.send(RaftFrame { support: Some(request), ..self.frame(host) });

@@ -14,7 +14,7 @@ use crossbeam_channel::Receiver;
 use crate::damage::fatal_for_data;
 use crate::low_priority::share_less;
 use crate::meters;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::wakeup::Wakeup;
 
 /// Time between two checks of a buffer that is not full.
@@ -28,7 +28,7 @@ pub(crate) type AfterSync = Box<dyn FnOnce() + Send>;
 pub(crate) struct Spiller {
     db: Arc<DB>,
     waiting: Receiver<AfterSync>,
-    next_check: Now,
+    next_check: MonotonicTime,
     /// Checks since the last spill.
     checks: u32,
     /// The database's count of writes at the last check.
@@ -40,18 +40,18 @@ impl Spiller {
     pub fn new(db: &Arc<DB>, waiting: Receiver<AfterSync>, wakeup: &Arc<Wakeup>) -> Self {
         let wakeup = Arc::clone(wakeup);
         db.when_buffer_fills(move || wakeup.notify());
-        Self { db: Arc::clone(db), waiting, next_check: Now::default(), checks: 0, writes: 0 }
+        Self { db: Arc::clone(db), waiting, next_check: MonotonicTime::default(), checks: 0, writes: 0 }
     }
 
     pub fn run(mut self, wakeup: &Wakeup, stopped: &AtomicBool) {
         share_less();
         while !stopped.load(Ordering::Acquire) {
-            wakeup.wait(Some(self.turn(Now::monotonic())));
+            wakeup.wait(Some(self.turn(MonotonicTime::monotonic())));
         }
     }
 
     /// Spills and syncs if that is due. Returns how long there is nothing to do unless the wakeup is notified.
-    pub fn turn(&mut self, now: Now) -> Duration {
+    pub fn turn(&mut self, now: MonotonicTime) -> Duration {
         let fill = self.db.buffer_fill();
         let waiting: Vec<AfterSync> = self.waiting.try_iter().collect();
         let syncs = !waiting.is_empty() || now >= self.next_check && self.db.has_unrecorded_files();
@@ -69,7 +69,7 @@ impl Spiller {
                 let kv = self.db.path();
                 fatal_for_data(kv, format_args!("{} cannot be written", kv.display()), error.as_ref());
             }
-            meters::spilled(Now::monotonic().since(now));
+            meters::spilled(MonotonicTime::monotonic().since(now));
         }
         waiting.into_iter().for_each(|go_on| go_on());
         self.next_check.since(now)
@@ -89,7 +89,7 @@ mod tests {
         let put = |bytes| db.put_cf(db.cf_handle("one").unwrap(), "key", vec![0; bytes]).unwrap();
         let mut spiller = Spiller::new(&db, crossbeam_channel::never(), &Arc::default());
         let mut spills_at = |check| {
-            spiller.turn(Now(0).plus(CHECK_INTERVAL * check));
+            spiller.turn(MonotonicTime(0).plus(CHECK_INTERVAL * check));
             disk.unsynced()
         };
         for check in 1..=CHECKS_MAX + 1 {

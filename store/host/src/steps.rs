@@ -13,7 +13,7 @@ use crate::garbage::Garbage;
 use crate::shared::Core;
 use crate::snapshot::{self};
 use crate::spill::Spiller;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::tasks::HelperTask;
 use crate::wakeup::Wakeup;
 use crate::worker::Worker;
@@ -28,7 +28,7 @@ pub(crate) struct Steps {
     pub core: Arc<Core>,
     pub workers: Vec<Worker>,
     /// Each with the time until which it is busy with what it took last.
-    pub appliers: Vec<(Applier, Now)>,
+    pub appliers: Vec<(Applier, MonotonicTime)>,
     pub helpers: Receiver<HelperTask>,
     pub garbage: Garbage,
     pub spiller: Spiller,
@@ -37,7 +37,7 @@ pub(crate) struct Steps {
 impl Steps {
     /// Gives each part one turn, starting with a random one. Returns how long there is nothing to do unless the wakeup is notified.
     fn round(&mut self) -> Duration {
-        let first = world::draw() % 4;
+        let first = world::random_u64() % 4;
         let mut rest = Duration::MAX;
         for part in 0..4 {
             rest = rest.min(match (first + part) % 4 {
@@ -45,7 +45,9 @@ impl Steps {
                 0 => self.work(),
                 1 => self.apply(),
                 2 => self.help(),
-                _ => self.garbage.turn(None).unwrap_or(Duration::MAX).min(self.spiller.turn(Now::monotonic())),
+                _ => {
+                    self.garbage.turn(None).unwrap_or(Duration::MAX).min(self.spiller.turn(MonotonicTime::monotonic()))
+                }
             });
         }
         rest
@@ -70,9 +72,9 @@ impl Steps {
         rests.min().unwrap_or(Duration::MAX)
     }
 
-    fn apply_some(applier: &mut Applier, busy_until: &mut Now) -> Duration {
-        let most = 1 + world::draw() % APPLIED_MAX;
-        let busy = busy_until.since(Now::monotonic());
+    fn apply_some(applier: &mut Applier, busy_until: &mut MonotonicTime) -> Duration {
+        let most = 1 + world::random_u64() % APPLIED_MAX;
+        let busy = busy_until.since(MonotonicTime::monotonic());
         if !busy.is_zero() {
             return busy;
         }
@@ -81,7 +83,7 @@ impl Steps {
         }
         let done = (0..most).take_while(|_| applier.step() == StepResult::Worked).count() as u64;
         if done > 0 {
-            *busy_until = Now::monotonic().plus(world::delay());
+            *busy_until = MonotonicTime::monotonic().plus(world::delay());
         }
         match done == most {
             true => Duration::ZERO,
@@ -123,7 +125,7 @@ impl Steps {
 /// Lets a random one of several threads go first.
 fn rotate<T>(threads: &mut [T]) {
     if threads.len() > 1 {
-        threads.rotate_left(world::draw() as usize % threads.len());
+        threads.rotate_left(world::random_u64() as usize % threads.len());
     }
 }
 
@@ -138,7 +140,7 @@ pub(crate) async fn run(steps: Arc<Mutex<Steps>>, wakeup: Arc<Wakeup>) {
                 () = tokio::time::sleep(rest) => {}
             }
         }
-        let disk = world::draw() % (3 * DISK_MS_MAX);
+        let disk = world::random_u64() % (3 * DISK_MS_MAX);
         if disk < DISK_MS_MAX {
             tokio::time::sleep(Duration::from_millis(disk)).await;
         } else {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use braid_proto::pb::SnapshotChunk;
-use braid_world::pace::Pace;
+use braid_world::rate_limiter::ByteRateLimiter;
 use futures::executor::block_on;
 use tokio::sync::{mpsc, watch};
 use tokio::task::unconstrained;
@@ -21,7 +21,7 @@ const CANCELLED: &str = "the snapshot is no longer needed";
 /// What the outgoing snapshots of a host share.
 #[derive(Default)]
 pub(crate) struct Outflow {
-    pub pace: Pace,
+    pub pace: ByteRateLimiter,
     /// Grows while any of them makes progress.
     pub progress: AtomicU64,
     pub running: AtomicUsize,

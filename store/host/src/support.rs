@@ -28,7 +28,7 @@
 //! The responses also show how long other hosts take, which is part of measuring how fast this host is ([`tempo`]).
 //!
 //! The host has to do two things. Promises exist only in memory, so it must not vote for one whole period after its start. And it must call
-//! [`Now::monotonic`] for `on_frame` after the frame has arrived.
+//! [`MonotonicTime::monotonic`] for `on_frame` after the frame has arrived.
 //!
 //! Pure, except for that clock: no threads, no sockets; time is passed in as `now`. Memory is bounded by the number of hosts ever heard of,
 //! and for each of them by one outstanding request per interval of a period.
@@ -40,10 +40,10 @@ use std::time::Duration;
 
 use braid_proto::pb::{Domain, Fitness, Shortage};
 use braid_proto::{election_timing, pb};
-pub use braid_world::clocks::Now;
+pub use braid_world::clocks::MonotonicTime;
 #[cfg(not(test))]
 use braid_world::clocks::cycles;
-use braid_world::clocks::{Moment, cycles::Rate};
+use braid_world::clocks::{DualClockTime, cycles::CycleRate};
 use parking_lot::{Mutex, RwLock};
 
 use crate::fitness::Vitals;
@@ -104,15 +104,15 @@ pub struct SupportPeriod {
     /// Incarnation of the host that supports this one.
     pub incarnation: u64,
     /// Start of the stretch (inclusive).
-    pub since: Now,
-    /// End of the stretch (exclusive). `Now(0)`: there is no support.
-    pub until: Now,
+    pub since: MonotonicTime,
+    /// End of the stretch (exclusive). `MonotonicTime(0)`: there is no support.
+    pub until: MonotonicTime,
 }
 
 impl SupportPeriod {
     /// Whether support is held at `now` and has been uninterrupted since `confirmed`: the moment at which a leader sent a message to which
     /// its peer on that host has responded in the leader's term.
-    pub fn covers(&self, confirmed: Now, now: Now) -> bool {
+    pub fn covers(&self, confirmed: MonotonicTime, now: MonotonicTime) -> bool {
         self.since <= confirmed && now < self.until
     }
 }
@@ -123,7 +123,7 @@ pub struct Standing {
     /// The other host.
     pub host: u64,
     /// Its incarnation and the start of the current stretch, if its support is held.
-    pub held: Option<(u64, Now)>,
+    pub held: Option<(u64, MonotonicTime)>,
     /// The incarnation of it against whose leaders this host elects nobody.
     pub promised: Option<u64>,
 }
@@ -145,7 +145,7 @@ impl SupportCell {
     pub fn held_at(&self, cycles: u64) -> SupportPeriod {
         let [incarnation, since, until, until_cycles] = self.words.read();
         let until = if cycles < until_cycles { until } else { 0 };
-        SupportPeriod { incarnation, since: Now(since), until: Now(until) }
+        SupportPeriod { incarnation, since: MonotonicTime(since), until: MonotonicTime(until) }
     }
 
     pub fn cycles() -> u64 {
@@ -164,7 +164,7 @@ pub struct SupportTable {
     incarnation: u64,
     config: SupportConfig,
     hosts: RwLock<BTreeMap<u64, Arc<Host>>>,
-    rate: Mutex<Rate>,
+    rate: Mutex<CycleRate>,
     tempo: Tempo,
     vitals: Vitals,
     room: Arc<Room>,
@@ -221,7 +221,7 @@ impl SupportTable {
     }
 
     /// What `host` has said last about its fitness. `None`: it has not been heard for a whole period.
-    pub fn fitness_of(&self, host: u64, now: Now) -> Option<Fitness> {
+    pub fn fitness_of(&self, host: u64, now: MonotonicTime) -> Option<Fitness> {
         let host = self.known(host)?;
         let pair = host.pair.lock();
         (pair.incarnation != 0 && now.since(pair.heard) < self.config.period).then_some(pair.fitness)
@@ -244,7 +244,7 @@ impl SupportTable {
     }
 
     /// The support between this host and every host that it has ever heard of or asked, ordered by id.
-    pub fn standings(&self, now: Now) -> Vec<Standing> {
+    pub fn standings(&self, now: MonotonicTime) -> Vec<Standing> {
         let mut hosts: Vec<(u64, Arc<Host>)> = self.hosts.read().iter().map(|(id, host)| (*id, host.clone())).collect();
         hosts.sort_unstable_by_key(|(id, _)| *id);
         let standing = |(id, host): (u64, Arc<Host>)| {
@@ -260,7 +260,7 @@ impl SupportTable {
     }
 
     /// Whether support is held from `host` at `now`.
-    pub fn holds(&self, host: u64, now: Now) -> bool {
+    pub fn holds(&self, host: u64, now: MonotonicTime) -> bool {
         self.known(host).is_some_and(|host| now < host.cell.held().until)
     }
 
@@ -270,16 +270,16 @@ impl SupportTable {
         heard.unwrap_or_default().max(self.config.grace)
     }
 
-    /// When any other host was last heard; `Now(0)`: never. Since then, this host cannot tell a silent network from its own receiver being
+    /// When any other host was last heard; `MonotonicTime(0)`: never. Since then, this host cannot tell a silent network from its own receiver being
     /// stuck.
-    pub fn heard(&self) -> Now {
+    pub fn heard(&self) -> MonotonicTime {
         self.hosts.read().values().map(|host| host.pair.lock().heard).max().unwrap_or_default()
     }
 
     /// The requests that are due, at most one for each of `peers` (this host itself is skipped). They must be sent right away, because
     /// support counts from `now`.
-    pub fn tick(&self, peers: impl Iterator<Item = u64>, now: Now) -> Vec<(u64, pb::Support)> {
-        let sent = Moment { at: now, cycles: cycles::now() };
+    pub fn tick(&self, peers: impl Iterator<Item = u64>, now: MonotonicTime) -> Vec<(u64, pb::Support)> {
+        let sent = DualClockTime { at: now, cycles: cycles::now() };
         self.rate.lock().sample(sent);
         let others = peers.filter(|&peer| peer != self.host_id);
         let fitness = self.vitals.fitness(now).into();
@@ -290,7 +290,13 @@ impl SupportTable {
 
     /// Handles what a frame from `from` says about support, and returns the grant to send back, if it asked for one. `now` must be read
     /// after the frame has arrived. If several incarnations of a host send frames, only one is accepted.
-    pub fn on_frame(&self, from: u64, from_incarnation: u64, support: &pb::Support, now: Now) -> Option<pb::Support> {
+    pub fn on_frame(
+        &self,
+        from: u64,
+        from_incarnation: u64,
+        support: &pb::Support,
+        now: MonotonicTime,
+    ) -> Option<pb::Support> {
         let host = self.host(from);
         let mut pair = host.pair.lock();
         if from_incarnation != pair.incarnation {
@@ -298,8 +304,11 @@ impl SupportTable {
                 return None;
             }
             pair.incarnation = from_incarnation;
-            pair.promised = Now(0);
-            host.cell.publish(SupportPeriod { incarnation: from_incarnation, since: Now(0), until: Now(0) }, 0);
+            pair.promised = MonotonicTime(0);
+            host.cell.publish(
+                SupportPeriod { incarnation: from_incarnation, since: MonotonicTime(0), until: MonotonicTime(0) },
+                0,
+            );
         }
         pair.heard = pair.heard.max(now);
         if support.request_seq != 0 || support.grant_seq != 0 {
@@ -345,7 +354,7 @@ impl SupportTable {
 
     /// Whether this host has promised to support `incarnation` of `host`, and the promise still holds or ended so recently that this host
     /// is patient. While it does, no peer here votes against a leader on that host.
-    pub fn promised(&self, host: u64, incarnation: u64, now: Now) -> bool {
+    pub fn promised(&self, host: u64, incarnation: u64, now: MonotonicTime) -> bool {
         self.known(host).is_some_and(|host| {
             let pair = host.pair.lock();
             pair.incarnation == incarnation && pair.stands_by(now, self.config.grace)
@@ -376,30 +385,30 @@ struct Pair {
     /// The accepted incarnation of the other host.
     incarnation: u64,
     /// End (exclusive) of the promise to that incarnation. Never decreases for the same incarnation.
-    promised: Now,
+    promised: MonotonicTime,
     /// How much longer than promised the other host stays with this one; `None`: it has not said so yet.
     grace: Option<Duration>,
     /// What it has said last about itself.
     fitness: Fitness,
     shortage: Shortage,
     /// When it was last heard.
-    heard: Now,
+    heard: MonotonicTime,
     /// Another incarnation that sends frames, and since when.
-    beside: (u64, Now),
+    beside: (u64, MonotonicTime),
     /// An incarnation that has long been sending frames while the accepted one was still active: its folder is a copy.
     copy: u64,
     /// Newest request sent, 0: none.
     seq: u64,
     /// When it was sent.
-    sent_at: Option<Now>,
+    sent_at: Option<MonotonicTime>,
     /// Unanswered requests that could still extend the support, oldest first.
-    outstanding: VecDeque<(u64, Moment)>,
+    outstanding: VecDeque<(u64, DualClockTime)>,
 }
 
 impl Pair {
     /// Whether the promise holds, or ended less than `grace` ago.
-    fn stands_by(&self, now: Now, grace: Duration) -> bool {
-        self.promised != Now(0) && now < self.promised.plus(grace)
+    fn stands_by(&self, now: MonotonicTime, grace: Duration) -> bool {
+        self.promised != MonotonicTime(0) && now < self.promised.plus(grace)
     }
 
     /// Reports a different election timeout of the other host, `from`, once for each value.
@@ -419,7 +428,7 @@ impl Pair {
 
     /// Whether `incarnation` of the other host, `from`, replaces the accepted one. Never while a promise to the accepted one holds, because
     /// that one may lead.
-    fn admits(&mut self, from: u64, incarnation: u64, now: Now, period: Duration) -> bool {
+    fn admits(&mut self, from: u64, incarnation: u64, now: MonotonicTime, period: Duration) -> bool {
         if self.beside.0 != incarnation {
             self.beside = (incarnation, now);
         }
@@ -441,7 +450,7 @@ impl Pair {
         !promised && (is_next || now.since(self.heard) >= GONE)
     }
 
-    fn request(&mut self, config: &SupportConfig, sent: Moment) -> Option<pb::Support> {
+    fn request(&mut self, config: &SupportConfig, sent: DualClockTime) -> Option<pb::Support> {
         if self.sent_at.is_some_and(|sent_at| sent.at < sent_at.plus(config.interval)) {
             return None;
         }
@@ -456,7 +465,7 @@ impl Pair {
     }
 
     /// When request `seq` was sent. Removes it and the older ones, which cannot extend the support any further.
-    fn answered(&mut self, seq: u64) -> Option<Moment> {
+    fn answered(&mut self, seq: u64) -> Option<DualClockTime> {
         let at = self.outstanding.iter().position(|&(outstanding, _)| outstanding == seq)?;
         self.outstanding.drain(..=at).next_back().map(|(_, sent)| sent)
     }
@@ -465,7 +474,7 @@ impl Pair {
 /// `held` after a grant up to `until` has arrived at `now`; `None`: the grant extends nothing. If the old end has not passed, the granter
 /// received the new request before its old promise ended, so there was no gap. Otherwise a new stretch starts now, because the promise
 /// began before the grant arrived.
-fn extend(held: SupportPeriod, until: Now, now: Now) -> Option<SupportPeriod> {
+fn extend(held: SupportPeriod, until: MonotonicTime, now: MonotonicTime) -> Option<SupportPeriod> {
     if until <= now || until <= held.until {
         return None;
     }

@@ -9,7 +9,7 @@ use crate::handle::PeerHandle;
 use crate::mail::SnapshotDir;
 use crate::meta::{ApplyState, RaftState};
 use crate::stream::Permit;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::{Done, RegionMachine};
 
 mod queues;
@@ -21,7 +21,7 @@ pub(crate) enum ApplyTask {
     /// A new peer. It replaces everything known about its region.
     Register(Box<Delegate>),
     /// The entries of one pass of a worker, and when it handed them on.
-    Committed(Vec<Committed>, Now),
+    Committed(Vec<Committed>, MonotonicTime),
     /// A reader waits for entries of this region.
     Wanted(u64),
     /// The worker has given up this peer, and sends no more of its entries.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// Older samples count less: those of this age, about a third.
 const MEMORY: Duration = Duration::from_millis(700);
@@ -41,13 +41,13 @@ pub struct Waits(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     /// The smoothed wait of each queue, and the time of its last sample.
-    queues: Vec<(Queue, Duration, Now)>,
+    queues: Vec<(Queue, Duration, MonotonicTime)>,
     /// When there last was work for clients.
-    worked: Option<Now>,
+    worked: Option<MonotonicTime>,
 }
 
 impl Waits {
-    pub fn note(&self, queue: Queue, waited: Duration, now: Now) {
+    pub fn note(&self, queue: Queue, waited: Duration, now: MonotonicTime) {
         let (queues, waited) = (&mut self.0.lock().queues, waited.saturating_sub(GRAIN).min(RECENT));
         let Some((_, wait, last)) = queues.iter_mut().find(|(known, ..)| *known == queue) else {
             return queues.push((queue, Duration::ZERO, now));
@@ -57,7 +57,7 @@ impl Waits {
     }
 
     /// A request has arrived, or entries of a region that is led elsewhere.
-    pub fn note_work(&self, now: Now) {
+    pub fn note_work(&self, now: MonotonicTime) {
         self.0.lock().worked = Some(now);
     }
 
@@ -81,7 +81,7 @@ mod tests {
     /// Samples for one second, in milliseconds for each queue. Returns the wait at its end.
     fn second(waits: &Waits, second: u64, has_work: bool, samples: &[(Queue, u64)]) -> Option<u128> {
         for step in 1..=10 {
-            let now = Now(0).plus(Duration::from_millis(1_000 * second + 100 * step));
+            let now = MonotonicTime(0).plus(Duration::from_millis(1_000 * second + 100 * step));
             samples.iter().for_each(|(queue, ms)| waits.note(*queue, Duration::from_millis(*ms), now));
             if has_work {
                 waits.note_work(now);

@@ -32,7 +32,7 @@ use crate::meters;
 use crate::peer::{Effects, Peer};
 use crate::shared::Core;
 use crate::stream::Permit;
-use crate::support::{Now, Standing};
+use crate::support::{MonotonicTime, Standing};
 use crate::table::Holder;
 use crate::tasks::{ApplyTask, Generate, HelperTask};
 use crate::waits::Queue;
@@ -78,9 +78,9 @@ pub(crate) struct Worker {
     patrol_due: u64,
     /// The name of this worker in metrics.
     label: String,
-    next_tick: Now,
+    next_tick: MonotonicTime,
     /// When the last write of the log began and ended.
-    last_write: (Now, Now),
+    last_write: (MonotonicTime, MonotonicTime),
     early_votes: EarlyVotes,
     /// Regions whose peer here is destroyed, but whose data is not deleted yet.
     dying: BTreeSet<u64>,
@@ -90,14 +90,14 @@ pub(crate) struct Worker {
     has_committed: bool,
     /// Truncations to include in the next log write.
     compactions: Vec<(u64, u64)>,
-    next_gc: Now,
+    next_gc: MonotonicTime,
     stopping: bool,
 }
 
 impl Worker {
     pub fn new(index: usize, core: Arc<Core>, notes: Receiver<Note>) -> Self {
         let mail = Arc::clone(&core.posts[index].mail);
-        let now = Now::monotonic();
+        let now = MonotonicTime::monotonic();
         let next_gc = now.plus(core.env.timing.log_gc);
         let label = format!("{}-{index}", core.domain.as_str_name().to_lowercase());
         Self {
@@ -139,7 +139,7 @@ impl Worker {
     /// nothing arrives, or `None` after the last step.
     pub fn turn(&mut self) -> Option<Duration> {
         self.drain();
-        let now = Now::monotonic();
+        let now = MonotonicTime::monotonic();
         if now >= self.next_tick {
             // One worker stands for all, or a single pause would count several times.
             if self.index == 0 {
@@ -159,8 +159,8 @@ impl Worker {
             return None;
         }
         // If work is left over because a tick is due, the next step follows at once. It takes new mail first.
-        let next = if self.dirty.is_empty() { self.next_tick } else { Now(0) };
-        Some(next.since(Now::monotonic()))
+        let next = if self.dirty.is_empty() { self.next_tick } else { MonotonicTime(0) };
+        Some(next.since(MonotonicTime::monotonic()))
     }
 
     /// Takes waiting notes and mail. Returns false if there were none.
@@ -186,7 +186,7 @@ impl Worker {
 
     /// Returns how many raft messages the mail contained.
     fn on_mail(&mut self, mail: Mail) -> usize {
-        let now = Now::monotonic();
+        let now = MonotonicTime::monotonic();
         let mut count = 0;
         match mail {
             Mail::Messages { host, incarnation, letters } => {
@@ -224,7 +224,7 @@ impl Worker {
         count
     }
 
-    fn on_letter(&mut self, letter: InboundMessage, incarnation: u64, now: Now) {
+    fn on_letter(&mut self, letter: InboundMessage, incarnation: u64, now: MonotonicTime) {
         if letter.to.store_id != self.core.env.host_id {
             return;
         }
@@ -249,7 +249,7 @@ impl Worker {
         self.dirty.insert(region);
     }
 
-    fn on_snapshot(&mut self, parcel: IncomingSnapshot, now: Now) {
+    fn on_snapshot(&mut self, parcel: IncomingSnapshot, now: MonotonicTime) {
         let (letter, manifest) = (&parcel.letter, &parcel.manifest);
         let id = letter.region;
         let Some(region) = manifest.region.as_ref().filter(|region| region.id == id) else { return };
@@ -297,7 +297,7 @@ impl Worker {
             Note::Applied { region, peer, index, bytes, effect } => {
                 let core = Arc::clone(&self.core);
                 let Some(live) = self.live(region, peer) else { return };
-                live.on_applied((index, bytes), &effect, Now::monotonic(), &core.env);
+                live.on_applied((index, bytes), &effect, MonotonicTime::monotonic(), &core.env);
                 if let Some((index, _)) = effect.truncated {
                     self.core.truncated(region, peer, index);
                 }
@@ -318,13 +318,13 @@ impl Worker {
             Note::Generated { region, peer, to, result } => {
                 let core = Arc::clone(&self.core);
                 if let Some(live) = self.live(region, peer) {
-                    live.on_generated(to, result, Now::monotonic(), &core.env);
+                    live.on_generated(to, result, MonotonicTime::monotonic(), &core.env);
                 }
             }
             Note::Sent { region, peer, to, result } => {
                 let core = Arc::clone(&self.core);
                 if let Some(live) = self.live(region, peer) {
-                    live.on_sent(to, &result, Now::monotonic(), &core.env);
+                    live.on_sent(to, &result, MonotonicTime::monotonic(), &core.env);
                 }
             }
             Note::Unreachable { region, peer, to } => {
@@ -349,7 +349,7 @@ impl Worker {
             Note::ForceCompact { region } => {
                 let need = if self.core.keeps_log() { Need::Files } else { Need::Room };
                 if let Some(peer) = self.peers.get_mut(&region) {
-                    peer.consider_gc(Now::monotonic(), &self.core.env, need);
+                    peer.consider_gc(MonotonicTime::monotonic(), &self.core.env, need);
                     self.touch(region);
                 }
             }
@@ -369,7 +369,7 @@ impl Worker {
     /// requested nevertheless.
     fn work(&mut self) {
         loop {
-            let now = Now::monotonic();
+            let now = MonotonicTime::monotonic();
             if self.dirty.is_empty() && self.compactions.is_empty() {
                 return;
             }
@@ -405,7 +405,7 @@ impl Worker {
             // Only if the first write has committed a change of peers.
             self.write(&mut effects);
             self.hand_over(effects);
-            if Now::monotonic() >= self.next_tick {
+            if MonotonicTime::monotonic() >= self.next_tick {
                 return;
             }
             // New mail is taken between passes, so that its entries share the next fsync.
@@ -425,12 +425,12 @@ impl Worker {
             return;
         }
         let tempo = self.core.env.support.tempo();
-        let start = Now::monotonic();
+        let start = MonotonicTime::monotonic();
         let is_measured = effects.sync && tempo.write_begins(start);
         if let Err(error) = self.core.log.write(log, effects.sync) {
             fatal(format_args!("the raft log cannot be written: {error}"));
         }
-        let end = Now::monotonic();
+        let end = MonotonicTime::monotonic();
         self.last_write = (start, end);
         if end.since(start) >= SLOW_WRITE {
             self.core.posts[self.index].slow_log_us.fetch_add(end.since(start).as_micros() as u64, Ordering::Relaxed);
@@ -446,7 +446,7 @@ impl Worker {
         if !committed.is_empty() {
             self.has_committed = true;
             meters::committed(committed.iter().map(|committed| committed.entries.len()).sum());
-            self.core.apply_later(ApplyTask::Committed(committed, Now::monotonic()));
+            self.core.apply_later(ApplyTask::Committed(committed, MonotonicTime::monotonic()));
         }
     }
 
@@ -458,7 +458,7 @@ impl Worker {
             // Only a few snapshots are made or sent at once. The others remain wanted, and are tried again.
             let Some(permit) = Permit::take(&self.core.env.outflow, is_repair) else { continue };
             if let Some(live) = self.peers.get_mut(&region) {
-                live.on_generating(Now::monotonic(), &self.core.env);
+                live.on_generating(MonotonicTime::monotonic(), &self.core.env);
             }
             self.core.help(HelperTask::Generate(Generate { region, peer, to, is_repair, permit }));
         }

@@ -57,7 +57,7 @@ pub fn continue_series(db: &DB, boundary: &Boundary, last: Option<u64>, start: u
     let (events, row) = (Reader::now(db).family(EVENTS), StoredKey::Series.encode());
     let known = db.get_cf(events, &row).map_err(|error| unreadable(EVENTS, &error))?.unwrap_or_default();
     let continued = last.and_then(|last| known.strip_prefix(&last.to_be_bytes()[..])?.try_into().ok());
-    let series = continued.map_or_else(world::draw, u64::from_be_bytes);
+    let series = continued.map_or_else(world::random_u64, u64::from_be_bytes);
     // CRASH: the start is numbered, but this row is lost. Safe: the next start begins a new series.
     db.put_cf(events, row, [start, series].map(u64::to_be_bytes).as_flattened()).map_err(unwritten)?;
     _ = boundary.series.set(series);

@@ -3,20 +3,20 @@
 
 use std::time::Duration;
 
-use braid_world::usage::{Meter, Usage};
+use braid_world::usage::{ResourceUsage, UsageSampler};
 
 /// Shorter times say little. The kernel counts in hundredths of a second.
 const MEASURED_MIN: Duration = Duration::from_millis(1_900);
 
 /// Keeps the last measurement.
 pub struct CpuMeter {
-    meter: Meter,
-    last: Usage,
+    meter: UsageSampler,
+    last: ResourceUsage,
 }
 
 impl Default for CpuMeter {
     fn default() -> Self {
-        let mut meter = Meter::start();
+        let mut meter = UsageSampler::start();
         Self { last: meter.take(Duration::ZERO).unwrap_or_default(), meter }
     }
 }
@@ -36,7 +36,7 @@ impl CpuMeter {
     }
 }
 
-fn busy_percent(usage: &Usage) -> u32 {
+fn busy_percent(usage: &ResourceUsage) -> u32 {
     let Some(process) = usage.cpu_percent else { return 0 };
     // Copies and scans yield to requests. If they counted, one move would be the reason for the next.
     let yielding = usage.threads.iter().filter(|(name, _)| matches!(&name[..], "raft-snapshot" | "unhurried"));
@@ -58,11 +58,14 @@ mod tests {
     fn the_busiest_thread_counts_or_the_process_against_its_cores() {
         let of = |cpu_percent, thread, cores| {
             let threads = vec![("raft-0".to_owned(), thread), ("rocksdb:low".to_owned(), 99.0)];
-            busy_percent(&Usage { cpu_percent, cores, threads, ..Usage::default() })
+            busy_percent(&ResourceUsage { cpu_percent, cores, threads, ..ResourceUsage::default() })
         };
         assert_eq!([of(Some(100.0), 70.0, 8.0), of(Some(45.0), 10.0, 0.5), of(Some(0.0), 0.0, 2.0)], [70, 90, 1]);
         let threads = vec![("raft-snapshot".to_owned(), 90.0)];
-        assert_eq!(busy_percent(&Usage { cpu_percent: Some(100.0), cores: 1.0, threads, ..Usage::default() }), 10);
+        assert_eq!(
+            busy_percent(&ResourceUsage { cpu_percent: Some(100.0), cores: 1.0, threads, ..ResourceUsage::default() }),
+            10
+        );
         assert_eq!(of(None, 0.0, 2.0), 0);
     }
 }

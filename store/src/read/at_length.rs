@@ -18,7 +18,7 @@ use braid_rows::Hindrance;
 use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::pipeline::{busy, timed_out};
-use braid_world::{machine, world};
+use braid_world::{resource_limits, world};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
@@ -37,7 +37,7 @@ const SCANS_PER_CORE: f64 = 4.0;
 /// Whether further long reads would only slow down those that are running.
 pub fn are_scans_saturated() -> bool {
     static SCANS_MAX: LazyLock<usize> =
-        LazyLock::new(|| PLACES_MAX.min((machine::cores().ceil() * SCANS_PER_CORE) as usize));
+        LazyLock::new(|| PLACES_MAX.min((resource_limits::cores().ceil() * SCANS_PER_CORE) as usize));
     // Simulated servers share the places, and must not depend on this machine's cores.
     !world::is_simulated() && PLACES_MAX - PLACES.available_permits() >= *SCANS_MAX
 }

@@ -23,7 +23,7 @@ use braid_proto::service::{BoxFuture, RegionService};
 use braid_store_client::stores::connection::drained;
 use braid_store_client::trace;
 use braid_store_core::pipeline::{busy, timed_out};
-use braid_world::clocks::Now;
+use braid_world::clocks::MonotonicTime;
 use braid_world::{batch, cpu_saturation, sabotage, world};
 use futures::stream::Stream;
 use futures::{FutureExt as _, StreamExt as _};
@@ -167,7 +167,7 @@ fn age_ms(sent_nanos: u64) -> u32 {
     sabotage!(P4, return 0);
     match sent_nanos {
         0 => 0,
-        sent => u32::try_from(Now::monotonic().since(Now(sent)).as_millis()).unwrap_or(u32::MAX),
+        sent => u32::try_from(MonotonicTime::monotonic().since(MonotonicTime(sent)).as_millis()).unwrap_or(u32::MAX),
     }
 }
 

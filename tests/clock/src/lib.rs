@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{env, panic};
 
 use braid_scripts::dice::Dice;
-use braid_world::world::{self, Simulated};
+use braid_world::world::{self, SimulatedEnv};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -65,12 +65,12 @@ struct Machine {
     dice: RefCell<Dice>,
 }
 
-impl Simulated for Machine {
+impl SimulatedEnv for Machine {
     fn clock(&self) -> u64 {
         (UPTIME + self.started.elapsed()).as_nanos() as u64
     }
 
-    fn draw(&self) -> u64 {
+    fn random_u64(&self) -> u64 {
         self.dice.borrow_mut().draw()
     }
 }
@@ -99,17 +99,17 @@ fn abort_on_task_panic() {
 
 #[cfg(test)]
 mod tests {
-    use braid_world::clocks::Now;
+    use braid_world::clocks::MonotonicTime;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn simulated_time_counts_sleeps_but_no_work() {
         simulate_if_paused();
-        let (start, hour) = (Now::monotonic(), Duration::from_secs(3_600));
+        let (start, hour) = (MonotonicTime::monotonic(), Duration::from_secs(3_600));
         world::off_thread(|| std::thread::sleep(TICK)).await.unwrap();
         tokio::time::sleep(hour).await;
-        assert_eq!(Now::monotonic().since(start), hour);
+        assert_eq!(MonotonicTime::monotonic().since(start), hour);
     }
 
     #[tokio::test]

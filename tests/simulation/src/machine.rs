@@ -14,7 +14,7 @@ use braid_host::memory::MemoryDisk;
 use braid_judges::Random;
 use braid_proto::service::BoxFuture;
 use braid_world::rules::Rule;
-use braid_world::world::{self, DiskBytes, Simulated, Wire};
+use braid_world::world::{self, ByteStream, DiskBytes, SimulatedEnv};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
@@ -138,14 +138,14 @@ impl Drop for Guard {
     }
 }
 
-impl Simulated for Machines {
+impl SimulatedEnv for Machines {
     fn clock(&self) -> u64 {
         let rate = computers::current().and_then(|computer| RATES.with_borrow(|rates| rates.get(&computer).copied()));
         let counted = computers::elapsed().as_nanos() * u128::from(rate.unwrap_or(1_000_000)) / 1_000_000;
         BEGIN_NANOS + counted as u64
     }
 
-    fn draw(&self) -> u64 {
+    fn random_u64(&self) -> u64 {
         self.dice.borrow_mut().next_u64()
     }
 
@@ -154,13 +154,13 @@ impl Simulated for Machines {
     }
 
     /// The options of a socket are a part of the rules that they serve.
-    fn dial(&self, to: SocketAddr) -> BoxFuture<io::Result<Box<dyn Wire>>> {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<io::Result<Box<dyn ByteStream>>> {
         let discards = !self.breaks(Rule::P4);
         let socket = Socket { discards, times_out: discards && !self.breaks(Rule::P1) };
         let own = computers::current().expect("only computers connect");
         Box::pin(async move {
             let Some(computer) = addresses::owner(to.ip()) else { return pending().await };
-            Ok(Box::new(Connection::to(own, computer, to.port(), socket).await?) as Box<dyn Wire>)
+            Ok(Box::new(Connection::to(own, computer, to.port(), socket).await?) as Box<dyn ByteStream>)
         })
     }
 
@@ -195,7 +195,7 @@ impl Simulated for Machines {
             return Duration::ZERO;
         }
         let longest = self.threads.as_millis() as u64;
-        let draw = self.draw();
+        let draw = self.random_u64();
         Duration::from_millis(match draw % 8 {
             0..4 => 0,
             4..7 => (draw >> 8) % longest.min(USUAL_DELAY_MS),

@@ -117,7 +117,7 @@ pub fn found(report: &Report) -> BTreeSet<&'static str> {
 }
 
 fn shows() -> bool {
-    world::draw().is_multiple_of(SELDOM)
+    world::random_u64().is_multiple_of(SELDOM)
 }
 
 /// A response to an administrator.
@@ -221,7 +221,7 @@ impl Regions {
                 Some(lock.ranges.iter().flat_map(Message::encode_to_vec).collect())
             }
             (Bug::DoneTwice, region_request::Op::Put(_)) => Some(Vec::new()),
-            (Bug::Hoards, _) => Some(world::draw().to_le_bytes().repeat(HOARDED_BYTES / 8)),
+            (Bug::Hoards, _) => Some(world::random_u64().to_le_bytes().repeat(HOARDED_BYTES / 8)),
             _ => None,
         }
     }

@@ -195,7 +195,7 @@ impl Machine {
         let mut folder = self.open_folder()?;
         let Links { cluster, id, member, own: _own, client, fabric, store_routes } =
             self.join_cluster(&mut folder).await?;
-        let drawn = NumbersConfig::new(world::draw().max(1), cluster.0);
+        let drawn = NumbersConfig::new(world::random_u64().max(1), cluster.0);
         let request = self.registration(cluster);
         let mut registered = None;
         if self.has_store() {

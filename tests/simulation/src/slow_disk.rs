@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::{Claim, Inbound, Pace};
+use braid_host::{ByteRateLimiter, Claim, Inbound};
 use braid_proto::pb::{RaftFrame, RaftMessage};
 use braid_world::world;
 use bytes::Bytes;
@@ -64,7 +64,7 @@ impl Inbound for SlowDisk {
         self.host.snapshot_dir()
     }
 
-    fn snapshot_pace(&self) -> Arc<Pace> {
+    fn snapshot_pace(&self) -> Arc<ByteRateLimiter> {
         self.host.snapshot_pace()
     }
 }
@@ -91,7 +91,7 @@ async fn deliver(mut mail: UnboundedReceiver<Mail>, host: Arc<dyn Inbound>, writ
                 }
             }
         }
-        sleep(write.mul_f64(0.5 + (world::draw() % 500) as f64 / 1_000.0)).await;
+        sleep(write.mul_f64(0.5 + (world::random_u64() % 500) as f64 / 1_000.0)).await;
     }
 }
 

@@ -160,7 +160,7 @@ fn address(text: &str) -> Option<SocketAddr> {
 }
 
 async fn ask(server: SocketAddr, name: &str) -> Result<Vec<Service>, Fault> {
-    let id = world::draw() as u16;
+    let id = world::random_u64() as u16;
     let question = question(id, name)?;
     let any: SocketAddr =
         if server.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };

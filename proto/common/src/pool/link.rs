@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll};
 
-use braid_world::clocks::Now;
+use braid_world::clocks::MonotonicTime;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
@@ -61,7 +61,7 @@ impl PeerChannel {
     }
 
     /// Takes note of the answer to a call that was made at `asked`.
-    fn note(&self, headers: &HeaderMap, asked: Now) {
+    fn note(&self, headers: &HeaderMap, asked: MonotonicTime) {
         let peer = &self.peer.0;
         if headers.contains_key(STRANGER) {
             let has_left = peer.who.lock().take_if(|who| Some(*who) == self.who).is_some();
@@ -86,7 +86,7 @@ impl PeerChannel {
         }
         // It has read its clock between the call and now. What is known is corrected only as far as that demands, so a slow answer spoils
         // nothing.
-        let [least, most] = [Now::monotonic(), asked].map(|ours| theirs.saturating_sub_unsigned(ours.0));
+        let [least, most] = [MonotonicTime::monotonic(), asked].map(|ours| theirs.saturating_sub_unsigned(ours.0));
         let mut ahead = peer.ahead.lock();
         *ahead = Some(ahead.unwrap_or(most).max(least).min(most));
     }
@@ -94,8 +94,8 @@ impl PeerChannel {
 
 impl PoolPeer {
     /// The time on its clock, give or take a round trip; `None`: it has not told it.
-    pub fn clock(&self) -> Option<Now> {
-        self.0.ahead.lock().map(|ahead| Now(Now::monotonic().0.saturating_add_signed(ahead)))
+    pub fn clock(&self) -> Option<MonotonicTime> {
+        self.0.ahead.lock().map(|ahead| MonotonicTime(MonotonicTime::monotonic().0.saturating_add_signed(ahead)))
     }
 }
 
@@ -121,7 +121,7 @@ impl Service<Request<Body>> for PeerChannel {
         if self.peer.0.via.is_some() {
             relay::wrap(&mut request, header(self.peer.address()));
         }
-        let (link, asked, response) = (self.clone(), Now::monotonic(), self.channel.call(request));
+        let (link, asked, response) = (self.clone(), MonotonicTime::monotonic(), self.channel.call(request));
         Box::pin(async move { response.await.inspect(|response| link.note(response.headers(), asked)) })
     }
 }

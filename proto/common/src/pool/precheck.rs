@@ -6,7 +6,7 @@
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::Domain;
 use braid_proto::relay;
-use braid_world::clocks::Now;
+use braid_world::clocks::MonotonicTime;
 use braid_world::sabotage;
 use tonic::Status;
 use tonic::codegen::http::{Request, Response};
@@ -70,14 +70,14 @@ pub fn rejection<A, B: Default>(
         }
     }
     sabotage!(P4, return None);
-    let is_late = Now::monotonic() > Now(header(UNTIL)?.parse().ok()?);
+    let is_late = MonotonicTime::monotonic() > MonotonicTime(header(UNTIL)?.parse().ok()?);
     is_late.then(|| stamped(Status::unavailable("the request arrived after its deadline").into_http()))
 }
 
 /// Adds the time to an answer, unless that was passed on from another process.
 pub fn stamped<B>(mut response: Response<B>) -> Response<B> {
     if !response.headers().contains_key(relay::RELAYED) {
-        response.headers_mut().insert(CLOCK, Now::monotonic().0.into());
+        response.headers_mut().insert(CLOCK, MonotonicTime::monotonic().0.into());
     }
     response
 }

@@ -18,7 +18,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 /// If a look-up takes longer, the last answer is dialled.
 const LATE: Duration = Duration::from_millis(100);
 
-pub(super) type BoxedConnection = TokioIo<Box<dyn world::Wire>>;
+pub(super) type BoxedConnection = TokioIo<Box<dyn world::ByteStream>>;
 
 pub(super) struct NameResolver {
     /// "host:port".
@@ -48,13 +48,17 @@ impl NameResolver {
     }
 
     /// Connects. The connection breaks when bytes stay `undelivered` for so long.
-    pub(super) async fn dial(self: Arc<Self>, uri: Uri, undelivered: Duration) -> io::Result<Box<dyn world::Wire>> {
+    pub(super) async fn dial(
+        self: Arc<Self>,
+        uri: Uri,
+        undelivered: Duration,
+    ) -> io::Result<Box<dyn world::ByteStream>> {
         let limit = plus_round_trips(CONNECT_TIMEOUT);
         let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("connection timed out after {limit:?}"));
         let addresses = self.addresses().boxed();
         sabotage!(P3, let addresses = timeout(limit, world::look_up(&self.address)).map(|found| found?).boxed());
         let (host, addresses) = (uri.host().unwrap_or_default().to_owned(), addresses.await?);
-        let way = world::Way { host, addresses, limit: Some(limit), undelivered: Some(undelivered) };
+        let way = world::DialOptions { host, addresses, limit: Some(limit), undelivered: Some(undelivered) };
         timeout(limit, world::dial(way)).await.map_err(late)?
     }
 

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use braid_world::world::{self, Simulated, Wire};
+use braid_world::world::{self, ByteStream, SimulatedEnv};
 use futures::future::{BoxFuture, pending, ready};
 use futures::stream::{self, StreamExt as _};
 use tokio::io::{copy_bidirectional, duplex};
@@ -55,12 +55,12 @@ impl Net {
     }
 }
 
-impl Simulated for Net {
+impl SimulatedEnv for Net {
     fn clock(&self) -> u64 {
         self.begun.elapsed().as_nanos() as u64 + if AT_STORE.get() { AHEAD } else { 0 }
     }
 
-    fn draw(&self) -> u64 {
+    fn random_u64(&self) -> u64 {
         7
     }
 
@@ -73,7 +73,7 @@ impl Simulated for Net {
         })
     }
 
-    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
         let IpAddr::V4(ip) = to.ip() else { panic!("{to}") };
         let (store, mut cut) = (ip.octets()[3], self.cut.subscribe());
         self.dialled.borrow_mut().push(store);
@@ -100,7 +100,7 @@ impl Simulated for Net {
         });
         let incoming = stream::iter([Ok::<_, io::Error>(theirs)]).chain(stream::once(pending()));
         tokio::spawn(Server::builder().serve_with_incoming(answer, incoming));
-        Box::pin(ready(Ok(Box::new(ours) as Box<dyn Wire>)))
+        Box::pin(ready(Ok(Box::new(ours) as Box<dyn ByteStream>)))
     }
 }
 

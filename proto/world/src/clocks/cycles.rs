@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::Moment;
+use super::DualClockTime;
 
 /// Readings that are used.
 const SAMPLES: usize = 9;
@@ -44,15 +44,15 @@ pub fn now() -> u64 {
 
 /// The number of cycles per second.
 #[derive(Debug, Default)]
-pub struct Rate {
-    last: Option<Moment>,
+pub struct CycleRate {
+    last: Option<DualClockTime>,
     /// Cycles per second, according to the last readings.
     found: VecDeque<u64>,
 }
 
-impl Rate {
+impl CycleRate {
     /// Takes a reading of both clocks. Call this regularly.
-    pub fn sample(&mut self, now: Moment) {
+    pub fn sample(&mut self, now: DualClockTime) {
         let Some(last) = self.last else {
             self.last = Some(now);
             return;
@@ -79,7 +79,7 @@ impl Rate {
     }
 
     /// The time between two moments, by the clock on which it was longer; `None`: the counter's rate is unknown.
-    pub fn passed(&self, from: Moment, to: Moment) -> Option<Duration> {
+    pub fn passed(&self, from: DualClockTime, to: DualClockTime) -> Option<Duration> {
         let counted = u128::from(to.cycles.saturating_sub(from.cycles));
         let nanos = counted * SECOND_NANOS / u128::from(self.in_a_second()?);
         Some(to.at.since(from.at).max(Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))))
@@ -95,17 +95,17 @@ impl Rate {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Now;
+    use super::super::MonotonicTime;
     use super::*;
 
-    fn moment(at_ms: u64, cycles: u64) -> Moment {
-        Moment { at: Now(at_ms * 1_000_000), cycles }
+    fn moment(at_ms: u64, cycles: u64) -> DualClockTime {
+        DualClockTime { at: MonotonicTime(at_ms * 1_000_000), cycles }
     }
 
     #[test]
     fn a_second_has_as_many_cycles_as_most_samples_say() {
-        let mut rate = Rate::default();
-        let second = |rate: &Rate| rate.reaches(7, Duration::from_secs(1));
+        let mut rate = CycleRate::default();
+        let second = |rate: &CycleRate| rate.reaches(7, Duration::from_secs(1));
         for step in 0..3 {
             assert_eq!(second(&rate), u64::MAX);
             rate.sample(moment(1_000 + step * 100, step * 300));
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn without_a_counter_there_is_no_second_clock() {
-        let mut rate = Rate::default();
+        let mut rate = CycleRate::default();
         (0..9).for_each(|step| rate.sample(moment(step * 100, 0)));
         assert_eq!(rate.reaches(0, Duration::from_millis(780)), u64::MAX);
     }

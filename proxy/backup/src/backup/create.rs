@@ -19,7 +19,7 @@ use braid_command::client::CommandClient;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::text::counted;
-use braid_world::pace::Pace;
+use braid_world::rate_limiter::ByteRateLimiter;
 use bytes::Bytes;
 
 use super::alive::is_written;
@@ -66,7 +66,7 @@ pub async fn run(
 
 /// Prepares what commands that read a cluster need.
 pub fn begin(client: Arc<CommandClient>, dest: &str, rate: Option<u64>) -> Result<Arc<Work>> {
-    Ok(Arc::new(Work { client, place: Place::open(dest, true)?, pace: Pace::new(rate.unwrap_or(0)) }))
+    Ok(Arc::new(Work { client, place: Place::open(dest, true)?, pace: ByteRateLimiter::new(rate.unwrap_or(0)) }))
 }
 
 pub struct CreateOutcome {

@@ -20,7 +20,7 @@ use braid_archive::tail::Tail;
 use braid_command::client::CommandClient;
 use braid_command::progress;
 use braid_store_core::hash::{RangeHash, never_zero};
-use braid_world::pace::Pace;
+use braid_world::rate_limiter::ByteRateLimiter;
 use braid_world::world;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
@@ -63,12 +63,12 @@ struct ResumeState {
 pub struct Work {
     pub client: Arc<CommandClient>,
     pub place: Place,
-    pub pace: Pace,
+    pub pace: ByteRateLimiter,
 }
 
 /// A new id for a backup run.
 pub fn word() -> String {
-    format!("{:08x}", world::draw() as u32)
+    format!("{:08x}", world::random_u64() as u32)
 }
 
 pub fn has_keys(part: &Part) -> bool {

@@ -17,8 +17,8 @@ use braid_command::security::SecurityArgs;
 use braid_command::stop::StopSignal;
 use braid_common::backup_status::announced;
 use braid_judges::seeds;
-use braid_world::pace::Pace;
-use braid_world::world::{self, Simulated};
+use braid_world::rate_limiter::ByteRateLimiter;
+use braid_world::world::{self, SimulatedEnv};
 use futures::future::try_join_all;
 use object_store::memory::InMemory;
 use tokio::net::{TcpListener, TcpSocket};
@@ -60,12 +60,12 @@ struct Machine {
     dice: SharedDice,
 }
 
-impl Simulated for Machine {
+impl SimulatedEnv for Machine {
     fn clock(&self) -> u64 {
         BEGIN * 1_000_000_000 + self.begun.elapsed().as_nanos() as u64
     }
 
-    fn draw(&self) -> u64 {
+    fn random_u64(&self) -> u64 {
         self.dice.draw()
     }
 }
@@ -173,7 +173,11 @@ impl World {
     }
 
     fn work(&self, place: Place) -> Arc<Work> {
-        Arc::new(Work { client: Arc::new(CommandClient::through(self.cluster.dial())), place, pace: Pace::new(0) })
+        Arc::new(Work {
+            client: Arc::new(CommandClient::through(self.cluster.dial())),
+            place,
+            pace: ByteRateLimiter::new(0),
+        })
     }
 
     async fn create(&self, place: Place, full: bool) -> Result<()> {
@@ -353,7 +357,7 @@ const BYTES: usize = 1_000;
 /// Follows a cluster with `steps`, until everything is backed up.
 async fn follow_changes(cluster: &Cluster, dice: &SharedDice, steps: &Steps) -> Result<()> {
     let (client, place) = (Arc::new(CommandClient::through(cluster.dial())), Place::within(Arc::new(steps.clone())));
-    let work = Arc::new(Work { client, place, pace: Pace::new(0) });
+    let work = Arc::new(Work { client, place, pace: ByteRateLimiter::new(0) });
     let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
     let living = async {
         for _ in 0..CHANGES {

@@ -136,7 +136,7 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
 async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
     let (old, new) = sides.now().await?;
     sides.must_come_from_etcd().await?;
-    let id = world::draw().max(1);
+    let id = world::random_u64().max(1);
     // Check this now, not after an hour of copying.
     claim::must_be_free(sides, id).await?;
     // The way back of 0.1.0 has left it there.
@@ -157,7 +157,7 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
         users: None,
         old_users: None,
         servers: BTreeSet::new(),
-        password: format!("{:016x}{:016x}", world::draw(), world::draw()),
+        password: format!("{:016x}{:016x}", world::random_u64(), world::random_u64()),
         has_diverged: false,
         seen: None,
         compared: None,

@@ -406,7 +406,7 @@ impl Drop for WatchStream {
 
 /// Up to a tenth longer, so that streams that started together spread out.
 fn jittered(interval: Duration) -> Duration {
-    interval + interval.mul_f64(world::draw() as f64 / u64::MAX as f64 / 10.0)
+    interval + interval.mul_f64(world::random_u64() as f64 / u64::MAX as f64 / 10.0)
 }
 
 /// Yields an item whenever something has changed.

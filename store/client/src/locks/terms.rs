@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::{LockToken, TxnId};
-use braid_world::clocks::{Moment, cycles::Rate};
+use braid_world::clocks::{DualClockTime, cycles::CycleRate};
 use bytes::Bytes;
 use dashmap::DashMap;
 use parking_lot::Mutex;
@@ -20,7 +20,7 @@ pub struct LockTerms {
     /// The last transactions of this process that were decided. A client that was told so may return before all of their locks are gone.
     happened: Mutex<VecDeque<TxnId>>,
     /// Of the cycle counter.
-    rate: Mutex<Rate>,
+    rate: Mutex<CycleRate>,
 }
 
 /// How many locks in a row must meet no other transaction at a key before the key counts as free. Contention may pause between two locks of
@@ -78,13 +78,13 @@ impl LockTerms {
     }
 
     /// Takes a reading of both clocks. Every transaction does that when it begins.
-    pub(super) fn sample_clocks(&self, now: Moment) {
+    pub(super) fn sample_clocks(&self, now: DualClockTime) {
         self.rate.lock().sample(now);
     }
 
     /// The time since `moment`, even if this machine stood still; `None`: it cannot be known.
-    pub(super) fn passed_since(&self, moment: Moment) -> Option<Duration> {
-        self.rate.lock().passed(moment, Moment::now())
+    pub(super) fn passed_since(&self, moment: DualClockTime) -> Option<Duration> {
+        self.rate.lock().passed(moment, DualClockTime::now())
     }
 
     /// A region's leader has granted the lock `token` of a primary.

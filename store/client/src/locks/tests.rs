@@ -7,7 +7,7 @@ use braid_placement_client::PlacementClient;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{OutcomeResponse, Peer, Region, RegionEpoch, RegionRequest, RegionResponse, ReleaseResponse};
 use braid_proto::service::{BoxFuture, RegionService};
-use braid_world::clocks::Now;
+use braid_world::clocks::MonotonicTime;
 use parking_lot::Mutex;
 
 use super::*;
@@ -289,7 +289,9 @@ async fn the_primary_is_asked_about_locks_only_if_they_may_be_gone() {
         if has_clocks {
             // The cycle counter is so quick that what it counts during the test takes no time.
             let sample_clocks = |second: u64| {
-                world.terms.sample_clocks(Moment { at: Now(second * 1_000_000_000), cycles: second << 50 })
+                world
+                    .terms
+                    .sample_clocks(DualClockTime { at: MonotonicTime(second * 1_000_000_000), cycles: second << 50 })
             };
             (0..9).for_each(sample_clocks);
         }

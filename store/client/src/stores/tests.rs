@@ -8,7 +8,7 @@ use std::rc::Rc;
 use braid_placement_client::PlacementClient;
 use braid_proto::pb::placement_server::{Placement, PlacementServer};
 use braid_proto::pb::{self, Peer, Region, RegionEpoch, RouteRequest, RouteResponse};
-use braid_world::world::{self, Simulated, Wire};
+use braid_world::world::{self, ByteStream, SimulatedEnv};
 use futures::stream::{self, StreamExt as _};
 use tokio::io::duplex;
 use tokio::time::sleep;
@@ -56,16 +56,16 @@ placement! {
 #[derive(Default)]
 struct Net(RefCell<Vec<u16>>);
 
-impl Simulated for Net {
+impl SimulatedEnv for Net {
     fn clock(&self) -> u64 {
         1
     }
 
-    fn draw(&self) -> u64 {
+    fn random_u64(&self) -> u64 {
         1
     }
 
-    fn dial(&self, to: SocketAddr) -> BoxFuture<io::Result<Box<dyn Wire>>> {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<io::Result<Box<dyn ByteStream>>> {
         if to.port() != PLACEMENT_PORT {
             self.0.borrow_mut().push(to.port());
             return Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) });
@@ -73,7 +73,7 @@ impl Simulated for Net {
         let (ours, theirs) = duplex(1 << 16);
         let incoming = stream::iter([Ok::<_, io::Error>(theirs)]).chain(stream::pending());
         tokio::spawn(Server::builder().add_service(PlacementServer::new(TwoStores)).serve_with_incoming(incoming));
-        Box::pin(async { Ok(Box::new(ours) as Box<dyn Wire>) })
+        Box::pin(async { Ok(Box::new(ours) as Box<dyn ByteStream>) })
     }
 }
 

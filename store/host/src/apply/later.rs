@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::tasks::Committed;
 
 /// The longest time for which an entry is delayed.
@@ -17,14 +17,14 @@ const ENTRIES_MAX: usize = 64;
 /// The delayed entries of all regions of a host.
 #[derive(Default)]
 pub(super) struct Later {
-    regions: BTreeMap<u64, (Now, Committed)>,
+    regions: BTreeMap<u64, (MonotonicTime, Committed)>,
     /// When the first delayed entry of each region arrived, oldest first. The entries may have been taken since.
-    order: VecDeque<(Now, u64)>,
+    order: VecDeque<(MonotonicTime, u64)>,
 }
 
 impl Later {
     /// Delays these entries, after the region's earlier ones. Returns all of them if there are enough bytes now.
-    pub fn add(&mut self, committed: Committed, now: Now) -> Option<Committed> {
+    pub fn add(&mut self, committed: Committed, now: MonotonicTime) -> Option<Committed> {
         let region = committed.region;
         let since = self.regions.get(&region).map_or(now, |(since, _)| *since);
         let all = self.join(committed);
@@ -58,7 +58,7 @@ impl Later {
     }
 
     /// Takes the entries of a region that have been delayed for long enough.
-    pub fn take_due(&mut self, now: Now) -> Option<Committed> {
+    pub fn take_due(&mut self, now: MonotonicTime) -> Option<Committed> {
         loop {
             let (since, region) = *self.order.front().filter(|(since, _)| since.plus(DELAY_MAX) <= now)?;
             self.order.pop_front();
@@ -69,7 +69,7 @@ impl Later {
     }
 
     /// How long [`Self::take_due`] will return nothing; `None` if that only changes when entries are added.
-    pub fn rest(&self, now: Now) -> Option<Duration> {
+    pub fn rest(&self, now: MonotonicTime) -> Option<Duration> {
         self.order.front().map(|(since, _)| since.plus(DELAY_MAX).since(now))
     }
 }
@@ -89,8 +89,8 @@ mod tests {
         committed.map(|it| (it.region, it.entries.iter().map(|entry| entry.index).collect()))
     }
 
-    fn at(ms: u64) -> Now {
-        Now(1).plus(Duration::from_millis(ms))
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime(1).plus(Duration::from_millis(ms))
     }
 
     #[test]

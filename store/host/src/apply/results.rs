@@ -3,7 +3,7 @@
 
 use crate::mail::Note;
 use crate::shared::Core;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::{Done, Outcome, meters};
 
 /// When so many bytes have been applied, their results are reported before more is.
@@ -20,14 +20,14 @@ pub(super) struct Results {
     pub entries: u64,
     pub bytes: usize,
     /// When the first of them was taken up.
-    pub since: Option<Now>,
+    pub since: Option<MonotonicTime>,
 }
 
 impl Results {
     /// Tells the proposers, and then the workers.
     pub fn report(&mut self, core: &Core) {
         let Some(since) = self.since.take() else { return };
-        meters::applied(self.entries, Now::monotonic().since(since));
+        meters::applied(self.entries, MonotonicTime::monotonic().since(since));
         (self.entries, self.bytes) = (0, 0);
         self.proposers.drain(..).for_each(|done| done(Outcome::Applied));
         for (worker, post) in core.posts.iter().enumerate() {

@@ -12,17 +12,17 @@ use crate::handle::PeerHandle;
 use crate::log::each_after;
 use crate::merge::merged;
 use crate::meta::Admin;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 impl Host {
     /// Replicas on this host that have not known a leader for `unled_after`. Returns at most `limit` of them, ordered by region: first those
     /// after `after`, then the others. Their sizes are left at 0, because only the state machine knows them.
     pub fn unled(&self, unled_after: Duration, after: RegionId, limit: usize) -> Vec<UnledReplica> {
-        let now = Now::monotonic();
+        let now = MonotonicTime::monotonic();
         let is_unled = |handle: &PeerHandle| {
-            let alone = Now(handle.0.alone_since.load(Ordering::Acquire));
+            let alone = MonotonicTime(handle.0.alone_since.load(Ordering::Acquire));
             let leads_or_is_gone = handle.0.view.load().leading || handle.0.gone.load(Ordering::Acquire);
-            !leads_or_is_gone && alone != Now(0) && now.since(alone) >= unled_after
+            !leads_or_is_gone && alone != MonotonicTime(0) && now.since(alone) >= unled_after
         };
         let mut unled: Vec<PeerHandle> = self.handles().into_iter().filter(is_unled).collect();
         unled.sort_unstable_by_key(|handle| (handle.id() <= after.0, handle.id()));
@@ -31,12 +31,13 @@ impl Host {
 
     /// Every replica on this host, for a census. It counts as unled after `unled_after`. The state machine adds sizes and revisions.
     pub fn held(&self, unled_after: Duration) -> Vec<HeldReplica> {
-        let (env, now) = (&self.core.env, Now::monotonic());
+        let (env, now) = (&self.core.env, MonotonicTime::monotonic());
         let held = |handle: PeerHandle| {
             let UnledReplica { mut region, peer_id, term, last_index, applied_index, .. } = self.replica(&handle);
-            let (alone, leads) = (Now(handle.0.alone_since.load(Ordering::Acquire)), handle.0.view.load().leading);
+            let (alone, leads) =
+                (MonotonicTime(handle.0.alone_since.load(Ordering::Acquire)), handle.0.view.load().leading);
             let (is_unled, is_fenced) =
-                (!leads && alone != Now(0) && now.since(alone) >= unled_after, env.is_fenced(&handle));
+                (!leads && alone != MonotonicTime(0) && now.since(alone) >= unled_after, env.is_fenced(&handle));
             let is_readable = region.as_mut().filter(|_| is_unled).is_none_or(|it| self.foresee(it, applied_index));
             HeldReplica {
                 region,
@@ -44,7 +45,7 @@ impl Host {
                 term,
                 last_index,
                 applied_index,
-                has_leader: leads || (alone == Now(0) && handle.leader().is_some()),
+                has_leader: leads || (alone == MonotonicTime(0) && handle.leader().is_some()),
                 is_unled,
                 is_fenced,
                 is_damaged: !is_readable || (is_fenced && env.fences.lacks_rows),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use braid_world::backoff::Backoff;
 
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// Ticks before the second attempt. Doubled after each failure.
 const PAUSE_TICKS: u32 = 2;
@@ -25,7 +25,7 @@ struct Attempt {
     matched: u64,
     tries: u32,
     /// When the next attempt may begin.
-    next: Now,
+    next: MonotonicTime,
     /// Why the last one failed, if that is known.
     why: Option<String>,
     /// The index of the snapshot that was sent, as long as the log after it is kept.
@@ -36,12 +36,12 @@ struct Attempt {
 
 impl Attempts {
     /// Whether a raft snapshot may be made now for `to`, which has the log up to `matched`.
-    pub fn may_begin(&self, to: u64, matched: u64, now: Now) -> bool {
+    pub fn may_begin(&self, to: u64, matched: u64, now: MonotonicTime) -> bool {
         self.0.iter().find(|attempt| attempt.to == to).is_none_or(|last| matched > last.matched || now >= last.next)
     }
 
     /// A snapshot is being made.
-    pub fn begin(&mut self, to: u64, matched: u64, now: Now, tick: Duration) {
+    pub fn begin(&mut self, to: u64, matched: u64, now: MonotonicTime, tick: Duration) {
         let before = self.0.iter().position(|attempt| attempt.to == to).map(|at| self.0.swap_remove(at));
         let before = before.filter(|last| matched <= last.matched);
         let discarded =
@@ -77,7 +77,7 @@ impl Attempts {
     }
 
     /// The snapshot was sent or given up. The pause begins now.
-    pub fn end(&mut self, to: u64, now: Now, tick: Duration) {
+    pub fn end(&mut self, to: u64, now: MonotonicTime, tick: Duration) {
         if let Some(attempt) = self.of(to) {
             attempt.next = now.plus(Backoff::new(tick * PAUSE_TICKS, tick * PAUSE_TICKS_MAX).after(attempt.tries - 1));
         }
@@ -110,7 +110,7 @@ mod tests {
 
     /// The ticks in which attempts begin for a peer that never receives anything.
     fn begun(attempts: &mut Attempts, until: u64) -> Vec<u64> {
-        let at = |tick: u64| Now(1).plus(TICK * tick as u32);
+        let at = |tick: u64| MonotonicTime(1).plus(TICK * tick as u32);
         let tries = (0..until).filter(|tick| {
             let begins = attempts.may_begin(12, 5, at(*tick));
             if begins {
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn the_log_after_a_snapshot_is_needed_until_its_receiver_has_caught_up() {
         let mut attempts = Attempts::default();
-        attempts.begin(12, 0, Now(1), TICK);
+        attempts.begin(12, 0, MonotonicTime(1), TICK);
         attempts.send(12, 100);
         let steps = [(0, 90), (100, 90), (200, 500), (510, 500), (520, 900)];
         let needed = steps.map(|(matched, nearly_all)| attempts.needed_after(&[(12, matched)], nearly_all));
@@ -144,10 +144,10 @@ mod tests {
     #[test]
     fn a_snapshot_that_was_delivered_and_is_needed_again_has_failed() {
         let mut attempts = Attempts::default();
-        attempts.begin(12, 0, Now(1), TICK);
+        attempts.begin(12, 0, MonotonicTime(1), TICK);
         attempts.send(12, 100);
         assert_eq!(attempts.failed(|_| Some(0)), []);
-        attempts.begin(12, 0, Now(1), TICK);
+        attempts.begin(12, 0, MonotonicTime(1), TICK);
         assert_eq!(attempts.failed(|_| Some(0)).len(), 1);
     }
 
@@ -155,12 +155,12 @@ mod tests {
     fn who_has_got_something_waits_for_nothing_and_others_never_did() {
         let mut attempts = Attempts::default();
         begun(&mut attempts, 100);
-        assert!(attempts.may_begin(13, 5, Now(1)) && !attempts.may_begin(12, 5, Now(1)));
+        assert!(attempts.may_begin(13, 5, MonotonicTime(1)) && !attempts.may_begin(12, 5, MonotonicTime(1)));
         assert_eq!(attempts.failed(|_| Some(5)), [(12, "no room".to_owned())]);
         assert!(!attempts.fail(12, "no room") && attempts.fail(12, "damaged"));
-        assert!(attempts.may_begin(12, 900, Now(1)));
+        assert!(attempts.may_begin(12, 900, MonotonicTime(1)));
         assert_eq!(attempts.failed(|_| Some(900)), []);
-        attempts.begin(12, 900, Now(1), TICK);
-        assert!(attempts.may_begin(12, 900, Now(1).plus(TICK * 2)), "it begins anew");
+        attempts.begin(12, 900, MonotonicTime(1), TICK);
+        assert!(attempts.may_begin(12, 900, MonotonicTime(1).plus(TICK * 2)), "it begins anew");
     }
 }

@@ -12,7 +12,7 @@ use crate::change::{self, ChangeRefused, Changed, PeerChange, votes_new, votes_o
 use crate::error::fatal;
 use crate::merge::refuse_frozen;
 use crate::meta::Change;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::{Done, Outcome};
 
 /// Reports the outcome of a change's entry to its requester.
@@ -34,7 +34,7 @@ impl Peer {
         (term, epoch): (u64, RegionEpoch),
         change: &PeerChange,
         done: Changed,
-        now: Now,
+        now: MonotonicTime,
         env: &Env,
     ) {
         let entry = match self.judge(term, epoch, change, now, env) {
@@ -56,7 +56,7 @@ impl Peer {
         term: u64,
         epoch: RegionEpoch,
         change: &PeerChange,
-        now: Now,
+        now: MonotonicTime,
         env: &Env,
     ) -> Result<Change, ChangeRefused> {
         let not_now = |why: &str| Err(ChangeRefused::NotNow(why.to_owned()));
@@ -97,7 +97,7 @@ impl Peer {
     }
 
     /// Checks that the region can continue after a change of voters: a quorum of both sets responds, and the new voters have caught up.
-    fn check_voters(&self, region: &Region, entry: &Change, now: Now, env: &Env) -> Result<(), String> {
+    fn check_voters(&self, region: &Region, entry: &Change, now: MonotonicTime, env: &Env) -> Result<(), String> {
         let next = change::changed(region, entry)?;
         for votes in [votes_new, votes_old] {
             let voters: Vec<u64> = next.peers.iter().filter(|peer| votes(peer)).map(|peer| peer.id).collect();
@@ -159,7 +159,7 @@ impl Peer {
     }
 
     /// The apply thread has accepted these changes. raft uses them from now on.
-    pub(super) fn take_over(&mut self, changes: &[Change], now: Now, env: &Env) {
+    pub(super) fn take_over(&mut self, changes: &[Change], now: MonotonicTime, env: &Env) {
         for change in changes {
             if let Err(error) = self.raw.apply_conf_change(&change::conf_change(change)) {
                 fatal(format_args!("r{}: raft refuses {change:?}, which is applied: {error}", self.region_id()));

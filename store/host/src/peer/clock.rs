@@ -4,7 +4,7 @@
 use raft::eraftpb::{Message, MessageType};
 
 use super::{Env, Peer};
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// Ticks between two ticks of a resting leader's raft, which counts them to send heartbeats.
 const RESTING_TICKS: u64 = 20;
@@ -66,7 +66,7 @@ pub(super) enum Pace {
 
 impl Peer {
     /// A tick has passed. `elections` says whether it counts against a silent leader.
-    pub fn tick(&mut self, now: Now, env: &Env, elections: bool) {
+    pub fn tick(&mut self, now: MonotonicTime, env: &Env, elections: bool) {
         self.clock.ticks += 1;
         if self.members.is_condemned() {
             return;
@@ -102,7 +102,7 @@ impl Peer {
         self.tick_election(env);
     }
 
-    fn tick_leader(&mut self, now: Now, env: &Env) {
+    fn tick_leader(&mut self, now: MonotonicTime, env: &Env) {
         let turn = self.clock.ticks + self.region_id();
         if turn.is_multiple_of(RESTING_TICKS) {
             self.report_down_peers(now, env);
@@ -140,7 +140,7 @@ impl Peer {
 
     /// An idle leader sends a store whose support has lapsed only two heartbeats per election timeout. That is enough for the quorum check
     /// on a link that is too slow for support. When support returns, all leaders greet the store anyway.
-    fn thin_out_heartbeats(&mut self, now: Now, env: &Env) {
+    fn thin_out_heartbeats(&mut self, now: MonotonicTime, env: &Env) {
         let log = &self.raw.raft.raft_log;
         let is_idle = log.committed == log.last_index() && self.transfer.is_none();
         if !is_idle || !self.members.peers.iter().any(|peer| self.is_silent(peer.id, now, env)) {
@@ -163,7 +163,7 @@ impl Peer {
     }
 
     /// Whether entries are written and arrive, and nothing else needs a heartbeat. Called once for each tick.
-    fn flows(&mut self, now: Now, env: &Env) -> bool {
+    fn flows(&mut self, now: MonotonicTime, env: &Env) -> bool {
         let (raft, (before, _)) = (&self.raw.raft, self.clock.logged);
         if before != raft.raft_log.last_index() {
             self.clock.logged = (raft.raft_log.last_index(), self.clock.ticks);
@@ -182,7 +182,7 @@ impl Peer {
                 .all(|(id, pr)| (pr.matched >= before && self.is_caught_up(*id)) || self.is_silent(*id, now, env))
     }
 
-    pub(super) fn pace(&self, now: Now, env: &Env) -> Pace {
+    pub(super) fn pace(&self, now: MonotonicTime, env: &Env) -> Pace {
         let Some(reign) = self.reign() else { return Pace::Busy };
         let raft = &self.raw.raft;
         let (last, committed) = (raft.raft_log.last_index(), raft.raft_log.committed);

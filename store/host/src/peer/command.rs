@@ -9,11 +9,11 @@ use crate::mail::Command;
 use crate::merge::refuse_frozen;
 use crate::meta::{Admin, Split};
 use crate::split::{SplitSpec, halves};
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::{Done, Outcome};
 
 impl Peer {
-    pub fn command(&mut self, command: Command, now: Now, env: &Env) {
+    pub fn command(&mut self, command: Command, now: MonotonicTime, env: &Env) {
         if self.members.is_condemned() {
             return command.refuse("the peer is being destroyed");
         }
@@ -34,7 +34,7 @@ impl Peer {
     }
 
     /// Campaigns, unless this store may have promised support to a leader.
-    pub fn campaign(&mut self, now: Now, env: &Env) {
+    pub fn campaign(&mut self, now: MonotonicTime, env: &Env) {
         let promised = |host, incarnation| env.support.promised(host, incarnation, now);
         // A peer that has just become the only voter may still wait for the votes of the former ones.
         let state = self.raw.raft.state;
@@ -53,7 +53,7 @@ impl Peer {
         }
     }
 
-    fn propose_split(&mut self, term: u64, spec: SplitSpec, done: Done, now: Now) {
+    fn propose_split(&mut self, term: u64, spec: SplitSpec, done: Done, now: MonotonicTime) {
         let region = self.handle.region();
         let version = region.region_epoch().version;
         let split = Split { key: spec.key, child_id: spec.child_id.0, child_peer_ids: spec.child_peer_ids, version };
@@ -78,7 +78,7 @@ impl Peer {
 
     /// A split or a freeze was appended. Limits the lease before anything about it is sent. `cut` returns the new end, given the current
     /// one (rule S2).
-    pub(super) fn begin_reshaping(&mut self, freezes: bool, cut: impl FnOnce(Now) -> Now) {
+    pub(super) fn begin_reshaping(&mut self, freezes: bool, cut: impl FnOnce(MonotonicTime) -> MonotonicTime) {
         let index = self.raw.raft.raft_log.last_index();
         sabotage!(S2, return);
         if let Some(reign) = self.reign_mut() {

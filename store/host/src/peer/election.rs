@@ -13,7 +13,7 @@ use raft::{INVALID_ID, StateRole};
 
 use super::{Env, Peer, Role};
 use crate::change::votes;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// Heartbeat intervals between the shortest election timeout and the first turn. A peer that has heard the leader within that timeout does
 /// not answer, and the others may have started counting later.
@@ -53,7 +53,7 @@ fn draw_timeout(env: &Env) -> usize {
 impl Peer {
     /// Skips the rest of the election timeout if the leader's host is among `unreachable` and the promise to it has ended. A refused
     /// connection alone proves nothing: behind a firewall, the leader may still serve under its lease (rule O8).
-    pub fn maybe_expire_election_timeout(&mut self, unreachable: &[u64], now: Now, env: &Env) {
+    pub fn maybe_expire_election_timeout(&mut self, unreachable: &[u64], now: MonotonicTime, env: &Env) {
         let Some(leader) = self.guard.followed().filter(|leader| unreachable.contains(&leader.host)) else { return };
         let raft = &mut self.raw.raft;
         if raft.leader_id == leader.peer && !env.support.promised(leader.host, leader.incarnation, now) {

@@ -11,11 +11,11 @@ use super::{Env, Peer};
 use crate::change::{self, ChangeRefused, Changed};
 use crate::force::{GATHERING, LEAP};
 use crate::meta::{Admin, Force};
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 impl Peer {
     /// Takes this copy as the region's only one.
-    pub(super) fn force(&mut self, force: Force, done: Changed, now: Now, env: &Env) {
+    pub(super) fn force(&mut self, force: Force, done: Changed, now: MonotonicTime, env: &Env) {
         if let Err(why) = self.may_be_forced(&force, now, env).and_then(|()| self.append_as_led(&force)) {
             tracing::info!(region = %RegionId(self.region_id()), why, "rejected forced recovery from this replica");
             return done(Err(ChangeRefused::NotNow(why)));
@@ -26,12 +26,12 @@ impl Peer {
         self.answer_last(answer_to(done));
     }
 
-    fn may_be_forced(&self, force: &Force, now: Now, env: &Env) -> Result<(), String> {
+    fn may_be_forced(&self, force: &Force, now: MonotonicTime, env: &Env) -> Result<(), String> {
         if !self.is_initialised() || self.awaits_data() {
             return Err("this host has no complete replica".to_owned());
         }
-        let alone = Now(self.handle.0.alone_since.load(Ordering::Acquire));
-        if self.is_leader() || alone == Now(0) || now.since(alone) < env.timing.election() {
+        let alone = MonotonicTime(self.handle.0.alone_since.load(Ordering::Acquire));
+        if self.is_leader() || alone == MonotonicTime(0) || now.since(alone) < env.timing.election() {
             return Err("the region has a leader, or had one recently".to_owned());
         }
         let epoch = self.handle.region().region_epoch();

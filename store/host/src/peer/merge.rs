@@ -10,10 +10,10 @@ use crate::change::{ChangeRefused, Changed};
 use crate::mail::Reshape;
 use crate::merge::{bumped, frozen, merged, thawed};
 use crate::meta::{Admin, Bump, Freeze, Merge, Thaw};
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 impl Peer {
-    pub(super) fn propose_reshape(&mut self, term: u64, reshape: &Reshape, done: Changed, now: Now) {
+    pub(super) fn propose_reshape(&mut self, term: u64, reshape: &Reshape, done: Changed, now: MonotonicTime) {
         let entry = match self.judge_reshape(term, reshape) {
             Ok(entry) => entry,
             Err(refused) => {

@@ -8,13 +8,13 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::{Effects, Peer};
 use crate::storage::entry_bytes;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// Bytes of entries in one message. raft's own batching may put more into one; it is then split here.
 const MESSAGE_BYTES_MAX: usize = 2 << 20;
 
 impl Peer {
-    pub(super) fn send(&mut self, messages: Vec<Message>, now: Now, effects: &mut Effects) {
+    pub(super) fn send(&mut self, messages: Vec<Message>, now: MonotonicTime, effects: &mut Effects) {
         if messages.iter().any(|message| message.get_msg_type() == MessageType::MsgTimeoutNow) {
             self.void_lease();
         }

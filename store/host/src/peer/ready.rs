@@ -12,7 +12,7 @@ use crate::log::{LogOp, LogWrite};
 use crate::meta::RaftState;
 use crate::storage::entry_bytes;
 use crate::stream::SnapshotStream;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::tasks::{Committed, HelperTask};
 
 /// Everything that the peers of a worker want done in one pass.
@@ -47,7 +47,7 @@ pub(crate) struct OutgoingSnapshot {
 
 impl Peer {
     /// Collects what raft wants done. `room` says whether the apply thread can take more. The result must be passed to `finish`.
-    pub fn collect(&mut self, now: Now, env: &Env, room: bool, effects: &mut Effects) -> Option<Ready> {
+    pub fn collect(&mut self, now: MonotonicTime, env: &Env, room: bool, effects: &mut Effects) -> Option<Ready> {
         if self.members.is_condemned() {
             return None;
         }
@@ -107,7 +107,7 @@ impl Peer {
     }
 
     /// The log write that `collect` requested is done.
-    pub fn finish(&mut self, mut ready: Ready, now: Now, env: &Env, effects: &mut Effects) {
+    pub fn finish(&mut self, mut ready: Ready, now: MonotonicTime, env: &Env, effects: &mut Effects) {
         let store = self.raw.mut_store();
         if !ready.snapshot().is_empty() {
             let meta = ready.snapshot().get_metadata();
@@ -167,7 +167,7 @@ impl Peer {
     }
 
     /// If a caller has asked whether this peer leads, asks the other voters.
-    fn ask_quorum(&mut self, now: Now) {
+    fn ask_quorum(&mut self, now: MonotonicTime) {
         let is_asked = self.reign().is_some_and(|reign| !reign.reads.is_empty());
         if !is_asked || !self.raw.raft.commit_to_current_term() {
             return;

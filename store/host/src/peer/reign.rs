@@ -12,7 +12,7 @@ use super::tell::ToldCommit;
 use crate::lease::LeaseBasis;
 use crate::proposals::Waiting;
 use crate::reads::Reads;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// One term of a leader.
 pub(super) struct Reign {
@@ -40,7 +40,7 @@ pub(super) struct Reign {
 /// What the leader has last heard of a peer.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Heard {
-    pub at: Now,
+    pub at: MonotonicTime,
     /// The configuration that it uses.
     pub conf_ver: u64,
     pub applied: Option<ApplyProgress>,
@@ -54,7 +54,7 @@ struct Reshaping {
 impl Reign {
     /// The term begins, with `peers`, which count as heard. Followers learn that everything up to `committed` is committed with the first
     /// entry of the term.
-    pub fn new(lease: LeaseBasis, peers: impl Iterator<Item = u64>, committed: u64, now: Now) -> Self {
+    pub fn new(lease: LeaseBasis, peers: impl Iterator<Item = u64>, committed: u64, now: MonotonicTime) -> Self {
         Self {
             term: lease.term,
             lease,
@@ -84,7 +84,7 @@ impl Reign {
     }
 
     /// A split or a freeze has this index. Until it is over, there is no lease after `lease_ends` (rule S2).
-    pub fn reshape(&mut self, index: u64, freezes: bool, lease_ends: Now) {
+    pub fn reshape(&mut self, index: u64, freezes: bool, lease_ends: MonotonicTime) {
         self.reshaping = Some(Reshaping { index, freezes });
         self.lease.cap = Some(lease_ends);
     }
@@ -117,7 +117,7 @@ impl Reign {
     }
 
     /// The region now has these peers. New ones count as heard.
-    pub fn meet(&mut self, peers: impl Iterator<Item = u64> + Clone, now: Now) {
+    pub fn meet(&mut self, peers: impl Iterator<Item = u64> + Clone, now: MonotonicTime) {
         self.heard.retain(|(known, _)| peers.clone().any(|peer| peer == *known));
         for peer in peers {
             if !self.heard.iter().any(|(known, _)| *known == peer) {
@@ -127,7 +127,7 @@ impl Reign {
     }
 
     /// The leader has slept and sent nothing, so no peer had to answer. All except those that were already `down` count as heard.
-    pub fn forgive_silence(&mut self, down: &[u64], now: Now) {
+    pub fn forgive_silence(&mut self, down: &[u64], now: MonotonicTime) {
         for (_, heard) in self.heard.iter_mut().filter(|(peer, _)| !down.contains(peer)) {
             heard.at = now;
         }

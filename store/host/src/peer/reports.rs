@@ -7,22 +7,22 @@ use arc_swap::ArcSwap;
 use super::{Env, Peer};
 use crate::handle::listed;
 use crate::storage::SnapshotSlot;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 impl Peer {
     /// Whether the store of peer `id` does not support this one. As far as is known, messages do not reach it.
-    pub(super) fn is_silent(&self, id: u64, now: Now, env: &Env) -> bool {
+    pub(super) fn is_silent(&self, id: u64, now: MonotonicTime, env: &Env) -> bool {
         let peer = self.members.peers.iter().find(|peer| peer.id == id);
         peer.is_some_and(|peer| peer.store_id != env.host_id && !env.support.holds(peer.store_id, now))
     }
 
     /// Whether peer `id` is reported as down, and its store is silent too. One that only installs a raft snapshot is not away.
-    pub(super) fn is_away(&self, id: u64, now: Now, env: &Env) -> bool {
+    pub(super) fn is_away(&self, id: u64, now: MonotonicTime, env: &Env) -> bool {
         self.handle.0.down_peers.load().contains(&id) && self.is_silent(id, now, env)
     }
 
     /// Publishes which peers have been silent for a long time.
-    pub(super) fn report_down_peers(&self, now: Now, env: &Env) {
+    pub(super) fn report_down_peers(&self, now: MonotonicTime, env: &Env) {
         let Some(reign) = self.reign() else { return };
         let silent = |peer: &u64| now.since(reign.heard(*peer).at) >= env.timing.peer_down;
         let others = self.members.others(self.peer_id()).map(|peer| peer.id);
@@ -30,7 +30,7 @@ impl Peer {
     }
 
     /// Publishes which peers have not caught up, unless they are reported as down, and whether they make progress.
-    pub(super) fn report_catching_up(&mut self, now: Now, env: &Env) {
+    pub(super) fn report_catching_up(&mut self, now: MonotonicTime, env: &Env) {
         let others = self.members.others(self.peer_id()).map(|peer| peer.id);
         let behind: Vec<u64> = others.filter(|id| !self.is_caught_up(*id) && !self.is_away(*id, now, env)).collect();
         let (is_copying, is_queued) = match *self.raw.store().snapshots.borrow() {
@@ -52,7 +52,7 @@ impl Peer {
     }
 
     /// Records whether a leader is known, and since when none is. After a long time without one, placement is asked about this peer.
-    pub(super) fn mind_leader(&self, now: Now, env: &Env) {
+    pub(super) fn mind_leader(&self, now: MonotonicTime, env: &Env) {
         let shared = &self.handle.0;
         let promised = |host, incarnation| env.support.promised(host, incarnation, now);
         if self.is_leader() {

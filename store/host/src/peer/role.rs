@@ -13,7 +13,7 @@ use crate::leader_cause::explain_leader;
 use crate::lease::{LeaseBasis, Voter};
 use crate::meta::INITIAL_INDEX;
 use crate::storage::PeerStorage;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// The role in a raft group.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,7 @@ impl Role {
 
 impl Peer {
     /// Publishes term, role and leader if they have changed, with all consequences. Must be called before anything is sent.
-    pub(super) fn observe_role(&mut self, now: Now, env: &Env) {
+    pub(super) fn observe_role(&mut self, now: MonotonicTime, env: &Env) {
         let role = Role::of(&self.raw.raft);
         if role == self.role {
             return;
@@ -66,7 +66,7 @@ impl Peer {
         self.watch_transfer(false);
     }
 
-    fn inaugurate(&mut self, now: Now, env: &Env) {
+    fn inaugurate(&mut self, now: MonotonicTime, env: &Env) {
         metrics::counter!("braid_raft_leader_changes_total").increment(1);
         self.guard.leads();
         let (others, own) = self.electorate(env);

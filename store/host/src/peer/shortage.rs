@@ -5,7 +5,7 @@ use braid_proto::pb::Shortage;
 use raft::eraftpb::{Entry, Message};
 
 use super::{Env, Peer};
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// A raft snapshot of this size fits into the reserve of a follower that takes no puts.
 const SMALL_SNAPSHOT_BYTES: u64 = 32 << 20;
@@ -13,7 +13,7 @@ const SMALL_SNAPSHOT_BYTES: u64 = 32 << 20;
 impl Peer {
     /// Cuts an append before the first entry that there is no room for. `None`: that is its first one. Raft sends them again, as if they
     /// were lost.
-    pub(super) fn within_room(&self, mut message: Message, now: Now, env: &Env) -> Option<Message> {
+    pub(super) fn within_room(&self, mut message: Message, now: MonotonicTime, env: &Env) -> Option<Message> {
         if message.entries.is_empty() {
             return Some(message);
         }
@@ -37,7 +37,7 @@ impl Peer {
 
     /// Whether a follower has no room for the log that it lacks, but would have for the region as it is now. Without a raft snapshot, it
     /// would never get to the deletes at the end of that log.
-    pub(super) fn prefers_snapshot(&self, now: Now, env: &Env) -> bool {
+    pub(super) fn prefers_snapshot(&self, now: MonotonicTime, env: &Env) -> bool {
         let raft = &self.raw.raft;
         let in_log = raft.store().truncated()..raft.raft_log.applied;
         let is_stuck = self.members.others(self.peer_id()).any(|peer| {

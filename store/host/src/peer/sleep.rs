@@ -21,12 +21,12 @@ use super::clock::Pace;
 use super::{Env, Peer, Reign};
 use crate::gc::Need;
 use crate::storage::SnapshotSlot;
-use crate::support::{Now, Standing};
+use crate::support::{MonotonicTime, Standing};
 
 impl Peer {
     /// Whether nothing will happen to this peer unless something wakes it. `standings` is what the worker will compare the stores with at
     /// its next check; a change until then wakes the peer.
-    pub fn may_sleep(&mut self, now: Now, env: &Env, standings: &[Standing]) -> bool {
+    pub fn may_sleep(&mut self, now: MonotonicTime, env: &Env, standings: &[Standing]) -> bool {
         if self.members.is_condemned() {
             return true;
         }
@@ -54,7 +54,7 @@ impl Peer {
             || !matches!(*self.raw.store().snapshots.borrow(), SnapshotSlot::Idle)
     }
 
-    fn leader_may_sleep(&mut self, now: Now, env: &Env) -> bool {
+    fn leader_may_sleep(&mut self, now: MonotonicTime, env: &Env) -> bool {
         if self.pace(now, env) != Pace::Rests {
             return false;
         }
@@ -70,7 +70,7 @@ impl Peer {
         !self.is_busy()
     }
 
-    fn follower_may_sleep(&self, now: Now, env: &Env, standings: &[Standing]) -> bool {
+    fn follower_may_sleep(&self, now: MonotonicTime, env: &Env, standings: &[Standing]) -> bool {
         let raft = &self.raw.raft;
         let Some(followed) = self.guard.followed() else { return false };
         let standing = standings.iter().find(|standing| standing.host == followed.host);
@@ -94,7 +94,7 @@ impl Peer {
         self.handle.0.asleep.store(true, Ordering::Release);
     }
 
-    pub fn wake(&mut self, now: Now) {
+    pub fn wake(&mut self, now: MonotonicTime) {
         self.handle.0.asleep.store(false, Ordering::Release);
         if self.is_leader() {
             // No peer has answered because none was asked. So neither the quorum check nor the report of silent peers may count the time

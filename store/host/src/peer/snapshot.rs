@@ -20,7 +20,7 @@ use crate::change::votes;
 use crate::mail::{InboundMessage, IncomingSnapshot, SnapshotDir};
 use crate::meta::{ApplyState, RaftState};
 use crate::storage::{ReadySnapshot, SnapshotSlot};
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::tasks::{HelperTask, Install};
 
 /// A region with fewer working voters cannot lose another one.
@@ -41,7 +41,7 @@ pub(super) enum Arrival {
 
 /// The leader's side.
 impl Peer {
-    pub(super) fn want_snapshot(&mut self, now: Now, env: &Env, effects: &mut Effects) {
+    pub(super) fn want_snapshot(&mut self, now: MonotonicTime, env: &Env, effects: &mut Effects) {
         let SnapshotSlot::Wanted(to) = *self.raw.store().snapshots.borrow() else { return };
         let matched = self.matched(to).unwrap_or(0);
         let may_begin = self.reign().is_some_and(|reign| reign.attempts.may_begin(to, matched, now));
@@ -58,7 +58,7 @@ impl Peer {
     }
 
     /// The requested snapshot is now being generated.
-    pub fn on_generating(&mut self, now: Now, env: &Env) {
+    pub fn on_generating(&mut self, now: MonotonicTime, env: &Env) {
         let SnapshotSlot::Wanted(to) = *self.raw.store().snapshots.borrow() else { return };
         self.raw.store().snapshots.replace(SnapshotSlot::Generating);
         let matched = self.matched(to).unwrap_or(0);
@@ -95,7 +95,7 @@ impl Peer {
     }
 
     /// A snapshot for `to` was made, or could not be made.
-    pub fn on_generated(&mut self, to: u64, result: Result<Box<ReadySnapshot>, String>, now: Now, env: &Env) {
+    pub fn on_generated(&mut self, to: u64, result: Result<Box<ReadySnapshot>, String>, now: MonotonicTime, env: &Env) {
         let leads = self.is_leader();
         let slot = match result {
             Ok(ready) if leads => SnapshotSlot::Ready(ready),
@@ -140,7 +140,7 @@ impl Peer {
     }
 
     /// A snapshot has reached `to`, or could not be sent.
-    pub fn on_sent(&mut self, to: u64, result: &Result<(), String>, now: Now, env: &Env) {
+    pub fn on_sent(&mut self, to: u64, result: &Result<(), String>, now: MonotonicTime, env: &Env) {
         self.end_attempt(to, now, env);
         let is_cancelled = matches!(*self.raw.store().snapshots.borrow(), SnapshotSlot::Sending(_, None));
         if let Err(why) = result
@@ -155,7 +155,7 @@ impl Peer {
         self.raw.report_snapshot(to, status);
     }
 
-    fn end_attempt(&mut self, to: u64, now: Now, env: &Env) {
+    fn end_attempt(&mut self, to: u64, now: MonotonicTime, env: &Env) {
         if let Some(reign) = self.reign_mut() {
             reign.attempts.end(to, now, env.timing.tick);
         }
@@ -179,7 +179,7 @@ impl Peer {
     }
 
     /// A raft snapshot has arrived, and its range is reserved. Returns whether raft accepts it; its files are then used.
-    pub fn step_snapshot(&mut self, parcel: IncomingSnapshot, now: Now, env: &Env) -> bool {
+    pub fn step_snapshot(&mut self, parcel: IncomingSnapshot, now: MonotonicTime, env: &Env) -> bool {
         let IncomingSnapshot { incarnation, letter, manifest, dir, .. } = parcel;
         let conf_ver = letter.conf_ver();
         let InboundMessage { from, message, .. } = letter;

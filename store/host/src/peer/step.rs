@@ -12,11 +12,18 @@ use super::{Env, Holds, Peer};
 use crate::damage::fatal_for_data;
 use crate::guard::{Followed, asks_for_vote, from_leader};
 use crate::lease::Seen;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 impl Peer {
     /// Handles a message from another host. `incarnation` is that of its frames, `conf_ver` that of the sender.
-    pub fn step(&mut self, (from, conf_ver): (PeerMeta, u64), incarnation: u64, message: Message, now: Now, env: &Env) {
+    pub fn step(
+        &mut self,
+        (from, conf_ver): (PeerMeta, u64),
+        incarnation: u64,
+        message: Message,
+        now: MonotonicTime,
+        env: &Env,
+    ) {
         match message.get_msg_type() {
             // Forwarded proposals and questions. They have no index and no term by which they could be answered, and no peer sends them.
             MessageType::MsgPropose
@@ -95,12 +102,19 @@ impl Peer {
     }
 
     /// Whether entries are not answered for now.
-    fn keeps_silent(&self, now: Now) -> bool {
+    fn keeps_silent(&self, now: MonotonicTime) -> bool {
         !self.is_initialised() && matches!(self.holds, Holds::Nothing { silent_until } if now < silent_until)
     }
 
     /// If this peer leads, records senders, and answers to its heartbeats, on which its lease relies.
-    fn hear(&mut self, (sender, conf_ver): (PeerMeta, u64), message: &Message, incarnation: u64, now: Now, env: &Env) {
+    fn hear(
+        &mut self,
+        (sender, conf_ver): (PeerMeta, u64),
+        message: &Message,
+        incarnation: u64,
+        now: MonotonicTime,
+        env: &Env,
+    ) {
         let from = sender.id;
         let (term, committed) = (self.raw.raft.term, self.raw.raft.raft_log.committed);
         let Some(reign) = self.reign_mut() else { return };
@@ -112,7 +126,7 @@ impl Peer {
         });
         reign.hear(from, Heard { at: now, conf_ver, applied });
         let Some(sent) = message.context.first_chunk::<8>().filter(|_| answers) else { return };
-        let seen = Seen { sent: Now(u64::from_be_bytes(*sent)), incarnation };
+        let seen = Seen { sent: MonotonicTime(u64::from_be_bytes(*sent)), incarnation };
         if seen.sent <= now && reign.lease.saw(from, seen) {
             // This can only extend the lease.
             self.share_lease();

@@ -63,7 +63,7 @@ fn region() -> Region {
 }
 
 /// One pass of a worker. Returns the indexes that are passed to the apply thread.
-fn pass(peer: &mut Peer, log: &MemoryLog, at: Now, env: &Env) -> Vec<u64> {
+fn pass(peer: &mut Peer, log: &MemoryLog, at: MonotonicTime, env: &Env) -> Vec<u64> {
     let mut effects = Effects::default();
     if let Some(ready) = peer.collect(at, env, true, &mut effects) {
         log.write(std::mem::take(&mut effects.log), effects.sync).unwrap();
@@ -96,7 +96,14 @@ impl Follower {
         let region = region();
         let log = Arc::new(MemoryLog::default());
         let store: Arc<dyn LogStore> = Arc::clone(&log) as _;
-        let peer = Peer::uninitialised(&env, PeerHandle::detached(&region), store, None, VoteGuard::new(0, 0), Now(0));
+        let peer = Peer::uninitialised(
+            &env,
+            PeerHandle::detached(&region),
+            store,
+            None,
+            VoteGuard::new(0, 0),
+            MonotonicTime(0),
+        );
         Self { env, peer, log, region }
     }
 
@@ -106,7 +113,7 @@ impl Follower {
         message
     }
 
-    fn snapshot(&mut self, index: u64, at: Now) {
+    fn snapshot(&mut self, index: u64, at: MonotonicTime) {
         let manifest = SnapshotManifest { region: Some(self.region.clone()), ..SnapshotManifest::default() };
         let mut message = Self::message(MessageType::MsgSnapshot);
         let meta = message.mut_snapshot().mut_metadata();
@@ -125,7 +132,7 @@ impl Follower {
     }
 
     /// Delivers the entry after `index`, which is committed.
-    fn entry_after(&mut self, index: u64, at: Now) {
+    fn entry_after(&mut self, index: u64, at: MonotonicTime) {
         let entry = Entry { index: index + 1, term: Self::TERM, data: b"k=v".as_slice().into(), ..Entry::default() };
         let mut append = Self::message(MessageType::MsgAppend);
         (append.index, append.log_term, append.commit) = (index, Self::TERM, index + 1);
@@ -133,7 +140,7 @@ impl Follower {
         self.peer.step((LEADER, 1), 1, append, at, &self.env);
     }
 
-    fn pass(&mut self, at: Now) -> Vec<u64> {
+    fn pass(&mut self, at: MonotonicTime) -> Vec<u64> {
         pass(&mut self.peer, &self.log, at, &self.env)
     }
 }
@@ -142,7 +149,7 @@ impl Follower {
 fn entries_that_came_with_a_snapshot_wait_for_its_data() {
     let mut follower = Follower::new();
     // Later than the time for which a new peer does not answer entries.
-    let at = Now(0).plus(follower.env.timing.election() * 10);
+    let at = MonotonicTime(0).plus(follower.env.timing.election() * 10);
     follower.snapshot(500, at);
     follower.entry_after(500, at);
     assert_eq!(follower.pass(at), [0; 0], "the data is not installed");
@@ -156,7 +163,7 @@ fn entries_that_came_with_a_snapshot_wait_for_its_data() {
 #[test]
 fn changes_of_peers_from_before_a_snapshot_do_not_change_its_configuration() {
     let mut follower = Follower::new();
-    let at = Now(0).plus(follower.env.timing.election() * 10);
+    let at = MonotonicTime(0).plus(follower.env.timing.election() * 10);
     follower.snapshot(500, at);
     follower.pass(at);
     follower.peer.on_installed(Arc::new(Machine), ApplyState::at(500, Follower::TERM));
@@ -174,7 +181,7 @@ fn changes_of_peers_from_before_a_snapshot_do_not_change_its_configuration() {
 #[test]
 fn a_change_of_peers_is_applied_only_when_the_log_knows_durably_that_it_is_committed() {
     let mut follower = Follower::new();
-    let at = Now(0).plus(follower.env.timing.election() * 10);
+    let at = MonotonicTime(0).plus(follower.env.timing.election() * 10);
     follower.snapshot(500, at);
     follower.pass(at);
     follower.peer.on_installed(Arc::new(Machine), ApplyState::at(500, Follower::TERM));
@@ -210,7 +217,7 @@ impl Leader {
         let region = Region { epoch: Some(RegionEpoch { conf_ver: 2, version: 1 }), ..region() };
         let (handle, store, guard) = (PeerHandle::detached(&region), Arc::clone(&log) as _, VoteGuard::new(0, 0));
         let mut peer = Peer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
-        peer.campaign(Now(1), &env);
+        peer.campaign(MonotonicTime(1), &env);
         let mut leader = Self { env, peer, log };
         leader.hear(MessageType::MsgRequestPreVoteResponse, 1, 0);
         leader.hear(MessageType::MsgRequestVoteResponse, 1, 0);
@@ -223,22 +230,22 @@ impl Leader {
     fn hear(&mut self, kind: MessageType, conf_ver: u64, index: u64) -> bool {
         let message = Message { index, term: ApplyState::INITIAL.applied_term + 1, ..Follower::message(kind) };
         let commit = if kind == MessageType::MsgHeartbeatResponse { Self::COMMITTED } else { 0 };
-        self.peer.step((LEADER, conf_ver), 1, Message { commit, ..message }, Now(1), &self.env);
-        pass(&mut self.peer, &self.log, Now(1), &self.env);
+        self.peer.step((LEADER, conf_ver), 1, Message { commit, ..message }, MonotonicTime(1), &self.env);
+        pass(&mut self.peer, &self.log, MonotonicTime(1), &self.env);
         self.peer.raw.raft.lead_transferee.is_some()
     }
 
     fn transfer(&mut self, cause: Option<LeaderCause>) -> std::sync::mpsc::Receiver<Result<(), String>> {
         let (sender, receiver) = std::sync::mpsc::channel();
         let (term, done) = (self.peer.raw.raft.term, Box::new(move |ended| _ = sender.send(ended)));
-        self.peer.command(Command::Transfer { term, to: LEADER.id, cause, done }, Now(1), &self.env);
+        self.peer.command(Command::Transfer { term, to: LEADER.id, cause, done }, MonotonicTime(1), &self.env);
         receiver
     }
 
     /// Lets ticks pass in which peer 11 says that it has applied the log up to `applied`.
     fn wait(&mut self, ticks: usize, applied: u64) {
         for _ in 0..ticks {
-            self.peer.tick(Now(1), &self.env, true);
+            self.peer.tick(MonotonicTime(1), &self.env, true);
             assert!(!self.hear(MessageType::MsgHeartbeatResponse, 2, applied), "proposals go on");
         }
     }
@@ -272,7 +279,7 @@ fn an_heir_is_ready_when_it_applies_in_a_short_time_what_is_committed() {
 #[test]
 fn a_restarted_target_is_told_to_take_over_only_when_it_can_get_votes() {
     let (mut leader, asks) = (Leader::new(), braid_proto::pb::Support { request_seq: 1, ..Default::default() });
-    leader.env.support.on_frame(LEADER.store_id, 7, &asks, Now(1));
+    leader.env.support.on_frame(LEADER.store_id, 7, &asks, MonotonicTime(1));
     let ended = leader.transfer(Some(LeaderCause::Ordered));
     assert!(!leader.hear(MessageType::MsgHeartbeatResponse, 2, Leader::COMMITTED), "it is another incarnation");
     assert!(ended.try_recv().is_err());
@@ -291,7 +298,7 @@ fn an_heir_that_never_says_what_it_has_applied_only_has_to_answer() {
 fn a_peer_without_data_asks_for_it_after_three_seconds_however_long_elections_take() {
     let mut follower = Follower::with(env_far_away(50));
     let answers = |ms| {
-        follower.entry_after(500, Now(0).plus(Duration::from_millis(ms)));
+        follower.entry_after(500, MonotonicTime(0).plus(Duration::from_millis(ms)));
         !std::mem::take(&mut follower.peer.raw.raft.msgs).is_empty()
     };
     assert_eq!([2_999, 3_000].map(answers), [false, true]);
@@ -304,20 +311,25 @@ fn a_leader_that_has_to_greet_sends_heartbeats_with_the_next_tick_however_long_t
     let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
     let handle = PeerHandle::detached(&region);
     let mut peer = Peer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
-    peer.campaign(Now(1), &env);
-    pass(&mut peer, &log, Now(1), &env);
+    peer.campaign(MonotonicTime(1), &env);
+    pass(&mut peer, &log, MonotonicTime(1), &env);
     assert!(peer.is_leader());
     let other = SupportTable::new(2, 1, SupportConfig::default());
-    for (_, request) in env.support.tick([2].into_iter(), Now(1)) {
-        env.support.on_frame(2, 1, &other.on_frame(3, 1, &request, Now(1)).expect("a grant"), Now(1));
+    for (_, request) in env.support.tick([2].into_iter(), MonotonicTime(1)) {
+        env.support.on_frame(
+            2,
+            1,
+            &other.on_frame(3, 1, &request, MonotonicTime(1)).expect("a grant"),
+            MonotonicTime(1),
+        );
     }
     for tick in 0..40 {
         peer.greet();
-        peer.tick(Now(1), &env, true);
+        peer.tick(MonotonicTime(1), &env, true);
         let sent = &peer.raw.raft.msgs;
         let heartbeats = sent.iter().filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat);
         assert_eq!(heartbeats.count(), 1, "tick {tick}");
-        pass(&mut peer, &log, Now(1), &env);
+        pass(&mut peer, &log, MonotonicTime(1), &env);
     }
 }
 
@@ -327,7 +339,7 @@ fn a_copy_of_a_leaders_folder_does_not_end_what_the_leader_was_promised() {
     let mut follower = Follower::new();
     let support = Arc::clone(&follower.env.support);
     let asks = braid_proto::pb::Support { request_seq: 1, ..Default::default() };
-    let at = Now(0).plus(follower.env.timing.election() * 10);
+    let at = MonotonicTime(0).plus(follower.env.timing.election() * 10);
     assert!(support.on_frame(LEADER.store_id, 1, &asks, at).is_some());
     follower.snapshot(500, at);
     follower.pass(at);
@@ -350,18 +362,18 @@ fn who_counts_on_a_leader_hears_of_the_end_of_its_term() {
     let handle = PeerHandle::detached(&Region { peers: vec![PeerMeta::voter(13, 3)], ..region() });
     let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
     let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
-    peer.campaign(Now(1), &env);
-    pass(&mut peer, &log, Now(1), &env);
+    peer.campaign(MonotonicTime(1), &env);
+    pass(&mut peer, &log, MonotonicTime(1), &env);
     let term = handle.term();
     assert!(handle.is_leader(term));
     assert_eq!(handle.0.basis.load().term, term.0);
     let (sender, receiver) = std::sync::mpsc::channel();
     let done = Box::new(move |leads| sender.send(leads).unwrap());
-    peer.command(Command::Confirm { term: term.0, done }, Now(1), &env);
-    pass(&mut peer, &log, Now(1), &env);
+    peer.command(Command::Confirm { term: term.0, done }, MonotonicTime(1), &env);
+    pass(&mut peer, &log, MonotonicTime(1), &env);
     assert!(receiver.try_recv().is_err(), "nothing of the term is applied yet");
     peer.give_up(term.0);
-    pass(&mut peer, &log, Now(1), &env);
+    pass(&mut peer, &log, MonotonicTime(1), &env);
     assert_eq!(receiver.try_recv(), Ok(false));
     assert!(!handle.is_leader(term));
     assert_eq!(handle.0.basis.load().term, 0);
@@ -373,21 +385,21 @@ fn a_sole_voter_does_not_lead_again_before_its_log_is_written() {
     let handle = PeerHandle::detached(&Region { peers: vec![PeerMeta::voter(13, 3)], ..region() });
     let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
     let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
-    peer.campaign(Now(1), &env);
-    pass(&mut peer, &log, Now(1), &env);
+    peer.campaign(MonotonicTime(1), &env);
+    pass(&mut peer, &log, MonotonicTime(1), &env);
     let term = handle.term().0;
     peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ()));
     // The first entry of the term is not applied yet, and the apply thread takes no more.
-    assert!(peer.collect(Now(1), &env, false, &mut Effects::default()).is_none());
+    assert!(peer.collect(MonotonicTime(1), &env, false, &mut Effects::default()).is_none());
     peer.give_up(term);
-    peer.campaign(Now(1), &env);
+    peer.campaign(MonotonicTime(1), &env);
     let ticks = 3 * env.timing.election_ticks;
-    (0..ticks).for_each(|_| peer.tick(Now(1), &env, true));
+    (0..ticks).for_each(|_| peer.tick(MonotonicTime(1), &env, true));
     assert!(!peer.is_leader());
-    pass(&mut peer, &log, Now(1), &env);
+    pass(&mut peer, &log, MonotonicTime(1), &env);
     for _ in 0..ticks {
-        peer.tick(Now(1), &env, true);
-        pass(&mut peer, &log, Now(1), &env);
+        peer.tick(MonotonicTime(1), &env, true);
+        pass(&mut peer, &log, MonotonicTime(1), &env);
     }
     assert!(peer.leads(term + 1), "once it is written, as usual");
 }
@@ -400,12 +412,12 @@ fn timeouts(seed: u64, terms: u64) -> Vec<usize> {
     let wait = |term| {
         let mut answer = Message { from: 11, to: 13, term: 100 + term, ..Message::default() };
         answer.set_msg_type(MessageType::MsgAppendResponse);
-        peer.step((LEADER, 1), 1, answer, Now(1), &env);
-        pass(&mut peer, &log, Now(1), &env);
+        peer.step((LEADER, 1), 1, answer, MonotonicTime(1), &env);
+        pass(&mut peer, &log, MonotonicTime(1), &env);
         let mut ticks = 0;
         while peer.raw.raft.state == StateRole::Follower {
-            peer.tick(Now(1), &env, true);
-            pass(&mut peer, &log, Now(1), &env);
+            peer.tick(MonotonicTime(1), &env, true);
+            pass(&mut peer, &log, MonotonicTime(1), &env);
             ticks += 1;
         }
         ticks
@@ -431,16 +443,16 @@ fn a_learner_has_caught_up_only_when_it_says_that_it_has_applied_nearly_everythi
     let handle = PeerHandle::detached(&Region { peers: vec![PeerMeta::voter(13, 3), learner], ..region() });
     let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
     let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
-    peer.campaign(Now(1), &env);
-    pass(&mut peer, &log, Now(1), &env);
+    peer.campaign(MonotonicTime(1), &env);
+    pass(&mut peer, &log, MonotonicTime(1), &env);
     let term = handle.term().0;
     (0..2 * catch_up::LAG_MAX).for_each(|_| peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ())));
-    let last = *pass(&mut peer, &log, Now(1), &env).last().unwrap();
+    let last = *pass(&mut peer, &log, MonotonicTime(1), &env).last().unwrap();
     assert_eq!(handle.report().unwrap().catching_up, [12], "silence proves nothing");
     let mut report_after = |kind, index| {
         let message = Message { from: 12, term, index, commit: last, ..Follower::message(kind) };
-        peer.step((learner, 1), 1, message, Now(1), &env);
-        peer.report_catching_up(Now(1), &env);
+        peer.step((learner, 1), 1, message, MonotonicTime(1), &env);
+        peer.report_catching_up(MonotonicTime(1), &env);
         handle.report().unwrap()
     };
     assert_eq!(report_after(MessageType::MsgAppendResponse, last).catching_up, [12], "it only has the log");
@@ -452,9 +464,9 @@ fn a_learner_has_caught_up_only_when_it_says_that_it_has_applied_nearly_everythi
 #[test]
 fn an_idle_leader_sends_few_heartbeats_to_stores_without_support() {
     let Leader { env, mut peer, log } = Leader::new();
-    pass(&mut peer, &log, Now(1), &env);
+    pass(&mut peer, &log, MonotonicTime(1), &env);
     let sent = (1..env.timing.election_ticks).flat_map(|_| {
-        peer.tick(Now(1), &env, true);
+        peer.tick(MonotonicTime(1), &env, true);
         std::mem::take(&mut peer.raw.raft.msgs)
     });
     let heartbeats = sent.filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat);
@@ -466,10 +478,10 @@ fn applied_data_wakes_the_worker_only_if_reads_or_entries_wait_for_it() {
     let awaits_apply = |room, is_read| {
         let (Leader { env, mut peer, .. }, mut effects) = (Leader::new(), Effects::default());
         if is_read {
-            peer.command(Command::Confirm { term: peer.raw.raft.term, done: Box::new(drop) }, Now(1), &env);
+            peer.command(Command::Confirm { term: peer.raw.raft.term, done: Box::new(drop) }, MonotonicTime(1), &env);
         }
         peer.apply_bytes = 1;
-        peer.collect(Now(1), &env, room, &mut effects);
+        peer.collect(MonotonicTime(1), &env, room, &mut effects);
         effects.awaits_apply
     };
     assert_eq!([awaits_apply(true, false), awaits_apply(false, false), awaits_apply(true, true)], [false, true, true]);
@@ -481,7 +493,7 @@ fn small_host_limits_unacknowledged_appends_to_a_slow_follower() {
     let term = peer.raw.raft.term;
     for _ in 0..20 {
         peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ()));
-        pass(&mut peer, &log, Now(1), &env);
+        pass(&mut peer, &log, MonotonicTime(1), &env);
         peer.limit_inflight();
     }
     assert_eq!(peer.raw.raft.prs().get(LEADER.id).unwrap().ins.count(), 8);
@@ -493,14 +505,14 @@ fn first_heartbeat_response_resumes_replication_after_a_window_of_lost_appends()
     let term = peer.raw.raft.term;
     for _ in 0..=catch_up::LAG_MAX {
         peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ()));
-        pass(&mut peer, &log, Now(1), &env);
+        pass(&mut peer, &log, MonotonicTime(1), &env);
     }
     let progress = |peer: &Peer| peer.raw.raft.prs().get(LEADER.id).unwrap().clone();
     assert_eq!(progress(&peer).ins.count(), env.queues.appends_max);
     peer.limit_inflight();
     assert!(progress(&peer).is_paused(), "a follower that is only slow gets nothing more");
     let response = Message { term, ..Follower::message(MessageType::MsgHeartbeatResponse) };
-    peer.step((LEADER, 2), 1, response, Now(1), &env);
+    peer.step((LEADER, 2), 1, response, MonotonicTime(1), &env);
     assert!(peer.raw.raft.msgs.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
 }
 
@@ -515,10 +527,10 @@ fn new_leader_reports_a_caught_up_follower_without_a_tick() {
 #[test]
 fn transfer_to_a_draining_host_is_rejected_at_once() {
     let (mut leader, target) = (Leader::new(), SupportTable::new(LEADER.store_id, 1, SupportConfig::default()));
-    assert_eq!(target.tick([3].into_iter(), Now(1)).len(), 1);
+    assert_eq!(target.tick([3].into_iter(), MonotonicTime(1)).len(), 1);
     target.begin_drain();
-    for (_, request) in target.tick([3].into_iter(), Now(1)) {
-        leader.env.support.on_frame(LEADER.store_id, 1, &request, Now(1));
+    for (_, request) in target.tick([3].into_iter(), MonotonicTime(1)) {
+        leader.env.support.on_frame(LEADER.store_id, 1, &request, MonotonicTime(1));
     }
     assert!(leader.transfer(Some(LeaderCause::Ordered)).try_recv().unwrap().is_err());
     leader.env.support.begin_drain();
@@ -527,16 +539,16 @@ fn transfer_to_a_draining_host_is_rejected_at_once() {
 
 #[test]
 fn election_starts_early_only_if_the_leader_is_unreachable_and_its_promise_has_ended() {
-    let campaigns = |unreachable: u64, at: Now| {
+    let campaigns = |unreachable: u64, at: MonotonicTime| {
         let (env, log) = (env(1), Arc::new(MemoryLog::default()));
         // In region 2, this peer has the first turn.
         let handle = PeerHandle::detached(&Region { id: 2, ..region() });
         let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
         let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
         let request = braid_proto::pb::Support { request_seq: 1, ..Default::default() };
-        env.support.on_frame(LEADER.store_id, 1, &request, Now(1));
-        peer.step((LEADER, 1), 1, Follower::message(MessageType::MsgHeartbeat), Now(1), &env);
-        pass(&mut peer, &log, Now(1), &env);
+        env.support.on_frame(LEADER.store_id, 1, &request, MonotonicTime(1));
+        peer.step((LEADER, 1), 1, Follower::message(MessageType::MsgHeartbeat), MonotonicTime(1), &env);
+        pass(&mut peer, &log, MonotonicTime(1), &env);
         for _ in 0..2 {
             peer.maybe_expire_election_timeout(&[unreachable], at, &env);
             peer.tick(at, &env, true);
@@ -544,6 +556,6 @@ fn election_starts_early_only_if_the_leader_is_unreachable_and_its_promise_has_e
         }
         handle.is_leader_or_candidate()
     };
-    let ended = Now(1).plus(SupportConfig::default().period);
-    assert_eq!([campaigns(1, Now(1)), campaigns(2, ended), campaigns(1, ended)], [false, false, true]);
+    let ended = MonotonicTime(1).plus(SupportConfig::default().period);
+    assert_eq!([campaigns(1, MonotonicTime(1)), campaigns(2, ended), campaigns(1, ended)], [false, false, true]);
 }

@@ -13,7 +13,7 @@ use super::{Env, Peer};
 use crate::change::votes_new;
 use crate::handle::Transferred;
 use crate::leader_cause::explain_leader;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// Why a transfer to a silent peer is refused.
 pub(super) const SILENT_TARGET: &str =
@@ -52,7 +52,7 @@ impl Peer {
         (term, to): (u64, u64),
         cause: Option<LeaderCause>,
         done: Transferred,
-        now: Now,
+        now: MonotonicTime,
         env: &Env,
     ) {
         match self.judge_transfer(term, to, now, env) {
@@ -61,7 +61,7 @@ impl Peer {
         }
     }
 
-    fn judge_transfer(&self, term: u64, to: u64, now: Now, env: &Env) -> Result<(), String> {
+    fn judge_transfer(&self, term: u64, to: u64, now: MonotonicTime, env: &Env) -> Result<(), String> {
         if !self.leads(term) {
             return Err("this peer is not the leader".to_owned());
         }
@@ -199,7 +199,7 @@ impl Peer {
     ///
     /// The leader hands over to itself, so that the voters need not wait. The message to the other target may still arrive, but it only
     /// allows a campaign in the very next term. By then that term has its leader, or its votes are cast.
-    pub(super) fn reign_anew(&mut self, now: Now, env: &Env) {
+    pub(super) fn reign_anew(&mut self, now: MonotonicTime, env: &Env) {
         let Some(reign) = self.reign() else { return };
         let raft = &self.raw.raft;
         let waits = self.transfer.is_some() || raft.lead_transferee.is_some() || !reign.is_announced();

@@ -5,11 +5,11 @@ use super::{Env, Peer};
 use crate::gc::{Need, Span, compact_index};
 use crate::meta::{Admin, Compact};
 use crate::storage::SnapshotSlot;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 impl Peer {
     /// Truncates the log if that is worth an entry.
-    pub fn consider_gc(&mut self, now: Now, env: &Env, need: Need) {
+    pub fn consider_gc(&mut self, now: MonotonicTime, env: &Env, need: Need) {
         let Some(reign) = self.reign() else { return };
         if !self.settled() || !reign.waiting.is_empty() || self.transfer.is_some() {
             return;
@@ -36,7 +36,7 @@ impl Peer {
 
     /// A slow copy may take longer than the log is usually kept for. Its receiver would then need the next one, and never catch up. So
     /// all that a receiver lacks is kept until it has caught up, unless it is away or there is no room.
-    fn needed_after_snapshots(&mut self, now: Now, env: &Env) -> Option<u64> {
+    fn needed_after_snapshots(&mut self, now: MonotonicTime, env: &Env) -> Option<u64> {
         let peers = self.raw.raft.prs().iter().map(|(id, progress)| (*id, progress.matched));
         let present: Vec<(u64, u64)> = peers.filter(|(id, _)| !self.is_away(*id, now, env)).collect();
         let nearly_all = self.raw.raft.raft_log.last_index().saturating_sub(LAG_MAX);

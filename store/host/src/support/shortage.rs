@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use braid_proto::pb::{Peer, Shortage};
 
-use super::{Now, SupportTable};
+use super::{MonotonicTime, SupportTable};
 use crate::change::{votes_new, votes_old};
 use crate::room::Room;
 
@@ -23,22 +23,22 @@ impl SupportTable {
     /// Whether any other host may be short of space. Takes no lock.
     pub fn hears_of_shortage(&self) -> bool {
         let until = self.others_short_until.load(Ordering::Relaxed);
-        until != 0 && Now::monotonic() < Now(until)
+        until != 0 && MonotonicTime::monotonic() < MonotonicTime(until)
     }
 
     /// The shortage of the majority of `peers` that has the most room. `None`: no majority is heard.
-    pub fn majority_shortage(&self, peers: &[Peer], now: Now) -> Option<Shortage> {
+    pub fn majority_shortage(&self, peers: &[Peer], now: MonotonicTime) -> Option<Shortage> {
         let own = self.room.allowance().shortage;
         of_majority(peers, |host| if host == self.host_id { Some(own) } else { self.shortage_of(host, now) })
     }
 
     /// The same for majorities without this host.
-    pub(crate) fn others_shortage(&self, peers: &[Peer], now: Now) -> Option<Shortage> {
+    pub(crate) fn others_shortage(&self, peers: &[Peer], now: MonotonicTime) -> Option<Shortage> {
         of_majority(peers, |host| self.shortage_of(host, now))
     }
 
     /// What another host has said last. `None`: it is silent.
-    pub(crate) fn shortage_of(&self, host: u64, now: Now) -> Option<Shortage> {
+    pub(crate) fn shortage_of(&self, host: u64, now: MonotonicTime) -> Option<Shortage> {
         let host = self.known(host)?;
         let pair = host.pair.lock();
         (pair.incarnation != 0 && now.since(pair.heard) < REMEMBERED).then_some(pair.shortage)

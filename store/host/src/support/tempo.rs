@@ -21,7 +21,7 @@ use braid_proto::pb::{RoundTrip, StoreFigures, StorePace};
 use braid_proto::slow_thresholds::DOUBTFUL_SYNC_MS;
 use parking_lot::Mutex;
 
-use super::Now;
+use super::MonotonicTime;
 use crate::fitness::pause;
 
 /// Measurements within this time are combined.
@@ -46,26 +46,26 @@ pub struct Tempo(Mutex<State>);
 struct State {
     writes: Series,
     /// Start of a write that is in progress, moved by the pauses of the process.
-    writing: Option<Now>,
+    writing: Option<MonotonicTime>,
     ticks: Series,
     wakes: Series,
     /// When the workers last woke up, if that is sampled.
-    woke: Option<Now>,
+    woke: Option<MonotonicTime>,
     /// The last round trips to each host, and when the newest ended.
-    trips: BTreeMap<u64, (VecDeque<Duration>, Now)>,
+    trips: BTreeMap<u64, (VecDeque<Duration>, MonotonicTime)>,
 }
 
 impl Tempo {
     /// Called when a synced write of the log starts. Returns whether it is measured. It is not while another one is: workers share their
     /// syncs, and one hiccup must count once.
-    pub fn write_begins(&self, now: Now) -> bool {
+    pub fn write_begins(&self, now: MonotonicTime) -> bool {
         let mut state = self.0.lock();
         let is_first = state.writing.is_none();
         state.writing.get_or_insert(now);
         is_first
     }
 
-    pub fn write_ends(&self, now: Now) {
+    pub fn write_ends(&self, now: MonotonicTime) {
         let mut state = self.0.lock();
         if let Some(took) = state.written_for(now) {
             state.writing = None;
@@ -74,19 +74,19 @@ impl Tempo {
     }
 
     /// Called for each tick of the raft worker, with its delay.
-    pub fn ticked(&self, late: Duration, now: Now) {
+    pub fn ticked(&self, late: Duration, now: MonotonicTime) {
         self.0.lock().ticks.add(late, now);
     }
 
     /// Called for each sample of the workers, with its delay.
-    pub fn woke(&self, late: Duration, now: Now) {
+    pub fn woke(&self, late: Duration, now: MonotonicTime) {
         let mut state = self.0.lock();
         state.writing = state.written_for(now).map(|took| now.minus(took));
         state.woke = Some(now);
         state.wakes.add(late, now);
     }
 
-    pub fn answered(&self, host: u64, took: Duration, now: Now) {
+    pub fn answered(&self, host: u64, took: Duration, now: MonotonicTime) {
         let mut state = self.0.lock();
         let (trips, newest) = state.trips.entry(host).or_default();
         if trips.len() == KEPT {
@@ -97,14 +97,14 @@ impl Tempo {
     }
 
     /// Whether the disk was slow and has been idle since. The caller then has to write something and sync it.
-    pub fn wants_proof(&self, now: Now) -> bool {
+    pub fn wants_proof(&self, now: MonotonicTime) -> bool {
         let state = self.0.lock();
         state.writing.is_none()
             && now.since(state.writes.newest) >= PROOF_EVERY
             && millis(median(&state.writes.closed)) >= DOUBTFUL_SYNC_MS
     }
 
-    pub fn pace(&self, now: Now) -> StorePace {
+    pub fn pace(&self, now: MonotonicTime) -> StorePace {
         let state = self.0.lock();
         StorePace {
             sync_ms: millis(state.hanging_write(now).max(median(&state.writes.closed))),
@@ -116,7 +116,7 @@ impl Tempo {
     }
 
     /// The times of syncs, ticks and wake-ups since the last call, and the current round trips, the slowest first.
-    pub fn take_timings(&self, now: Now) -> (StoreFigures, Vec<RoundTrip>) {
+    pub fn take_timings(&self, now: MonotonicTime) -> (StoreFigures, Vec<RoundTrip>) {
         let mut state = self.0.lock();
         let (hanging, trips) = (state.hanging_write(now).unwrap_or_default(), state.round_trips(now));
         let (sync, sync_max) = state.writes.take();
@@ -135,16 +135,16 @@ impl Tempo {
 
 impl State {
     /// How long the write in progress has taken. A pause of the whole process is not the disk's time.
-    fn written_for(&self, now: Now) -> Option<Duration> {
+    fn written_for(&self, now: MonotonicTime) -> Option<Duration> {
         self.writing.map(|begun| now.since(begun).saturating_sub(pause(self.woke, begun, now)))
     }
 
-    fn hanging_write(&self, now: Now) -> Option<Duration> {
+    fn hanging_write(&self, now: MonotonicTime) -> Option<Duration> {
         self.written_for(now).filter(|takes| *takes >= HANGS)
     }
 
     /// To the hosts that respond, the slowest first.
-    fn round_trips(&self, now: Now) -> Vec<RoundTrip> {
+    fn round_trips(&self, now: MonotonicTime) -> Vec<RoundTrip> {
         let hosts = self.trips.iter().filter(|(_, (_, newest))| now.since(*newest) < SILENT);
         let trips =
             hosts.filter_map(|(host, (trips, _))| Some(RoundTrip { store_id: *host, micros: micros(median(trips)?) }));
@@ -163,7 +163,7 @@ fn usual_micros(slowest_first: &[RoundTrip]) -> u32 {
 #[derive(Debug, Default)]
 struct Series {
     /// Start of the current interval.
-    began: Now,
+    began: MonotonicTime,
     count: u32,
     sum: Duration,
     /// Sum of the squares, in seconds.
@@ -171,14 +171,14 @@ struct Series {
     /// The results of earlier intervals.
     closed: VecDeque<Duration>,
     /// When the last operation ended.
-    newest: Now,
+    newest: MonotonicTime,
     /// The results of intervals since the last [`Self::take`], and the longest operation.
     untaken: VecDeque<Duration>,
     longest: Duration,
 }
 
 impl Series {
-    fn add(&mut self, took: Duration, now: Now) {
+    fn add(&mut self, took: Duration, now: MonotonicTime) {
         self.count += 1;
         self.sum += took;
         self.squares += took.as_secs_f64().powi(2);
@@ -232,8 +232,8 @@ fn millis(time: Option<Duration>) -> u32 {
 mod tests {
     use super::*;
 
-    fn at(ms: u64) -> Now {
-        Now(ms * 1_000_000)
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime(ms * 1_000_000)
     }
 
     /// Writes without a pause from `from` to `to`, each as long as `takes` says.

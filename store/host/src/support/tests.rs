@@ -8,8 +8,8 @@ use super::*;
 
 const MS: u64 = 1_000_000;
 
-fn ms(at: u64) -> Now {
-    Now(at * MS)
+fn ms(at: u64) -> MonotonicTime {
+    MonotonicTime(at * MS)
 }
 
 fn config() -> SupportConfig {
@@ -26,7 +26,7 @@ fn table(host: u64, incarnation: u64) -> SupportTable {
 }
 
 /// The request from `table` to `to` that is due at `now`.
-fn request(table: &SupportTable, to: u64, now: Now) -> pb::Support {
+fn request(table: &SupportTable, to: u64, now: MonotonicTime) -> pb::Support {
     let mut due = table.tick([to].into_iter(), now);
     assert_eq!(due.len(), 1, "one request is due at {now:?}");
     due.pop().unwrap().1
@@ -101,14 +101,14 @@ fn a_restarted_granter_voids_what_was_held_from_its_old_life() {
 
     // Any frame of the new incarnation is enough, even one without support.
     a.on_frame(2, 2, &pb::Support::default(), ms(1100));
-    assert_eq!(a.cell(2).held(), SupportPeriod { incarnation: 2, since: Now(0), until: Now(0) });
+    assert_eq!(a.cell(2).held(), SupportPeriod { incarnation: 2, since: MonotonicTime(0), until: MonotonicTime(0) });
     assert_eq!(a.heard_incarnation(2), 2);
 
     // Frames of the old incarnation that were still in transit are ignored, whatever they contain.
     let ask = request(&a, 2, ms(1300));
     let late = b.on_frame(1, 1, &ask, ms(1301)).unwrap();
     a.on_frame(2, 1, &late, ms(1302));
-    assert_eq!(a.cell(2).held().until, Now(0));
+    assert_eq!(a.cell(2).held().until, MonotonicTime(0));
     assert_eq!(a.on_frame(2, 1, &pb::Support { request_seq: 9, ..Default::default() }, ms(1303)), None);
 
     // The request has reached both incarnations. The answer of the new one counts.
@@ -129,7 +129,7 @@ fn a_restarted_holder_is_promised_support_once_that_of_its_old_life_is_over() {
     let ask = request(&new, 2, ms(1100));
     assert_eq!(ask.request_seq, 1, "sequences start again, so only the incarnation differs");
     new.on_frame(2, 1, &grant_for_old, ms(1101));
-    assert_eq!(new.cell(2).held().until, Now(0));
+    assert_eq!(new.cell(2).held().until, MonotonicTime(0));
 
     assert_eq!(
         b.on_frame(1, 2, &ask, ms(1102)),
@@ -298,8 +298,8 @@ impl Clock {
         Clock { offset: random.below(1 << 50), rate_ppm: 990_000 + random.below(20_001) }
     }
 
-    fn read(&self, real: u64) -> Now {
-        Now(self.offset + (real as u128 * self.rate_ppm as u128 / 1_000_000) as u64)
+    fn read(&self, real: u64) -> MonotonicTime {
+        MonotonicTime(self.offset + (real as u128 * self.rate_ppm as u128 / 1_000_000) as u64)
     }
 }
 
@@ -402,7 +402,10 @@ fn readers_never_see_two_stretches_mixed() {
         let mut life = 0;
         while life < 200_000 || seen.load(Ordering::Relaxed) < 100_000 {
             life += 1;
-            cell.publish(SupportPeriod { incarnation: life, since: Now(life * 3), until: Now(life * 7) }, u64::MAX);
+            cell.publish(
+                SupportPeriod { incarnation: life, since: MonotonicTime(life * 3), until: MonotonicTime(life * 7) },
+                u64::MAX,
+            );
         }
         stop.store(true, Ordering::Relaxed);
     });
@@ -411,9 +414,9 @@ fn readers_never_see_two_stretches_mixed() {
 
 #[test]
 fn the_clock_goes_forward() {
-    let before = Now::monotonic();
-    let after = Now::monotonic();
-    assert!(before <= after && before > Now(0));
+    let before = MonotonicTime::monotonic();
+    let after = MonotonicTime::monotonic();
+    assert!(before <= after && before > MonotonicTime(0));
     assert!(after.since(before) < Duration::from_secs(60));
 }
 

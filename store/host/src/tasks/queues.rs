@@ -9,7 +9,7 @@ use braid_proto::id::RegionId;
 use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
 
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::tasks::{ApplyTask, Committed};
 use crate::wakeup::{self, Wakeup, WakingSender};
 
@@ -26,7 +26,7 @@ struct Queue {
     sent: AtomicUsize,
     finished: AtomicUsize,
     /// How much had been sent at earlier calls of [`ApplyQueues::lag`], if that is not finished yet. The oldest is first.
-    marks: Mutex<VecDeque<(Now, usize)>>,
+    marks: Mutex<VecDeque<(MonotonicTime, usize)>>,
     /// Set whenever the thread has finished entries, and cleared by ticks.
     has_moved: AtomicBool,
 }
@@ -69,7 +69,7 @@ impl ApplyQueues {
     }
 
     /// For how long the oldest entry has waited, counted from the first call after it was sent. So single entries need no clock.
-    pub fn lag(&self, now: Now) -> Duration {
+    pub fn lag(&self, now: MonotonicTime) -> Duration {
         self.0.iter().map(|queue| queue.lag(now)).max().unwrap_or_default()
     }
 
@@ -81,7 +81,7 @@ impl ApplyQueues {
         })
     }
 
-    fn divide(&self, mut pass: Vec<Committed>, now: Now) {
+    fn divide(&self, mut pass: Vec<Committed>, now: MonotonicTime) {
         for (thread, queue) in self.0.iter().enumerate().skip(1) {
             queue.push(pass.extract_if(.., |committed| self.thread_of(committed.region) == thread).collect(), now);
         }
@@ -96,7 +96,7 @@ impl Queue {
         self.sent.load(Ordering::Acquire) - finished
     }
 
-    fn lag(&self, now: Now) -> Duration {
+    fn lag(&self, now: MonotonicTime) -> Duration {
         let mut marks = self.marks.lock();
         if marks.len() < MARKS_MAX {
             marks.push_back((now, self.sent.load(Ordering::Acquire)));
@@ -106,7 +106,7 @@ impl Queue {
         marks.front().map_or(Duration::ZERO, |(since, _)| now.since(*since))
     }
 
-    fn push(&self, pass: Vec<Committed>, now: Now) {
+    fn push(&self, pass: Vec<Committed>, now: MonotonicTime) {
         if pass.is_empty() {
             return;
         }
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn the_lag_is_the_wait_of_the_oldest_entry_and_not_the_time_under_load() {
         let (queues, _tasks) = ApplyQueues::new(&[Arc::default()]);
-        let mut now = Now(1);
+        let mut now = MonotonicTime(1);
         // Each second, 100 bytes arrive.
         let mut second = |finished: usize| {
             now = now.plus(Duration::from_secs(1));

@@ -16,7 +16,7 @@ use std::time::Duration;
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::{Domain, Peer, RaftFrame, RaftMessage, Region};
 use braid_scripts::dice::Dice;
-use braid_world::world::{self, Simulated};
+use braid_world::world::{self, SimulatedEnv};
 use parking_lot::Mutex;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -47,12 +47,12 @@ struct World {
     dice: RefCell<Dice>,
 }
 
-impl Simulated for World {
+impl SimulatedEnv for World {
     fn clock(&self) -> u64 {
         1_000_000_000_000 + self.begun.elapsed().as_nanos() as u64
     }
 
-    fn draw(&self) -> u64 {
+    fn random_u64(&self) -> u64 {
         self.dice.borrow_mut().draw()
     }
 }

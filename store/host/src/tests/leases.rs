@@ -11,7 +11,7 @@ use super::cluster::{Cluster, eventually, mpsc, propose, region, timing, transfe
 use super::net::is;
 use crate::Outcome;
 use crate::config::Timing;
-use crate::support::{Now, SupportConfig};
+use crate::support::{MonotonicTime, SupportConfig};
 
 #[test]
 fn an_idle_leader_keeps_its_lease_and_hardly_speaks() {
@@ -26,13 +26,13 @@ fn an_idle_leader_keeps_its_lease_and_hardly_speaks() {
         counted.fetch_add(usize::from(is(message, MessageType::MsgHeartbeat)), Ordering::AcqRel);
         true
     }));
-    let start = Now::monotonic();
+    let start = MonotonicTime::monotonic();
     let ticks = |n: u32| cluster.timing.tick * n;
     eventually("a hundred ticks pass", || {
         assert!(handle.lease(term), "an idle leader lost its lease");
         let known = |host| cluster.handle(host, 1).unwrap().leader() == Some(handle.peer());
         assert!((1..=3).all(known), "a follower of an idle leader forgot it");
-        (Now::monotonic().since(start) > ticks(100)).then_some(())
+        (MonotonicTime::monotonic().since(start) > ticks(100)).then_some(())
     });
     // A resting leader sends one heartbeat to each of two followers in twenty ticks. Otherwise it would send two hundred by now.
     let sent = heartbeats.load(Ordering::Acquire);
@@ -175,7 +175,7 @@ fn a_target_that_hears_late_of_its_transfer_breaks_no_lease() {
     eventually("a lease in a later term", || (handle.term() > term && handle.lease(handle.term())).then_some(()));
     cluster.net.heal();
     cluster.net.deliver_late();
-    let start = Now::monotonic();
+    let start = MonotonicTime::monotonic();
     eventually("two election timeouts, and one lease", || {
         let leases = (1..=3).filter_map(|host| cluster.handle(host, 1));
         let leased: Vec<Term> = leases
@@ -184,7 +184,7 @@ fn a_target_that_hears_late_of_its_transfer_breaks_no_lease() {
             .filter_map(|(term, host)| cluster.handle(host, 1).is_some_and(|peer| peer.lease(term)).then_some(term))
             .collect();
         assert!(leased.len() <= 1, "leases in terms {leased:?} at once");
-        (leased.len() == 1 && Now::monotonic().since(start) > cluster.timing.election() * 2).then_some(())
+        (leased.len() == 1 && MonotonicTime::monotonic().since(start) > cluster.timing.election() * 2).then_some(())
     });
     cluster.put(1, "after", "v");
 }
@@ -251,7 +251,7 @@ fn a_peer_that_voted_before_a_restart_keeps_still_even_if_its_region_is_created_
         false
     }));
     cluster.stop(2);
-    let start = Now::monotonic();
+    let start = MonotonicTime::monotonic();
     cluster.start(2);
     cluster.nodes[&2].host.create_regions(vec![shared]).unwrap();
     let follower = cluster.handle(2, 1).unwrap();
@@ -259,7 +259,7 @@ fn a_peer_that_voted_before_a_restart_keeps_still_even_if_its_region_is_created_
         follower.campaign();
         asked.load(Ordering::Acquire).then_some(())
     });
-    assert!(Now::monotonic().since(start) >= cluster.timing.quiet(), "a promise may still have held");
+    assert!(MonotonicTime::monotonic().since(start) >= cluster.timing.quiet(), "a promise may still have held");
 }
 
 #[test]
@@ -273,9 +273,9 @@ fn answers_that_are_late_cost_no_leadership_while_the_stores_support_it() {
     eventually("the lease", || handle.lease(term).then_some(()));
     cluster.net.filter(Box::new(move |_, to, _| to != leader));
     let outcome = propose(&handle, term, "k", "w");
-    let start = Now::monotonic();
+    let start = MonotonicTime::monotonic();
     let pause = cluster.timing.election() * 5 / 2;
-    eventually("more than two election timeouts", || (Now::monotonic().since(start) > pause).then_some(()));
+    eventually("more than two election timeouts", || (MonotonicTime::monotonic().since(start) > pause).then_some(()));
     cluster.net.heal();
     assert_eq!(outcome.recv().unwrap(), Outcome::Applied);
     assert_eq!(handle.term(), term);

@@ -5,7 +5,7 @@ use braid_proto::pb::Shortage;
 use super::changes::voters;
 use super::cluster::{Cluster, eventually};
 use crate::Allowance;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// Three hosts with the same data: the leader, then the followers.
 fn three() -> (Cluster, [u64; 3]) {
@@ -27,7 +27,7 @@ fn the_leader_hears_of_full_followers_and_they_block_nothing() {
     set(&cluster, other, Shortage::Deletes);
     let (support, region) = (cluster.nodes[&leader].host.support(), cluster.leader(1).1.region());
     eventually("the leader hears it", || {
-        let shortage = support.majority_shortage(&region.peers, Now::monotonic());
+        let shortage = support.majority_shortage(&region.peers, MonotonicTime::monotonic());
         (support.hears_of_shortage() && shortage == Some(Shortage::Deletes)).then_some(())
     });
     cluster.put(1, "in flight", "v");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use braid_proto::id::Term;
 
 use super::cluster::{Cluster, clock, eventually, mpsc, propose, region, transfer};
-use crate::support::Now;
+use crate::support::MonotonicTime;
 use crate::{Outcome, PeerHandle, SplitSpec};
 
 /// Three hosts with one region that has a value and sleeps on all of them.
@@ -40,10 +40,10 @@ fn sleepers_say_nothing_and_lease_and_leader_stay() {
         counted.fetch_add(1, Ordering::AcqRel);
         true
     }));
-    let start = Now::monotonic();
+    let start = MonotonicTime::monotonic();
     eventually("two hundred ticks pass", || {
         assert!(handle.lease(term), "a sleeping leader lost its lease");
-        (Now::monotonic().since(start) > cluster.timing.tick * 200).then_some(())
+        (MonotonicTime::monotonic().since(start) > cluster.timing.tick * 200).then_some(())
     });
     assert!(messages.load(Ordering::Acquire) <= 4, "no more than a visit of the patrol");
     assert!((1..=3).all(|host| cluster.handle(host, 1).unwrap().leader() == Some(handle.peer())));
@@ -170,9 +170,9 @@ fn long_sleep_makes_nobody_look_down() {
     cluster.put(1, "k", "v");
     let (_, handle, term) = cluster.leader(1);
     all_asleep(&cluster, 1);
-    let start = Now::monotonic();
+    let start = MonotonicTime::monotonic();
     eventually("longer than a peer may be silent", || {
-        (Now::monotonic().since(start) > Duration::from_secs(5)).then_some(())
+        (MonotonicTime::monotonic().since(start) > Duration::from_secs(5)).then_some(())
     });
     for n in 0..50 {
         assert_eq!(propose(&handle, term, "k", &n.to_string()).recv().unwrap(), Outcome::Applied);
@@ -195,8 +195,10 @@ fn a_stall_of_everything_costs_no_leader() {
     {
         // Workers block when they request support. This lasts longer than all promises and an election timeout.
         let _gate = cluster.net.gate.write();
-        let start = Now::monotonic();
-        eventually("the stall", || (Now::monotonic().since(start) > Duration::from_millis(1500)).then_some(()));
+        let start = MonotonicTime::monotonic();
+        eventually("the stall", || {
+            (MonotonicTime::monotonic().since(start) > Duration::from_millis(1500)).then_some(())
+        });
     }
     for (id, term) in (1..=REGIONS).zip(terms) {
         let (_, handle, now_leads) = cluster.leader(id);

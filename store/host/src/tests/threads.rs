@@ -9,7 +9,7 @@ use super::cluster::{Cluster, clock, eventually, mpsc, propose, region, transfer
 use crate::Outcome;
 use crate::fitness::Part;
 use crate::mail::Mail;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 #[test]
 fn regions_are_spread_evenly_whatever_the_distance_between_their_ids() {
@@ -31,7 +31,7 @@ fn an_apply_thread_that_hangs_stops_no_other_and_is_noticed() {
     let held = propose(&handle, term, "a", "v");
     eventually("the host is unfit", || {
         cluster.put(2, "x", "v");
-        (node.host.vitals().stalled(Now::monotonic()) == Some(Part::Apply(1))).then_some(())
+        (node.host.vitals().stalled(MonotonicTime::monotonic()) == Some(Part::Apply(1))).then_some(())
     });
     drop(gate);
     assert_eq!(held.recv(), Ok(Outcome::Applied));

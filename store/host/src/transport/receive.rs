@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::pb::{RaftFrame, SnapshotChunk};
-use braid_world::pace::Pace;
+use braid_world::rate_limiter::ByteRateLimiter;
 use braid_world::world;
 use futures::executor::block_on;
 use metrics::counter;
@@ -35,7 +35,7 @@ pub(super) struct Intake {
     chunks: mpsc::Sender<Option<SnapshotChunk>>,
     writer: JoinHandle<Result<(), Status>>,
     /// The host's limit for writing snapshots.
-    pace: Arc<Pace>,
+    pace: Arc<ByteRateLimiter>,
     is_repair: bool,
     is_streamed: bool,
 }

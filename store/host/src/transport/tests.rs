@@ -11,7 +11,7 @@ use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::raft_server::{Raft, RaftServer};
 use braid_proto::pb::{Domain, RaftFrame, RaftMessage};
-use braid_world::pace::Pace;
+use braid_world::rate_limiter::ByteRateLimiter;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -32,7 +32,7 @@ struct Mirror {
     frames: mpsc::UnboundedSender<RaftFrame>,
     snapshots: mpsc::UnboundedSender<(RaftFrame, PathBuf)>,
     folder: tempfile::TempDir,
-    pace: Arc<Pace>,
+    pace: Arc<ByteRateLimiter>,
     room: Arc<Room>,
 }
 
@@ -51,7 +51,7 @@ impl Received {
             frames,
             snapshots,
             folder,
-            pace: Arc::new(Pace::new(SNAPSHOT_BYTES_PER_SECOND)),
+            pace: Arc::new(ByteRateLimiter::new(SNAPSHOT_BYTES_PER_SECOND)),
             room: Arc::default(),
         };
         Received { mirror: Arc::new(mirror), frames: frames_in, snapshots: snapshots_in }
@@ -89,7 +89,7 @@ impl Inbound for Mirror {
         self.folder.path()
     }
 
-    fn snapshot_pace(&self) -> Arc<Pace> {
+    fn snapshot_pace(&self) -> Arc<ByteRateLimiter> {
         Arc::clone(&self.pace)
     }
 }

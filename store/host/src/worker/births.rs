@@ -19,7 +19,7 @@ use raft::eraftpb::MessageType;
 
 use crate::absorb::overlaps_another;
 
-use super::{Birth, InboundMessage, Now, Origin, Peer, PeerHandle, RaftState, VoteGuard, Worker};
+use super::{Birth, InboundMessage, MonotonicTime, Origin, Peer, PeerHandle, RaftState, VoteGuard, Worker};
 
 /// Number of regions for which a vote request is kept.
 const EARLY_VOTES_MAX: usize = 1024;
@@ -60,7 +60,7 @@ impl Worker {
         let Birth { handle, machine, apply, origin } = birth;
         let (region, core) = (handle.id(), &self.core);
         let raft_state = stored_raft_state(core.log.raft_state(region), region);
-        let now = Now::monotonic();
+        let now = MonotonicTime::monotonic();
         let mut guard = match origin {
             Origin::Restarted => VoteGuard::new(core.still_until.0, core.still_until.0),
             Origin::Created | Origin::SplitLeader => VoteGuard::new(0, 0),
@@ -136,7 +136,7 @@ impl Worker {
         let log = std::sync::Arc::clone(&core.log);
         core.blanks.lock().insert(letter.region, handle.clone());
         let guard = VoteGuard::new(still, still);
-        let peer = Peer::uninitialised(&core.env, handle, log, stored, guard, Now::monotonic());
+        let peer = Peer::uninitialised(&core.env, handle, log, stored, guard, MonotonicTime::monotonic());
         self.peers.insert(letter.region, Box::new(peer));
         true
     }

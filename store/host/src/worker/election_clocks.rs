@@ -11,26 +11,26 @@
 //!    for this reason.
 
 use crate::config::Timing;
-use crate::support::Now;
+use crate::support::MonotonicTime;
 
 /// Number of ticks that may be missed before it counts as a stall.
 const MISSED_TICKS: u32 = 3;
 
 #[derive(Debug)]
 pub(super) struct ElectionClocks {
-    last_tick: Option<Now>,
-    paused_until: Now,
+    last_tick: Option<MonotonicTime>,
+    paused_until: MonotonicTime,
     /// End of the last pause caused by a stall.
-    stall_ended: Now,
+    stall_ended: MonotonicTime,
 }
 
 impl ElectionClocks {
     pub fn new() -> Self {
-        Self { last_tick: None, paused_until: Now(0), stall_ended: Now(0) }
+        Self { last_tick: None, paused_until: MonotonicTime(0), stall_ended: MonotonicTime(0) }
     }
 
     /// Whether election clocks run in the tick at `now`. `heard` is when any other store was last heard.
-    pub fn runs(&mut self, now: Now, heard: Now, timing: &Timing) -> bool {
+    pub fn runs(&mut self, now: MonotonicTime, heard: MonotonicTime, timing: &Timing) -> bool {
         // Each store sends something once per interval. Twice that long covers ticks and one lost frame.
         let pause = timing.support.interval * 2;
         let deaf = now.since(heard) > pause + timing.tick;
@@ -57,7 +57,7 @@ mod tests {
     fn ticks(clocks: &mut ElectionClocks, from: u64, to: u64, heard: impl Fn(u64) -> u64) -> Vec<u64> {
         let timing = Timing::default();
         let at = (from..to).step_by(100);
-        at.filter(|ms| clocks.runs(Now(ms * MS), Now(heard(*ms) * MS), &timing)).collect()
+        at.filter(|ms| clocks.runs(MonotonicTime(ms * MS), MonotonicTime(heard(*ms) * MS), &timing)).collect()
     }
 
     #[test]
@@ -74,7 +74,11 @@ mod tests {
         let timing = Timing::default();
         let mut ran = 0;
         for round in 0..100 {
-            ran += u32::from(clocks.runs(Now((20_000 + round * 450) * MS), Now((20_000 + round * 450) * MS), &timing));
+            ran += u32::from(clocks.runs(
+                MonotonicTime((20_000 + round * 450) * MS),
+                MonotonicTime((20_000 + round * 450) * MS),
+                &timing,
+            ));
         }
         assert!((50..95).contains(&ran), "{ran} of 100 ticks");
     }

@@ -3,7 +3,7 @@
 //! All loops cover only peers that are awake. A peer is woken by everything that happens to it (`Worker::touch`), by a change between this
 //! store and another one that it depends on (`check_other_stores`), and by the patrol.
 
-use super::{Effects, Now, Peer, Worker};
+use super::{Effects, MonotonicTime, Peer, Worker};
 use crate::by_region::{RegionSet, in_order};
 use crate::config::PATROL_TICKS;
 use crate::gc::Need;
@@ -22,7 +22,7 @@ impl Worker {
         }
     }
 
-    pub(super) fn tick(&mut self, now: Now) {
+    pub(super) fn tick(&mut self, now: MonotonicTime) {
         self.note_vitals(now);
         // A worker that hangs cannot hand its leaders over, so the whole host has to lose its support.
         if !self.is_choked(now) && self.core.count_tick(self.index) {
@@ -69,7 +69,7 @@ impl Worker {
     }
 
     /// Wakes peers that depend on something that has changed between this store and others since the last tick.
-    fn check_other_stores(&mut self, now: Now) {
+    fn check_other_stores(&mut self, now: MonotonicTime) {
         let standings = self.core.env.support.standings(now);
         for standing in &standings {
             let before = self.standings.iter().find(|before| before.host == standing.host);
@@ -93,7 +93,7 @@ impl Worker {
 
     /// If a disk was slow and has been idle since, writes something to it that the log already contains. Only this can show that the disk
     /// is fast again.
-    fn prove_disk(&mut self, now: Now) {
+    fn prove_disk(&mut self, now: MonotonicTime) {
         if !self.core.env.support.tempo().wants_proof(now) {
             return;
         }
@@ -104,7 +104,7 @@ impl Worker {
     }
 
     /// Wakes the next few peers, in a cycle over all of them.
-    fn patrol(&mut self, now: Now) {
+    fn patrol(&mut self, now: MonotonicTime) {
         self.ticks += 1;
         if !self.ticks.is_multiple_of(PATROL_EVERY) {
             return;
@@ -133,7 +133,7 @@ impl Worker {
 /// Has `peer` ticked until it has been quiet for a while.
 pub(super) fn keep_awake(awake: &mut RegionSet, region: u64, peer: &mut Peer) {
     if awake.insert(region) {
-        peer.wake(Now::monotonic());
+        peer.wake(MonotonicTime::monotonic());
     }
     peer.stir();
 }

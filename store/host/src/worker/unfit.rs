@@ -2,7 +2,7 @@
 
 use braid_proto::pb::Fitness;
 
-use super::{Now, Worker};
+use super::{MonotonicTime, Worker};
 use crate::fitness::Part;
 
 /// The most handovers that begin in one tick, so that their messages fit into the queues.
@@ -10,7 +10,7 @@ const HANDOVERS_MAX: usize = 512;
 
 impl Worker {
     /// Records that this worker runs, and which apply threads do.
-    pub(super) fn note_vitals(&self, now: Now) {
+    pub(super) fn note_vitals(&self, now: MonotonicTime) {
         let (core, vitals) = (&self.core, self.core.env.support.vitals());
         vitals.note(Part::Log(self.index), now);
         for thread in core.apply.take_alive() {
@@ -20,12 +20,12 @@ impl Worker {
 
     /// Whether so much waits for a stalled apply thread that peers send nothing, and so cannot hand over. The host then lets its support
     /// lapse, which frees the others to elect new leaders.
-    pub(super) fn is_choked(&self, now: Now) -> bool {
+    pub(super) fn is_choked(&self, now: MonotonicTime) -> bool {
         self.core.apply.bytes() >= self.core.env.queues.apply_bytes_max && self.can_be_relieved(now)
     }
 
     /// Has the leaders of an unfit host hand over, also those that sleep.
-    pub(super) fn step_aside(&mut self, now: Now) {
+    pub(super) fn step_aside(&mut self, now: MonotonicTime) {
         if !self.can_be_relieved(now) {
             return;
         }
@@ -37,7 +37,7 @@ impl Worker {
     }
 
     /// Whether this host is unfit because a part has stalled, and another one is fit.
-    fn can_be_relieved(&self, now: Now) -> bool {
+    fn can_be_relieved(&self, now: MonotonicTime) -> bool {
         let support = &self.core.env.support;
         support.vitals().fitness(now) == Fitness::Unfit
             && support.vitals().stalled(now).is_some()

@@ -300,7 +300,7 @@ async fn a_region_whose_requests_wait_does_not_take_the_whole_connection() {
 async fn a_request_that_is_older_than_its_limit_is_not_begun() {
     let (begun, requests) = mpsc::unbounded_channel();
     let tagged = |id, timeout_ms| TaggedRequest { id, request: Some(RegionRequest { timeout_ms, ..values(1) }) };
-    let sent_nanos = Now::monotonic().minus(Duration::from_secs(2)).0.max(1);
+    let sent_nanos = MonotonicTime::monotonic().minus(Duration::from_secs(2)).0.max(1);
     let frame =
         RequestFrame { requests: vec![tagged(1, u32::MAX), tagged(2, 1_000)], sent_nanos, ..Default::default() };
     let (answers, mut outgoing) = mpsc::channel(FRAMES_READY);

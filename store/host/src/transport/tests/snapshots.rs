@@ -104,7 +104,8 @@ async fn files_arrive_intact_over_the_network() {
     assert_eq!(folder.parent(), Some(received.mirror.folder.path()));
     assert_intact(&files, &folder);
     let bytes: usize = files.contents.iter().map(Vec::len).sum();
-    let paid = received.mirror.pace.turn(0, begun, Duration::MAX).expect("no limit to the wait").expect("a turn later");
+    let paid =
+        received.mirror.pace.reserve(0, begun, Duration::MAX).expect("no limit to the wait").expect("a turn later");
     let seconds = (paid - begun).as_secs_f64();
     assert!(
         seconds > 0.999 * bytes as f64 / SNAPSHOT_BYTES_PER_SECOND as f64,

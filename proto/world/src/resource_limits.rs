@@ -24,7 +24,7 @@ pub(crate) fn throttling(root: &Path) -> [u64; 2] {
     ["nr_throttled ", "nr_periods "].map(|name| field(&stat, name))
 }
 
-/// The lowest quota, and the folder of its group.
+/// The lowest quota, and the directory of its group.
 fn cpu_quota(root: &Path) -> Option<(f64, PathBuf)> {
     let quota = |group: PathBuf| {
         let text = ["cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"].map(|file| read(&group, file)).join(" ");
@@ -34,7 +34,7 @@ fn cpu_quota(root: &Path) -> Option<(f64, PathBuf)> {
     groups(root, "cpu").into_iter().filter_map(quota).min_by(|(a, _), (b, _)| a.total_cmp(b))
 }
 
-/// The folders of the process's control group for `controller`, and of those above it.
+/// The directories of the process's control group for `controller`, and of those above it.
 fn groups(root: &Path, controller: &str) -> Vec<PathBuf> {
     let mut folders = Vec::new();
     for line in read(root, "proc/self/cgroup").lines() {
@@ -51,8 +51,8 @@ fn groups(root: &Path, controller: &str) -> Vec<PathBuf> {
 }
 
 /// Empty if there is no such file.
-pub(crate) fn read(folder: &Path, file: &str) -> String {
-    std::fs::read_to_string(folder.join(file)).unwrap_or_default()
+pub(crate) fn read(dir: &Path, file: &str) -> String {
+    std::fs::read_to_string(dir.join(file)).unwrap_or_default()
 }
 
 /// The number in the line of `text` that begins with `name`; 0 if there is none.

@@ -1,6 +1,6 @@
 //! A limit of bytes a second: each caller is told when its bytes may pass. Copies that repair a region get most of it.
 //!
-//! Callers that know their bytes in advance wait before they send them ([`Pace::take`]). Readers wait afterwards ([`Pace::took`]).
+//! Callers that know their bytes in advance wait before they send them ([`ByteRateLimiter::take`]). Readers wait afterwards ([`ByteRateLimiter::took`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -24,7 +24,7 @@ const LEAD: Duration = Duration::from_millis(20);
 
 /// Shared by everything under one limit.
 #[derive(Debug, Default)]
-pub struct Pace {
+pub struct ByteRateLimiter {
     /// 0: no limit.
     bytes_per_second: AtomicU64,
     /// When the next bytes may pass, after all that already have a turn.
@@ -34,10 +34,10 @@ pub struct Pace {
     reset: Notify,
 }
 
-impl Pace {
+impl ByteRateLimiter {
     /// Creates a limit in bytes per second; 0: none.
     pub fn new(bytes_per_second: u64) -> Self {
-        Pace { bytes_per_second: bytes_per_second.into(), ..Pace::default() }
+        ByteRateLimiter { bytes_per_second: bytes_per_second.into(), ..ByteRateLimiter::default() }
     }
 
     /// Changes the limit for later requests; 0: none. Turns that were already given stay as they are.
@@ -79,7 +79,9 @@ impl Pace {
     pub async fn take(&self, bytes: usize, is_repair: bool) {
         loop {
             let (reset, now) = (self.reset.notified(), Instant::now());
-            let Some(turn) = self.turn_of_copy(bytes, is_repair, now).filter(|turn| *turn > now + LEAD) else { return };
+            let Some(turn) = self.reserve_for_copy(bytes, is_repair, now).filter(|turn| *turn > now + LEAD) else {
+                return;
+            };
             if tokio::time::timeout_at(turn - LEAD, reset).await.is_err() {
                 return;
             }
@@ -96,12 +98,12 @@ impl Pace {
 
     /// Counts `bytes` that have passed without a turn. Their time begins at `since`, or after that of earlier bytes.
     pub fn charge(&self, bytes: usize, since: Instant) {
-        _ = self.turn(bytes, since, Duration::MAX);
+        _ = self.reserve(bytes, since, Duration::MAX);
     }
 
-    fn turn_of_copy(&self, bytes: usize, is_repair: bool, now: Instant) -> Option<Instant> {
+    fn reserve_for_copy(&self, bytes: usize, is_repair: bool, now: Instant) -> Option<Instant> {
         let rate = Some(self.bytes_per_second.load(Ordering::Relaxed)).filter(|rate| *rate > 0)?;
-        let turn = self.turn(bytes, now, Duration::MAX).unwrap_or_default();
+        let turn = self.reserve(bytes, now, Duration::MAX).unwrap_or_default();
         let (begins, mut repair_until) = (turn.unwrap_or(now), self.repair_until.lock());
         if is_repair {
             *repair_until = Some(begins + REPAIR_LASTS);
@@ -115,7 +117,7 @@ impl Pace {
     ///
     /// # Errors
     /// How long the wait would be, if it is longer than `wait_max`. No turn is taken then.
-    pub fn turn(&self, bytes: usize, now: Instant, wait_max: Duration) -> Result<Option<Instant>, Duration> {
+    pub fn reserve(&self, bytes: usize, now: Instant, wait_max: Duration) -> Result<Option<Instant>, Duration> {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         if rate == 0 {
             return Ok(None);
@@ -137,53 +139,53 @@ mod tests {
 
     #[test]
     fn turns_are_spaced_by_what_went_before() {
-        let pace = Pace::new(1000);
+        let pace = ByteRateLimiter::new(1000);
         let start = Instant::now();
         let after = |ms| Ok(Some(start + Duration::from_millis(ms)));
-        let turn = |bytes, at| pace.turn(bytes, at, Duration::MAX);
+        let turn = |bytes, at| pace.reserve(bytes, at, Duration::MAX);
         assert_eq!(turn(500, start), Ok(None), "the first one goes at once");
         assert_eq!(turn(250, start), after(500));
         assert_eq!(turn(250, start), after(750));
         let later = start + Duration::from_secs(10);
         assert_eq!(turn(1, later), Ok(None), "time without bytes is not saved up ...");
         assert_eq!(turn(1, later), Ok(Some(later + Duration::from_millis(1))), "... for a burst");
-        assert_eq!(Pace::new(0).turn(usize::MAX, start, Duration::ZERO), Ok(None));
+        assert_eq!(ByteRateLimiter::new(0).reserve(usize::MAX, start, Duration::ZERO), Ok(None));
     }
 
     #[test]
     fn who_would_wait_too_long_takes_no_turn() {
-        let pace = Pace::new(1000);
+        let pace = ByteRateLimiter::new(1000);
         let start = Instant::now();
         let wait_max = Duration::from_millis(500);
-        assert_eq!(pace.turn(501, start, wait_max), Ok(None));
-        assert_eq!(pace.turn(1, start, wait_max), Err(Duration::from_millis(501)));
+        assert_eq!(pace.reserve(501, start, wait_max), Ok(None));
+        assert_eq!(pace.reserve(1, start, wait_max), Err(Duration::from_millis(501)));
         assert_eq!(
-            pace.turn(1, start + Duration::from_millis(1), wait_max),
+            pace.reserve(1, start + Duration::from_millis(1), wait_max),
             Ok(Some(start + Duration::from_millis(501)))
         );
         pace.set(0);
         assert!(!pace.is_limited());
-        assert_eq!(pace.turn(1, start, wait_max), Ok(None), "there is no limit any more");
+        assert_eq!(pace.reserve(1, start, wait_max), Ok(None), "there is no limit any more");
     }
 
     #[test]
     fn a_repair_gets_most_of_the_limit_and_another_copy_goes_on() {
-        let (pace, start) = (Pace::new(1 << 20), Instant::now());
+        let (pace, start) = (ByteRateLimiter::new(1 << 20), Instant::now());
         let (mut next, mut pieces) = ([start; 2], [0; 2]);
         while pieces[0] + pieces[1] < 10 * PIECES {
             let copy = usize::from(next[1] < next[0]);
-            next[copy] = pace.turn_of_copy(pace.piece(), copy == 0, next[copy]).unwrap_or(next[copy]);
+            next[copy] = pace.reserve_for_copy(pace.piece(), copy == 0, next[copy]).unwrap_or(next[copy]);
             pieces[copy] += 1;
         }
         assert!((40..=70).contains(&pieces[1]), "{pieces:?}");
         assert_eq!((next[0] - start).as_secs(), 9, "together they use all of it, and no more");
         let later = next[0] + 2 * REPAIR_LASTS;
-        assert_eq!(pace.turn_of_copy(1, false, later), None, "the repair has ended");
+        assert_eq!(pace.reserve_for_copy(1, false, later), None, "the repair has ended");
     }
 
     #[tokio::test(start_paused = true)]
     async fn many_readers_share_one_rate() {
-        let (pace, begun) = (Pace::new(1_000_000), Instant::now());
+        let (pace, begun) = (ByteRateLimiter::new(1_000_000), Instant::now());
         let reader = async || {
             for _ in 0..50 {
                 pace.took(100_000).await;
@@ -196,7 +198,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_raised_limit_takes_effect_at_once() {
-        let (pace, begun) = (Pace::new(1), Instant::now());
+        let (pace, begun) = (ByteRateLimiter::new(1), Instant::now());
         pace.charge(1 << 20, begun);
         tokio::join!(pace.take(1, false), async {
             pace.reset(1);
