@@ -25,7 +25,7 @@ use braid_proto::pb::placement_client::PlacementClient;
 use braid_proto::pb::sequencer_client::SequencerClient;
 use braid_proto::pb::{MemberRequest, NumberAnswer, NumberRequest, StatusRequest};
 use braid_proto::text::counted;
-use braid_store::{Condition, Store};
+use braid_store::{Store, StoreCondition};
 use braid_world::world;
 use tokio_stream::Stream;
 use tonic::codegen::Service as _;
@@ -115,7 +115,7 @@ async fn store(mut services: Router, page: &str) -> Result<(), String> {
 }
 
 /// A store, and a function that returns its condition.
-type ConditionSource = (StoreId, Box<dyn Fn() -> Condition + Send + Sync>);
+type ConditionSource = (StoreId, Box<dyn Fn() -> StoreCondition + Send + Sync>);
 
 /// The pages of a store that may open later.
 #[derive(Clone, Default)]
@@ -149,7 +149,7 @@ impl StorePage {
     }
 }
 
-fn judge(store: &Condition) -> Result<(), String> {
+fn judge(store: &StoreCondition) -> Result<(), String> {
     match (store.damaged_regions, store.leaderless_regions) {
         (0, 0) => store.unfit.map_or(Ok(()), |why| Err(why.to_owned())),
         (0, leaderless) => Err(format!(
@@ -176,7 +176,8 @@ mod tests {
         assert_eq!(of_parts(services.clone(), false).await, Err("starting".to_owned()));
         let damaged_regions = Arc::new(AtomicUsize::new(0));
         let damaged = Arc::clone(&damaged_regions);
-        let condition = move || Condition { damaged_regions: damaged.load(Ordering::Relaxed), ..Condition::default() };
+        let condition =
+            move || StoreCondition { damaged_regions: damaged.load(Ordering::Relaxed), ..StoreCondition::default() };
         assert!(page.0.set((StoreId(77), Box::new(condition))).is_ok());
         assert_eq!(of_parts(services.clone(), false).await, Ok(()));
         let why = of_parts(services.clone(), true).await.expect_err("placement has not said that it has its data");

@@ -11,7 +11,7 @@ use braid_proxy::auth::config::AuthConfig;
 use braid_proxy::config::Database;
 use braid_proxy::config::Terms;
 use braid_proxy::{Proxy, ProxyConfig};
-use braid_store::Condition;
+use braid_store::StoreCondition;
 use tokio::task::{JoinHandle, JoinSet};
 use tracing::{info, warn};
 
@@ -44,7 +44,7 @@ pub struct ProxyIdentity {
 #[derive(Default)]
 pub struct Colocated {
     /// Return the condition of its stores.
-    stores: Vec<Box<dyn Fn() -> Condition + Send + Sync>>,
+    stores: Vec<Box<dyn Fn() -> StoreCondition + Send + Sync>>,
     /// The member list as known to its placement member.
     members: Vec<ProxyMember>,
     folder: Option<PathBuf>,
@@ -62,7 +62,7 @@ impl Colocated {
 }
 
 /// The sum over several stores, as shown to clients.
-fn database(stores: &[Box<dyn Fn() -> Condition + Send + Sync>]) -> Database {
+fn database(stores: &[Box<dyn Fn() -> StoreCondition + Send + Sync>]) -> Database {
     stores.iter().map(|read| read()).fold(Database::default(), |sum, store| Database {
         bytes: sum.bytes + store.data_bytes,
         capacity_bytes: sum.capacity_bytes + store.capacity_bytes,

@@ -10,7 +10,7 @@ use braid_member::fabric::Fabric;
 use braid_member::registration::Registered;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Domain, RegisterStoreRequest};
-use braid_store::{Condition, SpaceLimits, Store, StoreConfig};
+use braid_store::{SpaceLimits, Store, StoreCondition, StoreConfig};
 use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 
@@ -76,13 +76,13 @@ impl StorePart {
         Ok(Self { store, fabric: Arc::clone(fabric) })
     }
 
-    /// See [`Store::refused`].
+    /// See [`Store::rejected`].
     pub fn refused(&self) -> impl Future<Output = String> + Send + use<> {
-        self.store.refused()
+        self.store.rejected()
     }
 
     /// See [`Store::condition`].
-    pub fn condition(&self) -> impl Fn() -> Condition + Send + Sync + use<> {
+    pub fn condition(&self) -> impl Fn() -> StoreCondition + Send + Sync + use<> {
         self.store.condition()
     }
 

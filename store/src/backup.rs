@@ -1,7 +1,7 @@
-//! Serves backups: pages with all versions of keys ([`crate::engine::Snapshot::versions`]). Any replica can serve them.
+//! Serves backups: pages with all versions of keys ([`crate::engine::EngineSnapshot::versions`]). Any replica can serve them.
 //!
 //! Placement tells all stores which history backups need. A request also holds it in this store alone
-//! ([`crate::engine::Boundary::hold`]), for replica checks and for clusters with processes before 0.5.0.
+//! ([`crate::engine::CompactionBoundary::hold`]), for replica checks and for clusters with processes before 0.5.0.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::region::{RegionPeer, etcd_error};
-use crate::regions::Regions;
-use crate::replica::{self, ReadParams};
+use crate::regions::RegionRegistry;
+use crate::replica_scan::{self, ReadParams};
 
 /// How long history is kept after the last request. Callers ask several times a minute.
 pub const HOLD: Duration = Duration::from_secs(60);
@@ -39,23 +39,23 @@ static PAGES: Semaphore = Semaphore::const_new(PAGES_MAX);
 
 /// Serves one page. `timeout` is how long the caller waits.
 pub async fn serve(
-    regions: Arc<Regions>,
+    regions: Arc<RegionRegistry>,
     region: Arc<RegionPeer>,
     request: VersionsRequest,
     epoch: RegionEpoch,
     timeout: Duration,
 ) -> RegionResponse {
     let VersionsRequest { revision, start, end, before, hold, block_compacted } = request;
-    let boundary = &region.shared().boundary;
+    let boundary = &region.context().boundary;
     boundary.hold(revision, Instant::now() + HOLD);
     if hold {
-        return answer(VersionsResponse { floor: boundary.floor(), ..VersionsResponse::default() });
+        return page_response(VersionsResponse { floor: boundary.floor(), ..VersionsResponse::default() });
     }
     let timeouts = Timeouts::within(timeout);
     let keys = KeyRange { start, end };
-    let params = ReadParams { keys, epoch, revision, timeouts, catch_up: timeouts, places: &PAGES };
+    let params = ReadParams { keys, epoch, revision, timeouts, catch_up: timeouts, permits: &PAGES };
     let before = before.map(|place| (place.revision, place.sub));
-    let page = replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, _| {
+    let page = replica_scan::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, _| {
         let Some(compacted) = block_compacted else {
             return snapshot.versions(range, before, revision, PAGE_ROWS, PAGE_BYTES);
         };
@@ -64,12 +64,12 @@ pub async fn serve(
         Ok(page)
     });
     match page.await {
-        Ok(Ok(page)) => answer(page),
+        Ok(Ok(page)) => page_response(page),
         Ok(Err(Damaged(what))) => {
             region.poison(&what);
             etcd_error(error::CORRUPT)
         }
-        Err(refused) => *refused,
+        Err(rejected) => *rejected,
     }
 }
 
@@ -87,6 +87,6 @@ fn compress(versions: Vec<KeyVersion>, compacted: i64) -> Option<BackupBlock> {
     Some(BackupBlock { compressed: compressed.into(), uncompressed_bytes: encoded.len() as u32 })
 }
 
-fn answer(page: VersionsResponse) -> RegionResponse {
+fn page_response(page: VersionsResponse) -> RegionResponse {
     RegionResponse { result: Some(region_response::Result::Versions(page)), phases: None }
 }

@@ -2,12 +2,12 @@
 //!
 //! Each replica knows its own frontier from what it has applied: the newest revision of the region, or less if a transaction over several
 //! regions holds a lock. So a region without writes falls behind the rest of the cluster. A read brings a revision that its client knows of
-//! ([`near`]). The region's leader can tell by itself whether it covers that. Another replica asks its leader, once for all waiting reads.
+//! ([`wait_until_covered`]). The region's leader can tell by itself whether it covers that. Another replica asks its leader, once for all waiting reads.
 //! The leader's answer names a log index, and counts once that index is applied here. The result is kept, so nobody asks again until a
 //! newer revision is needed.
 //!
 //! That answer may take long, because a lock on any key holds back the frontier of the whole region. So a replica that has to wait also
-//! asks a question that every leader answers at once ([`is_led`]). Only silence after that one means that the leader is gone.
+//! asks a question that every leader answers at once ([`leader_responds`]). Only silence after that one means that the leader is gone.
 //!
 //! [`wait_for`] waits until a replica has everything up to a revision, however long that takes. A leader waits until nothing is in progress
 //! that may be at or below it, another replica for its leader's answer and then for the index.
@@ -35,12 +35,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::earlier_writes::wait_for_earlier_writes;
+use crate::read_barrier::wait_for_earlier_writes;
 use crate::region::{RegionPeer, refusal};
 use crate::request_scope::RequestScope;
-use leader_query::{ANSWER_TIMEOUT, LEADER_WAIT_MAX, Leader, LeaderQuery};
+use leader_query::{LEADER_WAIT_MAX, LeaderQuery, RESPONSE_TIMEOUT, TermAndLeader};
 
-pub use leader_query::Near;
+pub use leader_query::FrontierCoverage;
 
 /// How long a replica that finds no leader continues to look for one, after the read that started the search.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,18 +57,18 @@ const NEWEST_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What a replica knows of its region's frontier, from the leader or as the leader.
 #[derive(Default)]
-pub struct Promise {
+pub struct ReplicaFrontier {
     /// Everything up to here is applied, and nothing at or below it will come any more, except in a restore. Never decreases.
-    counted: AtomicI64,
+    confirmed: AtomicI64,
     query: Mutex<LeaderQuery>,
     /// Notified when one of the two has changed.
-    news: Notify,
+    changed: Notify,
 }
 
-impl Promise {
+impl ReplicaFrontier {
     /// Checks changes that are about to be applied: none may be at or below what was promised. Restored ones may ([`crate::restore`]).
     pub fn check(&self, region: &RegionPeer, txns: &[TxnEffect]) {
-        let counted = self.counted.load(Ordering::Relaxed);
+        let counted = self.confirmed.load(Ordering::Relaxed);
         if let Some(late) = txns.iter().find(|txn| txn.revision <= counted) {
             let (id, revision) = (region.id(), late.revision);
             invariant::broken(
@@ -78,90 +78,90 @@ impl Promise {
         }
     }
 
-    fn leader_has_answered(&self) {
-        self.query.lock().answered(Instant::now());
-        self.news.notify_waiters();
+    fn on_leader_response(&self) {
+        self.query.lock().on_response(Instant::now());
+        self.changed.notify_waiters();
     }
 
-    fn count(&self, revision: i64) {
-        self.counted.fetch_max(revision, Ordering::SeqCst);
+    fn advance(&self, revision: i64) {
+        self.confirmed.fetch_max(revision, Ordering::SeqCst);
     }
 }
 
 /// The frontier of this replica, as far as it knows without asking.
-pub fn here(region: &RegionPeer) -> i64 {
-    region.promise().counted.load(Ordering::SeqCst).max(region.data().frontier())
+pub fn local_frontier(region: &RegionPeer) -> i64 {
+    region.replica_frontier().confirmed.load(Ordering::SeqCst).max(region.data().frontier())
 }
 
 /// Whether this replica has everything up to `floor`, a revision that the sequencer has assigned, as far as it knows without asking.
 pub fn covers(region: &RegionPeer, floor: i64) -> bool {
-    region.promise().counted.load(Ordering::SeqCst) >= floor || region.data().has_all(floor)
+    region.replica_frontier().confirmed.load(Ordering::SeqCst) >= floor || region.data().has_all(floor)
 }
 
 /// Waits until this replica has everything up to `floor`, a revision that the sequencer has assigned. Gives up if that will not be soon,
 /// and after `within` at the latest.
-pub async fn near(region: &Arc<RegionPeer>, floor: i64, within: Duration) -> Near {
+pub async fn wait_until_covered(region: &Arc<RegionPeer>, floor: i64, within: Duration) -> FrontierCoverage {
     if covers(region, floor) {
-        return Near::Reached;
+        return FrontierCoverage::Reached;
     }
     if let Some(near) = check_as_leader(region, floor) {
         return near;
     }
-    let promise = region.promise();
+    let promise = region.replica_frontier();
     let deadline = Instant::now() + within;
     loop {
         // Before the check, so that no change in between is missed.
-        let news = promise.news.notified();
+        let news = promise.changed.notified();
         if covers(region, floor) {
-            return Near::Reached;
+            return FrontierCoverage::Reached;
         }
-        if region.is_gone() {
+        if region.is_destroyed() {
             // Here a question ends at once and wakes the readers, who would ask again and again.
-            return Near::NoLeader;
+            return FrontierCoverage::NoLeader;
         }
         let wait = promise.query.lock().join(floor, serving_leader(region), Instant::now());
-        if wait.ask {
-            region.shared().runtime.spawn(run_query(Arc::clone(region)));
+        if wait.starts_query {
+            region.context().runtime.spawn(run_query(Arc::clone(region)));
         }
         if timeout_at(wait.until.min(deadline), news).await.is_err() {
-            return if covers(region, floor) { Near::Reached } else { wait.otherwise };
+            return if covers(region, floor) { FrontierCoverage::Reached } else { wait.otherwise };
         }
     }
 }
 
 /// What the leader can say by itself. The frontier is sampled first, and the lease is checked last (rule F1). `None`: this peer does not
 /// lead, or cannot tell whether it does.
-fn check_as_leader(region: &RegionPeer, floor: i64) -> Option<Near> {
+fn check_as_leader(region: &RegionPeer, floor: i64) -> Option<FrontierCoverage> {
     // `floor` was assigned before, so everything that requests its number from now on gets a greater one.
     let (term, frontier) = region.leads_up_to(floor)?;
     if !region.handle().lease(term) {
         return None;
     }
     if frontier < floor {
-        return Some(Near::Behind);
+        return Some(FrontierCoverage::Behind);
     }
-    region.promise().count(floor);
-    Some(Near::Reached)
+    region.replica_frontier().advance(floor);
+    Some(FrontierCoverage::Reached)
 }
 
 /// Asks the leader until this replica has everything that readers need, or no leader has answered for [`QUERY_TIMEOUT`].
 async fn run_query(region: Arc<RegionPeer>) {
-    let promise = region.promise();
+    let promise = region.replica_frontier();
     let (mut begun, mut attempt) = (Instant::now(), FIRST_ATTEMPT);
     loop {
-        // A leader that is elected while another one is asked has not been silent yet.
+        // A leader that is elected while another one is asked has not been unresponsive yet.
         let asked = serving_leader(&region);
         let wanted = promise.query.lock().wanted();
-        let reply = ask_leader_with_probe(&region, wanted).await;
+        let reply = query_leader_with_probe(&region, wanted).await;
         if matches!(reply, LeaderReply::NotYet) {
             // Readers that are still waiting ask again.
-            promise.query.lock().put_off();
-            return promise.news.notify_waiters();
+            promise.query.lock().on_leader_behind();
+            return promise.changed.notify_waiters();
         }
         let LeaderReply::Confirmed(confirmed) = reply else {
-            let ends = begun.elapsed() > QUERY_TIMEOUT || region.is_gone();
-            promise.query.lock().unanswered(asked, Instant::now(), ends);
-            promise.news.notify_waiters();
+            let ends = begun.elapsed() > QUERY_TIMEOUT || region.is_destroyed();
+            promise.query.lock().on_no_response(asked, Instant::now(), ends);
+            promise.changed.notify_waiters();
             if ends {
                 return;
             }
@@ -169,20 +169,20 @@ async fn run_query(region: Arc<RegionPeer>) {
             attempt += 1;
             continue;
         };
-        promise.leader_has_answered();
+        promise.on_leader_response();
         tokio::select! {
             biased;
             () = region.destroyed() => return,
             () = region.handle().applied(confirmed.index) => {}
-            () = leader_falls_silent(&region) => {
-                promise.query.lock().unanswered(asked, Instant::now(), true);
-                return promise.news.notify_waiters();
+            () = wait_leader_unresponsive(&region) => {
+                promise.query.lock().on_no_response(asked, Instant::now(), true);
+                return promise.changed.notify_waiters();
             }
         }
-        promise.count(confirmed.revision);
+        promise.advance(confirmed.revision);
         (begun, attempt) = (Instant::now(), FIRST_ATTEMPT);
-        let goes_on = promise.query.lock().applied(here(&region), begun);
-        promise.news.notify_waiters();
+        let goes_on = promise.query.lock().applied(local_frontier(&region), begun);
+        promise.changed.notify_waiters();
         if !goes_on {
             return;
         }
@@ -196,29 +196,29 @@ enum LeaderReply {
     /// The leader is there, but cannot confirm that yet.
     NotYet,
     /// No leader has answered.
-    Silence,
+    NoResponse,
 }
 
-/// Like [`ask_leader`], but tells a leader that waits from one that is gone. Readers hear of one that waits without delay.
-async fn ask_leader_with_probe(region: &Arc<RegionPeer>, wanted: i64) -> LeaderReply {
-    let mut reply = pin!(ask_leader(region, wanted));
+/// Like [`query_leader`], but tells a leader that waits from one that is gone. Readers hear of one that waits without delay.
+async fn query_leader_with_probe(region: &Arc<RegionPeer>, wanted: i64) -> LeaderReply {
+    let mut reply = pin!(query_leader(region, wanted));
     let probe = async {
         sleep(CONFIRMED_SOON).await;
-        is_led(region).await
+        leader_responds(region).await
     };
     tokio::select! {
         biased;
         reply = &mut reply => {
             if matches!(reply, LeaderReply::NotYet) {
-                region.promise().leader_has_answered();
+                region.replica_frontier().on_leader_response();
                 sleep(BUSY_PAUSE).await;
             }
             reply
         }
         true = probe => {
-            region.promise().leader_has_answered();
+            region.replica_frontier().on_leader_response();
             match reply.await {
-                LeaderReply::Silence => LeaderReply::NotYet,
+                LeaderReply::NoResponse => LeaderReply::NotYet,
                 reply => reply,
             }
         }
@@ -226,52 +226,56 @@ async fn ask_leader_with_probe(region: &Arc<RegionPeer>, wanted: i64) -> LeaderR
 }
 
 /// Whether a leader answers. It need not wait for anything to confirm revision 0.
-async fn is_led(region: &Arc<RegionPeer>) -> bool {
-    !matches!(ask_leader(region, 0).await, LeaderReply::Silence)
+async fn leader_responds(region: &Arc<RegionPeer>) -> bool {
+    !matches!(query_leader(region, 0).await, LeaderReply::NoResponse)
 }
 
 /// Returns once no leader answers. A replica without a vote would not notice that otherwise.
-async fn leader_falls_silent(region: &Arc<RegionPeer>) {
+async fn wait_leader_unresponsive(region: &Arc<RegionPeer>) {
     loop {
-        sleep(ANSWER_TIMEOUT).await;
-        if !is_led(region).await {
+        sleep(RESPONSE_TIMEOUT).await;
+        if !leader_responds(region).await {
             return;
         }
     }
 }
 
-/// The leader's confirmation that the frontier covers `wanted`, if that is true within [`ANSWER_TIMEOUT`].
-async fn ask_leader(region: &Arc<RegionPeer>, wanted: i64) -> LeaderReply {
-    let answer = match (region.with(|pipeline, _| pipeline.leading()), leader(region)) {
+/// The leader's confirmation that the frontier covers `wanted`, if that is true within [`RESPONSE_TIMEOUT`].
+async fn query_leader(region: &Arc<RegionPeer>, wanted: i64) -> LeaderReply {
+    let response = match (region.with_pipeline(|pipeline, _| pipeline.leading()), leader(region)) {
         (Some(term), _) => {
-            timeout(ANSWER_TIMEOUT, promise_at(region, wanted, term)).await.ok().and_then(|answer| answer.result)
+            timeout(RESPONSE_TIMEOUT, promise_at(region, wanted, term)).await.ok().and_then(|response| response.result)
         }
-        (None, (_, Some(leader))) => ask_once(region, leader, wanted).await,
+        (None, (_, Some(leader))) => query_once(region, leader, wanted).await,
         // Behind a broken link raft knows no leader, although requests reach one.
-        (None, (_, None)) => ask(region, wanted, Timeouts::within(LEADER_WAIT_MAX)).await,
+        (None, (_, None)) => call_leader(region, wanted, Timeouts::within(LEADER_WAIT_MAX)).await,
     };
-    match answer {
-        Some(region_response::Result::Frontier(answer)) => LeaderReply::Confirmed(answer),
+    match response {
+        Some(region_response::Result::Frontier(response)) => LeaderReply::Confirmed(response),
         Some(region_response::Result::Refusal(Refusal { reason: Some(refused::Reason::Busy(_)) })) => {
             LeaderReply::NotYet
         }
-        _ => LeaderReply::Silence,
+        _ => LeaderReply::NoResponse,
     }
 }
 
-async fn ask_once(region: &RegionPeer, leader: StoreId, wanted: i64) -> Option<region_response::Result> {
-    let (cluster, timeouts) = (&region.shared().cluster, Timeouts::within(ANSWER_TIMEOUT));
+async fn query_once(region: &RegionPeer, leader: StoreId, wanted: i64) -> Option<region_response::Result> {
+    let (cluster, timeouts) = (&region.context().cluster, Timeouts::within(RESPONSE_TIMEOUT));
     if cluster.local(leader).is_none() && cluster.address(leader).is_none() {
         // This process has not needed that store before. This way it learns the address.
-        return ask(region, wanted, timeouts).await;
+        return call_leader(region, wanted, timeouts).await;
     }
-    match cluster.ask_store(leader, &region.handle().region(), &question(region, wanted), timeouts).await.ok()? {
+    match cluster
+        .ask_store(leader, &region.handle().region(), &frontier_request(region, wanted), timeouts)
+        .await
+        .ok()?
+    {
         // This replica has missed a split, a merge or a handover. Without an answer, its readers would take it for cut off, and get old
         // data.
         region_response::Result::Refusal(Refusal { reason: Some(reason) }) if points_elsewhere(&reason) => {
-            ask(region, wanted, timeouts).await
+            call_leader(region, wanted, timeouts).await
         }
-        answer => Some(answer),
+        response => Some(response),
     }
 }
 
@@ -289,12 +293,12 @@ pub async fn has_newest(region: &RegionPeer) -> bool {
     let (_, Some(leader)) = leader(region) else { return false };
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, newest: true, ..FrontierRequest::default() });
     let timeouts = Timeouts::within(NEWEST_TIMEOUT);
-    match region.shared().cluster.ask_store(leader, &region.handle().region(), &op, timeouts).await {
-        Ok(region_response::Result::Frontier(answer)) => {
-            let is_applied = answer.index <= region.handle().applied_index();
+    match region.context().cluster.ask_store(leader, &region.handle().region(), &op, timeouts).await {
+        Ok(region_response::Result::Frontier(response)) => {
+            let is_applied = response.index <= region.handle().applied_index();
             sabotage!(Q3, let is_applied = true);
             if is_applied {
-                region.promise().count(answer.revision);
+                region.replica_frontier().advance(response.revision);
             }
             is_applied
         }
@@ -302,16 +306,16 @@ pub async fn has_newest(region: &RegionPeer) -> bool {
     }
 }
 
-fn leader(region: &RegionPeer) -> Leader {
+fn leader(region: &RegionPeer) -> TermAndLeader {
     let handle = region.handle();
     (handle.term(), handle.leader().map(|leader| StoreId(leader.store_id)))
 }
 
 /// The leader that raft knows, or else the one that answers the requests of this process.
-fn serving_leader(region: &RegionPeer) -> Leader {
+fn serving_leader(region: &RegionPeer) -> TermAndLeader {
     let (term, known) = leader(region);
     let routed = || {
-        let route = region.shared().cluster.router.known(&region.handle().region().start)?;
+        let route = region.context().cluster.router.known(&region.handle().region().start)?;
         route.leader().filter(|_| route.region == region.id() && !route.trouble.any())
     };
     (term, known.or_else(routed))
@@ -323,10 +327,10 @@ pub async fn serve(
     epoch: RegionEpoch,
     timeout: Duration,
 ) -> RegionResponse {
-    if let Err(refused) = region.admit(RequestScope { epoch, keys: &[] }) {
-        return *refused;
+    if let Err(rejected) = region.admit(RequestScope { epoch, keys: &[] }) {
+        return *rejected;
     }
-    let leads = region.with(|pipeline, _| pipeline.leading());
+    let leads = region.with_pipeline(|pipeline, _| pipeline.leading());
     let wanted = request.at_least;
     match leads {
         Some(_) if request.newest => promise_newest(&region, epoch).await,
@@ -338,45 +342,50 @@ pub async fn serve(
             }
             Err(_) => refusal(timed_out("writes at or below the revision are still in progress")),
         },
-        None if request.leader => region.refuse_not_leader(),
+        None if request.leader => region.reject_not_leader(),
         None if wanted > 0 => match wait_for(&region, wanted, Timeouts::within(timeout)).await {
-            true => answer(here(&region), 0),
-            false if region.is_gone() => refusal(region.ended()),
+            true => frontier_response(local_frontier(&region), 0),
+            false if region.is_destroyed() => refusal(region.destroyed_refusal()),
             false => refusal(timed_out("this replica has not caught up to the revision yet")),
         },
         None => {
-            let heard = region.shared().numbers.heard().1;
-            near(&region, heard, timeout / 2).await;
-            if region.is_gone() { refusal(region.ended()) } else { answer(here(&region), 0) }
+            let max_seen_revision = region.context().sequencer.heard().1;
+            wait_until_covered(&region, max_seen_revision, timeout / 2).await;
+            if region.is_destroyed() {
+                refusal(region.destroyed_refusal())
+            } else {
+                frontier_response(local_frontier(&region), 0)
+            }
         }
     }
 }
 
 /// The leader's frontier. It is sampled first, and leadership is checked last (rule F1).
 async fn promise(region: &RegionPeer, epoch: RegionEpoch) -> RegionResponse {
-    let heard = region.shared().numbers.heard().1;
-    let Some((term, revision)) = region.with(|pipeline, _| Some((pipeline.leading()?, pipeline.frontier(heard))))
+    let max_seen_revision = region.context().sequencer.heard().1;
+    let Some((term, revision)) =
+        region.with_pipeline(|pipeline, _| Some((pipeline.leading()?, pipeline.frontier(max_seen_revision))))
     else {
-        return region.refuse_not_leader();
+        return region.reject_not_leader();
     };
     let index = region.handle().applied_index();
     let frontier = FrontierResponse { revision, index, newest: false };
-    region.judged(term, epoch, region_response::Result::Frontier(frontier)).await
+    region.response_if_leader(term, epoch, region_response::Result::Frontier(frontier)).await
 }
 
 /// The leader's confirmation that everything acknowledged before is applied. This does not wait for writes in progress, but refuses.
 async fn promise_newest(region: &RegionPeer, epoch: RegionEpoch) -> RegionResponse {
     let revision = match region.bound().await {
         Ok(bound) => bound.revision,
-        Err(refused) => return refused,
+        Err(rejected) => return rejected,
     };
-    let Some((term, frontier)) = region.leads_up_to(revision) else { return region.refuse_not_leader() };
+    let Some((term, frontier)) = region.leads_up_to(revision) else { return region.reject_not_leader() };
     if frontier < revision {
         return refusal(busy("writes are in progress"));
     }
     let index = region.handle().applied_index();
     let frontier = FrontierResponse { revision, index, newest: true };
-    region.judged(term, epoch, region_response::Result::Frontier(frontier)).await
+    region.response_if_leader(term, epoch, region_response::Result::Frontier(frontier)).await
 }
 
 /// The leader's confirmation that its frontier covers `wanted`, a revision that the sequencer has assigned. Waits until that is true.
@@ -384,18 +393,18 @@ async fn promise_at(region: &Arc<RegionPeer>, wanted: i64, term: Term) -> Region
     // Later writes request their numbers after `wanted` was assigned, so these are greater.
     let current = region.handle().region();
     if wait_for_earlier_writes(region, slice::from_ref(&current.range()), (wanted, term), false).await.is_none() {
-        return region.refuse_not_leader();
+        return region.reject_not_leader();
     }
     let index = region.handle().applied_index();
     let frontier = FrontierResponse { revision: wanted, index, newest: false };
-    region.judged(term, current.region_epoch(), region_response::Result::Frontier(frontier)).await
+    region.response_if_leader(term, current.region_epoch(), region_response::Result::Frontier(frontier)).await
 }
 
 /// Followers learn from the next entries what is committed, or a moment later if there are none. A replica that has applied less than
 /// `promised` names, and has readers waiting for it, is told at once: a message that asks the quorum for confirmation contains that too.
 fn broadcast_commit_index(region: &RegionPeer, applied: u64, promised: &RegionResponse, term: Term) {
-    if let Some(region_response::Result::Frontier(answer)) = &promised.result
-        && (1..answer.index).contains(&applied)
+    if let Some(region_response::Result::Frontier(response)) = &promised.result
+        && (1..response.index).contains(&applied)
     {
         region.handle().confirm_leadership(term, Box::new(|_| {}));
     }
@@ -407,18 +416,18 @@ pub async fn wait_for(region: &Arc<RegionPeer>, wanted: i64, timeouts: Timeouts)
     let reached = async {
         let mut attempt = 0;
         while !covers(region, wanted) {
-            let answer = match region.with(|pipeline, _| pipeline.leading()) {
+            let response = match region.with_pipeline(|pipeline, _| pipeline.leading()) {
                 Some(term) => promise_at(region, wanted, term).await.result,
-                None => ask(region, wanted, timeouts).await,
+                None => call_leader(region, wanted, timeouts).await,
             };
-            let Some(region_response::Result::Frontier(answer)) = answer else {
+            let Some(region_response::Result::Frontier(response)) = response else {
                 // The leader has changed, or there is none at the moment.
                 sleep(retry::pause(attempt)).await;
                 attempt += 1;
                 continue;
             };
-            region.handle().applied(answer.index).await;
-            region.promise().count(answer.revision);
+            region.handle().applied(response.index).await;
+            region.replica_frontier().advance(response.revision);
         }
     };
     tokio::select! {
@@ -429,24 +438,24 @@ pub async fn wait_for(region: &Arc<RegionPeer>, wanted: i64, timeouts: Timeouts)
 }
 
 /// Asks the region's leader, wherever it is now. `None` if it does not answer in time, or the region was merged into another one.
-async fn ask(region: &RegionPeer, at_least: i64, timeouts: Timeouts) -> Option<region_response::Result> {
+async fn call_leader(region: &RegionPeer, at_least: i64, timeouts: Timeouts) -> Option<region_response::Result> {
     let anchor = region.handle().region().start.clone();
-    let op = question(region, at_least);
+    let op = frontier_request(region, at_least);
     let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-    let cluster = &region.shared().cluster;
-    let answer = cluster.ask(ask, timeouts).await.ok()?;
+    let cluster = &region.context().cluster;
+    let response = cluster.ask(ask, timeouts).await.ok()?;
     // A replica that was removed before a merge may not know of either. The index in the answer is one of another log then, and may be
     // lower than what is applied here.
     let answered = cluster.router.known(&anchor)?;
-    (answered.region == region.id()).then_some(answer)
+    (answered.region == region.id()).then_some(response)
 }
 
-fn question(region: &RegionPeer, at_least: i64) -> region_request::Op {
+fn frontier_request(region: &RegionPeer, at_least: i64) -> region_request::Op {
     let applied = region.handle().applied_index();
     region_request::Op::Frontier(FrontierRequest { leader: true, at_least, applied, newest: false })
 }
 
-fn answer(revision: i64, index: u64) -> RegionResponse {
+fn frontier_response(revision: i64, index: u64) -> RegionResponse {
     let frontier = FrontierResponse { revision, index, newest: false };
     RegionResponse { result: Some(region_response::Result::Frontier(frontier)), phases: None }
 }
@@ -464,14 +473,14 @@ mod tests {
 
     const WANTED: i64 = 1_000;
 
-    /// The leader of a region that is at version 2. Whoever asks for another version is refused.
+    /// The leader of a region that is at version 2. Whoever asks for another version is rejected.
     struct LeaderAtVersion2;
 
     impl RegionService for LeaderAtVersion2 {
         fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
             let mismatch = refused::Reason::EpochMismatch(EpochMismatch::default());
             Box::pin(std::future::ready(match request.epoch {
-                Some(RegionEpoch { version: 2, .. }) => answer(WANTED, 1),
+                Some(RegionEpoch { version: 2, .. }) => frontier_response(WANTED, 1),
                 _ => refusal(Refusal { reason: Some(mismatch) }),
             }))
         }
@@ -491,8 +500,8 @@ mod tests {
     async fn a_replica_behind_a_split_hears_from_its_leader() {
         let test_store = behind(1);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
-        let heard = ask_once(&region, StoreId(2), WANTED).await;
-        assert!(matches!(heard, Some(region_response::Result::Frontier(_))), "{heard:?}");
+        let max_seen_revision = query_once(&region, StoreId(2), WANTED).await;
+        assert!(matches!(max_seen_revision, Some(region_response::Result::Frontier(_))), "{max_seen_revision:?}");
         test_store.close().await;
     }
 
@@ -511,8 +520,8 @@ mod tests {
         let test_store = behind(1);
         test_store.shared.cluster.add_local(StoreId(3), Arc::new(FormerLeader));
         let region = test_store.regions.get(RegionId(1)).expect("just created");
-        let heard = ask_once(&region, StoreId(3), WANTED).await;
-        assert!(matches!(heard, Some(region_response::Result::Frontier(_))), "{heard:?}");
+        let max_seen_revision = query_once(&region, StoreId(3), WANTED).await;
+        assert!(matches!(max_seen_revision, Some(region_response::Result::Frontier(_))), "{max_seen_revision:?}");
         test_store.close().await;
     }
 
@@ -520,19 +529,19 @@ mod tests {
     async fn the_log_of_another_region_proves_nothing() {
         let test_store = behind(7);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
-        let heard = ask(&region, WANTED, Timeouts::within(Duration::from_secs(60))).await;
-        assert!(heard.is_none(), "{heard:?}");
+        let max_seen_revision = call_leader(&region, WANTED, Timeouts::within(Duration::from_secs(60))).await;
+        assert!(max_seen_revision.is_none(), "{max_seen_revision:?}");
         test_store.close().await;
     }
 
     #[tokio::test]
-    async fn a_part_of_a_restore_does_not_cover_its_newest_revision() {
+    async fn partial_restore_does_not_cover_its_newest_revision() {
         let test_store = TestStore::open(1);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
         assert!(covers(&region, 1), "nothing has happened yet");
-        region.data().load(&LoadedRows { oldest: 5, newest: 9, ..LoadedRows::default() }).expect("loaded");
-        assert_eq!((here(&region), covers(&region, 9)), (9, false), "other parts may follow");
-        region.promise().count(9);
+        region.data().ingest(&LoadedRows { oldest: 5, newest: 9, ..LoadedRows::default() }).expect("loaded");
+        assert_eq!((local_frontier(&region), covers(&region, 9)), (9, false), "other parts may follow");
+        region.replica_frontier().advance(9);
         assert!(covers(&region, 9), "the leader has said that none does");
         test_store.close().await;
     }
@@ -542,10 +551,13 @@ mod tests {
         let test_store = TestStore::open(1);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
         region.on_destroyed();
-        assert_eq!(near(&region, 1_000, Duration::from_secs(60)).now_or_never(), Some(Near::NoLeader));
-        let refused =
+        assert_eq!(
+            wait_until_covered(&region, 1_000, Duration::from_secs(60)).now_or_never(),
+            Some(FrontierCoverage::NoLeader)
+        );
+        let rejected =
             serve(region, FrontierRequest::default(), RegionEpoch { conf_ver: 1, version: 1 }, Duration::ZERO);
-        assert!(matches!(refused.await.result, Some(region_response::Result::Refusal(_))));
+        assert!(matches!(rejected.await.result, Some(region_response::Result::Refusal(_))));
         test_store.close().await;
     }
 }

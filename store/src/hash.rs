@@ -1,5 +1,5 @@
-//! Serves the hash of this replica's data ([`crate::engine::Snapshot::hash`]), whether it leads or not. This is a long read
-//! ([`crate::replica`]), because it covers a whole range.
+//! Serves the hash of this replica's data ([`crate::engine::EngineSnapshot::hash`]), whether it leads or not. This is a long read
+//! ([`crate::replica_scan`]), because it covers a whole range.
 //!
 //! A store that has dropped more history than the caller knows of returns an error instead.
 
@@ -13,10 +13,10 @@ use braid_store_client::deadline::Timeouts;
 use braid_store_core::pipeline::timed_out;
 use tokio::sync::Semaphore;
 
-use crate::engine::Unhashed;
+use crate::engine::HashError;
 use crate::region::{RegionPeer, etcd_error, refusal};
-use crate::regions::Regions;
-use crate::replica::{self, ReadParams};
+use crate::regions::RegionRegistry;
+use crate::replica_scan::{self, ReadParams};
 
 /// Scans that run at the same time, in all stores of a process; others wait. Two keep the disk busy.
 const SCANS_MAX: usize = 2;
@@ -27,7 +27,7 @@ static PIECE_SCANS: Semaphore = Semaphore::const_new(1);
 
 /// Serves one request. `timeout` is how long the caller waits.
 pub async fn serve(
-    regions: Arc<Regions>,
+    regions: Arc<RegionRegistry>,
     region: Arc<RegionPeer>,
     request: HashRequest,
     epoch: RegionEpoch,
@@ -40,13 +40,13 @@ pub async fn serve(
     };
     let HashRequest { revision, boundary, start, end, piece_bytes, .. } = request.clone();
     let is_piece = piece_bytes > 0;
-    let places = if is_piece { &PIECE_SCANS } else { &SCANS };
-    let params = ReadParams { keys: KeyRange { start, end }, epoch, revision, timeouts, catch_up, places };
+    let permits = if is_piece { &PIECE_SCANS } else { &SCANS };
+    let params = ReadParams { keys: KeyRange { start, end }, epoch, revision, timeouts, catch_up, permits };
     let (all, applied_index) = (Arc::clone(&regions), region.handle().applied_index());
-    let hash = replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, go_on| {
+    let hash = replica_scan::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, go_on| {
         if request.audit.is_some() {
             // A raft snapshot may have replaced the peer that the request has found.
-            let region = all.get(snapshot.region()).ok_or(Unhashed::GivenUp)?;
+            let region = all.get(snapshot.region()).ok_or(HashError::Cancelled)?;
             // In this order, and after the engine snapshot was taken: the result must not be too low.
             let applied_now = region.handle().applied_index();
             let leases_index = region.data().leases_index().unwrap_or(applied_now);
@@ -61,12 +61,12 @@ pub async fn serve(
     });
     match hash.await {
         Ok(Ok(hash)) => RegionResponse { result: Some(hash), phases: None },
-        Ok(Err(Unhashed::Compacted)) => etcd_error(error::COMPACTED),
-        Ok(Err(Unhashed::GivenUp)) => refusal(timed_out("hashing the range timed out")),
-        Ok(Err(Unhashed::Damaged(damage))) => {
+        Ok(Err(HashError::Compacted)) => etcd_error(error::COMPACTED),
+        Ok(Err(HashError::Cancelled)) => refusal(timed_out("hashing the range timed out")),
+        Ok(Err(HashError::Damaged(damage))) => {
             region.poison(&damage.0);
             etcd_error(error::CORRUPT)
         }
-        Err(refused) => *refused,
+        Err(rejected) => *rejected,
     }
 }

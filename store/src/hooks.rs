@@ -6,40 +6,40 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{LeaseRange, LockToken, Share, TxnId};
 use bytes::Bytes;
 
-use crate::frontier::Promise;
+use crate::frontier::ReplicaFrontier;
 use crate::leases::{self, Revocations};
-use crate::merge::Wheel;
-use crate::multi;
+use crate::merge::MergeDriverLock;
 use crate::read::follower_read::FollowerReads;
 use crate::region::{RegionHooks, RegionPeer};
-use crate::regions::Regions;
-use crate::watch::Publisher;
-use crate::watch::live::Live;
+use crate::regions::RegionRegistry;
+use crate::two_phase;
+use crate::watch::WatchPublisher;
+use crate::watch::subscriptions::RegionSubscriptions;
 
 pub struct PerStore {
     /// Sends the events of its regions to watches.
-    pub publisher: Arc<Publisher>,
+    pub publisher: Arc<WatchPublisher>,
     /// Shared by the revocations of leases over several regions.
     pub revocations: Arc<Revocations>,
 }
 
 #[derive(Default)]
 pub struct PerRegion {
-    live: Live,
-    promise: Promise,
+    subscriptions: RegionSubscriptions,
+    replica_frontier: ReplicaFrontier,
     follower_reads: FollowerReads,
-    wheel: Wheel,
+    merge_driver: MergeDriverLock,
 }
 
 impl RegionPeer {
     /// The follows of this region, which receive what is applied.
-    pub fn live(&self) -> &Live {
-        &self.hooks().live
+    pub fn subscriptions(&self) -> &RegionSubscriptions {
+        &self.hooks().subscriptions
     }
 
     /// The region's frontier, as far as this replica has been told.
-    pub fn promise(&self) -> &Promise {
-        &self.hooks().promise
+    pub fn replica_frontier(&self) -> &ReplicaFrontier {
+        &self.hooks().replica_frontier
     }
 
     /// Reads that wait until the region's leader lets them read here.
@@ -48,15 +48,15 @@ impl RegionPeer {
     }
 
     /// Held by the task that carries out the region's merge.
-    pub fn wheel(&self) -> &Wheel {
-        &self.hooks().wheel
+    pub fn merge_driver(&self) -> &MergeDriverLock {
+        &self.hooks().merge_driver
     }
 }
 
-impl Regions {
+impl RegionRegistry {
     /// Sends the events of regions to watches.
-    pub fn publisher(&self) -> &Arc<Publisher> {
-        &self.shared().hooks.publisher
+    pub fn publisher(&self) -> &Arc<WatchPublisher> {
+        &self.context().hooks.publisher
     }
 }
 
@@ -65,43 +65,46 @@ impl RegionHooks for RegionPeer {
     type PerRegion = PerRegion;
 
     fn deliver(&self, record: LockToken, txn: TxnId, revision: i64, share: Share) {
-        self.shared().runtime.spawn(multi::deliver(self.weak(), record, txn, revision, share));
+        self.context().runtime.spawn(two_phase::deliver(self.weak(), record, txn, revision, share));
     }
 
-    fn ask(&self, lock: LockToken, txn: TxnId, primary: Bytes) {
-        let (me, question) = (self.weak(), multi::Question { token: lock, txn, primary, read_at: 0 });
-        self.shared().runtime.spawn(async move {
+    fn check_txn_status(&self, lock: LockToken, txn: TxnId, primary: Bytes) {
+        let (me, request) = (self.weak(), two_phase::TxnStatusQuery { token: lock, txn, primary, read_at: 0 });
+        self.context().runtime.spawn(async move {
             if let Some(region) = me.upgrade() {
-                multi::ask(&region, question).await;
+                two_phase::check_txn_status(&region, request).await;
             }
         });
     }
 
-    fn poll(&self, token: LockToken, txn: TxnId, primary: Bytes) {
-        self.shared().runtime.spawn(multi::poll(self.weak(), multi::Question { token, txn, primary, read_at: 0 }));
+    fn poll_txn_status(&self, token: LockToken, txn: TxnId, primary: Bytes) {
+        self.context().runtime.spawn(two_phase::poll_txn_status(
+            self.weak(),
+            two_phase::TxnStatusQuery { token, txn, primary, read_at: 0 },
+        ));
     }
 
-    fn register(&self, question: u64, lease: i64, range: KeyRange) {
-        self.shared().runtime.spawn(leases::register(self.weak(), question, lease, range));
+    fn register(&self, request: u64, lease: i64, range: KeyRange) {
+        self.context().runtime.spawn(leases::register(self.weak(), request, lease, range));
     }
 
     fn revoke(&self, lease: i64, ranges: Vec<LeaseRange>) {
-        self.shared().runtime.spawn(leases::revoke(self.weak(), lease, ranges));
+        self.context().runtime.spawn(leases::revoke(self.weak(), lease, ranges));
     }
 
     fn is_watched(&self) -> bool {
-        self.live().any()
+        self.subscriptions().any()
     }
 
-    fn tell_numbered(&self) {
-        if self.live().any() {
-            self.shared().hooks.publisher.numbered();
+    fn publish_after_revisions(&self) {
+        if self.subscriptions().any() {
+            self.context().hooks.publisher.on_revisions();
         }
     }
 
-    fn tell_frontier(&self) {
-        if self.live().any() {
-            self.shared().hooks.publisher.applied();
+    fn publish_frontier(&self) {
+        if self.subscriptions().any() {
+            self.context().hooks.publisher.on_applied();
         }
     }
 }

@@ -19,7 +19,7 @@ use braid_store_core::pipeline::{Keep, LeaseWork, Pipeline, Registered, Woken, r
 use futures::FutureExt as _;
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::region::{RegionPeer, Requester, Waker, refusal};
+use crate::region::{RegionPeer, Requester, WakeSender, refusal};
 
 pub mod revoke;
 
@@ -37,7 +37,7 @@ fn revoke_timeout(elections: ElectionTiming) -> Duration {
 
 /// What a store's revocations share.
 pub struct Revocations {
-    turns: Semaphore,
+    permits: Semaphore,
     large: Semaphore,
     terms: LockTerms,
 }
@@ -45,7 +45,7 @@ pub struct Revocations {
 impl Default for Revocations {
     fn default() -> Self {
         Self {
-            turns: Semaphore::new(REVOCATIONS_MAX),
+            permits: Semaphore::new(REVOCATIONS_MAX),
             large: Semaphore::new(revoke::LARGE_MAX),
             terms: LockTerms::default(),
         }
@@ -53,48 +53,48 @@ impl Default for Revocations {
 }
 
 /// The result of reading a lease.
-enum Seen<T> {
-    Answer(T),
+enum LeaseLookup<T> {
+    Ready(T),
     /// The lease is about to end. The receiver is notified when it is gone.
     Wait(oneshot::Receiver<Woken>),
     /// A remaining time is stored for it, and must be cleared first.
-    Clear,
+    ClearCheckpoint,
 }
 
 /// Keeps a lease alive. The answer comes from memory.
-pub async fn keep(region: Arc<RegionPeer>, id: i64, epoch: RegionEpoch) -> RegionResponse {
+pub async fn keep_alive(region: Arc<RegionPeer>, id: i64, epoch: RegionEpoch) -> RegionResponse {
     loop {
         let seen = with_lease(&region, id, epoch, |pipeline, wait| match pipeline.keep_lease(id) {
-            Keep::Alive(ttl) => Seen::Answer(ttl),
-            Keep::Gone => Seen::Answer(0),
-            Keep::Clear => Seen::Clear,
+            Keep::Alive(ttl) => LeaseLookup::Ready(ttl),
+            Keep::Gone => LeaseLookup::Ready(0),
+            Keep::Clear => LeaseLookup::ClearCheckpoint,
             Keep::Wait => wait(pipeline),
         });
         let (term, ttl) = match seen {
-            Ok((term, Seen::Answer(ttl))) => (term, ttl),
-            Ok((_, Seen::Wait(woken))) => {
+            Ok((term, LeaseLookup::Ready(ttl))) => (term, ttl),
+            Ok((_, LeaseLookup::Wait(woken))) => {
                 _ = woken.await;
                 continue;
             }
-            Ok((_, Seen::Clear)) => {
+            Ok((_, LeaseLookup::ClearCheckpoint)) => {
                 let (reply, written) = oneshot::channel();
-                region.work(LeaseWork::ClearRest(id).into(), epoch, true, reply);
-                match written.await.map(|answer| answer.result) {
+                region.submit(LeaseWork::ClearRest(id).into(), epoch, true, reply);
+                match written.await.map(|response| response.result) {
                     Ok(Some(region_response::Result::KeepLease(_))) => continue,
                     Ok(other) => return RegionResponse { result: other, phases: None },
-                    Err(_) => return region.refuse_not_leader(),
+                    Err(_) => return region.reject_not_leader(),
                 }
             }
-            Err(refused) => return *refused,
+            Err(rejected) => return *rejected,
         };
-        let revision = region.shared().numbers.heard().1;
+        let revision = region.context().sequencer.heard().1;
         return renewed(&region, (term, epoch), KeepLeaseResponse { ttl, revision, kept: Vec::new() }).await;
     }
 }
 
 /// Keeps those of `ids` alive that need no waiting. The others are about to end, or have a stored remaining time.
-pub async fn keep_together(region: Arc<RegionPeer>, ids: Vec<i64>, epoch: RegionEpoch) -> RegionResponse {
-    let found = region.with(|pipeline, _| {
+pub async fn keep_alive_batch(region: Arc<RegionPeer>, ids: Vec<i64>, epoch: RegionEpoch) -> RegionResponse {
+    let found = region.with_pipeline(|pipeline, _| {
         let term = pipeline.speaks_of_leases(&ids, epoch)?;
         let keep = |id| match pipeline.keep_lease(id) {
             Keep::Alive(ttl) => Some(KeptLease { id, ttl }),
@@ -105,87 +105,94 @@ pub async fn keep_together(region: Arc<RegionPeer>, ids: Vec<i64>, epoch: Region
     });
     let (term, kept) = match found {
         Ok(found) => found,
-        Err(refused) => return refusal(refused),
+        Err(rejected) => return refusal(rejected),
     };
-    let revision = region.shared().numbers.heard().1;
+    let revision = region.context().sequencer.heard().1;
     renewed(&region, (term, epoch), KeepLeaseResponse { kept, revision, ttl: 0 }).await
 }
 
 /// The answer to a keep-alive, if this peer still leads `term`. The deadlines were set before, so the next leader gives at least as much
 /// time (rule L4).
-async fn renewed(region: &RegionPeer, (term, epoch): (Term, RegionEpoch), answer: KeepLeaseResponse) -> RegionResponse {
-    region.judged(term, epoch, region_response::Result::KeepLease(answer)).await
+async fn renewed(
+    region: &RegionPeer,
+    (term, epoch): (Term, RegionEpoch),
+    response: KeepLeaseResponse,
+) -> RegionResponse {
+    region.response_if_leader(term, epoch, region_response::Result::KeepLease(response)).await
 }
 
 pub async fn state(region: Arc<RegionPeer>, id: i64, at_once: bool, epoch: RegionEpoch) -> RegionResponse {
     loop {
         let seen = with_lease(&region, id, epoch, |pipeline, wait| match pipeline.lease_is_ending(id) && !at_once {
             true => wait(pipeline),
-            false => Seen::Answer(pipeline.lease_state(id)),
+            false => LeaseLookup::Ready(pipeline.lease_state(id)),
         });
         let (term, found) = match seen {
-            Ok((term, Seen::Answer(found))) => (term, found),
-            Ok((_, Seen::Wait(woken))) => {
+            Ok((term, LeaseLookup::Ready(found))) => (term, found),
+            Ok((_, LeaseLookup::Wait(woken))) => {
                 _ = woken.await;
                 continue;
             }
-            Ok((_, Seen::Clear)) => continue,
-            Err(refused) => return *refused,
+            Ok((_, LeaseLookup::ClearCheckpoint)) => continue,
+            Err(rejected) => return *rejected,
         };
-        let revision = region.shared().numbers.heard().1;
-        let mut answer = LeaseStateResponse { revision, ..LeaseStateResponse::default() };
+        let revision = region.context().sequencer.heard().1;
+        let mut response = LeaseStateResponse { revision, ..LeaseStateResponse::default() };
         if let Some(found) = found {
-            answer.granted_ttl = found.row.ttl;
+            response.granted_ttl = found.row.ttl;
             // For clients, -1 means that the lease and its keys are gone.
-            answer.ttl = found.left_ms.max(0) / 1_000;
-            answer.ranges = found.row.ranges;
+            response.ttl = found.left_ms.max(0) / 1_000;
+            response.ranges = found.row.ranges;
         }
-        return region.judged(term, epoch, region_response::Result::LeaseState(answer)).await;
+        return region.response_if_leader(term, epoch, region_response::Result::LeaseState(response)).await;
     }
 }
 
 /// All leases whose records are in the region.
 pub async fn list(region: Arc<RegionPeer>, epoch: RegionEpoch) -> RegionResponse {
-    let found = region.with(|pipeline, _| Ok((pipeline.speaks_of_leases(&[], epoch)?, pipeline.list_leases())));
+    let found =
+        region.with_pipeline(|pipeline, _| Ok((pipeline.speaks_of_leases(&[], epoch)?, pipeline.list_leases())));
     let (term, leases) = match found {
         Ok(found) => found,
-        Err(refused) => return refusal(refused),
+        Err(rejected) => return refusal(rejected),
     };
-    let revision = region.shared().numbers.heard().1;
-    region.judged(term, epoch, region_response::Result::ListLeases(ListLeasesResponse { leases, revision })).await
+    let revision = region.context().sequencer.heard().1;
+    region
+        .response_if_leader(term, epoch, region_response::Result::ListLeases(ListLeasesResponse { leases, revision }))
+        .await
 }
 
-type Line<'a, T> = &'a mut dyn FnMut(&mut Pipeline<Requester, Waker>) -> Seen<T>;
+type LeaseLookupFn<'a, T> = &'a mut dyn FnMut(&mut Pipeline<Requester, WakeSender>) -> LeaseLookup<T>;
 
 /// Reads a lease, or queues up to wait until it is gone.
 fn with_lease<T>(
     region: &RegionPeer,
     id: i64,
     epoch: RegionEpoch,
-    see: impl FnOnce(&mut Pipeline<Requester, Waker>, Line<'_, T>) -> Seen<T>,
-) -> Result<(Term, Seen<T>), Box<RegionResponse>> {
-    let result = region.with(|pipeline, effects| {
+    see: impl FnOnce(&mut Pipeline<Requester, WakeSender>, LeaseLookupFn<'_, T>) -> LeaseLookup<T>,
+) -> Result<(Term, LeaseLookup<T>), Box<RegionResponse>> {
+    let result = region.with_pipeline(|pipeline, effects| {
         let term = pipeline.speaks_of_leases(&[id], epoch)?;
-        let mut wait = |pipeline: &mut Pipeline<Requester, Waker>| {
+        let mut wait = |pipeline: &mut Pipeline<Requester, WakeSender>| {
             let (wake, woken) = oneshot::channel();
             pipeline.wait_lease(id, wake, effects);
-            Seen::Wait(woken)
+            LeaseLookup::Wait(woken)
         };
         Ok((term, see(pipeline, &mut wait)))
     });
-    result.map_err(|refused| refusal(refused).into())
+    result.map_err(|rejected| refusal(rejected).into())
 }
 
 /// Asks the region of a lease's record to add `range` to the record. A put with a lease waits for this.
-pub async fn register(region: Weak<RegionPeer>, question: u64, id: i64, range: KeyRange) {
-    let Some(cluster) = region.upgrade().map(|region| Arc::clone(&region.shared().cluster)) else { return };
+pub async fn register(region: Weak<RegionPeer>, request: u64, id: i64, range: KeyRange) {
+    let Some(cluster) = region.upgrade().map(|region| Arc::clone(&region.context().cluster)) else { return };
     metrics::counter!("braid_lease_registrations_total").increment(1);
     let range = LeaseRange { start: range.start, end: range.end };
     let op = region_request::Op::RegisterLease(RegisterLeaseRequest { id, range: Some(range) });
     let anchor = lease_key(id);
     let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
     let registered = match cluster.ask(ask, Timeouts::within(election_timing::plus_elections(REGISTER_TIMEOUT))).await {
-        Ok(region_response::Result::RegisterLease(answer)) if answer.found => Registered::Found,
+        Ok(region_response::Result::RegisterLease(response)) if response.found => Registered::Found,
         Ok(region_response::Result::RegisterLease(_)) => Registered::Missing,
         other => {
             tracing::debug!(?other, lease = id, "the lease's region did not confirm whether the lease exists");
@@ -193,19 +200,19 @@ pub async fn register(region: Weak<RegionPeer>, question: u64, id: i64, range: K
         }
     };
     if let Some(region) = region.upgrade() {
-        region.with(|pipeline, effects| pipeline.registered(id, question, registered, effects));
+        region.with_pipeline(|pipeline, effects| pipeline.registered(id, request, registered, effects));
     }
 }
 
-/// The response to a revocation, given the `answer` of the pipeline. If another leader takes it over, this waits there until the lease is
+/// The response to a revocation, given the `response` of the pipeline. If another leader takes it over, this waits there until the lease is
 /// gone. So a transfer, split or merge fails no revocation. It is not sent again, because it could hit a new lease with the same id.
 pub fn revoked(
     region: &RegionPeer,
     id: i64,
-    answer: BoxFuture<RegionResponse>,
+    response: BoxFuture<RegionResponse>,
     timeout: Duration,
 ) -> BoxFuture<RegionResponse> {
-    let (cluster, numbers) = (Arc::clone(&region.shared().cluster), region.shared().numbers.clone());
+    let (cluster, sequencer) = (Arc::clone(&region.context().cluster), region.context().sequencer.clone());
     let timeouts = Timeouts::within(in_time_for(timeout));
     let gone = async move {
         let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once: false });
@@ -213,19 +220,19 @@ pub fn revoked(
         let state = cluster.ask(Ask { anchor: &anchor, within: |_: &_| true, op: &op }, timeouts).await;
         // If the state is that of a living lease, it was granted since.
         let Ok(region_response::Result::LeaseState(_)) = state else { return None };
-        let revision = bound::take(&numbers, timeouts).await.ok()?.revision;
+        let revision = bound::take(&sequencer, timeouts).await.ok()?.revision;
         Some(RegionResponse {
             result: Some(region_response::Result::RevokeLease(RevokeLeaseResponse { revision })),
             phases: None,
         })
     };
     Box::pin(async move {
-        let answer = answer.await;
-        match &answer.result {
+        let response = response.await;
+        match &response.result {
             Some(region_response::Result::Refusal(why)) if *why == revocation_continues() => {
-                gone.await.unwrap_or(answer)
+                gone.await.unwrap_or(response)
             }
-            _ => answer,
+            _ => response,
         }
     })
 }
@@ -236,20 +243,20 @@ pub fn revoked(
 pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) {
     let Some(peer) = region.upgrade() else { return };
     let (wake, over) = oneshot::channel();
-    let reign = peer.with(|pipeline, effects| {
+    let reign = peer.with_pipeline(|pipeline, effects| {
         pipeline.wait_lease(id, wake, effects);
         pipeline.reign()
     });
     let Some(reign) = reign else { return };
-    let (cluster, shared) = (Arc::clone(&peer.shared().cluster), Arc::clone(&peer.shared().hooks.revocations));
+    let (cluster, context) = (Arc::clone(&peer.context().cluster), Arc::clone(&peer.context().hooks.revocations));
     drop(peer);
     let range = |range: LeaseRange| KeyRange { start: range.start, end: range.end };
     let ranges: Vec<KeyRange> = ranges.into_iter().map(range).collect();
     let carried_out = async {
-        let _turn = shared.turns.acquire().await;
+        let _turn = context.permits.acquire().await;
         let timeouts = Timeouts::within(revoke_timeout(election_timing::current())).naming_lost();
         let confirm = || is_revoking(Weak::clone(&region), id).boxed();
-        revoke::carry_out(&cluster, &shared.terms, &shared.large, id, &ranges, &confirm, timeouts).await
+        revoke::delete_lease_keys(&cluster, &context.terms, &context.large, id, &ranges, &confirm, timeouts).await
     };
     let ended = tokio::select! {
         biased;
@@ -257,7 +264,7 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
         ended = carried_out => ended,
     };
     let Some(peer) = region.upgrade() else { return };
-    peer.with(|pipeline, effects| match ended {
+    peer.with_pipeline(|pipeline, effects| match ended {
         _ if pipeline.reign() != Some(reign) => {}
         Ok(revision) => pipeline.lease_keys_gone(id, revision, effects),
         Err(why) => {
@@ -272,10 +279,12 @@ async fn is_revoking(region: Weak<RegionPeer>, id: i64) -> bool {
     let Some(region) = region.upgrade() else { return false };
     let epoch = region.handle().region().region_epoch();
     let seen = with_lease(&region, id, epoch, |pipeline, _| {
-        Seen::Answer(pipeline.leases().get(id).is_some_and(|lease| lease.row.revoking))
+        LeaseLookup::Ready(pipeline.leases().get(id).is_some_and(|lease| lease.row.revoking))
     });
-    let Ok((term, Seen::Answer(true))) = seen else { return false };
-    let judged = region.judged(term, epoch, region_response::Result::LeaseState(LeaseStateResponse::default())).await;
+    let Ok((term, LeaseLookup::Ready(true))) = seen else { return false };
+    let judged = region
+        .response_if_leader(term, epoch, region_response::Result::LeaseState(LeaseStateResponse::default()))
+        .await;
     matches!(judged.result, Some(region_response::Result::LeaseState(_)))
 }
 

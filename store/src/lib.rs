@@ -10,16 +10,16 @@
 //!
 //! Dependencies between the modules, from the top:
 //!
-//! - `store` puts everything together; `machine` is called by the host, `service` by everybody else.
-//! - Modules that work with regions: `read`, `frontier`, `leases`, `multi`, `merge`, `orders`, `watch`, `hash`, `backup`, `restore`,
+//! - `store` puts everything together; `state_machine` is called by the host, `service` by everybody else.
+//! - Modules that work with regions: `read`, `frontier`, `leases`, `two_phase`, `merge`, `admin`, `watch`, `hash`, `backup`, `restore`,
 //!   `reports`.
 //! - `request_scope`: whether a peer may answer for some keys now. The only way from a request to a region's data.
 //! - `region` depends on none of these. It calls them through `hooks`.
-//! - What regions are built on: `engine`, `load`, `flow`, `space`.
+//! - What regions are built on: `engine`, `load`, `flow_control`, `disk::space`.
 //!
 //! The behaviour of a store depends only on its input and the clock, so that a simulation can repeat it step by step in one thread:
 //!
-//! - Time comes from tokio. Only threads that sleep on their own use the system's clock (`compaction`).
+//! - Time comes from tokio. Only threads that sleep on their own use the system's clock (`disk::compaction`).
 //! - Blocking work goes to other threads through `braid_world::world`.
 //! - Where the iteration order of a map has an effect, the map has a defined order.
 //! - `select!` is `biased`. Otherwise it picks at random among the branches that are ready, and no seed controls that. The order is: a stop
@@ -29,48 +29,45 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
-mod aside;
+mod active_requests;
+mod admin;
 mod backup;
-mod compaction;
-mod counts;
-mod earlier_writes;
+mod console_stats;
+mod disk;
 pub mod engine;
-mod fitness;
-mod flow;
-mod force;
+mod flow_control;
 mod frontier;
 mod hash;
+mod health_check;
 mod heartbeat;
 mod hooks;
-mod in_progress;
+mod key_counts;
 mod leases;
 mod load;
-mod machine;
 mod merge;
-mod multi;
-mod orders;
 mod read;
-mod readers;
+mod read_barrier;
+mod read_pool;
 pub mod readiness;
-mod reclaim;
+mod recovery;
 mod region;
 mod regions;
-mod replica;
+mod replica_scan;
 mod reports;
 mod request_scope;
 mod restore;
+mod runtime_latency;
 mod service;
-mod space;
+mod state_machine;
 mod store;
 mod sync;
 #[cfg(test)]
 mod tests;
-mod vitals;
-mod wait;
+mod two_phase;
 mod watch;
 
-pub use aside::export;
+pub use disk::space::SpaceLimits;
+pub use recovery::set_aside::export;
 pub use service::RegionStoreService;
-pub use space::SpaceLimits;
-pub use store::{Condition, OpenError, Store, StoreConfig};
-pub use watch::{BadOrder, Following, RegionWatchService};
+pub use store::{OpenError, Store, StoreCondition, StoreConfig};
+pub use watch::{BadFeedRequest, FeedHandle, RegionWatchService};

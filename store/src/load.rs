@@ -15,7 +15,7 @@ const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 const FOLD_MS_MAX: u64 = 5_000;
 
 #[derive(Default)]
-pub struct Load {
+pub struct LoadRecorder {
     leads: AtomicBool,
     /// Since the last fold.
     ops: AtomicU64,
@@ -24,23 +24,23 @@ pub struct Load {
     written: AtomicU64,
     /// One request out of this many is sampled; 0 means 1.
     stride: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<LoadState>,
 }
 
 #[derive(Default)]
-struct State {
+struct LoadState {
     rates: Rates,
     /// Milliseconds of the store's clock at the last fold.
     folded: u64,
     sample: Sample,
 }
 
-impl Load {
+impl LoadRecorder {
     /// The peer has started or stopped leading. What was counted before is forgotten.
-    pub fn lead(&self, leads: bool, now: u64) {
+    pub fn set_leading(&self, leads: bool, now: u64) {
         if self.leads.swap(leads, Ordering::Relaxed) != leads {
             let mut state = self.state.lock();
-            *state = State { folded: now, ..State::default() };
+            *state = LoadState { folded: now, ..LoadState::default() };
             self.ops.store(0, Ordering::Relaxed);
             self.bytes.store(0, Ordering::Relaxed);
             self.stride.store(0, Ordering::Relaxed);
@@ -48,7 +48,7 @@ impl Load {
     }
 
     /// The region has another range. Its rates are measured again, or those of a left half would be too high for many seconds.
-    pub fn recut(&self, now: u64) {
+    pub fn on_range_changed(&self, now: u64) {
         let mut state = self.state.lock();
         (state.rates, state.folded) = (Rates::default(), now);
         self.ops.store(0, Ordering::Relaxed);
@@ -56,8 +56,8 @@ impl Load {
     }
 
     /// Counts a client's request. False: nothing is counted here.
-    pub fn request(&self, op: &Op, now: impl FnOnce() -> u64) -> bool {
-        if !self.leads.load(Ordering::Relaxed) || !is_clients(op) {
+    pub fn count_request(&self, op: &Op, now: impl FnOnce() -> u64) -> bool {
+        if !self.leads.load(Ordering::Relaxed) || !is_client_request(op) {
             return false;
         }
         let ops = if let Op::KeepLease(keep) = op { keep.ids.len().max(1) as u64 } else { 1 };
@@ -72,7 +72,7 @@ impl Load {
     }
 
     /// Counts bytes that were applied. False: nothing is counted here.
-    pub fn wrote(&self, bytes: usize) -> bool {
+    pub fn count_written(&self, bytes: usize) -> bool {
         if !self.leads.load(Ordering::Relaxed) {
             return false;
         }
@@ -110,14 +110,14 @@ impl Load {
     ///
     /// # Errors
     /// See there.
-    pub fn middle(&self, range: &KeyRange, now: u64) -> Result<Bytes, Unsplit> {
+    pub fn split_key(&self, range: &KeyRange, now: u64) -> Result<Bytes, Unsplit> {
         self.state.lock().sample.middle(range, now)
     }
 }
 
 /// Whether this is a client's request. Questions between stores, and what a coordinator does once it has locks, only follow from
 /// such requests.
-fn is_clients(op: &Op) -> bool {
+fn is_client_request(op: &Op) -> bool {
     let of_leases = matches!(op, Op::GrantLease(_) | Op::RevokeLease(_) | Op::KeepLease(_) | Op::LeaseState(_));
     // Reads that come together are counted one by one.
     let is_read = matches!(op, Op::Read(read) if read.together.is_empty());
@@ -178,45 +178,45 @@ mod tests {
 
     #[test]
     fn each_lease_of_a_batch_counts_and_a_new_range_is_measured_again() {
-        let load = Load::default();
-        load.lead(true, 0);
+        let load = LoadRecorder::default();
+        load.set_leading(true, 0);
         let batch = Op::KeepLease(KeepLeaseRequest { ids: (1..=100).collect(), ..KeepLeaseRequest::default() });
-        (0..50).for_each(|_| assert!(load.request(&batch, || 0)));
+        (0..50).for_each(|_| assert!(load.count_request(&batch, || 0)));
         assert_eq!(load.fold(1_000).ops(), 5_000);
-        assert!((lease_key(30)..lease_key(70)).contains(&load.middle(&all(), 1_000).expect("a lease")));
-        load.recut(1_000);
-        load.request(&batch, || 1_000);
+        assert!((lease_key(30)..lease_key(70)).contains(&load.split_key(&all(), 1_000).expect("a lease")));
+        load.on_range_changed(1_000);
+        load.count_request(&batch, || 1_000);
         assert_eq!(load.fold(2_000).ops(), 100);
     }
 
     #[test]
     fn only_a_leader_counts_and_only_what_clients_ask() {
-        let load = Load::default();
-        assert!(!load.request(&put(1), || 0) && !load.wrote(10));
-        load.lead(true, 0);
-        assert!(load.request(&put(1), || 0) && load.wrote(10));
-        assert!(!load.request(&Op::Frontier(FrontierRequest::default()), || 0));
+        let load = LoadRecorder::default();
+        assert!(!load.count_request(&put(1), || 0) && !load.count_written(10));
+        load.set_leading(true, 0);
+        assert!(load.count_request(&put(1), || 0) && load.count_written(10));
+        assert!(!load.count_request(&Op::Frontier(FrontierRequest::default()), || 0));
         let rates = load.fold(60_000);
         assert_eq!((rates.ops(), load.written()), (0, 10), "one in a minute");
     }
 
     #[test]
     fn a_busy_region_samples_a_part_and_finds_its_middle() {
-        let load = Load::default();
-        load.lead(true, 0);
+        let load = LoadRecorder::default();
+        load.set_leading(true, 0);
         let mut dice = Dice::new(1);
-        let mut touch = |now| load.request(&put(dice.below(1_000)), || now);
+        let mut touch = |now| load.count_request(&put(dice.below(1_000)), || now);
         for second in 0..30_u64 {
             (0..5_000).for_each(|_| assert!(touch(second * 1_000)));
             load.fold((second + 1) * 1_000);
         }
         assert!((350..450).contains(&load.stride.load(Ordering::Relaxed)), "{}", load.stride.load(Ordering::Relaxed));
-        let cut = load.middle(&all(), 30_000).expect("a key");
+        let cut = load.split_key(&all(), 30_000).expect("a key");
         assert!((350..650).contains(&std::str::from_utf8(&cut[2..]).unwrap().parse::<u64>().unwrap()), "{cut:?}");
         // The load under another leader is unknown here, so this leader starts again.
-        load.lead(false, 30_000);
-        load.lead(true, 31_000);
-        assert_eq!(load.middle(&all(), 31_000), Err(Unsplit::Idle));
+        load.set_leading(false, 30_000);
+        load.set_leading(true, 31_000);
+        assert_eq!(load.split_key(&all(), 31_000), Err(Unsplit::Idle));
         assert_eq!(load.fold(32_000).ops(), 0);
     }
 }

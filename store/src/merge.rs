@@ -1,6 +1,6 @@
 //! Merging two regions, as stores do it (`docs/decisions/0007-merges.md`). The source's leader carries out the merge. The target's leader
 //! absorbs the source, or cancels the merge. Every store remembers for a while where the keys of an ended region are
-//! ([`crate::region::Ended`]).
+//! ([`crate::region::MergeRedirects`]).
 //!
 //! ```text
 //!  source's leader          target's leader                      stores of the source
@@ -22,12 +22,12 @@ use braid_proto::id::RegionId;
 use braid_proto::pb::{FrozenResponse, Region, RegionEpoch, RegionResponse, region_response};
 
 use crate::region::RegionPeer;
-use crate::regions::Regions;
+use crate::regions::RegionRegistry;
 
 mod source;
 mod target;
 
-pub use source::{Wheel, is_ready, see_through};
+pub use source::{MergeDriverLock, is_ready, spawn_driver};
 pub use target::absorb;
 
 /// How long a proposal may take to be applied.
@@ -43,7 +43,7 @@ pub fn frozen(region: &RegionPeer) -> RegionResponse {
             ..FrozenResponse::default()
         },
         None => {
-            let (held, lasts) = region.held().unwrap_or_default();
+            let (held, lasts) = region.merge_blocker().unwrap_or_default();
             FrozenResponse { held, lasts, ..FrozenResponse::default() }
         }
     };
@@ -51,7 +51,7 @@ pub fn frozen(region: &RegionPeer) -> RegionResponse {
 }
 
 /// Whether a region with a peer here is frozen to be merged into `region`.
-pub fn is_awaited(regions: &Regions, region: RegionId) -> bool {
+pub fn is_awaited(regions: &RegionRegistry, region: RegionId) -> bool {
     regions.all().iter().any(|peer| peer.handle().frozen().is_some_and(|frozen| frozen.target == region))
 }
 
@@ -83,7 +83,7 @@ pub fn check(source: &Region, target: &Region) -> Result<(), String> {
 }
 
 /// Whether `region` has absorbed `source`, which was frozen: it is newer, and has its keys.
-fn has_taken(region: &Region, source: &Region) -> bool {
+fn has_absorbed(region: &Region, source: &Region) -> bool {
     let newer = region.region_epoch().version > source.region_epoch().version;
     newer && region.id != source.id && region.range().contains_range(&source.range())
 }

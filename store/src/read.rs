@@ -2,7 +2,7 @@
 //!
 //! 1. Take a bound R after the request has arrived ([`RegionPeer::bound`]), unless the caller brought one, for a read over many regions.
 //! 2. Look for in-flight writes at or below R in the range, and wait until they are applied. Also wait for transactions over several
-//!    regions that hold locks there, or ask their primaries whether they may have happened at or below R ([`crate::earlier_writes`]).
+//!    regions that hold locks there, or ask their primaries whether they may have happened at or below R ([`crate::read_barrier`]).
 //! 3. Read at R, or at the older revision that the client named.
 //! 4. Check that no compaction has overtaken R meanwhile. If one has, and the client named no revision, start again with a new R (rule Q5).
 //! 5. Check the lease of the term in which all this happened. Without a lease, ask a quorum.
@@ -11,7 +11,7 @@
 //!
 //! A serializable read takes none of these steps. It is answered at the frontier of this replica ([`crate::frontier`]), which should cover
 //! whatever its client may know of. If the replica cannot catch up to that soon, its leader reads instead. Only if no leader responds,
-//! or the keys wait for a party that is lost, the replica returns what it has ([`behind`]).
+//! or the keys wait for a party that is lost, the replica returns what it has ([`lagging_replica`]).
 
 use std::slice;
 use std::sync::Arc;
@@ -29,19 +29,19 @@ use braid_store_core::eval::key_value;
 use braid_store_core::pipeline::{Pipeline, busy};
 use braid_world::sabotage;
 
-use crate::earlier_writes::wait_unless;
-use crate::engine::{Effort, ReadView};
+use crate::engine::{ReadView, ScanLimit};
 use crate::frontier;
-use crate::region::{RegionPeer, Requester, Waker, etcd_error, refusal};
-use crate::request_scope::{RequestScope, Unanswered};
+use crate::read_barrier::wait_unless;
+use crate::region::{RegionPeer, Requester, WakeSender, etcd_error, refusal};
+use crate::request_scope::{RequestScope, ScopedReadError};
 
-mod at_length;
-mod behind;
-pub mod cold;
+pub mod cache_miss;
 pub mod follower_read;
+mod lagging_replica;
+mod long_scan;
 mod txn;
 
-pub use at_length::{Asker, are_scans_saturated, at_length, in_time};
+pub use long_scan::{CancelGuard, are_scans_saturated, read_or_offload, spawn_with_timeout};
 pub use txn::{spans_of, txn, txn_at};
 
 /// Serves one read, whose caller waits for `timeout`.
@@ -56,30 +56,30 @@ pub async fn read(
     };
     let span = KeyRange::user(&range.key, &range.range_end);
     let asked = RequestScope { epoch, keys: slice::from_ref(&span) };
-    if let Err(refused) = region.admit(asked) {
-        return *refused;
+    if let Err(rejected) = region.admit(asked) {
+        return *rejected;
     }
     if range.serializable {
         let is_behind = !frontier::covers(&region, floor);
         sabotage!(Q4, let is_behind = false);
         if is_behind
             // Boxed, because most reads do not need it, and each would have to reserve memory for it.
-            && let Some(answer) = Box::pin(behind::at_the_leader(&region, &range, floor, asked, timeout)).await
+            && let Some(response) = Box::pin(lagging_replica::fall_back_to_leader(&region, &range, floor, asked, timeout)).await
         {
-            return answer;
+            return response;
         }
         return serializable(&region, &range, read_at, asked, timeout).await;
     }
-    if unless_stuck && Box::pin(behind::is_stuck(&region, &range, read_at, asked)).await {
+    if unless_stuck && Box::pin(lagging_replica::is_stuck(&region, &range, read_at, asked)).await {
         return etcd_error(error::FUTURE_REVISION);
     }
     loop {
         match linearizable(&region, &range, read_at, asked, timeout).await {
-            Ok(answer) => return answer,
+            Ok(response) => return response,
             // A compaction has overtaken the read's own bound. Sooner or later a new one will do, because compaction never gets ahead of
             // the revisions that are assigned.
-            Err(Unanswered::Compacted) if is_at_own_bound(&range, read_at) => {
-                sabotage!(Q5, return Unanswered::Compacted.response());
+            Err(ScopedReadError::Compacted) if is_at_own_bound(&range, read_at) => {
+                sabotage!(Q5, return ScopedReadError::Compacted.response());
             }
             Err(why) => return why.response(),
         }
@@ -97,10 +97,10 @@ async fn linearizable(
     read_at: i64,
     asked: RequestScope<'_>,
     timeout: Duration,
-) -> Result<RegionResponse, Unanswered> {
-    let term = region.speaks_for(asked).map_err(refusal)?;
+) -> Result<RegionResponse, ScopedReadError> {
+    let term = region.serving_term(asked).map_err(refusal)?;
     let bound = match read_at {
-        0 => waited(timeout, region.bound()).await??,
+        0 => wait_with_timeout(timeout, region.bound()).await??,
         given => Bound { revision: given, compacted: 0 },
     };
     let compacted = bound.compacted.max(region.data().boundary());
@@ -111,38 +111,40 @@ async fn linearizable(
         committed = from_share(region, pipeline, range, &asked.keys[0], revision);
         committed.is_some()
     });
-    let Some(wiped) = waited(timeout, written).await? else {
-        return Err(region.refuse_not_leader().into());
+    let Some(wiped) = wait_with_timeout(timeout, written).await? else {
+        return Err(region.reject_not_leader().into());
     };
-    let mut answer = match committed {
-        Some(answer) => {
-            RangeResponse { header: Some(ResponseHeader { revision: bound.revision, ..Default::default() }), ..*answer }
-        }
+    let mut response = match committed {
+        Some(response) => RangeResponse {
+            header: Some(ResponseHeader { revision: bound.revision, ..Default::default() }),
+            ..*response
+        },
         None => collect(region, range, asked, (revision, bound.revision), wiped, timeout).await?,
     };
     if read_at == 0 {
         // The proxy may not have heard of the sequencer that gave the bound.
-        answer.header.get_or_insert_default().raft_term = region.shared().numbers.term();
+        response.header.get_or_insert_default().raft_term = region.context().sequencer.term();
     }
-    waited(timeout, region.judged(term, asked.epoch, region_response::Result::Range(answer))).await
+    wait_with_timeout(timeout, region.response_if_leader(term, asked.epoch, region_response::Result::Range(response)))
+        .await
 }
 
 /// Answers a get from the share of a committed transaction, which then need not be applied first (rule Q2).
 fn from_share(
     region: &RegionPeer,
-    pipeline: &Pipeline<Requester, Waker>,
+    pipeline: &Pipeline<Requester, WakeSender>,
     range: &RangeRequest,
     span: &KeyRange,
     revision: i64,
 ) -> Option<Box<RangeResponse>> {
     let version = pipeline.committed(&span.start, revision).filter(|_| span.is_single())?;
     let mut kvs: Vec<_> = version.record.iter().map(|record| key_value(&span.start, record)).collect();
-    region.shared().cluster.budget().try_take(kvs.iter().map(kv_bytes).sum())?.attach_to_keys(&mut kvs);
+    region.context().cluster.budget().try_take(kvs.iter().map(kv_bytes).sum())?.attach_to_keys(&mut kvs);
     Some(Box::new(finish(range, kvs, i64::from(version.record.is_some()))))
 }
 
 /// Waits for others on behalf of a read. A `timeout` above that of a request is for reading a page, and does not make waits longer.
-async fn waited<T>(timeout: Duration, wait: impl Future<Output = T>) -> Result<T, Unanswered> {
+async fn wait_with_timeout<T>(timeout: Duration, wait: impl Future<Output = T>) -> Result<T, ScopedReadError> {
     let most = request_timeout();
     if timeout <= most {
         return Ok(wait.await);
@@ -159,7 +161,7 @@ async fn serializable(
 ) -> RegionResponse {
     let named = range.revision.max(read_at);
     loop {
-        let applied = frontier::here(region);
+        let applied = frontier::local_frontier(region);
         // The proxy tries the leader before it returns "future revision" to its client.
         if read_at > applied {
             return etcd_error(error::FUTURE_REVISION);
@@ -172,12 +174,14 @@ async fn serializable(
             Err(status) => return etcd_error(status),
         };
         match collect(region, range, asked, (revision, applied), Vec::new(), timeout).await {
-            Ok(answer) => return RegionResponse { result: Some(region_response::Result::Range(answer)), phases: None },
+            Ok(response) => {
+                return RegionResponse { result: Some(region_response::Result::Range(response)), phases: None };
+            }
             // More has been applied meanwhile, so the next attempt reads at a newer revision. A replica that stays below the boundary,
             // because of a lock or because there is nothing to apply, cannot serve the read (rule Q4). Its caller asks the next one.
-            Err(Unanswered::Compacted) if named <= 0 && frontier::here(region) > applied => {}
+            Err(ScopedReadError::Compacted) if named <= 0 && frontier::local_frontier(region) > applied => {}
             // No replica is further than the leader. It says "compacted", and the proxy then reads linearizably.
-            Err(Unanswered::Compacted) if named <= 0 && !region.leads() => {
+            Err(ScopedReadError::Compacted) if named <= 0 && !region.leads() => {
                 return refusal(busy("this replica lags behind the compacted revision"));
             }
             Err(why) => return why.response(),
@@ -193,14 +197,14 @@ async fn collect(
     (revision, now): (i64, i64),
     gone: Vec<KeyRange>,
     timeout: Duration,
-) -> Result<RangeResponse, Unanswered> {
+) -> Result<RangeResponse, ScopedReadError> {
     let range = range.clone();
-    let read = move |view: &ReadView<'_>, keys: &[KeyRange], effort: Effort<'_>| {
-        view.range(&range, &keys[0], revision, &gone, effort)
+    let read = move |view: &ReadView<'_>, keys: &[KeyRange], scan_limit: ScanLimit<'_>| {
+        view.range(&range, &keys[0], revision, &gone, scan_limit)
     };
-    let mut answer = at_length(region, asked, timeout, read).await?;
-    answer.header = Some(ResponseHeader { revision: now, ..Default::default() });
-    Ok(answer)
+    let mut response = read_or_offload(region, asked, timeout, read).await?;
+    response.header = Some(ResponseHeader { revision: now, ..Default::default() });
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -210,7 +214,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_page_waits_no_longer_for_others_than_any_request() {
         let begin = tokio::time::Instant::now();
-        assert!(waited(Duration::from_secs(300), std::future::pending::<()>()).await.is_err());
+        assert!(wait_with_timeout(Duration::from_secs(300), std::future::pending::<()>()).await.is_err());
         assert_eq!(begin.elapsed(), request_timeout());
     }
 

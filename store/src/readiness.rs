@@ -13,7 +13,7 @@ use tokio::time::Instant;
 static STORES: Mutex<BTreeMap<StoreId, (Instant, ReadinessState)>> = Mutex::new(BTreeMap::new());
 
 /// Records what placement's leader has answered to a heartbeat of `store`.
-pub(crate) fn hear(store: StoreId, word: Option<&Readiness>) {
+pub(crate) fn record(store: StoreId, word: Option<&Readiness>) {
     let mut stores = STORES.lock();
     let (since, standing) = stores.entry(store).or_insert_with(|| (Instant::now(), ReadinessState::default()));
     *standing = standing.after(word, since.elapsed());

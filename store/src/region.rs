@@ -3,7 +3,7 @@
 //! ```text
 //!   requests, orders, merges ─┐                        ┌─► raft, numbers, answers
 //!   numbers, outcomes ────────┼─► with ─► pipeline ────┤
-//!   the host: `machine` ──────┘                        └─► other regions, and followers of this one: [`RegionHooks`]
+//!   the host: `state_machine` ──────┘                        └─► other regions, and followers of this one: [`RegionHooks`]
 //! ```
 //!
 //! The modules that do something with regions, such as leases, merges, watches and transactions over several regions, depend on this one.
@@ -30,81 +30,81 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::engine::RegionData;
-use crate::load::Load;
+use crate::load::LoadRecorder;
 use crate::request_scope::RequestScope;
 
-mod answers;
 mod barrier;
 mod commit_groups;
-mod damage;
+mod context;
+mod corruption;
+mod dirty_regions;
 mod effects;
-mod ended;
 mod frontiers;
-mod life;
-pub mod renew;
-mod requester;
-mod shared;
-mod unrest;
-mod writes;
+mod merged_regions;
+pub mod replace_peer;
+mod request_timing;
+mod responses;
+mod state;
+mod write_batching;
 
 use commit_groups::CommitGroup;
-use damage::GivenUp;
-use life::Life;
-use unrest::Mark;
+use corruption::AbandonedTerms;
+use dirty_regions::DirtyFlag;
+use state::PeerLifecycle;
 
-pub use answers::{etcd_error, refusal};
-pub use barrier::{LOCKS_BLOCKED_MAX, Undrained};
+pub use barrier::{BarrierError, LOCKS_BLOCKED_MAX};
 pub use commit_groups::StoreCommitGroups;
+pub use context::{ActiveRegions, RegionPeerMap, StoreContext};
+pub use dirty_regions::DirtyRegions;
 pub use effects::RegionHooks;
-pub use ended::Ended;
-pub use requester::Requester;
-pub use shared::{Busy, Peers, Shared};
-pub use unrest::Unrest;
+pub use merged_regions::MergeRedirects;
+pub use request_timing::Requester;
+pub use responses::{etcd_error, refusal};
 
 /// Where a response goes. It is no error if the caller is gone.
-pub type Reply = oneshot::Sender<RegionResponse>;
+pub type ResponseSender = oneshot::Sender<RegionResponse>;
 /// A caller that is waiting for writes in flight and locks.
-pub type Waker = oneshot::Sender<Woken>;
+pub type WakeSender = oneshot::Sender<Woken>;
 /// What the pipeline wants done after an event.
-pub type Effects = Vec<Effect<Requester, Waker>>;
+pub type Effects = Vec<Effect<Requester, WakeSender>>;
 
 pub struct RegionPeer {
     handle: PeerHandle,
     data: RegionData,
-    pipeline: Mutex<Pipeline<Requester, Waker>>,
+    pipeline: Mutex<Pipeline<Requester, WakeSender>>,
     /// Its state, for code that does not ask the pipeline.
-    life: Life,
-    shared: Arc<Shared>,
+    lifecycle: PeerLifecycle,
+    context: Arc<StoreContext>,
     /// What the modules behind [`RegionHooks`] keep with each region.
     hooks: <Self as RegionHooks>::PerRegion,
     /// Tells the caller that is waiting for a barrier whether it stands.
     drained: Mutex<Option<oneshot::Sender<bool>>>,
-    load: Load,
+    load: LoadRecorder,
     /// Whether it is on the list of regions that may have something to report.
-    listed: AtomicBool,
+    report_due: AtomicBool,
     /// Whether it is on the list of regions that need ticks.
     ticks: AtomicBool,
     /// Whether the publisher has to look at it in its next flush.
-    restless: Arc<Mark>,
+    dirty: Arc<DirtyFlag>,
     /// How many of the store's leases are counted for it. Written under the pipeline's lock.
     counted_leases: AtomicUsize,
     /// Its requests that are counted for the next commit group. Written under the pipeline's lock.
-    counted_held: Arc<commit_groups::Counted>,
+    counted_held: Arc<commit_groups::CountedRequests>,
     /// The terms that it has given up lately.
-    given_up: GivenUp,
+    abandoned_terms: AbandonedTerms,
     /// The terms that it has handed over lately because its data is damaged.
-    handed_over: GivenUp,
+    handed_over: AbandonedTerms,
     /// All peers of the store, including this one until it is destroyed.
-    peers: Weak<Peers>,
+    peers: Weak<RegionPeerMap>,
     me: Weak<RegionPeer>,
 }
 
 impl RegionPeer {
     /// Creates the peer for `handle`. It does not lead yet.
-    pub fn open(db: Arc<DB>, handle: PeerHandle, shared: Arc<Shared>, peers: &Arc<Peers>) -> Arc<Self> {
+    pub fn open(db: Arc<DB>, handle: PeerHandle, context: Arc<StoreContext>, peers: &Arc<RegionPeerMap>) -> Arc<Self> {
         let region = handle.region();
         let mut parent = None;
-        let data = RegionData::open_child(db, &region, Arc::clone(&shared.boundary), &mut || {
+        let data = RegionData::open_child(db, &region, Arc::clone(&context.boundary), &mut || {
             parent = parent_of(peers, &region);
             parent.as_ref().map(|parent| parent.data().max_applied())
         });
@@ -115,24 +115,24 @@ impl RegionPeer {
             data,
             pipeline: Mutex::new(
                 Pipeline::new(Arc::clone(&region))
-                    .with_gone(Requester::is_gone)
+                    .with_gone(Requester::is_cancelled)
                     .with_parked(Requester::on_parked)
                     .with_unparked(Requester::on_unparked)
-                    .with_budget(shared.cluster.budget().clone()),
+                    .with_budget(context.cluster.budget().clone()),
             ),
             handle,
-            life: Life::default(),
-            shared,
+            lifecycle: PeerLifecycle::default(),
+            context,
             hooks: Default::default(),
             drained: Mutex::new(None),
-            load: Load::default(),
-            listed: AtomicBool::new(false),
+            load: LoadRecorder::default(),
+            report_due: AtomicBool::new(false),
             ticks: AtomicBool::new(false),
-            restless: Mark::new(),
+            dirty: DirtyFlag::new(),
             counted_leases: AtomicUsize::new(0),
             counted_held: Arc::default(),
-            given_up: GivenUp::default(),
-            handed_over: GivenUp::default(),
+            abandoned_terms: AbandonedTerms::default(),
+            handed_over: AbandonedTerms::default(),
             peers: Arc::downgrade(peers),
             me: me.clone(),
         })
@@ -151,8 +151,8 @@ impl RegionPeer {
         &self.data
     }
 
-    pub fn shared(&self) -> &Shared {
-        &self.shared
+    pub fn context(&self) -> &StoreContext {
+        &self.context
     }
 
     /// What the modules behind [`RegionHooks`] keep with this region.
@@ -160,7 +160,7 @@ impl RegionPeer {
         &self.hooks
     }
 
-    pub fn load(&self) -> &Load {
+    pub fn load(&self) -> &LoadRecorder {
         &self.load
     }
 
@@ -175,29 +175,32 @@ impl RegionPeer {
     }
 
     /// Submits work of any kind. `reply` gets the response, whatever happens.
-    pub fn work(&self, work: Work, epoch: RegionEpoch, span_ok: bool, reply: Reply) {
+    pub fn submit(&self, work: Work, epoch: RegionEpoch, span_ok: bool, reply: ResponseSender) {
         if self.is_damaged() {
-            _ = reply.send(self.refuse_damaged());
+            _ = reply.send(self.reject_damaged());
             return;
         }
-        let shortage = self.shared.space.shortage(&self.handle);
+        let shortage = self.context.space.shortage(&self.handle);
         // Only the leader decides, because the caller takes this for the region's final answer.
         if shortage != Shortage::None
             && span_ok
-            && let Some(answer) = without_room(&work, shortage)
-            && let Ok(term) = self.speaks_for(RequestScope { epoch, keys: &[] })
+            && let Some(response) = no_space_response(&work, shortage)
+            && let Ok(term) = self.serving_term(RequestScope { epoch, keys: &[] })
         {
-            return self.judge(reply, term, answer);
+            return self.reply_if_leader(reply, term, response);
         }
         let on_lock_wait = braid_store_client::trace::on_lock_wait();
         if matches!(work, Work::Evaluate(_) | Work::LastAgent(_))
             && batch::is_open()
             && let Some(me) = self.me.upgrade()
         {
-            return writes::gather(me, writes::Write { work, epoch, span_ok, reply, on_lock_wait });
+            return write_batching::gather(
+                me,
+                write_batching::BatchedWrite { command: work, epoch, span_ok, reply, on_lock_wait },
+            );
         }
-        let arrived_ms = self.shared.now();
-        self.with(|pipeline, effects| {
+        let arrived_ms = self.context.now();
+        self.with_pipeline(|pipeline, effects| {
             let requester =
                 Requester::new(reply, on_lock_wait, arrived_ms, pipeline.wait_times(), self.handle.slow_log_us());
             pipeline.submit(requester, work, epoch, span_ok, effects);
@@ -205,7 +208,7 @@ impl RegionPeer {
     }
 
     /// The pipeline, for reading only.
-    pub fn pipeline(&self) -> impl Deref<Target = Pipeline<Requester, Waker>> {
+    pub fn pipeline(&self) -> impl Deref<Target = Pipeline<Requester, WakeSender>> {
         self.pipeline.lock()
     }
 
@@ -214,55 +217,55 @@ impl RegionPeer {
     }
 
     /// Runs `event` on the pipeline, lets the pipeline continue, and carries out the effects.
-    pub fn with<T>(&self, event: impl FnOnce(&mut Pipeline<Requester, Waker>, &mut Effects) -> T) -> T {
-        self.with_group(None, event, |effect| self.carry_out(effect))
+    pub fn with_pipeline<T>(&self, event: impl FnOnce(&mut Pipeline<Requester, WakeSender>, &mut Effects) -> T) -> T {
+        self.with_group(None, event, |effect| self.run_effects(effect))
     }
 
     /// The same, for an event whose entries belong to `group`.
     fn with_group<T>(
         &self,
         group: Option<&Arc<CommitGroup>>,
-        event: impl FnOnce(&mut Pipeline<Requester, Waker>, &mut Effects) -> T,
-        carry_out: impl FnMut(Effect<Requester, Waker>),
+        event: impl FnOnce(&mut Pipeline<Requester, WakeSender>, &mut Effects) -> T,
+        carry_out: impl FnMut(Effect<Requester, WakeSender>),
     ) -> T {
         let mut effects = Effects::new();
         let (result, joins, wait_times) = {
             let mut pipeline = self.pipeline.lock();
-            pipeline.at(self.shared.now());
-            pipeline.set_lacks_space(self.shared.space.shortage(&self.handle) == Shortage::Deletes);
+            pipeline.at(self.context.now());
+            pipeline.set_lacks_space(self.context.space.shortage(&self.handle) == Shortage::Deletes);
             pipeline.hold_back();
             let result = event(&mut pipeline, &mut effects);
-            let heard = self.shared.numbers.heard().1;
-            if let Err(damage) = pipeline.pump(&self.data, heard, &mut effects) {
+            let max_seen_revision = self.context.sequencer.heard().1;
+            if let Err(damage) = pipeline.pump(&self.data, max_seen_revision, &mut effects) {
                 self.poison(&damage.0);
-                self.send_elsewhere(&mut effects);
+                self.redirect_on_damage(&mut effects);
             }
             self.propose_all(&mut effects, group);
-            self.count(&pipeline);
+            self.update_activity(&pipeline);
             self.mark_leading(pipeline.leading().is_some());
             if !pipeline.is_calm() {
                 // Before a number is requested, so that no later flush can miss it.
-                self.shared.unrest.stir_locked(|| self.id(), &self.restless);
+                self.context.dirty_regions.mark_dirty_locked(|| self.id(), &self.dirty);
             }
             (result, self.counted_held.raise(pipeline.held(self.is_watched())), pipeline.wait_times())
         };
-        requester::add_phases(&mut effects, wait_times, self.handle.slow_log_us());
+        request_timing::add_phases(&mut effects, wait_times, self.handle.slow_log_us());
         effects.into_iter().for_each(carry_out);
         if let Some((is_new, requests)) = joins {
-            commit_groups::join(&self.shared, is_new.then_some(self), requests);
+            commit_groups::join(&self.context, is_new.then_some(self), requests);
         }
         result
     }
 
     /// Keeps the count of leases and the list of regions that need ticks up to date.
-    fn count(&self, pipeline: &Pipeline<Requester, Waker>) {
+    fn update_activity(&self, pipeline: &Pipeline<Requester, WakeSender>) {
         let (before, now) = (self.counted_leases.load(Ordering::Relaxed), pipeline.leases().len());
         if before != now {
             self.counted_leases.store(now, Ordering::Relaxed);
-            self.shared.busy.count_leases(before, now);
+            self.context.active.count_leases(before, now);
         }
         if pipeline.has_ticks() && !self.ticks.swap(true, Ordering::Relaxed) {
-            self.shared.busy.goes_on(self.id());
+            self.context.active.schedule_tick(self.id());
         }
     }
 
@@ -273,27 +276,27 @@ impl RegionPeer {
             let _pipeline = self.pipeline.lock();
             self.ticks.store(false, Ordering::Relaxed);
         }
-        self.with(|pipeline, effects| {
+        self.with_pipeline(|pipeline, effects| {
             pipeline.tick(effects);
-            pipeline.forget_gone(Requester::is_gone, Waker::is_closed);
+            pipeline.forget_gone(Requester::is_cancelled, WakeSender::is_closed);
         });
     }
 
     /// The term in which it leads, and the newest revision up to which everything is applied and reported, given what was heard before.
     /// `None` if it does not lead. A promise also needs the term's lease, which is checked afterwards (rule F1).
-    pub fn leads_up_to(&self, heard: i64) -> Option<(Term, i64)> {
+    pub fn leads_up_to(&self, max_seen_revision: i64) -> Option<(Term, i64)> {
         let pipeline = self.pipeline.lock();
-        Some((pipeline.leading()?, pipeline.frontier(heard)))
+        Some((pipeline.leading()?, pipeline.frontier(max_seen_revision)))
     }
 
     /// Whether it leads and nothing holds its frontier back. It stirs before that changes.
-    pub fn is_calm(&self) -> bool {
+    pub fn is_quiescent(&self) -> bool {
         self.pipeline.lock().is_calm()
     }
 
     /// Something may hold its frontier back from now on, so the publisher looks at it in its next flush.
-    pub fn stir(&self) {
-        self.shared.unrest.stir(self.id(), &self.restless);
+    pub fn mark_dirty(&self) {
+        self.context.dirty_regions.mark_dirty(self.id(), &self.dirty);
     }
 
     /// The term in which this peer completes the merge that has frozen its region; `None` if it does not.
@@ -304,58 +307,58 @@ impl RegionPeer {
     /// Runs `event`, which makes the pipeline responsible for the leases that were `read`. If they could not be read, this peer stops
     /// leading in its term, because it would say that these leases do not exist. Returns the term that it leads afterwards. Called on the
     /// apply thread, so nothing is applied meanwhile.
-    pub fn take_on(
+    pub fn adopt_leases(
         &self,
         read: Result<Vec<(i64, StoredLease)>, Damaged>,
-        event: impl FnOnce(&mut Pipeline<Requester, Waker>, Vec<(i64, StoredLease)>, &mut Effects),
+        event: impl FnOnce(&mut Pipeline<Requester, WakeSender>, Vec<(i64, StoredLease)>, &mut Effects),
     ) -> Option<Term> {
         let is_read = read.is_ok();
         let leases = read.unwrap_or_else(|damage| {
             self.poison(&damage.0);
             Vec::new()
         });
-        let (leading, abandoned) = self.with(|pipeline, effects| {
+        let (leading, abandoned) = self.with_pipeline(|pipeline, effects| {
             event(pipeline, leases, effects);
             let abandoned = if is_read { None } else { pipeline.abandon_term(effects) };
             (pipeline.leading(), abandoned)
         });
         // If the data is damaged, the next term would be no better, and leadership is handed over.
         if let Some(term) = abandoned.filter(|_| !self.is_damaged()) {
-            self.give_up(term);
+            self.abandon_term(term);
         }
         leading
     }
 
     /// Counts a client's request.
-    pub fn touched(&self, op: &region_request::Op) {
-        self.shared.note_request();
-        if self.load.request(op, || self.shared.now()) {
-            self.has_news();
+    pub fn record_load(&self, op: &region_request::Op) {
+        self.context.note_request();
+        if self.load.count_request(op, || self.context.now()) {
+            self.mark_report_due();
         }
     }
 
     /// Puts it on the list of regions that may have something to report.
-    pub fn has_news(&self) {
-        if !self.listed.load(Ordering::Relaxed) && !self.listed.swap(true, Ordering::AcqRel) {
-            self.shared.busy.has_news(self.id());
+    pub fn mark_report_due(&self) {
+        if !self.report_due.load(Ordering::Relaxed) && !self.report_due.swap(true, Ordering::AcqRel) {
+            self.context.active.mark_report_due(self.id());
         }
     }
 
     /// It was taken off that list. Whatever happens from now on puts it there again.
-    pub fn taken(&self) {
-        self.listed.store(false, Ordering::Release);
+    pub fn clear_report_due(&self) {
+        self.report_due.store(false, Ordering::Release);
     }
 }
 
 impl Drop for RegionPeer {
     fn drop(&mut self) {
-        self.shared.busy.count_leases(*self.counted_leases.get_mut(), 0);
+        self.context.active.count_leases(*self.counted_leases.get_mut(), 0);
     }
 }
 
 /// The answer to work that a region with this shortage does not begin. Work that ends locks always goes on.
-fn without_room(work: &Work, shortage: Shortage) -> Option<RegionResponse> {
-    if adds(work) {
+fn no_space_response(work: &Work, shortage: Shortage) -> Option<RegionResponse> {
+    if adds_data(work) {
         return Some(etcd_error(error::NO_SPACE));
     }
     if shortage == Shortage::Deletes && matches!(work, Work::LastAgent(_)) {
@@ -368,8 +371,8 @@ fn without_room(work: &Work, shortage: Shortage) -> Option<RegionResponse> {
     })
 }
 
-/// Whether work may add keys or leases. A full store refuses it.
-fn adds(work: &Work) -> bool {
+/// Whether work may add keys or leases. A full store rejects it.
+fn adds_data(work: &Work) -> bool {
     match work {
         Work::Evaluate(request) => request.puts(),
         Work::Lock(lock) => lock.puts,
@@ -382,7 +385,7 @@ fn adds(work: &Work) -> bool {
 
 /// The peer that `child` was just split off from. It has already given up the child's keys. This searches all peers, so it is only called
 /// for such a child.
-fn parent_of(peers: &Peers, child: &Region) -> Option<Arc<RegionPeer>> {
+fn parent_of(peers: &RegionPeerMap, child: &Region) -> Option<Arc<RegionPeer>> {
     let is_parent = |other: &Region| {
         !child.start.is_empty() && other.end == child.start && epoch::serves(other, child.region_epoch())
     };

@@ -7,32 +7,32 @@ use braid_proto::id::RegionId;
 use braid_proto::pb::{Refusal, Region};
 use braid_rows::DB;
 
-use crate::region::{Peers, RegionPeer, Shared};
+use crate::region::{RegionPeer, RegionPeerMap, StoreContext};
 
-mod hold;
+mod leader_wait;
 
-pub use hold::Awaited;
-use hold::Holds;
+pub use leader_wait::AwaitedLeader;
+use leader_wait::HeldRequests;
 
-pub struct Regions {
-    shared: Arc<Shared>,
-    peers: Arc<Peers>,
-    holds: Holds,
+pub struct RegionRegistry {
+    context: Arc<StoreContext>,
+    peers: Arc<RegionPeerMap>,
+    holds: HeldRequests,
 }
 
-impl Regions {
-    pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, peers: Arc::default(), holds: Holds::default() }
+impl RegionRegistry {
+    pub fn new(context: Arc<StoreContext>) -> Self {
+        Self { context, peers: Arc::default(), holds: HeldRequests::default() }
     }
 
-    pub fn shared(&self) -> &Shared {
-        &self.shared
+    pub fn context(&self) -> &StoreContext {
+        &self.context
     }
 
     /// Adds the peer behind `handle`. An earlier peer of the same region ends: a raft snapshot has replaced the data that it knows, and the
     /// requests that wait there must not continue with it.
     pub fn open(&self, db: Arc<DB>, handle: PeerHandle) -> Arc<RegionPeer> {
-        let region = RegionPeer::open(db, handle, Arc::clone(&self.shared), &self.peers);
+        let region = RegionPeer::open(db, handle, Arc::clone(&self.context), &self.peers);
         if self.holds.is_splitting_off(region.id()) {
             region.expect_first_leader();
         } else if region.handle().leader().is_some() {
@@ -50,7 +50,7 @@ impl Regions {
     pub fn before_split(&self, parent: RegionId, child: &Region) {
         self.holds.before_split(child.region_id());
         if let Some(parent) = self.get(parent) {
-            parent.with(|pipeline, _| pipeline.before_split(child.clone()));
+            parent.with_pipeline(|pipeline, _| pipeline.before_split(child.clone()));
         }
     }
 
@@ -60,7 +60,7 @@ impl Regions {
 
     /// The refusal for a region without a peer here. If the region was merged into another one, it says where its keys are.
     pub fn missing(&self, region: RegionId) -> Refusal {
-        self.shared.ended.refusal(&self.peers, region)
+        self.context.merged_regions.refusal(&self.peers, region)
     }
 
     pub fn len(&self) -> usize {
@@ -69,7 +69,7 @@ impl Regions {
 
     /// The peers that need a tick now. Those that need another one are listed again.
     pub fn ticking(&self) -> Vec<Arc<RegionPeer>> {
-        self.shared.busy.ticking().into_iter().filter_map(|region| self.get(region)).collect()
+        self.context.active.ticking().into_iter().filter_map(|region| self.get(region)).collect()
     }
 
     /// All peers of this store, in no particular order.

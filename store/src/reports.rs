@@ -1,7 +1,7 @@
 //! What a store reports of the regions that it leads. Idle regions are not reported again, only looked at in turn.
 //!
-//! A heartbeat looks at the regions on the list of those with news (`region::Busy`), at those that were busy or unhealthy last time, and at
-//! a few of the others in turn. The last are needed because some changes are known only to raft, such as a follower that went silent, and
+//! A heartbeat looks at the regions on the list of those with news (`region::ActiveRegions`), at those that were busy or unhealthy last time, and at
+//! a few of the others in turn. The last are needed because some changes are known only to raft, such as a follower that became unresponsive, and
 //! put no region on the list. Rates and sizes may be off by a few per cent, so that a region is not reported again as long as it
 //! stays about the same ([`braid_store_core::load`]).
 
@@ -13,8 +13,8 @@ use braid_proto::id::{RegionId, Revision};
 use braid_proto::pb::{Region, RegionReport};
 use braid_store_core::load::{Rates, about, steady};
 
-use crate::region::{RegionPeer, Shared};
-use crate::regions::Regions;
+use crate::region::{RegionPeer, StoreContext};
+use crate::regions::RegionRegistry;
 
 mod parts;
 
@@ -23,7 +23,7 @@ pub use parts::parts;
 /// Of the regions without news, each heartbeat looks at one in this many, and at least at this many.
 const TURNS: usize = 8;
 const TURN_MIN: usize = 64;
-/// A region reports rates below these as 0. They count in [`Reports::thin_load`].
+/// A region reports rates below these as 0. They count in [`RegionReporter::unreported_load`].
 const OPS_LEAST: u64 = 4;
 const BYTES_LEAST: u64 = 1_024;
 /// Sizes may be off by this much, however small they are.
@@ -40,22 +40,22 @@ const MEASURE_WRITTEN_MS: u64 = 2_000;
 
 /// What placement has been told about the regions that are led here.
 #[derive(Default)]
-pub struct Reports {
+pub struct RegionReporter {
     reported: BTreeMap<RegionId, LastReport>,
     /// Looked at every time.
     watched: BTreeSet<RegionId>,
     /// The others, looked at in turn.
-    turns: VecDeque<RegionId>,
+    round_robin: VecDeque<RegionId>,
     /// Regions that were led here until recently. The next heartbeat checks whether they have another leader.
     lost: BTreeSet<RegionId>,
     checked: usize,
     /// Whether any replica here has ever been written to.
     used: bool,
-    thin: ThinLoad,
+    unreported: UnreportedLoad,
 }
 
 #[derive(Default)]
-struct ThinLoad {
+struct UnreportedLoad {
     rates: Rates,
     /// When the rates were last updated, and what has been counted since.
     folded: Option<u64>,
@@ -72,7 +72,7 @@ struct LastReport {
     measured: u64,
 }
 
-impl Reports {
+impl RegionReporter {
     /// How many regions the last heartbeat has checked.
     #[cfg(test)]
     pub fn checked(&self) -> usize {
@@ -90,52 +90,57 @@ impl Reports {
     }
 
     /// The total load of the regions that report theirs as 0.
-    pub fn thin_load(&self) -> Rates {
-        self.thin.rates
+    pub fn unreported_load(&self) -> Rates {
+        self.unreported.rates
     }
 
     /// The reports that have changed since the last time; all of them if `full`.
-    pub fn gather(&mut self, regions: &Regions, shared: &Shared, full: bool) -> Vec<RegionReport> {
-        let (reports, now) = (self.check_due(regions, shared, full), shared.now());
-        let ThinLoad { mut rates, folded, ops, bytes } = self.thin;
+    pub fn gather(&mut self, regions: &RegionRegistry, context: &StoreContext, full: bool) -> Vec<RegionReport> {
+        let (reports, now) = (self.check_due(regions, context, full), context.now());
+        let UnreportedLoad { mut rates, folded, ops, bytes } = self.unreported;
         rates.fold(ops, bytes, now.saturating_sub(folded.unwrap_or(now)));
-        self.thin = ThinLoad { rates, folded: Some(now), ops: 0, bytes: 0 };
+        self.unreported = UnreportedLoad { rates, folded: Some(now), ops: 0, bytes: 0 };
         reports
     }
 
-    fn check_due(&mut self, regions: &Regions, shared: &Shared, full: bool) -> Vec<RegionReport> {
+    fn check_due(&mut self, regions: &RegionRegistry, context: &StoreContext, full: bool) -> Vec<RegionReport> {
         if full {
-            shared.busy.news();
+            context.active.due_reports();
             let all = regions.all();
             let there: BTreeSet<RegionId> = all.iter().map(|region| region.id()).collect();
             // Measured sizes are kept: placement may often ask for everything, and they are the expensive part.
             self.reported.retain(|id, _| there.contains(id));
             self.watched.retain(|id| there.contains(id));
-            all.iter().for_each(|region| _ = self.check(region, shared));
+            all.iter().for_each(|region| _ = self.check(region, context));
             return self.reported.values().map(|last| last.report.clone()).collect();
         }
-        let mut due: BTreeSet<RegionId> = shared.busy.news().into_iter().collect();
+        let mut due: BTreeSet<RegionId> = context.active.due_reports().into_iter().collect();
         due.extend(&self.watched);
-        if self.turns.is_empty() {
-            self.turns.extend(self.reported.keys());
+        if self.round_robin.is_empty() {
+            self.round_robin.extend(self.reported.keys());
         }
-        let turn = self.turns.len().min(TURN_MIN.max(self.reported.len().div_ceil(TURNS)));
-        due.extend(self.turns.drain(..turn));
+        let turn = self.round_robin.len().min(TURN_MIN.max(self.reported.len().div_ceil(TURNS)));
+        due.extend(self.round_robin.drain(..turn));
         self.checked = due.len();
         metrics::gauge!("braid_store_regions_looked_at").set(self.checked as f64);
-        due.into_iter().filter_map(|id| self.check_by_id(id, regions.get(id), shared)).collect()
+        due.into_iter().filter_map(|id| self.check_by_id(id, regions.get(id), context)).collect()
     }
 
     /// Regions that were led here last time, and whose peers here know no leader now. An ordinary change of leaders is over by then. To be
     /// called before [`Self::gather`].
-    pub fn leaderless(&mut self, regions: &Regions) -> Vec<u64> {
+    pub fn leaderless(&mut self, regions: &RegionRegistry) -> Vec<u64> {
         let has_none = |id: &RegionId| regions.get(*id).is_some_and(|region| region.handle().leader().is_none());
         std::mem::take(&mut self.lost).into_iter().filter(has_none).map(|id| id.0).collect()
     }
 
-    fn check_by_id(&mut self, id: RegionId, region: Option<Arc<RegionPeer>>, shared: &Shared) -> Option<RegionReport> {
+    fn check_by_id(
+        &mut self,
+        id: RegionId,
+        region: Option<Arc<RegionPeer>>,
+        context: &StoreContext,
+    ) -> Option<RegionReport> {
         match region {
-            Some(region) => self.check(&region, shared),
+            Some(region) => self.check(&region, context),
             None => {
                 self.forget(id);
                 None
@@ -144,9 +149,9 @@ impl Reports {
     }
 
     /// The region's report, if it differs from the last one.
-    fn check(&mut self, region: &RegionPeer, shared: &Shared) -> Option<RegionReport> {
+    fn check(&mut self, region: &RegionPeer, context: &StoreContext) -> Option<RegionReport> {
         // Before anything is read: what happens from now on is for the next time.
-        region.taken();
+        region.clear_report_due();
         self.used = self.used || region.data().max_applied() > Revision::INITIAL.0;
         let id = region.id();
         let Some(mut report) = region.handle().report() else {
@@ -155,16 +160,17 @@ impl Reports {
             }
             return None;
         };
-        let now = shared.now();
+        let now = context.now();
         if self.reported.get(&id).is_some_and(|known| known.has_other_range(&report)) {
-            region.load().recut(now);
+            region.load().on_range_changed(now);
         }
         let (new_ops, new_bytes) = region.load().pending();
         let rates = region.load().fold(now);
         let written = region.load().written();
         let known = self.reported.remove(&id);
         // A lease counts as a key.
-        let (leases, delete) = region.with(|pipeline, _| (pipeline.leases().len() as u64, pipeline.running_delete()));
+        let (leases, delete) =
+            region.with_pipeline(|pipeline, _| (pipeline.leases().len() as u64, pipeline.running_delete()));
         let exact_keys = region.data().exact_keys().map(|keys| keys + leases);
         let mut next = match known {
             Some(known) if !known.is_outdated(&report, written, now) => known,
@@ -188,8 +194,8 @@ impl Reports {
         report.is_uncounted = !rates.is_counted();
         report.ops_per_second = steady(last.ops_per_second, rates.ops(), OPS_LEAST);
         report.written_per_second = steady(last.written_per_second, rates.bytes(), BYTES_LEAST);
-        self.thin.ops += if report.ops_per_second == 0 { new_ops } else { 0 };
-        self.thin.bytes += if report.written_per_second == 0 { new_bytes } else { 0 };
+        self.unreported.ops += if report.ops_per_second == 0 { new_ops } else { 0 };
+        self.unreported.bytes += if report.written_per_second == 0 { new_bytes } else { 0 };
         if is_watched(&report, rates) {
             self.watched.insert(id);
         } else {

@@ -4,11 +4,11 @@
 //! the region is split, merged or frozen, a raft snapshot replaces its data, the peer is removed. So a check before a wait proves nothing
 //! after it (rule Q6), and every answer is made in this order:
 //!
-//! 1. [`RegionPeer::admit`] refuses requests that came to the wrong peer.
+//! 1. [`RegionPeer::admit`] rejects requests that came to the wrong peer.
 //! 2. The request waits for whatever it needs: a bound, writes in flight, a thread.
-//! 3. [`RegionPeer::with_read_view`] reads the data, and [`RegionPeer::lead`] the leader's state in memory. Both check again: the first
+//! 3. [`RegionPeer::with_read_view`] reads the data, and [`RegionPeer::with_leader_state`] the leader's state in memory. Both check again: the first
 //!    after reading, the second under the lock of what it reads. Neither can wait.
-//! 4. A leader's answer goes through [`RegionPeer::judged`]. It checks term and lease last (rule Q2), and whether the region was split
+//! 4. A leader's answer goes through [`RegionPeer::response_if_leader`]. It checks term and lease last (rule Q2), and whether the region was split
 //!    meanwhile.
 
 use std::slice;
@@ -21,8 +21,8 @@ use braid_store_core::epoch;
 use braid_store_core::pipeline::{Pipeline, busy};
 use braid_world::sabotage;
 
-use crate::engine::{ReadView, Unread};
-use crate::region::{Effects, RegionPeer, Requester, Waker, etcd_error, refusal};
+use crate::engine::{EngineReadError, ReadView};
+use crate::region::{Effects, RegionPeer, Requester, WakeSender, etcd_error, refusal};
 
 #[derive(Clone, Copy)]
 pub struct RequestScope<'a> {
@@ -39,34 +39,34 @@ impl RequestScope<'_> {
     }
 }
 
-pub enum Unanswered {
+pub enum ScopedReadError {
     /// The response to the request.
-    Refused(Box<RegionResponse>),
+    Rejected(Box<RegionResponse>),
     /// It needs history that may have been dropped.
     Compacted,
     /// It takes more work than allowed. On a thread of its own: the caller no longer waits.
-    TooMuch,
+    LimitExceeded,
 }
 
-impl Unanswered {
+impl ScopedReadError {
     pub fn response(self) -> RegionResponse {
         match self {
-            Self::Refused(refused) => *refused,
+            Self::Rejected(rejected) => *rejected,
             Self::Compacted => etcd_error(error::COMPACTED),
-            Self::TooMuch => etcd_error(error::TIMEOUT),
+            Self::LimitExceeded => etcd_error(error::TIMEOUT),
         }
     }
 }
 
-impl From<Box<RegionResponse>> for Unanswered {
-    fn from(refused: Box<RegionResponse>) -> Self {
-        Self::Refused(refused)
+impl From<Box<RegionResponse>> for ScopedReadError {
+    fn from(rejected: Box<RegionResponse>) -> Self {
+        Self::Rejected(rejected)
     }
 }
 
-impl From<RegionResponse> for Unanswered {
-    fn from(refused: RegionResponse) -> Self {
-        Self::Refused(refused.into())
+impl From<RegionResponse> for ScopedReadError {
+    fn from(rejected: RegionResponse) -> Self {
+        Self::Rejected(rejected.into())
     }
 }
 
@@ -77,10 +77,10 @@ impl RegionPeer {
     /// The refusal, which says where the request should go instead.
     pub fn admit(&self, asked: RequestScope<'_>) -> Result<(), Box<RegionResponse>> {
         if self.is_damaged() {
-            return Err(self.refuse_damaged().into());
+            return Err(self.reject_damaged().into());
         }
-        if let Some(refused) = self.unserved(asked.epoch) {
-            return Err(refusal(refused).into());
+        if let Some(rejected) = self.unserved(asked.epoch) {
+            return Err(refusal(rejected).into());
         }
         let current = self.handle().region();
         let range = current.range();
@@ -102,9 +102,9 @@ impl RegionPeer {
     pub fn with_read_view<T>(
         &self,
         asked: RequestScope<'_>,
-        read: impl FnOnce(&ReadView<'_>) -> Result<T, Unread>,
-    ) -> Result<T, Unanswered> {
-        let replaced = || Unanswered::from(refusal(busy("this replica's data is being replaced")));
+        read: impl FnOnce(&ReadView<'_>) -> Result<T, EngineReadError>,
+    ) -> Result<T, ScopedReadError> {
+        let replaced = || ScopedReadError::from(refusal(busy("this replica's data is being replaced")));
         let data = self.handle().replacements().ok_or_else(replaced)?;
         let is_same = || self.handle().replacements() == Some(data);
         let is_served = || {
@@ -112,23 +112,23 @@ impl RegionPeer {
             is_same() && self.admit(asked).is_ok()
         };
         let found = read(&self.data().read_view(&is_served));
-        if let Some(refused) = self.without_data() {
-            return Err(refusal(refused).into());
+        if let Some(rejected) = self.without_data() {
+            return Err(refusal(rejected).into());
         }
         if !is_same() {
             return Err(replaced());
         }
         found.map_err(|why| match why {
-            Unread::Compacted => Unanswered::Compacted,
-            Unread::TooMuch => Unanswered::TooMuch,
+            EngineReadError::Compacted => ScopedReadError::Compacted,
+            EngineReadError::LimitExceeded => ScopedReadError::LimitExceeded,
             // The region may be in order again by now. Then the request succeeds when it is repeated.
-            Unread::Moved => match self.admit(asked) {
-                Err(refused) => Unanswered::Refused(refused),
+            EngineReadError::RegionChanged => match self.admit(asked) {
+                Err(rejected) => ScopedReadError::Rejected(rejected),
                 Ok(()) => refusal(busy("the region has just changed")).into(),
             },
-            Unread::Damaged(damage) => {
+            EngineReadError::Damaged(damage) => {
                 self.poison(&damage.0);
-                self.refuse_damaged().into()
+                self.reject_damaged().into()
             }
         })
     }
@@ -137,27 +137,27 @@ impl RegionPeer {
     ///
     /// # Errors
     /// It does not lead it.
-    pub fn speaks_for(&self, asked: RequestScope<'_>) -> Result<Term, Refusal> {
+    pub fn serving_term(&self, asked: RequestScope<'_>) -> Result<Term, Refusal> {
         self.pipeline().speaks(asked.epoch, |range| asked.lie_in(range))
     }
 
-    /// Calls `see` with what the region's leader has in memory, and returns the term too. The answer must then be [judged](Self::judged).
+    /// Calls `see` with what the region's leader has in memory, and returns the term too. The answer must then be [judged](Self::response_if_leader).
     ///
     /// # Errors
     /// This peer does not lead the region that the request describes.
-    pub fn lead<T>(
+    pub fn with_leader_state<T>(
         &self,
         asked: RequestScope<'_>,
-        see: impl FnOnce(&mut Pipeline<Requester, Waker>, &mut Effects) -> T,
+        see: impl FnOnce(&mut Pipeline<Requester, WakeSender>, &mut Effects) -> T,
     ) -> Result<(Term, T), Box<RegionResponse>> {
         if self.is_damaged() {
-            return Err(self.refuse_damaged().into());
+            return Err(self.reject_damaged().into());
         }
-        let seen = self.with(|pipeline, effects| {
+        let seen = self.with_pipeline(|pipeline, effects| {
             let term = pipeline.speaks(asked.epoch, |range| asked.lie_in(range))?;
             Ok((term, see(pipeline, effects)))
         });
-        seen.map_err(|refused| refusal(if self.is_gone() { self.ended() } else { refused }).into())
+        seen.map_err(|rejected| refusal(if self.is_destroyed() { self.destroyed_refusal() } else { rejected }).into())
     }
 }
 

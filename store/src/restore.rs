@@ -1,5 +1,5 @@
 //! Restores what a backup has for a region of an empty cluster: keys with their whole history as files of rows
-//! ([`crate::engine::rows_of`]), everything else as transactions ([`Work::Restore`]).
+//! ([`crate::engine::build_ingest_rows`]), everything else as transactions ([`Work::Restore`]).
 //!
 //! Restored revisions are lower than all that the sequencer will assign next. A watch would miss them, so there must be none. Reads may
 //! have been told that there is nothing up to a higher revision: every change of placement's leader raises the newest one, also in an empty
@@ -17,9 +17,9 @@ use braid_world::world;
 use prost::Message as _;
 use tonic::Code;
 
-use crate::engine::rows_of;
+use crate::engine::build_ingest_rows;
 use crate::region::RegionPeer;
-use crate::service::{in_turn, ready};
+use crate::service::{ready, throttled};
 
 pub fn serve(
     region: Arc<RegionPeer>,
@@ -29,7 +29,7 @@ pub fn serve(
 ) -> BoxFuture<RegionResponse> {
     // Rows can be loaded only where there are no keys yet. If the request is repeated, its keys may already be there.
     // Only a leader makes the files.
-    if request.by_key && !request.once_more && region.with(|pipeline, _| pipeline.leading()).is_some() {
+    if request.by_key && !request.once_more && region.with_pipeline(|pipeline, _| pipeline.leading()).is_some() {
         return load(region, request, epoch, timeout);
     }
     if request.by_key {
@@ -38,14 +38,14 @@ pub fn serve(
     let first = request.txns.first().map_or(0, |txn| txn.revision);
     // A very large transaction comes in several parts.
     let is_late = region.data().frontier() > first && !request.again;
-    if let Some(refused) = refused(&region, first, is_late) {
-        return refused;
+    if let Some(rejected) = rejection(&region, first, is_late) {
+        return rejected;
     }
     // The region looks for changes that it already has only if there can be any.
     request.again &= region.data().frontier() >= first;
     let span_ok = holds_all(&region, &request);
-    let turn = region.shared().flow.admit(timeout, || request.encoded_len());
-    in_turn(region, turn, move |region, reply| region.work(Work::Restore(request), epoch, span_ok, reply))
+    let turn = region.context().flow.admit(timeout, || request.encoded_len());
+    throttled(region, turn, move |region, reply| region.submit(Work::Restore(request), epoch, span_ok, reply))
 }
 
 /// Serves a request whose keys were never here: converts them to rows first.
@@ -56,20 +56,20 @@ fn load(
     timeout: Duration,
 ) -> BoxFuture<RegionResponse> {
     let oldest = request.txns.iter().map(|txn| txn.revision).min().unwrap_or_default();
-    if let Some(refused) = refused(&region, oldest, false) {
-        return refused;
+    if let Some(rejected) = rejection(&region, oldest, false) {
+        return rejected;
     }
     let span_ok = holds_all(&region, &request);
-    let turn = region.shared().flow.admit(timeout, || request.encoded_len());
+    let turn = region.context().flow.admit(timeout, || request.encoded_len());
     Box::pin(async move {
         let db = region.data().database();
-        let made = world::off_thread(move || rows_of(&db, &request.txns)).await;
+        let made = world::off_thread(move || build_ingest_rows(&db, &request.txns)).await;
         match made.map_err(|error| error.to_string()).flatten() {
             Ok(rows) => {
-                let submit = move |region: &RegionPeer, reply| region.work(Work::Load(rows), epoch, span_ok, reply);
-                in_turn(region, turn, submit).await
+                let submit = move |region: &RegionPeer, reply| region.submit(Work::Load(rows), epoch, span_ok, reply);
+                throttled(region, turn, submit).await
             }
-            Err(why) => cannot(format!("{NOT_RESTORED}{why}")),
+            Err(why) => restore_error(format!("{NOT_RESTORED}{why}")),
         }
     })
 }
@@ -94,20 +94,20 @@ fn holds_all(region: &RegionPeer, request: &RestoreRequest) -> bool {
 }
 
 /// The refusal if changes from `first` on can no longer be accepted: `is_late` says that there are newer ones already.
-fn refused(region: &RegionPeer, first: i64, is_late: bool) -> Option<BoxFuture<RegionResponse>> {
+fn rejection(region: &RegionPeer, first: i64, is_late: bool) -> Option<BoxFuture<RegionResponse>> {
     let why = if is_late {
         "An earlier restore was not completed, or clients are using the cluster: restart with empty data \
          directories, and admit clients only after the restore completes"
-    } else if region.live().any() {
+    } else if region.subscriptions().any() {
         "A client is watching it: stop that client, and admit clients only after the restore completes"
     } else {
         return None;
     };
     let (id, applied) = (region.id(), region.data().frontier());
-    Some(ready(cannot(format!("braid: {id} can no longer accept @{first}: it has @{applied}. {why}"))))
+    Some(ready(restore_error(format!("braid: {id} can no longer accept @{first}: it has @{applied}. {why}"))))
 }
 
-fn cannot(message: String) -> RegionResponse {
+fn restore_error(message: String) -> RegionResponse {
     let error = EtcdError { code: Code::FailedPrecondition as i32, message };
     RegionResponse { result: Some(region_response::Result::Error(error)), phases: None }
 }
@@ -122,25 +122,28 @@ mod tests {
     use braid_proto::pb::{RestoredChange, region_request};
 
     use super::*;
-    use crate::frontier::{self, Near};
+    use crate::frontier::{self, FrontierCoverage};
     use crate::tests::{TestStore, until};
 
     const LIMIT: Duration = Duration::from_secs(60);
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_empty_region_that_was_read_at_a_higher_revision_can_be_restored() {
+    async fn empty_region_can_be_restored_after_newer_read() {
         let test_store = TestStore::open(1);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
         // Placement's leader may have changed before.
-        until("it leads", async || frontier::near(&region, 1_001, LIMIT).await == Near::Reached).await;
+        until("it leads", async || {
+            frontier::wait_until_covered(&region, 1_001, LIMIT).await == FrontierCoverage::Reached
+        })
+        .await;
         for (revision, key, by_key) in [(5, "a", true), (6, "b", false)] {
             let key = user_key(key.as_bytes());
             let kv = KeyValue { key, create_revision: revision, version: 1, ..KeyValue::default() };
             let change = RestoredChange { kv: Some(kv), ..RestoredChange::default() };
             let txns = vec![RestoredTxn { revision, changes: vec![change] }];
             let op = region_request::Op::Restore(RestoreRequest { txns, by_key, ..RestoreRequest::default() });
-            let answer = test_store.call(1, op).await.result;
-            assert!(matches!(answer, Some(region_response::Result::Restore(_))), "{answer:?}");
+            let response = test_store.call(1, op).await.result;
+            assert!(matches!(response, Some(region_response::Result::Restore(_))), "{response:?}");
         }
         test_store.close().await;
     }

@@ -1,9 +1,9 @@
 //! How proxies and placement reach this store's regions: in the same process, or over gRPC.
 
+mod batch_get;
 mod connection;
 mod coordinator;
-mod outgoing;
-mod together;
+mod framing;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,30 +38,30 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
+use crate::admin;
 use crate::backup;
-use crate::flow::Turn;
+use crate::flow_control::ThrottleDecision;
 use crate::frontier;
 use crate::hash;
 use crate::leases;
 use crate::merge;
-use crate::multi;
-use crate::orders;
-use crate::read::{self, cold::once_cached};
-use crate::region::{RegionPeer, Reply, refusal};
-use crate::regions::{Awaited, Regions};
+use crate::read::{self, cache_miss::once_cached};
+use crate::region::{RegionPeer, ResponseSender, refusal};
+use crate::regions::{AwaitedLeader, RegionRegistry};
 use crate::restore;
+use crate::two_phase;
 
 /// Serves the regions of one store.
 pub struct LocalRegions {
-    regions: Arc<Regions>,
+    regions: Arc<RegionRegistry>,
 }
 
 impl LocalRegions {
-    pub fn new(regions: Arc<Regions>) -> Self {
+    pub fn new(regions: Arc<RegionRegistry>) -> Self {
         Self { regions }
     }
 
-    /// Serves a request whose peer does not serve yet, after a [hold](Regions::hold) if that may help.
+    /// Serves a request whose peer does not serve yet, after a [hold](RegionRegistry::hold) if that may help.
     fn hold_and_serve(&self, mut request: RegionRequest) -> BoxFuture<RegionResponse> {
         let (id, timeout) = (RegionId(request.region_id), Duration::from_millis(request.timeout_ms.into()));
         let hold = awaited_by(&request).and_then(|awaited| self.regions.hold(awaited, request.encoded_len(), timeout));
@@ -87,15 +87,15 @@ impl LocalRegions {
         let epoch = request.epoch.unwrap_or_default();
         let timeout = Duration::from_millis(request.timeout_ms.into());
         if let Some(op) = &request.op {
-            if is_out_of_touch(&region) && !rule(op).any_replica {
+            if is_leader_view_stale(&region) && !rule(op).any_replica {
                 return ready(refusal(Refusal { reason: Some(Reason::NotLeader(NotLeader { leader: None })) }));
             }
-            region.touched(op);
+            region.record_load(op);
         }
         match request.op {
             Some(region_request::Op::Read(read)) if !read.together.is_empty() => {
                 let regions = Arc::clone(&self.regions);
-                Box::pin(trace::with_phases(move || together::read(regions, read.together, read.read_at, timeout)))
+                Box::pin(trace::with_phases(move || batch_get::read(regions, read.together, read.read_at, timeout)))
             }
             Some(region_request::Op::Read(read)) => {
                 Box::pin(trace::with_phases(move || read::read(region, read, epoch, timeout)))
@@ -123,18 +123,18 @@ impl LocalRegions {
             }
             Some(region_request::Op::Decide(decide)) => {
                 let span_ok = decide.shares.first().is_some_and(|own| holds(&region, &own.key));
-                work(&region, epoch, Work::Decide(decide), span_ok)
+                submit_command(&region, epoch, Work::Decide(decide), span_ok)
             }
             Some(region_request::Op::Release(release)) => {
                 let all = || Work::Release(release.txn.unwrap_or_default());
-                work(&region, epoch, release.token.map_or_else(all, Work::GiveBack), true)
+                submit_command(&region, epoch, release.token.map_or_else(all, Work::GiveBack), true)
             }
             Some(region_request::Op::Commit(commit)) => {
                 let span_ok = commit.share.as_ref().is_some_and(|share| holds(&region, &share.key));
-                work(&region, epoch, Work::Commit(commit), span_ok)
+                submit_command(&region, epoch, Work::Commit(commit), span_ok)
             }
-            Some(region_request::Op::Outcome(question)) => Box::pin(multi::outcome(region, question, epoch)),
-            Some(region_request::Op::Hold(hold)) => Box::pin(multi::hold(region, hold, epoch)),
+            Some(region_request::Op::Outcome(question)) => Box::pin(two_phase::outcome(region, question, epoch)),
+            Some(region_request::Op::Hold(hold)) => Box::pin(two_phase::txn_heartbeat(region, hold, epoch)),
             Some(region_request::Op::Frontier(request)) => Box::pin(frontier::serve(region, request, epoch, timeout)),
             Some(region_request::Op::Hash(request)) => {
                 Box::pin(hash::serve(Arc::clone(&self.regions), region, request, epoch, timeout))
@@ -146,7 +146,7 @@ impl LocalRegions {
             // In a task of its own: what was started is completed even if the caller goes away.
             Some(region_request::Op::Absorb(request)) => {
                 let absorbed = tokio::spawn(merge::absorb(region, request));
-                Box::pin(async move { absorbed.await.unwrap_or_else(|_| refusal(unanswered())) })
+                Box::pin(async move { absorbed.await.unwrap_or_else(|_| refusal(outcome_unknown())) })
             }
             Some(region_request::Op::Frozen(_)) => ready(merge::frozen(&region)),
             Some(region_request::Op::GrantLease(grant)) => {
@@ -155,34 +155,34 @@ impl LocalRegions {
                     true => LeaseWork::Grant { id, ttl },
                     false => LeaseWork::Restore { id, ttl, ranges },
                 };
-                lease_work(&region, epoch, id, work)
+                submit_lease_command(&region, epoch, id, work)
             }
             Some(region_request::Op::RevokeLease(revoke)) => {
-                let answer = lease_work(&region, epoch, revoke.id, LeaseWork::Revoke(revoke.id));
-                leases::revoked(&region, revoke.id, answer, timeout)
+                let response = submit_lease_command(&region, epoch, revoke.id, LeaseWork::Revoke(revoke.id));
+                leases::revoked(&region, revoke.id, response, timeout)
             }
             Some(region_request::Op::RegisterLease(register)) => {
                 let LeaseRange { start, end } = register.range.unwrap_or_default();
                 let work = LeaseWork::Register { id: register.id, range: KeyRange { start, end } };
-                lease_work(&region, epoch, register.id, work)
+                submit_lease_command(&region, epoch, register.id, work)
             }
             Some(region_request::Op::KeepLease(keep)) if keep.ids.is_empty() => {
-                Box::pin(leases::keep(region, keep.id, epoch))
+                Box::pin(leases::keep_alive(region, keep.id, epoch))
             }
-            Some(region_request::Op::KeepLease(keep)) => Box::pin(leases::keep_together(region, keep.ids, epoch)),
+            Some(region_request::Op::KeepLease(keep)) => Box::pin(leases::keep_alive_batch(region, keep.ids, epoch)),
             Some(region_request::Op::LeaseState(state)) => {
                 Box::pin(leases::state(region, state.id, state.at_once, epoch))
             }
             Some(region_request::Op::ListLeases(_)) => Box::pin(leases::list(region, epoch)),
             Some(region_request::Op::AttachLease(attach)) => {
-                work(&region, epoch, LeaseWork::Attach(attach.id).into(), true)
+                submit_command(&region, epoch, LeaseWork::Attach(attach.id).into(), true)
             }
             Some(region_request::Op::AttachedKeys(keys)) => {
                 let keys = LeaseWork::Keys { id: keys.lease, close: keys.close, after: keys.after };
-                work(&region, epoch, keys.into(), true)
+                submit_command(&region, epoch, keys.into(), true)
             }
             Some(region_request::Op::DetachLease(detach)) => {
-                work(&region, epoch, LeaseWork::Detach(detach.lease).into(), true)
+                submit_command(&region, epoch, LeaseWork::Detach(detach.lease).into(), true)
             }
             None => ready(refusal(busy("this version does not support the requested operation"))),
         }
@@ -200,8 +200,8 @@ impl RegionService for LocalRegions {
     fn saturation(&self) -> Saturation {
         Saturation {
             cpu: cpu_saturation::is_saturated(),
-            writes: self.regions.shared().flow.is_saturated(),
-            disk_reads: read::cold::are_readers_saturated(),
+            writes: self.regions.context().flow.is_saturated(),
+            disk_reads: read::cache_miss::are_readers_saturated(),
             scans: read::are_scans_saturated(),
         }
     }
@@ -221,12 +221,12 @@ impl RegionService for LocalRegions {
     }
 
     fn follow(&self, orders: BoxStream<'static, WatchOrder>) -> Option<BoxStream<'static, WatchFeed>> {
-        Some(self.regions.publisher().follow(orders))
+        Some(self.regions.publisher().serve_local(orders))
     }
 }
 
 /// What `request` may be held for. `None`: it needs no leader, or wants its answer at once.
-fn awaited_by(request: &RegionRequest) -> Option<Awaited> {
+fn awaited_by(request: &RegionRequest) -> Option<AwaitedLeader> {
     use region_request::Op;
     let waits_for_merge = match request.op.as_ref().filter(|op| !rule(op).any_replica)? {
         Op::Frontier(question) if question.newest => return None,
@@ -235,12 +235,16 @@ fn awaited_by(request: &RegionRequest) -> Option<Awaited> {
         }
         _ => false,
     };
-    Some(Awaited { region: RegionId(request.region_id), epoch: request.epoch.unwrap_or_default(), waits_for_merge })
+    Some(AwaitedLeader {
+        region: RegionId(request.region_id),
+        epoch: request.epoch.unwrap_or_default(),
+        waits_for_merge,
+    })
 }
 
 /// Whether the peer cannot tell who leads, because its raft worker hangs and it has no leader lease (rule V2).
-fn is_out_of_touch(region: &RegionPeer) -> bool {
-    region.shared().log_hangs.load(Ordering::Relaxed) && !region.handle().lease(region.handle().term())
+fn is_leader_view_stale(region: &RegionPeer) -> bool {
+    region.context().log_hangs.load(Ordering::Relaxed) && !region.handle().lease(region.handle().term())
 }
 
 /// Calls `serve` once the region's counts are built. The region evaluates one request after the other, and a scan of all its keys would
@@ -250,16 +254,16 @@ fn once_counted(
     timeout: Duration,
     serve: impl FnOnce(Arc<RegionPeer>) -> BoxFuture<RegionResponse> + Send + 'static,
 ) -> BoxFuture<RegionResponse> {
-    if region.data().is_counted() || region.with(|pipeline, _| pipeline.leading()).is_none() {
+    if region.data().is_counted() || region.with_pipeline(|pipeline, _| pipeline.leading()).is_none() {
         return serve(region);
     }
     Box::pin(async move {
         let counted = Arc::clone(&region);
         // If the data cannot be read, the evaluation finds that too, and returns an error.
-        match read::in_time(timeout, move || counted.data().build_counts()).await {
+        match read::spawn_with_timeout(timeout, move || counted.data().build_counts()).await {
             Ok(Ok(())) => {}
             Ok(Err(damage)) => tracing::warn!(region = %region.id(), %damage, "the keys of a region cannot be counted"),
-            Err(answer) => return answer,
+            Err(response) => return response,
         }
         serve(region).await
     })
@@ -275,10 +279,10 @@ fn lock(
     let spans_of = |lock: &LockRequest| {
         lock.reads.iter().map(|read| KeyRange { start: read.start.clone(), end: read.end.clone() }).collect()
     };
-    once_cached(region, timeout, lock, spans_of, move |region, left, lock| lock_in_turn(region, epoch, left, lock))
+    once_cached(region, timeout, lock, spans_of, move |region, left, lock| lock_throttled(region, epoch, left, lock))
 }
 
-fn lock_in_turn(
+fn lock_throttled(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
@@ -293,11 +297,13 @@ fn lock_in_turn(
     let within =
         |(start, end): (&Bytes, &Bytes)| range.contains_range(&KeyRange { start: start.clone(), end: end.clone() });
     let span_ok = key_ranges.chain(reads).all(within);
-    let turn = region.shared().flow.admit(timeout, || if lock.puts { lock.encoded_len() } else { 0 });
-    let work = move |region: &RegionPeer, reply| region.work(Work::Lock(lock), epoch, span_ok, reply);
-    let locked = in_turn(region, turn, work);
+    let turn = region.context().flow.admit(timeout, || if lock.puts { lock.encoded_len() } else { 0 });
+    let work = move |region: &RegionPeer, reply| region.submit(Work::Lock(lock), epoch, span_ok, reply);
+    let locked = throttled(region, turn, work);
     // This may wait a long time for others. A caller that has stopped waiting must not get a lock.
-    Box::pin(async move { tokio::time::timeout(timeout, locked).await.unwrap_or_else(|_| refusal(unheard())) })
+    Box::pin(
+        async move { tokio::time::timeout(timeout, locked).await.unwrap_or_else(|_| refusal(cancelled_response())) },
+    )
 }
 
 fn decide_as_last_agent(
@@ -308,19 +314,19 @@ fn decide_as_last_agent(
 ) -> BoxFuture<RegionResponse> {
     let term = region.handle().term();
     if region.handle().lease(term) || !region.leads() {
-        return decide_in_turn(region, epoch, timeout, decision);
+        return decide_throttled(region, epoch, timeout, decision);
     }
     // If this leader has lost its quorum, the outcome would be unknown, and the other regions would stay locked.
     Box::pin(async move {
-        let confirmed = region.judged(term, epoch, Decision::OVER).await;
+        let confirmed = region.response_if_leader(term, epoch, Decision::OVER).await;
         match confirmed.result {
             Some(region_response::Result::Refusal(_)) => confirmed,
-            _ => decide_in_turn(region, epoch, timeout, decision).await,
+            _ => decide_throttled(region, epoch, timeout, decision).await,
         }
     })
 }
 
-fn decide_in_turn(
+fn decide_throttled(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
@@ -332,11 +338,11 @@ fn decide_in_turn(
         decision,
         |decision| decision.accesses.iter().map(|(span, _)| span.clone()).collect(),
         move |region, left, decision| {
-            let turn = region.shared().flow.admit(left, || added_bytes(&decision.request));
-            in_turn(region, turn, move |region, reply| {
+            let turn = region.context().flow.admit(left, || added_bytes(&decision.request));
+            throttled(region, turn, move |region, reply| {
                 let range = region.handle().region().range();
                 let span_ok = decision.accesses.iter().all(|(span, _)| range.contains_range(span));
-                region.work(Work::LastAgent(decision), epoch, span_ok, reply);
+                region.submit(Work::LastAgent(decision), epoch, span_ok, reply);
             })
         },
     )
@@ -349,7 +355,7 @@ fn write(
     request: Request,
 ) -> BoxFuture<RegionResponse> {
     once_cached(region, timeout, request, spans_of, move |region, left, request| {
-        write_in_turn(region, epoch, left, request)
+        write_throttled(region, epoch, left, request)
     })
 }
 
@@ -371,49 +377,49 @@ fn added_bytes(request: &Request) -> usize {
     }
 }
 
-fn write_in_turn(
+fn write_throttled(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
     request: Request,
 ) -> BoxFuture<RegionResponse> {
-    let turn = region.shared().flow.admit(timeout, || added_bytes(&request));
-    in_turn(region, turn, move |region, reply| {
+    let turn = region.context().flow.admit(timeout, || added_bytes(&request));
+    throttled(region, turn, move |region, reply| {
         let range = region.handle().region().range();
         let span_ok = match &request {
             Request::Put(put) => range.contains_range(&KeyRange::user(&put.key, b"")),
             Request::DeleteRange(delete) => range.contains_range(&KeyRange::user(&delete.key, &delete.range_end)),
             Request::Txn(txn) => txn_within(txn, &range),
         };
-        region.work(Work::Evaluate(request), epoch, span_ok, reply);
+        region.submit(Work::Evaluate(request), epoch, span_ok, reply);
     })
 }
 
 /// Calls `submit` when it is this request's turn. Usually that is at once, and always if another store leads the region, which the answer
 /// then says.
-pub fn in_turn(
+pub fn throttled(
     region: Arc<RegionPeer>,
-    turn: Turn,
-    submit: impl FnOnce(&RegionPeer, Reply) + Send + 'static,
+    turn: ThrottleDecision,
+    submit: impl FnOnce(&RegionPeer, ResponseSender) + Send + 'static,
 ) -> BoxFuture<RegionResponse> {
-    let (reply, answer) = oneshot::channel();
-    let answered = async move { answer.await.unwrap_or_else(|_| refusal(unanswered())) };
+    let (reply, response) = oneshot::channel();
+    let answered = async move { response.await.unwrap_or_else(|_| refusal(outcome_unknown())) };
     match turn {
-        Turn::At(_) | Turn::Later(_) if !region.leads() => {
+        ThrottleDecision::At(_) | ThrottleDecision::Later(_) if !region.leads() => {
             submit(&region, reply);
             Box::pin(answered)
         }
-        Turn::Now => {
+        ThrottleDecision::Now => {
             submit(&region, reply);
             Box::pin(answered)
         }
-        Turn::At(turn) => Box::pin(trace::with_phases(move || async move {
+        ThrottleDecision::At(turn) => Box::pin(trace::with_phases(move || async move {
             trace::sleep_until(RequestPhase::Throttle, turn).await;
             submit(&region, reply);
             drop(region);
             answered.await
         })),
-        Turn::Later(wait) => {
+        ThrottleDecision::Later(wait) => {
             let what = "this store is waiting for RocksDB compaction".to_owned();
             ready(refusal(Refusal {
                 reason: Some(Reason::Busy(Busy { what, retry_after_ms: wait.as_millis() as u32 })),
@@ -422,15 +428,20 @@ pub fn in_turn(
     }
 }
 
-fn work(region: &RegionPeer, epoch: RegionEpoch, work: Work, span_ok: bool) -> BoxFuture<RegionResponse> {
-    let (reply, answer) = oneshot::channel();
-    region.work(work, epoch, span_ok, reply);
-    Box::pin(async move { answer.await.unwrap_or_else(|_| refusal(unanswered())) })
+fn submit_command(region: &RegionPeer, epoch: RegionEpoch, work: Work, span_ok: bool) -> BoxFuture<RegionResponse> {
+    let (reply, response) = oneshot::channel();
+    region.submit(work, epoch, span_ok, reply);
+    Box::pin(async move { response.await.unwrap_or_else(|_| refusal(outcome_unknown())) })
 }
 
 /// Work on a lease whose record is in the region.
-fn lease_work(region: &RegionPeer, epoch: RegionEpoch, id: i64, lease: LeaseWork) -> BoxFuture<RegionResponse> {
-    work(region, epoch, lease.into(), holds(region, &lease_key(id)))
+fn submit_lease_command(
+    region: &RegionPeer,
+    epoch: RegionEpoch,
+    id: i64,
+    lease: LeaseWork,
+) -> BoxFuture<RegionResponse> {
+    submit_command(region, epoch, lease.into(), holds(region, &lease_key(id)))
 }
 
 fn holds(region: &RegionPeer, key: &[u8]) -> bool {
@@ -438,12 +449,12 @@ fn holds(region: &RegionPeer, key: &[u8]) -> bool {
 }
 
 /// The caller has stopped waiting, so nobody reads this.
-fn unheard() -> Refusal {
+fn cancelled_response() -> Refusal {
     braid_store_core::pipeline::unknown("the request's deadline has expired")
 }
 
 /// The region's peer was removed while it had the request, so the outcome is unknown.
-fn unanswered() -> Refusal {
+fn outcome_unknown() -> Refusal {
     braid_store_core::pipeline::unknown("the region's peer was removed while the request was in progress")
 }
 
@@ -455,9 +466,9 @@ pub fn ready(response: RegionResponse) -> BoxFuture<RegionResponse> {
 pub struct RegionStoreService {
     cluster_id: ClusterId,
     store_id: StoreId,
-    regions: Arc<Regions>,
+    regions: Arc<RegionRegistry>,
     local: Arc<dyn RegionService>,
-    orders: Arc<orders::Orders>,
+    orders: Arc<admin::AdminExecutor>,
     /// True once the store closes, after it has handed over its leaders.
     stopped: watch::Receiver<bool>,
 }
@@ -466,9 +477,9 @@ impl RegionStoreService {
     pub fn new(
         cluster_id: ClusterId,
         store_id: StoreId,
-        regions: Arc<Regions>,
+        regions: Arc<RegionRegistry>,
         local: Arc<LocalRegions>,
-        orders: Arc<orders::Orders>,
+        orders: Arc<admin::AdminExecutor>,
         stopped: watch::Receiver<bool>,
     ) -> Self {
         Self { cluster_id, store_id, regions, local, orders, stopped }
@@ -512,7 +523,7 @@ impl RegionStore for RegionStoreService {
         }
         let (answers, outgoing) = mpsc::channel(connection::FRAMES_READY);
         let local = Arc::new(coordinator::CoordinatorConnection::new(Arc::clone(&self.local)));
-        let budget = self.regions.shared().cluster.budget().clone();
+        let budget = self.regions.context().cluster.budget().clone();
         let regions = Arc::clone(&self.regions);
         tokio::spawn(async move {
             connection::serve(local.clone(), budget, first, frames, answers, stopped).await;
@@ -534,7 +545,7 @@ impl RegionStore for RegionStoreService {
             }));
         };
         let orders = Arc::clone(&self.orders);
-        carried_out(tokio::spawn(async move { orders.split(region, request).await })).await
+        run_admin_task(tokio::spawn(async move { orders.split(region, request).await })).await
     }
 
     async fn transfer_leader(
@@ -550,7 +561,7 @@ impl RegionStore for RegionStoreService {
             }));
         };
         let orders = Arc::clone(&self.orders);
-        carried_out(tokio::spawn(async move { orders.transfer_leader(region, request).await })).await
+        run_admin_task(tokio::spawn(async move { orders.transfer_leader(region, request).await })).await
     }
 
     async fn change_peers(
@@ -581,7 +592,7 @@ impl RegionStore for RegionStoreService {
             }));
         };
         let orders = Arc::clone(&self.orders);
-        carried_out(tokio::spawn(async move { orders.merge(region, request).await })).await
+        run_admin_task(tokio::spawn(async move { orders.merge(region, request).await })).await
     }
 
     async fn create_regions(
@@ -599,7 +610,7 @@ impl RegionStore for RegionStoreService {
 
 /// Waits for the result of an order. The order runs in a task of its own, so that what was started, such as a barrier, is ended even if the
 /// caller goes away.
-async fn carried_out<T>(order: JoinHandle<T>) -> Result<Response<T>, Status> {
+async fn run_admin_task<T>(order: JoinHandle<T>) -> Result<Response<T>, Status> {
     let ended = order.await.map(Response::new);
     ended.map_err(|error| Status::internal(format!("braid: an admin command failed: {error}")))
 }

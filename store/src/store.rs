@@ -21,23 +21,23 @@ use tokio::sync::{Notify, watch as signal};
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 
-use crate::compaction::{self, Compaction};
-use crate::counts;
-use crate::engine::{self, Boundary, EngineOptions};
-use crate::fitness;
-use crate::flow::{self, Flow};
-use crate::heartbeat::{CpuMeter, Heartbeat, Times, Unled};
+use crate::admin::AdminExecutor;
+use crate::disk::compaction::{self, CompactionWorker};
+use crate::disk::space::{self, SpaceLimits, SpaceMonitor};
+use crate::engine::{self, CompactionBoundary, EngineOptions};
+use crate::flow_control::{self, FlowController};
+use crate::health_check;
+use crate::heartbeat::{CpuMeter, HeartbeatWorker, LeaderlessState, StoreDowntimes};
 use crate::hooks::PerStore;
-use crate::machine::Machine;
-use crate::multi;
-use crate::orders::Orders;
-use crate::readers::Readers;
-use crate::region::{Busy, Ended, Shared, StoreCommitGroups, Unrest, renew};
-use crate::regions::Regions;
-use crate::reports::Reports;
+use crate::key_counts;
+use crate::read_pool::ReadPool;
+use crate::region::{ActiveRegions, DirtyRegions, MergeRedirects, StoreCommitGroups, StoreContext, replace_peer};
+use crate::regions::RegionRegistry;
+use crate::reports::RegionReporter;
 use crate::service::{LocalRegions, RegionStoreService};
-use crate::space::{self, Space, SpaceLimits};
-use crate::watch::{self, Following, Publisher, RegionWatchService};
+use crate::state_machine::KvStateMachine;
+use crate::two_phase;
+use crate::watch::{self, FeedHandle, RegionWatchService, WatchPublisher};
 use braid_world::world;
 
 /// Stores drop history one after the other: each waits for this long, times its id modulo the number of turns.
@@ -71,13 +71,13 @@ pub struct StoreConfig {
     pub log_keep_bytes: u64,
     /// This store's own ceiling for the cluster's `move-bytes-per-second`. `None` or 0: none.
     pub snapshot_bytes_per_second: Option<u64>,
-    /// When puts are refused.
+    /// When puts are rejected.
     pub space: SpaceLimits,
 }
 
 /// The condition of a store, as clients see it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Condition {
+pub struct StoreCondition {
     /// Bytes of its data, in files and in memory: what the quota counts.
     pub data_bytes: u64,
     /// Bytes that it can hold: the size of its disk, or its quota if that is lower.
@@ -92,10 +92,10 @@ pub struct Condition {
 
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// The folder cannot be used.
+    /// The directory cannot be used.
     #[error(transparent)]
     Host(#[from] braid_host::OpenError),
-    /// Opening the folder has ended in a panic, or with the runtime.
+    /// Opening the directory has ended in a panic, or with the runtime.
     #[error("failed to open the store's data directory; see the log for details: {0}")]
     Broken(#[from] JoinError),
     /// The system lets the process start no other thread.
@@ -108,85 +108,89 @@ pub enum OpenError {
 pub struct Store {
     config: StoreConfig,
     host: Arc<Host>,
-    regions: Arc<Regions>,
+    regions: Arc<RegionRegistry>,
     local: Arc<LocalRegions>,
-    orders: Arc<Orders>,
+    orders: Arc<AdminExecutor>,
     cluster: Arc<RegionClient>,
-    compaction: Arc<Compaction>,
+    compaction: Arc<CompactionWorker>,
     addresses: AddressBook,
     /// Triggers a heartbeat.
-    news: Arc<Notify>,
+    heartbeat_trigger: Arc<Notify>,
     stop: signal::Sender<bool>,
-    refused: signal::Receiver<String>,
+    rejected: signal::Receiver<String>,
     /// The tasks that end after `stop`, in the order in which a stop waits for them.
     tasks: Vec<JoinHandle<()>>,
-    publisher: Arc<Publisher>,
-    space: Arc<Space>,
+    publisher: Arc<WatchPublisher>,
+    space: Arc<SpaceMonitor>,
 }
 
 impl Store {
-    /// Opens the folder, and starts its regions and the heartbeat. `cluster` is how this process reaches all regions; the store's own are
+    /// Opens the directory, and starts its regions and the heartbeat. `cluster` is how this process reaches all regions; the store's own are
     /// added to it.
     ///
     /// # Errors
-    /// The folder belongs to another store or cluster, is in use, damaged or full.
+    /// The directory belongs to another store or cluster, is in use, damaged or full.
     pub async fn open(
         config: StoreConfig,
         placement: Arc<PlacementClient>,
-        numbers: Arc<Numbers>,
+        sequencer: Arc<Numbers>,
         cluster: Arc<RegionClient>,
         transport: Arc<dyn Transport>,
         addresses: AddressBook,
     ) -> Result<Self, OpenError> {
-        let shared = shared_state(&config, numbers, &cluster);
-        let (space, publisher) = (Arc::clone(&shared.space), Arc::clone(&shared.hooks.publisher));
+        let context = store_context(&config, sequencer, &cluster);
+        let (space, publisher) = (Arc::clone(&context.space), Arc::clone(&context.hooks.publisher));
         let engine =
             EngineOptions { block_cache_bytes: config.block_cache_bytes, memtable_bytes: config.memtable_bytes };
-        let regions = Arc::new(Regions::new(Arc::clone(&shared)));
-        publisher.serve(&regions);
-        let machine = Arc::new(Machine::new(Arc::clone(&regions), engine));
+        let regions = Arc::new(RegionRegistry::new(Arc::clone(&context)));
+        publisher.attach_regions(&regions);
+        let machine = Arc::new(KvStateMachine::new(Arc::clone(&regions), engine));
         let host_config = host_config(&config);
         let host = Arc::new(world::off_thread(move || Host::open(host_config, machine, transport)).await??);
-        publisher.lean_on(&host);
+        publisher.attach_host(&host);
         space.attach(&host);
-        let orders = Arc::new(Orders::new(config.store_id, Arc::clone(&host), Arc::clone(&regions)));
+        let orders = Arc::new(AdminExecutor::new(config.store_id, Arc::clone(&host), Arc::clone(&regions)));
         let local = Arc::new(LocalRegions::new(Arc::clone(&regions)));
         cluster.add_local(config.store_id, Arc::clone(&local) as Arc<dyn RegionService>);
         let news = Arc::new(Notify::new());
-        let compaction = Arc::new(start_compaction(config.store_id, &host, &shared, Arc::clone(&news))?);
-        compaction.serve(&regions);
+        let compaction = Arc::new(start_compaction(config.store_id, &host, &context, Arc::clone(&news))?);
+        compaction.attach_regions(&regions);
         let (stop, stopped) = signal::channel(false);
-        let flow = tokio::spawn(flow::run(Arc::clone(&host), Arc::clone(&shared.flow), stopped.clone()));
-        let disk_check = tokio::spawn(space::keep(Arc::clone(&host), Arc::clone(&shared), stopped.clone()));
-        tokio::spawn(renew::missed(Arc::downgrade(&host), Arc::clone(&shared), stopped.clone()));
-        let fitness =
-            tokio::spawn(fitness::run(Arc::clone(&host), Arc::clone(&shared), Arc::clone(&placement), stopped.clone()));
-        let wait = tokio::spawn(crate::wait::run(Arc::clone(&host), Arc::clone(&shared), stopped.clone()));
-        let (refuse, refused) = signal::channel(String::new());
-        let heartbeat = Heartbeat {
-            refused: refuse,
+        let flow = tokio::spawn(flow_control::run(Arc::clone(&host), Arc::clone(&context.flow), stopped.clone()));
+        let disk_check = tokio::spawn(space::run_monitor(Arc::clone(&host), Arc::clone(&context), stopped.clone()));
+        tokio::spawn(replace_peer::remove_lost_peers(Arc::downgrade(&host), Arc::clone(&context), stopped.clone()));
+        let fitness = tokio::spawn(health_check::run(
+            Arc::clone(&host),
+            Arc::clone(&context),
+            Arc::clone(&placement),
+            stopped.clone(),
+        ));
+        let wait = tokio::spawn(crate::runtime_latency::run(Arc::clone(&host), Arc::clone(&context), stopped.clone()));
+        let (refuse, rejected) = signal::channel(String::new());
+        let heartbeat = HeartbeatWorker {
+            rejected: refuse,
             cluster_id: config.cluster_id,
             store_id: config.store_id,
             host: Arc::clone(&host),
             regions: Arc::clone(&regions),
-            shared,
+            context,
             compaction: Arc::clone(&compaction),
-            news: Arc::clone(&news),
+            trigger: Arc::clone(&news),
             placement: Arc::clone(&placement),
             addresses: addresses.clone(),
-            reports: Reports::default(),
+            reports: RegionReporter::default(),
             beats: 0,
-            unled: Unled::default(),
-            times: Times::default(),
+            leaderless: LeaderlessState::default(),
+            downtimes: StoreDowntimes::default(),
             stores_version: 0,
             cpu: CpuMeter::default(),
         };
-        let counts = tokio::spawn(counts::keep(Arc::clone(&host), Arc::clone(&regions), stopped.clone()));
-        let ticker = tokio::spawn(multi::tick(Arc::clone(&regions), stopped.clone()));
+        let counts = tokio::spawn(key_counts::maintain(Arc::clone(&host), Arc::clone(&regions), stopped.clone()));
+        let ticker = tokio::spawn(two_phase::tick(Arc::clone(&regions), stopped.clone()));
         let flushes = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
         let mut tasks = vec![heartbeat, ticker, flushes, flow, disk_check, fitness, counts, wait];
-        tasks.push(follow_data(&config, &host, Arc::clone(&space), stopped));
+        tasks.push(start_tuner(&config, &host, Arc::clone(&space), stopped));
         let mut store = Self {
             config,
             host,
@@ -196,9 +200,9 @@ impl Store {
             cluster,
             compaction,
             addresses,
-            news,
+            heartbeat_trigger: news,
             stop,
-            refused,
+            rejected,
             tasks,
             publisher,
             space,
@@ -226,11 +230,11 @@ impl Store {
         self.config.store_id
     }
 
-    /// Resolves with the reason when placement refuses this store: it was removed, or another process uses its folder or a copy of it.
-    pub fn refused(&self) -> impl Future<Output = String> + Send + use<> {
-        let mut refused = self.refused.clone();
+    /// Resolves with the reason when placement rejects this store: it was removed, or another process uses its directory or a copy of it.
+    pub fn rejected(&self) -> impl Future<Output = String> + Send + use<> {
+        let mut rejected = self.rejected.clone();
         async move {
-            let why = refused.wait_for(|why| !why.is_empty()).await.map(|why| why.clone());
+            let why = rejected.wait_for(|why| !why.is_empty()).await.map(|why| why.clone());
             match why {
                 Ok(why) => why,
                 // The store is stopping.
@@ -262,7 +266,7 @@ impl Store {
     }
 
     /// The events of its regions, for a caller in the same process that gives its orders one by one. A proxy uses [`Self::local`].
-    pub fn watch(&self) -> Following {
+    pub fn watch(&self) -> FeedHandle {
         self.publisher.connect()
     }
 
@@ -272,13 +276,15 @@ impl Store {
     }
 
     /// Returns a function that reads the store's condition, without keeping the store open. After a stop it returns the default.
-    pub fn condition(&self) -> impl Fn() -> Condition + Send + Sync + use<> {
+    pub fn condition(&self) -> impl Fn() -> StoreCondition + Send + Sync + use<> {
         let (host, regions, space) =
             (Arc::downgrade(&self.host), Arc::downgrade(&self.regions), Arc::clone(&self.space));
         move || {
-            let (Some(host), Some(regions)) = (host.upgrade(), regions.upgrade()) else { return Condition::default() };
+            let (Some(host), Some(regions)) = (host.upgrade(), regions.upgrade()) else {
+                return StoreCondition::default();
+            };
             let all = regions.all();
-            Condition {
+            StoreCondition {
                 data_bytes: space.measure(&host).total(),
                 capacity_bytes: space.sizes().0,
                 damaged_regions: all.iter().filter(|region| region.is_damaged()).count(),
@@ -291,7 +297,7 @@ impl Store {
     /// Returns a function that measures the store since its last call, without keeping the store open. After a stop it returns `None`.
     pub fn vitals(&self) -> impl FnMut() -> Option<StoreVitals> + Send + use<> {
         let (id, host, mut meter) = (self.config.store_id, Arc::downgrade(&self.host), UsageSampler::start());
-        move || host.upgrade().map(|host| crate::vitals::take(id, &host, &mut meter))
+        move || host.upgrade().map(|host| crate::console_stats::take(id, &host, &mut meter))
     }
 
     /// Returns a function that lists the regions of which the peer here has a leader lease, without keeping the store open. No other store may
@@ -311,7 +317,7 @@ impl Store {
     }
 
     /// Whether the store `other` has answered this one just now.
-    pub fn hears(&self, other: StoreId) -> bool {
+    pub fn is_in_contact_with(&self, other: StoreId) -> bool {
         self.host.hears(other.0)
     }
 
@@ -319,7 +325,7 @@ impl Store {
     /// placement leader, whose store gets them in a small cluster.
     pub async fn drain(&self, sequencer: Option<&str>) {
         self.host.begin_drain();
-        self.news.notify_one();
+        self.heartbeat_trigger.notify_one();
         let stores = self.addresses.all(Domain::Store);
         let colocated: Vec<u64> =
             stores.iter().filter(|(_, address)| Some(&**address) == sequencer).map(|(id, _)| *id).collect();
@@ -343,7 +349,7 @@ impl Store {
         let ended = world::off_thread(move || {
             // First, so that the data is synced even if the process does not wait for the rest.
             host.shutdown();
-            crate::reclaim::cancel_rewrites(&host.db());
+            crate::disk::reclaim::cancel_rewrites(&host.db());
             compaction.stop();
         });
         if let Err(error) = ended.await {
@@ -352,48 +358,59 @@ impl Store {
     }
 }
 
-fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<RegionClient>) -> Arc<Shared> {
-    let space = Arc::new(Space::new(config.dir.clone(), config.space));
-    let boundary = Arc::new(Boundary::default());
-    let unrest = Arc::new(Unrest::new());
-    let publisher = Publisher::new(Arc::clone(&numbers), Arc::clone(&unrest), cluster.budget().clone());
-    Arc::new(Shared {
-        numbers,
+fn store_context(config: &StoreConfig, sequencer: Arc<Numbers>, cluster: &Arc<RegionClient>) -> Arc<StoreContext> {
+    let space = Arc::new(SpaceMonitor::new(config.dir.clone(), config.space));
+    let boundary = Arc::new(CompactionBoundary::default());
+    let dirty_regions = Arc::new(DirtyRegions::new());
+    let publisher = WatchPublisher::new(Arc::clone(&sequencer), Arc::clone(&dirty_regions), cluster.budget().clone());
+    Arc::new(StoreContext {
+        sequencer,
         runtime: Handle::current(),
         space,
         boundary,
         commit_groups: StoreCommitGroups::default(),
         cluster: Arc::clone(cluster),
         started: Instant::now(),
-        busy: Busy::default(),
-        unrest,
-        ended: Ended::default(),
-        flow: Arc::new(Flow::default()),
+        active: ActiveRegions::default(),
+        dirty_regions,
+        merged_regions: MergeRedirects::default(),
+        flow: Arc::new(FlowController::default()),
         log_hangs: false.into(),
-        reads_stumble: false.into(),
-        readers: Readers::default(),
+        reads_hit_tombstones: false.into(),
+        read_pool: ReadPool::default(),
         cache_misses: 0.into(),
-        is_asked: false.into(),
+        has_requests: false.into(),
         hooks: PerStore { publisher, revocations: Arc::default() },
     })
 }
 
 /// Starts the thread that frees disk space. It notifies `news` when a pass has ended.
-fn start_compaction(store: StoreId, host: &Host, shared: &Shared, news: Arc<Notify>) -> Result<Compaction, OpenError> {
+fn start_compaction(
+    store: StoreId,
+    host: &Host,
+    context: &StoreContext,
+    news: Arc<Notify>,
+) -> Result<CompactionWorker, OpenError> {
     let delay = COMPACTION_STAGGER * (store.0 % COMPACTION_TURNS) as u32;
     let grace = world::span(compaction::grace(election_timing::current()));
-    let started = Compaction::start(host.db(), Arc::clone(&shared.boundary), grace, delay, move || news.notify_one());
+    let started =
+        CompactionWorker::start(host.db(), Arc::clone(&context.boundary), grace, delay, move || news.notify_one());
     started.map_err(OpenError::Thread)
 }
 
 /// Starts the task that adapts RocksDB's settings to the size of the data.
-fn follow_data(config: &StoreConfig, host: &Host, space: Arc<Space>, stop: signal::Receiver<bool>) -> JoinHandle<()> {
-    let memory = engine::shape::Memory {
+fn start_tuner(
+    config: &StoreConfig,
+    host: &Host,
+    space: Arc<SpaceMonitor>,
+    stop: signal::Receiver<bool>,
+) -> JoinHandle<()> {
+    let memory = engine::tuning::EngineMemory {
         block_cache: config.block_cache_bytes as u64,
         memtable: config.memtable_bytes as u64,
         memtable_max: config.memtable_bytes_max as u64,
     };
-    tokio::spawn(engine::shape::follow(host.db(), memory, move || space.sizes().1, stop))
+    tokio::spawn(engine::tuning::run_tuner(host.db(), memory, move || space.sizes().1, stop))
 }
 
 fn host_config(config: &StoreConfig) -> HostConfig {
@@ -402,7 +419,7 @@ fn host_config(config: &StoreConfig) -> HostConfig {
         domain: Domain::Store,
         cluster_id: config.cluster_id,
         host_id: config.store_id.0,
-        // If this only continued the count in the folder, a store and a copy of it would have the same incarnation.
+        // If this only continued the count in the directory, a store and a copy of it would have the same incarnation.
         first_incarnation: world::unix_ms().max(1),
         workers: config.workers,
         appliers: config.appliers,

@@ -21,24 +21,24 @@ use tempfile::TempDir;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::engine::{Boundary, EngineOptions, buffer};
-use crate::flow::Flow;
+use crate::disk::space::{SpaceLimits, SpaceMonitor};
+use crate::engine::{CompactionBoundary, EngineOptions, buffer};
+use crate::flow_control::FlowController;
 use crate::hooks::PerStore;
-use crate::machine::Machine;
-use crate::readers::Readers;
-use crate::region::{Busy, Ended, Shared, Unrest};
-use crate::regions::Regions;
+use crate::read_pool::ReadPool;
+use crate::region::{ActiveRegions, DirtyRegions, MergeRedirects, StoreContext};
+use crate::regions::RegionRegistry;
 use crate::service::LocalRegions;
-use crate::space::{Space, SpaceLimits};
-use crate::watch::Publisher;
+use crate::state_machine::KvStateMachine;
+use crate::watch::WatchPublisher;
 use braid_world::world;
 
 const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
 
 /// There is no other store.
-struct Alone;
+struct NoOtherStores;
 
-impl Transport for Alone {
+impl Transport for NoOtherStores {
     fn send(&self, _: RaftFrame) -> bool {
         false
     }
@@ -67,8 +67,8 @@ impl InProcessSequencer for Counter {
 /// Regions 1, 2, .. on one host. Together they cover the key space.
 pub struct TestStore {
     pub host: Arc<Host>,
-    pub regions: Arc<Regions>,
-    pub shared: Arc<Shared>,
+    pub regions: Arc<RegionRegistry>,
+    pub shared: Arc<StoreContext>,
     _dir: TempDir,
 }
 
@@ -82,26 +82,29 @@ impl TestStore {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".into()]));
         let counter = Arc::new(Counter(Mutex::new(1)));
-        let numbers = Numbers::start(NumbersConfig::new(1, 80), Arc::clone(&placement), Some(counter));
-        let unrest = Arc::new(Unrest::new());
-        let publisher = Publisher::new(Arc::clone(&numbers), Arc::clone(&unrest), Default::default());
-        let shared = Arc::new(Shared {
-            numbers,
+        let sequencer = Numbers::start(NumbersConfig::new(1, 80), Arc::clone(&placement), Some(counter));
+        let dirty_regions = Arc::new(DirtyRegions::new());
+        let publisher = WatchPublisher::new(Arc::clone(&sequencer), Arc::clone(&dirty_regions), Default::default());
+        let context = Arc::new(StoreContext {
+            sequencer,
             runtime: Handle::current(),
-            space: Arc::new(Space::new(dir.path().into(), SpaceLimits { quota_bytes: 0, free_bytes_min: 1 << 10 })),
-            boundary: Arc::new(Boundary::default()),
+            space: Arc::new(SpaceMonitor::new(
+                dir.path().into(),
+                SpaceLimits { quota_bytes: 0, free_bytes_min: 1 << 10 },
+            )),
+            boundary: Arc::new(CompactionBoundary::default()),
             commit_groups: Default::default(),
             cluster: RegionClient::connect(ClusterId(80), placement),
             started: Instant::now(),
-            busy: Busy::default(),
-            unrest,
-            ended: Ended::default(),
-            flow: Arc::new(Flow::default()),
+            active: ActiveRegions::default(),
+            dirty_regions,
+            merged_regions: MergeRedirects::default(),
+            flow: Arc::new(FlowController::default()),
             log_hangs: false.into(),
-            reads_stumble: false.into(),
-            readers: Readers::default(),
+            reads_hit_tombstones: false.into(),
+            read_pool: ReadPool::default(),
             cache_misses: 0.into(),
-            is_asked: false.into(),
+            has_requests: false.into(),
             hooks: PerStore { publisher, revocations: Arc::default() },
         });
         let region = |id| Region {
@@ -113,14 +116,14 @@ impl TestStore {
         };
         let created = (1..=regions).map(region).collect();
         let engine = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 8 << 20 };
-        let regions = Arc::new(Regions::new(Arc::clone(&shared)));
-        let machine = Arc::new(Machine::new(Arc::clone(&regions), engine));
+        let regions = Arc::new(RegionRegistry::new(Arc::clone(&context)));
+        let machine = Arc::new(KvStateMachine::new(Arc::clone(&regions), engine));
         let config = HostConfig::new(dir.path().join("store"), Domain::Store, ClusterId(80), 1);
         let config = HostConfig { workers: 2, appliers: 2, buffer: buffer(engine.memtable_bytes, 1 << 20), ..config };
-        let host = Host::open(config, machine, Arc::new(Alone)).expect("a host");
-        shared.space.attach(&host);
+        let host = Host::open(config, machine, Arc::new(NoOtherStores)).expect("a host");
+        context.space.attach(&host);
         host.create_regions(created).expect("created");
-        Self { host: Arc::new(host), regions, shared, _dir: dir }
+        Self { host: Arc::new(host), regions, shared: context, _dir: dir }
     }
 
     /// Puts a value of this many bytes at a key of a region. The put is already in the queue when this returns.

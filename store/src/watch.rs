@@ -10,18 +10,18 @@
 //! Deliberately absent: merging regions and holding events back, which the proxy does; and deadlines. A proxy that does not read is left
 //! alone until its queue is full; then its follows end.
 
+mod advance_frontier;
 mod catch_up;
-mod dues;
+mod catch_up_handover;
 mod feed;
 mod feed_frontier;
-mod flushes;
-mod handover;
-mod hearing;
-pub mod live;
-mod promises;
-mod ranges;
+mod interval_tree;
+mod pending_frontiers;
+mod promised_frontiers;
 mod read_ahead;
+mod revision_poll;
 mod service;
+pub mod subscriptions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
@@ -42,113 +42,115 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio_stream::StreamExt;
 
-use crate::region::{RegionPeer, Unrest};
-use crate::regions::{Awaited, Regions};
+use crate::region::{DirtyRegions, RegionPeer};
+use crate::regions::{AwaitedLeader, RegionRegistry};
 use crate::request_scope::RequestScope;
-use feed::{Feed, Follow};
-use handover::Handover;
-use hearing::Hearing;
+use catch_up_handover::CatchUpHandover;
+use feed::{ProxyFeed, RangeSubscription};
 use read_ahead::ReadAheadCache;
+use revision_poll::RevisionPoll;
 
-pub use flushes::run;
+pub use advance_frontier::run;
 pub use service::RegionWatchService;
 
-/// Follows of one proxy; more are refused.
-const FOLLOWS_MAX: usize = 1 << 18;
+/// Follows of one proxy; more are rejected.
+const SUBSCRIPTIONS_MAX: usize = 1 << 18;
 
 /// Sends events and frontiers to all proxies that follow regions of this store.
-pub struct Publisher {
-    numbers: Arc<Numbers>,
+pub struct WatchPublisher {
+    sequencer: Arc<Numbers>,
     budget: MemoryBudget,
-    regions: OnceLock<Weak<Regions>>,
+    regions: OnceLock<Weak<RegionRegistry>>,
     /// By id, so that proxies are served in the order in which they connected.
-    feeds: Mutex<BTreeMap<u64, Arc<Feed>>>,
+    feeds: Mutex<BTreeMap<u64, Arc<ProxyFeed>>>,
     next: AtomicU64,
-    kicked: Notify,
+    flush_requested: Notify,
     /// The host whose leader leases the promises depend on.
     host: OnceLock<Weak<Host>>,
-    /// Regions that flushes must look at, because their frontiers may be held back from now on ([`RegionPeer::stir`]).
-    unrest: Arc<Unrest<RegionId>>,
-    flushes: Mutex<flushes::Flushes>,
-    hearing: Mutex<Hearing>,
+    /// Regions that flushes must look at, because their frontiers may be held back from now on ([`RegionPeer::mark_dirty`]).
+    dirty_regions: Arc<DirtyRegions<RegionId>>,
+    flushes: Mutex<advance_frontier::FrontierFlushState>,
+    revision_poll: Mutex<RevisionPoll>,
     read_ahead: Mutex<ReadAheadCache>,
 }
 
 /// Why an order is rejected: the proxy violates the protocol.
 #[derive(Debug, Error)]
-pub enum BadOrder {
+pub enum BadFeedRequest {
     /// The order is empty, or of a kind that this version does not know.
     #[error("this version does not support the watch command")]
     Unknown,
     /// The id was already used for a follow on this stream.
     #[error("follow {0} was already used on this stream")]
-    Named(u64),
+    DuplicateId(u64),
 }
 
-impl Publisher {
-    /// Starts without proxies. `unrest` has the regions that have stirred.
-    pub fn new(numbers: Arc<Numbers>, unrest: Arc<Unrest<RegionId>>, budget: MemoryBudget) -> Arc<Self> {
+impl WatchPublisher {
+    /// Starts without proxies. `dirty_regions` has the regions that have stirred.
+    pub fn new(sequencer: Arc<Numbers>, dirty_regions: Arc<DirtyRegions<RegionId>>, budget: MemoryBudget) -> Arc<Self> {
         Arc::new(Self {
-            numbers,
+            sequencer,
             read_ahead: Mutex::new(ReadAheadCache::new(budget.clone())),
             budget,
             regions: OnceLock::new(),
             feeds: Mutex::default(),
             next: AtomicU64::new(1),
-            kicked: Notify::new(),
+            flush_requested: Notify::new(),
             host: OnceLock::new(),
-            unrest,
+            dirty_regions,
             flushes: Mutex::default(),
-            hearing: Mutex::default(),
+            revision_poll: Mutex::default(),
         })
     }
 
     /// Sets the regions whose events it sends.
-    pub fn serve(&self, regions: &Arc<Regions>) {
+    pub fn attach_regions(&self, regions: &Arc<RegionRegistry>) {
         _ = self.regions.set(Arc::downgrade(regions));
     }
 
     /// Sets the host whose leader leases the promises depend on. Until then, every flush looks at every region.
-    pub fn lean_on(&self, host: &Arc<Host>) {
+    pub fn attach_host(&self, host: &Arc<Host>) {
         _ = self.host.set(Arc::downgrade(host));
     }
 
     /// A region's frontier may have moved: requests a flush.
-    pub fn kick(&self) {
-        self.kicked.notify_one();
+    pub fn request_flush(&self) {
+        self.flush_requested.notify_one();
     }
 
     /// Makes sure that this process hears of `due`, the revision for which a frontier is wanted. When it has, there is a flush. `ticked`:
     /// some time has passed.
-    fn hear_of(self: &Arc<Self>, due: i64, ticked: bool) {
-        if self.hearing.lock().asks(due, self.numbers.heard().1, ticked) {
+    fn poll_revision(self: &Arc<Self>, due: i64, ticked: bool) {
+        if self.revision_poll.lock().should_poll(due, self.sequencer.heard().1, ticked) {
             let publisher = Arc::clone(self);
             // A bound is at least as new as every number that was assigned before it was requested. If there is no answer, a later tick
             // asks again.
-            self.numbers.request(0, Box::new(move |answer| _ = answer.map(|_| publisher.applied())));
+            self.sequencer.request(0, Box::new(move |response| _ = response.map(|_| publisher.on_applied())));
         }
     }
 
-    pub fn connect(self: &Arc<Self>) -> Following {
-        let feed = Feed::new(self.next.fetch_add(1, Ordering::Relaxed), self.budget.clone());
+    pub fn connect(self: &Arc<Self>) -> FeedHandle {
+        let feed = ProxyFeed::new(self.next.fetch_add(1, Ordering::Relaxed), self.budget.clone());
         self.feeds.lock().insert(feed.id, Arc::clone(&feed));
         metrics::gauge!("braid_watch_feeds").increment(1.0);
-        Following { connection: Arc::new(Connection { publisher: Arc::clone(self), feed, held: Mutex::default() }) }
+        FeedHandle {
+            connection: Arc::new(FeedConnection { publisher: Arc::clone(self), feed, held: Mutex::default() }),
+        }
     }
 
     /// Ends the connections of all proxies, which then look for the leaders of their regions again.
     pub fn disconnect_all(&self) {
-        let feeds: Vec<Arc<Feed>> = self.feeds.lock().values().cloned().collect();
+        let feeds: Vec<Arc<ProxyFeed>> = self.feeds.lock().values().cloned().collect();
         feeds.iter().for_each(|feed| feed.close());
     }
 
     /// Serves a proxy in this process; see [`braid_proto::service::RegionService::follow`].
-    pub fn follow(self: &Arc<Self>, mut orders: BoxStream<'static, WatchOrder>) -> BoxStream<'static, WatchFeed> {
+    pub fn serve_local(self: &Arc<Self>, mut orders: BoxStream<'static, WatchOrder>) -> BoxStream<'static, WatchFeed> {
         let following = self.connect();
         let obeying = following.clone();
         let obeyed = async move {
             while let Some(order) = orders.next().await {
-                if let Err(bad) = obeying.order(order) {
+                if let Err(bad) = obeying.handle_request(order) {
                     tracing::error!(%bad, "a proxy in this process violates the watch protocol");
                     return;
                 }
@@ -170,18 +172,18 @@ impl Publisher {
 
 /// One connected proxy, in this or another process. The connection ends when all clones are dropped.
 #[derive(Clone)]
-pub struct Following {
-    connection: Arc<Connection>,
+pub struct FeedHandle {
+    connection: Arc<FeedConnection>,
 }
 
-struct Connection {
-    publisher: Arc<Publisher>,
-    feed: Arc<Feed>,
-    /// The ids of the follows that are [held](Regions::hold).
+struct FeedConnection {
+    publisher: Arc<WatchPublisher>,
+    feed: Arc<ProxyFeed>,
+    /// The ids of the follows that are [held](RegionRegistry::hold).
     held: Mutex<BTreeSet<u64>>,
 }
 
-impl Drop for Connection {
+impl Drop for FeedConnection {
     fn drop(&mut self) {
         self.publisher.feeds.lock().remove(&self.feed.id);
         self.feed.close();
@@ -189,38 +191,39 @@ impl Drop for Connection {
     }
 }
 
-impl Following {
+impl FeedHandle {
     /// Carries out an order. The result is part of the news.
     ///
     /// # Errors
     /// The order violates the protocol.
-    pub fn order(&self, order: WatchOrder) -> Result<(), BadOrder> {
-        let Connection { publisher, feed, held } = &*self.connection;
-        match order.order.ok_or(BadOrder::Unknown)? {
-            watch_order::Order::Follow(order) => self.hold_and_follow(order)?,
+    pub fn handle_request(&self, order: WatchOrder) -> Result<(), BadFeedRequest> {
+        let FeedConnection { publisher, feed, held } = &*self.connection;
+        match order.order.ok_or(BadFeedRequest::Unknown)? {
+            watch_order::Order::Follow(order) => self.hold_and_subscribe(order)?,
             watch_order::Order::Unfollow(order) => {
                 held.lock().remove(&order.id);
-                feed.unfollow(order.id);
+                feed.unsubscribe(order.id);
             }
             watch_order::Order::Nudge(nudge) => {
-                publisher.numbers.hear(nudge.heard_epoch, nudge.heard_revision);
+                publisher.sequencer.hear(nudge.heard_epoch, nudge.heard_revision);
                 wake(publisher, feed, nudge.revision);
             }
         }
         Ok(())
     }
 
-    /// Begins or refuses a follow, after a hold if its peer is about to serve or to know the leader.
-    fn hold_and_follow(&self, order: FollowOrder) -> Result<(), BadOrder> {
-        let Connection { publisher, feed, held } = &*self.connection;
+    /// Begins or rejects a follow, after a hold if its peer is about to serve or to know the leader.
+    fn hold_and_subscribe(&self, order: FollowOrder) -> Result<(), BadFeedRequest> {
+        let FeedConnection { publisher, feed, held } = &*self.connection;
         let (region, epoch) = (RegionId(order.region_id), order.epoch.unwrap_or_default());
-        let (awaited, bytes) = (Awaited { region, epoch, waits_for_merge: true }, order.start.len() + order.end.len());
+        let (awaited, bytes) =
+            (AwaitedLeader { region, epoch, waits_for_merge: true }, order.start.len() + order.end.len());
         let regions = publisher.regions.get().and_then(Weak::upgrade);
         let Some(hold) = regions.and_then(|regions| regions.hold(awaited, bytes, Duration::MAX)) else {
-            return follow(publisher, feed, order);
+            return subscribe(publisher, feed, order);
         };
         if !held.lock().insert(order.id) {
-            return Err(BadOrder::Named(order.id));
+            return Err(BadFeedRequest::DuplicateId(order.id));
         }
         let connection = Arc::downgrade(&self.connection);
         tokio::spawn(async move {
@@ -229,7 +232,7 @@ impl Following {
             // Locked throughout, so that an order to unfollow finds the follow either here or in the feed.
             let mut held = connection.held.lock();
             if held.remove(&order.id)
-                && let Err(bad) = follow(&connection.publisher, &connection.feed, order)
+                && let Err(bad) = subscribe(&connection.publisher, &connection.feed, order)
             {
                 tracing::warn!(%bad, "a proxy violates the watch protocol");
                 connection.feed.close();
@@ -245,17 +248,17 @@ impl Following {
 }
 
 /// The proxy wants a frontier that reaches `revision`.
-fn wake(publisher: &Arc<Publisher>, feed: &Arc<Feed>, revision: i64) {
-    feed.dues.asked(revision);
+fn wake(publisher: &Arc<WatchPublisher>, feed: &Arc<ProxyFeed>, revision: i64) {
+    feed.pending_frontiers.requested(revision);
     // It gets an answer even if there is nothing new to say, because it does not ask again before that.
-    feed.follows.lock().last_frontier = None;
-    if publisher.numbers.heard().1 >= revision {
-        return publisher.applied();
+    feed.subscriptions.lock().last_frontier = None;
+    if publisher.sequencer.heard().1 >= revision {
+        return publisher.on_applied();
     }
-    publisher.hear_of(revision, false);
+    publisher.poll_revision(revision, false);
 }
 
-fn follow(publisher: &Arc<Publisher>, feed: &Arc<Feed>, order: FollowOrder) -> Result<(), BadOrder> {
+fn subscribe(publisher: &Arc<WatchPublisher>, feed: &Arc<ProxyFeed>, order: FollowOrder) -> Result<(), BadFeedRequest> {
     let left = |refusal, compacted| feed.push_left(Left { id: order.id, refusal, compacted, next_revision: 0 });
     let Some(region) = publisher.region(order.region_id) else {
         left(Some(publisher.missing(order.region_id)), 0);
@@ -263,7 +266,7 @@ fn follow(publisher: &Arc<Publisher>, feed: &Arc<Feed>, order: FollowOrder) -> R
     };
     let range = KeyRange { start: order.start.clone(), end: order.end.clone() };
     let asked = RequestScope { epoch: order.epoch.unwrap_or_default(), keys: slice::from_ref(&range) };
-    let term = match may_follow(&region, asked) {
+    let term = match may_subscribe(&region, asked) {
         Ok(term) => term,
         Err(refusal) => {
             left(Some(refusal), 0);
@@ -276,7 +279,7 @@ fn follow(publisher: &Arc<Publisher>, feed: &Arc<Feed>, order: FollowOrder) -> R
         left(None, floor);
         return Ok(());
     }
-    let follow = Arc::new(Follow {
+    let subscription = Arc::new(RangeSubscription {
         feed: Arc::clone(feed),
         id: order.id,
         region: Arc::downgrade(&region),
@@ -286,56 +289,60 @@ fn follow(publisher: &Arc<Publisher>, feed: &Arc<Feed>, order: FollowOrder) -> R
         after: order.after,
         prev_kv: order.prev_kv,
         since: AtomicU64::new(0),
-        out: Handover::new(order.after),
+        handover: CatchUpHandover::new(order.after),
     });
-    if !join(feed, &region, &follow)? {
+    if !join(feed, &region, &subscription)? {
         return Ok(());
     }
-    region.live().lock().add(Arc::clone(&follow));
+    region.subscriptions().lock().add(Arc::clone(&subscription));
     // When this peer stops leading, all follows on the region's list are ended. This one may have been added too late for that.
-    let still = region.speaks_for(asked).and_then(|led| if led == term { Ok(()) } else { Err(region.not_leader()) });
+    let still = region.serving_term(asked).and_then(|led| if led == term { Ok(()) } else { Err(region.not_leader()) });
     if let Err(refusal) = still {
-        follow.end_with(Some(refusal), 0);
+        subscription.end_with(Some(refusal), 0);
         return Ok(());
     }
-    if catch_up::at_once(&region, &follow) {
-        publisher.kick();
+    if catch_up::try_go_live(&region, &subscription) {
+        publisher.request_flush();
         return Ok(());
     }
-    tokio::spawn(catch_up::run(Arc::clone(publisher), region, follow, order.limit));
+    tokio::spawn(catch_up::run(Arc::clone(publisher), region, subscription, order.limit));
     Ok(())
 }
 
-/// Adds a follow to its feed, and tells the proxy. False: the feed has too many, and the follow was refused.
-fn join(feed: &Arc<Feed>, region: &Arc<RegionPeer>, follow: &Arc<Follow>) -> Result<bool, BadOrder> {
+/// Adds a follow to its feed, and tells the proxy. False: the feed has too many, and the follow was rejected.
+fn join(
+    feed: &Arc<ProxyFeed>,
+    region: &Arc<RegionPeer>,
+    subscription: &Arc<RangeSubscription>,
+) -> Result<bool, BadFeedRequest> {
     // Under one lock, because no frontier that covers the region may come between the two.
-    let mut follows = feed.follows.lock();
-    if follows.by_id.contains_key(&follow.id) {
-        return Err(BadOrder::Named(follow.id));
+    let mut follows = feed.subscriptions.lock();
+    if follows.by_id.contains_key(&subscription.id) {
+        return Err(BadFeedRequest::DuplicateId(subscription.id));
     }
-    if follows.by_id.len() >= FOLLOWS_MAX {
+    if follows.by_id.len() >= SUBSCRIPTIONS_MAX {
         feed.push_left(Left {
-            id: follow.id,
+            id: subscription.id,
             refusal: Some(busy("the proxy has too many watch subscriptions")),
             ..Left::default()
         });
         return Ok(false);
     }
-    follows.add(follow);
-    region.stir();
+    follows.add(subscription);
+    region.mark_dirty();
     // Earlier frontiers do not cover this follow.
     follows.last_frontier = None;
     metrics::gauge!("braid_watch_follows").increment(1.0);
-    feed.push_joined(follow);
+    feed.push_joined(subscription);
     Ok(true)
 }
 
 /// The term in which this peer leads the region, if the region can be followed as requested.
-fn may_follow(region: &RegionPeer, asked: RequestScope<'_>) -> Result<Term, Refusal> {
+fn may_subscribe(region: &RegionPeer, asked: RequestScope<'_>) -> Result<Term, Refusal> {
     if region.is_damaged() {
         return Err(busy("the region's data is damaged here"));
     }
-    let term = region.speaks_for(asked)?;
+    let term = region.serving_term(asked)?;
     if !region.handle().lease(term) {
         return Err(busy("the region's leader has no lease at the moment"));
     }

@@ -16,8 +16,8 @@ use braid_proto::pb::{
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use crate::transactions::cluster::{Cluster, POLL_INTERVAL, World, anchor};
-use crate::transactions::faults::{CLIENT, Link, Stop};
+use crate::transactions::cluster::{Cluster, ClusterHandle, POLL_INTERVAL, anchor};
+use crate::transactions::faults::{CLIENT, CallBreakpoint, Link};
 use crate::watch::listener::Listener;
 use clients::{Clients, WAIT_TIMEOUT, get, put, put_with};
 
@@ -64,7 +64,7 @@ async fn merge(cluster: &Cluster, source: char, target: char) -> Region {
 }
 
 /// What a store answers to a request with a region's first epoch.
-async fn ask_as_it_was(world: &World, store: u64, region_id: u64, key: &str) -> Option<refusal::Reason> {
+async fn ask_as_it_was(world: &ClusterHandle, store: u64, region_id: u64, key: &str) -> Option<refusal::Reason> {
     let range = braid_proto::etcd::etcdserverpb::RangeRequest { key: clients::text(key), ..Default::default() };
     let read = braid_proto::pb::ReadRequest { range: Some(range), ..Default::default() };
     let op = Some(region_request::Op::Read(read));
@@ -227,7 +227,7 @@ async fn leases_live_and_end_in_the_merged_region() {
 
 /// What happens while a message of the merge is held back.
 #[derive(Clone, Copy, Debug)]
-enum Blow {
+enum MergeFault {
     /// This store dies.
     Kills(u64),
     /// All stores die at once.
@@ -245,10 +245,10 @@ enum Expect {
 }
 
 /// Region 2, led by store 2, is merged into region 1, led by store 1.
-struct Point {
+struct MergeCrashPoint {
     name: &'static str,
-    stop: Stop,
-    blow: Blow,
+    stop: CallBreakpoint,
+    blow: MergeFault,
     /// The result while the stores that were hit are still down.
     expect: Expect,
 }
@@ -262,11 +262,11 @@ fn asks(op: &region_request::Op) -> bool {
     matches!(op, region_request::Op::Frozen(_))
 }
 
-fn at(which: fn(&region_request::Op) -> bool, after: u32, answer: bool) -> Stop {
-    Stop { which, after, answer, twice: false }
+fn at(which: fn(&region_request::Op) -> bool, after: u32, answer: bool) -> CallBreakpoint {
+    CallBreakpoint { which, after, answer, twice: false }
 }
 
-async fn strike(point: Point) {
+async fn strike(point: MergeCrashPoint) {
     let name = point.name;
     let mut cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
@@ -287,16 +287,16 @@ async fn strike(point: Point) {
         }
     }
     match point.blow {
-        Blow::Kills(store) => cluster.kill(store).await,
-        Blow::KillsAll => {
+        MergeFault::Kills(store) => cluster.kill(store).await,
+        MergeFault::KillsAll => {
             for store in 1..=3 {
                 cluster.kill(store).await;
             }
         }
-        Blow::Isolates(store) => world.faults.isolate(store),
+        MergeFault::Isolates(store) => world.faults.isolate(store),
     }
     world.faults.go_on();
-    if let Blow::KillsAll = point.blow {
+    if let MergeFault::KillsAll = point.blow {
         cluster.heal().await;
     }
     // The keys are served again while the store that was hit is still down.
@@ -349,7 +349,7 @@ fn lock_of(key: &str, primary: Bytes) -> LockRequest {
 
 /// A transaction has locked keys of the target, and depends on a region that does not respond.
 #[tokio::test(start_paused = true)]
-async fn a_merge_that_cannot_happen_freezes_nobody() {
+async fn impossible_merge_freezes_no_region() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
     world.faults.questions(false);
@@ -408,7 +408,7 @@ async fn a_target_learns_from_the_frozen_source_what_became_of_a_transaction() {
 
 /// The merge may have happened elsewhere already, and the merged region may have the record of the transaction.
 #[tokio::test(start_paused = true)]
-async fn a_frozen_source_tells_only_its_target_that_a_transaction_is_over() {
+async fn frozen_source_reports_finished_txn_only_to_target() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
     world.faults.stop(at(absorb, 0, false));
@@ -443,7 +443,7 @@ async fn a_frozen_source_tells_only_its_target_that_a_transaction_is_over() {
 }
 
 /// The regions that serve the two letters, according to their leaders.
-async fn regions(world: &World) -> (u64, u64) {
+async fn regions(world: &ClusterHandle) -> (u64, u64) {
     let mut found = Vec::new();
     for letter in ['a', 'n'] {
         get(world, &letter.to_string()).await;
@@ -453,43 +453,46 @@ async fn regions(world: &World) -> (u64, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_sources_leader_dies_when_the_region_is_frozen() {
+async fn merge_survives_source_leader_crash_after_freeze() {
     let stop = at(absorb, 0, false);
-    strike(Point { name: "source-dies", stop, blow: Blow::Kills(2), expect: Expect::Apart }).await;
+    strike(MergeCrashPoint { name: "source-dies", stop, blow: MergeFault::Kills(2), expect: Expect::Apart }).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_targets_leader_dies_before_it_proposes() {
     let stop = at(asks, 2, false);
-    strike(Point { name: "target-dies", stop, blow: Blow::Kills(1), expect: Expect::Apart }).await;
+    strike(MergeCrashPoint { name: "target-dies", stop, blow: MergeFault::Kills(1), expect: Expect::Apart }).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_targets_leader_dies_when_it_has_merged_and_told_nobody() {
     let stop = at(absorb, 0, true);
-    strike(Point { name: "target-dies-late", stop, blow: Blow::Kills(1), expect: Expect::Merged }).await;
+    strike(MergeCrashPoint { name: "target-dies-late", stop, blow: MergeFault::Kills(1), expect: Expect::Merged })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_sources_leader_dies_when_it_is_absorbed_and_not_told() {
     let stop = at(absorb, 0, true);
-    strike(Point { name: "source-dies-late", stop, blow: Blow::Kills(2), expect: Expect::Merged }).await;
+    strike(MergeCrashPoint { name: "source-dies-late", stop, blow: MergeFault::Kills(2), expect: Expect::Merged })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_store_is_away_and_the_source_goes_on() {
     let stop = at(absorb, 0, false);
-    strike(Point { name: "one-away", stop, blow: Blow::Kills(3), expect: Expect::Apart }).await;
+    strike(MergeCrashPoint { name: "one-away", stop, blow: MergeFault::Kills(3), expect: Expect::Apart }).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_targets_leader_is_cut_off_when_it_asks() {
     let stop = at(asks, 1, false);
-    strike(Point { name: "target-cut-off", stop, blow: Blow::Isolates(1), expect: Expect::Either }).await;
+    strike(MergeCrashPoint { name: "target-cut-off", stop, blow: MergeFault::Isolates(1), expect: Expect::Either })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn everything_stops_with_a_frozen_region_and_the_merge_goes_on_after() {
     let stop = at(absorb, 0, false);
-    strike(Point { name: "all-die", stop, blow: Blow::KillsAll, expect: Expect::Either }).await;
+    strike(MergeCrashPoint { name: "all-die", stop, blow: MergeFault::KillsAll, expect: Expect::Either }).await;
 }

@@ -66,7 +66,7 @@ fn revision(answer: &RangeResponse) -> i64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_replica_answers_with_what_was_acknowledged() {
+async fn every_replica_serves_acknowledged_writes() {
     let cluster = two_regions().await;
     for number in 0..100 {
         let value = number.to_string();
@@ -97,7 +97,7 @@ async fn a_quiet_region_keeps_up_with_the_others() {
 
 /// Writers and readers at the same time: no reader misses what was acknowledged before it started.
 #[tokio::test(start_paused = true)]
-async fn readers_beside_writers_miss_nothing() {
+async fn concurrent_readers_miss_no_writes() {
     let cluster = two_regions().await;
     let newest = Arc::new([const { AtomicI64::new(0) }; 2]);
     let known = Arc::new(AtomicI64::new(0));

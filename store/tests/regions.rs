@@ -121,7 +121,7 @@ async fn a_lost_store_costs_nothing_acknowledged_and_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_split_under_writes_loses_nothing_and_leaves_no_hole() {
+async fn split_under_load_loses_no_write_or_revision() {
     let cluster = Arc::new(three_stores().await);
     cluster.put("a", "0").await;
     let leader = cluster.leader().await;

@@ -12,7 +12,7 @@ use braid_proto::pb::{
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use crate::transactions::cluster::{Cluster, LETTERS, World};
+use crate::transactions::cluster::{Cluster, ClusterHandle, LETTERS};
 use crate::transactions::faults::Delivery;
 
 const LEASE: i64 = 7;
@@ -24,14 +24,14 @@ fn text(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-async fn grant(world: &World) {
+async fn grant(world: &ClusterHandle) {
     let op = region_request::Op::GrantLease(GrantLeaseRequest { id: LEASE, ttl: 3_600, ranges: Vec::new() });
     let answer = world.ask_once(&lease_key(LEASE), op, WAIT_TIMEOUT).await;
     assert!(matches!(answer, region_response::Result::GrantLease(_)), "{answer:?}");
 }
 
 /// Puts keys of one region with a lease, or without one (0).
-async fn put(world: &World, keys: &[&str], lease: i64) -> i64 {
+async fn put(world: &ClusterHandle, keys: &[&str], lease: i64) -> i64 {
     let put = |key: &&str| PutRequest { key: text(key), value: text("there"), lease, ..Default::default() };
     let puts = keys.iter().map(|key| RequestOp { request: Some(request_op::Request::RequestPut(put(key))) });
     let txn = TxnRequest { success: puts.collect(), ..Default::default() };
@@ -41,7 +41,7 @@ async fn put(world: &World, keys: &[&str], lease: i64) -> i64 {
     }
 }
 
-async fn revoke(world: &World) -> i64 {
+async fn revoke(world: &ClusterHandle) -> i64 {
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id: LEASE });
     match world.ask_once(&lease_key(LEASE), op, WAIT_TIMEOUT).await {
         region_response::Result::RevokeLease(revoked) => revoked.revision,
@@ -50,7 +50,7 @@ async fn revoke(world: &World) -> i64 {
 }
 
 /// All keys of all regions at a revision.
-async fn keys(world: &World, revision: i64) -> Vec<String> {
+async fn keys(world: &ClusterHandle, revision: i64) -> Vec<String> {
     let mut keys = Vec::new();
     for letter in LETTERS {
         keys.extend(keys_of(world, &letter.to_string(), revision).await);
@@ -59,12 +59,12 @@ async fn keys(world: &World, revision: i64) -> Vec<String> {
 }
 
 /// The keys of one region that begin with a letter.
-async fn keys_of(world: &World, letter: &str, revision: i64) -> Vec<String> {
+async fn keys_of(world: &ClusterHandle, letter: &str, revision: i64) -> Vec<String> {
     let after = format!("{letter}\u{7f}");
     keys_between(world, letter, &after, revision).await
 }
 
-async fn keys_between(world: &World, from: &str, to: &str, revision: i64) -> Vec<String> {
+async fn keys_between(world: &ClusterHandle, from: &str, to: &str, revision: i64) -> Vec<String> {
     let range = RangeRequest { key: text(from), range_end: text(to), keys_only: true, ..Default::default() };
     let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: revision, ..Default::default() });
     match world.ask(&user_key(from.as_bytes()), op, WAIT_TIMEOUT).await {
@@ -76,7 +76,7 @@ async fn keys_between(world: &World, from: &str, to: &str, revision: i64) -> Vec
 }
 
 /// Whether the lease exists.
-async fn is_there(world: &World) -> bool {
+async fn is_there(world: &ClusterHandle) -> bool {
     let op = region_request::Op::LeaseState(LeaseStateRequest { id: LEASE, at_once: true });
     match world.ask(&lease_key(LEASE), op, WAIT_TIMEOUT).await {
         region_response::Result::LeaseState(state) => state.granted_ttl > 0,
@@ -125,7 +125,7 @@ async fn keys_of_one_other_region_go_at_one_revision() {
 
 /// A request that is sent around a broken link arrives once more when the link works again.
 #[tokio::test(start_paused = true)]
-async fn late_copies_of_requests_spare_a_new_lease_with_the_same_id() {
+async fn late_duplicate_requests_spare_reused_lease_id() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
     for attached in [&["n/1"][..], &["a/1", "n/1", "u/1"]] {
@@ -170,7 +170,7 @@ async fn of_very_many_keys_only_those_of_the_lease_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_halves_of_a_region_that_was_split_are_asked() {
+async fn revocation_reaches_both_halves_of_split_region() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
     grant(world).await;

@@ -19,7 +19,7 @@ use tokio::task::block_in_place;
 
 /// The id of every cluster. They stay apart because each has its own registry.
 pub const CLUSTER: ClusterId = ClusterId(77);
-/// No put is refused for lack of space.
+/// No put is rejected for lack of space.
 pub const UNLIMITED: SpaceLimits = SpaceLimits { quota_bytes: 0, free_bytes_min: 0 };
 
 /// A sequencer that always leads.
@@ -33,14 +33,14 @@ impl InProcessSequencer for Counter {
 }
 
 /// What the stores of a cluster without faults share.
-pub struct Site {
+pub struct SharedTestEnv {
     /// Delivers their raft messages.
     pub registry: LocalRegistry,
     sequencer: Arc<dyn InProcessSequencer>,
     space: SpaceLimits,
 }
 
-impl Site {
+impl SharedTestEnv {
     /// For stores with these limits.
     pub fn new(space: SpaceLimits) -> Self {
         braid_test_clock::simulate_if_paused();

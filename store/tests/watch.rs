@@ -13,13 +13,13 @@ use braid_proto::pb::{RegionEpoch, refusal, region_request, region_response};
 use bytes::Bytes;
 use tokio::task::JoinHandle;
 
-use crate::transactions::cluster::{Cluster, World, anchor};
+use crate::transactions::cluster::{Cluster, ClusterHandle, anchor};
 use crate::transactions::coordinator::{Coordinator, DecisionResult, Part, text};
 use listener::Listener;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn put(world: &World, key: &str, value: Bytes) -> i64 {
+async fn put(world: &ClusterHandle, key: &str, value: Bytes) -> i64 {
     let put = PutRequest { key: text(key), value, ..Default::default() };
     match world.ask_once(&user_key(key.as_bytes()), region_request::Op::Put(put), WAIT_TIMEOUT).await {
         region_response::Result::Put(put) => put.header.expect("a header").revision,
@@ -27,7 +27,7 @@ async fn put(world: &World, key: &str, value: Bytes) -> i64 {
     }
 }
 
-async fn delete(world: &World, key: &str) -> i64 {
+async fn delete(world: &ClusterHandle, key: &str) -> i64 {
     let delete = DeleteRangeRequest { key: text(key), ..Default::default() };
     match world.ask_once(&user_key(key.as_bytes()), region_request::Op::DeleteRange(delete), WAIT_TIMEOUT).await {
         region_response::Result::DeleteRange(delete) => delete.header.expect("a header").revision,
@@ -41,13 +41,13 @@ fn keys_of(letter: char) -> (Bytes, Bytes) {
 }
 
 /// The region of `letter`, for a follow.
-async fn region(world: &World, letter: char) -> (u64, RegionEpoch) {
+async fn region(world: &ClusterHandle, letter: char) -> (u64, RegionEpoch) {
     let (route, _) = world.leader(&anchor(letter)).await;
     (route.region.0, route.epoch)
 }
 
 /// Puts and deletes of keys of `letter` until `stop`.
-fn writer(world: &Arc<World>, letter: char, name: usize, stop: &Arc<AtomicBool>) -> JoinHandle<Vec<i64>> {
+fn writer(world: &Arc<ClusterHandle>, letter: char, name: usize, stop: &Arc<AtomicBool>) -> JoinHandle<Vec<i64>> {
     let (world, stop) = (Arc::clone(world), Arc::clone(stop));
     tokio::spawn(async move {
         let mut made = Vec::new();
@@ -158,7 +158,7 @@ async fn whoever_joins_while_others_write_misses_and_repeats_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frontier_waits_for_transactions_over_several_regions() {
+async fn frontier_waits_for_two_phase_commit() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
     let mut listeners = Vec::new();
@@ -192,7 +192,7 @@ async fn a_frontier_waits_for_transactions_over_several_regions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_holds_back_those_who_follow_its_keys_and_nobody_else() {
+async fn lock_delays_only_watchers_of_its_keys() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
     let home = region(world, 'n').await;
@@ -216,7 +216,7 @@ async fn a_lock_holds_back_those_who_follow_its_keys_and_nobody_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_needs_no_sequencer_for_what_a_proxy_has_heard() {
+async fn revision_seen_by_proxy_needs_no_sequencer_request() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
     let mut listener = Listener::new(cluster.watch(2));
@@ -230,7 +230,7 @@ async fn a_store_needs_no_sequencer_for_what_a_proxy_has_heard() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_whose_question_died_with_the_sequencer_asks_again() {
+async fn revision_poll_retries_after_sequencer_crash() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
     let mut listener = Listener::new(cluster.watch(2));
@@ -328,7 +328,7 @@ async fn the_halves_of_a_split_go_on_where_the_whole_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_read_is_left_and_comes_back() {
+async fn slow_subscriber_is_dropped_and_resumes() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
     let home = region(world, 'a').await;

@@ -1,4 +1,4 @@
-//! Applies decided transactions. Except for files of restored rows (`loaded`), nothing else writes a region's records.
+//! Applies decided transactions. Except for files of restored rows (`ingest`), nothing else writes a region's records.
 //!
 //! A created key is written without reading. A change that supersedes a record moves that record to history. The record comes from this
 //! batch, from the change itself if the leader sent the row with it, or else from `latest`. It must be the one that the
@@ -18,11 +18,11 @@ use braid_store_core::record::{Record, put_varint};
 use braid_store_core::view::Damaged;
 use foldhash::{HashMap, HashMapExt as _};
 
-use super::changes::{Change, ChangeKind};
+use super::changes::{AppliedChange, ChangeKind};
+use super::iterator::StoredRows;
 use super::key::{self, ATTACHED, EVENTS, HISTORY, LATEST};
-use super::region::{Inner, RegionData};
-use super::rows::StoredRows;
-use super::scan::{Reader, decode_live, decode_record};
+use super::region::{RegionData, RegionDataInner};
+use super::scan::{EngineReader, decode_live, decode_record};
 use super::{lease_records, locks};
 
 /// How many threads read rows from the disk at once: for the requests of a process, and for each apply thread. So a follower reads as
@@ -40,15 +40,15 @@ fn warm<'c>(db: &DB, changes: impl Iterator<Item = (usize, &'c pb::Change)>) -> 
     let lacking = changes.filter(|(_, change)| change.supersedes != 0 && change.superseded.is_empty());
     let (numbers, keys): (Vec<usize>, Vec<&[u8]>) =
         lacking.take(WARM_KEYS_MAX).map(|(number, change)| (number, &change.key[..])).unzip();
-    let done = db.warm_cf(Reader::now(db).family(LATEST), &keys, READERS_MAX);
+    let done = db.warm_cf(EngineReader::now(db).family(LATEST), &keys, READERS_MAX);
     numbers[..done].last().copied()
 }
 
 /// Records that a batch has superseded, by the position of the change that did, for watches that show previous values.
 #[derive(Debug, Default)]
-pub struct Superseded(HashMap<(i64, u32), Record>);
+pub struct SupersededRecords(HashMap<(i64, u32), Record>);
 
-impl Superseded {
+impl SupersededRecords {
     /// The record that the change at this position has superseded, if it was wanted.
     pub fn get(&self, revision: i64, sub: u32) -> Option<&Record> {
         self.0.get(&(revision, sub))
@@ -85,11 +85,11 @@ impl RegionData {
         leases: &[LeaseRow],
         batch: WriteBatch,
         wanted: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Superseded, Damaged> {
-        self.sound()?;
-        let reader = Reader::now(&self.db);
+    ) -> Result<SupersededRecords, Damaged> {
+        self.check_undamaged()?;
+        let reader = EngineReader::now(&self.db);
         let count = txns.iter().map(|txn| txn.changes.len()).sum();
-        let mut rows = Rows {
+        let mut rows = RowBatchBuilder {
             reader,
             latest: reader.family(LATEST),
             history: reader.family(HISTORY),
@@ -105,7 +105,7 @@ impl RegionData {
             done: 0,
             warmed: None,
             wanted,
-            superseded: Superseded::default(),
+            superseded: SupersededRecords::default(),
             deleted: 0,
         };
         txns.iter().try_for_each(check_subs)?;
@@ -118,12 +118,12 @@ impl RegionData {
             rows.mark_applied(self.ceiling());
             self.marked.store(true, Ordering::Relaxed);
         }
-        let Rows { mut batch, superseded, deleted, .. } = rows;
+        let RowBatchBuilder { mut batch, superseded, deleted, .. } = rows;
         locks::write(&self.db, locks, &mut batch);
         lease_records::write(&self.db, leases, &mut batch);
         let bytes = batch.size_in_bytes() as u64;
         let rows = changes.len() as u64;
-        self.written.lock().add(bytes, rows, self.boundary.wrote(rows));
+        self.written.lock().add(bytes, rows, self.boundary.count_written(rows));
         let grown = {
             let mut inner = self.inner.write();
             self.db.write(batch).map_err(|error| Damaged(format!("a batch cannot be written: {error}")))?;
@@ -138,9 +138,9 @@ impl RegionData {
     }
 }
 
-impl Inner {
+impl RegionDataInner {
     /// Returns the keys whose buckets have grown too large.
-    fn publish<'c>(&mut self, newest: i64, changes: &[Change<'c>]) -> Vec<&'c [u8]> {
+    fn publish<'c>(&mut self, newest: i64, changes: &[AppliedChange<'c>]) -> Vec<&'c [u8]> {
         if changes.is_empty() && newest <= self.published.applied {
             return Vec::new();
         }
@@ -183,14 +183,14 @@ fn check_subs(txn: &TxnEffect) -> Result<(), Damaged> {
 }
 
 /// What this batch has done to a key: the put, or `None` for a delete.
-type Written<'t> = Option<(i64, u32, &'t pb::Change)>;
+type BatchWrite<'t> = Option<(i64, u32, &'t pb::Change)>;
 
 /// A batch that is being built.
-struct Rows<'a, 't> {
-    reader: Reader<'a>,
+struct RowBatchBuilder<'a, 't> {
+    reader: EngineReader<'a>,
     /// The keys whose superseded records are kept.
     wanted: &'a dyn Fn(&[u8]) -> bool,
-    superseded: Superseded,
+    superseded: SupersededRecords,
     latest: Family<'a>,
     history: Family<'a>,
     events: Family<'a>,
@@ -201,9 +201,9 @@ struct Rows<'a, 't> {
     row: Scratch,
     value: Scratch,
     /// Keys that this batch has already changed; `None` if it makes only one change.
-    written: Option<HashMap<&'t [u8], Written<'t>>>,
+    written: Option<HashMap<&'t [u8], BatchWrite<'t>>>,
     /// Reads the records that a large delete supersedes.
-    run: Option<Run<'a>>,
+    run: Option<SequentialReader<'a>>,
     txns: &'t [TxnEffect],
     /// How many of their changes are written.
     done: usize,
@@ -213,14 +213,14 @@ struct Rows<'a, 't> {
     deleted: u64,
 }
 
-impl<'t> Rows<'_, 't> {
+impl<'t> RowBatchBuilder<'_, 't> {
     /// Writes the records and events of all `count` changes, and returns the events.
-    fn write_all(&mut self, count: usize) -> Result<Vec<Change<'t>>, Damaged> {
+    fn write_all(&mut self, count: usize) -> Result<Vec<AppliedChange<'t>>, Damaged> {
         let mut events = Vec::with_capacity(count);
         for txn in self.txns {
-            self.run = deletes_a_run(txn).then(|| Run::new(self.reader, txn));
+            self.run = deletes_a_run(txn).then(|| SequentialReader::new(self.reader, txn));
             for (revision, sub, change) in changes_of(std::slice::from_ref(txn)) {
-                let event = Change { revision, sub, kind: self.write(revision, sub, change)?, key: &change.key };
+                let event = AppliedChange { revision, sub, kind: self.write(revision, sub, change)?, key: &change.key };
                 self.note(event);
                 events.push(event);
                 self.done += 1;
@@ -229,7 +229,7 @@ impl<'t> Rows<'_, 't> {
         Ok(events)
     }
 
-    fn note(&mut self, change: Change<'_>) {
+    fn note(&mut self, change: AppliedChange<'_>) {
         self.row.clear();
         key::event_key(&mut self.row, self.region, change.revision, change.sub);
         change.encode(&mut self.value);
@@ -363,12 +363,12 @@ fn deletes_a_run(txn: &TxnEffect) -> bool {
 }
 
 /// Live records of neighbouring keys, read in one walk: ten times as fast as one by one.
-struct Run<'a> {
+struct SequentialReader<'a> {
     rows: StoredRows<'a>,
 }
 
-impl<'a> Run<'a> {
-    fn new(reader: Reader<'a>, txn: &TxnEffect) -> Self {
+impl<'a> SequentialReader<'a> {
+    fn new(reader: EngineReader<'a>, txn: &TxnEffect) -> Self {
         let mut rows = reader.rows(LATEST, reader.options());
         if let Some(first) = txn.changes.first() {
             rows.seek(&first.key);

@@ -9,7 +9,7 @@ use braid_store_core::view::Damaged;
 use bytes::Bytes;
 
 use super::key::{self, EVENTS};
-use super::snapshot::Snapshot;
+use super::snapshot::EngineSnapshot;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -39,7 +39,7 @@ impl ChangeKind {
 
 /// One applied change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Change<'a> {
+pub struct AppliedChange<'a> {
     pub revision: i64,
     /// Position among the transaction's changes.
     pub sub: u32,
@@ -48,7 +48,7 @@ pub struct Change<'a> {
     pub key: &'a [u8],
 }
 
-impl<'a> Change<'a> {
+impl<'a> AppliedChange<'a> {
     /// Replaces the content of `out` with the value of the change's event row.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.clear();
@@ -73,14 +73,14 @@ pub enum Completeness {
     CompleteAbove(i64),
 }
 
-impl Snapshot {
+impl EngineSnapshot {
     /// Visits the changes that this region applied above revision `after`, also those of keys that a split has taken away since. Only the
     /// changes of one key are certain to come in order: those in memory come as they were applied. A transaction over several regions may
     /// be applied late, and a large delete in parts, between other writes and not in order of sub.
     pub fn changes_after(
         &self,
         after: i64,
-        visit: &mut dyn FnMut(Change<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(AppliedChange<'_>) -> ControlFlow<()>,
     ) -> Result<Completeness, Damaged> {
         let published = self.published();
         let mark = published.events_mark.max(self.boundary() - 1);
@@ -104,7 +104,7 @@ impl Snapshot {
     pub(super) fn events_after(
         &self,
         after: i64,
-        visit: &mut dyn FnMut(Change<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(AppliedChange<'_>) -> ControlFlow<()>,
     ) -> Result<(), Damaged> {
         let (mut start, mut end) = (Vec::new(), Vec::new());
         key::event_key(&mut start, self.region(), after.max(0) + 1, 0);
@@ -116,7 +116,7 @@ impl Snapshot {
         let mut rows = reader.rows(EVENTS, options);
         rows.seek(start);
         while let Some((row, value)) = rows.item()? {
-            if visit(Change::decode(row, value)?).is_break() {
+            if visit(AppliedChange::decode(row, value)?).is_break() {
                 break;
             }
             rows.next();
@@ -149,7 +149,7 @@ impl Snapshot {
 
     /// How many more keys of `range` are live now than at `after`. `None` if there were more than `most` changes since, or not all are
     /// recorded.
-    pub(super) fn growth(&self, range: &KeyRange, after: i64, most: usize) -> Result<Option<i64>, Damaged> {
+    pub(super) fn key_count_delta(&self, range: &KeyRange, after: i64, most: usize) -> Result<Option<i64>, Damaged> {
         let mut growth = 0;
         let mut budget = most.saturating_add(1);
         let complete = self.changes_after(after, &mut |change| {
@@ -176,14 +176,14 @@ mod tests {
     #[test]
     fn events_come_back_as_they_went() {
         for kind in [ChangeKind::Created, ChangeKind::Updated, ChangeKind::Deleted] {
-            let change = Change { revision: 300, sub: 7, kind, key: b" k" };
+            let change = AppliedChange { revision: 300, sub: 7, kind, key: b" k" };
             let (mut row, mut value) = (Vec::new(), Vec::new());
             key::event_key(&mut row, braid_proto::id::RegionId(4), change.revision, change.sub);
             change.encode(&mut value);
-            assert_eq!(Change::decode(&row, &value), Ok(change));
-            assert!(Change::decode(&row, &[]).is_err());
-            assert!(Change::decode(&row, &[3, b'k']).is_err());
-            assert!(Change::decode(&row[1..], &value).is_err());
+            assert_eq!(AppliedChange::decode(&row, &value), Ok(change));
+            assert!(AppliedChange::decode(&row, &[]).is_err());
+            assert!(AppliedChange::decode(&row, &[3, b'k']).is_err());
+            assert!(AppliedChange::decode(&row[1..], &value).is_err());
         }
     }
 }

@@ -19,57 +19,57 @@ use super::key::{self, EVENTS, HISTORY};
 use super::scan::superseded_at;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate<'a> {
-    Stays,
+pub enum FilterDecision<'a> {
+    Keep,
     /// It stays, with this shorter value.
-    Shrinks(&'a [u8]),
-    Goes,
+    Shrink(&'a [u8]),
+    Remove,
 }
 
-pub fn fate<'a>(family: &str, key: &[u8], value: &'a [u8], floor: i64) -> Fate<'a> {
+pub fn filter_row<'a>(family: &str, key: &[u8], value: &'a [u8], floor: i64) -> FilterDecision<'a> {
     match family {
-        EVENTS => fate_of_event(key, floor),
-        HISTORY => fate_of_version(value, floor),
-        _ => Fate::Stays,
+        EVENTS => filter_event(key, floor),
+        HISTORY => filter_version(value, floor),
+        _ => FilterDecision::Keep,
     }
 }
 
 /// A version is needed by reads below the revision that superseded it.
-fn fate_of_version(value: &[u8], floor: i64) -> Fate<'_> {
+fn filter_version(value: &[u8], floor: i64) -> FilterDecision<'_> {
     let mut record = value;
     match superseded_at(&mut record) {
-        Some(ended) if ended < floor => Fate::Goes,
+        Some(ended) if ended < floor => FilterDecision::Remove,
         Some(ended) if ended == floor => match Head::decode(record) {
             // A watch from the floor shows the value of a record that was written at the floor.
             Ok((head, kept)) if head.mod_revision < floor && !kept.is_empty() => {
-                Fate::Shrinks(&value[..value.len() - kept.len()])
+                FilterDecision::Shrink(&value[..value.len() - kept.len()])
             }
-            _ => Fate::Stays,
+            _ => FilterDecision::Keep,
         },
         // A row that cannot be read stays, so that its readers can report it.
-        _ => Fate::Stays,
+        _ => FilterDecision::Keep,
     }
 }
 
 /// Marks and stored counts are not events, and stay.
-fn fate_of_event(row: &[u8], floor: i64) -> Fate<'static> {
+fn filter_event(row: &[u8], floor: i64) -> FilterDecision<'static> {
     match key::split_event_key(row) {
-        Some((_, revision, _)) if (1..floor).contains(&revision) => Fate::Goes,
-        _ => Fate::Stays,
+        Some((_, revision, _)) if (1..floor).contains(&revision) => FilterDecision::Remove,
+        _ => FilterDecision::Keep,
     }
 }
 
 /// Creates a filter for each compaction.
-pub(super) struct Filters {
+pub(super) struct HistoryFilterFactory {
     pub floor: Arc<AtomicI64>,
     pub family: &'static str,
 }
 
-impl CompactionFilterFactory for Filters {
-    type Filter = Filter;
+impl CompactionFilterFactory for HistoryFilterFactory {
+    type Filter = HistoryFilter;
 
-    fn create(&mut self, _: CompactionFilterContext) -> Filter {
-        Filter { floor: Arc::clone(&self.floor), family: self.family, dropped: 0 }
+    fn create(&mut self, _: CompactionFilterContext) -> HistoryFilter {
+        HistoryFilter { floor: Arc::clone(&self.floor), family: self.family, dropped: 0 }
     }
 
     fn name(&self) -> &CStr {
@@ -78,19 +78,19 @@ impl CompactionFilterFactory for Filters {
 }
 
 /// Drops history below the floor, in one compaction.
-pub(super) struct Filter {
+pub(super) struct HistoryFilter {
     /// Read for each row, so that a compaction that is in progress when the floor rises begins no more files by the old one.
     floor: Arc<AtomicI64>,
     family: &'static str,
     dropped: u64,
 }
 
-impl CompactionFilter for Filter {
+impl CompactionFilter for HistoryFilter {
     fn filter(&mut self, _: u32, key: &[u8], value: &[u8]) -> Decision {
-        match fate(self.family, key, value, self.floor.load(Ordering::SeqCst)) {
-            Fate::Stays => Decision::Keep,
-            Fate::Shrinks(left) => change_to(left),
-            Fate::Goes => {
+        match filter_row(self.family, key, value, self.floor.load(Ordering::SeqCst)) {
+            FilterDecision::Keep => Decision::Keep,
+            FilterDecision::Shrink(left) => change_to(left),
+            FilterDecision::Remove => {
                 self.dropped += 1;
                 Decision::Remove
             }
@@ -110,7 +110,7 @@ fn change_to(part: &[u8]) -> Decision {
     Decision::Change(unsafe { std::slice::from_raw_parts(part.as_ptr(), part.len()) })
 }
 
-impl Drop for Filter {
+impl Drop for HistoryFilter {
     fn drop(&mut self) {
         if self.dropped > 0 {
             metrics::counter!("braid_history_rows_dropped_total", "family" => self.family).increment(self.dropped);
@@ -133,10 +133,10 @@ mod tests {
             row.extend_from_slice(value);
             row
         };
-        let at = |row: &[u8], floor| match fate(HISTORY, b"", row, floor) {
-            Fate::Shrinks(left) => Some(left.to_vec()),
-            Fate::Stays => Some(row.to_vec()),
-            Fate::Goes => None,
+        let at = |row: &[u8], floor| match filter_row(HISTORY, b"", row, floor) {
+            FilterDecision::Shrink(left) => Some(left.to_vec()),
+            FilterDecision::Keep => Some(row.to_vec()),
+            FilterDecision::Remove => None,
         };
         let (row, empty) = (version(90, 100, b"value"), version(90, 100, b""));
         assert_eq!(at(&row, 99), Some(row.clone()));
@@ -145,13 +145,13 @@ mod tests {
         assert_eq!([at(&row, 101), at(&empty, 101)], [None, None]);
         let within = version(100, 100, b"value");
         assert_eq!(at(&within, 100), Some(within.clone()), "put and deleted by one transaction: an event shows it");
-        assert_eq!(fate(HISTORY, b"", b"", 300), Fate::Stays, "a damaged row");
+        assert_eq!(filter_row(HISTORY, b"", b"", 300), FilterDecision::Keep, "a damaged row");
         let region = braid_proto::id::RegionId(7);
         let event = |revision| StoredKey::Event { region, revision, sub: 3 }.encode();
-        assert_eq!(fate(EVENTS, &event(299), b"", 300), Fate::Goes);
-        assert_eq!(fate(EVENTS, &event(300), b"", 300), Fate::Stays);
+        assert_eq!(filter_row(EVENTS, &event(299), b"", 300), FilterDecision::Remove);
+        assert_eq!(filter_row(EVENTS, &event(300), b"", 300), FilterDecision::Keep);
         for mark in [StoredKey::EventsMark { region }, StoredKey::AppliedMark { region }, StoredKey::Boundary] {
-            assert_eq!(fate(EVENTS, &mark.encode(), b"", i64::MAX), Fate::Stays, "{mark:?}");
+            assert_eq!(filter_row(EVENTS, &mark.encode(), b"", i64::MAX), FilterDecision::Keep, "{mark:?}");
         }
     }
 }

@@ -17,10 +17,10 @@ use braid_world::invariant::{self, Invariant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::changes::{Change, ChangeKind};
-use super::region::{Deltas, Inner, Published, RegionData};
-use super::scan::Reader;
-use super::snapshot::Snapshot;
+use super::changes::{AppliedChange, ChangeKind};
+use super::region::{Deltas, PublishedState, RegionData, RegionDataInner};
+use super::scan::EngineReader;
+use super::snapshot::EngineSnapshot;
 
 /// Keys that may be created or deleted while the counts are built. Beyond that, the attempt is abandoned, and counts walk the range until
 /// an attempt succeeds at a quieter time. At most 30 MB with keys of 100 bytes.
@@ -67,7 +67,7 @@ impl RegionData {
     }
 
     fn renew_counts(&self, are_used: bool, goes_on: &dyn Fn() -> bool) -> Result<(), Damaged> {
-        self.sound()?;
+        self.check_undamaged()?;
         let _one_builds = self.counting.lock();
         // Apply may be splitting a bucket of counts that are in use, so those are never replaced.
         if self.is_counted() || self.replace_counts(are_used, &|snapshot| self.refined(snapshot))? {
@@ -75,14 +75,14 @@ impl RegionData {
         }
         let _place = PLACES[TURN.fetch_add(1, Ordering::Relaxed) % PLACES.len()].lock();
         metrics::counter!("braid_store_count_walks_total").increment(1);
-        self.replace_counts(are_used, &|snapshot| walked(snapshot, goes_on)).map(drop)
+        self.replace_counts(are_used, &|snapshot| count_by_scan(snapshot, goes_on)).map(drop)
     }
 
     /// Replaces the counts by those `of` a snapshot, with the changes since. Returns false if there are none of it.
     fn replace_counts(
         &self,
         are_used: bool,
-        of: &impl Fn(&Snapshot) -> Result<Option<Buckets>, Damaged>,
+        of: &impl Fn(&EngineSnapshot) -> Result<Option<Buckets>, Damaged>,
     ) -> Result<bool, Damaged> {
         // Under one lock: every applied change is either in the snapshot or in the notes.
         let snapshot = {
@@ -106,7 +106,7 @@ impl RegionData {
     }
 
     /// The counts in memory, or else the stored ones, with their large buckets split.
-    fn refined(&self, snapshot: &Snapshot) -> Result<Option<Buckets>, Damaged> {
+    fn refined(&self, snapshot: &EngineSnapshot) -> Result<Option<Buckets>, Damaged> {
         let known = match &snapshot.published().counts {
             None => self.load_counts(snapshot)?,
             known => known.clone(),
@@ -115,7 +115,7 @@ impl RegionData {
         let large: Vec<Overfull> = coarse(&counts).collect();
         for bucket in large {
             let (cuts, walked) =
-                cuts_of(&bucket, snapshot.range(), snapshot.reader(), snapshot.published().sound_upto)?;
+                bucket_split_points(&bucket, snapshot.range(), snapshot.reader(), snapshot.published().sound_upto)?;
             if walked != bucket.keys {
                 // No broken invariant: a raft snapshot may be replacing the data.
                 tracing::warn!(region = %self.region, ?bucket, walked, "key count mismatch in a bucket");
@@ -131,7 +131,7 @@ impl RegionData {
     ///
     /// # Errors
     /// The keys or changes cannot be read.
-    pub(super) fn count_in(&self, snapshot: &Snapshot, range: &KeyRange, revision: i64) -> Result<u64, Damaged> {
+    pub(super) fn count_in(&self, snapshot: &EngineSnapshot, range: &KeyRange, revision: i64) -> Result<u64, Damaged> {
         if let Some(keys) = snapshot.counted_at(range, revision)? {
             return Ok(keys);
         }
@@ -156,18 +156,19 @@ impl RegionData {
         }
         let counts = before.counts.clone().filter(|_| before.range.contains_range(&range));
         // Nothing is applied meanwhile, because one thread does both.
-        let counts = counts.and_then(|counts| cut(counts, &before.range, &range, &Reader::now(&self.db)).ok());
+        let counts =
+            counts.and_then(|counts| split_counts(counts, &before.range, &range, &EngineReader::now(&self.db)).ok());
         let (counts, behind) = counts.unzip();
         if before.range.contains_range(&range) {
             self.written.lock().halve();
         }
         let mut inner = self.inner.write();
-        inner.given_up =
+        inner.split_off_counts =
             behind.map(|behind| (KeyRange { start: range.end.clone(), end: before.range.end.clone() }, behind));
         let published = Arc::make_mut(&mut inner.published);
         published.range = range;
         (published.counts, published.counts_are_used) = (counts, before.counts_are_used);
-        inner.cut_locks();
+        inner.retain_locks_in_range();
     }
 
     /// Splits the buckets of `keys` that have grown too large. Apply calls this after the keys are written.
@@ -183,7 +184,7 @@ impl RegionData {
         };
         for bucket in overfull {
             let piece = bucket.piece();
-            let (cuts, walked) = cuts_of(&bucket, &own, Reader::now(&self.db), i64::MAX)?;
+            let (cuts, walked) = bucket_split_points(&bucket, &own, EngineReader::now(&self.db), i64::MAX)?;
             if walked != bucket.keys {
                 let (region, range, counted) = (self.region, &bucket.range, bucket.keys);
                 self.drop_counts(format_args!("region {region} counted {counted} keys in {range:?}, and has {walked}"));
@@ -198,9 +199,9 @@ impl RegionData {
     }
 }
 
-impl Inner {
+impl RegionDataInner {
     /// Notes an applied change. Returns whether the bucket of its key has grown too large.
-    pub fn count(published: &mut Published, deltas: &mut Option<Deltas>, change: Change<'_>) -> bool {
+    pub fn count(published: &mut PublishedState, deltas: &mut Option<Deltas>, change: AppliedChange<'_>) -> bool {
         if change.kind == ChangeKind::Updated {
             return false;
         }
@@ -214,7 +215,7 @@ impl Inner {
     }
 }
 
-impl Published {
+impl PublishedState {
     /// See [`RegionData::is_counted`].
     pub(super) fn is_counted(&self) -> bool {
         self.counts.is_some() && self.counts_are_used
@@ -250,7 +251,7 @@ impl Published {
 }
 
 /// The counts from a walk over all keys. `None`: it was given up.
-fn walked(snapshot: &Snapshot, goes_on: &dyn Fn() -> bool) -> Result<Option<Buckets>, Damaged> {
+fn count_by_scan(snapshot: &EngineSnapshot, goes_on: &dyn Fn() -> bool) -> Result<Option<Buckets>, Damaged> {
     let (mut builder, mut is_whole) = (Builder::default(), true);
     snapshot.reader().walk_keys(snapshot.range(), snapshot.published().sound_upto, &mut |key| {
         builder.push(key);
@@ -266,7 +267,12 @@ fn coarse(counts: &Buckets) -> impl Iterator<Item = Overfull> {
 }
 
 /// Where to split a bucket of the region with the range `own`, and how many keys it really has that are not newer than `upto`.
-fn cuts_of(bucket: &Overfull, own: &KeyRange, reader: Reader<'_>, upto: i64) -> Result<(Vec<Bytes>, u64), Damaged> {
+fn bucket_split_points(
+    bucket: &Overfull,
+    own: &KeyRange,
+    reader: EngineReader<'_>,
+    upto: i64,
+) -> Result<(Vec<Bytes>, u64), Damaged> {
     let (mut cuts, mut walked, piece) = (Vec::new(), 0_u64, bucket.piece());
     // The first and the last bucket extend beyond the region, into the keys of its neighbours.
     reader.walk_keys(&bucket.range.intersect(own), upto, &mut |key| {
@@ -281,11 +287,11 @@ fn cuts_of(bucket: &Overfull, own: &KeyRange, reader: Reader<'_>, upto: i64) -> 
 
 /// Divides the counts of the region's previous range, `before`: returns those of `range`, and those of the keys after it. Buckets do not
 /// end at the region's borders: the first begins, and the last ends, among its neighbours' keys in the same database.
-fn cut(
+fn split_counts(
     mut counts: Buckets,
     before: &KeyRange,
     range: &KeyRange,
-    reader: &Reader<'_>,
+    reader: &EngineReader<'_>,
 ) -> Result<(Buckets, Buckets), Damaged> {
     let mut walk = |part: &KeyRange| reader.count_latest(&part.intersect(before), i64::MAX);
     let behind = match range.end.is_empty() {

@@ -4,7 +4,7 @@
 //!
 //! | Source | Complete above | Cost grows with |
 //! |---|---|---|
-//! | the newest changes in memory (`recent`) | its own mark | changes since, a few thousand at most |
+//! | the newest changes in memory (`recent_changes`) | its own mark | changes since, a few thousand at most |
 //! | live records and history of a range that has few | the boundary's floor | nothing: a few hundred rows at most |
 //! | the events on disk | the events mark: when the region last got data without its events | changes since, in the region |
 //! | live records and history of the range | the boundary's floor | keys of the range, and their versions |
@@ -12,7 +12,7 @@
 //! The events mark rises when the region gets data without its events: by a split, a merge or a restore. A watch that was under way before,
 //! and continues from a point that is no longer in memory, then needs the last source. After a split, for example, the earlier events are
 //! on disk under the parent's id, and the parent may have moved to other stores by now. It is the only source in which a page costs as much
-//! as the whole past, so one walk serves several pages ([`Ahead`]).
+//! as the whole past, so one walk serves several pages ([`ChangeReadAhead`]).
 
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
@@ -26,11 +26,11 @@ use braid_store_core::view::Damaged;
 use braid_world::world;
 use bytes::Bytes;
 
-use super::changes::{Change, ChangeKind};
+use super::changes::{AppliedChange, ChangeKind};
 use super::key::{self, EVENTS, HISTORY};
 use super::region::RegionData;
-use super::scan::{Reader, decode_live, superseded_by};
-use super::snapshot::Snapshot;
+use super::scan::{EngineReader, decode_live, superseded_by};
+use super::snapshot::EngineSnapshot;
 use super::unreadable;
 
 /// The most changes in one page.
@@ -52,7 +52,7 @@ const PAGE_EVENTS_READ_MAX: usize = 32_768;
 const EVENT_OVERHEAD_BYTES: u64 = 256;
 
 /// A position in a region's past: revision and sub. Everything up to it, inclusive, is known.
-pub type Cursor = (i64, u32);
+pub type EventCursor = (i64, u32);
 
 /// An event and its position.
 #[derive(Clone, Debug, PartialEq)]
@@ -65,13 +65,13 @@ pub struct PastEvent {
 
 /// The result of a read of the past.
 #[derive(Debug, PartialEq)]
-pub enum Page {
+pub enum EventPage {
     /// The next events.
     Events {
         /// In order.
         events: Vec<PastEvent>,
         /// Where the next page continues; `None` if these are all.
-        next: Option<Cursor>,
+        next: Option<EventCursor>,
     },
     /// History begins at this revision, and some of the requested events may be gone.
     Compacted(i64),
@@ -79,17 +79,17 @@ pub enum Page {
 
 /// How much more of a past may be read.
 #[derive(Debug, Default)]
-pub struct Quota {
+pub struct HistoryQuota {
     /// What is left. `None`: everything may be read.
     pub limit: Option<HistoryLimit>,
     /// The first revision that did not fit.
     pub exceeded_at: Option<i64>,
 }
 
-impl Quota {
+impl HistoryQuota {
     /// Counts an event of a page that began at `cursor`. Returns false if the page must end before the event's revision. A revision that an
     /// earlier page began is always completed.
-    fn take(&mut self, cursor: Cursor, revision: i64, bytes: usize) -> bool {
+    fn take(&mut self, cursor: EventCursor, revision: i64, bytes: usize) -> bool {
         let Some(limit) = &mut self.limit else { return true };
         let bytes = bytes as u64 + EVENT_OVERHEAD_BYTES;
         if bytes > limit.bytes && revision > limit.required.max(cursor.0) && revision <= limit.heard {
@@ -101,7 +101,7 @@ impl Quota {
     }
 
     /// How many changes to look up for the page at `cursor`: just enough to exceed the limit, unless a revision has to be completed.
-    fn changes_max(&self, cursor: Cursor) -> usize {
+    fn changes_max(&self, cursor: EventCursor) -> usize {
         let limit = self.limit.as_ref().filter(|_| cursor.1 == u32::MAX);
         limit.map_or(usize::MAX, |limit| (limit.bytes / EVENT_OVERHEAD_BYTES) as usize + 2).min(page_changes())
     }
@@ -109,11 +109,11 @@ impl Quota {
 
 /// Changes that were found together with those of the last page, so that the next pages need not look for them again.
 #[derive(Debug, Default)]
-pub struct Ahead {
+pub struct ChangeReadAhead {
     /// In order, without gaps.
-    changes: VecDeque<Owned>,
+    changes: VecDeque<OwnedChange>,
     /// There are no others up to here.
-    upto: Cursor,
+    upto: EventCursor,
     /// Pages that were read from them.
     pages: usize,
     /// The range has turned out to have too many versions to be read from these.
@@ -121,17 +121,17 @@ pub struct Ahead {
 }
 
 /// What has happened in a range, and up to which revision nothing can be added to it.
-pub struct Moment {
+pub struct FrontierSnapshot {
     /// Everything that is applied. Above `frontier`, changes that are applied later may be missing.
-    pub snapshot: Snapshot,
+    pub snapshot: EngineSnapshot,
     /// No wanted change that is applied later is at or below it.
     pub frontier: i64,
 }
 
 /// A change that owns its key. Ordered by position.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Owned {
-    place: Cursor,
+struct OwnedChange {
+    position: EventCursor,
     key: Bytes,
     kind: u8,
 }
@@ -141,34 +141,34 @@ impl RegionData {
     ///
     /// # Errors
     /// The data could not be opened.
-    pub fn moment(&self, range: &KeyRange, after: i64) -> Result<Moment, Damaged> {
-        self.sound()?;
+    pub fn frontier_snapshot(&self, range: &KeyRange, after: i64) -> Result<FrontierSnapshot, Damaged> {
+        self.check_undamaged()?;
         let inner = self.inner.read();
         let frontier = inner.frontier().of_changes(range, after);
-        Ok(Moment { snapshot: self.snapshot_of(&inner.published), frontier })
+        Ok(FrontierSnapshot { snapshot: self.snapshot_of(&inner.published), frontier })
     }
 
     /// Whether all changes above `revision` are in memory.
-    pub fn remembers(&self, revision: i64) -> bool {
+    pub fn has_changes_in_memory(&self, revision: i64) -> bool {
         self.inner.read().published.recent.complete_above() <= revision
     }
 
     /// The record that `key` had before the change at `revision`, which is applied. `None` if the key was absent, or if the record may be
     /// gone.
-    pub fn before(&self, key: &[u8], revision: i64) -> Result<Option<Record>, Damaged> {
-        before(Reader::now(&self.db), key, revision, &|| self.floor())
+    pub fn prev_record(&self, key: &[u8], revision: i64) -> Result<Option<Record>, Damaged> {
+        before(EngineReader::now(&self.db), key, revision, &|| self.floor())
     }
 
     /// Takes over from the parent of a split: its newest changes in memory, which include those in this region's range, and its counts of
     /// this region's keys. Called before anything is applied here. Does nothing if the split happened before the process was started.
     pub fn inherit(&self, parent: &RegionData) {
-        if !self.newborn {
+        if !self.is_split_child {
             return;
         }
         self.inherit_written(parent);
         let (theirs, counts) = {
             let mut parent = parent.inner.write();
-            (std::sync::Arc::clone(&parent.published), parent.given_up.take())
+            (std::sync::Arc::clone(&parent.published), parent.split_off_counts.take())
         };
         let mut inner = self.inner.write();
         let published = std::sync::Arc::make_mut(&mut inner.published);
@@ -178,49 +178,49 @@ impl RegionData {
     }
 }
 
-impl Snapshot {
-    /// [`Self::past_within`] without a limit.
+impl EngineSnapshot {
+    /// [`Self::past_events_within`] without a limit.
     #[cfg(test)]
-    pub fn past(
+    pub fn past_events(
         &self,
         range: &KeyRange,
-        cursor: Cursor,
+        cursor: EventCursor,
         upto: i64,
         prev_kv: bool,
-        ahead: &mut Ahead,
-    ) -> Result<Page, Damaged> {
-        self.past_within(range, cursor, upto, prev_kv, ahead, &mut Quota::default())
+        ahead: &mut ChangeReadAhead,
+    ) -> Result<EventPage, Damaged> {
+        self.past_events_within(range, cursor, upto, prev_kv, ahead, &mut HistoryQuota::default())
     }
 
     /// The next events in `range` after `cursor`, up to revision `upto`. `ahead` is kept between the pages of one past. It may come from an
     /// earlier moment, because nothing is added to what was final then.
-    pub fn past_within(
+    pub fn past_events_within(
         &self,
         range: &KeyRange,
-        cursor: Cursor,
+        cursor: EventCursor,
         upto: i64,
         prev_kv: bool,
-        ahead: &mut Ahead,
-        quota: &mut Quota,
-    ) -> Result<Page, Damaged> {
-        let (changes, mut next) = self.changes_behind(range, cursor, upto, quota.changes_max(cursor), ahead)?;
+        ahead: &mut ChangeReadAhead,
+        quota: &mut HistoryQuota,
+    ) -> Result<EventPage, Damaged> {
+        let (changes, mut next) = self.next_changes(range, cursor, upto, quota.changes_max(cursor), ahead)?;
         let floor = self.floor();
-        if known(cursor) < floor - 1 {
-            return Ok(Page::Compacted(floor));
+        if covered_revision(cursor) < floor - 1 {
+            return Ok(EventPage::Compacted(floor));
         }
         let mut events: Vec<PastEvent> = Vec::with_capacity(changes.len());
         let mut bytes = 0;
-        let last = changes.last().map(|change| change.place);
+        let last = changes.last().map(|change| change.position);
         for change in changes {
             let Some(event) = self.event(&change, prev_kv)? else {
                 let floor = self.floor();
-                if change.place.0 < floor {
-                    return Ok(Page::Compacted(floor));
+                if change.position.0 < floor {
+                    return Ok(EventPage::Compacted(floor));
                 }
-                return Err(Damaged(format!("the record of {:?} at @{} is missing", change.key, change.place.0)));
+                return Err(Damaged(format!("the record of {:?} at @{} is missing", change.key, change.position.0)));
             };
             let Some(event) = event else { continue };
-            let (revision, sub) = change.place;
+            let (revision, sub) = change.position;
             let size = prost::Message::encoded_len(&event);
             if !quota.take(cursor, revision, size) {
                 events.truncate(events.partition_point(|event| event.revision < revision));
@@ -229,22 +229,26 @@ impl Snapshot {
             }
             bytes += size;
             events.push(PastEvent { revision, sub, event });
-            if bytes >= PAGE_BYTES && Some(change.place) != last {
-                next = change.place;
+            if bytes >= PAGE_BYTES && Some(change.position) != last {
+                next = change.position;
                 break;
             }
         }
-        ahead.pass(next);
+        ahead.advance_to(next);
         let next = (next < (upto, u32::MAX)).then_some(next);
         // Values may have been dropped while they were read, too (rule C2).
         let floor = self.floor();
-        if known(cursor) < floor - 1 { Ok(Page::Compacted(floor)) } else { Ok(Page::Events { events, next }) }
+        if covered_revision(cursor) < floor - 1 {
+            Ok(EventPage::Compacted(floor))
+        } else {
+            Ok(EventPage::Events { events, next })
+        }
     }
 
     /// The event of a change. The outer `None` means that its value is gone, the inner one that it is not user data.
-    fn event(&self, change: &Owned, prev_kv: bool) -> Result<Option<Option<Event>>, Damaged> {
+    fn event(&self, change: &OwnedChange, prev_kv: bool) -> Result<Option<Option<Event>>, Damaged> {
         let Some(user) = strip_user(&change.key) else { return Ok(Some(None)) };
-        let (revision, sub) = change.place;
+        let (revision, sub) = change.position;
         let reader = self.reader();
         let mut event = Event::default();
         if change.kind == ChangeKind::Deleted as u8 {
@@ -252,56 +256,58 @@ impl Snapshot {
             event.kv = Some(KeyValue { key: user.clone(), mod_revision: revision, ..KeyValue::default() });
         } else {
             let Some(record) = version(reader, &change.key, revision, sub)? else { return Ok(None) };
-            event.kv = Some(shown(user.clone(), record));
+            event.kv = Some(client_key_value(user.clone(), record));
         }
         if prev_kv && change.kind != ChangeKind::Created as u8 {
             let found = before(reader, &change.key, revision, &|| self.floor())?;
-            event.prev_kv = found.map(|record| shown(user, record));
+            event.prev_kv = found.map(|record| client_key_value(user, record));
         }
         Ok(Some(Some(event)))
     }
 
     /// The next changes, and where the page after them continues: behind `upto` if these are all.
-    fn changes_behind(
+    fn next_changes(
         &self,
         range: &KeyRange,
-        cursor: Cursor,
+        cursor: EventCursor,
         upto: i64,
         most: usize,
-        ahead: &mut Ahead,
-    ) -> Result<(Vec<Owned>, Cursor), Damaged> {
+        ahead: &mut ChangeReadAhead,
+    ) -> Result<(Vec<OwnedChange>, EventCursor), Damaged> {
         if !ahead.is_empty() {
             return Ok(ahead.page(upto, most));
         }
         let published = self.published();
-        let mut found = Lowest::default();
-        if published.recent.complete_above() <= known(cursor) {
-            _ = published.recent.visit_after(known(cursor), &mut |change| {
+        let mut found = EarliestChanges::default();
+        if published.recent.complete_above() <= covered_revision(cursor) {
+            _ = published.recent.visit_after(covered_revision(cursor), &mut |change| {
                 let place = (change.revision, change.sub);
                 if place > cursor && place.0 <= upto && range.contains(change.key) {
                     found.add(owned(change));
                 }
                 ControlFlow::Continue(())
             });
-        } else if published.events_mark <= known(cursor) {
-            if ahead.is_large || !self.versions_behind(range, (cursor, upto), world::limit(FEW_VERSIONS), &mut found)? {
+        } else if published.events_mark <= covered_revision(cursor) {
+            if ahead.is_large
+                || !self.next_from_versions(range, (cursor, upto), world::limit(FEW_VERSIONS), &mut found)?
+            {
                 ahead.is_large = true;
-                return self.rows_behind(range, cursor, upto, most);
+                return self.next_from_events(range, cursor, upto, most);
             }
         } else {
-            self.versions_behind(range, (cursor, upto), usize::MAX, &mut found)?;
+            self.next_from_versions(range, (cursor, upto), usize::MAX, &mut found)?;
         }
         *ahead = found.finish(upto);
         Ok(ahead.page(upto, most))
     }
 
-    fn rows_behind(
+    fn next_from_events(
         &self,
         range: &KeyRange,
-        cursor: Cursor,
+        cursor: EventCursor,
         upto: i64,
         most: usize,
-    ) -> Result<(Vec<Owned>, Cursor), Damaged> {
+    ) -> Result<(Vec<OwnedChange>, EventCursor), Damaged> {
         let (mut start, mut end) = (Vec::new(), Vec::new());
         key::event_key(&mut start, self.region(), cursor.0.max(0), cursor.1);
         // After every event of the region: revisions never use their highest bit.
@@ -314,7 +320,7 @@ impl Snapshot {
         let (mut found, mut bytes) = (Vec::new(), 0);
         let (mut last, mut events_left) = (cursor, world::limit(PAGE_EVENTS_READ_MAX));
         while let Some((row, value)) = rows.item()? {
-            let change = Change::decode(row, value)?;
+            let change = AppliedChange::decode(row, value)?;
             if change.revision > upto {
                 break;
             }
@@ -334,15 +340,15 @@ impl Snapshot {
     }
 
     /// Returns false if the range has more than `most` versions, of which large ones count more. What was found does not count then.
-    fn versions_behind(
+    fn next_from_versions(
         &self,
         range: &KeyRange,
-        (cursor, upto): (Cursor, i64),
+        (cursor, upto): (EventCursor, i64),
         mut most: usize,
-        found: &mut Lowest,
+        found: &mut EarliestChanges,
     ) -> Result<bool, Damaged> {
         let range = range.intersect(self.range());
-        let wanted = |place: Cursor| place > cursor && place.0 <= upto;
+        let wanted = |place: EventCursor| place > cursor && place.0 <= upto;
         // Key and position of the previous row: the next newer version, if it has the same key.
         let (mut newer_key, mut newer) = (Vec::new(), None);
         let walked = self.walk_all(&range, &mut |row| {
@@ -357,19 +363,19 @@ impl Snapshot {
             if deleted && wanted(row.superseded) {
                 found.add(owned_at(row.superseded, ChangeKind::Deleted, row.key));
             }
-            if wanted(row.made) {
+            if wanted(row.written_at) {
                 let head = braid_store_core::record::Head::decode(row.record)?.0;
                 let kind = if head.version == 1 { ChangeKind::Created } else { ChangeKind::Updated };
-                found.add(owned_at(row.made, kind, row.key));
+                found.add(owned_at(row.written_at, kind, row.key));
             }
-            newer = Some(row.made);
+            newer = Some(row.written_at);
             Ok(ControlFlow::Continue(()))
         })?;
         Ok(walked.is_continue())
     }
 }
 
-impl Ahead {
+impl ChangeReadAhead {
     /// Whether the next page has to be looked for.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
@@ -378,7 +384,7 @@ impl Ahead {
     /// Prepares it for a later follow, which starts a new turn. Keeps the first changes, up to `bytes_max`, and returns their memory.
     pub fn shrink_to(&mut self, bytes_max: usize) -> usize {
         let (mut kept, mut bytes) = (0, 0);
-        for size in self.changes.iter().map(|change| size_of::<Owned>() + change.key.len()) {
+        for size in self.changes.iter().map(|change| size_of::<OwnedChange>() + change.key.len()) {
             if bytes + size > bytes_max {
                 break;
             }
@@ -386,7 +392,7 @@ impl Ahead {
         }
         if kept < self.changes.len() {
             self.changes.truncate(kept);
-            self.upto = self.changes.back().map_or_else(Cursor::default, |last| last.place);
+            self.upto = self.changes.back().map_or_else(EventCursor::default, |last| last.position);
         }
         if self.changes.capacity() > kept + kept / 4 {
             self.changes.shrink_to_fit();
@@ -397,16 +403,16 @@ impl Ahead {
 
     /// The changes of the next page, and where the page after it continues. `upto` can be lower than when they were found: the floor of a
     /// new lock may be below what is applied.
-    fn page(&self, upto: i64, most: usize) -> (Vec<Owned>, Cursor) {
-        let next = self.changes.iter().take(most).take_while(|change| change.place.0 <= upto);
-        let page: Vec<Owned> = next.cloned().collect();
-        let last = page.last().filter(|_| page.len() < self.changes.len()).map(|last| last.place);
+    fn page(&self, upto: i64, most: usize) -> (Vec<OwnedChange>, EventCursor) {
+        let next = self.changes.iter().take(most).take_while(|change| change.position.0 <= upto);
+        let page: Vec<OwnedChange> = next.cloned().collect();
+        let last = page.last().filter(|_| page.len() < self.changes.len()).map(|last| last.position);
         (page, last.unwrap_or(self.upto))
     }
 
     /// Everything up to `cursor` has been read.
-    fn pass(&mut self, cursor: Cursor) {
-        while self.changes.front().is_some_and(|change| change.place <= cursor) {
+    fn advance_to(&mut self, cursor: EventCursor) {
+        while self.changes.front().is_some_and(|change| change.position <= cursor) {
             self.changes.pop_front();
         }
         self.pages += 1;
@@ -418,17 +424,17 @@ impl Ahead {
 
 /// The changes with the lowest positions among those added, at most as many as [`PAGES_AHEAD`] pages have.
 #[derive(Default)]
-struct Lowest {
-    heap: BinaryHeap<Owned>,
+struct EarliestChanges {
+    heap: BinaryHeap<OwnedChange>,
     /// Bytes of their keys.
     bytes: usize,
     /// The lowest position that was dropped.
-    end: Option<Cursor>,
+    end: Option<EventCursor>,
 }
 
-impl Lowest {
-    fn add(&mut self, change: Owned) {
-        if self.end.is_some_and(|end| end <= change.place) {
+impl EarliestChanges {
+    fn add(&mut self, change: OwnedChange) {
+        if self.end.is_some_and(|end| end <= change.position) {
             return;
         }
         self.bytes += change.key.len();
@@ -437,7 +443,7 @@ impl Lowest {
             && let Some(last) = self.heap.pop()
         {
             self.bytes -= last.key.len();
-            self.end = Some(last.place);
+            self.end = Some(last.position);
         }
     }
 
@@ -446,28 +452,32 @@ impl Lowest {
         changes > PAGES_AHEAD * page_changes() || changes > 1 && self.bytes > PAGES_AHEAD * PAGE_BYTES
     }
 
-    fn finish(self, upto: i64) -> Ahead {
+    fn finish(self, upto: i64) -> ChangeReadAhead {
         let changes = self.heap.into_sorted_vec();
-        let last = changes.last().filter(|_| self.end.is_some()).map(|last| last.place);
-        Ahead { upto: last.unwrap_or((upto, u32::MAX)), changes: changes.into(), ..Ahead::default() }
+        let last = changes.last().filter(|_| self.end.is_some()).map(|last| last.position);
+        ChangeReadAhead {
+            upto: last.unwrap_or((upto, u32::MAX)),
+            changes: changes.into(),
+            ..ChangeReadAhead::default()
+        }
     }
 }
 
 /// The newest revision that the cursor covers completely.
-pub fn known(cursor: Cursor) -> i64 {
+pub fn covered_revision(cursor: EventCursor) -> i64 {
     if cursor.1 == u32::MAX { cursor.0 } else { cursor.0 - 1 }
 }
 
-fn owned(change: Change<'_>) -> Owned {
+fn owned(change: AppliedChange<'_>) -> OwnedChange {
     owned_at((change.revision, change.sub), change.kind, change.key)
 }
 
-fn owned_at(place: Cursor, kind: ChangeKind, key: &[u8]) -> Owned {
-    Owned { place, key: Bytes::copy_from_slice(key), kind: kind as u8 }
+fn owned_at(place: EventCursor, kind: ChangeKind, key: &[u8]) -> OwnedChange {
+    OwnedChange { position: place, key: Bytes::copy_from_slice(key), kind: kind as u8 }
 }
 
 /// The record written by the put at (`revision`, `sub`).
-fn version(reader: Reader<'_>, key: &[u8], revision: i64, sub: u32) -> Result<Option<Record>, Damaged> {
+fn version(reader: EngineReader<'_>, key: &[u8], revision: i64, sub: u32) -> Result<Option<Record>, Damaged> {
     if let Some(value) = reader.live(key)? {
         let live = decode_live(key, &value)?;
         if live.head.mod_revision == revision {
@@ -485,7 +495,12 @@ fn version(reader: Reader<'_>, key: &[u8], revision: i64, sub: u32) -> Result<Op
 }
 
 /// The record that `key` had just before `revision`. `None` if the key was absent, or if the record may be gone.
-fn before(reader: Reader<'_>, key: &[u8], revision: i64, floor: &dyn Fn() -> i64) -> Result<Option<Record>, Damaged> {
+fn before(
+    reader: EngineReader<'_>,
+    key: &[u8],
+    revision: i64,
+    floor: &dyn Fn() -> i64,
+) -> Result<Option<Record>, Damaged> {
     if revision <= floor() {
         return Ok(None);
     }
@@ -495,7 +510,7 @@ fn before(reader: Reader<'_>, key: &[u8], revision: i64, floor: &dyn Fn() -> i64
 }
 
 /// A record as clients see it.
-pub fn shown(key: Bytes, record: Record) -> KeyValue {
+pub fn client_key_value(key: Bytes, record: Record) -> KeyValue {
     let Record { create_revision, mod_revision, version, lease, value } = record;
     KeyValue { key, create_revision, mod_revision, version, value, lease }
 }

@@ -19,28 +19,28 @@ use bytes::Bytes;
 use ring::digest;
 use thiserror::Error;
 
-use super::events::Cursor;
+use super::events::EventCursor;
+use super::iterator::StoredRows;
 use super::key;
-use super::rows::StoredRows;
 use super::scan::{decode_live, superseded_by};
-use super::snapshot::Snapshot;
+use super::snapshot::EngineSnapshot;
 
 /// Rows between two checks whether to continue.
 pub(super) const ROWS_BETWEEN_CHECKS: usize = 1_024;
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Unhashed {
+pub enum HashError {
     /// History that it covers may be gone: the store's floor is above the caller's.
     #[error("the revision has been compacted")]
     Compacted,
     #[error("the hash request was cancelled")]
-    GivenUp,
+    Cancelled,
     /// The data cannot be read.
     #[error(transparent)]
     Damaged(#[from] Damaged),
 }
 
-impl Snapshot {
+impl EngineSnapshot {
     /// The hash of what reads at the revisions from `boundary` to `revision` return for `range`. Everything up to `revision` must be
     /// applied. Gives up if `go_on`, which it calls from time to time, returns false.
     pub fn hash(
@@ -49,7 +49,7 @@ impl Snapshot {
         boundary: i64,
         revision: i64,
         go_on: &dyn Fn() -> bool,
-    ) -> Result<RangeHash, Unhashed> {
+    ) -> Result<RangeHash, HashError> {
         let whole = self.hash_piece(range, boundary, revision, u64::MAX, go_on)?;
         Ok(whole.hash.unwrap_or_default().into())
     }
@@ -63,7 +63,7 @@ impl Snapshot {
         revision: i64,
         bytes_max: u64,
         go_on: &dyn Fn() -> bool,
-    ) -> Result<HashedPiece, Unhashed> {
+    ) -> Result<HashedPiece, HashError> {
         self.hash_visiting(range, (boundary, revision), bytes_max, go_on, None, &mut |_| Ok(()))
     }
 
@@ -76,9 +76,9 @@ impl Snapshot {
         bytes_max: u64,
         go_on: &dyn Fn() -> bool,
         mut digest: Option<&mut digest::Context>,
-        visit: &mut dyn FnMut(&Version<'_>) -> Result<(), Damaged>,
-    ) -> Result<HashedPiece, Unhashed> {
-        let window = Window::new(boundary, revision).ok_or(Unhashed::Compacted)?;
+        visit: &mut dyn FnMut(&VersionRow<'_>) -> Result<(), Damaged>,
+    ) -> Result<HashedPiece, HashError> {
+        let window = Window::new(boundary, revision).ok_or(HashError::Compacted)?;
         let mut hash = RangeHash::default();
         let mut newest_key = Vec::new();
         let (mut rows, mut read_bytes, mut next_key) = (0, 0, Bytes::new());
@@ -88,7 +88,7 @@ impl Snapshot {
                 return Ok(ControlFlow::Break(()));
             }
             visit(&version)?;
-            let Version { key, made, superseded, record, .. } = version;
+            let VersionRow { key, written_at: made, superseded, record, .. } = version;
             read_bytes += (key.len() + record.len()) as u64;
             let Some(end) = window.end_of(made.0, superseded.0) else { return Ok(ControlFlow::Continue(())) };
             let (head, value) = Head::decode(record)?;
@@ -110,10 +110,10 @@ impl Snapshot {
             Ok(ControlFlow::Continue(()))
         })?;
         if stopped.is_break() && next_key.is_empty() {
-            return Err(Unhashed::GivenUp);
+            return Err(HashError::Cancelled);
         }
         if self.floor() > boundary {
-            return Err(Unhashed::Compacted);
+            return Err(HashError::Compacted);
         }
         Ok(HashedPiece { hash: Some(hash.into()), next_key, read_bytes, audit: None })
     }
@@ -122,7 +122,7 @@ impl Snapshot {
     pub(super) fn walk_all(
         &self,
         range: &KeyRange,
-        visit: &mut dyn FnMut(Version<'_>) -> Result<ControlFlow<()>, Damaged>,
+        visit: &mut dyn FnMut(VersionRow<'_>) -> Result<ControlFlow<()>, Damaged>,
     ) -> Result<ControlFlow<()>, Damaged> {
         self.walk_before(range, None, visit)
     }
@@ -131,8 +131,8 @@ impl Snapshot {
     pub(super) fn walk_before(
         &self,
         range: &KeyRange,
-        before: Option<Cursor>,
-        visit: &mut dyn FnMut(Version<'_>) -> Result<ControlFlow<()>, Damaged>,
+        before: Option<EventCursor>,
+        visit: &mut dyn FnMut(VersionRow<'_>) -> Result<ControlFlow<()>, Damaged>,
     ) -> Result<ControlFlow<()>, Damaged> {
         let reader = self.reader();
         let mut live = reader.rows_of_latest(range, false);
@@ -155,7 +155,7 @@ impl Snapshot {
                 (Some((key, value)), _) => {
                     let found = decode_live(key, value)?;
                     let made = (found.head.mod_revision, found.sub);
-                    let stop = visit(Version { key, made, superseded: (0, 0), record: found.record })?;
+                    let stop = visit(VersionRow { key, written_at: made, superseded: (0, 0), record: found.record })?;
                     live.next();
                     stop
                 }
@@ -164,7 +164,7 @@ impl Snapshot {
                     let superseded = superseded.ok_or_else(|| {
                         Damaged(format!("the version of {old_key:02x?} at @{} has no end revision", made.0))
                     })?;
-                    let stop = visit(Version { key: &old_key, made, superseded, record })?;
+                    let stop = visit(VersionRow { key: &old_key, written_at: made, superseded, record })?;
                     old.next();
                     stop
                 }
@@ -179,7 +179,12 @@ impl Snapshot {
 }
 
 /// Goes to the newest version of `key` that was written before the position `before`, or to the next key.
-fn pass_over(live: &mut StoredRows<'_>, old: &mut StoredRows<'_>, key: &[u8], before: Cursor) -> Result<(), Damaged> {
+fn pass_over(
+    live: &mut StoredRows<'_>,
+    old: &mut StoredRows<'_>,
+    key: &[u8],
+    before: EventCursor,
+) -> Result<(), Damaged> {
     if let Some((found, value)) = live.item()?.filter(|(found, _)| *found == key) {
         let found = decode_live(found, value)?;
         if (found.head.mod_revision, found.sub) >= before {
@@ -195,10 +200,10 @@ fn pass_over(live: &mut StoredRows<'_>, old: &mut StoredRows<'_>, key: &[u8], be
     Ok(())
 }
 
-pub(super) struct Version<'a> {
+pub(super) struct VersionRow<'a> {
     pub(super) key: &'a [u8],
     /// Revision and sub of the put that wrote it.
-    pub(super) made: (i64, u32),
+    pub(super) written_at: (i64, u32),
     /// Revision and sub of the change that superseded it; revision 0 if it is live.
     pub(super) superseded: (i64, u32),
     pub(super) record: &'a [u8],

@@ -9,7 +9,7 @@
 //! check the record anyway: an extra row does no harm, but a missing one would.
 //!
 //! The rows of one region are not next to each other. So a split moves none, and raft snapshots contain none: they are deleted before the
-//! records that they belong to ([`forget`]), and created from the records that have arrived ([`collect`]). Both can be interrupted and
+//! records that they belong to ([`delete_lease_index`]), and created from the records that have arrived ([`build_lease_index`]). Both can be interrupted and
 //! repeated, like every step of installing a snapshot.
 
 use std::ops::ControlFlow;
@@ -21,12 +21,12 @@ use braid_store_core::view::{Damaged, Visit};
 use bytes::Bytes;
 
 use super::key::{self, ATTACHED, LATEST};
-use super::scan::{Reader, decode_live, decode_record};
+use super::scan::{EngineReader, decode_live, decode_record};
 
 /// Bytes of rows written at once while a region's rows are created or deleted.
 const BATCH_BYTES: usize = 1 << 20;
 
-impl Reader<'_> {
+impl EngineReader<'_> {
     /// Visits the live records of `range` that have `lease` attached, in key order. They are from one moment only if the reader has a
     /// snapshot.
     pub fn scan_attached(&self, lease: i64, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
@@ -51,7 +51,7 @@ impl Reader<'_> {
         let mut rows = self.rows(ATTACHED, options);
         rows.seek(start);
         while let Some(row) = rows.key()? {
-            let (found, key) = key::split_attached_key(row).ok_or_else(|| no_row(row))?;
+            let (found, key) = key::split_attached_key(row).ok_or_else(|| bad_key_error(row))?;
             debug_assert_eq!(found, lease, "{row:02x?} lies in the range of another lease");
             if let Some(value) = self.live(key)? {
                 let live = decode_live(key, &value)?;
@@ -68,11 +68,11 @@ impl Reader<'_> {
     }
 }
 
-fn no_row(row: &[u8]) -> Damaged {
+fn bad_key_error(row: &[u8]) -> Damaged {
     Damaged(format!("{row:02x?} is not a key of {ATTACHED}"))
 }
 
-fn unwritten(error: braid_rows::Error) -> Damaged {
+fn write_error(error: braid_rows::Error) -> Damaged {
     Damaged(format!("{ATTACHED} cannot be written: {error}"))
 }
 
@@ -86,8 +86,8 @@ pub fn is_indexed(family: &str, value: &[u8]) -> bool {
 ///
 /// # Errors
 /// The records cannot be read, or the rows cannot be written.
-pub fn forget(db: &DB, region: &Region) -> Result<(), Damaged> {
-    let (reader, range) = (Reader::now(db), region.range());
+pub fn delete_lease_index(db: &DB, region: &Region) -> Result<(), Damaged> {
+    let (reader, range) = (EngineReader::now(db), region.range());
     let bytes = |family, start: &[u8], end: &[u8]| {
         db.approximate_size_cf(reader.family(family), start, if end.is_empty() { &[0xff; 9] } else { end })
     };
@@ -98,15 +98,15 @@ pub fn forget(db: &DB, region: &Region) -> Result<(), Damaged> {
         let mut rows = reader.rows(ATTACHED, options);
         rows.seek(b"");
         while let Some(row) = rows.key()? {
-            if range.contains(key::split_attached_key(row).ok_or_else(|| no_row(row))?.1) {
-                db.delete_cf(reader.family(ATTACHED), row).map_err(unwritten)?;
+            if range.contains(key::split_attached_key(row).ok_or_else(|| bad_key_error(row))?.1) {
+                db.delete_cf(reader.family(ATTACHED), row).map_err(write_error)?;
             }
             rows.next();
         }
         return Ok(());
     }
     for_each_row(db, region, &mut |batch, row| {
-        batch.delete_cf(Reader::now(db).family(ATTACHED), row);
+        batch.delete_cf(EngineReader::now(db).family(ATTACHED), row);
     })
 }
 
@@ -115,16 +115,16 @@ pub fn forget(db: &DB, region: &Region) -> Result<(), Damaged> {
 ///
 /// # Errors
 /// The records cannot be read, or the rows cannot be written.
-pub fn collect(db: &DB, region: &Region) -> Result<(), Damaged> {
+pub fn build_lease_index(db: &DB, region: &Region) -> Result<(), Damaged> {
     for_each_row(db, region, &mut |batch, row| {
-        batch.put_cf(Reader::now(db).family(ATTACHED), row, b"");
+        batch.put_cf(EngineReader::now(db).family(ATTACHED), row, b"");
     })
 }
 
 /// Walks the live records of `region`. For each that has a lease, `add` gets its index row and adds a change to the batch.
 fn for_each_row(db: &DB, region: &Region, add: &mut dyn FnMut(&mut WriteBatch, &[u8])) -> Result<(), Damaged> {
-    let write = |batch| db.write(batch).map_err(unwritten);
-    let mut rows = Reader::now(db).rows_of_latest(&region.range(), false);
+    let write = |batch| db.write(batch).map_err(write_error);
+    let mut rows = EngineReader::now(db).rows_of_latest(&region.range(), false);
     let mut batch = WriteBatch::default();
     let mut row = Vec::new();
     while let Some((key, value)) = rows.item()? {

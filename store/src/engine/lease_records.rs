@@ -12,7 +12,7 @@ use prost::Message;
 
 use super::key::{LEASES, StoredKey};
 use super::region::RegionData;
-use super::scan::Reader;
+use super::scan::EngineReader;
 
 impl RegionData {
     /// Called before the entries with these `indexes` are applied.
@@ -37,12 +37,12 @@ impl RegionData {
 
     /// The leases whose records are in `range`, a part of the region's range.
     pub fn leases_in(&self, range: &KeyRange) -> Result<Vec<(i64, StoredLease)>, Damaged> {
-        self.sound()?;
+        self.check_undamaged()?;
         let mut options = ReadOptions::default();
         if !range.end.is_empty() {
             options.set_iterate_upper_bound(&range.end[..]);
         }
-        let mut rows = Reader::now(&self.db).rows(LEASES, options);
+        let mut rows = EngineReader::now(&self.db).rows(LEASES, options);
         rows.seek(&range.start);
         let mut found = Vec::new();
         while let Some((row, value)) = rows.item()? {
@@ -62,7 +62,7 @@ pub(super) fn write(db: &DB, rows: &[LeaseRow], batch: &mut WriteBatch) {
     if rows.is_empty() {
         return;
     }
-    let family = Reader::now(db).family(LEASES);
+    let family = EngineReader::now(db).family(LEASES);
     for row in rows {
         match &row.lease {
             Some(lease) => batch.put_cf(family, lease_key(row.id), lease.encode_to_vec()),

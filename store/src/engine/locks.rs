@@ -11,20 +11,20 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::key::{self, LOCKS, StoredKey};
-use super::region::{Inner, RegionData};
-use super::scan::Reader;
+use super::region::{RegionData, RegionDataInner};
+use super::scan::EngineReader;
 
 #[derive(Clone, Debug, Default)]
-pub struct Locks(Vec<(Bytes, StoredLock)>);
+pub struct AppliedLocks(Vec<(Bytes, StoredLock)>);
 
-impl Locks {
+impl AppliedLocks {
     pub fn read(db: &DB, region: &Region) -> Result<Self, Damaged> {
         let (start, end) = key::history_range(&region.range());
         let mut options = braid_rows::ReadOptions::default();
         if !end.is_empty() {
             options.set_iterate_upper_bound(end);
         }
-        let mut rows = Reader::now(db).rows(LOCKS, options);
+        let mut rows = EngineReader::now(db).rows(LOCKS, options);
         rows.seek(start);
         let mut found = Vec::new();
         while let Some((row, value)) = rows.item()? {
@@ -71,7 +71,7 @@ impl RegionData {
     }
 
     /// What the transactions up to `revision` have left to wipe, as applied.
-    pub fn wipes_up_to(&self, revision: i64) -> Vec<Wipe> {
+    pub fn pending_deletes_up_to(&self, revision: i64) -> Vec<Wipe> {
         let inner = self.inner.read();
         let decided = inner.locks.0.iter().filter(|(_, lock)| (1..=revision).contains(&lock.revision));
         decided.flat_map(|(_, lock)| lock.wipes.iter().cloned()).collect()
@@ -94,7 +94,7 @@ impl RegionData {
     }
 }
 
-impl Inner {
+impl RegionDataInner {
     /// The frontier: no later change can be at or below it.
     pub(super) fn frontier(&self) -> Frontier {
         Frontier::below(self.published.applied, self.locks.holders())
@@ -111,7 +111,7 @@ impl Inner {
     }
 
     /// Removes the rows outside the region's range, which has changed.
-    pub(super) fn cut_locks(&mut self) {
+    pub(super) fn retain_locks_in_range(&mut self) {
         let range = Arc::clone(&self.published).range.clone();
         self.locks.0.retain(|(key, _)| range.contains(key));
     }
@@ -121,7 +121,7 @@ pub(super) fn write(db: &DB, rows: &[LockRow], batch: &mut WriteBatch) {
     if rows.is_empty() {
         return;
     }
-    let family = Reader::now(db).family(LOCKS);
+    let family = EngineReader::now(db).family(LOCKS);
     for row in rows {
         let LockToken { region_id, term, seq } = row.token.unwrap_or_default();
         let key = StoredKey::Lock { key: row.key.clone(), region: region_id, term, seq }.encode();

@@ -18,13 +18,13 @@ use braid_proto::pb::Region;
 use braid_rows::{DB, WriteBatch};
 use braid_store_core::view::Damaged;
 
-use super::boundary::Boundary;
+use super::compaction_boundary::CompactionBoundary;
 use super::key::{EVENTS, StoredKey};
-use super::locks::Locks;
+use super::locks::AppliedLocks;
 use super::options::data_ranges;
-use super::recent::Recent;
-use super::region::{RegionData, events_of};
-use super::scan::Reader;
+use super::recent_changes::RecentChanges;
+use super::region::{RegionData, load_event_marks};
+use super::scan::EngineReader;
 
 /// Adds to `batch` what a merge of `source` into `target` changes in the engine's rows. Both are given as they were before the merge.
 /// Nothing of either may be applied meanwhile.
@@ -33,24 +33,24 @@ use super::scan::Reader;
 /// The rows cannot be read, or keys are locked: the merge must not happen.
 pub fn merge(
     db: &DB,
-    boundary: &Boundary,
+    boundary: &CompactionBoundary,
     target: &Region,
     source: &Region,
     batch: &mut WriteBatch,
 ) -> Result<(), Damaged> {
     let mut newest = Revision::INITIAL.0;
     for region in [target, source] {
-        if !Locks::read(db, region)?.is_empty() {
+        if !AppliedLocks::read(db, region)?.is_empty() {
             return Err(Damaged(format!(
                 "{} cannot be merged: it has locks or records of transactions",
                 region.region_id()
             )));
         }
         // Both are open, so all of their data has marks.
-        let events = events_of(db, region, boundary, &mut || None)?;
+        let events = load_event_marks(db, region, boundary, &mut || None)?;
         newest = newest.max(events.newest).max(events.mark);
     }
-    let events = Reader::now(db).family(EVENTS);
+    let events = EngineReader::now(db).family(EVENTS);
     for range in data_ranges(source).into_iter().filter(|range| range.cf == EVENTS) {
         match range.end.is_empty() {
             true => return Err(Damaged(format!("{} has the last possible id", source.region_id()))),
@@ -71,8 +71,8 @@ impl RegionData {
     /// # Errors
     /// The marks cannot be read.
     pub fn absorb(&self, merged: &Region, source: Option<&Self>) -> Result<(), Damaged> {
-        self.sound()?;
-        let events = events_of(&self.db, merged, &self.boundary, &mut || None)?;
+        self.check_undamaged()?;
+        let events = load_event_marks(&self.db, merged, &self.boundary, &mut || None)?;
         let newest = events.newest.max(events.mark);
         // Readers check this after reading, so it has to rise before they can find the source's records in this region.
         self.ceiling.fetch_max(newest, Ordering::SeqCst);
@@ -80,7 +80,7 @@ impl RegionData {
             let theirs = source.written.lock().clone();
             self.written.lock().absorb(&theirs);
         }
-        let theirs = source.filter(|source| source.sound().is_ok());
+        let theirs = source.filter(|source| source.check_undamaged().is_ok());
         let theirs = theirs.map(|source| Arc::clone(&source.inner.read().published));
         let mut inner = self.inner.write();
         inner.deltas = None;
@@ -92,8 +92,10 @@ impl RegionData {
         published.sound_upto = i64::MAX;
         published.events_mark = published.events_mark.max(newest);
         // A merge ends all follows. Without these changes, each of them would continue with a walk over all versions of its keys.
-        published.recent =
-            theirs.map_or_else(|| Recent::new(newest), |theirs| published.recent.merged(&theirs.recent, &theirs.range));
+        published.recent = theirs.map_or_else(
+            || RecentChanges::new(newest),
+            |theirs| published.recent.merged(&theirs.recent, &theirs.range),
+        );
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use rocksdb::{
     Options, SliceTransform,
 };
 
-use super::boundary::Boundary;
+use super::compaction_boundary::CompactionBoundary;
 use super::key::{self, ATTACHED, EVENTS, HISTORY, LATEST, LEASES, LOCKS};
 
 /// Bits of bloom filter for each key: about one false positive in a hundred lookups of an absent key.
@@ -39,7 +39,7 @@ const DELETES_COMPACTED: (usize, usize) = (4_096, 2_048);
 const HISTORY_LEVEL0_FILES: i32 = 12;
 /// Files in level 0 at which RocksDB slows writes down, and at which it stops them. This is a last resort: flow control slows puts down
 /// before that (`pressure`).
-const LEVEL0_BRAKES: (i32, i32) = (48, 64);
+const LEVEL0_STALL_TRIGGERS: (i32, i32) = (48, 64);
 /// Memtables of one column family, including the active one.
 const MEMTABLES_MAX: i32 = 3;
 
@@ -98,7 +98,7 @@ pub fn caches_new_files(block_cache_bytes: u64, latest_bytes: u64) -> bool {
 }
 
 /// The column families of region data. Compaction drops history below `boundary`.
-pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<ColumnFamilyDescriptor> {
+pub fn column_families(options: &EngineOptions, boundary: &CompactionBoundary) -> Vec<ColumnFamilyDescriptor> {
     // A cache without locks, because every point read uses it several times. It estimates the size of an entry by itself (0).
     let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
     let family = |name| {
@@ -130,8 +130,8 @@ fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
     family.set_bottommost_compression_type(DBCompressionType::Lz4);
     family.set_max_write_buffer_number(MEMTABLES_MAX);
     family.set_level_compaction_dynamic_level_bytes(true);
-    family.set_level_zero_slowdown_writes_trigger(LEVEL0_BRAKES.0);
-    family.set_level_zero_stop_writes_trigger(LEVEL0_BRAKES.1);
+    family.set_level_zero_slowdown_writes_trigger(LEVEL0_STALL_TRIGGERS.0);
+    family.set_level_zero_stop_writes_trigger(LEVEL0_STALL_TRIGGERS.1);
 
     let mut blocks = blocks_of(name);
     blocks.set_block_cache(cache);
@@ -233,5 +233,7 @@ pub fn data_ranges(region: &Region) -> Vec<DataRange> {
     ]
 }
 
-const _: () =
-    assert!(super::pressure::LEVEL0_FULL < LEVEL0_BRAKES.0 as u64, "puts are slowed down before all writes are");
+const _: () = assert!(
+    super::write_stall::LEVEL0_FULL < LEVEL0_STALL_TRIGGERS.0 as u64,
+    "puts are slowed down before all writes are"
+);

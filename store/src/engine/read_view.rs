@@ -20,17 +20,17 @@ use braid_store_core::view::{BaseView, Damaged, View, Visit};
 use braid_world::{sabotage, world};
 use bytes::Bytes;
 
-use super::moment::{AsOf, Counting};
-use super::point::{Gone, Unread, Without};
+use super::current_reads::{DeletedRanges, EngineReadError, MaskedView};
 use super::region::RegionData;
-use super::snapshot::Snapshot;
+use super::snapshot::EngineSnapshot;
+use super::snapshot_views::{AsOfView, CountingSnapshot};
 
 /// Returns whether the data still belongs to the requested region.
-pub type Still<'a> = &'a dyn Fn() -> bool;
+pub type SameRegionFn<'a> = &'a dyn Fn() -> bool;
 
 /// How much work a read may do.
 #[derive(Clone, Copy)]
-pub enum Effort<'a> {
+pub enum ScanLimit<'a> {
     /// What a thread that also serves others can spare: [`QUICK_RECORDS_MAX`].
     Quick,
     /// As much as it takes, while this returns true because somebody is waiting for the result.
@@ -49,28 +49,28 @@ pub fn quick_records_max() -> usize {
 
 pub struct ReadView<'a> {
     data: &'a RegionData,
-    still: Still<'a>,
+    is_same_region: SameRegionFn<'a>,
     tab: Option<&'a RunningCharge<'a>>,
 }
 
 impl RegionData {
     /// A read view of the content. `still` returns whether that is still the content of the requested region.
-    pub fn read_view<'a>(&'a self, still: Still<'a>) -> ReadView<'a> {
-        ReadView { data: self, still, tab: None }
+    pub fn read_view<'a>(&'a self, still: SameRegionFn<'a>) -> ReadView<'a> {
+        ReadView { data: self, is_same_region: still, tab: None }
     }
 }
 
 impl ReadView<'_> {
     /// The same view, but `tab` pays for the keys of its answer, which then carry the charge. A read that finds no room is too much.
-    pub fn paying<'a>(&'a self, tab: &'a RunningCharge<'a>) -> ReadView<'a> {
-        ReadView { data: self.data, still: self.still, tab: Some(tab) }
+    pub fn charged_to<'a>(&'a self, tab: &'a RunningCharge<'a>) -> ReadView<'a> {
+        ReadView { data: self.data, is_same_region: self.is_same_region, tab: Some(tab) }
     }
 
     /// A snapshot of this moment, for reads that must agree with each other.
     ///
     /// # Errors
     /// The region has changed, or its data cannot be read.
-    pub fn snapshot(&self) -> Result<Snapshot, Unread> {
+    pub fn snapshot(&self) -> Result<EngineSnapshot, EngineReadError> {
         let snapshot = self.data.snapshot()?;
         self.check_unmoved()?;
         Ok(snapshot)
@@ -80,7 +80,7 @@ impl ReadView<'_> {
     /// keys in `gone` are deleted. The caller sets the header, and checks the revision that the request itself names.
     ///
     /// # Errors
-    /// Those of [`Self::snapshot`]. Also: the read takes more than `effort`, or it needed history and `revision` is now below the
+    /// Those of [`Self::snapshot`]. Also: the read takes more than `scan_limit`, or it needed history and `revision` is now below the
     /// compaction boundary. Requests that named the revision then get etcd's error; the others are read again at a new one (rule Q5).
     pub fn range(
         &self,
@@ -88,31 +88,31 @@ impl ReadView<'_> {
         range: &KeyRange,
         revision: i64,
         gone: &[KeyRange],
-        effort: Effort<'_>,
-    ) -> Result<RangeResponse, Unread> {
+        scan_limit: ScanLimit<'_>,
+    ) -> Result<RangeResponse, EngineReadError> {
         if request.range_end.is_empty() {
             let answer = self.key(request, &range.start, revision, gone)?;
             return self.paid(answer);
         }
         let counting = self.counting()?;
-        let within = Within::new(&counting, effort, revision, counting.counts_soon(revision));
+        let within = LimitedView::new(&counting, scan_limit, revision, counting.is_count_cheap(revision));
         let answer = match gone {
             [] => eval::read(&within, request, range, revision, self.tab)?,
             _ => {
-                let without = Without { base: &within, gone: &Gone::new(gone.to_vec()) };
+                let without = MaskedView { base: &within, deleted: &DeletedRanges::new(gone.to_vec()) };
                 eval::read(&without, request, range, revision, self.tab)?
             }
         };
         within.end()?;
         let answer = self.paid(answer)?;
         sabotage!(C2, return Ok(answer));
-        if counting.is_compacted(revision) { Err(Unread::Compacted) } else { Ok(answer) }
+        if counting.is_compacted(revision) { Err(EngineReadError::Compacted) } else { Ok(answer) }
     }
 
-    fn paid(&self, mut answer: RangeResponse) -> Result<RangeResponse, Unread> {
+    fn paid(&self, mut answer: RangeResponse) -> Result<RangeResponse, EngineReadError> {
         let Some(tab) = self.tab else { return Ok(answer) };
         if !tab.set(answer.kvs.iter().map(kv_bytes).sum()) {
-            return Err(Unread::TooMuch);
+            return Err(EngineReadError::LimitExceeded);
         }
         tab.settle().attach_to_keys(&mut answer.kvs);
         Ok(answer)
@@ -124,7 +124,7 @@ impl ReadView<'_> {
         key: &Bytes,
         revision: i64,
         gone: &[KeyRange],
-    ) -> Result<RangeResponse, Unread> {
+    ) -> Result<RangeResponse, EngineReadError> {
         let is_gone = gone.iter().any(|gone| gone.contains(key));
         let found = if is_gone { None } else { self.data.get_at(key, revision)? };
         self.check_unmoved()?;
@@ -151,19 +151,19 @@ impl ReadView<'_> {
         request: &Request,
         revision: i64,
         compacted: i64,
-        gone: &Gone,
-        effort: Effort<'_>,
-    ) -> Result<region_response::Result, Unread> {
-        let base = AsOf { counting: self.counting()?, revision };
-        let within = Within::new(&base, effort, revision, base.counting.counts_soon(revision));
+        gone: &DeletedRanges,
+        scan_limit: ScanLimit<'_>,
+    ) -> Result<region_response::Result, EngineReadError> {
+        let base = AsOfView { counting: self.counting()?, revision };
+        let within = LimitedView::new(&base, scan_limit, revision, base.counting.is_count_cheap(revision));
         let context = Context { heard: revision, heard_is_fresh: true, compacted, tab: self.tab, ..Context::default() };
-        let without = Without { base: &within, gone };
+        let without = MaskedView { base: &within, deleted: gone };
         let view =
             View { overlay: &Overlay::default(), base: if gone.ranges().is_empty() { &within } else { &without } };
         let evaluated = eval::evaluate(request, &view, &context)?;
         within.end()?;
         if base.counting.is_compacted(revision) {
-            return Err(Unread::Compacted);
+            return Err(EngineReadError::Compacted);
         }
         match evaluated {
             Evaluated::Read { mut response, .. } => {
@@ -174,53 +174,53 @@ impl ReadView<'_> {
                 }
                 Ok(response)
             }
-            Evaluated::TooLarge => Err(Unread::TooMuch),
+            Evaluated::TooLarge => Err(EngineReadError::LimitExceeded),
             Evaluated::Fail { error, .. } => Ok(region_response::Result::Error(error)),
             other => unreachable!("{request:?} changes nothing, but its evaluation returned {other:?}"),
         }
     }
 
-    fn counting(&self) -> Result<Counting<'_>, Unread> {
-        let counting = Counting::new(self.data)?;
+    fn counting(&self) -> Result<CountingSnapshot<'_>, EngineReadError> {
+        let counting = CountingSnapshot::new(self.data)?;
         self.check_unmoved()?;
         Ok(counting)
     }
 
-    fn check_unmoved(&self) -> Result<(), Unread> {
-        if (self.still)() { Ok(()) } else { Err(Unread::Moved) }
+    fn check_unmoved(&self) -> Result<(), EngineReadError> {
+        if (self.is_same_region)() { Ok(()) } else { Err(EngineReadError::RegionChanged) }
     }
 }
 
 /// A view that ends every walk once the read has done as much work as it may. Results after that are worthless.
-struct Within<'a> {
+struct LimitedView<'a> {
     base: &'a dyn BaseView,
     /// Everything is read as of this revision.
     revision: i64,
-    effort: Effort<'a>,
+    scan_limit: ScanLimit<'a>,
     /// Whether a count needs no walk over all keys.
     counted: bool,
     budget: ReadBudget,
     records: Cell<usize>,
 }
 
-impl<'a> Within<'a> {
-    fn new(base: &'a dyn BaseView, effort: Effort<'a>, revision: i64, counted: bool) -> Self {
-        let budget = match effort {
-            Effort::Quick => ReadBudget::new(quick_records_max()),
-            Effort::While(_) => ReadBudget::new(usize::MAX),
+impl<'a> LimitedView<'a> {
+    fn new(base: &'a dyn BaseView, scan_limit: ScanLimit<'a>, revision: i64, counted: bool) -> Self {
+        let budget = match scan_limit {
+            ScanLimit::Quick => ReadBudget::new(quick_records_max()),
+            ScanLimit::While(_) => ReadBudget::new(usize::MAX),
         };
-        Self { base, revision, effort, counted, budget, records: Cell::new(0) }
+        Self { base, revision, scan_limit, counted, budget, records: Cell::new(0) }
     }
 
-    fn end(&self) -> Result<(), Unread> {
-        if self.budget.is_exceeded() { Err(Unread::TooMuch) } else { Ok(()) }
+    fn end(&self) -> Result<(), EngineReadError> {
+        if self.budget.is_exceeded() { Err(EngineReadError::LimitExceeded) } else { Ok(()) }
     }
 
     /// Counts one more record. Returns false if the walk has to end.
     fn spend(&self, bytes: usize) -> bool {
         self.records.set(self.records.get() + 1);
-        match self.effort {
-            Effort::While(asked) if self.records.get().is_multiple_of(RECORDS_BETWEEN_CHECKS) && !asked() => {
+        match self.scan_limit {
+            ScanLimit::While(asked) if self.records.get().is_multiple_of(RECORDS_BETWEEN_CHECKS) && !asked() => {
                 self.budget.take(usize::MAX)
             }
             _ => self.budget.take_record(bytes),
@@ -238,14 +238,14 @@ impl<'a> Within<'a> {
     }
 
     fn sum(&self, count: impl FnOnce() -> Result<u64, Damaged>) -> Result<u64, Damaged> {
-        if matches!(self.effort, Effort::Quick) && !self.counted {
+        if matches!(self.scan_limit, ScanLimit::Quick) && !self.counted {
             self.budget.take(usize::MAX);
         }
         if self.budget.is_exceeded() { Ok(0) } else { count() }
     }
 }
 
-impl BaseView for Within<'_> {
+impl BaseView for LimitedView<'_> {
     fn boundary(&self) -> i64 {
         self.base.boundary()
     }

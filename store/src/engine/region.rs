@@ -19,22 +19,22 @@ use braid_store_core::buckets::Buckets;
 use braid_store_core::view::Damaged;
 use parking_lot::{Mutex, RwLock};
 
-use super::boundary::Boundary;
 use super::changes::ChangeKind;
+use super::compaction_boundary::CompactionBoundary;
 use super::count_cache::CountCache;
 use super::key::{self, EVENTS, HISTORY, LATEST, StoredKey};
-use super::locks::Locks;
-use super::recent::Recent;
-use super::scan::Reader;
-use super::size::Written;
-use super::snapshot::Snapshot;
-use super::stored_counts::Stored;
+use super::locks::AppliedLocks;
+use super::recent_changes::RecentChanges;
+use super::scan::EngineReader;
+use super::size::WriteTracker;
+use super::snapshot::EngineSnapshot;
+use super::stored_counts::StoredCountsState;
 use super::unreadable;
 
 /// What is true of the data at one moment, besides the data itself. Snapshots share it, so a change copies it if a snapshot still holds it.
 /// Its large parts are shared in turn.
 #[derive(Clone)]
-pub struct Published {
+pub struct PublishedState {
     pub range: KeyRange,
     /// Newest revision applied. Inclusive; at least the first of all. At start it comes from the marks on disk.
     pub applied: i64,
@@ -44,7 +44,7 @@ pub struct Published {
     /// Exclusive: no event above it is missing on disk.
     pub events_mark: i64,
     /// The newest changes. Right after a split, the child's go further back than its events on disk.
-    pub recent: Recent,
+    pub recent: RecentChanges,
     /// How many changes were applied since the start.
     pub changes: u64,
     /// How many keys are live, by range; `None` until they are loaded or built.
@@ -57,7 +57,7 @@ pub struct Published {
     pub count_cache: Arc<CountCache>,
 }
 
-impl Published {
+impl PublishedState {
     /// Counts below this revision need the disk, and are cached. It never decreases while the same cache is in use.
     pub(super) fn cached_below(&self) -> i64 {
         self.recent.complete_above().max(self.events_mark)
@@ -68,22 +68,22 @@ impl Published {
 pub type Deltas = Vec<(ChangeKind, Box<[u8]>)>;
 
 /// State behind the lock that every write takes.
-pub struct Inner {
-    pub published: Arc<Published>,
+pub struct RegionDataInner {
+    pub published: Arc<PublishedState>,
     /// The keys created and deleted since the walk that builds the counts began; `None` while there is no such walk.
     pub deltas: Option<Deltas>,
     /// The keys that a split has just taken away, and their counts, for the child, which is opened next.
-    pub given_up: Option<(KeyRange, Buckets)>,
+    pub split_off_counts: Option<(KeyRange, Buckets)>,
     /// Locks and records of transactions over several regions.
-    pub locks: Locks,
+    pub locks: AppliedLocks,
 }
 
 /// The data of one region replica. Any thread can read it; only one thread at a time may call [`Self::apply`] and [`Self::on_region`].
 pub struct RegionData {
     pub(super) db: Arc<DB>,
     pub(super) region: RegionId,
-    pub(super) boundary: Arc<Boundary>,
-    pub(super) inner: RwLock<Inner>,
+    pub(super) boundary: Arc<CompactionBoundary>,
+    pub(super) inner: RwLock<RegionDataInner>,
     /// Newest revision that may be visible in the database. Raised before the write, so a reader that checks it after reading knows what it
     /// cannot have missed. `published.applied <= ceiling`.
     pub(super) ceiling: AtomicI64,
@@ -94,13 +94,13 @@ pub struct RegionData {
     /// Held while the counts are built.
     pub(super) counting: Mutex<()>,
     /// Locked after `counting`, and before `inner`.
-    pub(super) stored: Mutex<Stored>,
+    pub(super) stored: Mutex<StoredCountsState>,
     /// The region's frontier at the last two calls of [`Self::forget_old_changes`], the earlier one first.
     earlier_frontiers: Mutex<[i64; 2]>,
     /// What was written here; some of it may still be in memtables.
-    pub(super) written: Mutex<Written>,
+    pub(super) written: Mutex<WriteTracker>,
     /// Whether this is the child of a split that has just happened.
-    pub(super) newborn: bool,
+    pub(super) is_split_child: bool,
     /// Why the data cannot be used at all. Every read returns it.
     damage: Option<Damaged>,
 }
@@ -108,7 +108,7 @@ pub struct RegionData {
 impl RegionData {
     /// Opens the data of `region` in `db`, whose compaction boundary is `boundary`. Cheap: it does not walk the data. If something that it
     /// needs cannot be read, every later use fails with the reason.
-    pub fn open(db: Arc<DB>, region: &Region, boundary: Arc<Boundary>) -> Self {
+    pub fn open(db: Arc<DB>, region: &Region, boundary: Arc<CompactionBoundary>) -> Self {
         Self::open_child(db, region, boundary, &mut || None)
     }
 
@@ -117,24 +117,26 @@ impl RegionData {
     pub fn open_child(
         db: Arc<DB>,
         region: &Region,
-        boundary: Arc<Boundary>,
+        boundary: Arc<CompactionBoundary>,
         parent: &mut dyn FnMut() -> Option<i64>,
     ) -> Self {
-        let found =
-            events_of(&db, region, &boundary, parent).and_then(|events| Ok((events, Locks::read(&db, region)?)));
+        let found = load_event_marks(&db, region, &boundary, parent)
+            .and_then(|events| Ok((events, AppliedLocks::read(&db, region)?)));
         let (events, locks, damage) = match found {
             Ok((events, locks)) => (events, locks, None),
-            Err(damage) => {
-                (Events { newest: 0, mark: 0, newborn: false, marked: false }, Locks::default(), Some(damage))
-            }
+            Err(damage) => (
+                EventMarks { newest: 0, mark: 0, is_split_child: false, marked: false },
+                AppliedLocks::default(),
+                Some(damage),
+            ),
         };
         let applied = events.newest.max(Revision::INITIAL.0);
-        let published = Published {
+        let published = PublishedState {
             range: region.range(),
             applied,
             sound_upto: applied,
             events_mark: events.mark,
-            recent: Recent::new(applied.max(events.mark)),
+            recent: RecentChanges::new(applied.max(events.mark)),
             changes: 0,
             counts: None,
             counts_are_used: false,
@@ -145,7 +147,12 @@ impl RegionData {
             db,
             region: region.region_id(),
             boundary,
-            inner: RwLock::new(Inner { published: Arc::new(published), deltas: None, given_up: None, locks }),
+            inner: RwLock::new(RegionDataInner {
+                published: Arc::new(published),
+                deltas: None,
+                split_off_counts: None,
+                locks,
+            }),
             ceiling: AtomicI64::new(applied.max(events.mark)),
             marked: AtomicBool::new(events.marked),
             leases_index: AtomicU64::new(0),
@@ -153,7 +160,7 @@ impl RegionData {
             stored: Mutex::default(),
             earlier_frontiers: Mutex::default(),
             written: Mutex::default(),
-            newborn: events.newborn,
+            is_split_child: events.is_split_child,
             damage,
         }
     }
@@ -171,7 +178,7 @@ impl RegionData {
         self.db.waits()
     }
 
-    pub fn folder(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         self.db.path()
     }
 
@@ -189,15 +196,15 @@ impl RegionData {
     ///
     /// # Errors
     /// The data could not be opened.
-    pub(super) fn snapshot(&self) -> Result<Snapshot, Damaged> {
-        self.sound()?;
+    pub(super) fn snapshot(&self) -> Result<EngineSnapshot, Damaged> {
+        self.check_undamaged()?;
         let inner = self.inner.read();
         Ok(self.snapshot_of(&inner.published))
     }
 
     /// The snapshot at which `published` is true. The caller holds the lock.
-    pub(super) fn snapshot_of(&self, published: &Arc<Published>) -> Snapshot {
-        Snapshot::new(&self.db, published, self.region, &self.boundary)
+    pub(super) fn snapshot_of(&self, published: &Arc<PublishedState>) -> EngineSnapshot {
+        EngineSnapshot::new(&self.db, published, self.region, &self.boundary)
     }
 
     /// The store's compaction boundary: older history may be gone. A read at an older revision compares with it after its last read,
@@ -241,55 +248,55 @@ impl RegionData {
         recent.first_chunk_ends().is_none()
     }
 
-    pub(super) fn sound(&self) -> Result<(), Damaged> {
+    pub(super) fn check_undamaged(&self) -> Result<(), Damaged> {
         self.damage.clone().map_or(Ok(()), Err)
     }
 }
 
 /// What a region's marks say when it is opened.
-pub(super) struct Events {
+pub(super) struct EventMarks {
     /// Newest revision applied, or an upper bound of it.
     pub newest: i64,
     pub mark: i64,
     /// There was data, but no mark yet.
-    newborn: bool,
+    is_split_child: bool,
     /// There is a mark now.
     marked: bool,
 }
 
-pub(super) fn events_of(
+pub(super) fn load_event_marks(
     db: &DB,
     region: &Region,
-    boundary: &Boundary,
+    boundary: &CompactionBoundary,
     parent: &mut dyn FnMut() -> Option<i64>,
-) -> Result<Events, Damaged> {
+) -> Result<EventMarks, Damaged> {
     let id = region.region_id();
     match (mark_of(db, StoredKey::EventsMark { region: id })?, mark_of(db, StoredKey::AppliedMark { region: id })?) {
         (Some(mark), newest) => {
-            Ok(Events { newest: newest.unwrap_or(mark).max(mark), mark, newborn: false, marked: true })
+            Ok(EventMarks { newest: newest.unwrap_or(mark).max(mark), mark, is_split_child: false, marked: true })
         }
-        (None, Some(newest)) => Ok(Events { newest, mark: 0, newborn: false, marked: true }),
+        (None, Some(newest)) => Ok(EventMarks { newest, mark: 0, is_split_child: false, marked: true }),
         // Nothing has happened in its range, or only below the floor. This replica may lag, so it must not claim the revisions between the
         // floor and the boundary: backups and watches that are under way still ask for them.
         (None, None) if !has_rows(db, &region.range())? => {
             let below = (boundary.floor() - 1).max(0);
-            Ok(Events { newest: below, mark: below, newborn: false, marked: false })
+            Ok(EventMarks { newest: below, mark: below, is_split_child: false, marked: false })
         }
         // Data without a mark: the child of a split, opened for the first time. The parent has applied everything in this range so far, and
         // recorded it under its own id.
         (None, None) => {
             let mark = parent().map_or_else(|| newest_of_store(db), Ok)?;
-            let events = Reader::now(db).family(EVENTS);
+            let events = EngineReader::now(db).family(EVENTS);
             let row = StoredKey::EventsMark { region: id }.encode();
             db.put_cf(events, row, mark.to_be_bytes())
                 .map_err(|error| Damaged(format!("{EVENTS} cannot be written: {error}")))?;
-            Ok(Events { newest: mark, mark, newborn: true, marked: true })
+            Ok(EventMarks { newest: mark, mark, is_split_child: true, marked: true })
         }
     }
 }
 
 fn mark_of(db: &DB, mark: StoredKey) -> Result<Option<i64>, Damaged> {
-    let found = db.get_pinned_cf(Reader::now(db).family(EVENTS), mark.encode());
+    let found = db.get_pinned_cf(EngineReader::now(db).family(EVENTS), mark.encode());
     let Some(value) = found.map_err(|error| unreadable(EVENTS, &error))? else { return Ok(None) };
     let revision = value[..].try_into().map(i64::from_be_bytes);
     revision.map(Some).map_err(|_| Damaged(format!("{mark:?} is damaged: {:02x?}", &value[..])))
@@ -315,7 +322,7 @@ fn last_region_before(db: &DB, before: Option<RegionId>) -> Result<Option<Region
     if let Some(region) = before {
         options.set_iterate_upper_bound(StoredKey::EventsMark { region }.encode());
     }
-    let mut rows = Reader::now(db).rows(EVENTS, options);
+    let mut rows = EngineReader::now(db).rows(EVENTS, options);
     rows.seek_to_last();
     let Some(row) = rows.key()? else { return Ok(None) };
     match StoredKey::decode(EVENTS, row)? {
@@ -337,7 +344,7 @@ pub(super) fn has_rows(db: &DB, range: &KeyRange) -> Result<bool, Damaged> {
         if !end.is_empty() {
             options.set_iterate_upper_bound(end);
         }
-        let mut rows = Reader::now(db).rows(family, options);
+        let mut rows = EngineReader::now(db).rows(family, options);
         rows.seek(start);
         if rows.key()?.is_some() {
             return Ok(true);

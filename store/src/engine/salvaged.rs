@@ -8,7 +8,7 @@ use braid_store_core::view::Damaged;
 use bytes::Bytes;
 
 use super::region::RegionData;
-use super::scan::{Reader, decode_live};
+use super::scan::{EngineReader, decode_live};
 
 impl RegionData {
     /// Whether the entry at `index` was in the log when this start accepted a loss.
@@ -19,7 +19,7 @@ impl RegionData {
     /// Returns `txns` with changes that supersede the records that are here, and without those that have taken effect.
     pub fn rebase(&self, txns: &[TxnEffect]) -> Result<Vec<TxnEffect>, Damaged> {
         let stored = |key: &[u8]| {
-            let row = Reader::now(&self.db).live(key)?;
+            let row = EngineReader::now(&self.db).live(key)?;
             row.map(|row| decode_live(key, &row).map(|live| (live.head.mod_revision, live.sub))).transpose()
         };
         let (mut all, mut written) = (Vec::new(), BTreeMap::new());

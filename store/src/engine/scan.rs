@@ -9,8 +9,8 @@ use braid_store_core::record::{Head, Record, take_varint};
 use braid_store_core::view::{Damaged, Pass, Visit};
 use bytes::Bytes;
 
+use super::iterator::StoredRows;
 use super::key::{self, HISTORY, LATEST};
-use super::rows::StoredRows;
 use super::unreadable;
 
 /// Gets the key and the stored record of a version, and may stop the walk.
@@ -23,13 +23,13 @@ const STEPS_BEFORE_SEEK: usize = 8;
 
 /// Reads rows, from a snapshot or from the current database.
 #[derive(Clone, Copy)]
-pub struct Reader<'a> {
+pub struct EngineReader<'a> {
     pub db: &'a DB,
     snapshot: Option<&'a braid_rows::Snapshot<'a>>,
 }
 
 /// A value of `latest`: the sub-revision of the put, its head, and the stored record.
-pub struct Live<'a> {
+pub struct LiveRow<'a> {
     pub sub: u32,
     pub head: Head,
     pub record: &'a [u8],
@@ -54,12 +54,12 @@ fn live_at<'a>(key: &[u8], mut value: &'a [u8], revision: i64) -> Result<Option<
 }
 
 /// Decodes a value of `latest`.
-pub fn decode_live<'a>(key: &[u8], value: &'a [u8]) -> Result<Live<'a>, Damaged> {
+pub fn decode_live<'a>(key: &[u8], value: &'a [u8]) -> Result<LiveRow<'a>, Damaged> {
     let mut rest = value;
     let sub = take_varint(&mut rest).and_then(|sub| u32::try_from(sub).ok());
     let sub = sub.ok_or_else(|| damaged_record(key, &Damaged("no sub-revision".to_owned())))?;
     let (head, _) = Head::decode(rest).map_err(|why| damaged_record(key, &why))?;
-    Ok(Live { sub, head, record: rest })
+    Ok(LiveRow { sub, head, record: rest })
 }
 
 pub fn decode_record(key: &[u8], record: &[u8]) -> Result<Record, Damaged> {
@@ -74,7 +74,7 @@ fn without_end(key: &[u8]) -> Damaged {
     damaged_record(key, &Damaged("it has no end revision".to_owned()))
 }
 
-impl<'a> Reader<'a> {
+impl<'a> EngineReader<'a> {
     /// Reads the database as it is at each call.
     pub fn now(db: &'a DB) -> Self {
         Self { db, snapshot: None }
@@ -268,7 +268,7 @@ impl<'a> Reader<'a> {
         visit: VisitStored<'_>,
     ) -> Result<(), Damaged> {
         let mut live = self.rows_of_latest(range, fill_cache);
-        let mut old = History::new(self, range, fill_cache)?;
+        let mut old = HistoryCursor::new(self, range, fill_cache)?;
         loop {
             let live_key = live.key()?;
             let Some(old_key) = old.key().filter(|old| live_key.is_none_or(|live| *old <= live)) else {
@@ -335,7 +335,7 @@ impl<'a> Reader<'a> {
 }
 
 /// Walks the keys in history, one after the other.
-struct History<'a> {
+struct HistoryCursor<'a> {
     rows: StoredRows<'a>,
     /// Internal key of the current row; meaningless after the end.
     key: Vec<u8>,
@@ -344,8 +344,8 @@ struct History<'a> {
     at_end: bool,
 }
 
-impl<'a> History<'a> {
-    fn new(reader: &Reader<'a>, range: &KeyRange, fill_cache: bool) -> Result<Self, Damaged> {
+impl<'a> HistoryCursor<'a> {
+    fn new(reader: &EngineReader<'a>, range: &KeyRange, fill_cache: bool) -> Result<Self, Damaged> {
         let rows = reader.rows_of_history(range, fill_cache);
         let mut history = Self { rows, key: Vec::new(), prefix: Vec::new(), at_end: false };
         history.settle()?;

@@ -2,7 +2,7 @@
 //!
 //! RocksDB knows how much of its files is between two keys, but not how much of its memtables, which all regions share. A region's part of
 //! the memtables is found by position: the store counts the rows of live records that it writes, and RocksDB reports how many of them are
-//! in memtables; those are the newest. A region remembers how much it had written at some positions ([`Written`]):
+//! in memtables; those are the newest. A region remembers how much it had written at some positions ([`WriteTracker`]):
 //!
 //! ```text
 //!   store   ────────────────────────────────┬────── memtables ──────┐ now
@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use super::key::{self, ATTACHED, EVENTS, HISTORY, LATEST};
 use super::region::RegionData;
-use super::scan::Reader;
+use super::scan::EngineReader;
 
 /// Bytes that a region writes between two of its marks: the precision of the estimate.
 const MARK_BYTES: u64 = 1 << 20;
@@ -45,18 +45,18 @@ const ROUNDS_MAX: usize = 64;
 
 /// What a region has written, by the store's positions.
 #[derive(Clone, Debug, Default)]
-pub struct Written {
+pub struct WriteTracker {
     /// Position of the store, and the bytes that the region had written by then. Both increase.
     marks: VecDeque<(u64, u64)>,
     bytes: u64,
     /// Position of its last write.
     last: u64,
-    pub deleted: Deleted,
+    pub deleted: DeleteTracker,
 }
 
 /// What a region has deleted since its files were last rewritten for that.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Deleted {
+pub struct DeleteTracker {
     bytes: u64,
     /// Nearly all of it was deleted up to this revision. A trickle of later deletes does not move it, or no compaction would reach it.
     revision: i64,
@@ -64,7 +64,7 @@ pub struct Deleted {
     bytes_then: u64,
 }
 
-impl Deleted {
+impl DeleteTracker {
     pub fn add(&mut self, bytes: u64, revision: i64) {
         self.bytes += bytes;
         if revision <= self.revision || self.bytes > self.bytes_then + self.bytes_then / 8 {
@@ -73,7 +73,7 @@ impl Deleted {
     }
 }
 
-impl Written {
+impl WriteTracker {
     /// Adds a write of `rows` of live records, the last of them at `position` of the store. With everything that belongs to them, they take
     /// `bytes`.
     pub fn add(&mut self, bytes: u64, rows: u64, position: u64) {
@@ -126,11 +126,11 @@ impl Written {
 /// The size of a store's memtables. RocksDB reports how much memory they take, which is some MiB even for empty ones. How much that is gets
 /// measured whenever the memtable of a column family is empty.
 #[derive(Debug, Default)]
-pub struct Memtables {
+pub struct MemtableSizes {
     empty: [AtomicU64; FAMILIES.len()],
 }
 
-impl Memtables {
+impl MemtableSizes {
     /// Bytes of the newest writes, which are in memory and not yet in files.
     pub fn bytes(&self, db: &DB) -> u64 {
         let bytes = |(family, empty): (&str, &AtomicU64)| {
@@ -152,14 +152,14 @@ impl Memtables {
 }
 
 #[derive(Debug)]
-pub enum NoHalf {
+pub enum SplitKeyError {
     /// It has fewer than two keys of user data, or all of its bytes are at one of them.
     TooSmall,
     /// It cannot be read.
     Damaged(Damaged),
 }
 
-impl From<Damaged> for NoHalf {
+impl From<Damaged> for SplitKeyError {
     fn from(damaged: Damaged) -> Self {
         Self::Damaged(damaged)
     }
@@ -185,8 +185,8 @@ impl RegionData {
     /// The first key of the right half, if the region were split into two of about the same size: a key of user data strictly inside the
     /// region. If the region is small, or largely in memtables, this takes a walk over its data.
     /// With more leases than keys, the cut is between two leases.
-    pub fn half(&self) -> Result<Bytes, NoHalf> {
-        self.sound()?;
+    pub fn middle_key(&self) -> Result<Bytes, SplitKeyError> {
+        self.check_undamaged()?;
         let range = self.inner.read().published.range.clone();
         let (leases, keys) = (self.leases_in(&range)?, self.approximate_size().1 as usize);
         if leases.len() > keys.max(1) {
@@ -195,26 +195,26 @@ impl RegionData {
         let user = KeyRange { start: Bytes::from_static(&[TAG_USER]), end: Bytes::from_static(&[TAG_USER + 1]) };
         let range = range.intersect(&user);
         if range.is_empty() {
-            return Err(NoHalf::TooSmall);
+            return Err(SplitKeyError::TooSmall);
         }
         let files = self.bytes_of_files(&range);
         let found = match files > WALKED_FILE_BYTES_MAX && files > 2 * self.bytes_in_memory() {
-            true => self.half_of_files(&range, files)?,
-            false => self.half_by_walking(&range)?,
+            true => self.middle_key_from_files(&range, files)?,
+            false => self.middle_key_by_scan(&range)?,
         };
-        found.ok_or(NoHalf::TooSmall)
+        found.ok_or(SplitKeyError::TooSmall)
     }
 
     /// Whether much of the region's files belongs to deletes that are compacted. If so, they are forgotten, and the caller rewrites them.
     pub fn take_compacted_deletes(&self) -> bool {
-        let Deleted { bytes, revision, .. } = self.written.lock().deleted;
+        let DeleteTracker { bytes, revision, .. } = self.written.lock().deleted;
         if bytes < DELETED_BYTES_MIN || revision > self.boundary.floor() {
             return false;
         }
         let range = self.inner.read().published.range.clone();
         let is_much = bytes * DELETED_SHARE_MIN >= self.bytes_of_files(&range);
         if is_much {
-            self.written.lock().deleted = Deleted::default();
+            self.written.lock().deleted = DeleteTracker::default();
         }
         is_much
     }
@@ -246,7 +246,7 @@ impl RegionData {
 
     /// Live records in the write buffer, of all regions.
     fn buffered(&self) -> braid_rows::Buffered {
-        self.db.buffered(Reader::now(&self.db).family(LATEST))
+        self.db.buffered(EngineReader::now(&self.db).family(LATEST))
     }
 
     /// Rows of live records in memtables, of all regions.
@@ -263,19 +263,19 @@ impl RegionData {
     fn file_bytes(&self, family: &str, start: &[u8], end: &[u8]) -> u64 {
         // No key begins with a byte this high: tags of internal keys are small.
         let end = if end.is_empty() { &[0xff; 8] } else { end };
-        let family = Reader::now(&self.db).family(family);
+        let family = EngineReader::now(&self.db).family(family);
         self.db.approximate_size_cf(family, start, end)
     }
 
     fn number_of(&self, family: &str, property: &str) -> u64 {
-        let family = Reader::now(&self.db).family(family);
+        let family = EngineReader::now(&self.db).family(family);
         self.db.property_int_value_cf(family, property).ok().flatten().unwrap_or(0)
     }
 
     /// Finds the half by binary search between the first and the last key, reading only the indexes of files. It searches by the first
     /// bytes in which those keys differ. If much is left between two neighbouring numbers, it continues with the bytes after them. The
     /// result is a live key.
-    fn half_of_files(&self, range: &KeyRange, files: u64) -> Result<Option<Bytes>, Damaged> {
+    fn middle_key_from_files(&self, range: &KeyRange, files: u64) -> Result<Option<Bytes>, Damaged> {
         let until = |end: &Bytes| self.bytes_of_files(&KeyRange { start: range.start.clone(), end: end.clone() });
         let mut cell = range.clone();
         for _ in 0..ROUNDS_MAX {
@@ -302,10 +302,10 @@ impl RegionData {
     }
 
     /// Walks live records and history, and adds up their sizes.
-    fn half_by_walking(&self, range: &KeyRange) -> Result<Option<Bytes>, Damaged> {
+    fn middle_key_by_scan(&self, range: &KeyRange) -> Result<Option<Bytes>, Damaged> {
         let snapshot = self.snapshot()?;
         let reader = snapshot.reader();
-        let mut steps: Steps = Steps::default();
+        let mut steps: SizeSamples = SizeSamples::default();
         let mut old = reader.rows_of_history(range, false);
         let mut old_key = Vec::new();
         let mut live = reader.rows_of_latest(range, false);
@@ -328,7 +328,7 @@ impl RegionData {
 
     fn first_key(&self, range: &KeyRange) -> Result<Option<Bytes>, Damaged> {
         let mut first = None;
-        Reader::now(&self.db).walk_keys(range, i64::MAX, &mut |key| {
+        EngineReader::now(&self.db).walk_keys(range, i64::MAX, &mut |key| {
             first = Some(Bytes::copy_from_slice(key));
             ControlFlow::Break(())
         })?;
@@ -337,7 +337,7 @@ impl RegionData {
 
     /// The first and the last live key of a range; `None` if there are fewer than two.
     fn ends(&self, range: &KeyRange) -> Result<Option<(Bytes, Bytes)>, Damaged> {
-        let mut rows = Reader::now(&self.db).rows_of_latest(range, false);
+        let mut rows = EngineReader::now(&self.db).rows_of_latest(range, false);
         let Some(first) = rows.key()?.map(Bytes::copy_from_slice) else { return Ok(None) };
         rows.seek_to_last();
         let last = rows.key()?.map(Bytes::copy_from_slice);
@@ -347,14 +347,14 @@ impl RegionData {
 
 /// Keys of a walk, each with the number of bytes before it.
 #[derive(Default)]
-struct Steps {
+struct SizeSamples {
     steps: Vec<(Bytes, u64)>,
     bytes: u64,
     /// The least number of bytes between two of them.
     apart: u64,
 }
 
-impl Steps {
+impl SizeSamples {
     fn push(&mut self, key: &[u8], weight: u64) {
         if self.steps.last().is_none_or(|(_, before)| self.bytes - before >= self.apart) {
             self.steps.push((Bytes::copy_from_slice(key), self.bytes));

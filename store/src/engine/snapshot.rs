@@ -11,11 +11,11 @@ use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, Pass, Visit};
 use bytes::Bytes;
 
-use super::boundary::Boundary;
+use super::compaction_boundary::CompactionBoundary;
 use super::count_cache::CachedCount;
 use super::read_view::quick_records_max;
-use super::region::Published;
-use super::scan::Reader;
+use super::region::PublishedState;
+use super::scan::EngineReader;
 
 /// If at most this many keys have changed since the requested revision, a scan reads the live records and corrects those keys. Otherwise it
 /// walks live records and history side by side.
@@ -25,16 +25,21 @@ const GROWTH_CHANGES_MIN: u64 = 4_096;
 
 /// One moment of a region. RocksDB cannot drop what was live in it, so it should be short-lived, except for long scans. History below the
 /// compaction boundary is dropped anyway.
-pub struct Snapshot {
+pub struct EngineSnapshot {
     db: OwnedSnapshot,
-    published: Arc<Published>,
+    published: Arc<PublishedState>,
     region: RegionId,
-    boundary: Arc<Boundary>,
+    boundary: Arc<CompactionBoundary>,
 }
 
-impl Snapshot {
+impl EngineSnapshot {
     /// The moment at which `published` is true of `db`. The caller holds the lock that every change of either takes.
-    pub(super) fn new(db: &Arc<DB>, published: &Arc<Published>, region: RegionId, boundary: &Arc<Boundary>) -> Self {
+    pub(super) fn new(
+        db: &Arc<DB>,
+        published: &Arc<PublishedState>,
+        region: RegionId,
+        boundary: &Arc<CompactionBoundary>,
+    ) -> Self {
         let (published, boundary) = (Arc::clone(published), Arc::clone(boundary));
         Self { db: OwnedSnapshot::new(db), published, region, boundary }
     }
@@ -62,12 +67,12 @@ impl Snapshot {
         &self.published.range
     }
 
-    pub(super) fn published(&self) -> &Published {
+    pub(super) fn published(&self) -> &PublishedState {
         &self.published
     }
 
-    pub(super) fn reader(&self) -> Reader<'_> {
-        Reader::at(self.db.db(), self.db.snapshot())
+    pub(super) fn reader(&self) -> EngineReader<'_> {
+        EngineReader::at(self.db.db(), self.db.snapshot())
     }
 
     pub fn get_at(&self, key: &[u8], revision: i64) -> Result<Option<Record>, Damaged> {
@@ -116,7 +121,7 @@ impl Snapshot {
             most = outside.min(inside) / 4;
             difference = (outside <= inside).then_some((previous.keys, excess));
         }
-        match (self.growth(range, revision, usize::try_from(most).unwrap_or(usize::MAX))?, difference) {
+        match (self.key_count_delta(range, revision, usize::try_from(most).unwrap_or(usize::MAX))?, difference) {
             (Some(growth), _) => Ok(self.count(range, &[])?.checked_add_signed(-growth)),
             (None, Some((keys, excess))) => Ok(keys.checked_sub(walk(&excess)?)),
             (None, None) => walk(range).map(Some),
@@ -124,7 +129,7 @@ impl Snapshot {
     }
 }
 
-impl BaseView for Snapshot {
+impl BaseView for EngineSnapshot {
     fn boundary(&self) -> i64 {
         self.boundary.get()
     }

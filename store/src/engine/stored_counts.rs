@@ -6,7 +6,7 @@
 //! - some of these events are gone, or the region has another range;
 //! - changes have arrived below the frontier, as they do in a restore. The batch that writes them deletes the head;
 //! - a program that does not delete the head may have written such changes. So they are valid only in their *series*: the unbroken run of
-//!   this folder's starts by versions that store counts.
+//!   this directory's starts by versions that store counts.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
@@ -21,12 +21,12 @@ use braid_world::world;
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 
-use super::boundary::Boundary;
-use super::changes::Change;
+use super::changes::AppliedChange;
+use super::compaction_boundary::CompactionBoundary;
 use super::key::{self, CountsPart, EVENTS, StoredKey};
 use super::region::RegionData;
-use super::scan::Reader;
-use super::snapshot::Snapshot;
+use super::scan::EngineReader;
+use super::snapshot::EngineSnapshot;
 use super::unreadable;
 
 /// For so many passes after a restore has written, the keys are not walked unasked: its next part would make that useless.
@@ -37,7 +37,7 @@ const CHANGES_MAX: u64 = 4_096;
 
 /// What a region knows about its stored counts. Locked while they are written, or made stale.
 #[derive(Default)]
-pub struct Stored {
+pub struct StoredCountsState {
     /// The revision and range for which nothing is left to store.
     pub(super) done: Option<(i64, KeyRange)>,
     /// How many changes were applied at that time.
@@ -48,36 +48,41 @@ pub struct Stored {
     pub(super) is_stopped: bool,
 }
 
-/// Continues the folder's series if its `last` start did, and otherwise begins a new one. Every version numbers its starts. Before this
+/// Continues the directory's series if its `last` start did, and otherwise begins a new one. Every version numbers its starts. Before this
 /// call, counts are neither stored nor loaded.
 ///
 /// # Errors
 /// The row cannot be read or written.
-pub fn continue_series(db: &DB, boundary: &Boundary, last: Option<u64>, start: u64) -> Result<(), Damaged> {
-    let (events, row) = (Reader::now(db).family(EVENTS), StoredKey::Series.encode());
+pub fn continue_series(db: &DB, boundary: &CompactionBoundary, last: Option<u64>, start: u64) -> Result<(), Damaged> {
+    let (events, row) = (EngineReader::now(db).family(EVENTS), StoredKey::Series.encode());
     let known = db.get_cf(events, &row).map_err(|error| unreadable(EVENTS, &error))?.unwrap_or_default();
     let continued = last.and_then(|last| known.strip_prefix(&last.to_be_bytes()[..])?.try_into().ok());
     let series = continued.map_or_else(world::random_u64, u64::from_be_bytes);
     // CRASH: the start is numbered, but this row is lost. Safe: the next start begins a new series.
-    db.put_cf(events, row, [start, series].map(u64::to_be_bytes).as_flattened()).map_err(unwritten)?;
+    db.put_cf(events, row, [start, series].map(u64::to_be_bytes).as_flattened()).map_err(write_error)?;
     _ = boundary.series.set(series);
     Ok(())
 }
 
-/// Moves the counts that a raft snapshot has brought into this folder's series, if they were in that of the `sender`. Otherwise they are
-/// stale; they may even be this folder's own, after a stay at version 0.1.0.
+/// Moves the counts that a raft snapshot has brought into this directory's series, if they were in that of the `sender`. Otherwise they are
+/// stale; they may even be this directory's own, after a stay at version 0.1.0.
 ///
 /// # Errors
 /// They cannot be read or written.
-pub fn adopt_counts(db: &DB, boundary: &Boundary, region: RegionId, sender: Option<u64>) -> Result<(), Damaged> {
-    let (events, key) = (Reader::now(db).family(EVENTS), row(region, CountsPart::Head));
-    let head = read(Reader::now(db), region, CountsPart::Head)?.unwrap_or_default();
+pub fn adopt_counts(
+    db: &DB,
+    boundary: &CompactionBoundary,
+    region: RegionId,
+    sender: Option<u64>,
+) -> Result<(), Damaged> {
+    let (events, key) = (EngineReader::now(db).family(EVENTS), row(region, CountsPart::Head));
+    let head = read(EngineReader::now(db), region, CountsPart::Head)?.unwrap_or_default();
     let written = match (boundary.series.get(), sender.and_then(|series| head.strip_prefix(&series.to_be_bytes()[..])))
     {
         (Some(own), Some(rest)) => db.put_cf(events, key, [&own.to_be_bytes(), rest].concat()),
         _ => db.delete_cf(events, key),
     };
-    written.map_err(unwritten)
+    written.map_err(write_error)
 }
 
 impl RegionData {
@@ -96,13 +101,17 @@ impl RegionData {
     }
 
     /// Lets `batch` make the stored counts stale. None are stored while the result is kept.
-    pub(super) fn outdate_counts(&self, are_restored: bool, batch: &mut WriteBatch) -> MutexGuard<'_, Stored> {
+    pub(super) fn outdate_counts(
+        &self,
+        are_restored: bool,
+        batch: &mut WriteBatch,
+    ) -> MutexGuard<'_, StoredCountsState> {
         let mut stored = self.stored.lock();
         stored.done = None;
         if are_restored {
             stored.passes_to_wait = RESTORE_PASSES;
         }
-        batch.delete_cf(Reader::now(&self.db).family(EVENTS), row(self.region, CountsPart::Head));
+        batch.delete_cf(EngineReader::now(&self.db).family(EVENTS), row(self.region, CountsPart::Head));
         stored
     }
 
@@ -138,10 +147,10 @@ impl RegionData {
         // A lock that is far behind, as that of a large delete, has to end first.
         let is_near = published.events_mark.max(published.recent.complete_above()) <= revision;
         let Some(counts) = published.counts.as_ref().filter(|_| is_near && stored.done != now) else { return Ok(()) };
-        let reader = Reader::now(&self.db);
+        let reader = EngineReader::now(&self.db);
         let is_small = counts.total() <= world::limit(BUCKET_KEYS_MAX as usize) as u64;
         if !is_small || read(reader, self.region, CountsPart::Head)?.is_some() {
-            let mut tally = Tally::of(counts);
+            let mut tally = BucketCounts::of(counts);
             _ = published.recent.visit_after(revision, &mut |change| tally.add(&published.range, change, -1));
             let mut head = head_of(*series, &published.range);
             head.extend_from_slice(&revision.to_be_bytes());
@@ -152,14 +161,14 @@ impl RegionData {
                     batch.put_cf(reader.family(EVENTS), row(self.region, part), value);
                 }
             }
-            self.db.write(batch).map_err(unwritten)?;
+            self.db.write(batch).map_err(write_error)?;
         }
         (stored.done, stored.changes) = (now, published.changes);
         Ok(())
     }
 
     /// The counts of `snapshot`, from the stored ones. `None`: there are none, or they are stale.
-    pub(super) fn load_counts(&self, snapshot: &Snapshot) -> Result<Option<Buckets>, Damaged> {
+    pub(super) fn load_counts(&self, snapshot: &EngineSnapshot) -> Result<Option<Buckets>, Damaged> {
         let published = snapshot.published();
         let Some(series) = self.boundary.series.get().filter(|_| !published.counts_were_wrong) else { return Ok(None) };
         let part = |part| read(snapshot.reader(), self.region, part).map(Option::unwrap_or_default);
@@ -170,7 +179,7 @@ impl RegionData {
             *revision == published.applied || (oldest..published.applied).contains(revision)
         };
         let Some(revision) = revision.map(i64::from_be_bytes).filter(has_events) else { return Ok(None) };
-        let mut tally = Tally::decode(&part(CountsPart::Starts)?, &part(CountsPart::Keys)?);
+        let mut tally = BucketCounts::decode(&part(CountsPart::Starts)?, &part(CountsPart::Keys)?);
         if let Some(tally) = &mut tally {
             snapshot.events_after(revision, &mut |change| tally.add(&published.range, change, 1))?;
         }
@@ -178,7 +187,7 @@ impl RegionData {
         if !has_events(&revision) {
             return Ok(None);
         }
-        let counts = tally.and_then(Tally::into_buckets);
+        let counts = tally.and_then(BucketCounts::into_buckets);
         if counts.is_none() {
             tracing::warn!(region = %self.region, "the stored key counts are invalid; recounting");
         }
@@ -188,15 +197,15 @@ impl RegionData {
 
 /// The first key and the count of each bucket, in key order. The first starts at the empty key. Changes can be added in any order.
 #[derive(Debug, PartialEq)]
-struct Tally(Vec<(Bytes, i64)>);
+struct BucketCounts(Vec<(Bytes, i64)>);
 
-impl Tally {
+impl BucketCounts {
     fn of(counts: &Buckets) -> Self {
         Self(counts.parts().map(|(start, keys)| (start.clone(), keys as i64)).collect())
     }
 
     /// Adds `change` this many times, if it is in `range`.
-    fn add(&mut self, range: &KeyRange, change: Change<'_>, times: i64) -> ControlFlow<()> {
+    fn add(&mut self, range: &KeyRange, change: AppliedChange<'_>, times: i64) -> ControlFlow<()> {
         if change.kind.delta() != 0 && range.contains(change.key) {
             let behind = self.0.partition_point(|(start, _)| start[..] <= *change.key);
             self.0[behind - 1].1 += times * change.kind.delta();
@@ -248,12 +257,12 @@ fn row(region: RegionId, part: CountsPart) -> Vec<u8> {
     StoredKey::Counts { region, part }.encode()
 }
 
-fn read(reader: Reader<'_>, region: RegionId, part: CountsPart) -> Result<Option<Vec<u8>>, Damaged> {
+fn read(reader: EngineReader<'_>, region: RegionId, part: CountsPart) -> Result<Option<Vec<u8>>, Damaged> {
     let found = reader.db.get_pinned_cf_opt(reader.family(EVENTS), row(region, part), &reader.options());
     Ok(found.map_err(|error| unreadable(EVENTS, &error))?.map(|value| value.to_vec()))
 }
 
-fn unwritten(error: braid_rows::Error) -> Damaged {
+fn write_error(error: braid_rows::Error) -> Damaged {
     Damaged(format!("{EVENTS} cannot be written: {error}"))
 }
 
@@ -263,12 +272,12 @@ mod tests {
 
     #[test]
     fn rows_keep_their_format_and_a_part_of_them_is_refused() {
-        let tally = Tally(vec![("".into(), 3), ("abc".into(), 300), ("abd".into(), 1)]);
+        let tally = BucketCounts(vec![("".into(), 3), ("abc".into(), 300), ("abd".into(), 1)]);
         let (starts, keys) = tally.encode();
         assert_eq!((&starts[..], &keys[..]), (&b"\0\0\0\x03abc\x02\x01d"[..], &b"\x03\xac\x02\x01"[..]));
-        assert_eq!(Tally::decode(&starts, &keys), Some(tally));
-        assert!((0..starts.len()).all(|end| Tally::decode(&starts[..end], &keys).is_none()));
-        assert!((0..keys.len()).all(|end| Tally::decode(&starts, &keys[..end]).is_none()));
+        assert_eq!(BucketCounts::decode(&starts, &keys), Some(tally));
+        assert!((0..starts.len()).all(|end| BucketCounts::decode(&starts[..end], &keys).is_none()));
+        assert!((0..keys.len()).all(|end| BucketCounts::decode(&starts, &keys[..end]).is_none()));
     }
 
     #[test]
@@ -276,7 +285,7 @@ mod tests {
         for stored in [StoredKey::Series, StoredKey::Counts { region: RegionId(7), part: CountsPart::Keys }] {
             let row = stored.encode();
             assert!(matches!(key::split_event_key(&row), Some((_, 0, _))));
-            assert_eq!(crate::engine::fate(EVENTS, &row, b"", 99), crate::engine::Fate::Stays);
+            assert_eq!(crate::engine::filter_row(EVENTS, &row, b"", 99), crate::engine::FilterDecision::Keep);
             assert_eq!(StoredKey::decode(EVENTS, &row), Ok(stored));
         }
     }

@@ -17,37 +17,37 @@ use tempfile::TempDir;
 use super::*;
 
 /// A read without a limit.
-const ALL: Effort<'static> = Effort::While(&|| true);
+const ALL: ScanLimit<'static> = ScanLimit::While(&|| true);
 
-mod ahead;
 mod audit;
 mod caches;
 mod compacted;
 mod concurrent;
 mod count_cache;
 mod damage;
-mod deep;
-mod efforts;
+mod deleted_ranges;
 mod events;
-mod gone;
+mod extreme_histories;
 mod hash;
+mod ingestion;
 mod lease_index;
-mod loaded;
 mod merge;
-mod moments;
+mod prefetch;
+mod raft_snapshots;
+mod read_only_txns;
 mod salvaged;
+mod scan_limits;
 mod size;
 mod split;
 mod stored_counts;
-mod transfer;
 mod versions;
 
 /// A database whose history is never compacted.
 pub fn open(dir: &TempDir) -> Arc<DB> {
-    open_with(dir, &Boundary::default())
+    open_with(dir, &CompactionBoundary::default())
 }
 
-fn open_with(dir: &TempDir, boundary: &Boundary) -> Arc<DB> {
+fn open_with(dir: &TempDir, boundary: &CompactionBoundary) -> Arc<DB> {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
@@ -65,12 +65,12 @@ fn region() -> Region {
 
 /// All versions of all keys, and the newest revision.
 #[derive(Default)]
-struct History {
+struct HistoryModel {
     versions: BTreeMap<Bytes, Vec<(i64, Option<Record>)>>,
     revision: i64,
 }
 
-impl History {
+impl HistoryModel {
     fn at(&self, key: &[u8], revision: i64) -> Option<&Record> {
         self.versions.get(key)?.iter().rev().find(|(at, _)| *at <= revision)?.1.as_ref()
     }
@@ -139,7 +139,7 @@ fn scanned(view: &dyn BaseView, range: &KeyRange, revision: i64) -> Vec<(Bytes, 
 }
 
 /// Everything that can be asked at `revision`, in a few ranges.
-fn check(data: &RegionData, history: &History, revision: i64, random: &mut Dice, keys: u64) {
+fn check(data: &RegionData, history: &HistoryModel, revision: i64, random: &mut Dice, keys: u64) {
     let snapshot = data.snapshot().expect("readable");
     for _ in 0..3 {
         let range = range(random, keys);
@@ -169,13 +169,13 @@ fn check(data: &RegionData, history: &History, revision: i64, random: &mut Dice,
 }
 
 #[test]
-fn every_read_at_every_revision_shows_what_was() {
+fn mvcc_reads_match_history_at_every_revision() {
     for seed in 1..=4_u64 {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let db = open(&dir);
         let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
         let mut random = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let mut history = History { revision: 1, ..Default::default() };
+        let mut history = HistoryModel { revision: 1, ..Default::default() };
         let keys = 40;
         for step in 0..150 {
             let txns: Vec<TxnEffect> = (0..=random.below(3)).map(|_| history.txn(&mut random, keys)).collect();
@@ -361,7 +361,7 @@ fn changes_since_a_revision_come_in_order_from_memory_and_from_disk() {
     let db = open(&dir);
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
     let mut random = Dice(99);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     let mut made = Vec::new();
     for _ in 0..80 {
         let txn = history.txn(&mut random, 30);

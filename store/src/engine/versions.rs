@@ -12,11 +12,11 @@ use braid_store_core::record::Record;
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
 
-use super::events::{Cursor, shown};
-use super::hash::Version;
-use super::snapshot::Snapshot;
+use super::events::{EventCursor, client_key_value};
+use super::hash::VersionRow;
+use super::snapshot::EngineSnapshot;
 
-struct Page {
+struct VersionPageBuilder {
     revision: i64,
     rows_max: usize,
     bytes_max: usize,
@@ -24,23 +24,24 @@ struct Page {
     rows: usize,
     bytes: usize,
     /// Key and position of the previous row: the next newer version, if it has the same key.
-    last: Option<(Bytes, Cursor)>,
+    last: Option<(Bytes, EventCursor)>,
 }
 
-impl Snapshot {
+impl EngineSnapshot {
     /// The next versions in `range` that reads at or below `revision` return; for the first key, only those before the position `before`.
     /// Everything up to `revision` is applied. Looks at up to `rows_max` rows, of which few may be returned. Ends after
     /// `bytes_max`.
     pub fn versions(
         &self,
         range: &KeyRange,
-        before: Option<Cursor>,
+        before: Option<EventCursor>,
         revision: i64,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<VersionsResponse, Damaged> {
         let last = before.map(|place| (range.start.clone(), place));
-        let mut page = Page { revision, rows_max, bytes_max, versions: Vec::new(), rows: 0, bytes: 0, last };
+        let mut page =
+            VersionPageBuilder { revision, rows_max, bytes_max, versions: Vec::new(), rows: 0, bytes: 0, last };
         let ended = self.walk_before(range, before, &mut |row| page.add(&row))?;
         let floor = self.floor();
         // A value may have been dropped while it was read (rule C2). The delete that ended it stays as long as its row.
@@ -53,8 +54,8 @@ impl Snapshot {
     }
 }
 
-impl Page {
-    fn add(&mut self, row: &Version<'_>) -> Result<ControlFlow<()>, Damaged> {
+impl VersionPageBuilder {
+    fn add(&mut self, row: &VersionRow<'_>) -> Result<ControlFlow<()>, Damaged> {
         let newer = self.last.take().filter(|(key, _)| *key == row.key);
         let (key, newer) = match newer {
             Some((key, place)) => (key, Some(place)),
@@ -63,23 +64,23 @@ impl Page {
         if let Some(user) = strip_user(&key) {
             self.show(row, newer, user)?;
         }
-        self.last = Some((key, row.made));
+        self.last = Some((key, row.written_at));
         self.rows += 1;
         let is_full = self.rows >= self.rows_max || self.bytes >= self.bytes_max;
         Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     }
 
     /// Adds what the row shows: a delete, unless a newer version replaced this one directly, and the put.
-    fn show(&mut self, row: &Version<'_>, newer: Option<Cursor>, key: Bytes) -> Result<(), Damaged> {
+    fn show(&mut self, row: &VersionRow<'_>, newer: Option<EventCursor>, key: Bytes) -> Result<(), Damaged> {
         let (ended, sub) = row.superseded;
         let until = if ended > self.revision { 0 } else { ended };
         if until > 0 && newer != Some(row.superseded) {
             let kv = Some(KeyValue { key: key.clone(), mod_revision: ended, ..KeyValue::default() });
             self.push(KeyVersion { kv, sub, deleted: true, until: 0 });
         }
-        if row.made.0 <= self.revision {
-            let kv = Some(shown(key, Record::decode(row.record)?));
-            self.push(KeyVersion { kv, sub: row.made.1, deleted: false, until });
+        if row.written_at.0 <= self.revision {
+            let kv = Some(client_key_value(key, Record::decode(row.record)?));
+            self.push(KeyVersion { kv, sub: row.written_at.1, deleted: false, until });
         }
         Ok(())
     }

@@ -18,14 +18,14 @@ use crate::tests::TestStore;
 
 /// Wants a full heartbeat in answer to the first one only.
 #[derive(Default)]
-struct OnceWants(AtomicU32);
+struct WantsFullOnce(AtomicU32);
 
 fn not_asked<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("heartbeats do not ask for this"))
 }
 
 #[tonic::async_trait]
-impl Placement for OnceWants {
+impl Placement for WantsFullOnce {
     async fn store_heartbeat(
         &self,
         _: Request<StoreHeartbeatRequest>,
@@ -65,29 +65,29 @@ impl Placement for OnceWants {
     }
 }
 
-async fn heartbeat(test_store: &TestStore) -> Heartbeat {
+async fn heartbeat(test_store: &TestStore) -> HeartbeatWorker {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound").to_string();
-    let service = PlacementServer::new(OnceWants::default());
+    let service = PlacementServer::new(WantsFullOnce::default());
     tokio::spawn(Server::builder().add_service(service).serve_with_incoming(TcpListenerStream::new(listener)));
     let boundary = Arc::clone(&test_store.shared.boundary);
-    let compaction = Compaction::start(test_store.host.db(), boundary, Duration::ZERO, Duration::ZERO, || {});
-    Heartbeat {
+    let compaction = CompactionWorker::start(test_store.host.db(), boundary, Duration::ZERO, Duration::ZERO, || {});
+    HeartbeatWorker {
         cpu: CpuMeter::default(),
         cluster_id: ClusterId(80),
         store_id: StoreId(1),
         host: Arc::clone(&test_store.host),
         regions: Arc::clone(&test_store.regions),
-        shared: Arc::clone(&test_store.shared),
+        context: Arc::clone(&test_store.shared),
         compaction: Arc::new(compaction.expect("a thread")),
-        news: Arc::default(),
-        refused: watch::Sender::new(String::new()),
+        trigger: Arc::default(),
+        rejected: watch::Sender::new(String::new()),
         placement: Arc::new(PlacementClient::new(vec![address])),
         addresses: AddressBook::default(),
-        reports: Reports::default(),
+        reports: RegionReporter::default(),
         beats: 0,
-        unled: Unled::default(),
-        times: Times::default(),
+        leaderless: LeaderlessState::default(),
+        downtimes: StoreDowntimes::default(),
         stores_version: 0,
     }
 }
@@ -112,8 +112,8 @@ fn a_heartbeat_names_few_regions_with_very_long_boundaries() {
         let region = Region { id, start: vec![b'k'; 600 << 10].into(), ..Region::default() };
         UnledReplica { region: Some(region), ..UnledReplica::default() }
     };
-    let mut unled: Vec<UnledReplica> = (1..=5).map(replica).collect();
-    assert!(shorten(&mut unled));
-    assert_eq!(unled.len(), 2);
-    assert!(!shorten(&mut unled));
+    let mut leaderless: Vec<UnledReplica> = (1..=5).map(replica).collect();
+    assert!(shorten(&mut leaderless));
+    assert_eq!(leaderless.len(), 2);
+    assert!(!shorten(&mut leaderless));
 }

@@ -77,7 +77,7 @@ const TURN_MAX: Duration = Duration::from_secs(2);
 /// left.
 #[derive(Debug, Error)]
 #[error("lease {lease:x} is not revoked after {attempts} attempts: {why}")]
-pub struct NotDone {
+pub struct RevokeIncomplete {
     pub lease: i64,
     pub attempts: u32,
     /// Why the last one failed.
@@ -87,9 +87,9 @@ pub struct NotDone {
 /// Finds out whether the lease's record says at this moment that it is being revoked. False if that is not certain.
 pub type IsRevoking<'a> = &'a (dyn Fn() -> BoxFuture<bool> + Sync);
 
-enum Failed {
+enum RevokeAttemptError {
     /// Start again. This has the reason for the metric, and the error for the caller if no time is left.
-    Again(&'static str, Status),
+    Retry(&'static str, Status),
     /// The locks were not granted, for example because a large delete has them.
     NotLocked(Status),
     /// A region does not respond.
@@ -97,7 +97,7 @@ enum Failed {
     /// There is more than can be listed: start again with ranges.
     TooLarge,
     /// It would fail the same way again.
-    With(Status),
+    Fatal(Status),
 }
 
 struct Revocation<'a> {
@@ -116,21 +116,21 @@ struct Revocation<'a> {
 
 /// A region's part of the ranges.
 #[derive(Clone, PartialEq)]
-struct Piece {
+struct RegionRanges {
     region: RegionId,
     /// At least one, in key order.
     ranges: Vec<KeyRange>,
 }
 
 /// The answer of a region that has closed the lease.
-struct Closed {
-    piece: Piece,
+struct ClosedRegion {
+    piece: RegionRanges,
     keys: AttachedKeysResponse,
 }
 
 /// The answers of all regions.
-struct Closing {
-    closed: Vec<Closed>,
+struct CloseResponses {
+    closed: Vec<ClosedRegion>,
     /// Why a region did not answer, if one did not.
     lost: Option<Status>,
 }
@@ -138,7 +138,7 @@ struct Closing {
 /// Deletes all keys of `lease` at one revision. They are in `ranges`, which are in order, do not overlap, and are not empty. Returns a
 /// revision at which no key is left: the one at which they were deleted, if that is known. 0: there are no ranges, and no region was asked.
 /// `terms`: what this store has heard so far. `large`: its [`LARGE_MAX`] turns. `timeouts` are for each step.
-pub async fn carry_out(
+pub async fn delete_lease_keys(
     cluster: &Arc<RegionClient>,
     terms: &LockTerms,
     large: &Semaphore,
@@ -146,7 +146,7 @@ pub async fn carry_out(
     ranges: &[KeyRange],
     is_revoking: IsRevoking<'_>,
     timeouts: Timeouts,
-) -> Result<i64, NotDone> {
+) -> Result<i64, RevokeIncomplete> {
     let begun = Instant::now();
     let revocation = Revocation {
         cluster,
@@ -159,24 +159,24 @@ pub async fn carry_out(
         begun,
         progressed: Mutex::new(begun),
     };
-    let not_done = |attempts, why| NotDone { lease, attempts, why };
+    let not_done = |attempts, why| RevokeIncomplete { lease, attempts, why };
     let (mut attempts, mut wide, mut long_lists) = (0, false, Vec::new());
     loop {
         let was_wide = wide;
         let (reason, why) = match revocation.attempt(wide, &mut long_lists).await {
             Ok(revision) => return Ok(revision),
-            Err(Failed::Again(reason, why)) => (reason, why),
-            Err(Failed::NotLocked(why)) => ("not_locked", why),
-            Err(Failed::Lost(why)) => ("lost", why),
-            Err(Failed::TooLarge) if !wide => {
+            Err(RevokeAttemptError::Retry(reason, why)) => (reason, why),
+            Err(RevokeAttemptError::NotLocked(why)) => ("not_locked", why),
+            Err(RevokeAttemptError::Lost(why)) => ("lost", why),
+            Err(RevokeAttemptError::TooLarge) if !wide => {
                 wide = true;
                 ("too_large", Status::resource_exhausted("braid: the lease has too many keys to list"))
             }
-            Err(Failed::TooLarge) => {
+            Err(RevokeAttemptError::TooLarge) => {
                 let why = Status::resource_exhausted("braid: a region does not accept a range with the lease's keys");
                 return Err(not_done(attempts + 1, why));
             }
-            Err(Failed::With(why)) => return Err(not_done(attempts + 1, why)),
+            Err(RevokeAttemptError::Fatal(why)) => return Err(not_done(attempts + 1, why)),
         };
         metrics::counter!("braid_store_lease_revocation_retries_total", "reason" => reason).increment(1);
         tracing::debug!(lease, attempts, reason, %why, "retrying a lease revocation");
@@ -205,9 +205,9 @@ impl Revocation<'_> {
     }
 
     /// One attempt. `wide`: no keys are listed. If it only fails to get its locks, it leaves its `long_lists` for the next one.
-    async fn attempt(&self, wide: bool, long_lists: &mut Vec<Closed>) -> Result<i64, Failed> {
+    async fn attempt(&self, wide: bool, long_lists: &mut Vec<ClosedRegion>) -> Result<i64, RevokeAttemptError> {
         self.note_progress();
-        let Closing { closed, lost } = self.close(&std::mem::take(long_lists)).await?;
+        let CloseResponses { closed, lost } = self.close(&std::mem::take(long_lists)).await?;
         if lost.is_some() {
             metrics::counter!("braid_store_lease_partial_revocations_total").increment(1);
         }
@@ -215,15 +215,15 @@ impl Revocation<'_> {
             true => Box::pin(self.delete_in_turn(&closed, wide)).await,
             false => self.delete(&closed, wide).await,
         };
-        if matches!(deleted, Err(Failed::NotLocked(_) | Failed::Again("conflict", _))) {
+        if matches!(deleted, Err(RevokeAttemptError::NotLocked(_) | RevokeAttemptError::Retry("conflict", _))) {
             long_lists.extend(closed.into_iter().filter(|closed| closed.keys.count > LISTED_KEYS_MAX as i64));
         }
         let revision = deleted?;
-        lost.map_or(Ok(revision), |why| Err(Failed::Lost(why)))
+        lost.map_or(Ok(revision), |why| Err(RevokeAttemptError::Lost(why)))
     }
 
     /// Deletes the keys of a large revocation. Its wait for a turn does not count, or in a long queue none would have time left.
-    async fn delete_in_turn(&self, closed: &[Closed], wide: bool) -> Result<i64, Failed> {
+    async fn delete_in_turn(&self, closed: &[ClosedRegion], wide: bool) -> Result<i64, RevokeAttemptError> {
         let turn = self.large.acquire().await;
         self.note_progress();
         let mut deleting = pin!(self.delete(closed, wide));
@@ -235,7 +235,7 @@ impl Revocation<'_> {
     }
 
     /// Deletes the keys in the regions that have closed the lease.
-    async fn delete(&self, closed: &[Closed], wide: bool) -> Result<i64, Failed> {
+    async fn delete(&self, closed: &[ClosedRegion], wide: bool) -> Result<i64, RevokeAttemptError> {
         let parts = parts(closed, wide);
         if parts.is_empty() {
             return Ok(closed.iter().map(|closed| closed.keys.revision).max().unwrap_or_default());
@@ -246,18 +246,18 @@ impl Revocation<'_> {
             Ok(shares) => shares,
             Err(why) => {
                 locks.release(self.timeouts()).await;
-                return Err(Failed::With(why));
+                return Err(RevokeAttemptError::Fatal(why));
             }
         };
         let mut read = taken.iter().flat_map(|lock| &lock.data).flat_map(|data| &data.kvs);
         if !read.any(|kv| kv.lease == self.lease) && !self.has_keys_within(&parts).await {
             locks.release(self.timeouts()).await;
-            return Err(Failed::Again("nothing_left", error::TIMEOUT.into()));
+            return Err(RevokeAttemptError::Retry("nothing_left", error::TIMEOUT.into()));
         }
         // A leader that was replaced may not know it yet. If the next one has ended the lease, these keys may belong to a new one.
         if timeout_at(self.closing_timeouts().deadline, (self.is_revoking)()).await != Ok(true) {
             locks.release(self.timeouts()).await;
-            return Err(Failed::Again("not_confirmed", error::TIMEOUT.into()));
+            return Err(RevokeAttemptError::Retry("not_confirmed", error::TIMEOUT.into()));
         }
         Ok(locks.decide(shares, self.timeouts()).await?)
     }
@@ -266,7 +266,7 @@ impl Revocation<'_> {
     async fn has_keys_within(&self, parts: &[Part]) -> bool {
         for part in parts.iter().filter(|part| part.reads[0].count_only) {
             let range = KeyRange { start: part.ranges[0].start.clone(), end: part.ranges[0].end.clone() };
-            let piece = Piece { region: part.region, ranges: vec![range.clone()] };
+            let piece = RegionRanges { region: part.region, ranges: vec![range.clone()] };
             let listed = self.page(&piece, ListedKeys::default(), self.closing_timeouts().under_locks()).await;
             if listed.is_ok_and(|keys| keys.count > 0 && range.contains(&keys.first)) {
                 return true;
@@ -282,20 +282,20 @@ impl Revocation<'_> {
     }
 
     /// Lets every region close the lease, and collects their answers. What was `listed` before is not listed again.
-    async fn close(&self, listed: &[Closed]) -> Result<Closing, Failed> {
+    async fn close(&self, listed: &[ClosedRegion]) -> Result<CloseResponses, RevokeAttemptError> {
         let mut pieces = Vec::new();
         for range in self.ranges {
             let found = self.cluster.pieces(range, self.timeouts()).await;
-            pieces.extend(found.map_err(|why| Failed::Again("no_route", why))?);
+            pieces.extend(found.map_err(|why| RevokeAttemptError::Retry("no_route", why))?);
         }
         self.note_progress();
         let answers = by_region(pieces).into_iter().map(|piece| self.close_in(piece, listed));
         let mut answers = stream::iter(answers).buffer_unordered(CLOSED_AT_ONCE);
-        let mut closing = Closing { closed: Vec::new(), lost: None };
+        let mut closing = CloseResponses { closed: Vec::new(), lost: None };
         while let Some(answer) = answers.next().await {
             match answer {
                 Ok(closed) => closing.closed.push(closed),
-                Err(Failed::Lost(why)) => closing.lost = Some(why),
+                Err(RevokeAttemptError::Lost(why)) => closing.lost = Some(why),
                 Err(failed) => return Err(failed),
             }
         }
@@ -304,12 +304,12 @@ impl Revocation<'_> {
         let filled = closing.closed.iter().map(|closed| &closed.keys).filter(|keys| keys.count > 0);
         match filled.clone().zip(filled.skip(1)).all(|(keys, next)| keys.last < next.first) {
             true => Ok(closing),
-            false => Err(Failed::Again("moved", error::TIMEOUT.into())),
+            false => Err(RevokeAttemptError::Retry("moved", error::TIMEOUT.into())),
         }
     }
 
     /// Collects the pages of one region. The keys themselves are kept only while they are few enough to be locked one by one.
-    async fn close_in(&self, piece: Piece, listed: &[Closed]) -> Result<Closed, Failed> {
+    async fn close_in(&self, piece: RegionRanges, listed: &[ClosedRegion]) -> Result<ClosedRegion, RevokeAttemptError> {
         let before = listed.iter().find(|closed| closed.piece == piece);
         let mut keys = before.map(|closed| closed.keys.clone()).unwrap_or_default();
         loop {
@@ -325,12 +325,17 @@ impl Revocation<'_> {
                 keys.keys = Vec::new();
             }
             if !keys.more {
-                return Ok(Closed { piece, keys });
+                return Ok(ClosedRegion { piece, keys });
             }
         }
     }
 
-    async fn page(&self, piece: &Piece, after: ListedKeys, timeouts: Timeouts) -> Result<AttachedKeysResponse, Failed> {
+    async fn page(
+        &self,
+        piece: &RegionRanges,
+        after: ListedKeys,
+        timeouts: Timeouts,
+    ) -> Result<AttachedKeysResponse, RevokeAttemptError> {
         let op = region_request::Op::AttachedKeys(AttachedKeysRequest {
             lease: self.lease,
             close: true,
@@ -348,48 +353,50 @@ impl Revocation<'_> {
                 self.note_progress();
                 Ok(keys)
             }
-            Ok(other) => Err(Failed::With(unexpected(other))),
-            Err(NoAnswer::Spread | NoAnswer::TooLarge) => Err(Failed::Again("split", error::TIMEOUT.into())),
-            Err(NoAnswer::Failed(why)) if lost::is(&why) || timeouts.is_over() => Err(Failed::Lost(why)),
-            Err(NoAnswer::Failed(why)) => Err(Failed::Again("unanswered", why)),
+            Ok(other) => Err(RevokeAttemptError::Fatal(unexpected(other))),
+            Err(NoAnswer::Spread | NoAnswer::TooLarge) => {
+                Err(RevokeAttemptError::Retry("split", error::TIMEOUT.into()))
+            }
+            Err(NoAnswer::Failed(why)) if lost::is(&why) || timeouts.is_over() => Err(RevokeAttemptError::Lost(why)),
+            Err(NoAnswer::Failed(why)) => Err(RevokeAttemptError::Retry("unanswered", why)),
         }
     }
 }
 
-impl From<NotDecided> for Failed {
+impl From<NotDecided> for RevokeAttemptError {
     fn from(why: NotDecided) -> Self {
         match why {
-            NotDecided::Over => Self::Again("over", error::TIMEOUT.into()),
+            NotDecided::Over => Self::Retry("over", error::TIMEOUT.into()),
             NotDecided::TooLarge => Self::TooLarge,
-            NotDecided::Answer(answer) => Self::With(unexpected(answer)),
+            NotDecided::Answer(answer) => Self::Fatal(unexpected(answer)),
             // If it happens after all, the next attempt finds the keys deleted, or still locked until they are.
-            NotDecided::Unknown(why) => Self::Again("unknown", why),
+            NotDecided::Unknown(why) => Self::Retry("unknown", why),
         }
     }
 }
 
-impl From<NotLocked> for Failed {
+impl From<NotLocked> for RevokeAttemptError {
     fn from(why: NotLocked) -> Self {
         match why {
-            NotLocked::Again(reason) => Self::Again(reason, error::TIMEOUT.into()),
+            NotLocked::Again(reason) => Self::Retry(reason, error::TIMEOUT.into()),
             NotLocked::TooLarge => Self::TooLarge,
-            NotLocked::Answer(answer) => Self::With(unexpected(answer)),
+            NotLocked::Answer(answer) => Self::Fatal(unexpected(answer)),
             NotLocked::Failed(why) => Self::NotLocked(why),
             NotLocked::Unattached(leases) => {
                 tracing::error!(?leases, "a region requires leases that the revocation did not list");
-                Self::With(Status::internal("braid: a region requires leases that the revocation did not list"))
+                Self::Fatal(Status::internal("braid: a region requires leases that the revocation did not list"))
             }
         }
     }
 }
 
 /// Groups pieces, which come in key order, by region, so that each region is asked once.
-fn by_region(pieces: Vec<(Arc<Route>, KeyRange)>) -> Vec<Piece> {
-    let mut regions: Vec<Piece> = Vec::new();
+fn by_region(pieces: Vec<(Arc<Route>, KeyRange)>) -> Vec<RegionRanges> {
+    let mut regions: Vec<RegionRanges> = Vec::new();
     for (route, range) in pieces {
         match regions.last_mut().filter(|piece| piece.region == route.region) {
             Some(piece) => piece.ranges.push(range),
-            None => regions.push(Piece { region: route.region, ranges: vec![range] }),
+            None => regions.push(RegionRanges { region: route.region, ranges: vec![range] }),
         }
     }
     regions
@@ -398,10 +405,10 @@ fn by_region(pieces: Vec<(Arc<Route>, KeyRange)>) -> Vec<Piece> {
 /// What is locked and read in each region that has keys: the keys themselves if there are few, otherwise everything from the first to the
 /// last. Such a range is counted, with the keys of others. The two keys at its ends are read too: usually one of them shows that some
 /// of the lease's keys are left.
-fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
+fn parts(closed: &[ClosedRegion], wide: bool) -> Vec<Part> {
     let (mut listed, mut bytes) = (0, 0);
     let mut parts = Vec::new();
-    for Closed { piece, keys } in closed.iter().filter(|closed| closed.keys.count > 0) {
+    for ClosedRegion { piece, keys } in closed.iter().filter(|closed| closed.keys.count > 0) {
         let all_named = i64::try_from(keys.keys.len()) == Ok(keys.count);
         let count = listed + keys.keys.len();
         let size = bytes + keys.keys.iter().map(Bytes::len).sum::<usize>();
@@ -444,7 +451,7 @@ fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
 }
 
 /// A range with short bounds that contains all `keys`. It leaves `piece` only if they do.
-fn enclosing(keys: &AttachedKeysResponse, piece: &Piece) -> KeyRange {
+fn enclosing(keys: &AttachedKeysResponse, piece: &RegionRanges) -> KeyRange {
     let after = KeyRange::single(keys.last.clone()).end;
     let start = keys.first.slice(..keys.first.len().min(BOUND_BYTES_MAX));
     let end = keys.last.get(..BOUND_BYTES_MAX).map_or_else(|| after.clone(), prefix_end);

@@ -35,13 +35,13 @@ async fn with_lease(test_store: &TestStore) -> Arc<RegionPeer> {
     }
     let (reply, granted) = oneshot::channel();
     let epoch = peer.handle().region().region_epoch();
-    peer.work(LeaseWork::Grant { id: LEASE, ttl: 60 }.into(), epoch, true, reply);
+    peer.submit(LeaseWork::Grant { id: LEASE, ttl: 60 }.into(), epoch, true, reply);
     assert!(matches!(granted.await.expect("an answer").result, Some(region_response::Result::GrantLease(_))));
     peer
 }
 
-fn is_refused(answer: &RegionResponse) -> bool {
-    matches!(answer.result, Some(region_response::Result::Refusal(_)))
+fn is_refused(response: &RegionResponse) -> bool {
+    matches!(response.result, Some(region_response::Result::Refusal(_)))
 }
 
 /// Otherwise its client would think that the lease has ended, step down, and stop renewing it.
@@ -55,15 +55,15 @@ async fn a_lease_that_cannot_be_read_is_not_called_gone() {
     // After this, the leader knows only what it reads.
     peer.freeze();
     peer.thaw();
-    let answer = keep(Arc::clone(&peer), LEASE, peer.handle().region().region_epoch()).await;
-    assert!(is_refused(&answer), "{answer:?}");
+    let response = keep_alive(Arc::clone(&peer), LEASE, peer.handle().region().region_epoch()).await;
+    assert!(is_refused(&response), "{response:?}");
     drop((peer, db));
     test_store.close().await;
 }
 
 /// The same, while its region is being merged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_that_a_merge_has_not_brought_yet_is_not_called_gone() {
+async fn lease_is_not_reported_missing_during_merge() {
     let test_store = TestStore::open(1);
     let peer = with_lease(&test_store).await;
     let (whole, epoch) = ((*peer.handle().region()).clone(), peer.handle().region().region_epoch());
@@ -71,15 +71,15 @@ async fn a_lease_that_a_merge_has_not_brought_yet_is_not_called_gone() {
     // leases.
     let before = RegionEpoch { version: epoch.version - 1, ..epoch };
     let narrow = Region { start: user_key(b"a"), epoch: Some(before), ..whole.clone() };
-    peer.with(|pipeline, effects| pipeline.on_region(narrow, effects));
-    assert!(is_refused(&keep(Arc::clone(&peer), LEASE, epoch).await));
-    assert!(is_refused(&keep_together(Arc::clone(&peer), vec![LEASE], epoch).await));
+    peer.with_pipeline(|pipeline, effects| pipeline.on_region(narrow, effects));
+    assert!(is_refused(&keep_alive(Arc::clone(&peer), LEASE, epoch).await));
+    assert!(is_refused(&keep_alive_batch(Arc::clone(&peer), vec![LEASE], epoch).await));
     assert!(is_refused(&state(Arc::clone(&peer), LEASE, true, epoch).await));
     assert!(is_refused(&list(Arc::clone(&peer), epoch).await));
 
     let leases = peer.data().leases().expect("readable");
-    peer.with(|pipeline, effects| pipeline.absorb(whole, leases, effects));
-    match keep(Arc::clone(&peer), LEASE, epoch).await.result {
+    peer.with_pipeline(|pipeline, effects| pipeline.absorb(whole, leases, effects));
+    match keep_alive(Arc::clone(&peer), LEASE, epoch).await.result {
         Some(region_response::Result::KeepLease(kept)) => assert_eq!(kept.ttl, 60),
         other => panic!("{other:?}"),
     }
@@ -95,15 +95,15 @@ async fn a_revocation_ends_when_its_leader_does_not_lead_any_more() {
     let epoch = peer.handle().region().region_epoch();
     let elsewhere = test_store.regions.get(RegionId(2)).expect("just created").handle().region().range();
     let (reply, registered) = oneshot::channel();
-    peer.work(LeaseWork::Register { id: LEASE, range: elsewhere }.into(), epoch, true, reply);
+    peer.submit(LeaseWork::Register { id: LEASE, range: elsewhere }.into(), epoch, true, reply);
     assert!(matches!(registered.await.expect("an answer").result, Some(region_response::Result::RegisterLease(_))));
 
     // No revocation gets its turn, so none can end by itself.
-    let revocations = Arc::clone(&peer.shared().hooks.revocations);
-    let turns = revocations.turns.acquire_many(REVOCATIONS_MAX as u32).await.expect("never closed");
+    let revocations = Arc::clone(&peer.context().hooks.revocations);
+    let turns = revocations.permits.acquire_many(REVOCATIONS_MAX as u32).await.expect("never closed");
     assert!(!is_revoking(peer.weak(), LEASE).await, "it lives");
     let (reply, _revoked) = oneshot::channel();
-    peer.work(LeaseWork::Revoke(LEASE).into(), epoch, true, reply);
+    peer.submit(LeaseWork::Revoke(LEASE).into(), epoch, true, reply);
     let marked = async {
         while !is_revoking(peer.weak(), LEASE).await {
             tokio::task::yield_now().await;
@@ -125,7 +125,9 @@ async fn a_lease_that_is_overdue_has_no_negative_time() {
     let test_store = TestStore::open(1);
     let peer = with_lease(&test_store).await;
     for late_ms in [1, 1_500] {
-        peer.with(|pipeline, _| pipeline.at(pipeline.leases().get(LEASE).expect("granted").deadline + late_ms));
+        peer.with_pipeline(|pipeline, _| {
+            pipeline.at(pipeline.leases().get(LEASE).expect("granted").deadline + late_ms)
+        });
         match state(Arc::clone(&peer), LEASE, true, peer.handle().region().region_epoch()).await.result {
             Some(region_response::Result::LeaseState(state)) => assert_eq!((state.granted_ttl, state.ttl), (60, 0)),
             other => panic!("{other:?}"),

@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::PROPOSAL_TIMEOUT;
-use crate::region::{RegionPeer, Undrained};
-use crate::regions::Regions;
+use crate::region::{BarrierError, RegionPeer};
+use crate::regions::RegionRegistry;
 
 /// How long one attempt to have a region absorbed may take.
 const ABSORB_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,13 +36,13 @@ const READY_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Why it could not.
-pub async fn is_ready(regions: &Regions, target: &Region) -> Result<(), Undrained> {
+pub async fn is_ready(regions: &RegionRegistry, target: &Region) -> Result<(), BarrierError> {
     let into = target.region_id();
-    let unanswered = |what: &str| Err(Undrained::Refused(timed_out(&format!("{into} {what}"))));
+    let unanswered = |what: &str| Err(BarrierError::Rejected(timed_out(&format!("{into} {what}"))));
     let Some(peer) = regions.get(into) else { return unanswered("has no peer on this store") };
     let Some(leader) = peer.handle().leader() else { return unanswered("has no leader") };
     let op = region_request::Op::Frozen(FrozenRequest {});
-    let cluster = &peer.shared().cluster;
+    let cluster = &peer.context().cluster;
     let asked = cluster.ask_store(StoreId(leader.store_id), target, &op, Timeouts::within(READY_TIMEOUT));
     match asked.await {
         Ok(region_response::Result::Frozen(response)) if response.held.is_empty() => Ok(()),
@@ -53,18 +53,18 @@ pub async fn is_ready(regions: &Regions, target: &Region) -> Result<(), Undraine
 
 /// Held by the task that carries out the merge of a frozen region.
 #[derive(Default)]
-pub struct Wheel(AtomicBool);
+pub struct MergeDriverLock(AtomicBool);
 
 /// Starts the task that carries out the merge of a region, if the region is frozen, this peer leads it, and there is no such task yet.
-pub fn see_through(source: &RegionPeer) {
-    if take_wheel(source) {
-        source.shared().runtime.spawn(drive(source.weak()));
+pub fn spawn_driver(source: &RegionPeer) {
+    if try_become_driver(source) {
+        source.context().runtime.spawn(drive(source.weak()));
     }
 }
 
 /// Whether the caller carries out the merge from now on.
-fn take_wheel(source: &RegionPeer) -> bool {
-    source.frozen_term().is_some() && !source.wheel().0.swap(true, Ordering::SeqCst)
+fn try_become_driver(source: &RegionPeer) -> bool {
+    source.frozen_term().is_some() && !source.merge_driver().0.swap(true, Ordering::SeqCst)
 }
 
 /// Carries out the merge of a frozen region as long as this peer leads it, until it is absorbed or thawed.
@@ -74,7 +74,7 @@ async fn drive(source: Weak<RegionPeer>) {
         let Some(peer) = source.upgrade() else { return };
         match (peer.frozen_term(), peer.handle().frozen()) {
             (Some(term), Some(frozen)) => {
-                let cluster = Arc::clone(&peer.shared().cluster);
+                let cluster = Arc::clone(&peer.context().cluster);
                 let region = (*peer.handle().region()).clone();
                 let local = peer.neighbour(frozen.target).map(|target| (*target.handle().region()).clone());
                 drop(peer);
@@ -82,9 +82,9 @@ async fn drive(source: Weak<RegionPeer>) {
             }
             (Some(_), None) => drop(peer),
             (None, _) => {
-                peer.wheel().0.store(false, Ordering::SeqCst);
+                peer.merge_driver().0.store(false, Ordering::SeqCst);
                 // This peer may have been elected since the check.
-                if !take_wheel(&peer) {
+                if !try_become_driver(&peer) {
                     return;
                 }
             }
@@ -104,7 +104,7 @@ async fn step(
 ) {
     let timeouts = Timeouts::within(ABSORB_TIMEOUT);
     let (id, into) = (region.region_id(), frozen.target);
-    match anchor(cluster, &region, &frozen, local.as_ref(), timeouts).await {
+    match target_key(cluster, &region, &frozen, local.as_ref(), timeouts).await {
         Some(anchor) => {
             let op = region_request::Op::Absorb(AbsorbRequest {
                 source: Some(region),
@@ -117,7 +117,7 @@ async fn step(
                     if let Some(peer) = source.upgrade()
                         && timeout(DESTROY_TIMEOUT, peer.destroyed()).await.is_err()
                     {
-                        step_aside(&peer, term);
+                        step_down(&peer, term);
                     }
                     return;
                 }
@@ -141,11 +141,11 @@ async fn step(
     }
 }
 
-/// Stops leading a region that was absorbed, on a store that lags behind. Requests that are refused as busy would return here until the
+/// Stops leading a region that was absorbed, on a store that lags behind. Requests that are rejected as busy would return here until the
 /// store has caught up; those that find no leader ask the other stores.
-fn step_aside(source: &RegionPeer, term: Term) {
+fn step_down(source: &RegionPeer, term: Term) {
     tracing::info!(source = %source.id(), "merge committed, but not yet applied on this store");
-    source.with(|pipeline, effects| {
+    source.with_pipeline(|pipeline, effects| {
         if pipeline.frozen_term() == Some(term) {
             pipeline.abandon_term(effects);
         }
@@ -153,7 +153,7 @@ fn step_aside(source: &RegionPeer, term: Term) {
 }
 
 /// A key of the target.
-async fn anchor(
+async fn target_key(
     cluster: &RegionClient,
     source: &Region,
     frozen: &Frozen,

@@ -16,8 +16,8 @@ use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use super::{PROPOSAL_TIMEOUT, check, has_taken, is_past};
-use crate::region::{RegionPeer, Undrained, refusal};
+use super::{PROPOSAL_TIMEOUT, check, has_absorbed, is_past};
+use crate::region::{BarrierError, RegionPeer, refusal};
 
 /// How long the target's leader waits until the source's replicas are frozen and its own writes have drained. Nobody serves the source's
 /// keys meanwhile.
@@ -29,9 +29,9 @@ const FROZEN_TIMEOUT: Duration = Duration::from_millis(500);
 pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionResponse {
     let source = request.source.unwrap_or_default();
     let epoch = request.epoch.unwrap_or_default();
-    let answer = || {
+    let response = || {
         let target = (*region.handle().region()).clone();
-        let absorbed = has_taken(&target, &source);
+        let absorbed = has_absorbed(&target, &source);
         RegionResponse {
             result: Some(region_response::Result::Absorb(AbsorbResponse { target: Some(target), absorbed })),
             phases: None,
@@ -39,45 +39,47 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
     };
     let current = region.handle().region();
     // These are facts, whichever peer knows them. A replica that lags behind the epoch knows none.
-    if has_taken(&current, &source) {
-        return answer();
+    if has_absorbed(&current, &source) {
+        return response();
     }
     if current.id != request.target_id {
         // This may be the source itself, if the sender's route is from before a split.
         return refusal(region.epoch_mismatch());
     }
     if is_past(&current, epoch) {
-        return answer();
+        return response();
     }
-    let Some(term) = region.with(|pipeline, _| pipeline.leading()) else { return region.refuse_not_leader() };
+    let Some(term) = region.with_pipeline(|pipeline, _| pipeline.leading()) else { return region.reject_not_leader() };
     if current.region_epoch() != epoch {
         return refusal(busy("the region has not reached the epoch of the merge yet"));
     }
     if let Err(why) = ready_to_absorb(&region, &source, &current).await {
-        return give_up(&region, &source, (term, epoch), &why, answer).await;
+        return abort_merge(&region, &source, (term, epoch), &why, response).await;
     }
     let (term, barrier) = match region.barrier(Some(epoch), Until::Empty, PREPARE_TIMEOUT).await {
         Ok(drained) => drained,
-        Err(Undrained::Held(why)) => return give_up(&region, &source, (term, epoch), &why, answer).await,
-        Err(Undrained::Refused(refused)) if refused.reason.as_ref().is_some_and(is_slow) => {
-            return give_up(&region, &source, (term, epoch), "timed out draining the target", answer).await;
+        Err(BarrierError::BlockedByTxn(why)) => {
+            return abort_merge(&region, &source, (term, epoch), &why, response).await;
         }
-        Err(Undrained::Refused(refused)) if region.handle().region().region_epoch() == epoch => {
-            return refusal(refused);
+        Err(BarrierError::Rejected(rejected)) if rejected.reason.as_ref().is_some_and(is_slow) => {
+            return abort_merge(&region, &source, (term, epoch), "timed out draining the target", response).await;
         }
-        Err(Undrained::Refused(_)) => return answer(),
+        Err(BarrierError::Rejected(rejected)) if region.handle().region().region_epoch() == epoch => {
+            return refusal(rejected);
+        }
+        Err(BarrierError::Rejected(_)) => return response(),
     };
     let (sender, receiver) = oneshot::channel();
     region.handle().propose_merge(term, source.clone(), Box::new(move |ended| _ = sender.send(ended)));
     match region.outcome(barrier, receiver, PROPOSAL_TIMEOUT).await {
         Some(Ok(())) => {
             metrics::counter!("braid_merges_total", "outcome" => "merged").increment(1);
-            answer()
+            response()
         }
-        Some(Err(ChangeRefused::Epoch)) => answer(),
-        Some(Err(ChangeRefused::NotLeader)) => region.refuse_not_leader(),
+        Some(Err(ChangeRefused::Epoch)) => response(),
+        Some(Err(ChangeRefused::NotLeader)) => region.reject_not_leader(),
         Some(Err(ChangeRefused::NotNow(why))) => refusal(busy(&why)),
-        Some(Err(ChangeRefused::Invalid(why))) => give_up(&region, &source, (term, epoch), &why, answer).await,
+        Some(Err(ChangeRefused::Invalid(why))) => abort_merge(&region, &source, (term, epoch), &why, response).await,
         Some(Err(ChangeRefused::Unknown)) | None => refusal(unknown("the merge was proposed, and may still commit")),
     }
 }
@@ -98,19 +100,19 @@ fn is_slow(reason: &refused::Reason) -> bool {
 }
 
 /// Leaves the epoch at which the source could be absorbed.
-async fn give_up(
+async fn abort_merge(
     region: &RegionPeer,
     source: &Region,
     (term, epoch): (Term, RegionEpoch),
     why: &str,
-    answer: impl Fn() -> RegionResponse,
+    response: impl Fn() -> RegionResponse,
 ) -> RegionResponse {
     tracing::warn!(source = %source.region_id(), target = %region.id(), why, "merge cancelled");
     let (sender, receiver) = oneshot::channel();
     region.handle().propose_bump(term, epoch, Box::new(move |ended| _ = sender.send(ended)));
     match timeout(PROPOSAL_TIMEOUT, receiver).await {
-        Ok(Ok(Ok(()) | Err(ChangeRefused::Epoch))) => answer(),
-        Ok(Ok(Err(ChangeRefused::NotLeader))) => region.refuse_not_leader(),
+        Ok(Ok(Ok(()) | Err(ChangeRefused::Epoch))) => response(),
+        Ok(Ok(Err(ChangeRefused::NotLeader))) => region.reject_not_leader(),
         Ok(Ok(Err(ChangeRefused::NotNow(why) | ChangeRefused::Invalid(why)))) => refusal(busy(&why)),
         Ok(Ok(Err(ChangeRefused::Unknown)) | Err(_)) | Err(_) => {
             refusal(unknown("the merge is being cancelled, but the outcome is not known yet"))
@@ -129,7 +131,7 @@ async fn frozen_on(target: &RegionPeer, source: &Region, store: StoreId, wanted:
             return false;
         }
         let timeouts = Timeouts::within(left.min(FROZEN_TIMEOUT));
-        let cluster = &target.shared().cluster;
+        let cluster = &target.context().cluster;
         match cluster.ask_store(store, source, &op, timeouts).await {
             Ok(region_response::Result::Frozen(response)) if response.frozen => {
                 return (RegionId(response.target_id), response.epoch) == (wanted.0, Some(wanted.1));

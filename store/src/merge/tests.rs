@@ -44,11 +44,11 @@ fn only_neighbours_on_the_same_voters_are_merged() {
 #[test]
 fn only_a_newer_region_with_all_keys_has_taken_a_frozen_one() {
     let source = region(2, "m", "t", (1, 100));
-    assert!(has_taken(&region(1, "", "t", (1, 101)), &source));
-    assert!(has_taken(&region(9, "f", "", (1, 500)), &source), "the target may have been merged since");
-    assert!(!has_taken(&region(1, "", "t", (1, 100)), &source), "from before the merge");
-    assert!(!has_taken(&region(1, "", "s", (1, 101)), &source));
-    assert!(!has_taken(&region(2, "m", "t", (1, 101)), &source), "itself, thawed");
+    assert!(has_absorbed(&region(1, "", "t", (1, 101)), &source));
+    assert!(has_absorbed(&region(9, "f", "", (1, 500)), &source), "the target may have been merged since");
+    assert!(!has_absorbed(&region(1, "", "t", (1, 100)), &source), "from before the merge");
+    assert!(!has_absorbed(&region(1, "", "s", (1, 101)), &source));
+    assert!(!has_absorbed(&region(2, "m", "t", (1, 101)), &source), "itself, thawed");
 }
 
 async fn freeze(source: &PeerHandle, target: &PeerHandle) {
@@ -58,7 +58,7 @@ async fn freeze(source: &PeerHandle, target: &PeerHandle) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_that_is_frozen_for_one_that_is_gone_is_served_again() {
+async fn merge_rolls_back_if_target_is_gone() {
     let test_store = TestStore::open(3);
     test_store.shared.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&test_store.regions))));
     let peers = [1, 2, 3].map(|id| test_store.host.handle(RegionId(id)).expect("just created"));
@@ -91,9 +91,10 @@ async fn the_leader_of_a_region_that_was_absorbed_elsewhere_sends_requests_away(
     let peers = [1, 2].map(|id| test_store.host.handle(RegionId(id)).expect("just created"));
     until("both regions have leaders", async || peers.iter().all(|peer| peer.lease(peer.term()))).await;
     let source = test_store.regions.get(RegionId(1)).expect("just created");
-    until("the source serves", async || source.with(|pipeline, _| pipeline.leading().is_some())).await;
+    until("the source serves", async || source.with_pipeline(|pipeline, _| pipeline.leading().is_some())).await;
     freeze(&peers[0], &peers[1]).await;
-    let has_no_leader = async || source.with(|pipeline, _| pipeline.leading().or(pipeline.frozen_term()).is_none());
+    let has_no_leader =
+        async || source.with_pipeline(|pipeline, _| pipeline.leading().or(pipeline.frozen_term()).is_none());
     until("the source has no leader", has_no_leader).await;
     assert!(matches!(source.not_leader().reason, Some(refusal::Reason::NotLeader(_))));
     drop(source);

@@ -25,13 +25,13 @@ use crate::region::RegionPeer;
 use crate::request_scope::RequestScope;
 
 /// How long the leader reads after a write. That is longer than it usually takes until the write is applied here.
-const REST: Duration = Duration::from_millis(60);
+const PAUSE: Duration = Duration::from_millis(60);
 /// How long the leader reads at most, if its confirmation is late every time, because it is far away or there are always writes.
-const REST_MAX: Duration = Duration::from_secs(4);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// The reads that wait at one replica for its leader's confirmation.
 #[derive(Default)]
-pub struct FollowerReads(Mutex<Turns<oneshot::Sender<bool>>>);
+pub struct FollowerReads(Mutex<FollowerReadQueue<oneshot::Sender<bool>>>);
 
 /// Serves `range` at this replica. `None`: the leader should read it.
 pub fn range(
@@ -45,18 +45,18 @@ pub fn range(
     if !is_plain || region.is_damaged() {
         return None;
     }
-    region.shared().note_request();
+    region.context().note_request();
     let (sender, receiver) = oneshot::channel();
     let applied = region.handle().applied_index();
     let turn = region.follower_reads().0.lock().join(sender, applied, Instant::now())?;
-    if turn == Turn::Ask {
-        region.shared().runtime.spawn(ask(Arc::clone(region)));
+    if turn == FollowerReadAction::Request {
+        region.context().runtime.spawn(request_confirmations(Arc::clone(region)));
     }
     let (region, range) = (Arc::clone(region), range.clone());
     Some(Box::pin(async move {
         let _wait = trace::wait(RequestPhase::Replicas);
         if receiver.await != Ok(true) {
-            return region.refuse_not_leader();
+            return region.reject_not_leader();
         }
         let span = KeyRange::user(&range.key, &range.range_end);
         serializable(&region, &range, 0, RequestScope { epoch, keys: slice::from_ref(&span) }, timeout).await
@@ -64,14 +64,14 @@ pub fn range(
 }
 
 /// Asks the leader as long as reads wait for its confirmation.
-async fn ask(region: Arc<RegionPeer>) {
+async fn request_confirmations(region: Arc<RegionPeer>) {
     loop {
         let waiting = region.follower_reads().0.lock().next();
         if waiting.is_empty() {
             return;
         }
         let is_here = frontier::has_newest(&region).await;
-        region.follower_reads().0.lock().answered(is_here, Instant::now());
+        region.follower_reads().0.lock().on_response(is_here, Instant::now());
         for reader in waiting {
             _ = reader.send(is_here);
         }
@@ -79,67 +79,71 @@ async fn ask(region: Arc<RegionPeer>) {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Turn {
+enum FollowerReadAction {
     /// Wait: the leader is already being asked.
     Wait,
     /// Wait, and start to ask the leader.
-    Ask,
+    Request,
 }
 
 /// Pure: the time is an argument.
-struct Turns<W> {
+struct FollowerReadQueue<W> {
     /// Reads that arrived after the last question was sent.
     waiting: Vec<W>,
-    asks: bool,
+    is_requesting: bool,
     /// The index that was applied here when the last read arrived.
     applied: u64,
-    rests_until: Option<Instant>,
+    paused_until: Option<Instant>,
     /// How many questions in a row were in vain.
-    in_vain: u32,
+    failures: u32,
 }
 
-impl<W> Default for Turns<W> {
+impl<W> Default for FollowerReadQueue<W> {
     fn default() -> Self {
-        Self { waiting: Vec::new(), asks: false, applied: 0, rests_until: None, in_vain: 0 }
+        Self { waiting: Vec::new(), is_requesting: false, applied: 0, paused_until: None, failures: 0 }
     }
 }
 
-impl<W> Turns<W> {
+impl<W> FollowerReadQueue<W> {
     /// Adds a read that waits for the leader's confirmation, when everything up to `applied` is applied here. `None`: the leader should
     /// read.
-    fn join(&mut self, who: W, applied: u64, now: Instant) -> Option<Turn> {
+    fn join(&mut self, who: W, applied: u64, now: Instant) -> Option<FollowerReadAction> {
         if self.applied != applied {
             self.applied = applied;
-            self.rest(now);
+            self.pause(now);
         }
-        if self.rests_until.is_some_and(|until| now < until) {
+        if self.paused_until.is_some_and(|until| now < until) {
             return None;
         }
-        self.rests_until = None;
+        self.paused_until = None;
         self.waiting.push(who);
-        Some(if std::mem::replace(&mut self.asks, true) { Turn::Wait } else { Turn::Ask })
+        Some(if std::mem::replace(&mut self.is_requesting, true) {
+            FollowerReadAction::Wait
+        } else {
+            FollowerReadAction::Request
+        })
     }
 
     /// The reads for which the leader is asked next. If there are none, it is not asked.
     fn next(&mut self) -> Vec<W> {
-        self.asks = !self.waiting.is_empty();
+        self.is_requesting = !self.waiting.is_empty();
         std::mem::take(&mut self.waiting)
     }
 
     /// The leader has answered whether everything is here, or has not answered in time.
-    fn answered(&mut self, is_here: bool, now: Instant) {
+    fn on_response(&mut self, is_here: bool, now: Instant) {
         if is_here {
-            self.in_vain = 0;
+            self.failures = 0;
             return;
         }
-        let rest = Backoff::new(REST, REST_MAX).after(self.in_vain);
-        self.rests_until = Some(now + world::span(rest));
-        self.in_vain += 1;
+        let rest = Backoff::new(PAUSE, PAUSE_MAX).after(self.failures);
+        self.paused_until = Some(now + world::span(rest));
+        self.failures += 1;
     }
 
     /// There was a write, which may not be applied here yet. The next question covers the reads that already wait.
-    fn rest(&mut self, now: Instant) {
-        self.rests_until = self.rests_until.max(Some(now + world::span(REST)));
+    fn pause(&mut self, now: Instant) {
+        self.paused_until = self.paused_until.max(Some(now + world::span(PAUSE)));
     }
 }
 
@@ -149,44 +153,44 @@ mod tests {
 
     #[test]
     fn one_question_serves_who_came_before_it_and_the_next_one_the_others() {
-        let (mut turns, now) = (Turns::default(), Instant::now());
+        let (mut turns, now) = (FollowerReadQueue::default(), Instant::now());
         turns.applied = 7;
-        assert_eq!(turns.join('a', 7, now), Some(Turn::Ask));
-        assert_eq!(turns.join('b', 7, now), Some(Turn::Wait));
+        assert_eq!(turns.join('a', 7, now), Some(FollowerReadAction::Request));
+        assert_eq!(turns.join('b', 7, now), Some(FollowerReadAction::Wait));
         assert_eq!(turns.next(), ['a', 'b']);
-        assert_eq!(turns.join('c', 7, now), Some(Turn::Wait));
+        assert_eq!(turns.join('c', 7, now), Some(FollowerReadAction::Wait));
         assert_eq!(turns.next(), ['c']);
         assert_eq!(turns.next(), []);
-        assert_eq!(turns.join('d', 7, now), Some(Turn::Ask));
+        assert_eq!(turns.join('d', 7, now), Some(FollowerReadAction::Request));
     }
 
     #[test]
     fn after_a_write_and_where_it_is_not_here_yet_the_leader_reads() {
-        let (mut turns, begun) = (Turns::default(), Instant::now());
+        let (mut turns, begun) = (FollowerReadQueue::default(), Instant::now());
         assert_eq!(turns.join('a', 7, begun), None, "something may just have been written");
-        assert_eq!(turns.join('a', 7, begun + REST / 2), None);
-        assert_eq!(turns.join('a', 7, begun + REST), Some(Turn::Ask));
-        assert_eq!(turns.join('b', 8, begun + REST), None);
-        assert_eq!(turns.join('b', 8, begun + REST * 2), Some(Turn::Wait));
+        assert_eq!(turns.join('a', 7, begun + PAUSE / 2), None);
+        assert_eq!(turns.join('a', 7, begun + PAUSE), Some(FollowerReadAction::Request));
+        assert_eq!(turns.join('b', 8, begun + PAUSE), None);
+        assert_eq!(turns.join('b', 8, begun + PAUSE * 2), Some(FollowerReadAction::Wait));
         turns.next();
-        turns.answered(false, begun + REST * 2);
-        assert_eq!(turns.join('c', 8, begun + REST * 5 / 2), None);
-        assert_eq!(turns.join('c', 8, begun + REST * 3), Some(Turn::Wait));
+        turns.on_response(false, begun + PAUSE * 2);
+        assert_eq!(turns.join('c', 8, begun + PAUSE * 5 / 2), None);
+        assert_eq!(turns.join('c', 8, begun + PAUSE * 3), Some(FollowerReadAction::Wait));
     }
 
     #[test]
     fn a_question_that_does_not_pay_is_asked_less_and_less_often() {
-        let (mut turns, mut now) = (Turns::<char>::default(), Instant::now());
-        for rest in [REST, REST * 2, REST * 4] {
-            turns.answered(false, now);
-            assert_eq!(turns.join('a', 0, now + rest - REST / 2), None);
+        let (mut turns, mut now) = (FollowerReadQueue::<char>::default(), Instant::now());
+        for rest in [PAUSE, PAUSE * 2, PAUSE * 4] {
+            turns.on_response(false, now);
+            assert_eq!(turns.join('a', 0, now + rest - PAUSE / 2), None);
             now += rest;
             assert!(turns.join('a', 0, now).is_some());
         }
-        (0..40).for_each(|_| turns.answered(false, now));
-        assert!(turns.join('a', 0, now + REST_MAX).is_some());
-        turns.answered(true, now);
-        turns.answered(false, now);
-        assert!(turns.join('a', 0, now + REST).is_some());
+        (0..40).for_each(|_| turns.on_response(false, now));
+        assert!(turns.join('a', 0, now + PAUSE_MAX).is_some());
+        turns.on_response(true, now);
+        turns.on_response(false, now);
+        assert!(turns.join('a', 0, now + PAUSE).is_some());
     }
 }

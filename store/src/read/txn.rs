@@ -14,21 +14,21 @@ use braid_proto::span::txn_spans;
 use braid_store_client::bound::Bound;
 use braid_store_core::eval::Request;
 
-use super::{at_length, waited};
-use crate::earlier_writes::wait_for_earlier_writes;
-use crate::engine::{Effort, Gone, ReadView};
+use super::{read_or_offload, wait_with_timeout};
+use crate::engine::{DeletedRanges, ReadView, ScanLimit};
+use crate::read_barrier::wait_for_earlier_writes;
 use crate::region::{RegionPeer, refusal};
-use crate::request_scope::{RequestScope, Unanswered};
+use crate::request_scope::{RequestScope, ScopedReadError};
 
 /// Serves `txn`, which has neither puts nor deletes.
 pub async fn txn(region: Arc<RegionPeer>, txn: TxnRequest, epoch: RegionEpoch, timeout: Duration) -> RegionResponse {
     let keys = spans_of(&txn);
     let (txn, asked) = (Arc::new(Request::Txn(txn)), RequestScope { epoch, keys: &keys });
     loop {
-        match once(&region, &txn, asked, None, timeout).await {
-            Ok(answer) => return answer,
+        match read_once(&region, &txn, asked, None, timeout).await {
+            Ok(response) => return response,
             // A compaction has overtaken it (rule Q5).
-            Err(Unanswered::Compacted) => {}
+            Err(ScopedReadError::Compacted) => {}
             Err(why) => return why.response(),
         }
     }
@@ -44,7 +44,7 @@ pub async fn txn_at(
 ) -> RegionResponse {
     let keys = spans_of(&txn);
     let (txn, asked) = (Arc::new(Request::Txn(txn)), RequestScope { epoch, keys: &keys });
-    once(&region, &txn, asked, Some(read_at), timeout).await.unwrap_or_else(Unanswered::response)
+    read_once(&region, &txn, asked, Some(read_at), timeout).await.unwrap_or_else(ScopedReadError::response)
 }
 
 /// The keys that `txn` touches in any branch.
@@ -57,38 +57,39 @@ pub fn spans_of(txn: &TxnRequest) -> Vec<KeyRange> {
     spans
 }
 
-async fn once(
+async fn read_once(
     region: &Arc<RegionPeer>,
     txn: &Arc<Request>,
     asked: RequestScope<'_>,
     read_at: Option<i64>,
     timeout: Duration,
-) -> Result<RegionResponse, Unanswered> {
+) -> Result<RegionResponse, ScopedReadError> {
     region.admit(asked)?;
-    let term = region.speaks_for(asked).map_err(refusal)?;
+    let term = region.serving_term(asked).map_err(refusal)?;
     let Bound { revision, compacted } = match read_at {
         Some(revision) => Bound { revision, compacted: region.data().boundary() },
-        None => waited(timeout, region.bound()).await??,
+        None => wait_with_timeout(timeout, region.bound()).await??,
     };
-    let Some(gone) = waited(timeout, gone(region, txn, asked.keys, (revision, term))).await? else {
-        return Err(region.refuse_not_leader().into());
+    let Some(gone) = wait_with_timeout(timeout, pending_deletes(region, txn, asked.keys, (revision, term))).await?
+    else {
+        return Err(region.reject_not_leader().into());
     };
     let txn = Arc::clone(txn);
-    let read = move |view: &ReadView<'_>, _: &[KeyRange], effort: Effort<'_>| {
-        view.txn(&txn, revision, compacted, &gone, effort)
+    let read = move |view: &ReadView<'_>, _: &[KeyRange], scan_limit: ScanLimit<'_>| {
+        view.txn(&txn, revision, compacted, &gone, scan_limit)
     };
-    let answer = at_length(region, asked, timeout, read).await?;
-    waited(timeout, region.judged(term, asked.epoch, answer)).await
+    let response = read_or_offload(region, asked, timeout, read).await?;
+    wait_with_timeout(timeout, region.response_if_leader(term, asked.epoch, response)).await
 }
 
 /// Waits for earlier writes, but not for the end of a large delete. Returns what such deletes have left. `None`: leadership was lost.
-async fn gone(
+async fn pending_deletes(
     region: &Arc<RegionPeer>,
     txn: &Request,
     keys: &[KeyRange],
     (revision, term): (i64, Term),
-) -> Option<Gone> {
-    let mut gone = Gone::new(wait_for_earlier_writes(region, keys, (revision, term), true).await?);
+) -> Option<DeletedRanges> {
+    let mut gone = DeletedRanges::new(wait_for_earlier_writes(region, keys, (revision, term), true).await?);
     if let Request::Txn(txn) = txn
         && !gone.ranges().is_empty()
     {

@@ -22,26 +22,26 @@ use super::RegionPeer;
 pub const LOCKS_BLOCKED_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Undrained {
+pub enum BarrierError {
     /// For a reason that passes soon.
-    Refused(Refusal),
+    Rejected(Refusal),
     /// A transaction over several regions is in the way, and may be for long. The text says which, for people.
-    Held(String),
+    BlockedByTxn(String),
 }
 
 /// Converts the reason, and whether it may last.
-impl From<(String, bool)> for Undrained {
+impl From<(String, bool)> for BarrierError {
     fn from((why, lasts): (String, bool)) -> Self {
-        if lasts { Self::Held(why) } else { Self::Refused(busy(&why)) }
+        if lasts { Self::BlockedByTxn(why) } else { Self::Rejected(busy(&why)) }
     }
 }
 
-impl Undrained {
+impl BarrierError {
     /// The refusal for a request that is repeated in any case.
     pub fn into_refusal(self) -> Refusal {
         match self {
-            Self::Refused(refusal) => refusal,
-            Self::Held(why) => busy(&why),
+            Self::Rejected(refusal) => refusal,
+            Self::BlockedByTxn(why) => busy(&why),
         }
     }
 }
@@ -55,29 +55,31 @@ impl RegionPeer {
         epoch: Option<RegionEpoch>,
         until: Until,
         wait_max: Duration,
-    ) -> Result<(Term, BarrierId), Undrained> {
-        let refused = |refusal| Err(Undrained::Refused(refusal));
-        let Some(term) = self.with(|pipeline, _| pipeline.leading()) else { return refused(self.not_leader()) };
+    ) -> Result<(Term, BarrierId), BarrierError> {
+        let rejected = |refusal| Err(BarrierError::Rejected(refusal));
+        let Some(term) = self.with_pipeline(|pipeline, _| pipeline.leading()) else {
+            return rejected(self.not_leader());
+        };
         if epoch != self.handle.region().epoch {
-            return refused(self.epoch_mismatch());
+            return rejected(self.epoch_mismatch());
         }
         let barrier = self.drain(until, wait_max).await?;
         // Peers may have changed meanwhile, and the order was meant for the previous ones.
         let changed = if epoch != self.handle.region().epoch {
             self.epoch_mismatch()
-        } else if self.with(|pipeline, _| pipeline.leading()) == Some(term) {
+        } else if self.with_pipeline(|pipeline, _| pipeline.leading()) == Some(term) {
             return Ok((term, barrier));
         } else {
             self.not_leader()
         };
-        self.release(barrier);
-        refused(changed)
+        self.release_barrier(barrier);
+        rejected(changed)
     }
 
     /// If this returns an error, there is no barrier.
-    async fn drain(&self, until: Until, wait_max: Duration) -> Result<BarrierId, Undrained> {
+    async fn drain(&self, until: Until, wait_max: Duration) -> Result<BarrierId, BarrierError> {
         let (sender, receiver) = oneshot::channel();
-        let begun = self.with(|pipeline, _| {
+        let begun = self.with_pipeline(|pipeline, _| {
             if let Some(held) = pipeline.obstacle(&until).filter(|held| held.since != Since::Lately) {
                 return Err(Some(held));
             }
@@ -88,49 +90,49 @@ impl RegionPeer {
         let otherwise = "another split, merge or transfer of this region is in progress, or its leader changed";
         let barrier = match begun {
             Ok(barrier) => barrier,
-            Err(Some(held)) => return Err(self.held_by(&held).into()),
-            Err(None) => return Err(Undrained::Refused(busy(otherwise))),
+            Err(Some(held)) => return Err(self.blocked_by(&held).into()),
+            Err(None) => return Err(BarrierError::Rejected(busy(otherwise))),
         };
         match timeout(wait_max, receiver).await {
             Ok(Ok(true)) => Ok(barrier),
             Ok(Ok(false) | Err(_)) => {
                 // The message may have been meant for the previous barrier.
-                self.release(barrier);
-                Err(Undrained::Refused(busy(otherwise)))
+                self.release_barrier(barrier);
+                Err(BarrierError::Rejected(busy(otherwise)))
             }
             Err(_) => {
-                let held = self.with(|pipeline, _| {
+                let held = self.with_pipeline(|pipeline, _| {
                     let held = pipeline.obstacle(&until);
                     pipeline.end_barrier(barrier);
                     held
                 });
                 Err(match held {
-                    Some(held) => self.held_by(&Obstacle { since: Since::Long, ..held }).into(),
-                    None => Undrained::Refused(timed_out("the region's writes did not drain in time")),
+                    Some(held) => self.blocked_by(&Obstacle { since: Since::Long, ..held }).into(),
+                    None => BarrierError::Rejected(timed_out("the region's writes did not drain in time")),
                 })
             }
         }
     }
 
     /// Why no barrier for a merge could begin now, and whether that may last. `None` if this peer does not lead, or knows no reason.
-    pub fn held(&self) -> Option<(String, bool)> {
-        let held = self.with(|pipeline, _| pipeline.obstacle(&Until::Empty))?;
-        (held.since != Since::Lately).then(|| self.held_by(&held))
+    pub fn merge_blocker(&self) -> Option<(String, bool)> {
+        let held = self.with_pipeline(|pipeline, _| pipeline.obstacle(&Until::Empty))?;
+        (held.since != Since::Lately).then(|| self.blocked_by(&held))
     }
 
-    /// Why a new leader refuses orders for a moment.
+    /// Why a new leader rejects orders for a moment.
     pub fn awaits_transactions(&self) -> String {
         format!("{} has a new leader, which is waiting for transactions of the previous one", self.id())
     }
 
     /// Why there is no barrier, and whether that may last.
-    fn held_by(&self, held: &Obstacle) -> (String, bool) {
+    fn blocked_by(&self, held: &Obstacle) -> (String, bool) {
         let id = self.id();
         if held.since != Since::Long {
             return (self.awaits_transactions(), false);
         }
         let other = match &held.elsewhere {
-            Elsewhere::Primary(key) => self.shared.cluster.router.known(key).map(|route| route.region),
+            Elsewhere::Primary(key) => self.context.cluster.router.known(key).map(|route| route.region),
             Elsewhere::Share(region) => Some(*region),
             Elsewhere::Nowhere => None,
         };
@@ -145,23 +147,23 @@ impl RegionPeer {
     }
 
     /// Nothing is in flight any more: notifies the caller of `barrier`, unless the barrier has ended since.
-    pub(super) fn tell_barrier(&self, barrier: BarrierId) {
+    pub(super) fn on_barrier_drained(&self, barrier: BarrierId) {
         // Held, so that no other barrier begins meanwhile.
         let pipeline = self.pipeline.lock();
         if pipeline.is_drained(barrier) {
-            self.tell_drained(true);
+            self.notify_drained(true);
         }
     }
 
     /// Tells the caller that is waiting for a barrier whether it is in place, or never will be.
-    pub fn tell_drained(&self, is_in_place: bool) {
+    pub fn notify_drained(&self, is_in_place: bool) {
         if let Some(tell) = self.drained.lock().take() {
             _ = tell.send(is_in_place);
         }
     }
 
-    pub fn release(&self, barrier: BarrierId) {
-        self.with(|pipeline, _| pipeline.end_barrier(barrier));
+    pub fn release_barrier(&self, barrier: BarrierId) {
+        self.with_pipeline(|pipeline, _| pipeline.end_barrier(barrier));
     }
 
     /// Waits for the outcome of what was proposed behind `barrier`, for up to `wait_max`. Returns `None` if it is not known by then. The
@@ -178,7 +180,7 @@ impl RegionPeer {
         tokio::spawn(async move {
             let outcome = receiver.await.ok();
             if let Some(region) = region.upgrade() {
-                region.release(barrier);
+                region.release_barrier(barrier);
             }
             _ = sender.send(outcome);
         });

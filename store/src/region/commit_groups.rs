@@ -10,17 +10,17 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
-use super::{RegionPeer, Shared};
+use super::{RegionPeer, StoreContext};
 
 #[derive(Default)]
 pub struct StoreCommitGroups {
-    state: Mutex<State>,
+    state: Mutex<CommitGroupsState>,
     /// Tells the task that the next commit group is due sooner.
     sooner: Arc<Notify>,
 }
 
 #[derive(Default)]
-struct State {
+struct CommitGroupsState {
     groups: CommitGroups<WaitingRegion>,
     /// When the task that begins commit groups checks them next. 0: it is awake. `None`: there is no task.
     task_wakes_ms: Option<u64>,
@@ -29,14 +29,14 @@ struct State {
 struct WaitingRegion {
     region: Weak<RegionPeer>,
     /// Not reached through `region`, because that could drop the region under the lock of the commit groups.
-    counted: Arc<Counted>,
+    counted: Arc<CountedRequests>,
     since_ms: u64,
 }
 
 impl WaitingRegion {
     /// When it has joined, if all its requests are deferred. Another request calls [`join`] after it is counted, so none is overlooked.
     fn deferred_since(&self) -> Option<u64> {
-        let Counted { urgent, deferrable, .. } = &*self.counted;
+        let CountedRequests { urgent, deferrable, .. } = &*self.counted;
         (urgent.load(Ordering::Relaxed) + deferrable.load(Ordering::Relaxed) == 0).then_some(self.since_ms)
     }
 }
@@ -47,7 +47,7 @@ impl StoreCommitGroups {
         self.state.lock().groups.note_cpu_wait(wait.as_millis() as u64);
     }
 
-    fn wake_if_due_sooner(&self, state: &mut State) {
+    fn wake_if_due_sooner(&self, state: &mut CommitGroupsState) {
         if state.groups.due().zip(state.task_wakes_ms).is_some_and(|(due, wakes)| due < wakes) {
             state.task_wakes_ms = Some(0);
             self.sooner.notify_one();
@@ -57,13 +57,13 @@ impl StoreCommitGroups {
 
 /// The requests of a region that are counted for the next commit group. Without any, the region does not wait for one.
 #[derive(Default)]
-pub struct Counted {
+pub struct CountedRequests {
     urgent: AtomicUsize,
     deferrable: AtomicUsize,
     deferred: AtomicUsize,
 }
 
-impl Counted {
+impl CountedRequests {
     /// Counts `held`. If that is more than before, returns whether the region is new to the commit group, and the additional requests.
     pub fn raise(&self, held: Requests) -> Option<(bool, Requests)> {
         let urgent = self.urgent.fetch_max(held.urgent, Ordering::Relaxed);
@@ -89,22 +89,22 @@ impl Counted {
 /// A commit group under way. It ends with the first of its entries, so that a slow region delays no others, or when it turns out to have
 /// none.
 pub struct CommitGroup {
-    shared: Weak<Shared>,
+    context: Weak<StoreContext>,
     id: CommitGroupId,
     has_ended: AtomicBool,
     /// Whether one of its regions needs the sequencer.
-    pub asks: bool,
+    pub needs_sequencer: bool,
 }
 
 impl CommitGroup {
     /// Lets the next commit group begin. Takes no lock of a region.
     pub fn end(&self) {
         if !self.has_ended.swap(true, Ordering::Relaxed)
-            && let Some(shared) = self.shared.upgrade()
+            && let Some(context) = self.context.upgrade()
         {
-            let mut state = shared.commit_groups.state.lock();
-            state.groups.end(self.id, shared.now());
-            shared.commit_groups.wake_if_due_sooner(&mut state);
+            let mut state = context.commit_groups.state.lock();
+            state.groups.end(self.id, context.now());
+            context.commit_groups.wake_if_due_sooner(&mut state);
         }
     }
 }
@@ -116,9 +116,9 @@ impl Drop for CommitGroup {
 }
 
 /// Adds requests to the next commit group, and their region unless it waits already. The caller holds no lock of a region.
-pub fn join(shared: &Arc<Shared>, region: Option<&RegionPeer>, requests: Requests) {
-    let mut state = shared.commit_groups.state.lock();
-    let (is_quiet, now) = (state.groups.is_quiet(), shared.now());
+pub fn join(context: &Arc<StoreContext>, region: Option<&RegionPeer>, requests: Requests) {
+    let mut state = context.commit_groups.state.lock();
+    let (is_quiet, now) = (state.groups.is_quiet(), context.now());
     let region = region.map(|region| WaitingRegion {
         region: region.weak(),
         counted: Arc::clone(&region.counted_held),
@@ -136,42 +136,47 @@ pub fn join(shared: &Arc<Shared>, region: Option<&RegionPeer>, requests: Request
     }
     if is_quiet && let Some(begun) = state.groups.begin_needed(now, WaitingRegion::deferred_since) {
         drop(state);
-        run(shared, begun);
+        run(context, begun);
     } else if state.task_wakes_ms.is_some() {
-        shared.commit_groups.wake_if_due_sooner(&mut state);
+        context.commit_groups.wake_if_due_sooner(&mut state);
     } else {
         state.task_wakes_ms = Some(0);
         drop(state);
-        shared.runtime.spawn(begin_when_due(Arc::downgrade(shared)));
+        context.runtime.spawn(begin_when_due(Arc::downgrade(context)));
     }
 }
 
-async fn begin_when_due(store: Weak<Shared>) {
+async fn begin_when_due(store: Weak<StoreContext>) {
     loop {
         tokio::task::yield_now().await;
-        let Some(shared) = store.upgrade() else { return };
+        let Some(context) = store.upgrade() else { return };
         let (begun, due) = {
-            let mut state = shared.commit_groups.state.lock();
-            let next = (state.groups.begin_needed(shared.now(), WaitingRegion::deferred_since), state.groups.due());
+            let mut state = context.commit_groups.state.lock();
+            let next = (state.groups.begin_needed(context.now(), WaitingRegion::deferred_since), state.groups.due());
             state.task_wakes_ms = next.1;
             next
         };
         if let Some(begun) = begun {
-            run(&shared, begun);
+            run(&context, begun);
         }
         let Some(due) = due else { return };
-        let (due, sooner) = (shared.started + Duration::from_millis(due), Arc::clone(&shared.commit_groups.sooner));
+        let (due, sooner) = (context.started + Duration::from_millis(due), Arc::clone(&context.commit_groups.sooner));
         // A sleeping task must not keep the database of a closed store open.
-        drop(shared);
+        drop(context);
         _ = timeout_at(due, sooner.notified()).await;
     }
 }
 
 /// Has each region make its batch, and asks the sequencer once for all of them.
-fn run(shared: &Arc<Shared>, (id, regions): (CommitGroupId, Vec<WaitingRegion>)) {
+fn run(context: &Arc<StoreContext>, (id, regions): (CommitGroupId, Vec<WaitingRegion>)) {
     let upgrade = |waiting: &WaitingRegion| waiting.region.upgrade();
     let asks = regions.iter().filter_map(upgrade).any(|region| region.pipeline().needs_numbers());
-    let group = Arc::new(CommitGroup { shared: Arc::downgrade(shared), id, has_ended: AtomicBool::new(false), asks });
+    let group = Arc::new(CommitGroup {
+        context: Arc::downgrade(context),
+        id,
+        has_ended: AtomicBool::new(false),
+        needs_sequencer: asks,
+    });
     // Entries that wait for no numbers are proposed now, the others by callbacks. The last of these drops `later`.
     let (mut now, later) = (braid_host::Burst::default(), Arc::default());
     let mut requests = Vec::with_capacity(regions.len());
@@ -180,7 +185,7 @@ fn run(shared: &Arc<Shared>, (id, regions): (CommitGroupId, Vec<WaitingRegion>))
         region.begin_batch(&group, &later, &mut requests);
     }
     drop(later);
-    shared.numbers.request_all(requests);
+    context.sequencer.request_all(requests);
 }
 
 #[cfg(test)]
@@ -197,10 +202,11 @@ mod tests {
         let (store, begun) = (TestStore::open(50), Instant::now());
         // At first there are no leaders. And on a busy machine, each put may end before the next one comes.
         loop {
-            let before = store.shared.numbers.progress().0;
+            let before = store.shared.sequencer.progress().0;
             let answers = join_all((1..=50).map(|region| store.put(region, "k", 1))).await;
-            let asked = store.shared.numbers.progress().0 - before;
-            if asked <= 2 && answers.iter().all(|answer| matches!(answer.result, Some(region_response::Result::Put(_))))
+            let asked = store.shared.sequencer.progress().0 - before;
+            if asked <= 2
+                && answers.iter().all(|response| matches!(response.result, Some(region_response::Result::Put(_))))
             {
                 break;
             }

@@ -2,7 +2,7 @@
 //!
 //! | Effect | Done by | Result |
 //! |---|---|---|
-//! | `Propose` | raft, in order: under the pipeline's lock | `entry_ended` |
+//! | `Propose` | raft, in order: under the pipeline's lock | `on_entry_outcome` |
 //! | `Number` | the sequencer | `numbered`, `not_numbered` |
 //! | `Judge`, `Reply`, `Wake`, `Drained` | notifying the caller | |
 //! | `Resume` | a task of its own | `resume` |
@@ -23,7 +23,7 @@ use braid_world::invariant::{Invariant, broken};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{CommitGroup, Effects, RegionPeer, Requester, Waker};
+use super::{CommitGroup, Effects, RegionPeer, Requester, WakeSender};
 
 // An entry can hold one batch, or one request of the largest size that may be evaluated, including the overhead of encoding.
 const _: () = assert!(EFFECT_BYTES_MAX + ROWS_BYTES_MAX + BATCH_BYTES_MAX < PROPOSAL_BYTES_MAX);
@@ -38,13 +38,13 @@ pub trait RegionHooks {
     fn deliver(&self, record: LockToken, txn: TxnId, revision: i64, share: Share);
 
     /// Asks for the outcome of a transaction that has locks here. See [`Effect::Ask`].
-    fn ask(&self, lock: LockToken, txn: TxnId, primary: Bytes);
+    fn check_txn_status(&self, lock: LockToken, txn: TxnId, primary: Bytes);
 
     /// The same at short intervals. See [`Effect::Poll`].
-    fn poll(&self, lock: LockToken, txn: TxnId, primary: Bytes);
+    fn poll_txn_status(&self, lock: LockToken, txn: TxnId, primary: Bytes);
 
     /// Has this region's range added to the record of a lease, for a put. See [`Effect::Register`].
-    fn register(&self, question: u64, lease: i64, range: KeyRange);
+    fn register(&self, request: u64, lease: i64, range: KeyRange);
 
     /// Deletes the keys of a lease that has ended. See [`Effect::Revoke`].
     fn revoke(&self, lease: i64, ranges: Vec<LeaseRange>);
@@ -53,10 +53,10 @@ pub trait RegionHooks {
     fn is_watched(&self) -> bool;
 
     /// Sends the region's new frontier to its followers. Called when an entry has ended and the pipeline knows of it.
-    fn tell_frontier(&self);
+    fn publish_frontier(&self);
 
     /// The same when a batch has got its numbers, or none, and the pipeline knows of it.
-    fn tell_numbered(&self);
+    fn publish_after_revisions(&self);
 }
 
 impl RegionPeer {
@@ -68,42 +68,42 @@ impl RegionPeer {
         burst: &Arc<Mutex<Burst>>,
         requests: &mut Vec<(u32, Done)>,
     ) {
-        let begin = |pipeline: &mut Pipeline<Requester, Waker>, _: &mut Effects| {
+        let begin = |pipeline: &mut Pipeline<Requester, WakeSender>, _: &mut Effects| {
             self.counted_held.clear();
-            pipeline.begin_commit_group(group.asks);
+            pipeline.begin_commit_group(group.needs_sequencer);
         };
         self.with_group(Some(group), begin, |effect| match effect {
-            Effect::Number { batch, count } if self.may_number(count) => {
-                requests.push((count, self.when_numbered(batch, Some((Arc::clone(group), Arc::clone(burst))))));
+            Effect::Number { batch, count } if self.may_assign_revisions(count) => {
+                requests.push((count, self.revisions_callback(batch, Some((Arc::clone(group), Arc::clone(burst))))));
             }
-            effect => self.carry_out(effect),
+            effect => self.run_effects(effect),
         });
     }
 
     /// Hands entries to raft. Called under the pipeline's lock, so that they come in the order in which they were numbered.
     pub(super) fn propose_all(&self, effects: &mut Effects, group: Option<&Arc<CommitGroup>>) {
         for effect in effects {
-            if let Effect::Propose { entry, term, data, numbers } = effect {
-                self.shared.flow.proposed(data.len());
-                self.propose(*entry, *term, std::mem::take(data), *numbers, group.cloned());
+            if let Effect::Propose { entry, term, data, numbers: sequencer } = effect {
+                self.context.flow.proposed(data.len());
+                self.propose(*entry, *term, std::mem::take(data), *sequencer, group.cloned());
             }
         }
     }
 
-    fn propose(&self, entry: EntryId, term: Term, data: Bytes, numbers: u64, group: Option<Arc<CommitGroup>>) {
+    fn propose(&self, entry: EntryId, term: Term, data: Bytes, sequencer: u64, group: Option<Arc<CommitGroup>>) {
         let me = self.weak();
         let done = Box::new(move |outcome: Outcome| {
             group.inspect(|group| group.end());
             match outcome {
                 Outcome::Applied => {}
-                Outcome::Dropped => count_holes(numbers),
+                Outcome::Dropped => count_holes(sequencer),
                 // No other replica knows of these numbers if the entry is lost.
-                Outcome::Unknown => holes::count("outcome_unknown", numbers),
+                Outcome::Unknown => holes::count("outcome_unknown", sequencer),
             }
             let Some(region) = me.upgrade() else { return };
             match outcome {
                 // On the apply thread, which holds no lock of this region.
-                Outcome::Applied => region.entry_ended(entry, EntryEnd::Applied),
+                Outcome::Applied => region.on_entry_outcome(entry, EntryEnd::Applied),
                 // Maybe from within `propose`, under the pipeline's lock.
                 Outcome::Dropped => region.end_elsewhere(entry, EntryEnd::Dropped),
                 Outcome::Unknown => region.end_elsewhere(entry, EntryEnd::Unknown),
@@ -113,33 +113,33 @@ impl RegionPeer {
     }
 
     fn end_elsewhere(self: Arc<Self>, entry: EntryId, end: EntryEnd) {
-        let runtime = self.shared.runtime.clone();
-        runtime.spawn(async move { self.entry_ended(entry, end) });
+        let runtime = self.context.runtime.clone();
+        runtime.spawn(async move { self.on_entry_outcome(entry, end) });
     }
 
-    fn entry_ended(&self, entry: EntryId, end: EntryEnd) {
-        self.with(|pipeline, effects| pipeline.entry_ended(entry, end, effects));
-        self.tell_frontier();
+    fn on_entry_outcome(&self, entry: EntryId, end: EntryEnd) {
+        self.with_pipeline(|pipeline, effects| pipeline.entry_ended(entry, end, effects));
+        self.publish_frontier();
     }
 
     /// Carries out everything except proposals. Called without the pipeline's lock.
-    pub(super) fn carry_out(&self, effect: Effect<Requester, Waker>) {
+    pub(super) fn run_effects(&self, effect: Effect<Requester, WakeSender>) {
         match effect {
             Effect::Propose { .. } => {}
-            Effect::Number { batch, count } => self.ask_numbers(batch, count),
-            Effect::Judge { to, term, answer } => self.judge(to.reply, term, answer),
-            Effect::Reply { to, answer } => _ = to.reply.send(answer),
+            Effect::Number { batch, count } => self.request_revisions(batch, count),
+            Effect::Judge { to, term, answer: response } => self.reply_if_leader(to.reply, term, response),
+            Effect::Reply { to, answer: response } => _ = to.reply.send(response),
             Effect::Wake { reader, woken } => _ = reader.send(woken),
-            Effect::Drained(barrier) => self.tell_barrier(barrier),
+            Effect::Drained(barrier) => self.on_barrier_drained(barrier),
             Effect::Resume { work } => self.resume(work),
             Effect::Broken { term, why } => {
-                self.give_up(term);
+                self.abandon_term(term);
                 broken(Invariant::Evaluation, format_args!("{} stopped leading in {term}: {why}", self.id()));
             }
             Effect::Deliver { token, txn, revision, share } => self.deliver(token, txn, revision, share),
-            Effect::Ask { token, txn, primary } => self.ask(token, txn, primary),
-            Effect::Poll { token, txn, primary } => self.poll(token, txn, primary),
-            Effect::Register { question, lease, range } => self.register(question, lease, range),
+            Effect::Ask { token, txn, primary } => self.check_txn_status(token, txn, primary),
+            Effect::Poll { token, txn, primary } => self.poll_txn_status(token, txn, primary),
+            Effect::Register { question: request, lease, range } => self.register(request, lease, range),
             Effect::Revoke { lease, ranges } => self.revoke(lease, ranges),
         }
     }
@@ -147,10 +147,10 @@ impl RegionPeer {
     /// Continues interrupted work when this thread has released the region, and the runtime has looked at its connections.
     fn resume(&self, work: u64) {
         let me = self.weak();
-        self.shared.runtime.spawn(async move {
+        self.context.runtime.spawn(async move {
             tokio::task::yield_now().await;
             if let Some(region) = me.upgrade() {
-                region.with(|pipeline, _| pipeline.resume(work));
+                region.with_pipeline(|pipeline, _| pipeline.resume(work));
             }
         });
     }
@@ -158,43 +158,43 @@ impl RegionPeer {
     /// Only a restore puts keys at revisions that the sequencer has not reached. While there are such keys, no write may get a number,
     /// because it would be lower. But keys can also be newer than what was heard here because another leader wrote them. A bound tells
     /// which it is.
-    fn may_number(&self, count: u32) -> bool {
-        count == 0 || self.data.ceiling() <= self.shared.numbers.heard().1
+    fn may_assign_revisions(&self, count: u32) -> bool {
+        count == 0 || self.data.ceiling() <= self.context.sequencer.heard().1
     }
 
-    fn ask_numbers(&self, batch: BatchId, count: u32) {
-        if self.may_number(count) {
-            return self.take_numbers(batch, count);
+    fn request_revisions(&self, batch: BatchId, count: u32) {
+        if self.may_assign_revisions(count) {
+            return self.send_revision_request(batch, count);
         }
         let me = self.weak();
         let done = Box::new(move |bound: Result<braid_placement_client::Block, NumberError>| {
             let Some(region) = me.upgrade() else { return };
             let why = match bound {
-                Ok(bound) if bound.base >= region.data.ceiling() => return region.take_numbers(batch, count),
+                Ok(bound) if bound.base >= region.data.ceiling() => return region.send_revision_request(batch, count),
                 Ok(_) => "a restore is running, or has not been completed".to_owned(),
                 Err(error) => error.to_string(),
             };
-            region.with(|pipeline, effects| pipeline.not_numbered(batch, &why, effects));
-            region.tell_numbered();
+            region.with_pipeline(|pipeline, effects| pipeline.not_numbered(batch, &why, effects));
+            region.publish_after_revisions();
         });
-        self.shared.numbers.request(0, done);
+        self.context.sequencer.request(0, done);
     }
 
-    fn take_numbers(&self, batch: BatchId, count: u32) {
-        self.shared.numbers.request(count, self.when_numbered(batch, None));
+    fn send_revision_request(&self, batch: BatchId, count: u32) {
+        self.context.sequencer.request(count, self.revisions_callback(batch, None));
     }
 
-    fn when_numbered(&self, batch: BatchId, with: Option<(Arc<CommitGroup>, Arc<Mutex<Burst>>)>) -> Done {
+    fn revisions_callback(&self, batch: BatchId, with: Option<(Arc<CommitGroup>, Arc<Mutex<Burst>>)>) -> Done {
         let me = self.weak();
-        Box::new(move |answer: Result<braid_placement_client::Block, NumberError>| {
+        Box::new(move |response: Result<braid_placement_client::Block, NumberError>| {
             let Some(region) = me.upgrade() else {
-                return count_holes(answer.map_or(0, |block| u64::from(block.count)));
+                return count_holes(response.map_or(0, |block| u64::from(block.count)));
             };
             let group = with.as_ref().map(|(group, burst)| {
                 burst.lock().include(region.handle());
                 group
             });
-            let event = |pipeline: &mut Pipeline<Requester, Waker>, effects: &mut Effects| match answer {
+            let event = |pipeline: &mut Pipeline<Requester, WakeSender>, effects: &mut Effects| match response {
                 Ok(block) => {
                     let given = Block { base: block.base, compacted: block.compacted };
                     if !pipeline.numbered(batch, given, effects) {
@@ -203,13 +203,13 @@ impl RegionPeer {
                 }
                 Err(error) => pipeline.not_numbered(batch, &error.to_string(), effects),
             };
-            region.with_group(group, event, |effect| region.carry_out(effect));
-            region.tell_numbered();
+            region.with_group(group, event, |effect| region.run_effects(effect));
+            region.publish_after_revisions();
         })
     }
 }
 
 /// Counts revisions that no write has, because leadership was lost before they were used (rule R3).
-fn count_holes(numbers: u64) {
-    holes::count("leadership_lost", numbers);
+fn count_holes(sequencer: u64) {
+    holes::count("leadership_lost", sequencer);
 }

@@ -11,14 +11,14 @@ use crate::tests::{TestStore, until};
 const REGIONS: u64 = 600;
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn gather(reports: &mut Reports, scene: &TestStore, full: bool) -> Vec<RegionReport> {
+fn gather(reports: &mut RegionReporter, scene: &TestStore, full: bool) -> Vec<RegionReport> {
     reports.gather(&scene.regions, &scene.shared, full)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn busy_regions_are_reported_and_idle_ones_are_not_looked_at() {
     let scene = TestStore::open(REGIONS);
-    let mut reports = Reports::default();
+    let mut reports = RegionReporter::default();
     let begun = Instant::now();
     // Each region is reported when its leader is elected.
     let mut led = BTreeSet::new();
@@ -31,7 +31,7 @@ async fn busy_regions_are_reported_and_idle_ones_are_not_looked_at() {
     }
     assert_eq!(reports.led(), REGIONS as usize);
     // Then they are quiet.
-    while !scene.shared.busy.news().is_empty() || !reports.watched.is_empty() {
+    while !scene.shared.active.due_reports().is_empty() || !reports.watched.is_empty() {
         gather(&mut reports, &scene, false);
         assert!(begun.elapsed() < LIMIT, "{:?} do not become quiet", reports.watched);
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -43,8 +43,8 @@ async fn busy_regions_are_reported_and_idle_ones_are_not_looked_at() {
     }
     assert!(!reports.is_used());
     for turn in 0..200 {
-        let answer = scene.put(7, &turn.to_string(), 1_000).await.result;
-        assert!(matches!(answer, Some(region_response::Result::Put(_))), "{answer:?}");
+        let response = scene.put(7, &turn.to_string(), 1_000).await.result;
+        assert!(matches!(response, Some(region_response::Result::Put(_))), "{response:?}");
     }
     let news = gather(&mut reports, &scene, false);
     assert_eq!(news.iter().map(|report| report.leader_peer).collect::<Vec<_>>(), [1_007]);
@@ -52,17 +52,17 @@ async fn busy_regions_are_reported_and_idle_ones_are_not_looked_at() {
     assert!(busy.ops_per_second >= OPS_LEAST && busy.written_per_second >= 1_024, "{busy:?}");
     assert!(reports.is_used() && reports.checked() <= turn + 1);
     assert_eq!(gather(&mut reports, &scene, true).len(), REGIONS as usize, "everything is reported if placement asks");
-    assert_eq!(reports.thin_load().ops(), 0, "nothing is counted twice");
+    assert_eq!(reports.unreported_load().ops(), 0, "nothing is counted twice");
     futures::future::join_all((100..300).map(|region| scene.put(region, "thin", 10))).await;
     let news = gather(&mut reports, &scene, false);
     assert!(news.iter().all(|report| report.leader_peer == 1_007 || report.ops_per_second == 0));
-    assert!(reports.thin_load().ops() > 0 && reports.thin_load().bytes() > 0);
+    assert!(reports.unreported_load().ops() > 0 && reports.unreported_load().bytes() > 0);
     scene.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_few_small_keys_are_reported_exactly() {
-    let (scene, mut reports) = (TestStore::open(1), Reports::default());
+    let (scene, mut reports) = (TestStore::open(1), RegionReporter::default());
     for keys in 1..=3 {
         until("it leads", async || {
             matches!(scene.put(1, &keys.to_string(), 1).await.result, Some(region_response::Result::Put(_)))

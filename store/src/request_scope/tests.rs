@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::*;
-use crate::engine::Effort;
-use crate::read::at_length;
+use crate::engine::ScanLimit;
+use crate::read::read_or_offload;
 use crate::tests::TestStore;
 
 const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
@@ -28,8 +28,8 @@ async fn one_region() -> (TestStore, Arc<RegionPeer>) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     for key in ["a", "x"] {
-        let answer = test_store.put(1, key, 10).await;
-        assert!(matches!(answer.result, Some(region_response::Result::Put(_))), "{answer:?}");
+        let response = test_store.put(1, key, 10).await;
+        assert!(matches!(response.result, Some(region_response::Result::Put(_))), "{response:?}");
     }
     (test_store, region)
 }
@@ -43,7 +43,7 @@ async fn split(region: &RegionPeer) {
 
 /// The new region gets a leader at once, which writes to the same database. The old region must not show those keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_that_waits_for_a_thread_while_its_region_is_split_is_refused() {
+async fn queued_read_is_rejected_after_split() {
     let (test_store, region) = one_region().await;
     let (arrived, here) = oneshot::channel();
     let (go, gone) = mpsc::channel::<()>();
@@ -53,76 +53,77 @@ async fn a_read_that_waits_for_a_thread_while_its_region_is_split_is_refused() {
         let whole = [KeyRange::user(b"a", b"z")];
         let asked = RequestScope { epoch: EPOCH, keys: &whole };
         reader.admit(asked).expect("it holds all keys");
-        at_length(&reader, asked, Duration::from_secs(60), move |view, keys, effort| {
-            if matches!(effort, Effort::Quick) {
-                return Err(Unread::TooMuch);
+        read_or_offload(&reader, asked, Duration::from_secs(60), move |view, keys, scan_limit| {
+            if matches!(scan_limit, ScanLimit::Quick) {
+                return Err(EngineReadError::LimitExceeded);
             }
             let (arrived, gone) = waiting.lock().take().expect("read once");
             _ = arrived.send(());
             _ = gone.recv();
             let range = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
-            view.range(&range, &keys[0], i64::MAX, &[], effort)
+            view.range(&range, &keys[0], i64::MAX, &[], scan_limit)
         })
         .await
     });
     here.await.expect("it has a thread");
     split(&region).await;
     drop(go);
-    let Err(Unanswered::Refused(answer)) = read.await.expect("read") else {
+    let Err(ScopedReadError::Rejected(response)) = read.await.expect("read") else {
         panic!("half of the keys belong to the new region")
     };
-    let Some(region_response::Result::Refusal(refused)) = answer.result else { panic!("{answer:?}") };
-    assert!(matches!(refused.reason, Some(Reason::EpochMismatch(_))), "{refused:?}");
+    let Some(region_response::Result::Refusal(rejected)) = response.result else { panic!("{response:?}") };
+    assert!(matches!(rejected.reason, Some(Reason::EpochMismatch(_))), "{rejected:?}");
     test_store.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_that_changes_during_a_read_gives_nothing() {
+async fn region_change_during_read_discards_result() {
     let (test_store, region) = one_region().await;
     let (runtime, other) = (tokio::runtime::Handle::current(), Arc::clone(&region));
     let reading = tokio::task::spawn_blocking(move || {
         let key = [KeyRange::single(user_key(b"x"))];
         let asked = RequestScope { epoch: EPOCH, keys: &key };
         let get = RangeRequest { key: "x".into(), ..RangeRequest::default() };
-        let read = |view: &ReadView<'_>| view.range(&get, &key[0], i64::MAX, &[], Effort::Quick);
-        assert_eq!(other.with_read_view(asked, read).ok().map(|answer| answer.count), Some(1));
+        let read = |view: &ReadView<'_>| view.range(&get, &key[0], i64::MAX, &[], ScanLimit::Quick);
+        assert_eq!(other.with_read_view(asked, read).ok().map(|response| response.count), Some(1));
         // The data was read before the split or after it: nobody can tell.
         other.with_read_view(asked, |view| {
             runtime.block_on(split(&other));
             read(view)
         })
     });
-    assert!(matches!(reading.await, Ok(Err(Unanswered::Refused(_)))));
+    assert!(matches!(reading.await, Ok(Err(ScopedReadError::Rejected(_)))));
     test_store.close().await;
 }
 
 /// A leader that applies a split late is still the leader, so its leadership is confirmed. Meanwhile another store may lead the half that
 /// it is about to lose, and write to it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_found_before_a_split_is_not_answered_after_it() {
+async fn result_read_before_split_is_not_returned_after_it() {
     let (test_store, region) = one_region().await;
-    let (term, ()) = region.lead(RequestScope { epoch: EPOCH, keys: &[] }, |_, _| ()).expect("it leads");
+    let (term, ()) = region.with_leader_state(RequestScope { epoch: EPOCH, keys: &[] }, |_, _| ()).expect("it leads");
     let found = || region_response::Result::Frontier(FrontierResponse::default());
-    assert_eq!(region.judged(term, EPOCH, found()).await.result, Some(found()));
+    assert_eq!(region.response_if_leader(term, EPOCH, found()).await.result, Some(found()));
     split(&region).await;
-    let Some(region_response::Result::Refusal(refused)) = region.judged(term, EPOCH, found()).await.result else {
+    let Some(region_response::Result::Refusal(rejected)) = region.response_if_leader(term, EPOCH, found()).await.result
+    else {
         panic!("others may have written since")
     };
-    assert!(matches!(refused.reason, Some(Reason::EpochMismatch(_))), "{refused:?}");
+    assert!(matches!(rejected.reason, Some(Reason::EpochMismatch(_))), "{rejected:?}");
     test_store.close().await;
 }
 
 /// What the first peer remembers of its data is no longer true.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_whose_data_was_replaced_answers_nothing() {
+async fn peer_with_replaced_data_serves_nothing() {
     let (test_store, region) = one_region().await;
     let asked = RequestScope { epoch: EPOCH, keys: &[] };
     assert!(region.admit(asked).is_ok());
     let next = test_store.regions.open(region.data().database(), region.handle().clone());
     assert!(next.admit(asked).is_ok());
-    let refused = region.admit(asked).expect_err("another peer has taken its place");
-    let Some(region_response::Result::Refusal(refused)) = refused.result else { panic!("{refused:?}") };
-    assert!(matches!(refused.reason, Some(Reason::Busy(_))), "the caller should try again: {refused:?}");
-    assert!(region.lead(asked, |_, _| ()).is_err());
+    let rejected = region.admit(asked).expect_err("another peer has taken its place");
+    let Some(region_response::Result::Refusal(rejected)) = rejected.result else { panic!("{rejected:?}") };
+    assert!(matches!(rejected.reason, Some(Reason::Busy(_))), "the caller should try again: {rejected:?}");
+    assert!(region.with_leader_state(asked, |_, _| ()).is_err());
     test_store.close().await;
 }

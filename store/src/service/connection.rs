@@ -4,7 +4,7 @@
 //! and waits if the proxy does not read. Only a few frames are ready at a time, so that a small answer soon follows the current piece of a
 //! large one.
 //!
-//! When the store stops, the connection is drained: new requests are refused, those in progress are answered, and the stream ends with
+//! When the store stops, the connection is drained: new requests are rejected, those in progress are answered, and the stream ends with
 //! [`drained`]. So a write that is still on its way does not end with an unknown outcome.
 
 use std::pin::pin;
@@ -32,34 +32,34 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::outgoing::Outgoing;
+use super::framing::ResponseFramer;
 use super::ready;
-use crate::in_progress::InProgress;
+use crate::active_requests::ActiveRequests;
 use crate::region::refusal;
 
 /// Frames that are ready to be written.
 pub const FRAMES_READY: usize = 2;
 /// Messages that the writer takes at once.
-const NEWS_MAX: usize = 512;
+const WRITER_MSGS_MAX: usize = 512;
 
-enum News {
-    Answer(TaggedResponse),
+enum WriterMsg {
+    Response(TaggedResponse),
     /// Nobody waits for the answers to these requests any more.
-    Unwanted(Vec<u64>),
+    Cancelled(Vec<u64>),
     LockWait(u64),
 }
 
 /// Tells the proxy that a request waits for a lock.
 struct LockWaitReport {
     id: u64,
-    writer: mpsc::WeakSender<News>,
+    writer: mpsc::WeakSender<WriterMsg>,
 }
 
 impl Wake for LockWaitReport {
     fn wake(self: Arc<Self>) {
         // If the report is lost, the request's slot at the proxy expires.
         if let Some(writer) = self.writer.upgrade() {
-            _ = writer.try_send(News::LockWait(self.id));
+            _ = writer.try_send(WriterMsg::LockWait(self.id));
         }
     }
 }
@@ -74,7 +74,7 @@ pub async fn serve(
     stopped: Option<watch::Receiver<bool>>,
 ) {
     let reader = outgoing.clone();
-    let answering = pin!(answer(local, budget, first, frames, outgoing, stopped));
+    let answering = pin!(serve_requests(local, budget, first, frames, outgoing, stopped));
     tokio::select! {
         biased;
         () = cpu_saturation::metered(answering) => {}
@@ -83,7 +83,7 @@ pub async fn serve(
     }
 }
 
-async fn answer(
+async fn serve_requests(
     local: Arc<dyn RegionService>,
     budget: MemoryBudget,
     first: Option<RequestFrame>,
@@ -96,14 +96,14 @@ async fn answer(
     let in_pieces = first.as_ref().is_some_and(|frame| frame.takes_pieces);
     let writer = tokio::spawn(write(Arc::clone(&local), in_pieces, receiver, outgoing.clone()));
     let mut frames = futures::stream::iter(first.map(Ok)).chain(frames).fuse();
-    let (mut in_progress, mut reserve) = (InProgress::new(), QueueReserve::default());
+    let (mut in_progress, mut reserve) = (ActiveRequests::new(), QueueReserve::default());
     let mut stop = pin!(async move { stopped?.wait_for(|stopped| *stopped).await.ok().map(drop) }.fuse());
     let (mut is_draining, mut last_begun_id) = (false, 0_u64);
     while in_progress.len() > 0 || !(is_draining || frames.is_done()) {
         tokio::select! {
             biased;
-            Some(answer) = in_progress.next() => {
-                if sender.send(News::Answer(answer)).await.is_err() {
+            Some(response) = in_progress.next() => {
+                if sender.send(WriterMsg::Response(response)).await.is_err() {
                     return;
                 }
             }
@@ -118,12 +118,12 @@ async fn answer(
                         return;
                     }
                 };
-                if !frame.unwanted.is_empty() && sender.send(News::Unwanted(frame.unwanted)).await.is_err() {
+                if !frame.unwanted.is_empty() && sender.send(WriterMsg::Cancelled(frame.unwanted)).await.is_err() {
                     return;
                 }
                 let now = Instant::now();
-                in_progress.give_up(now);
-                in_progress.abandon(frame.abandoned);
+                in_progress.expire(now);
+                in_progress.cancel(frame.abandoned);
                 let age_ms = age_ms(frame.sent_nanos);
                 batch::run(|| {
                     for TaggedRequest { id, request } in frame.requests {
@@ -143,13 +143,13 @@ async fn answer(
                             let report = Arc::new(LockWaitReport { id, writer: sender.downgrade() });
                             trace::reporting_lock_wait(report.into(), || call(&*local, &budget, request))
                         };
-                        let answer = match reserve.admit(&request, in_progress.len()) {
+                        let response = match reserve.admit(&request, in_progress.len()) {
                             _ if age_ms > 0 && timeout_ms == 0 => ready(refusal(timed_out("the request arrived after its deadline"))),
                             Ok(None) => start(request),
                             Ok(Some(place)) => start(request).inspect(move |_| drop(place)).boxed(),
                             Err(ConnectionFull) => ready(refusal(busy("too many requests of this connection are in progress"))),
                         };
-                        in_progress.push(id, timeout_ms, now, answer);
+                        in_progress.push(id, timeout_ms, now, response);
                     }
                 });
             }
@@ -204,11 +204,11 @@ fn detached(request: RegionRequest, budget: &MemoryBudget) -> RegionRequest {
 async fn write(
     local: Arc<dyn RegionService>,
     in_pieces: bool,
-    mut receiver: mpsc::Receiver<News>,
+    mut receiver: mpsc::Receiver<WriterMsg>,
     frames: mpsc::Sender<Result<ResponseFrame, Status>>,
 ) {
-    let mut outgoing = Outgoing::new(in_pieces);
-    let (mut news, most) = (Vec::new(), world::limit(NEWS_MAX));
+    let mut outgoing = ResponseFramer::new(in_pieces);
+    let (mut news, most) = (Vec::new(), world::limit(WRITER_MSGS_MAX));
     loop {
         if outgoing.is_empty() {
             if receiver.recv_many(&mut news, most).await == 0 {
@@ -220,9 +220,9 @@ async fn write(
         }
         for news in news.drain(..) {
             match news {
-                News::Answer(answer) => outgoing.put(answer),
-                News::Unwanted(ids) => outgoing.forget(&ids),
-                News::LockWait(id) => outgoing.lock_waits.push(id),
+                WriterMsg::Response(response) => outgoing.put(response),
+                WriterMsg::Cancelled(ids) => outgoing.forget(&ids),
+                WriterMsg::LockWait(id) => outgoing.lock_waits.push(id),
             }
         }
         let saturation = Some(local.saturation()).filter(|saturation| *saturation != Saturation::default());

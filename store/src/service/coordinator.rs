@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use braid_proto::pb::{RegionRequest, RegionResponse, Saturation, region_request};
 use braid_proto::service::{BoxFuture, RegionService};
 
-use crate::regions::Regions;
+use crate::regions::RegionRegistry;
 
 pub struct CoordinatorConnection {
     id: u64,
@@ -21,10 +21,10 @@ impl CoordinatorConnection {
     }
 
     /// Call this when the connection has ended, and its requests are dropped.
-    pub fn abort_transactions(&self, regions: &Regions) {
+    pub fn abort_transactions(&self, regions: &RegionRegistry) {
         if self.has_locked.load(Ordering::Relaxed) {
             for region in regions.all().iter().filter(|region| region.leads()) {
-                region.with(|pipeline, effects| pipeline.on_disconnected(self.id, effects));
+                region.with_pipeline(|pipeline, effects| pipeline.on_disconnected(self.id, effects));
             }
         }
     }

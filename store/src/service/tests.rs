@@ -10,7 +10,7 @@ use braid_proto::pb::region_response::Result as Answer;
 use braid_proto::pb::{LockRange, Peer, Region, ReleaseRequest, RestoreRequest, RestoredTxn, TxnId};
 
 use super::*;
-use crate::space::DataSize;
+use crate::disk::space::DataSize;
 use crate::tests::{TestStore, until};
 
 /// Records whether a request has reported a lock wait.
@@ -54,38 +54,38 @@ fn delete() -> region_request::Op {
     region_request::Op::DeleteRange(DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() })
 }
 
-fn says_who_leads(answer: &RegionResponse) -> bool {
-    matches!(&answer.result, Some(Answer::Refusal(Refusal { reason: Some(Reason::NotLeader(_)) })))
+fn says_who_leads(response: &RegionResponse) -> bool {
+    matches!(&response.result, Some(Answer::Refusal(Refusal { reason: Some(Reason::NotLeader(_)) })))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_leader_of_a_region_refuses_for_want_of_room() {
-    let follows = TestStore::open(0);
+    let subscriptions = TestStore::open(0);
     let peers = vec![Peer::voter(1, 1), Peer::voter(2, 2)];
     let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
     let region = Region { id: 1, epoch, peers, ..Region::default() };
-    follows.host.create_regions(vec![region]).expect("created");
+    subscriptions.host.create_regions(vec![region]).expect("created");
     let leads = TestStore::open(1);
     until("it leads", async || matches!(leads.put(1, "k", 1).await.result, Some(Answer::Put(_)))).await;
-    for store in [&follows, &leads] {
+    for store in [&subscriptions, &leads] {
         store.shared.space.refresh(DataSize { headroom: 1 << 60, ..DataSize::default() });
         assert_eq!(store.shared.space.sizes().1, 0, "nothing is available where puts are refused");
     }
     for op in adding() {
-        let answer = follows.call(1, op.clone()).await;
-        assert!(says_who_leads(&answer), "{op:?}: {answer:?}");
-        let answer = leads.call(1, op.clone()).await;
-        assert_eq!(answer.result, Some(Answer::Error(NO_SPACE.into())), "{op:?}");
+        let response = subscriptions.call(1, op.clone()).await;
+        assert!(says_who_leads(&response), "{op:?}: {response:?}");
+        let response = leads.call(1, op.clone()).await;
+        assert_eq!(response.result, Some(Answer::Error(NO_SPACE.into())), "{op:?}");
     }
     assert!(matches!(leads.call(1, delete()).await.result, Some(Answer::DeleteRange(_))));
 
-    for store in [&follows, &leads] {
+    for store in [&subscriptions, &leads] {
         store.shared.space.refresh(DataSize { memory: 1 << 60, ..DataSize::default() });
     }
-    assert!(says_who_leads(&follows.call(1, delete()).await));
+    assert!(says_who_leads(&subscriptions.call(1, delete()).await));
     let waits = leads.call(1, delete()).await.result;
     assert!(matches!(waits, Some(Answer::Refusal(Refusal { reason: Some(Reason::Busy(_)) }))), "{waits:?}");
-    follows.close().await;
+    subscriptions.close().await;
     leads.close().await;
 }
 
@@ -108,8 +108,8 @@ async fn only_a_put_behind_a_lock_reports_a_lock_wait() {
     until("both report their wait", async || blocked.iter().all(|(wait, _)| wait.is_reported())).await;
 
     store.call(1, region_request::Op::Release(ReleaseRequest { txn, token: None })).await;
-    for (_, answer) in blocked {
-        assert!(matches!(answer.await.expect("no panic").result, Some(Answer::Put(_))));
+    for (_, response) in blocked {
+        assert!(matches!(response.await.expect("no panic").result, Some(Answer::Put(_))));
     }
     store.close().await;
 }

@@ -1,6 +1,6 @@
 //! What is sent to one proxy: a queue of news, which is limited, and the follows that it is about.
 //!
-//! Lock order, outermost first: a region's [`super::live::Live`]; a follow's `out`; a feed's `follows`; a feed's `queue`.
+//! Lock order, outermost first: a region's [`super::subscriptions::RegionSubscriptions`]; a follow's `out`; a feed's `follows`; a feed's `queue`.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,20 +19,20 @@ use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
-use super::dues::Dues;
-use super::handover::Handover;
-use super::ranges::Ranges;
+use super::catch_up_handover::CatchUpHandover;
+use super::interval_tree::IntervalTree;
+use super::pending_frontiers::PendingFrontiers;
 use crate::engine::page_changes;
 use crate::region::RegionPeer;
 
-/// Bytes of events that can wait for one proxy, unless a quarter of the budget is less. Beyond that, or beyond [`news_max`], the affected
+/// Bytes of events that can wait for one proxy, unless a quarter of the budget is less. Beyond that, or beyond [`messages_max`], the affected
 /// follows end. Everything else in the queue is limited by the follows: one `Joined` and one `Left` for each, and one frontier after each
 /// batch that was taken.
 const BYTES_MAX: usize = 64 << 20;
 /// The queue is counted in the budget in steps of this size.
 const COUNTED_STEP: usize = 64 << 10;
 /// The size of one message.
-const BATCH_NEWS: usize = 1_024;
+const BATCH_MESSAGES: usize = 1_024;
 const BATCH_BYTES: usize = 1 << 20;
 /// Follows of one proxy that can read their past at the same time.
 const CATCH_UPS: usize = 4;
@@ -40,35 +40,35 @@ const CATCH_UPS: usize = 4;
 const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Messages in the queue above which catching up waits.
-fn past_news_max() -> usize {
+fn past_messages_max() -> usize {
     world::limit(1 << 14)
 }
 
 /// Messages that can wait for one proxy. Pages of the past must leave room for new events.
-fn news_max() -> usize {
-    4 * past_news_max().max(page_changes())
+fn messages_max() -> usize {
+    4 * past_messages_max().max(page_changes())
 }
 
 /// One connected proxy.
-pub struct Feed {
+pub struct ProxyFeed {
     /// Identifies it in this process.
     pub id: u64,
-    pub follows: Mutex<Follows>,
+    pub subscriptions: Mutex<FeedSubscriptions>,
     /// Permits to read the past.
     pub catch_ups: Semaphore,
     /// The same for follows that are nearly up to date, so that they wait for no others.
     pub short_catch_ups: Semaphore,
-    queue: Mutex<Queue>,
+    queue: Mutex<FeedQueue>,
     budget: MemoryBudget,
     filled: Notify,
     room: Notify,
     /// Frontiers that it is waiting for.
-    pub dues: Dues,
+    pub pending_frontiers: PendingFrontiers,
 }
 
 #[derive(Default)]
-struct Queue {
-    news: VecDeque<(WatchNews, usize)>,
+struct FeedQueue {
+    messages: VecDeque<(WatchNews, usize)>,
     /// How many of them can be taken. The others wait for a frontier.
     ready: usize,
     bytes: usize,
@@ -85,29 +85,29 @@ struct LastFrontier {
     frontier: StoreFrontier,
 }
 
-/// See [`Feed::follows`].
+/// See [`ProxyFeed::subscriptions`].
 #[derive(Default)]
-pub struct Follows {
-    pub by_id: FxHashMap<u64, Arc<Follow>>,
+pub struct FeedSubscriptions {
+    pub by_id: FxHashMap<u64, Arc<RangeSubscription>>,
     /// Regions with follows.
-    pub regions: FxHashMap<RegionId, Followed>,
+    pub regions: FxHashMap<RegionId, SubscribedRegion>,
     /// Those that are reading their past.
-    pub catching_up: FxHashMap<u64, Arc<Follow>>,
+    pub catching_up: FxHashMap<u64, Arc<RangeSubscription>>,
     /// The last frontier that was sent.
     pub last_frontier: Option<StoreFrontier>,
 }
 
 /// What a proxy follows of one region.
-pub struct Followed {
+pub struct SubscribedRegion {
     pub region: Weak<RegionPeer>,
     /// Ids of follows, by their range.
-    pub follows: Ranges<Vec<u64>>,
+    pub subscriptions: IntervalTree<Vec<u64>>,
 }
 
 /// A range of a region that a proxy follows.
-pub struct Follow {
+pub struct RangeSubscription {
     /// Where its events are sent.
-    pub feed: Arc<Feed>,
+    pub feed: Arc<ProxyFeed>,
     /// The proxy's id for it.
     pub id: u64,
     pub region: Weak<RegionPeer>,
@@ -121,57 +121,62 @@ pub struct Follow {
     /// Number of frontiers that the feed had queued before the follow joined. They do not cover it (rule F2).
     pub since: AtomicU64,
     /// How far it is.
-    pub out: Handover<RegionEvents>,
+    pub handover: CatchUpHandover<RegionEvents>,
 }
 
 /// Identifies a follow in the whole store: the id of its feed, and its own.
-pub type Name = (u64, u64);
+pub type SubscriptionKey = (u64, u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Full;
+pub struct FeedFull;
 
-impl Feed {
+impl ProxyFeed {
     pub fn new(id: u64, budget: MemoryBudget) -> Arc<Self> {
         Arc::new(Self {
             id,
-            follows: Mutex::default(),
+            subscriptions: Mutex::default(),
             catch_ups: Semaphore::new(CATCH_UPS),
             short_catch_ups: Semaphore::new(CATCH_UPS),
             queue: Mutex::default(),
             budget,
             filled: Notify::new(),
             room: Notify::new(),
-            dues: Dues::default(),
+            pending_frontiers: PendingFrontiers::default(),
         })
     }
 
     /// Queues past events of any size. The caller has [waited for room](Self::wait_for_room), which bounds them.
-    pub fn push_past(&self, to: &Follow, events: RegionEvents) {
+    pub fn push_past(&self, to: &RangeSubscription, events: RegionEvents) {
         let bytes = events.encoded_len();
         let mut queue = self.queue.lock();
         queue.last_frontier.check(std::iter::once(to), events.revision);
         self.push_events(&mut queue, events, bytes);
-        self.let_go(&mut queue);
+        self.release_queued(&mut queue);
     }
 
     /// Queues new events, if there is room. They are taken together with the frontier that follows at once, or after [`Self::flush`]. `to`
     /// are the follows that they are for, all in one region.
-    pub fn push_live<'f>(&self, to: impl Iterator<Item = &'f Follow>, events: RegionEvents) -> Result<(), Full> {
+    pub fn push_live<'f>(
+        &self,
+        to: impl Iterator<Item = &'f RangeSubscription>,
+        events: RegionEvents,
+    ) -> Result<(), FeedFull> {
         let bytes = events.encoded_len();
         let mut queue = self.queue.lock();
         queue.last_frontier.check(to, events.revision);
-        let full = queue.news.len() >= news_max() || (queue.bytes > 0 && queue.bytes + bytes > self.bytes_max());
+        let full =
+            queue.messages.len() >= messages_max() || (queue.bytes > 0 && queue.bytes + bytes > self.bytes_max());
         if full && !queue.closed {
-            return Err(Full);
+            return Err(FeedFull);
         }
         self.push_events(&mut queue, events, bytes);
         Ok(())
     }
 
-    fn push_events(&self, queue: &mut Queue, events: RegionEvents, bytes: usize) {
+    fn push_events(&self, queue: &mut FeedQueue, events: RegionEvents, bytes: usize) {
         metrics::counter!("braid_watch_events_total").increment(events.events.len() as u64);
         if !queue.closed {
-            self.dues.sent(events.revision);
+            self.pending_frontiers.sent(events.revision);
             queue.push(watch_news::News::Events(events), bytes);
             queue.count(&self.budget);
         }
@@ -188,7 +193,7 @@ impl Feed {
                 if queue.closed {
                     return false;
                 }
-                if queue.bytes <= self.past_bytes_max() && queue.news.len() <= past_news_max() {
+                if queue.bytes <= self.past_bytes_max() && queue.messages.len() <= past_messages_max() {
                     return true;
                 }
             }
@@ -197,10 +202,15 @@ impl Feed {
         false
     }
 
-    /// Queues the message that `follow` has joined. The feed's follows must be locked, so that no frontier comes in between.
-    pub fn push_joined(&self, follow: &Follow) {
-        follow.since.store(self.queue.lock().last_frontier.count, Ordering::Relaxed);
-        let joined = Joined { id: follow.id, term: follow.term.0, frontier: follow.after, answers_nudges: true };
+    /// Queues the message that `subscription` has joined. The feed's follows must be locked, so that no frontier comes in between.
+    pub fn push_joined(&self, subscription: &RangeSubscription) {
+        subscription.since.store(self.queue.lock().last_frontier.count, Ordering::Relaxed);
+        let joined = Joined {
+            id: subscription.id,
+            term: subscription.term.0,
+            frontier: subscription.after,
+            answers_nudges: true,
+        };
         self.push_small(watch_news::News::Joined(joined));
     }
 
@@ -214,7 +224,7 @@ impl Feed {
         let mut queue = self.queue.lock();
         queue.last_frontier.count += 1;
         queue.last_frontier.frontier.clone_from(&frontier);
-        if let Some((WatchNews { news: Some(watch_news::News::Frontier(last)) }, bytes)) = queue.news.back_mut() {
+        if let Some((WatchNews { news: Some(watch_news::News::Frontier(last)) }, bytes)) = queue.messages.back_mut() {
             let (before, now) = (*bytes, frontier.encoded_len());
             *last = frontier;
             *bytes = now;
@@ -228,14 +238,14 @@ impl Feed {
     }
 
     /// Called when nothing is followed, with the follows locked. Nobody waits for a frontier any more, whatever was asked for.
-    pub fn rest(&self) {
-        self.dues.clear();
+    pub fn on_idle(&self) {
+        self.pending_frontiers.clear();
         self.flush();
     }
 
     /// Releases everything that is queued.
     pub fn flush(&self) {
-        self.let_go(&mut self.queue.lock());
+        self.release_queued(&mut self.queue.lock());
     }
 
     /// The next news; `None` once the feed is closed.
@@ -249,8 +259,8 @@ impl Feed {
                 }
                 let mut batch = Vec::new();
                 let mut taken = 0;
-                while queue.ready > 0 && batch.len() < BATCH_NEWS && taken < BATCH_BYTES {
-                    let Some((news, bytes)) = queue.news.pop_front() else { break };
+                while queue.ready > 0 && batch.len() < BATCH_MESSAGES && taken < BATCH_BYTES {
+                    let Some((news, bytes)) = queue.messages.pop_front() else { break };
                     queue.ready -= 1;
                     taken += bytes;
                     queue.bytes -= bytes;
@@ -270,47 +280,47 @@ impl Feed {
     pub fn close(&self) {
         {
             let mut queue = self.queue.lock();
-            *queue = Queue { closed: true, ..Queue::default() };
+            *queue = FeedQueue { closed: true, ..FeedQueue::default() };
         }
         self.room.notify_waiters();
         self.filled.notify_one();
         let gone = {
-            let mut follows = self.follows.lock();
-            let gone: Vec<_> = follows.by_id.drain().map(|(_, follow)| follow).collect();
-            *follows = Follows::default();
+            let mut subscriptions = self.subscriptions.lock();
+            let gone: Vec<_> = subscriptions.by_id.drain().map(|(_, subscription)| subscription).collect();
+            *subscriptions = FeedSubscriptions::default();
             gone
         };
-        for follow in gone {
+        for subscription in gone {
             metrics::gauge!("braid_watch_follows").decrement(1.0);
-            follow.end();
+            subscription.end();
         }
     }
 
-    pub fn unfollow(&self, id: u64) {
-        let follow = self.follows.lock().by_id.get(&id).map(Arc::clone);
-        if let Some(follow) = follow {
-            follow.end();
-            self.forget(&follow);
+    pub fn unsubscribe(&self, id: u64) {
+        let subscription = self.subscriptions.lock().by_id.get(&id).map(Arc::clone);
+        if let Some(subscription) = subscription {
+            subscription.end();
+            self.forget(&subscription);
         }
     }
 
     /// Removes a follow that has ended from the list.
-    pub fn forget(&self, follow: &Follow) {
-        let mut follows = self.follows.lock();
-        if follows.by_id.remove(&follow.id).is_none() {
+    pub fn forget(&self, subscription: &RangeSubscription) {
+        let mut subscriptions = self.subscriptions.lock();
+        if subscriptions.by_id.remove(&subscription.id).is_none() {
             return;
         }
         metrics::gauge!("braid_watch_follows").decrement(1.0);
-        follows.catching_up.remove(&follow.id);
-        let Some(followed) = follows.regions.get_mut(&follow.region_id) else { return };
-        if let Some(same) = followed.follows.get_mut(&follow.range) {
-            same.retain(|id| *id != follow.id);
+        subscriptions.catching_up.remove(&subscription.id);
+        let Some(followed) = subscriptions.regions.get_mut(&subscription.region_id) else { return };
+        if let Some(same) = followed.subscriptions.get_mut(&subscription.range) {
+            same.retain(|id| *id != subscription.id);
             if same.is_empty() {
-                followed.follows.remove(&follow.range);
+                followed.subscriptions.remove(&subscription.range);
             }
         }
-        if followed.follows.is_empty() {
-            follows.regions.remove(&follow.region_id);
+        if followed.subscriptions.is_empty() {
+            subscriptions.regions.remove(&subscription.region_id);
         }
     }
 
@@ -327,35 +337,36 @@ impl Feed {
         let mut queue = self.queue.lock();
         if !queue.closed {
             queue.push(news, 64);
-            self.let_go(&mut queue);
+            self.release_queued(&mut queue);
         }
     }
 
-    fn let_go(&self, queue: &mut Queue) {
-        if queue.ready < queue.news.len() {
-            queue.ready = queue.news.len();
+    fn release_queued(&self, queue: &mut FeedQueue) {
+        if queue.ready < queue.messages.len() {
+            queue.ready = queue.messages.len();
             self.filled.notify_one();
         }
     }
 }
 
-impl Follows {
+impl FeedSubscriptions {
     /// Adds a follow that is reading its past.
-    pub fn add(&mut self, follow: &Arc<Follow>) {
-        self.by_id.insert(follow.id, Arc::clone(follow));
-        self.catching_up.insert(follow.id, Arc::clone(follow));
-        let none = || Followed { region: Weak::clone(&follow.region), follows: Ranges::default() };
-        let followed = &mut self.regions.entry(follow.region_id).or_insert_with(none).follows;
-        match followed.get_mut(&follow.range) {
-            Some(same) => same.push(follow.id),
-            None => followed.insert(follow.range.clone(), vec![follow.id]),
+    pub fn add(&mut self, subscription: &Arc<RangeSubscription>) {
+        self.by_id.insert(subscription.id, Arc::clone(subscription));
+        self.catching_up.insert(subscription.id, Arc::clone(subscription));
+        let none =
+            || SubscribedRegion { region: Weak::clone(&subscription.region), subscriptions: IntervalTree::default() };
+        let followed = &mut self.regions.entry(subscription.region_id).or_insert_with(none).subscriptions;
+        match followed.get_mut(&subscription.range) {
+            Some(same) => same.push(subscription.id),
+            None => followed.insert(subscription.range.clone(), vec![subscription.id]),
         }
     }
 }
 
-impl Queue {
+impl FeedQueue {
     fn push(&mut self, news: watch_news::News, bytes: usize) {
-        self.news.push_back((WatchNews { news: Some(news) }, bytes));
+        self.messages.push_back((WatchNews { news: Some(news) }, bytes));
         self.bytes += bytes;
     }
 
@@ -365,47 +376,47 @@ impl Queue {
 }
 
 impl LastFrontier {
-    /// The frontier that `follow` was promised.
-    fn promised(&self, follow: &Follow) -> i64 {
-        if self.count <= follow.since.load(Ordering::Relaxed) {
-            return follow.after;
+    /// The frontier that `subscription` was promised.
+    fn promised(&self, subscription: &RangeSubscription) -> i64 {
+        if self.count <= subscription.since.load(Ordering::Relaxed) {
+            return subscription.after;
         }
         let StoreFrontier { revision, lower, catching_up, .. } = &self.frontier;
-        let region = lower.binary_search_by_key(&follow.region_id.0, |lower| lower.region_id);
+        let region = lower.binary_search_by_key(&subscription.region_id.0, |lower| lower.region_id);
         let region = region.map_or(*revision, |at| lower[at].revision);
-        let past = catching_up.binary_search_by_key(&follow.id, |late| late.id);
-        past.map_or(region, |at| region.min(catching_up[at].revision)).max(follow.after)
+        let past = catching_up.binary_search_by_key(&subscription.id, |late| late.id);
+        past.map_or(region, |at| region.min(catching_up[at].revision)).max(subscription.after)
     }
 
     /// Checks that events of `revision` are above what their follows were promised (rule F1). If they are not, they are sent anyway: the
     /// proxy notices it, too, and may still be able to deliver them.
-    fn check<'f>(&self, mut to: impl Iterator<Item = &'f Follow>, revision: i64) {
+    fn check<'f>(&self, mut to: impl Iterator<Item = &'f RangeSubscription>, revision: i64) {
         // The usual case: newer than everything that was promised.
         if revision > self.frontier.revision {
             return;
         }
-        if let Some(follow) = to.find(|follow| revision <= self.promised(follow)) {
+        if let Some(subscription) = to.find(|subscription| revision <= self.promised(subscription)) {
             broken(
                 Invariant::FrontierSaid,
                 format_args!(
                     "an event of {} at revision {revision} goes to follow {} of feed {}, which was told that everything up to {} \
                      had been said (term {}, followed after {})",
-                    follow.region_id,
-                    follow.id,
-                    follow.feed.id,
-                    self.promised(follow),
-                    follow.term.0,
-                    follow.after,
+                    subscription.region_id,
+                    subscription.id,
+                    subscription.feed.id,
+                    self.promised(subscription),
+                    subscription.term.0,
+                    subscription.after,
                 ),
             );
         }
     }
 }
 
-impl Follow {
+impl RangeSubscription {
     /// One for tests, of a region that is not here.
     #[cfg(test)]
-    pub fn of_nowhere(feed: &Arc<Feed>, id: u64) -> Arc<Self> {
+    pub fn without_region(feed: &Arc<ProxyFeed>, id: u64) -> Arc<Self> {
         Arc::new(Self {
             feed: Arc::clone(feed),
             id,
@@ -416,41 +427,41 @@ impl Follow {
             after: 0,
             prev_kv: false,
             since: AtomicU64::new(0),
-            out: Handover::new(0),
+            handover: CatchUpHandover::new(0),
         })
     }
 
     /// Its name, by which follows are sorted.
-    pub fn name(&self) -> Name {
+    pub fn key(&self) -> SubscriptionKey {
         (self.feed.id, self.id)
     }
 
     pub fn is_gone(&self) -> bool {
-        self.out.is_over()
+        self.handover.is_over()
     }
 
     /// Queues past events. Returns false if it has ended.
-    pub fn tell_past(&self, events: RegionEvents) -> bool {
-        self.out.past(|| self.feed.push_past(self, events)).is_some()
+    pub fn send_past(&self, events: RegionEvents) -> bool {
+        self.handover.send_past(|| self.feed.push_past(self, events)).is_some()
     }
 
     /// Ends it with a message to the proxy, if it has not ended yet. The caller removes it from the lists of the region and the feed.
     pub fn leave(&self, refusal: Option<Refusal>, compacted: i64) {
-        self.out.end(|| self.feed.push_left(Left { id: self.id, refusal, compacted, next_revision: 0 }));
+        self.handover.end(|| self.feed.push_left(Left { id: self.id, refusal, compacted, next_revision: 0 }));
     }
 
     /// Ends it because its limit is reached. All events below `next_revision` are queued.
     pub fn end_at_limit(&self, next_revision: i64) {
-        self.out.end(|| self.feed.push_left(Left { id: self.id, next_revision, ..Left::default() }));
+        self.handover.end(|| self.feed.push_left(Left { id: self.id, next_revision, ..Left::default() }));
         self.end();
         self.feed.forget(self);
     }
 
     /// Ends it without a message, and removes it from its region's list.
     pub fn end(&self) {
-        self.out.end(|| {});
+        self.handover.end(|| {});
         if let Some(region) = self.region.upgrade() {
-            region.live().remove(self);
+            region.subscriptions().remove(self);
         }
     }
 

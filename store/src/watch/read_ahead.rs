@@ -11,7 +11,7 @@ use braid_proto::key::KeyRange;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::engine::Ahead;
+use crate::engine::ChangeReadAhead;
 
 /// How long an entry waits for a slow watch.
 const LIFETIME: Duration = Duration::from_secs(120);
@@ -19,17 +19,17 @@ const LIFETIME: Duration = Duration::from_secs(120);
 const BUDGET_SHARE: usize = 8;
 
 /// A range, and the revision after which its history continues.
-type Position = (KeyRange, i64);
+type ReadAheadKey = (KeyRange, i64);
 
-struct Entry {
-    ahead: Ahead,
+struct ReadAheadEntry {
+    ahead: ChangeReadAhead,
     bytes: usize,
     expires: Instant,
 }
 
 pub struct ReadAheadCache {
     /// The order has no visible effect.
-    entries: HashMap<Position, Entry>,
+    entries: HashMap<ReadAheadKey, ReadAheadEntry>,
     bytes: usize,
     budget: MemoryBudget,
     charge: MemoryCharge,
@@ -41,19 +41,20 @@ impl ReadAheadCache {
     }
 
     /// Removes what is known about the history of `range` above `after`, which may be nothing.
-    pub fn take(&mut self, range: &KeyRange, after: i64) -> Ahead {
-        let Some(entry) = self.entries.remove(&(range.clone(), after)) else { return Ahead::default() };
+    pub fn take(&mut self, range: &KeyRange, after: i64) -> ChangeReadAhead {
+        let Some(entry) = self.entries.remove(&(range.clone(), after)) else { return ChangeReadAhead::default() };
         self.set_bytes(self.bytes - entry.bytes);
         entry.ahead
     }
 
     /// If the cache overflows, the longest entries are shortened: a watch needs those of all its regions in turn.
-    pub fn insert(&mut self, range: &KeyRange, after: i64, mut ahead: Ahead) {
+    pub fn insert(&mut self, range: &KeyRange, after: i64, mut ahead: ChangeReadAhead) {
         let bytes_max = self.budget.limit() / BUDGET_SHARE;
         let bytes = overhead(range) + ahead.shrink_to(bytes_max);
         // The keys may share the buffer of a large message.
         let range = KeyRange { start: Bytes::copy_from_slice(&range.start), end: Bytes::copy_from_slice(&range.end) };
-        let replaced = self.entries.insert((range, after), Entry { ahead, bytes, expires: Instant::now() + LIFETIME });
+        let replaced =
+            self.entries.insert((range, after), ReadAheadEntry { ahead, bytes, expires: Instant::now() + LIFETIME });
         self.set_bytes(self.bytes + bytes - replaced.map_or(0, |entry| entry.bytes));
         if self.bytes > bytes_max {
             let share = bytes_max / 4 * 3 / self.entries.len();
@@ -69,7 +70,7 @@ impl ReadAheadCache {
         self.retain(|_, entry| now < entry.expires);
     }
 
-    fn retain(&mut self, keep: impl FnMut(&Position, &mut Entry) -> bool) {
+    fn retain(&mut self, keep: impl FnMut(&ReadAheadKey, &mut ReadAheadEntry) -> bool) {
         self.entries.retain(keep);
         self.set_bytes(self.entries.values().map(|entry| entry.bytes).sum());
     }
@@ -81,7 +82,7 @@ impl ReadAheadCache {
 }
 
 fn overhead(range: &KeyRange) -> usize {
-    size_of::<(Position, Entry)>() + range.start.len() + range.end.len()
+    size_of::<(ReadAheadKey, ReadAheadEntry)>() + range.start.len() + range.end.len()
 }
 
 #[cfg(test)]
@@ -93,7 +94,7 @@ mod tests {
         let budget = MemoryBudget::new(1 << 20);
         let mut cache = ReadAheadCache::new(budget.clone());
         for after in 0..2_000 {
-            cache.insert(&KeyRange::default(), after, Ahead::default());
+            cache.insert(&KeyRange::default(), after, ChangeReadAhead::default());
             assert!(budget.held() <= budget.limit() / BUDGET_SHARE);
         }
         cache.expire();

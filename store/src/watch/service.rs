@@ -11,16 +11,16 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
-use super::{Following, Publisher};
+use super::{FeedHandle, WatchPublisher};
 
 pub struct RegionWatchService {
     cluster_id: ClusterId,
     store_id: StoreId,
-    publisher: Arc<Publisher>,
+    publisher: Arc<WatchPublisher>,
 }
 
 impl RegionWatchService {
-    pub fn new(cluster_id: ClusterId, store_id: StoreId, publisher: Arc<Publisher>) -> Self {
+    pub fn new(cluster_id: ClusterId, store_id: StoreId, publisher: Arc<WatchPublisher>) -> Self {
         Self { cluster_id, store_id, publisher }
     }
 }
@@ -48,14 +48,14 @@ impl RegionWatch for RegionWatchService {
         }
         let following = self.publisher.connect();
         let (sender, receiver) = mpsc::channel(2);
-        tokio::spawn(converse(following, first, orders, sender));
+        tokio::spawn(serve_stream(following, first, orders, sender));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }
 
 /// Carries out the orders of one proxy until it disconnects.
-async fn converse(
-    following: Following,
+async fn serve_stream(
+    following: FeedHandle,
     first: WatchOrder,
     mut orders: Streaming<WatchOrder>,
     tell: mpsc::Sender<Result<WatchFeed, Status>>,
@@ -67,7 +67,7 @@ async fn converse(
             None => orders.next().await.and_then(Result::ok),
         };
         while let Some(order) = next {
-            if let Err(bad) = following.order(order) {
+            if let Err(bad) = following.handle_request(order) {
                 _ = tell.send(Err(Status::invalid_argument(bad.to_string()))).await;
                 return;
             }

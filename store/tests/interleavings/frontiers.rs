@@ -2,11 +2,11 @@
 
 use braid_store_core::frontier::Frontier;
 
-use crate::dues::Dues;
-use crate::promises::Promises;
+use crate::dirty_regions::{DirtyFlag, DirtyRegions};
+use crate::pending_frontiers::PendingFrontiers;
+use crate::promised_frontiers::PromisedFrontiers;
 use crate::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use crate::sync::{Arc, Mutex};
-use crate::unrest::{Mark, Unrest};
 
 /// A region with its write path, the sequencer, the publisher's list, and what a proxy gets.
 struct Store {
@@ -14,14 +14,14 @@ struct Store {
     newest: AtomicI64,
     /// Whether a write of the region waits for its number or is not applied yet. This is what flushes look at.
     in_flight: Mutex<bool>,
-    mark: Arc<Mark>,
-    unrest: Unrest<u8>,
+    mark: Arc<DirtyFlag>,
+    unrest: DirtyRegions<u8>,
     /// Events and frontiers, in the order in which the proxy gets them.
-    sent: Mutex<Vec<News>>,
+    sent: Mutex<Vec<FeedMsg>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum News {
+enum FeedMsg {
     Event(i64),
     Frontier(i64),
 }
@@ -33,36 +33,36 @@ impl Store {
         Arc::new(Self {
             newest: AtomicI64::new(1),
             in_flight: Mutex::new(false),
-            mark: Mark::new(),
-            unrest: Unrest::new(),
+            mark: DirtyFlag::new(),
+            unrest: DirtyRegions::new(),
             sent: Mutex::new(Vec::new()),
         })
     }
 
-    /// A put, as `RegionPeer::with` and the apply thread do it.
+    /// A put, as `RegionPeer::with_pipeline` and the apply thread do it.
     fn put(&self) {
         {
             let mut in_flight = self.in_flight.lock();
             *in_flight = true;
-            self.unrest.stir_locked(|| REGION, &self.mark);
+            self.unrest.mark_dirty_locked(|| REGION, &self.mark);
         }
         let number = self.newest.fetch_add(1, Ordering::SeqCst) + 1;
-        self.sent.lock().push(News::Event(number));
+        self.sent.lock().push(FeedMsg::Event(number));
         *self.in_flight.lock() = false;
     }
 
-    /// A flush, as `Publisher::flush` makes it.
-    fn flush(&self, promises: &mut Promises<u8, ()>) {
+    /// A flush, as `WatchPublisher::flush` makes it.
+    fn flush(&self, promises: &mut PromisedFrontiers<u8, ()>) {
         let heard = self.newest.load(Ordering::SeqCst);
         promises.begin(heard, Some(()), &self.unrest.take(), true);
         let mut frontier = Frontier::new(heard);
-        if promises.is_restless(REGION) {
+        if promises.is_dirty(REGION) {
             let calm = !*self.in_flight.lock();
-            frontier = if calm { frontier } else { promises.of_restless(REGION) };
+            frontier = if calm { frontier } else { promises.promised_to_dirty(REGION) };
             promises.on_checked(REGION, frontier.clone(), calm);
         }
         assert!(!promises.is_unknown(REGION), "the region is on no list");
-        self.sent.lock().push(News::Frontier(frontier.revision));
+        self.sent.lock().push(FeedMsg::Frontier(frontier.revision));
     }
 
     fn check(&self) {
@@ -70,8 +70,8 @@ impl Store {
         let sent = self.sent.lock();
         for news in &*sent {
             match *news {
-                News::Event(revision) => assert!(revision > promised, "{sent:?}"),
-                News::Frontier(revision) => {
+                FeedMsg::Event(revision) => assert!(revision > promised, "{sent:?}"),
+                FeedMsg::Frontier(revision) => {
                     assert!(revision >= promised, "a frontier goes back: {sent:?}");
                     promised = revision;
                 }
@@ -81,15 +81,15 @@ impl Store {
 }
 
 /// Makes a first flush, which finds the region calm.
-fn followed(store: &Store) -> Promises<u8, ()> {
-    let mut promises = Promises::default();
-    store.unrest.stir(REGION, &store.mark);
+fn followed(store: &Store) -> PromisedFrontiers<u8, ()> {
+    let mut promises = PromisedFrontiers::default();
+    store.unrest.mark_dirty(REGION, &store.mark);
     store.flush(&mut promises);
     promises
 }
 
 #[test]
-fn no_event_comes_below_a_frontier_that_was_said_before() {
+fn no_event_arrives_below_sent_frontier() {
     loom::model(|| {
         let store = Store::new();
         let mut promises = followed(&store);
@@ -103,7 +103,7 @@ fn no_event_comes_below_a_frontier_that_was_said_before() {
         writer.join().expect("it ends");
         store.flush(&mut promises);
         store.check();
-        assert_eq!(store.sent.lock().last(), Some(&News::Frontier(3)), "nothing holds the frontier back for good");
+        assert_eq!(store.sent.lock().last(), Some(&FeedMsg::Frontier(3)), "nothing holds the frontier back for good");
     });
 }
 
@@ -117,13 +117,13 @@ fn a_stir_without_the_regions_lock_is_never_lost() {
         let (host, held) = (Arc::clone(&store), Arc::clone(&lease));
         let host = loom::thread::spawn(move || {
             held.store(false, Ordering::Release);
-            host.unrest.stir(REGION, &host.mark);
+            host.unrest.mark_dirty(REGION, &host.mark);
         });
         let writer = Arc::clone(&store);
         let writer = loom::thread::spawn(move || writer.put());
-        let check = |promises: &mut Promises<u8, ()>| {
+        let check = |promises: &mut PromisedFrontiers<u8, ()>| {
             promises.begin(store.newest.load(Ordering::SeqCst), Some(()), &store.unrest.take(), true);
-            if promises.is_restless(REGION) {
+            if promises.is_dirty(REGION) {
                 let calm = !*store.in_flight.lock() && lease.load(Ordering::Acquire);
                 promises.on_checked(REGION, Frontier::default(), calm);
             }
@@ -132,29 +132,29 @@ fn a_stir_without_the_regions_lock_is_never_lost() {
         host.join().expect("it ends");
         writer.join().expect("it ends");
         check(&mut promises);
-        assert!(promises.is_restless(REGION), "a region without a lease counts as calm");
+        assert!(promises.is_dirty(REGION), "a region without a lease counts as calm");
     });
 }
 
 /// A proxy's queue, and what is still due.
 struct TestFeed {
-    news: Mutex<Vec<News>>,
-    dues: Dues,
+    news: Mutex<Vec<FeedMsg>>,
+    dues: PendingFrontiers,
 }
 
 impl TestFeed {
-    /// As `Feed::push_live` does it.
+    /// As `ProxyFeed::push_live` does it.
     fn event(&self, revision: i64) {
         let mut news = self.news.lock();
         self.dues.sent(revision);
-        news.push(News::Event(revision));
+        news.push(FeedMsg::Event(revision));
     }
 
-    /// As `Publisher::flush` does it.
+    /// As `WatchPublisher::flush` does it.
     fn flush(&self, newest: &AtomicI64) {
         if self.dues.any() {
             let heard = newest.load(Ordering::SeqCst);
-            self.news.lock().push(News::Frontier(heard));
+            self.news.lock().push(FeedMsg::Frontier(heard));
             self.dues.covered(heard);
         }
     }
@@ -164,7 +164,7 @@ impl TestFeed {
 fn what_is_due_stays_due_until_a_frontier_covers_it() {
     loom::model(|| {
         let newest = Arc::new(AtomicI64::new(0));
-        let feed = Arc::new(TestFeed { news: Mutex::new(Vec::new()), dues: Dues::default() });
+        let feed = Arc::new(TestFeed { news: Mutex::new(Vec::new()), dues: PendingFrontiers::default() });
         let (writer, applied) = (Arc::clone(&feed), Arc::clone(&newest));
         let writer = loom::thread::spawn(move || {
             for revision in [1, 2] {
@@ -174,14 +174,14 @@ fn what_is_due_stays_due_until_a_frontier_covers_it() {
             }
         });
         let asks = Arc::clone(&feed);
-        let asks = loom::thread::spawn(move || asks.dues.asked(2));
+        let asks = loom::thread::spawn(move || asks.dues.requested(2));
         feed.flush(&newest);
         writer.join().expect("it ends");
         asks.join().expect("it ends");
         // A flush that finds nothing due sends nothing.
         feed.flush(&newest);
         let news = feed.news.lock();
-        assert_eq!(news.last(), Some(&News::Frontier(2)), "{news:?}");
+        assert_eq!(news.last(), Some(&FeedMsg::Frontier(2)), "{news:?}");
         assert!(!feed.dues.any(), "{news:?}");
     });
 }

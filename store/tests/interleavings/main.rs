@@ -4,19 +4,19 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests run on the machine")]
 
+#[path = "../../src/watch/catch_up_handover.rs"]
+mod catch_up_handover;
 #[allow(dead_code, reason = "the store's own module, of which one part is run here")]
-#[path = "../../src/watch/dues.rs"]
-mod dues;
-mod follows;
+#[path = "../../src/region/dirty_regions.rs"]
+mod dirty_regions;
 mod frontiers;
-#[path = "../../src/watch/handover.rs"]
-mod handover;
 #[allow(dead_code, reason = "the store's own module, of which one part is run here")]
-#[path = "../../src/watch/promises.rs"]
-mod promises;
+#[path = "../../src/watch/pending_frontiers.rs"]
+mod pending_frontiers;
+#[allow(dead_code, reason = "the store's own module, of which one part is run here")]
+#[path = "../../src/watch/promised_frontiers.rs"]
+mod promised_frontiers;
+mod subscriptions;
 #[allow(dead_code, unused_imports, reason = "for all that are tested like this")]
 #[path = "../../host/tests/interleavings/sync.rs"]
 mod sync;
-#[allow(dead_code, reason = "the store's own module, of which one part is run here")]
-#[path = "../../src/region/unrest.rs"]
-mod unrest;

@@ -17,8 +17,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::POINTS;
-use crate::transactions::cluster::{Cluster, POLL_INTERVAL, World};
-use crate::transactions::faults::Stop;
+use crate::transactions::cluster::{Cluster, ClusterHandle, POLL_INTERVAL};
+use crate::transactions::faults::CallBreakpoint;
 
 /// Time limit for everything: elections, requests that time out, an expiry.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,7 +34,7 @@ const CHILD: u64 = 40;
 
 /// What happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Blow {
+pub enum LeaseScenarioFault {
     /// The message is delayed. If it is a request, it also comes twice.
     Nothing,
     /// The store that leads the record's region dies.
@@ -55,7 +55,7 @@ pub enum Blow {
 
 /// The message that is held back until that has happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Message {
+pub enum DelayedLeaseMsg {
     /// A region asks whether the lease exists.
     Register,
     /// The regions are asked to close the lease and to list its keys. This is the request to the second region.
@@ -79,11 +79,11 @@ pub enum Ending {
 
 /// A crash point.
 #[derive(Clone, Copy, Debug)]
-pub struct Point {
+pub struct LeaseCrashPoint {
     /// What happens.
-    pub blow: Blow,
+    pub blow: LeaseScenarioFault,
     /// While this message is held back.
-    pub at: Message,
+    pub at: DelayedLeaseMsg,
     /// Its answer is held back instead, so the request itself is done.
     pub answer: bool,
     /// How the lease ends.
@@ -94,17 +94,17 @@ fn text(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-impl Point {
-    fn stop(&self) -> Stop {
+impl LeaseCrashPoint {
+    fn stop(&self) -> CallBreakpoint {
         use region_request::Op;
         let (which, after): (fn(&Op) -> bool, u32) = match self.at {
-            Message::Register => (|op| matches!(op, Op::RegisterLease(_)), 0),
-            Message::Close => (|op| matches!(op, Op::AttachedKeys(keys) if keys.close), 1),
-            Message::Lock => (|op| matches!(op, Op::Lock(_)), 1),
-            Message::Decide => (|op| matches!(op, Op::Decide(_)), 0),
-            Message::Commit => (|op| matches!(op, Op::Commit(_)), 0),
+            DelayedLeaseMsg::Register => (|op| matches!(op, Op::RegisterLease(_)), 0),
+            DelayedLeaseMsg::Close => (|op| matches!(op, Op::AttachedKeys(keys) if keys.close), 1),
+            DelayedLeaseMsg::Lock => (|op| matches!(op, Op::Lock(_)), 1),
+            DelayedLeaseMsg::Decide => (|op| matches!(op, Op::Decide(_)), 0),
+            DelayedLeaseMsg::Commit => (|op| matches!(op, Op::Commit(_)), 0),
         };
-        Stop { which, after, answer: self.answer, twice: self.blow == Blow::Nothing }
+        CallBreakpoint { which, after, answer: self.answer, twice: self.blow == LeaseScenarioFault::Nothing }
     }
 }
 
@@ -113,14 +113,14 @@ fn keys(lease: i64) -> [String; 4] {
     ["a/0", "n/1", "n/9", "u/0"].map(|key| format!("{key}/{lease}"))
 }
 
-async fn grant(world: &World, id: i64, ttl: i64) {
+async fn grant(world: &ClusterHandle, id: i64, ttl: i64) {
     let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() });
     let answer = world.ask_once(&lease_key(id), op, WAIT_TIMEOUT).await;
     assert!(matches!(answer, region_response::Result::GrantLease(_)), "{answer:?}");
 }
 
 /// Puts a key with a lease; returns whether that was done. `None`: the outcome is unknown.
-async fn put(world: &World, key: &str, lease: i64) -> Option<bool> {
+async fn put(world: &ClusterHandle, key: &str, lease: i64) -> Option<bool> {
     let put = PutRequest { key: text(key), value: text("there"), lease, ..PutRequest::default() };
     match world.ask_once(&user_key(key.as_bytes()), region_request::Op::Put(put), WAIT_TIMEOUT).await {
         region_response::Result::Put(_) => Some(true),
@@ -133,7 +133,7 @@ async fn put(world: &World, key: &str, lease: i64) -> Option<bool> {
     }
 }
 
-async fn read(world: &World, from: &str, to: &str, at: i64) -> RangeResponse {
+async fn read(world: &ClusterHandle, from: &str, to: &str, at: i64) -> RangeResponse {
     let range = RangeRequest { key: text(from), range_end: text(to), ..RangeRequest::default() };
     let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: at, ..Default::default() });
     match world.ask(&user_key(from.as_bytes()), op, WAIT_TIMEOUT).await {
@@ -143,7 +143,7 @@ async fn read(world: &World, from: &str, to: &str, at: i64) -> RangeResponse {
 }
 
 /// How many keys a lease has at the newest revision: all or none.
-async fn count(world: &World, lease: i64) -> usize {
+async fn count(world: &ClusterHandle, lease: i64) -> usize {
     let at = world.sequencer.bound().await;
     let first = keys_at(world, lease, at).await;
     if !first.is_empty() && first.len() != keys(lease).len() {
@@ -154,7 +154,7 @@ async fn count(world: &World, lease: i64) -> usize {
 }
 
 /// Which keys a lease has at a revision.
-async fn keys_at(world: &World, lease: i64, at: i64) -> Vec<String> {
+async fn keys_at(world: &ClusterHandle, lease: i64, at: i64) -> Vec<String> {
     let mut found = Vec::new();
     for key in keys(lease) {
         let kvs = read(world, &key, "", at).await.kvs;
@@ -165,7 +165,7 @@ async fn keys_at(world: &World, lease: i64, at: i64) -> Vec<String> {
 }
 
 /// Whether the lease exists. If it is being revoked, this waits until it is gone.
-async fn is_there(world: &World, id: i64) -> bool {
+async fn is_there(world: &ClusterHandle, id: i64) -> bool {
     let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once: false });
     match world.ask(&lease_key(id), op, WAIT_TIMEOUT).await {
         region_response::Result::LeaseState(state) => state.granted_ttl > 0,
@@ -174,7 +174,7 @@ async fn is_there(world: &World, id: i64) -> bool {
 }
 
 /// Repeats the revocation until the lease is gone.
-async fn revoke(world: Arc<World>, id: i64) {
+async fn revoke(world: Arc<ClusterHandle>, id: i64) {
     let (anchor, timeouts) = (lease_key(id), Timeouts::within(WAIT_TIMEOUT));
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id });
     loop {
@@ -192,7 +192,7 @@ async fn revoke(world: Arc<World>, id: i64) {
 }
 
 /// Keeps [`KEPT`] alive until `stop` is set, and checks that it always gets its full time.
-fn keep(world: &Arc<World>, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
+fn keep(world: &Arc<ClusterHandle>, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
     let (world, stop) = (Arc::clone(world), Arc::clone(stop));
     tokio::spawn(async move {
         while !stop.load(Ordering::Relaxed) {
@@ -207,7 +207,7 @@ fn keep(world: &Arc<World>, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
 }
 
 /// Reads a lease's keys until they are gone. All or none of them must be there, and they must not come back.
-fn watch(world: &Arc<World>, lease: i64, name: String) -> JoinHandle<()> {
+fn watch(world: &Arc<ClusterHandle>, lease: i64, name: String) -> JoinHandle<()> {
     let world = Arc::clone(world);
     tokio::spawn(async move {
         while count(&world, lease).await > 0 {
@@ -218,7 +218,7 @@ fn watch(world: &Arc<World>, lease: i64, name: String) -> JoinHandle<()> {
 }
 
 /// Runs all rows with this kind of blow.
-pub async fn run(blow: Blow) {
+pub async fn run(blow: LeaseScenarioFault) {
     let mut cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
     grant(&world, KEPT, KEPT_TTL).await;
@@ -227,12 +227,12 @@ pub async fn run(blow: Blow) {
     for key in keys(KEPT) {
         assert_eq!(put(&world, &key, KEPT).await, Some(true));
     }
-    let points: Vec<&Point> = POINTS.iter().filter(|point| point.blow == blow).collect();
+    let points: Vec<&LeaseCrashPoint> = POINTS.iter().filter(|point| point.blow == blow).collect();
     assert!(!points.is_empty());
     for (number, point) in points.into_iter().enumerate() {
         let lease = 100 + number as i64;
         match point.at {
-            Message::Register => attach_at(&mut cluster, point, lease).await,
+            DelayedLeaseMsg::Register => attach_at(&mut cluster, point, lease).await,
             _ => end_at(&mut cluster, point, lease).await,
         }
         // No key has the lease any more, whatever came late.
@@ -241,7 +241,7 @@ pub async fn run(blow: Blow) {
         }
         cluster.forgets_all_locks(WAIT_TIMEOUT).await;
         assert_eq!(count(&world, KEPT).await, keys(KEPT).len(), "{point:?}: what is kept alive has its keys");
-        if blow != Blow::Splits {
+        if blow != LeaseScenarioFault::Splits {
             cluster.arrange().await;
         }
     }
@@ -250,13 +250,13 @@ pub async fn run(blow: Blow) {
 }
 
 /// Does what happens while the message is held back.
-async fn strike(cluster: &mut Cluster, point: &Point, lease: i64) {
+async fn strike(cluster: &mut Cluster, point: &LeaseCrashPoint, lease: i64) {
     let world = Arc::clone(&cluster.world);
     match point.blow {
-        Blow::Nothing => {}
-        Blow::KillsRecord => cluster.kill(1).await,
-        Blow::KillsAttached => cluster.kill(2).await,
-        Blow::IsolatesRecord => {
+        LeaseScenarioFault::Nothing => {}
+        LeaseScenarioFault::KillsRecord => cluster.kill(1).await,
+        LeaseScenarioFault::KillsAttached => cluster.kill(2).await,
+        LeaseScenarioFault::IsolatesRecord => {
             world.faults.isolate(1);
             let others = async {
                 while world.leader(&lease_key(lease)).await.1 == 1 {
@@ -265,13 +265,13 @@ async fn strike(cluster: &mut Cluster, point: &Point, lease: i64) {
             };
             timeout(WAIT_TIMEOUT, others).await.expect("another one leads");
         }
-        Blow::MovesRecord => cluster.lead('a', 3).await,
-        Blow::MovesAttached => cluster.lead('n', 3).await,
-        Blow::Sequencer => {
+        LeaseScenarioFault::MovesRecord => cluster.lead('a', 3).await,
+        LeaseScenarioFault::MovesAttached => cluster.lead('n', 3).await,
+        LeaseScenarioFault::Sequencer => {
             world.sequencer.stop();
             world.sequencer.restart();
         }
-        Blow::Splits => {
+        LeaseScenarioFault::Splits => {
             let child = CHILD + lease.unsigned_abs();
             let split = cluster.split(&format!("n/5/{lease}"), child).await;
             assert!(split.right.is_some(), "{split:?}");
@@ -280,7 +280,7 @@ async fn strike(cluster: &mut Cluster, point: &Point, lease: i64) {
 }
 
 /// A lease with keys in three regions ends, and one of the messages for that is held back.
-async fn end_at(cluster: &mut Cluster, point: &Point, lease: i64) {
+async fn end_at(cluster: &mut Cluster, point: &LeaseCrashPoint, lease: i64) {
     let world = Arc::clone(&cluster.world);
     let ttl = if point.ending == Ending::Expires { SHORT } else { LONG };
     grant(&world, lease, ttl).await;
@@ -309,7 +309,7 @@ async fn end_at(cluster: &mut Cluster, point: &Point, lease: i64) {
 
 /// The first put with a lease in region 2 waits for an answer from the record's region, and a message of that exchange is held back. If
 /// nothing else happens, the lease is revoked before it arrives (L2).
-async fn attach_at(cluster: &mut Cluster, point: &Point, lease: i64) {
+async fn attach_at(cluster: &mut Cluster, point: &LeaseCrashPoint, lease: i64) {
     let world = Arc::clone(&cluster.world);
     grant(&world, lease, LONG).await;
     let [first, second, third, last] = keys(lease);
@@ -323,7 +323,7 @@ async fn attach_at(cluster: &mut Cluster, point: &Point, lease: i64) {
     });
     let stopped = timeout(WAIT_TIMEOUT, world.faults.stopped()).await;
     stopped.unwrap_or_else(|_| panic!("{point:?}: the message never came"));
-    if point.blow == Blow::Nothing {
+    if point.blow == LeaseScenarioFault::Nothing {
         revoke(Arc::clone(&world), lease).await;
         world.faults.go_on();
         let put = putting.await.expect("an answer");

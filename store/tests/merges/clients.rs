@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::transactions::cluster::{POLL_INTERVAL, World};
+use crate::transactions::cluster::{ClusterHandle, POLL_INTERVAL};
 
 /// A client's pause between two requests. Without it, the simulated clock would stand still.
 const THINK_TIME: Duration = Duration::from_millis(20);
@@ -42,7 +42,7 @@ pub struct Log {
 }
 
 pub struct Clients {
-    world: Arc<World>,
+    world: Arc<ClusterHandle>,
     stop: Arc<AtomicBool>,
     done: Arc<[AtomicU64; 4]>,
     log: Arc<Mutex<Log>>,
@@ -51,7 +51,7 @@ pub struct Clients {
 
 impl Clients {
     /// Two clients that put and read, one that raises both counters, and one that reads them.
-    pub async fn start(world: &Arc<World>) -> Self {
+    pub async fn start(world: &Arc<ClusterHandle>) -> Self {
         let clients = Self {
             world: Arc::clone(world),
             stop: Arc::default(),
@@ -132,7 +132,7 @@ impl Log {
     }
 }
 
-type Run = (Arc<World>, Arc<AtomicBool>, Arc<[AtomicU64; 4]>, Arc<Mutex<Log>>, usize);
+type Run = (Arc<ClusterHandle>, Arc<AtomicBool>, Arc<[AtomicU64; 4]>, Arc<Mutex<Log>>, usize);
 
 async fn puts((world, stop, done, log, at): Run, letter: char) {
     let mut turn = 0_u64;
@@ -189,12 +189,12 @@ async fn reads((world, stop, done, _, at): Run) {
 }
 
 /// Puts a key; `None`: the outcome is unknown.
-pub async fn put(world: &World, key: &str, value: &str) -> Option<i64> {
+pub async fn put(world: &ClusterHandle, key: &str, value: &str) -> Option<i64> {
     put_with(world, key, value, 0).await
 }
 
 /// The same with a lease.
-pub async fn put_with(world: &World, key: &str, value: &str, lease: i64) -> Option<i64> {
+pub async fn put_with(world: &ClusterHandle, key: &str, value: &str, lease: i64) -> Option<i64> {
     let put = PutRequest { key: text(key), value: text(value), lease, ..Default::default() };
     let anchor = user_key(key.as_bytes());
     let asked = world.ask_once(&anchor, region_request::Op::Put(put), WAIT_TIMEOUT);
@@ -206,11 +206,11 @@ pub async fn put_with(world: &World, key: &str, value: &str, lease: i64) -> Opti
 }
 
 /// Reads a key, linearizably.
-pub async fn get(world: &World, key: &str) -> Option<KeyValue> {
+pub async fn get(world: &ClusterHandle, key: &str) -> Option<KeyValue> {
     get_at(world, key, 0).await
 }
 
-async fn get_at(world: &World, key: &str, read_at: i64) -> Option<KeyValue> {
+async fn get_at(world: &ClusterHandle, key: &str, read_at: i64) -> Option<KeyValue> {
     let range = Some(RangeRequest { key: text(key), ..Default::default() });
     let op = region_request::Op::Read(ReadRequest { range, read_at, ..Default::default() });
     let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -224,7 +224,7 @@ async fn get_at(world: &World, key: &str, read_at: i64) -> Option<KeyValue> {
 }
 
 /// Raises both counters in one transaction, wherever they are. `None`: another transaction was in the way, or the outcome is unknown.
-async fn raise(world: &World, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i64, String)> {
+async fn raise(world: &ClusterHandle, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i64, String)> {
     let timeouts = Timeouts::within(WRITE_TIMEOUT);
     let mut parts: Vec<Part> = Vec::new();
     for key in COUNTERS.map(|key| user_key(key.as_bytes())) {

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Site, UNLIMITED, close_all, create_regions, data_dir};
+use crate::support::{SharedTestEnv, UNLIMITED, close_all, create_regions, data_dir};
 
 /// Time limit for whatever must happen.
 pub const DEADLINE: Duration = Duration::from_secs(30);
@@ -36,7 +36,7 @@ pub struct Cluster {
     /// How each store reaches the regions of the others.
     ways: BTreeMap<u64, Arc<RegionClient>>,
     dirs: Vec<TempDir>,
-    site: Site,
+    site: SharedTestEnv,
 }
 
 impl Drop for Cluster {
@@ -52,7 +52,7 @@ impl Cluster {
     }
 
     pub async fn start_with(stores: u64, space: SpaceLimits) -> Self {
-        let site = Site::new(space);
+        let site = SharedTestEnv::new(space);
         let dirs = (0..stores).map(|_| data_dir()).collect();
         let mut cluster = Self { stores: BTreeMap::new(), ways: BTreeMap::new(), dirs, site };
         for id in 1..=stores {
@@ -205,7 +205,7 @@ impl Cluster {
             match reason {
                 refusal::Reason::EpochMismatch(mismatch) => return mismatch.current.first().cloned(),
                 refusal::Reason::RegionNotFound(_) => return None,
-                // A store whose raft log stalls refuses before it checks the epoch (rule V2).
+                // A store whose raft log stalls rejects before it checks the epoch (rule V2).
                 refusal::Reason::NotLeader(NotLeader { leader: None }) if Instant::now() < deadline => {
                     sleep(POLL_INTERVAL).await
                 }

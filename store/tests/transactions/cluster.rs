@@ -23,7 +23,7 @@ use braid_store_core::pipeline::FINISHED_WAIT_MS;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-use super::faults::{CLIENT, Faults, Link, Wire};
+use super::faults::{CLIENT, Faults, FaultyRaftTransport, Link};
 use super::sequencer::Sequencer;
 use crate::support::{CLUSTER, UNLIMITED, close_all, config, create_regions, data_dir, nobody, transport};
 
@@ -39,7 +39,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub const LETTERS: [char; 3] = ['a', 'n', 'u'];
 
 /// What every part of a test can use at any time.
-pub struct World {
+pub struct ClusterHandle {
     /// How a proxy reaches the regions.
     pub client: Arc<RegionClient>,
     /// The revisions.
@@ -51,7 +51,7 @@ pub struct World {
 /// The stores.
 pub struct Cluster {
     /// What other parts of a test use.
-    pub world: Arc<World>,
+    pub world: Arc<ClusterHandle>,
     dirs: Vec<TempDir>,
     stores: [Option<Open>; 3],
     registry: LocalRegistry,
@@ -77,7 +77,8 @@ impl Cluster {
     pub async fn start() -> Self {
         braid_test_clock::simulate_if_paused();
         let faults = Faults::none();
-        let world = World { client: way_to_regions(CLIENT, &faults), sequencer: Arc::new(Sequencer::start()), faults };
+        let world =
+            ClusterHandle { client: way_to_regions(CLIENT, &faults), sequencer: Arc::new(Sequencer::start()), faults };
         let mut cluster = Self {
             world: Arc::new(world),
             dirs: (0..3).map(|_| data_dir()).collect(),
@@ -95,13 +96,13 @@ impl Cluster {
         cluster
     }
 
-    /// Opens a store's folder, also after the store was killed.
+    /// Opens a store's directory, also after the store was killed.
     pub async fn open(&mut self, id: u64) {
         let deadline = Instant::now() + DEADLINE;
         let open = loop {
             match self.try_open(id).await {
                 Ok(open) => break open,
-                // Calls from before it was killed may still hold the folder for a moment.
+                // Calls from before it was killed may still hold the directory for a moment.
                 Err(why) => assert!(Instant::now() < deadline, "store {id} does not open: {why}"),
             }
             sleep(POLL_INTERVAL).await;
@@ -115,7 +116,7 @@ impl Cluster {
         self.opened += 1;
         let faults = Arc::clone(&self.world.faults);
         let (inner, addresses) = transport(&self.registry);
-        let transport = Arc::new(Wire { inner, faults: Arc::clone(&faults) });
+        let transport = Arc::new(FaultyRaftTransport { inner, faults: Arc::clone(&faults) });
         let placement = nobody();
         let numbers = Numbers::start(
             NumbersConfig { request_timeout: NUMBER_TIMEOUT, ..NumbersConfig::new(self.opened, CLUSTER.0) },
@@ -209,7 +210,7 @@ impl Cluster {
     }
 
     /// Merges the region of `source` into that of `target`, as if placement had ordered it. Nobody is told about the result.
-    /// The order is repeated while it is refused for a silent store, as it is just after the stores have started.
+    /// The order is repeated while it is rejected for an unresponsive store, as it is just after the stores have started.
     pub async fn merge(&self, source: char, target: char) -> MergeRegionResponse {
         let deadline = Instant::now() + DEADLINE;
         loop {
@@ -242,7 +243,7 @@ impl Cluster {
     pub async fn is_heard(&self, id: u64, heard: bool) {
         let deadline = Instant::now() + DEADLINE;
         let others = self.stores.iter().zip(1..).filter_map(|(open, other)| open.as_ref().filter(|_| other != id));
-        while others.clone().any(|open| open.store.hears(StoreId(id)) != heard) {
+        while others.clone().any(|open| open.store.is_in_contact_with(StoreId(id)) != heard) {
             assert!(Instant::now() < deadline, "store {id} should be heard: {heard}");
             sleep(POLL_INTERVAL).await;
         }
@@ -267,7 +268,7 @@ impl Cluster {
     }
 
     /// The events and frontiers that a store sends.
-    pub fn watch(&self, id: u64) -> braid_store::Following {
+    pub fn watch(&self, id: u64) -> braid_store::FeedHandle {
         self.stores[id as usize - 1].as_ref().expect("an open store").store.watch()
     }
 
@@ -276,7 +277,7 @@ impl Cluster {
     }
 }
 
-impl World {
+impl ClusterHandle {
     /// How another process reaches the regions. This ends when that process dies.
     pub fn way(&self, from: u64) -> Arc<RegionClient> {
         way_to_regions(from, &self.faults)

@@ -19,7 +19,7 @@ use braid_store_core::placeholder::OWN;
 use bytes::Bytes;
 use tokio::task::JoinHandle;
 
-use super::cluster::World;
+use super::cluster::ClusterHandle;
 
 /// Time between two ticks of a store's locks.
 const TICK: Duration = Duration::from_millis(500);
@@ -51,7 +51,7 @@ impl Part {
 
 /// A lock that the coordinator holds.
 #[derive(Clone, Debug)]
-pub struct Taken {
+pub struct AcquiredLock {
     token: LockToken,
     data: Vec<LockedData>,
 }
@@ -68,13 +68,13 @@ pub enum DecisionResult {
 
 pub struct Coordinator {
     /// Where its regions are.
-    pub world: Arc<World>,
+    pub world: Arc<ClusterHandle>,
     pub name: Arc<str>,
     pub txn: TxnId,
     /// In key order, so that the primary's part is the first.
     pub parts: Vec<Part>,
     /// The locks it has, by part.
-    taken: BTreeMap<usize, Taken>,
+    taken: BTreeMap<usize, AcquiredLock>,
     /// The region and term in which the primary must be locked, if the others were locked first.
     beside: (u64, u64),
     /// Whether the primary may respond before its lock is in the log, and every step may wait for company.
@@ -88,7 +88,7 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// A coordinator that has not begun. This creates the keys that must exist before.
-    pub async fn seed(world: &Arc<World>, name: &str, number: u64, parts: &[Part]) -> Self {
+    pub async fn seed(world: &Arc<ClusterHandle>, name: &str, number: u64, parts: &[Part]) -> Self {
         let mut seeded = Vec::new();
         for part in parts {
             let wipes: Vec<String> = (0..part.wipes).map(|n| format!("{}{n:05}", wiped(part.letter, name))).collect();
@@ -159,11 +159,11 @@ impl Coordinator {
         }
     }
 
-    /// Locks a part. False: this was refused.
+    /// Locks a part. False: this was rejected.
     pub async fn try_lock(&mut self, part: usize) -> bool {
         match self.world.ask_once(&self.anchor(part), self.lock_op(part, true), LIMIT).await {
             region_response::Result::Lock(LockResponse { conflict: false, token: Some(token), data, .. }) => {
-                self.taken.insert(part, Taken { token, data });
+                self.taken.insert(part, AcquiredLock { token, data });
                 true
             }
             region_response::Result::Lock(LockResponse { conflict: true, .. }) => false,
@@ -418,7 +418,7 @@ impl Coordinator {
     }
 }
 
-async fn put_all(world: &World, name: &str, keys: &[String]) -> i64 {
+async fn put_all(world: &ClusterHandle, name: &str, keys: &[String]) -> i64 {
     let put = |key: &String| PutRequest { key: text(key), value: text("old"), ..Default::default() };
     let puts = keys.iter().map(|key| RequestOp { request: Some(request_op::Request::RequestPut(put(key))) });
     let txn = TxnRequest { success: puts.collect(), ..Default::default() };

@@ -38,7 +38,7 @@ pub enum Delivery {
 
 /// A call that is held back on its way, once.
 #[derive(Clone, Copy)]
-pub struct Stop {
+pub struct CallBreakpoint {
     /// Which call. Those of the test itself are not held back.
     pub which: fn(&region_request::Op) -> bool,
     /// How many such calls pass first.
@@ -51,7 +51,7 @@ pub struct Stop {
 
 /// The state of a call that is to be held back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stopping {
+enum BreakpointState {
     /// There is none, or it may continue.
     #[default]
     No,
@@ -76,10 +76,10 @@ struct State {
     delivery: Delivery,
     unanswered: HashSet<LockToken>,
     no_questions: bool,
-    /// How many questions for reads were refused at once; `None`: they are not.
+    /// How many questions for reads were rejected at once; `None`: they are not.
     refused: Option<u32>,
-    stop: Option<Stop>,
-    stopping: Stopping,
+    stop: Option<CallBreakpoint>,
+    stopping: BreakpointState,
     /// Shares that have reached a store.
     arrived: u64,
     /// Requests for locks that have reached a store.
@@ -151,28 +151,28 @@ impl Faults {
     }
 
     /// Holds back a call.
-    pub fn stop(&self, stop: Stop) {
-        self.change(|state| (state.stop, state.stopping) = (Some(stop), Stopping::Waits));
+    pub fn stop(&self, stop: CallBreakpoint) {
+        self.change(|state| (state.stop, state.stopping) = (Some(stop), BreakpointState::Waits));
     }
 
     /// Waits until that call is held back. Returns the caller and the store.
     pub async fn stopped(&self) -> (u64, u64) {
-        self.until(|state| matches!(state.stopping, Stopping::Stopped(..))).await;
+        self.until(|state| matches!(state.stopping, BreakpointState::Stopped(..))).await;
         match self.state.lock().stopping {
-            Stopping::Stopped(from, to) => (from, to),
+            BreakpointState::Stopped(from, to) => (from, to),
             other => unreachable!("only the test lets it go on: {other:?}"),
         }
     }
 
     /// Lets it continue.
     pub fn go_on(&self) {
-        self.change(|state| (state.stop, state.stopping) = (None, Stopping::No));
+        self.change(|state| (state.stop, state.stopping) = (None, BreakpointState::No));
     }
 
     /// Returns the order to hold this call back, if there is one for it.
-    fn stops(&self, from: u64, to: u64, op: Option<&region_request::Op>) -> Option<Stop> {
+    fn stops(&self, from: u64, to: u64, op: Option<&region_request::Op>) -> Option<CallBreakpoint> {
         let mut state = self.state.lock();
-        if from == CLIENT || state.stopping != Stopping::Waits {
+        if from == CLIENT || state.stopping != BreakpointState::Waits {
             return None;
         }
         let stop = state.stop.as_mut().filter(|stop| op.is_some_and(stop.which))?;
@@ -182,7 +182,7 @@ impl Faults {
         }
         let stop = *stop;
         if !stop.answer {
-            state.stopping = Stopping::Stopped(from, to);
+            state.stopping = BreakpointState::Stopped(from, to);
             drop(state);
             self.changed.send_replace(());
         }
@@ -190,7 +190,13 @@ impl Faults {
     }
 
     /// A call that is held back, and then goes to whatever serves that store by then.
-    async fn deliver(self: Arc<Self>, from: u64, to: u64, request: RegionRequest, stop: Stop) -> RegionResponse {
+    async fn deliver(
+        self: Arc<Self>,
+        from: u64,
+        to: u64,
+        request: RegionRequest,
+        stop: CallBreakpoint,
+    ) -> RegionResponse {
         if stop.answer {
             let answer = self.pass(to, request).await;
             self.stand_still(from, to).await;
@@ -219,11 +225,11 @@ impl Faults {
     /// Waits until the call may continue.
     async fn stand_still(&self, from: u64, to: u64) {
         self.change(|state| {
-            if state.stopping == Stopping::Waits {
-                state.stopping = Stopping::Stopped(from, to);
+            if state.stopping == BreakpointState::Waits {
+                state.stopping = BreakpointState::Stopped(from, to);
             }
         });
-        self.until(|state| !matches!(state.stopping, Stopping::Stopped(..))).await;
+        self.until(|state| !matches!(state.stopping, BreakpointState::Stopped(..))).await;
     }
 
     /// From now on, a copy is kept of every call that its sender might send twice.
@@ -379,7 +385,7 @@ enum Failed {
     NotSent,
     /// It may have happened.
     Lost,
-    /// It is refused in a way that its sender does not retry.
+    /// It is rejected in a way that its sender does not retry.
     Refused,
 }
 
@@ -395,14 +401,14 @@ impl Failed {
 }
 
 /// The connections for raft messages.
-pub struct Wire {
+pub struct FaultyRaftTransport {
     /// Sends what passes.
     pub inner: GrpcTransport,
     /// Decides what passes.
     pub faults: Arc<Faults>,
 }
 
-impl Transport for Wire {
+impl Transport for FaultyRaftTransport {
     fn send(&self, frame: RaftFrame) -> bool {
         self.faults.passes(&frame) && self.inner.send(frame)
     }

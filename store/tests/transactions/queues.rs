@@ -15,7 +15,7 @@ use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::cluster::{Cluster, LETTERS, POLL_INTERVAL, World};
+use super::cluster::{Cluster, ClusterHandle, LETTERS, POLL_INTERVAL};
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part as Own, existing, text};
 
 /// How long a client waits. This is enough unless something hangs.
@@ -29,13 +29,13 @@ const DOOMED: u64 = 9;
 
 /// A process with clients.
 struct Process {
-    world: Arc<World>,
+    world: Arc<ClusterHandle>,
     way: Arc<RegionClient>,
     terms: LockTerms,
 }
 
 impl Process {
-    fn new(world: &Arc<World>, way: Arc<RegionClient>) -> Arc<Self> {
+    fn new(world: &Arc<ClusterHandle>, way: Arc<RegionClient>) -> Arc<Self> {
         Arc::new(Self { world: Arc::clone(world), way, terms: LockTerms::default() })
     }
 
@@ -118,7 +118,7 @@ fn count(kv: &KeyValue) -> u64 {
     std::str::from_utf8(&kv.value).expect("text").parse().unwrap_or(0)
 }
 
-async fn seeded(world: &Arc<World>, name: &str) -> Coordinator {
+async fn seeded(world: &Arc<ClusterHandle>, name: &str) -> Coordinator {
     Coordinator::seed(world, name, 1, &LETTERS.map(Own::of)).await
 }
 

@@ -10,15 +10,15 @@ use braid_proto::pb::{FrontierRequest, ReadRequest, RegionRequest, region_reques
 use braid_store_client::deadline::Timeouts;
 use tokio::time::{Instant, timeout};
 
-use super::cluster::{Cluster, World};
+use super::atomicity_checker::{AtomicityChecker, Expect};
+use super::cluster::{Cluster, ClusterHandle};
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part, TIME_TO_LIVE, absent, after, text, wiped};
 use super::faults::Delivery;
-use super::witness::{Expect, Witness};
 
 /// Longer than a read takes that waits for nothing, and shorter than the life of any lock.
 const SOON: Duration = Duration::from_millis(700);
 
-async fn put(world: &World, key: &str) -> Result<i64, region_response::Result> {
+async fn put(world: &ClusterHandle, key: &str) -> Result<i64, region_response::Result> {
     let put = PutRequest { key: text(key), value: text("beside"), ..Default::default() };
     match world.ask_once(&user_key(key.as_bytes()), region_request::Op::Put(put), LIMIT).await {
         region_response::Result::Put(put) => Ok(world.sequencer.uses(put.header.expect("a header").revision)),
@@ -28,14 +28,14 @@ async fn put(world: &World, key: &str) -> Result<i64, region_response::Result> {
 
 /// M7: at or below a lock's floor, a read passes. Above it, the primary's answer lets the read pass, long before the lock is gone.
 #[tokio::test(start_paused = true)]
-async fn a_dead_coordinators_locks_hold_no_reader_up() {
+async fn crashed_coordinator_locks_do_not_block_reads() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
     let mut coordinator = Coordinator::seed(&world, "read", 1, &[Part::of('a'), Part::of('n')]).await;
     coordinator.lock().await;
     coordinator.keep_holding();
     coordinator.lock_all().await;
-    let witness = Witness::watch(&coordinator);
+    let witness = AtomicityChecker::watch(&coordinator);
     world.faults.questions(false);
     // The participant's store had heard of this revision before it took the lock.
     let floor = coordinator.seeded[1];
@@ -81,7 +81,7 @@ async fn a_share_that_is_taken_back_is_not_read_around() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
     let mut coordinator = Coordinator::seed(&world, "back", 1, &[Part::of('a'), Part::of('n')]).await;
-    let witness = Witness::watch(&coordinator);
+    let witness = AtomicityChecker::watch(&coordinator);
     coordinator.lock_all().await;
     world.faults.set_delivery(Delivery::Fails);
     let decided = coordinator.decide().await;
@@ -106,7 +106,7 @@ async fn a_share_that_is_taken_back_is_not_read_around() {
 }
 
 /// How many keys a serializable read finds at each replica, for a client that knows of revision `floor`.
-async fn counts_at_replicas(world: &World, key: &str, range_end: &str, floor: i64) -> Vec<i64> {
+async fn counts_at_replicas(world: &ClusterHandle, key: &str, range_end: &str, floor: i64) -> Vec<i64> {
     let (route, _) = world.leader(&user_key(key.as_bytes())).await;
     let range = RangeRequest { key: text(key), range_end: text(range_end), serializable: true, ..Default::default() };
     let read = region_request::Op::Read(ReadRequest { range: Some(range), floor, ..Default::default() });
@@ -120,7 +120,7 @@ async fn counts_at_replicas(world: &World, key: &str, range_end: &str, floor: i6
 
 /// Q4: a share that does not arrive holds back the frontier of its whole region, as a large delete does.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_waits_is_not_taken_for_gone() {
+async fn waiting_leader_is_not_treated_as_unresponsive() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
     let mut coordinator = Coordinator::seed(&world, "held", 1, &[Part::of('a'), Part::of('n')]).await;

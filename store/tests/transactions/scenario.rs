@@ -8,11 +8,11 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::POINTS;
-use super::cluster::{Cluster, POLL_INTERVAL, World, anchor};
+use super::atomicity_checker::{AtomicityChecker, Expect};
+use super::cluster::{Cluster, ClusterHandle, POLL_INTERVAL, anchor};
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part, TIME_TO_LIVE};
 use super::faults::Delivery;
-use super::sequencer::Losing;
-use super::witness::{Expect, Witness};
+use super::sequencer::SequencerLoss;
 
 /// The store whose leadership ends, and the letter of the region it leads.
 const VICTIM: u64 = 2;
@@ -82,7 +82,7 @@ pub enum Step {
 
 /// What it does afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Then {
+pub enum AfterCrash {
     /// Nothing, ever.
     Dies,
     /// It does what is left, and decides.
@@ -101,17 +101,17 @@ pub enum Then {
     ReleasesAndRepeats,
     /// It sends its decision to a leader that was deposed and does not know that, and dies without an answer.
     DecidesInVain,
-    /// Its decision is refused, and it sends it again.
+    /// Its decision is rejected, and it sends it again.
     DecidesAgain,
-    /// Its decision is refused, and it gives up.
+    /// Its decision is rejected, and it gives up.
     DecidesAndReleases,
-    /// Its decision is refused, and it dies.
+    /// Its decision is rejected, and it dies.
     DecidesAndDies,
 }
 
 /// A crash point.
 #[derive(Clone, Copy, Debug)]
-pub struct Point {
+pub struct TxnCrashPoint {
     /// What crashes.
     pub crash: Crash,
     /// Its name, unique among the points with the same crash.
@@ -121,12 +121,12 @@ pub struct Point {
     /// How far the coordinator is.
     pub step: Step,
     /// What it does afterwards.
-    pub then: Then,
+    pub then: AfterCrash,
     /// What the result must be.
     pub expect: Expect,
 }
 
-impl Point {
+impl TxnCrashPoint {
     fn parts(&self) -> Vec<Part> {
         let wipes = |letter| match self.step {
             Step::WipeSent | Step::WipeDecided | Step::Wiping if letter == VICTIMS_REGION => WIPES,
@@ -142,7 +142,7 @@ async fn run(crashes: &[Crash]) {
     let mut stale = 0;
     for crash in crashes {
         let begun = Instant::now();
-        let points: Vec<Point> = POINTS.iter().filter(|point| point.crash == *crash).copied().collect();
+        let points: Vec<TxnCrashPoint> = POINTS.iter().filter(|point| point.crash == *crash).copied().collect();
         assert!(!points.is_empty(), "{crash:?} has no crash point");
         stale += run_one(&mut cluster, *crash, &points).await;
         println!("{crash:?}: {} points in {:?}", points.len(), begun.elapsed());
@@ -151,7 +151,7 @@ async fn run(crashes: &[Crash]) {
     println!("{stale} snapshots came from replicas");
 }
 
-async fn run_one(cluster: &mut Cluster, crash: Crash, points: &[Point]) -> usize {
+async fn run_one(cluster: &mut Cluster, crash: Crash, points: &[TxnCrashPoint]) -> usize {
     cluster.arrange().await;
     let world = Arc::clone(&cluster.world);
     world.faults.set_delivery(match crash {
@@ -160,20 +160,22 @@ async fn run_one(cluster: &mut Cluster, crash: Crash, points: &[Point]) -> usize
         Crash::ShareAnswers => Delivery::AnswersOnce,
         _ => Delivery::Works,
     });
-    let (wiping, others): (Vec<Point>, Vec<Point>) = points.iter().partition(|point| point.step == Step::Wiping);
-    let mut runs = join_all(others.into_iter().zip(1..).map(|(point, number)| Run::begin(&world, point, number))).await;
+    let (wiping, others): (Vec<TxnCrashPoint>, Vec<TxnCrashPoint>) =
+        points.iter().partition(|point| point.step == Step::Wiping);
+    let mut runs =
+        join_all(others.into_iter().zip(1..).map(|(point, number)| CrashRun::begin(&world, point, number))).await;
     for (point, number) in wiping.into_iter().zip(100..) {
-        runs.push(Run::begin(&world, point, number).await);
+        runs.push(CrashRun::begin(&world, point, number).await);
     }
     strike(cluster, crash, &mut runs).await;
-    let stale = join_all(runs.into_iter().map(Run::end)).await;
+    let stale = join_all(runs.into_iter().map(CrashRun::end)).await;
     cluster.heal().await;
     cluster.forgets_all_locks(LIMIT).await;
     stale.into_iter().sum()
 }
 
 /// Makes the crash happen, and restores what the points need afterwards.
-async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [Run]) {
+async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [CrashRun]) {
     let world = Arc::clone(&cluster.world);
     let faults = &world.faults;
     match crash {
@@ -186,7 +188,7 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [Run]) {
             faults.isolate(VICTIM);
             faults.set_delivery(Delivery::Works);
             runs.iter()
-                .filter(|run| run.point.then == Then::DecidesInVain)
+                .filter(|run| run.point.then == AfterCrash::DecidesInVain)
                 .for_each(|run| run.coordinator.send_decision());
             // A lease that was granted before may still hold, but not for long.
             let anchor = anchor(VICTIMS_REGION);
@@ -200,7 +202,7 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [Run]) {
         }
         Crash::Sequencer => {
             world.sequencer.stop();
-            let decisions = runs.iter().filter(|run| run.point.then != Then::Dies);
+            let decisions = runs.iter().filter(|run| run.point.then != AfterCrash::Dies);
             join_all(decisions.map(|run| async {
                 // This is a certain failure: nobody has a number, and this request will never get one.
                 let refused = run.coordinator.try_decide().await;
@@ -211,8 +213,8 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [Run]) {
             .await;
             world.sequencer.restart();
         }
-        Crash::NumberAnswer => world.sequencer.lose(Losing::Answer),
-        Crash::NumberAndSequencer => world.sequencer.lose(Losing::Sequencer),
+        Crash::NumberAnswer => world.sequencer.lose(SequencerLoss::Answer),
+        Crash::NumberAndSequencer => world.sequencer.lose(SequencerLoss::Sequencer),
     }
     let next = match crash {
         Crash::NumberAnswer | Crash::NumberAndSequencer => runs,
@@ -243,21 +245,21 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [Run]) {
 }
 
 /// A crash point in progress.
-struct Run {
-    point: Point,
+struct CrashRun {
+    point: TxnCrashPoint,
     coordinator: Coordinator,
-    witness: Witness,
+    witness: AtomicityChecker,
     decided: DecisionResult,
 }
 
-impl Run {
+impl CrashRun {
     /// Continues to the point's step.
-    async fn begin(world: &Arc<World>, point: Point, number: u64) -> Self {
+    async fn begin(world: &Arc<ClusterHandle>, point: TxnCrashPoint, number: u64) -> Self {
         let number = number + 1_000 * (point.crash as u64 + 1);
         let mut coordinator =
             Coordinator::seed(world, &format!("{:?}-{}", point.crash, point.name), number, &point.parts()).await;
         coordinator.early = point.step == Step::AllLockedEarly;
-        let witness = Witness::watch(&coordinator);
+        let witness = AtomicityChecker::watch(&coordinator);
         match point.step {
             Step::OthersLocked => coordinator.lock_others().await,
             Step::AllLockedAtOnce => coordinator.lock_at_once().await,
@@ -266,7 +268,7 @@ impl Run {
             }
             _ => coordinator.lock().await,
         }
-        if point.then != Then::Dies && point.then != Then::WakesUpTooLate {
+        if point.then != AfterCrash::Dies && point.then != AfterCrash::WakesUpTooLate {
             coordinator.keep_holding();
         }
         let mut decided = DecisionResult::Nothing;
@@ -299,26 +301,26 @@ impl Run {
         Self { point, coordinator, witness, decided }
     }
 
-    /// Continues from there, and checks the result. Returns what [`Witness::judge`] does.
+    /// Continues from there, and checks the result. Returns what [`AtomicityChecker::judge`] does.
     async fn end(mut self) -> usize {
         let name = self.point.name;
         let coordinator = &mut self.coordinator;
         match self.point.then {
-            Then::Dies | Then::DecidesInVain | Then::DecidesAndDies => coordinator.fall_silent(),
+            AfterCrash::Dies | AfterCrash::DecidesInVain | AfterCrash::DecidesAndDies => coordinator.fall_silent(),
             // If the crash came with its decision, it already has the answer.
-            Then::Decides if self.decided != DecisionResult::Nothing => {}
-            Then::Decides | Then::DecidesAgain => {
+            AfterCrash::Decides if self.decided != DecisionResult::Nothing => {}
+            AfterCrash::Decides | AfterCrash::DecidesAgain => {
                 coordinator.lock_all().await;
                 self.decided = coordinator.decide().await;
             }
-            Then::DecidesLate => {
+            AfterCrash::DecidesLate => {
                 let slow = TIME_TO_LIVE + Duration::from_secs(1);
                 tokio::time::sleep(slow).await;
                 coordinator.lock_all().await;
                 tokio::time::sleep(slow / 2).await;
                 self.decided = coordinator.decide().await;
             }
-            Then::WakesUpTooLate => {
+            AfterCrash::WakesUpTooLate => {
                 let given_up = async {
                     while coordinator.outcome().await != outcome_response::Outcome::Over {
                         tokio::time::sleep(POLL_INTERVAL).await;
@@ -329,7 +331,7 @@ impl Run {
                 assert!(!coordinator.hold().await, "{name}: it hears that it is over");
                 self.decided = coordinator.decide().await;
             }
-            Then::LocksPrimaryTooLate => {
+            AfterCrash::LocksPrimaryTooLate => {
                 let freed = async {
                     while coordinator.is_locked(1).await {
                         tokio::time::sleep(POLL_INTERVAL).await;
@@ -339,20 +341,20 @@ impl Run {
                 assert!(freed.is_ok(), "{name}: without a primary the others are freed");
                 assert!(!coordinator.try_lock(0).await, "{name}: the others were told that there is no primary");
             }
-            Then::LocksPrimaryElsewhere => {
+            AfterCrash::LocksPrimaryElsewhere => {
                 assert!(!coordinator.try_lock(0).await, "{name}: this leader may not know what the last one said");
                 for part in 1..coordinator.parts.len() {
                     coordinator.release(part).await;
                 }
             }
-            Then::DecidesAndRepeats => {
+            AfterCrash::DecidesAndRepeats => {
                 self.decided = coordinator.decide().await;
                 let DecisionResult::Revision(revision) = self.decided else { panic!("{name}: {:?}", self.decided) };
                 assert!(self.witness.sees_it_at(revision).await, "{name}: not there at {revision}");
                 coordinator.fall_silent();
                 coordinator.send_late_copies(revision).await;
             }
-            Then::ReleasesAndRepeats => {
+            AfterCrash::ReleasesAndRepeats => {
                 for part in 0..coordinator.parts.len() {
                     coordinator.release(part).await;
                 }
@@ -360,7 +362,7 @@ impl Run {
                 coordinator.fall_silent();
                 coordinator.send_late_copies(coordinator.world.sequencer.newest()).await;
             }
-            Then::DecidesAndReleases => {
+            AfterCrash::DecidesAndReleases => {
                 for part in 0..coordinator.parts.len() {
                     coordinator.release(part).await;
                 }
@@ -387,12 +389,12 @@ async fn a_coordinator_may_die_be_slow_or_repeat_itself_at_every_step() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_may_die_at_every_step() {
+async fn two_phase_commit_survives_leader_crash_at_every_step() {
     run(&[Crash::Leader, Crash::QuietLeader, Crash::Transfer]).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_may_be_cut_off_at_every_step() {
+async fn two_phase_commit_survives_leader_partition_at_every_step() {
     run(&[Crash::Isolation]).await;
 }
 
@@ -405,7 +407,7 @@ async fn the_sequencer_may_die_at_every_step() {
 #[test]
 fn every_crash_point_is_named_once() {
     for (at, point) in POINTS.iter().enumerate() {
-        let same = |other: &&Point| other.crash == point.crash && other.name == point.name;
+        let same = |other: &&TxnCrashPoint| other.crash == point.crash && other.name == point.name;
         assert_eq!(POINTS[at..].iter().filter(same).count(), 1, "{point:?}");
     }
 }

@@ -23,7 +23,7 @@ struct State {
     epoch: u64,
     /// Last request and answer of each client.
     answered: HashMap<u64, NumberAnswer>,
-    losing: Losing,
+    losing: SequencerLoss,
     lost: u64,
     /// Every revision that was acknowledged to a writer.
     used: HashSet<i64>,
@@ -31,7 +31,7 @@ struct State {
 
 /// What gets lost with the next answer that has numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Losing {
+pub enum SequencerLoss {
     Nothing,
     /// The answer. If the request is repeated, it gets through.
     Answer,
@@ -46,14 +46,14 @@ impl Sequencer {
             counter: 1,
             epoch: 1,
             answered: HashMap::new(),
-            losing: Losing::Nothing,
+            losing: SequencerLoss::Nothing,
             lost: 0,
             used: HashSet::new(),
         };
         Self { state: Mutex::new(state), running: watch::Sender::new(true), in_vain: watch::Sender::new(0) }
     }
 
-    /// The sequencer dies: it refuses all requests.
+    /// The sequencer dies: it rejects all requests.
     pub fn stop(&self) {
         let _state = self.state.lock();
         self.in_vain.send_replace(0);
@@ -82,7 +82,7 @@ impl Sequencer {
     }
 
     /// Sets what gets lost with the next answer that has numbers.
-    pub fn lose(&self, losing: Losing) {
+    pub fn lose(&self, losing: SequencerLoss) {
         self.state.lock().losing = losing;
     }
 
@@ -127,13 +127,13 @@ impl InProcessSequencer for Sequencer {
         let answer = NumberAnswer { seq: request.seq, epoch, base, count, ..Default::default() };
         state.counter += i64::from(count);
         state.answered.insert(request.client_id, answer.clone());
-        if count == 0 || state.losing == Losing::Nothing {
+        if count == 0 || state.losing == SequencerLoss::Nothing {
             return answer;
         }
         state.lost += 1;
-        match std::mem::replace(&mut state.losing, Losing::Nothing) {
-            Losing::Sequencer => _ = self.running.send_replace(false),
-            Losing::Answer | Losing::Nothing => {}
+        match std::mem::replace(&mut state.losing, SequencerLoss::Nothing) {
+            SequencerLoss::Sequencer => _ = self.running.send_replace(false),
+            SequencerLoss::Answer | SequencerLoss::Nothing => {}
         }
         refuse(Refusal::Busy("the answer was lost".to_owned()))
     }

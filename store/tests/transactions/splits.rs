@@ -6,10 +6,10 @@ use std::time::Duration;
 use braid_proto::pb::SplitRegionResponse;
 use tokio::time::timeout;
 
+use super::atomicity_checker::{AtomicityChecker, Expect};
 use super::cluster::Cluster;
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part, absent, existing};
 use super::faults::Delivery;
-use super::witness::{Expect, Witness};
 
 /// A split that waits for nothing takes less.
 const SOON: Duration = Duration::from_millis(700);
@@ -21,7 +21,7 @@ fn is_done(split: &SplitRegionResponse) -> bool {
 /// One transaction has keys on both sides of the split. The split does not wait for the others, because each of their locks goes to one
 /// half. Each of them ends as if nothing had been split: two are decided, and one has to be given up.
 #[tokio::test(start_paused = true)]
-async fn a_split_waits_for_locks_that_it_would_cut_and_takes_the_others_along() {
+async fn split_waits_for_straddling_locks_and_moves_others() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
     let parts = [Part::of('a'), Part::of('n'), Part::of('u')];
@@ -29,7 +29,7 @@ async fn a_split_waits_for_locks_that_it_would_cut_and_takes_the_others_along() 
     let mut before = Coordinator::seed(&world, "before", 2, &parts).await;
     let mut behind = Coordinator::seed(&world, "o/behind", 3, &parts).await;
     let mut dead = Coordinator::seed(&world, "p/dead", 4, &parts).await;
-    let witnesses = [&across, &before, &behind, &dead].map(Witness::watch);
+    let witnesses = [&across, &before, &behind, &dead].map(AtomicityChecker::watch);
     for living in [&mut across, &mut before] {
         living.lock_all().await;
         living.keep_holding();
@@ -60,13 +60,13 @@ async fn a_split_waits_for_locks_that_it_would_cut_and_takes_the_others_along() 
 /// The primary's region is split after the decision, and before any share has arrived: once at the primary, so that the record goes to the
 /// new region, and once behind it, so that it stays.
 #[tokio::test(start_paused = true)]
-async fn shares_arrive_though_the_primarys_region_was_split() {
+async fn shares_are_delivered_after_primary_region_split() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
     for (number, name, child) in [(1, "moves", 21), (2, "remains", 22)] {
         world.faults.set_delivery(Delivery::Fails);
         let mut coordinator = Coordinator::seed(&world, name, number, &[Part::of('a'), Part::of('n')]).await;
-        let witness = Witness::watch(&coordinator);
+        let witness = AtomicityChecker::watch(&coordinator);
         coordinator.lock_all().await;
         let decided = coordinator.decide().await;
         let primary = absent('a', name);

@@ -7,7 +7,7 @@ use braid_proto::etcd::mvccpb::Event;
 use braid_proto::pb::{
     Follow, Left, Nudge, RegionEpoch, StoreFrontier, WatchNews, WatchOrder, refusal, watch_news, watch_order,
 };
-use braid_store::Following;
+use braid_store::FeedHandle;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
@@ -31,7 +31,7 @@ pub struct FollowState {
 }
 
 pub struct Listener {
-    following: Following,
+    following: FeedHandle,
     next_id: u64,
     /// By id.
     pub follows: HashMap<u64, FollowState>,
@@ -40,7 +40,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    pub fn new(following: Following) -> Self {
+    pub fn new(following: FeedHandle) -> Self {
         Self { following, next_id: 1, follows: HashMap::new(), uncovered: 0 }
     }
 
@@ -89,7 +89,7 @@ impl Listener {
 
     fn order(&self, order: watch_order::Order) {
         let order = WatchOrder { cluster_id: 0, to_store: 0, order: Some(order) };
-        self.following.order(order).expect("an order that the store knows");
+        self.following.handle_request(order).expect("an order that the store knows");
     }
 
     /// Listens until the follow `id` has received everything up to `revision`. It must not end before.

@@ -2,7 +2,7 @@
 //!
 //! Three regions have the same number of keys, and a queue beside them has had as many. Requests are sent one after the other, and
 //! whatever the servers do meanwhile is theirs. Rows in memory leave nothing behind when they are deleted, so the cost of RocksDB's deleted
-//! rows is counted elsewhere (`store/src/reclaim/tests.rs`).
+//! rows is counted elsewhere (`store/src/disk/reclaim/tests.rs`).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

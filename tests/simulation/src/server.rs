@@ -439,7 +439,7 @@ impl Machine {
         if let Some((store, registered)) = store {
             let why = tokio::select! {
                 biased;
-                why = store.refused() => why,
+                why = store.rejected() => why,
                 error = registration::refused(client, request, registered) => error.to_string(),
             };
             tracing::warn!(why, "the store of this server is refused");

@@ -3,7 +3,7 @@
 use braid_rows::from_caches;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
-use super::super::scan::Reader;
+use super::super::scan::EngineReader;
 use super::*;
 
 const KEYS: u64 = 60_000;
@@ -20,12 +20,12 @@ fn large(dir: &TempDir) -> DB {
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     let engine = EngineOptions { block_cache_bytes: CACHE_BYTES, memtable_bytes: 1 << 20 };
-    let db = DB::open_cf_descriptors(&options, dir.path(), column_families(&engine, &Boundary::default()))
+    let db = DB::open_cf_descriptors(&options, dir.path(), column_families(&engine, &CompactionBoundary::default()))
         .expect("a database");
     let file = db.file_of(&file_options(LATEST), |file| {
         (0..KEYS).step_by(2).try_for_each(|number| file.put(key(number).as_bytes(), &[7; 500]))
     });
-    db.take_in(Reader::now(&db).family(LATEST), &file.expect("written")).expect("taken in");
+    db.take_in(EngineReader::now(&db).family(LATEST), &file.expect("written")).expect("taken in");
     db
 }
 
@@ -37,7 +37,7 @@ fn a_get_reads_a_few_blocks_even_if_the_index_is_larger_than_the_cache() {
     let mut counts = PerfContext::default();
     for _ in 0..200 {
         counts.reset();
-        assert_eq!(Reader::now(&db).is_live(key(2 * random.below(KEYS / 2)).as_bytes()), Ok(true));
+        assert_eq!(EngineReader::now(&db).is_live(key(2 * random.below(KEYS / 2)).as_bytes()), Ok(true));
         let bytes = counts.metric(PerfMetric::BlockReadByte);
         assert!(bytes <= 16_000, "{bytes}");
     }
@@ -47,7 +47,7 @@ fn a_get_reads_a_few_blocks_even_if_the_index_is_larger_than_the_cache() {
 fn a_miss_in_the_caches_is_never_taken_for_an_absent_key_or_the_end_of_a_range() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let (db, mut random) = (large(&dir), Dice(2));
-    let reader = Reader::now(&db);
+    let reader = EngineReader::now(&db);
     let (mut hits, mut misses, mut number) = (0_u32, 0_u32, 0);
     // Which blocks the cache keeps differs from run to run, so it takes more or fewer reads to see enough of both.
     while hits + misses < 3_000 || hits.min(misses) < 300 {

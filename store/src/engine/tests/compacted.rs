@@ -1,15 +1,15 @@
-//! Compaction: everything from the boundary on stays as it was. Reads below it are refused, and the data below it is really deleted.
+//! Compaction: everything from the boundary on stays as it was. Reads below it are rejected, and the data below it is really deleted.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 
-struct Scene {
+struct CompactedFixture {
     dir: TempDir,
     db: Arc<DB>,
-    boundary: Arc<Boundary>,
+    boundary: Arc<CompactionBoundary>,
     data: RegionData,
-    history: History,
+    history: HistoryModel,
     /// (revision, sub, key) of every change, in order.
     made: Vec<(i64, u32, Bytes)>,
     random: Dice,
@@ -18,15 +18,15 @@ struct Scene {
 const KEYS: u64 = 30;
 const FAMILIES: [&str; 2] = [HISTORY, EVENTS];
 
-impl Scene {
+impl CompactedFixture {
     fn new(seed: u64) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
-        let boundary = Arc::new(Boundary::default());
+        let boundary = Arc::new(CompactionBoundary::default());
         let db = open_with(&dir, &boundary);
         boundary.open(&db).expect("readable");
         let data = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
         let random = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let history = History { revision: 1, ..Default::default() };
+        let history = HistoryModel { revision: 1, ..Default::default() };
         Self { dir, db, boundary, data, history, made: Vec::new(), random }
     }
 
@@ -70,7 +70,7 @@ impl Scene {
         let Self { dir, db, boundary, data, history, made, random } = self;
         let (was, applied) = ((boundary.get(), boundary.dropped()), data.max_applied());
         drop((db, boundary, data));
-        let boundary = Arc::new(Boundary::default());
+        let boundary = Arc::new(CompactionBoundary::default());
         let db = open_with(&dir, &boundary);
         boundary.open(&db).expect("readable");
         assert_eq!((boundary.get(), boundary.dropped()), was, "the boundary is durable");
@@ -109,19 +109,19 @@ impl Scene {
         }
     }
 
-    /// A read that needs history below the boundary is refused. Others return the right result.
+    /// A read that needs history below the boundary is rejected. Others return the right result.
     fn check_below(&mut self, revision: i64) {
         let range = range(&mut self.random, KEYS);
         let request =
             RangeRequest { key: range.start.slice(1..), range_end: Bytes::from_static(b"any"), ..Default::default() };
         match self.data.read_view(&|| true).range(&request, &range, revision, &[], ALL) {
             Ok(_) => assert!(self.data.max_applied() <= revision),
-            Err(why) => assert_eq!(why, Unread::Compacted),
+            Err(why) => assert_eq!(why, EngineReadError::Compacted),
         }
         let key = user_key(format!("k{:03}", self.random.below(KEYS)).as_bytes());
         match self.data.get_at(&key, revision) {
             Ok(found) => assert_eq!(found.as_ref(), self.history.at(&key, revision), "{key:?} @{revision}"),
-            Err(why) => assert_eq!(why, Unread::Compacted),
+            Err(why) => assert_eq!(why, EngineReadError::Compacted),
         }
     }
 
@@ -135,7 +135,7 @@ impl Scene {
 #[test]
 fn every_read_from_the_boundary_on_shows_what_was_whatever_is_dropped() {
     for seed in 1..=8 {
-        let mut scene = Scene::new(seed);
+        let mut scene = CompactedFixture::new(seed);
         for _ in 0..60 {
             let transactions = 1 + scene.random.below(6);
             scene.apply(transactions);
@@ -161,7 +161,7 @@ fn every_read_from_the_boundary_on_shows_what_was_whatever_is_dropped() {
 
 #[test]
 fn a_full_pass_leaves_exactly_what_the_boundary_needs() {
-    let mut scene = Scene::new(77);
+    let mut scene = CompactedFixture::new(77);
     scene.apply(200);
     scene.flush();
     let boundary = scene.history.revision / 2;
@@ -185,8 +185,8 @@ fn a_full_pass_leaves_exactly_what_the_boundary_needs() {
 
 /// A deleted key whose deletion is far below the boundary. Its older versions are in other files than the newer ones.
 #[test]
-fn a_deleted_key_never_comes_back() {
-    let mut scene = Scene::new(5);
+fn compaction_never_resurrects_deleted_key() {
+    let mut scene = CompactedFixture::new(5);
     let key = user_key(b"k");
     let put = |revision: i64, supersedes, version, create_revision| TxnEffect {
         revision,
@@ -205,7 +205,8 @@ fn a_deleted_key_never_comes_back() {
         changes: vec![pb::Change { key: key.clone(), supersedes, delete: true, ..Default::default() }],
         ..Default::default()
     };
-    let apply = |scene: &Scene, txn| scene.data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
+    let apply =
+        |scene: &CompactedFixture, txn| scene.data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
     apply(&scene, put(2, 0, 1, 2));
     apply(&scene, put(3, 2, 2, 2));
     scene.flush();
@@ -214,7 +215,8 @@ fn a_deleted_key_never_comes_back() {
     apply(&scene, put(8, 0, 1, 8));
     apply(&scene, delete(9, 8));
     scene.flush();
-    let value = |scene: &Scene, at| scene.data.get_at(&key, at).map(|found| found.map(|record| record.value));
+    let value =
+        |scene: &CompactedFixture, at| scene.data.get_at(&key, at).map(|found| found.map(|record| record.value));
     for boundary in [4, 6, 8, 9, 10] {
         assert!(scene.boundary.raise(boundary).expect("written"));
         for round in 0..2 {
@@ -229,15 +231,15 @@ fn a_deleted_key_never_comes_back() {
             scene.compact();
         }
     }
-    assert_eq!(value(&scene, 8), Err(Unread::Compacted));
+    assert_eq!(value(&scene, 8), Err(EngineReadError::Compacted));
     scene.apply(3);
     assert_eq!(value(&scene, i64::MAX), Ok(None));
 }
 
 /// Reads that run while the boundary moves and files are rewritten are either right, or report that compaction has overtaken them.
 #[test]
-fn a_read_that_compaction_overtakes_says_so() {
-    let mut scene = Scene::new(9);
+fn read_overtaken_by_compaction_returns_compacted() {
+    let mut scene = CompactedFixture::new(9);
     scene.apply(400);
     scene.flush();
     scene.data.build_counts().expect("counted");
@@ -261,15 +263,15 @@ fn a_read_that_compaction_overtakes_says_so() {
         while !done.load(Ordering::Acquire) {
             let revision = scene.boundary.get().clamp(1, newest);
             match scene.data.read_view(&|| true).range(&request, &whole, revision, &[], ALL) {
-                Ok(answer) => {
+                Ok(response) => {
                     let expected = scene.history.live(&whole, revision);
-                    let found: Vec<_> = answer.kvs.iter().map(|kv| (kv.key.clone(), kv.mod_revision)).collect();
+                    let found: Vec<_> = response.kvs.iter().map(|kv| (kv.key.clone(), kv.mod_revision)).collect();
                     let wanted: Vec<_> = expected.iter().map(|(k, r)| (k.slice(1..), r.mod_revision)).collect();
                     assert_eq!(found, wanted, "@{revision}");
                     right += 1;
                 }
                 Err(why) => {
-                    assert_eq!(why, Unread::Compacted);
+                    assert_eq!(why, EngineReadError::Compacted);
                     overtaken += 1;
                 }
             }
@@ -280,7 +282,7 @@ fn a_read_that_compaction_overtakes_says_so() {
 
 #[test]
 fn a_child_opened_above_what_was_dropped_does_not_claim_to_know_it() {
-    let mut scene = Scene::new(21);
+    let mut scene = CompactedFixture::new(21);
     scene.apply(50);
     let key = user_key(b"m");
     let revision = scene.history.revision;
@@ -298,7 +300,7 @@ fn a_child_opened_above_what_was_dropped_does_not_claim_to_know_it() {
     let after = |after| child.snapshot().expect("readable").changes_after(after, &mut |_| ControlFlow::Continue(()));
     assert_eq!(after(revision), Ok(Completeness::CompleteAbove(revision + 2)));
     assert_eq!(after(revision + 2), Ok(Completeness::Complete));
-    assert_eq!(child.get_at(&key, revision + 1), Err(Unread::Compacted));
+    assert_eq!(child.get_at(&key, revision + 1), Err(EngineReadError::Compacted));
     assert_eq!(child.get_at(&key, revision + 3), Ok(None));
 }
 
@@ -306,7 +308,7 @@ fn a_child_opened_above_what_was_dropped_does_not_claim_to_know_it() {
 /// deletes. A region that was split off later has only the versions to find them.
 #[test]
 fn what_was_deleted_at_the_boundary_leaves_its_events_and_no_values() {
-    let scene = Scene::new(3);
+    let scene = CompactedFixture::new(3);
     let keys: Vec<Bytes> = (0..20).map(|n| user_key(format!("k{n:02}").as_bytes())).collect();
     let put = |key: &Bytes| pb::Change {
         key: key.clone(),
@@ -326,9 +328,14 @@ fn what_was_deleted_at_the_boundary_leaves_its_events_and_no_values() {
     let whole = KeyRange { start: user_key(b""), end: Bytes::from_static(b"!") };
     // The number of deletes at the boundary, and how many of them have the previous value.
     let events = |data: &RegionData| {
-        let past =
-            data.snapshot().expect("readable").past(&whole, (2, u32::MAX), i64::MAX, true, &mut Ahead::default());
-        let Ok(Page::Events { events, next: None }) = past else { panic!("{past:?}") };
+        let past = data.snapshot().expect("readable").past_events(
+            &whole,
+            (2, u32::MAX),
+            i64::MAX,
+            true,
+            &mut ChangeReadAhead::default(),
+        );
+        let Ok(EventPage::Events { events, next: None }) = past else { panic!("{past:?}") };
         assert!(events.iter().all(|event| event.revision == 3 && event.event.r#type == 1), "{events:?}");
         (events.len(), events.iter().filter(|event| event.event.prev_kv.is_some()).count())
     };
@@ -338,12 +345,12 @@ fn what_was_deleted_at_the_boundary_leaves_its_events_and_no_values() {
         rows.map(|row| row.expect("readable").1.len()).collect::<Vec<_>>()
     };
     scene.flush();
-    scene.boundary.announce(3);
+    scene.boundary.raise_value(3);
     scene.compact_all();
     for data in [&scene.data, &reopened, &child] {
         assert_eq!(events(data), (20, 20));
     }
-    scene.boundary.let_go(3).expect("written");
+    scene.boundary.raise_floor(3).expect("written");
     scene.compact_all();
     for data in [&scene.data, &reopened, &child] {
         assert_eq!(events(data), (20, 0));
@@ -356,7 +363,7 @@ fn what_was_deleted_at_the_boundary_leaves_its_events_and_no_values() {
 
 #[test]
 fn parts_of_a_transaction_keep_the_places_that_they_name() {
-    let mut scene = Scene::new(1);
+    let mut scene = CompactedFixture::new(1);
     let put = |key: &[u8]| pb::Change { key: user_key(key), create_revision: 5, version: 1, ..Default::default() };
     let mut part = TxnEffect { revision: 5, changes: vec![put(b"a"), put(b"b")], subs: vec![3, 8] };
     scene.data.apply(&[part.clone()], &[], &[], WriteBatch::default()).expect("applied");
@@ -375,11 +382,11 @@ fn parts_of_a_transaction_keep_the_places_that_they_name() {
 #[test]
 fn an_empty_region_claims_no_revision_that_may_still_be_read() {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    let boundary = Arc::new(Boundary::default());
+    let boundary = Arc::new(CompactionBoundary::default());
     let db = open_with(&dir, &boundary);
     boundary.open(&db).expect("readable");
     boundary.raise(40).expect("written");
-    boundary.announce(60);
+    boundary.raise_value(60);
     let child = RegionData::open(db, &Region { id: 8, start: user_key(b"m"), ..region() }, boundary);
     assert_eq!((child.frontier(), child.has_all(40)), (39, false));
 }
@@ -389,7 +396,7 @@ fn an_empty_region_claims_no_revision_that_may_still_be_read() {
 #[test]
 fn a_first_change_below_the_boundary_leaves_a_mark() {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    let boundary = Arc::new(Boundary::default());
+    let boundary = Arc::new(CompactionBoundary::default());
     let db = open_with(&dir, &boundary);
     boundary.open(&db).expect("readable");
     boundary.raise(60).expect("written");

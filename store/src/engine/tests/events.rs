@@ -8,7 +8,7 @@ const KEYS: u64 = 30;
 
 /// What a watch should see above `after`. `made` has (revision, sub, key) of every change.
 pub fn wanted(
-    history: &History,
+    history: &HistoryModel,
     made: &[(i64, u32, Bytes)],
     range: &KeyRange,
     after: i64,
@@ -22,15 +22,15 @@ pub fn wanted(
             let before = history.at(key, *revision - 1).filter(|_| *revision > boundary).cloned();
             let mut event = braid_proto::etcd::mvccpb::Event::default();
             event.kv = Some(match now {
-                Some(record) => shown(user.clone(), record),
+                Some(record) => client_key_value(user.clone(), record),
                 None => {
                     event.r#type = EventType::Delete.into();
-                    let mut kv = shown(user.clone(), Record::default());
+                    let mut kv = client_key_value(user.clone(), Record::default());
                     kv.mod_revision = *revision;
                     kv
                 }
             });
-            event.prev_kv = before.map(|record| shown(user, record));
+            event.prev_kv = before.map(|record| client_key_value(user, record));
             PastEvent { revision: *revision, sub: *sub, event }
         })
         .collect()
@@ -39,38 +39,38 @@ pub fn wanted(
 /// All pages after `after`.
 pub fn past(data: &RegionData, range: &KeyRange, after: i64) -> Vec<PastEvent> {
     let snapshot = data.snapshot().expect("readable");
-    let (mut all, mut cursor, mut ahead) = (Vec::new(), (after, u32::MAX), Ahead::default());
+    let (mut all, mut cursor, mut ahead) = (Vec::new(), (after, u32::MAX), ChangeReadAhead::default());
     loop {
-        match snapshot.past(range, cursor, i64::MAX, true, &mut ahead).expect("readable") {
-            Page::Events { events, next } => {
+        match snapshot.past_events(range, cursor, i64::MAX, true, &mut ahead).expect("readable") {
+            EventPage::Events { events, next } => {
                 all.extend(events);
                 match next {
                     Some(next) => cursor = next,
                     None => return all,
                 }
             }
-            Page::Compacted(boundary) => panic!("compacted below {boundary}"),
+            EventPage::Compacted(boundary) => panic!("compacted below {boundary}"),
         }
     }
 }
 
-struct Scene {
+struct EventsFixture {
     dir: TempDir,
     db: Arc<DB>,
-    boundary: Arc<Boundary>,
+    boundary: Arc<CompactionBoundary>,
     data: RegionData,
-    history: History,
+    history: HistoryModel,
     made: Vec<(i64, u32, Bytes)>,
 }
 
-fn scene(transactions: u64) -> Scene {
+fn scene(transactions: u64) -> EventsFixture {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    let boundary = Arc::new(Boundary::default());
+    let boundary = Arc::new(CompactionBoundary::default());
     let db = open_with(&dir, &boundary);
     boundary.open(&db).expect("readable");
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
     let mut random = Dice(77);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     let mut made = Vec::new();
     for _ in 0..transactions {
         let txn = history.txn(&mut random, KEYS);
@@ -78,7 +78,7 @@ fn scene(transactions: u64) -> Scene {
         made.extend(changes.map(|(sub, change)| (txn.revision, sub, change.key.clone())));
         data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
     }
-    Scene { dir, db, boundary, data, history, made }
+    EventsFixture { dir, db, boundary, data, history, made }
 }
 
 fn all_keys() -> KeyRange {
@@ -88,7 +88,7 @@ fn all_keys() -> KeyRange {
 #[test]
 fn every_source_tells_the_same() {
     // More than fits on a page, and less than fits in memory.
-    let Scene { dir, db, boundary, data, history, made } = scene(1_500);
+    let EventsFixture { dir, db, boundary, data, history, made } = scene(1_500);
     let reopened = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
     let child = Region { id: 8, ..region() };
     let from_versions = RegionData::open(Arc::clone(&db), &child, Arc::clone(&boundary));
@@ -108,14 +108,14 @@ fn every_source_tells_the_same() {
     let mut wanted = wanted(&history, &made, &all_keys(), upto - 9, 0);
     wanted.retain(|event| event.revision <= upto);
     for data in [&data, &reopened, &from_versions] {
-        let found = data.snapshot().expect("readable").past(
+        let found = data.snapshot().expect("readable").past_events(
             &all_keys(),
             (upto - 9, u32::MAX),
             upto,
             true,
-            &mut Ahead::default(),
+            &mut ChangeReadAhead::default(),
         );
-        assert_eq!(found, Ok(Page::Events { events: wanted.clone(), next: None }));
+        assert_eq!(found, Ok(EventPage::Events { events: wanted.clone(), next: None }));
     }
     drop((data, reopened, from_versions, inherited, db, dir));
 }
@@ -142,11 +142,11 @@ fn large_pasts_come_in_pages() {
         assert_eq!(subs, (0..puts as u32).collect::<Vec<_>>());
     }
     let snapshot = child.snapshot().expect("readable");
-    let (mut cursor, mut ahead, mut pages, mut walks) = ((1, u32::MAX), Ahead::default(), 0, 0);
+    let (mut cursor, mut ahead, mut pages, mut walks) = ((1, u32::MAX), ChangeReadAhead::default(), 0, 0);
     loop {
         (pages, walks) = (pages + 1, walks + usize::from(ahead.is_empty()));
-        let page = snapshot.past(&all_keys(), cursor, i64::MAX, false, &mut ahead).expect("readable");
-        let Page::Events { next, .. } = page else { panic!("nothing is compacted") };
+        let page = snapshot.past_events(&all_keys(), cursor, i64::MAX, false, &mut ahead).expect("readable");
+        let EventPage::Events { next, .. } = page else { panic!("nothing is compacted") };
         let Some(next) = next else { break };
         cursor = next;
     }
@@ -166,8 +166,8 @@ fn the_events_of_other_keys_are_skipped_for_a_small_range_and_end_a_page_of_a_la
     for (from, on_first_page) in [(39_990, 10), (39_000, 0)] {
         let range = KeyRange { start: key(from), end: key(40_000) };
         let snapshot = reopened.snapshot().expect("readable");
-        let page = snapshot.past(&range, (1, u32::MAX), i64::MAX, false, &mut Ahead::default());
-        assert!(matches!(page, Ok(Page::Events { events, .. }) if events.len() == on_first_page), "from {from}");
+        let page = snapshot.past_events(&range, (1, u32::MAX), i64::MAX, false, &mut ChangeReadAhead::default());
+        assert!(matches!(page, Ok(EventPage::Events { events, .. }) if events.len() == on_first_page), "from {from}");
         assert!(past(&reopened, &range, 1).iter().map(|event| event.sub).eq(from..40_000));
     }
 }
@@ -193,10 +193,10 @@ fn a_page_that_ends_below_the_one_before_leads_to_no_event_twice() {
     data.apply(&txns, &[], &[], WriteBatch::default()).expect("applied");
     let child = RegionData::open(Arc::clone(&db), &Region { id: 8, ..region() }, Arc::default());
     let snapshot = child.snapshot().expect("readable");
-    let (mut told, mut cursor, mut ahead) = (Vec::new(), (1, u32::MAX), Ahead::default());
+    let (mut told, mut cursor, mut ahead) = (Vec::new(), (1, u32::MAX), ChangeReadAhead::default());
     for upto in [3, 2, 2, i64::MAX] {
-        let page = snapshot.past(&all_keys(), cursor, upto, false, &mut ahead).expect("readable");
-        let Page::Events { events, next } = page else { panic!("nothing is compacted") };
+        let page = snapshot.past_events(&all_keys(), cursor, upto, false, &mut ahead).expect("readable");
+        let EventPage::Events { events, next } = page else { panic!("nothing is compacted") };
         told.extend(events.iter().map(|event| (event.revision, event.sub)));
         cursor = next.unwrap_or((upto, u32::MAX));
     }
@@ -226,8 +226,8 @@ fn long_keys_come_in_pages_too() {
 }
 
 #[test]
-fn the_past_begins_at_the_boundary() {
-    let Scene { dir, db, boundary, data, history, made } = scene(400);
+fn event_history_starts_at_compaction_boundary() {
+    let EventsFixture { dir, db, boundary, data, history, made } = scene(400);
     let at = made[made.len() / 2].0;
     boundary.raise(at).expect("written");
     for family in [HISTORY, EVENTS] {
@@ -239,34 +239,34 @@ fn the_past_begins_at_the_boundary() {
     let child = RegionData::open(Arc::clone(&db), &Region { id: 8, ..region() }, Arc::clone(&boundary));
     for data in [&data, &reopened, &child] {
         assert_eq!(past(data, &all_keys(), at - 1), wanted(&history, &made, &all_keys(), at - 1, at));
-        let below = data.snapshot().expect("readable").past(
+        let below = data.snapshot().expect("readable").past_events(
             &all_keys(),
             (at - 2, u32::MAX),
             i64::MAX,
             true,
-            &mut Ahead::default(),
+            &mut ChangeReadAhead::default(),
         );
-        assert_eq!(below, Ok(Page::Compacted(at)));
+        assert_eq!(below, Ok(EventPage::Compacted(at)));
     }
     drop((data, reopened, child, db, dir));
 }
 
 #[test]
 fn limited_history_ends_between_revisions_and_continues_without_gaps() {
-    let Scene { dir, db, boundary, data, history, made } = scene(500);
+    let EventsFixture { dir, db, boundary, data, history, made } = scene(500);
     let reopened = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
     let child = RegionData::open(Arc::clone(&db), &Region { id: 8, ..region() }, Arc::clone(&boundary));
     let mut random = Dice(5);
     for data in [&data, &reopened, &child] {
         let snapshot = data.snapshot().expect("readable");
-        let (mut all, mut next, mut ahead) = (Vec::new(), Some((1, u32::MAX)), Ahead::default());
+        let (mut all, mut next, mut ahead) = (Vec::new(), Some((1, u32::MAX)), ChangeReadAhead::default());
         while let Some((after, _)) = next {
             let (bytes, required) = (random.below(4_000), after + random.below(2) as i64);
             let limit = Some(pb::HistoryLimit { bytes, required, heard: history.revision });
-            let (mut quota, before) = (Quota { limit, exceeded_at: None }, all.len());
+            let (mut quota, before) = (HistoryQuota { limit, exceeded_at: None }, all.len());
             while let (Some(cursor), None) = (next, quota.exceeded_at) {
-                let page = snapshot.past_within(&all_keys(), cursor, i64::MAX, true, &mut ahead, &mut quota);
-                let Ok(Page::Events { events, next: end }) = page else { panic!("{page:?}") };
+                let page = snapshot.past_events_within(&all_keys(), cursor, i64::MAX, true, &mut ahead, &mut quota);
+                let Ok(EventPage::Events { events, next: end }) = page else { panic!("{page:?}") };
                 all.extend(events);
                 next = end;
             }

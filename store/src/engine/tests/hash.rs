@@ -11,7 +11,7 @@ const KEYS: u64 = 30;
 
 struct Replica {
     db: Arc<DB>,
-    boundary: Arc<Boundary>,
+    boundary: Arc<CompactionBoundary>,
     data: RegionData,
     /// Deleted with the replica, after the database is closed.
     _dir: TempDir,
@@ -20,7 +20,7 @@ struct Replica {
 impl Replica {
     fn new() -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
-        let boundary = Arc::new(Boundary::default());
+        let boundary = Arc::new(CompactionBoundary::default());
         let db = open_with(&dir, &boundary);
         boundary.open(&db).expect("readable");
         let data = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
@@ -37,7 +37,7 @@ impl Replica {
         self.db.iterator_cf(self.db.cf_handle(HISTORY).expect("a family"), braid_rows::IteratorMode::Start).count()
     }
 
-    fn hash(&self, range: &KeyRange, boundary: i64, revision: i64) -> Result<RangeHash, Unhashed> {
+    fn hash(&self, range: &KeyRange, boundary: i64, revision: i64) -> Result<RangeHash, HashError> {
         self.data.snapshot().expect("readable").hash(range, boundary, revision, &|| true)
     }
 }
@@ -47,7 +47,7 @@ fn user_keys() -> KeyRange {
 }
 
 /// Checks each version at every revision: does a read return it?
-fn naive(history: &History, range: &KeyRange, boundary: i64, revision: i64) -> RangeHash {
+fn naive(history: &HistoryModel, range: &KeyRange, boundary: i64, revision: i64) -> RangeHash {
     let mut hash = RangeHash::default();
     for (key, versions) in history.versions.iter().filter(|(key, _)| range.contains(key)) {
         let before = hash.versions;
@@ -74,7 +74,7 @@ fn naive(history: &History, range: &KeyRange, boundary: i64, revision: i64) -> R
 fn replicas_agree_whatever_each_has_dropped() {
     for seed in 1..=6_u64 {
         let mut random = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let mut history = History { revision: 1, ..Default::default() };
+        let mut history = HistoryModel { revision: 1, ..Default::default() };
         let (keeps, drops) = (Replica::new(), Replica::new());
         let mut dropped = false;
         for step in 0..40 {
@@ -110,7 +110,7 @@ fn replicas_agree_whatever_each_has_dropped() {
 #[test]
 fn what_reads_at_one_revision_show_hashes_the_same_after_its_compaction() {
     let mut random = Dice(31);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     let replica = Replica::new();
     for _ in 0..80 {
         replica.data.apply(&[history.txn(&mut random, KEYS)], &[], &[], WriteBatch::default()).expect("applied");
@@ -121,13 +121,13 @@ fn what_reads_at_one_revision_show_hashes_the_same_after_its_compaction() {
     replica.drop_history();
     assert!(before.0.is_ok() && replica.history_rows() < before.1);
     assert_eq!(replica.hash(&user_keys(), at, at), before.0);
-    assert_eq!(replica.hash(&user_keys(), at - 1, at - 1), Err(Unhashed::Compacted));
+    assert_eq!(replica.hash(&user_keys(), at - 1, at - 1), Err(HashError::Compacted));
 }
 
 #[test]
 fn parts_make_the_whole() {
     let mut random = Dice(77);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     let replica = Replica::new();
     for _ in 0..80 {
         replica.data.apply(&[history.txn(&mut random, KEYS)], &[], &[], WriteBatch::default()).expect("applied");
@@ -147,7 +147,7 @@ fn parts_make_the_whole() {
 #[test]
 fn pieces_make_the_whole() {
     let mut random = Dice(78);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     let replica = Replica::new();
     for _ in 0..80 {
         replica.data.apply(&[history.txn(&mut random, KEYS)], &[], &[], WriteBatch::default()).expect("applied");
@@ -166,7 +166,7 @@ fn pieces_make_the_whole() {
 #[test]
 fn damage_anywhere_makes_another_hash() {
     let mut random = Dice(5);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     let replica = Replica::new();
     for _ in 0..60 {
         replica.data.apply(&[history.txn(&mut random, KEYS)], &[], &[], WriteBatch::default()).expect("applied");
@@ -207,20 +207,20 @@ fn damage_anywhere_makes_another_hash() {
 #[test]
 fn what_the_store_may_have_dropped_is_not_hashed() {
     let mut random = Dice(6);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     let replica = Replica::new();
     for _ in 0..20 {
         replica.data.apply(&[history.txn(&mut random, KEYS)], &[], &[], WriteBatch::default()).expect("applied");
     }
     replica.boundary.raise(10).expect("raised");
     let newest = history.revision;
-    assert_eq!(replica.hash(&user_keys(), 9, newest), Err(Unhashed::Compacted));
-    assert_eq!(replica.hash(&user_keys(), 10, 9), Err(Unhashed::Compacted));
+    assert_eq!(replica.hash(&user_keys(), 9, newest), Err(HashError::Compacted));
+    assert_eq!(replica.hash(&user_keys(), 10, 9), Err(HashError::Compacted));
     assert!(replica.hash(&user_keys(), 10, 10).is_ok());
     assert!(replica.hash(&user_keys(), 11, newest).is_ok(), "the caller may know of a newer one");
 
     let before = replica.hash(&user_keys(), 10, 10);
-    replica.boundary.announce(newest);
+    replica.boundary.raise_value(newest);
     replica.drop_history();
     assert_eq!(replica.hash(&user_keys(), 10, 10), before, "it is compacted, but the floor is held");
 }
@@ -240,6 +240,6 @@ fn a_scan_that_nobody_waits_for_ends() {
         checks.get() < 2
     };
     let snapshot = replica.data.snapshot().expect("readable");
-    assert_eq!(snapshot.hash(&user_keys(), 0, 2_999, &go_on), Err(Unhashed::GivenUp));
+    assert_eq!(snapshot.hash(&user_keys(), 0, 2_999, &go_on), Err(HashError::Cancelled));
     assert_eq!(checks.get(), 2);
 }

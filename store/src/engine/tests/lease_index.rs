@@ -241,14 +241,14 @@ fn rows_go_and_come_with_the_records_of_a_region() {
     let kept: Vec<_> = whole.iter().filter(|(_, key)| right.range().contains(key)).cloned().collect();
     assert!(!kept.is_empty() && kept.len() < whole.len());
     for _ in 0..2 {
-        forget(&db, &left).expect("deleted");
+        delete_lease_index(&db, &left).expect("deleted");
         assert_eq!(rows(&db), kept);
     }
     for _ in 0..2 {
-        collect(&db, &left).expect("made");
+        build_lease_index(&db, &left).expect("made");
         assert_eq!(rows(&db), whole);
     }
-    forget(&db, &region()).expect("deleted");
+    delete_lease_index(&db, &region()).expect("deleted");
     assert_eq!(rows(&db), []);
 }
 
@@ -268,7 +268,7 @@ fn a_damaged_row_is_told() {
     let row = StoredKey::Attached { lease: 7, key: key(1) };
     db.put_cf(db.cf_handle(ATTACHED).expect("a family of the engine"), row.encode(), b"").expect("written");
     assert!(data.attached(7, &whole, &mut |_, _| ControlFlow::Continue(())).is_err());
-    assert!(forget(&db, &region()).is_err() && collect(&db, &region()).is_err());
+    assert!(delete_lease_index(&db, &region()).is_err() && build_lease_index(&db, &region()).is_err());
     assert!(data.leases().is_err());
 }
 

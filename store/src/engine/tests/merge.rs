@@ -36,7 +36,7 @@ fn apply(data: &RegionData, revision: i64, changes: Vec<pb::Change>) {
 
 /// Applies the next transaction, each change where it belongs. The changes on both sides have the same revision, as in a transaction over
 /// both regions.
-fn step(history: &mut History, random: &mut Dice, left: &RegionData, right: &RegionData) {
+fn step(history: &mut HistoryModel, random: &mut Dice, left: &RegionData, right: &RegionData) {
     let txn = history.txn(random, KEYS);
     let (low, high): (Vec<_>, Vec<_>) = txn.changes.into_iter().partition(|change| change.key < key(20));
     for (data, changes) in [(left, low), (right, high)] {
@@ -49,7 +49,7 @@ fn step(history: &mut History, random: &mut Dice, left: &RegionData, right: &Reg
 /// Merges like the host: first the batch, then the state in memory.
 fn join(db: &Arc<DB>, (target, data): (&Region, &RegionData), (source, other): (&Region, &RegionData)) -> Region {
     let mut batch = WriteBatch::default();
-    merge(db, &Boundary::default(), target, source, &mut batch).expect("nothing is in the way");
+    merge(db, &CompactionBoundary::default(), target, source, &mut batch).expect("nothing is in the way");
     db.write(batch).expect("written");
     let merged = whole(target.id);
     let were_counted = data.is_counted() && other.is_counted();
@@ -65,7 +65,7 @@ struct Merged {
     db: Arc<DB>,
     data: RegionData,
     region: Region,
-    history: History,
+    history: HistoryModel,
     random: Dice,
     /// Newest revision before the merge.
     before: i64,
@@ -83,7 +83,7 @@ fn scene(seed: u64, into_left: bool, counted: bool) -> Merged {
         right.build_counts().expect("counted");
     }
     let mut random = Dice(0x3e76e + seed);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     for _ in 0..80 {
         step(&mut history, &mut random, &left, &right);
     }
@@ -131,8 +131,11 @@ fn past(data: &RegionData, after: i64) -> Vec<(i64, Bytes)> {
     let snapshot = data.snapshot().expect("readable");
     let (mut all, mut cursor) = (Vec::new(), (after, u32::MAX));
     loop {
-        match snapshot.past(&whole(7).range(), cursor, i64::MAX, false, &mut Ahead::default()).expect("readable") {
-            Page::Events { events, next } => {
+        match snapshot
+            .past_events(&whole(7).range(), cursor, i64::MAX, false, &mut ChangeReadAhead::default())
+            .expect("readable")
+        {
+            EventPage::Events { events, next } => {
                 all.extend(
                     events.into_iter().map(|event| (event.revision, user_key(&event.event.kv.expect("kv").key))),
                 );
@@ -141,7 +144,7 @@ fn past(data: &RegionData, after: i64) -> Vec<(i64, Bytes)> {
                     None => return all,
                 }
             }
-            Page::Compacted(boundary) => panic!("compacted below {boundary}"),
+            EventPage::Compacted(boundary) => panic!("compacted below {boundary}"),
         }
     }
 }
@@ -228,7 +231,7 @@ fn what_has_changed_elsewhere_is_read_anew_when_it_comes_back() {
     let (left, right) = sides();
     let data = RegionData::open(Arc::clone(&db), &whole(7), Arc::default());
     let mut random = Dice(0x7e1d);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     for _ in 0..40 {
         let txn = history.txn(&mut random, KEYS);
         data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
@@ -265,8 +268,8 @@ fn leases_come_with_the_range_and_locks_forbid_a_merge() {
     let row = |lock| LockRow { key: key(1), token, lock };
     left.apply(&[], &[row(Some(lock))], &[], WriteBatch::default()).expect("applied");
     for (target, source) in [(&left_region, &right_region), (&right_region, &left_region)] {
-        let refused = merge(&db, &Boundary::default(), target, source, &mut WriteBatch::default());
-        assert!(refused.is_err_and(|why| why.0.contains("locks or records")));
+        let rejected = merge(&db, &CompactionBoundary::default(), target, source, &mut WriteBatch::default());
+        assert!(rejected.is_err_and(|why| why.0.contains("locks or records")));
     }
     left.apply(&[], &[row(None)], &[], WriteBatch::default()).expect("applied");
     join(&db, (&right_region, &right), (&left_region, &left));

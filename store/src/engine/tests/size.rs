@@ -33,7 +33,7 @@ fn near(found: u64, expected: u64, what: &str) {
     assert!(off <= expected / 5 + MB / 2, "{what}: {found} instead of {expected}");
 }
 
-fn open_large(dir: &TempDir, boundary: &Boundary) -> Arc<DB> {
+fn open_large(dir: &TempDir, boundary: &CompactionBoundary) -> Arc<DB> {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
@@ -51,7 +51,7 @@ fn named(id: u64, start: &[u8], end: &[u8]) -> Region {
 #[test]
 fn sizes_are_right_in_memory_in_files_after_a_split_and_a_restart() {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    let boundary = Arc::new(Boundary::default());
+    let boundary = Arc::new(CompactionBoundary::default());
     let db = open_large(&dir, &boundary);
     let open = |region: &Region| RegionData::open(Arc::clone(&db), region, Arc::clone(&boundary));
     let (mut revision, bytes) = (1, 64 << 10);
@@ -86,7 +86,7 @@ fn sizes_are_right_in_memory_in_files_after_a_split_and_a_restart() {
 
 /// Which part of the region is before its half, in keys of the same size.
 fn part_before_half(data: &RegionData, region: &Region) -> f64 {
-    let half = data.half().expect("a half");
+    let half = data.middle_key().expect("a half");
     assert!(half > region.start && region.range().contains(&half), "{half:?} is strictly inside");
     let snapshot = data.snapshot().expect("readable");
     let all = snapshot.count(&region.range(), &[]).expect("counted");
@@ -143,7 +143,7 @@ fn history_counts_for_the_half() {
         let txn = TxnEffect { revision, changes: vec![change], subs: Vec::new() };
         data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
     }
-    let half = data.half().expect("a half");
+    let half = data.middle_key().expect("a half");
     assert!(half == hot || half == user_key(b"k011"), "{half:?}");
 }
 
@@ -152,26 +152,29 @@ fn a_region_without_two_keys_has_no_half() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let db = open(&dir);
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-    assert!(matches!(data.half(), Err(NoHalf::TooSmall)));
+    assert!(matches!(data.middle_key(), Err(SplitKeyError::TooSmall)));
     fill(&data, &mut 1, ["only".to_owned()].into_iter(), 100);
-    assert!(matches!(data.half(), Err(NoHalf::TooSmall)));
+    assert!(matches!(data.middle_key(), Err(SplitKeyError::TooSmall)));
     fill(&data, &mut 10, ["second".to_owned()].into_iter(), 100);
-    assert_eq!(data.half().expect("a half"), user_key(b"second"));
+    assert_eq!(data.middle_key().expect("a half"), user_key(b"second"));
     // A region that only has leases, and one that begins with its only key.
     let leases = Region { id: 8, start: Bytes::from_static(&[0x10]), end: Bytes::from_static(&[0x20]), ..region() };
-    assert!(matches!(RegionData::open(Arc::clone(&db), &leases, Arc::default()).half(), Err(NoHalf::TooSmall)));
+    assert!(matches!(
+        RegionData::open(Arc::clone(&db), &leases, Arc::default()).middle_key(),
+        Err(SplitKeyError::TooSmall)
+    ));
     let tail = Region { id: 9, start: user_key(b"second"), ..region() };
-    assert!(matches!(RegionData::open(db, &tail, Arc::default()).half(), Err(NoHalf::TooSmall)));
+    assert!(matches!(RegionData::open(db, &tail, Arc::default()).middle_key(), Err(SplitKeyError::TooSmall)));
 }
 
 #[test]
 fn a_region_with_more_leases_than_keys_is_halved_between_leases() {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    let boundary = Arc::new(Boundary::default());
+    let boundary = Arc::new(CompactionBoundary::default());
     let data = RegionData::open(open_large(&dir, &boundary), &named(7, b"", b""), boundary);
     let row = |id| pb::LeaseRow { id, lease: Some(pb::StoredLease { ttl: 60, ..Default::default() }) };
     data.apply(&[], &[], &(1..=100).map(row).collect::<Vec<_>>(), WriteBatch::default()).expect("applied");
     fill(&data, &mut 1, (0..20).map(|n| format!("a{n:04}")), 10);
     data.build_counts().expect("readable");
-    assert_eq!(data.half().expect("a half"), braid_proto::key::lease_key(61));
+    assert_eq!(data.middle_key().expect("a half"), braid_proto::key::lease_key(61));
 }

@@ -17,7 +17,7 @@ fn inside(region: &Region, random: &mut Dice) -> KeyRange {
     range(random, 40).intersect(&region.range())
 }
 
-fn check_side(data: &RegionData, side: &Region, history: &History, revision: i64, random: &mut Dice) {
+fn check_side(data: &RegionData, side: &Region, history: &HistoryModel, revision: i64, random: &mut Dice) {
     let snapshot = data.snapshot().expect("readable");
     for _ in 0..4 {
         let range = inside(side, random);
@@ -37,7 +37,7 @@ fn both_sides_of_a_split_read_what_was_before_it_and_after() {
             parent.build_counts().expect("counted");
         }
         let mut random = Dice(0x5b117 + u64::from(counted));
-        let mut history = History { revision: 1, ..Default::default() };
+        let mut history = HistoryModel { revision: 1, ..Default::default() };
         for _ in 0..60 {
             let txn = history.txn(&mut random, 40);
             parent.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
@@ -92,7 +92,7 @@ fn a_child_says_which_changes_it_does_not_know() {
     let db = open(&dir);
     let parent = RegionData::open(Arc::clone(&db), &region(), Arc::default());
     let mut random = Dice(3);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     while history.live(&at_20().1.range(), i64::MAX).is_empty() {
         let txn = history.txn(&mut random, 40);
         parent.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
@@ -149,7 +149,7 @@ fn the_data_of_a_region_lies_in_its_ranges_and_nowhere_else() {
     let left = RegionData::open(Arc::clone(&db), &left_region, Arc::default());
     let right = RegionData::open(Arc::clone(&db), &right_region, Arc::default());
     let mut random = Dice(11);
-    let mut history = History { revision: 1, ..Default::default() };
+    let mut history = HistoryModel { revision: 1, ..Default::default() };
     for _ in 0..60 {
         let mut txn = history.txn(&mut random, 40);
         let (low, high) = std::mem::take(&mut txn.changes).into_iter().partition(|change| change.key < key(20));

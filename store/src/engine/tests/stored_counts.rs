@@ -13,7 +13,7 @@ fn key(n: u64) -> Bytes {
 
 /// The start with this number. Versions that store no counts make the starts that are left out.
 fn start(disk: &Disk, number: u64) -> RegionData {
-    let (db, boundary) = (Arc::new(DB::open_memory(disk, "rows")), Arc::new(Boundary::default()));
+    let (db, boundary) = (Arc::new(DB::open_memory(disk, "rows")), Arc::new(CompactionBoundary::default()));
     boundary.open(&db).expect("readable");
     continue_series(&db, &boundary, Some(number - 1), number).expect("written");
     RegionData::open(db, &region(), boundary)
@@ -119,7 +119,7 @@ fn they_are_stale_after_changes_that_no_later_event_shows() {
     let loaded = |data: &RegionData| {
         let kv = Some(KeyValue { key: key(KEYS), create_revision: 5, version: 1, ..Default::default() });
         let txn = pb::RestoredTxn { revision: 5, changes: vec![pb::RestoredChange { kv, ..Default::default() }] };
-        data.load(&rows_of(&data.db, &[txn]).expect("sound")).expect("taken in");
+        data.ingest(&build_ingest_rows(&data.db, &[txn]).expect("sound")).expect("taken in");
     };
     let compacted = |data: &RegionData| {
         flip(data, 11, [0], false);

@@ -9,7 +9,7 @@ const KEYS: u64 = 12;
 /// Key, revision and value of each version, and the revision that ended it. Deletes have no value.
 type Versions = Vec<(Bytes, i64, Option<Bytes>, i64)>;
 
-fn expected(history: &History, revision: i64, floor: i64) -> Versions {
+fn expected(history: &HistoryModel, revision: i64, floor: i64) -> Versions {
     let mut expected = Versions::new();
     for (key, versions) in &history.versions {
         for (i, (made, record)) in versions.iter().enumerate().filter(|(_, (made, _))| *made <= revision) {
@@ -35,12 +35,12 @@ fn pages_make_the_whole_history_while_it_goes_on() {
     for seed in 1..=12_u64 {
         let mut random = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let dir = tempfile::tempdir().expect("a temporary folder");
-        let boundary = Arc::new(Boundary::default());
+        let boundary = Arc::new(CompactionBoundary::default());
         let db = open_with(&dir, &boundary);
         boundary.open(&db).expect("readable");
         let data = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
-        let mut history = History { revision: 1, ..Default::default() };
-        let go_on = |history: &mut History, random: &mut Dice, txns: u64| {
+        let mut history = HistoryModel { revision: 1, ..Default::default() };
+        let go_on = |history: &mut HistoryModel, random: &mut Dice, txns: u64| {
             for _ in 0..txns {
                 data.apply(&[history.txn(random, KEYS)], &[], &[], WriteBatch::default()).expect("applied");
             }
@@ -80,7 +80,7 @@ fn pages_make_the_whole_history_while_it_goes_on() {
 
 #[test]
 fn a_backup_holds_the_floor_until_it_is_silent() {
-    let (boundary, now) = (Boundary::default(), tokio::time::Instant::now());
+    let (boundary, now) = (CompactionBoundary::default(), tokio::time::Instant::now());
     let second = std::time::Duration::from_secs(1);
     assert_eq!(boundary.up_to_held(90, now), 90);
     boundary.hold(70, now + second);

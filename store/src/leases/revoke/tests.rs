@@ -10,7 +10,7 @@ use braid_proto::pb::{AttachedKeysResponse, DecideRequest, Refusal, TooLarge, Un
 use braid_store_client::deadline::Timeouts;
 
 use super::*;
-use world::{LEASE, State, World, other_txn};
+use world::{FakeRegions, FakeRegionsState, LEASE, other_txn};
 
 /// How long a revocation that must succeed may take.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -28,11 +28,11 @@ fn is_revoking() -> BoxFuture<bool> {
     Box::pin(ready(true))
 }
 
-impl World {
-    async fn revoke_within(&self, ranges: &[(&str, &str)], step_timeout: Duration) -> Result<i64, NotDone> {
+impl FakeRegions {
+    async fn revoke_within(&self, ranges: &[(&str, &str)], step_timeout: Duration) -> Result<i64, RevokeIncomplete> {
         let ranges: Vec<KeyRange> = ranges.iter().map(|(start, end)| world::range(start, end)).collect();
         let large = Semaphore::new(LARGE_MAX);
-        carry_out(
+        delete_lease_keys(
             &self.cluster,
             &self.terms,
             &large,
@@ -50,13 +50,13 @@ impl World {
 }
 
 /// Two regions with a key of the lease each. The second one also has a key without a lease.
-fn two_regions() -> World {
-    World::new(&["m"], &[("a", LEASE), ("n", LEASE), ("o", 0)])
+fn two_regions() -> FakeRegions {
+    FakeRegions::new(&["m"], &[("a", LEASE), ("n", LEASE), ("o", 0)])
 }
 
 #[tokio::test(start_paused = true)]
 async fn keys_of_one_region_go_by_a_decision_too() {
-    let world = World::new(&["m"], &[("a", LEASE), ("b", 0), ("c", LEASE), ("d", 9)]);
+    let world = FakeRegions::new(&["m"], &[("a", LEASE), ("b", 0), ("c", LEASE), ("d", 9)]);
     assert_eq!(world.revoke(&[("a", "b"), ("c", "e")]).await, 101);
     assert_eq!(world.log(), ["r1 keys", "r1 lock wait a,c", "r1 decide a#0 c#1"]);
     assert_eq!(world.keys(), ["b", "d"]);
@@ -64,7 +64,7 @@ async fn keys_of_one_region_go_by_a_decision_too() {
 
 #[tokio::test(start_paused = true)]
 async fn an_answer_that_is_lost_is_asked_for_again() {
-    let world = World::new(&[], &[("a", LEASE)]);
+    let world = FakeRegions::new(&[], &[("a", LEASE)]);
     world.on("keys", |state, request| {
         state.serve(request);
         Some(unknown())
@@ -76,13 +76,13 @@ async fn an_answer_that_is_lost_is_asked_for_again() {
 
 /// Its leader was replaced, the next one has ended the lease, and the keys belong to a new lease with the same id.
 #[tokio::test(start_paused = true)]
-async fn nothing_is_deleted_unless_the_revocation_is_confirmed_under_the_locks() {
+async fn revocation_deletes_only_if_confirmed_under_locks() {
     let (world, large, all) = (two_regions(), Semaphore::new(0), [world::range("", "")]);
     let denied = || -> BoxFuture<bool> { Box::pin(ready(world.locked() < 2)) };
     let unanswered = || -> BoxFuture<bool> { Box::pin(pending()) };
     for is_revoking in [&denied as IsRevoking<'_>, &unanswered] {
         let timeouts = Timeouts::within(WAIT_TIMEOUT);
-        let ended = carry_out(&world.cluster, &world.terms, &large, LEASE, &all, is_revoking, timeouts).await;
+        let ended = delete_lease_keys(&world.cluster, &world.terms, &large, LEASE, &all, is_revoking, timeouts).await;
         ended.expect_err("it is not confirmed");
         assert_eq!((world.decisions(), world.locked()), (0, 0));
     }
@@ -91,7 +91,8 @@ async fn nothing_is_deleted_unless_the_revocation_is_confirmed_under_the_locks()
 
 #[tokio::test(start_paused = true)]
 async fn keys_of_several_regions_go_at_one_revision() {
-    let world = World::new(&["m", "t"], &[("a", LEASE), ("b", 0), ("c", LEASE), ("n", LEASE), ("o", 9), ("z", LEASE)]);
+    let world =
+        FakeRegions::new(&["m", "t"], &[("a", LEASE), ("b", 0), ("c", LEASE), ("n", LEASE), ("o", 9), ("z", LEASE)]);
     assert_eq!(world.revoke(&[("a", "d"), ("m", "")]).await, 101);
     assert_eq!(
         world.log(),
@@ -113,8 +114,17 @@ async fn keys_of_several_regions_go_at_one_revision() {
 #[tokio::test(start_paused = true)]
 async fn only_many_keys_wait_for_a_turn_and_lose_no_time_by_it() {
     let (world, large, all) = (two_regions(), Semaphore::new(0), [world::range("", "")]);
-    let revoke =
-        || carry_out(&world.cluster, &world.terms, &large, LEASE, &all, &is_revoking, Timeouts::within(WAIT_TIMEOUT));
+    let revoke = || {
+        delete_lease_keys(
+            &world.cluster,
+            &world.terms,
+            &large,
+            LEASE,
+            &all,
+            &is_revoking,
+            Timeouts::within(WAIT_TIMEOUT),
+        )
+    };
     revoke().await.expect("two keys need no turn");
     for number in 0..=SMALL_KEYS_MAX {
         world.put(&format!("k{number}"), LEASE);
@@ -132,7 +142,7 @@ async fn only_many_keys_wait_for_a_turn_and_lose_no_time_by_it() {
 async fn a_revocation_that_is_held_up_passes_its_turn_on() {
     let (world, large, all) = (two_regions(), Semaphore::new(0), [world::range("", "")]);
     (0..=SMALL_KEYS_MAX).for_each(|number| world.put(&format!("k{number}"), LEASE));
-    let mut many = pin!(carry_out(
+    let mut many = pin!(delete_lease_keys(
         &world.cluster,
         &world.terms,
         &large,
@@ -167,7 +177,7 @@ async fn once_a_term_is_known_all_is_locked_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn where_nothing_is_attached_nothing_is_locked() {
-    let world = World::new(&["m"], &[("a", 0), ("n", 9)]);
+    let world = FakeRegions::new(&["m"], &[("a", 0), ("n", 9)]);
     world.on("keys", |state, _| {
         state.revision = 120;
         None
@@ -180,7 +190,7 @@ async fn where_nothing_is_attached_nothing_is_locked() {
 
 #[tokio::test(start_paused = true)]
 async fn a_region_without_keys_is_closed_and_not_locked() {
-    let world = World::new(&["m", "t"], &[("a", LEASE), ("z", LEASE)]);
+    let world = FakeRegions::new(&["m", "t"], &[("a", LEASE), ("z", LEASE)]);
     assert_eq!(world.revoke(&[("", "")]).await, 101);
     assert_eq!(world.closed(), [1, 2, 3]);
     assert_eq!(world.locks_asked(), ["r1 lock wait a", "r3 lock z"]);
@@ -189,7 +199,7 @@ async fn a_region_without_keys_is_closed_and_not_locked() {
 
 #[tokio::test(start_paused = true)]
 async fn a_region_with_more_than_an_entry_takes_wipes_its_own_keys() {
-    let world = World::new(&[], &[("a", 0), ("b", LEASE), ("c", 9), ("d", LEASE), ("e", 0)]);
+    let world = FakeRegions::new(&[], &[("a", 0), ("b", LEASE), ("c", 9), ("d", LEASE), ("e", 0)]);
     world.state().keys_named_max = 1;
     assert_eq!(world.revoke(&[("", "")]).await, 101);
     assert_eq!(world.log(), ["r1 keys", "r1 lock wait b..d count", "r1 decide wipe b..d#0 of lease 7"]);
@@ -199,7 +209,7 @@ async fn a_region_with_more_than_an_entry_takes_wipes_its_own_keys() {
 #[tokio::test(start_paused = true)]
 async fn wide_and_listed_regions_are_numbered_in_key_order() {
     let keys = [("a", LEASE), ("n", LEASE), ("o", 0), ("p", LEASE), ("x", 0), ("z", LEASE)];
-    let world = World::new(&["m", "t"], &keys);
+    let world = FakeRegions::new(&["m", "t"], &keys);
     world.state().keys_named_max = 1;
     assert_eq!(world.revoke(&[("", "")]).await, 101);
     // There are three keys from n to p. Whichever of them are deleted, z comes after them.
@@ -279,7 +289,7 @@ async fn where_nothing_is_left_under_the_locks_nothing_is_decided() {
 #[tokio::test(start_paused = true)]
 async fn a_range_that_has_only_the_keys_of_others_left_takes_no_revision() {
     for (overwritten, decisions) in [(&["a", "c"][..], 0), (&["a"][..], 1)] {
-        let world = World::new(&["m"], &[("a", LEASE), ("b", 0), ("c", LEASE)]);
+        let world = FakeRegions::new(&["m"], &[("a", LEASE), ("b", 0), ("c", LEASE)]);
         world.state().keys_named_max = 1;
         world.on("lock", move |state, _| {
             overwritten.iter().for_each(|key| state.put(key, 0));
@@ -293,7 +303,7 @@ async fn a_range_that_has_only_the_keys_of_others_left_takes_no_revision() {
 /// Otherwise two clients that take keys away from both ends could overtake every attempt.
 #[tokio::test(start_paused = true)]
 async fn a_range_that_has_lost_both_its_ends_is_deleted_under_the_same_lock() {
-    let world = World::new(&["m"], &[("a", LEASE), ("b", LEASE), ("c", LEASE)]);
+    let world = FakeRegions::new(&["m"], &[("a", LEASE), ("b", LEASE), ("c", LEASE)]);
     world.state().keys_named_max = 1;
     world.on("lock", |state, _| {
         ["a", "c"].iter().for_each(|key| state.put(key, 0));
@@ -329,7 +339,7 @@ async fn a_decision_that_is_still_coming_is_called_off() {
     world.on("lock", |state, _| {
         let late = state.late.pop().expect("the first decision");
         let Some(region_request::Op::Decide(DecideRequest { txn, .. })) = late.op else { panic!("{late:?}") };
-        assert!(matches!(state.serve(late), region_response::Result::Decide(answer) if answer.over));
+        assert!(matches!(state.serve(late), region_response::Result::Decide(response) if response.over));
         state.locks.retain(|held| Some(held.txn) != txn);
         None
     });
@@ -395,8 +405,8 @@ async fn a_revocation_that_cannot_go_on_says_so_in_time_and_goes_on_later() {
 
 /// Otherwise nobody would get the lock of a dead client while some other region is lost in which its lease has, or had, a key.
 #[tokio::test(start_paused = true)]
-async fn a_region_that_is_lost_keeps_its_keys_and_holds_up_no_others() {
-    let world = World::new(&["m", "t"], &[("a", LEASE), ("n", LEASE), ("o", 0), ("z", LEASE)]);
+async fn revocation_skips_unresponsive_region() {
+    let world = FakeRegions::new(&["m", "t"], &[("a", LEASE), ("n", LEASE), ("o", 0), ("z", LEASE)]);
     world.state().lost.insert(2);
     let begun = Instant::now();
     world.revoke_within(&[("", "")], WAIT_TIMEOUT).await.expect_err("r2 does not answer");
@@ -410,12 +420,12 @@ async fn a_region_that_is_lost_keeps_its_keys_and_holds_up_no_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn regions_that_make_progress_are_not_lost_however_long_they_take() {
+async fn revocation_waits_for_regions_that_make_progress() {
     let keys: Vec<String> = (0..8 * CLOSED_AT_ONCE).map(|number| format!("k{number:03}")).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     // One region with many pages, and many regions with one.
     for cuts in [&keys[1..2], &keys[1..]] {
-        let world = World::new(cuts, &keys.iter().map(|key| (*key, LEASE)).collect::<Vec<_>>());
+        let world = FakeRegions::new(cuts, &keys.iter().map(|key| (*key, LEASE)).collect::<Vec<_>>());
         world.state().page_keys = Some(4);
         world.state().key_time = Duration::from_secs(1);
         assert_eq!(world.revoke(&[("", "")]).await, 101);
@@ -427,7 +437,7 @@ async fn regions_that_make_progress_are_not_lost_however_long_they_take() {
 /// Large leases whose keys are mixed wait for each other's wipes.
 #[tokio::test(start_paused = true)]
 async fn a_long_list_is_not_made_again_while_its_range_is_locked() {
-    let world = World::new(&["m"], &[]);
+    let world = FakeRegions::new(&["m"], &[]);
     (0..=LISTED_KEYS_MAX).for_each(|number| world.put(&format!("k{number:04}"), LEASE));
     world.state().page_keys = Some(1_000);
     world.state().hold("k0007", other_txn());
@@ -441,7 +451,7 @@ async fn a_long_list_is_not_made_again_while_its_range_is_locked() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_knows_no_pages_replaces_those_before() {
-    let world = World::new(&["m"], &[("a", LEASE), ("b", LEASE), ("c", LEASE)]);
+    let world = FakeRegions::new(&["m"], &[("a", LEASE), ("b", LEASE), ("c", LEASE)]);
     world.state().page_keys = Some(2);
     world.on("keys", |state, request| {
         let page = state.serve(request);
@@ -490,12 +500,13 @@ fn keys_are_listed_while_they_are_few() {
         let keys: Vec<Bytes> = (0..count).map(|n| user_key(format!("{region}{n:06}").as_bytes())).collect();
         let (first, last) = (keys[0].clone(), keys[count - 1].clone());
         let keys = AttachedKeysResponse { count: count as i64, first, last, keys, ..Default::default() };
-        Closed { piece: Piece { region: RegionId(region), ranges: vec![KeyRange::default()] }, keys }
+        ClosedRegion { piece: RegionRanges { region: RegionId(region), ranges: vec![KeyRange::default()] }, keys }
     };
-    let wide =
-        |closed: &[Closed]| -> Vec<bool> { parts(closed, false).iter().map(|part| part.reads[0].count_only).collect() };
+    let wide = |closed: &[ClosedRegion]| -> Vec<bool> {
+        parts(closed, false).iter().map(|part| part.reads[0].count_only).collect()
+    };
     assert_eq!(wide(&[closed(1, LISTED_KEYS_MAX), closed(2, LISTED_KEYS_MAX + 1)]), [false, true]);
-    let many: Vec<Closed> = (1..=5).map(|region| closed(region, LISTED_KEYS_MAX)).collect();
+    let many: Vec<ClosedRegion> = (1..=5).map(|region| closed(region, LISTED_KEYS_MAX)).collect();
     assert_eq!(wide(&many), [false, false, false, false, true]);
     let mut large = closed(3, 2);
     large.keys.keys[0] = vec![0; LISTED_BYTES_MAX].into();
@@ -506,7 +517,7 @@ fn keys_are_listed_while_they_are_few() {
     assert!(part.reads[0].count_only && range.exclusive);
 }
 
-impl State {
+impl FakeRegionsState {
     /// Another transaction's lock on one key.
     fn hold(&mut self, key: &str, txn: braid_proto::pb::TxnId) {
         let region = self.region_of(key);
@@ -517,7 +528,7 @@ impl State {
 #[tokio::test(start_paused = true)]
 async fn very_long_keys_are_locked_by_short_bounds() {
     let [a, c, n, p] = ["a", "c", "n", "p"].map(|letter| letter.repeat(LISTED_BYTES_MAX / 2));
-    let world = World::new(&["m"], &[(&a, LEASE), ("b", 0), (&c, LEASE), (&n, LEASE), (&p, LEASE)]);
+    let world = FakeRegions::new(&["m"], &[(&a, LEASE), ("b", 0), (&c, LEASE), (&n, LEASE), (&p, LEASE)]);
     assert_eq!(world.revoke(&[("", "")]).await, 101);
     assert!(world.keys() == ["b"]);
     assert!(world.log().iter().all(|request| request.len() < 8 * BOUND_BYTES_MAX));
@@ -525,7 +536,7 @@ async fn very_long_keys_are_locked_by_short_bounds() {
 
 #[tokio::test(start_paused = true)]
 async fn a_revocation_behind_a_wipe_leaves_its_turn_to_others() {
-    let world = World::new(&[], &[("a", LEASE)]);
+    let world = FakeRegions::new(&[], &[("a", LEASE)]);
     for _ in 0..40 {
         world.on("lock", |_, _| Some(region_response::Result::Refusal(braid_store_core::pipeline::wiping())));
     }

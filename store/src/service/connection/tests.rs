@@ -145,8 +145,8 @@ impl RegionStore for Port {
 
 /// Sends a request at once.
 fn call(remote: &Remote, request: RegionRequest) -> BoxFuture<RegionResponse> {
-    let answer = remote.ask(request);
-    Box::pin(async move { whole(answer.await).await })
+    let response = remote.ask(request);
+    Box::pin(async move { whole(response.await).await })
 }
 
 /// Serves [`Values`] on a loopback port, and returns its address.
@@ -171,8 +171,8 @@ fn values(region_id: u64) -> RegionRequest {
     RegionRequest { region_id, ..RegionRequest::default() }
 }
 
-fn count(answer: RegionResponse) -> usize {
-    let Some(region_response::Result::Range(range)) = answer.result else { panic!("{answer:?}") };
+fn count(response: RegionResponse) -> usize {
+    let Some(region_response::Result::Range(range)) = response.result else { panic!("{response:?}") };
     assert!(range.kvs.iter().all(|kv| kv.value.len() == VALUE_BYTES && kv.value.iter().all(|byte| *byte == 7)));
     assert_eq!(range.kvs.len() as i64, range.count);
     range.kvs.len()
@@ -191,7 +191,7 @@ async fn a_large_answer_comes_and_small_ones_pass_it() {
         }
     };
     tokio::select! {
-        answer = large => assert_eq!(count(answer), 200),
+        response = large => assert_eq!(count(response), 200),
         () = passing => unreachable!("it does not end"),
     }
     // If the large answer were one message, at most the first small one would come before it. Each small one waits for what is already
@@ -208,7 +208,7 @@ async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
         let small = call(&remote, values(0));
         tokio::select! {
             biased;
-            answer = small => assert_eq!(count(answer), 0),
+            response = small => assert_eq!(count(response), 0),
             _ = large => {}
         }
     }
@@ -246,10 +246,10 @@ fn too_deep() -> RegionRequest {
 #[tokio::test]
 async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves() {
     let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &MemoryBudget::default());
-    let answer = timeout(LIMIT, call(&remote, too_deep())).await.expect("the connection ends");
-    assert!(matches!(answer.result, Some(region_response::Result::Refusal(_))), "{answer:?}");
+    let response = timeout(LIMIT, call(&remote, too_deep())).await.expect("the connection ends");
+    assert!(matches!(response.result, Some(region_response::Result::Refusal(_))), "{response:?}");
     let served = async {
-        // Refused until there is a new connection.
+        // Rejected until there is a new connection.
         while !matches!(call(&remote, values(0)).await.result, Some(region_response::Result::Range(_))) {
             sleep(Duration::from_millis(10)).await;
         }
@@ -267,9 +267,9 @@ async fn an_older_proxy_gets_whole_answers() {
     let mut answers = client.serve(futures::stream::iter(frames)).await.expect("served").into_inner();
     let mut seen = Vec::new();
     while let Some(frame) = answers.message().await.expect("the connection stands") {
-        for answer in frame.responses {
-            assert_eq!(count(answer.response.expect("a whole answer")) as u64, answer.id);
-            seen.push(answer.id);
+        for response in frame.responses {
+            assert_eq!(count(response.response.expect("a whole answer")) as u64, response.id);
+            seen.push(response.id);
         }
     }
     seen.sort_unstable();
@@ -292,12 +292,12 @@ async fn a_region_whose_requests_wait_does_not_take_the_whole_connection() {
         answers,
         None,
     ));
-    let refused = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
-    assert_eq!((requests.len(), refused.responses[0].id), (taken + 1, taken as u64 + 2));
+    let rejected = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
+    assert_eq!((requests.len(), rejected.responses[0].id), (taken + 1, taken as u64 + 2));
 }
 
 #[tokio::test]
-async fn a_request_that_is_older_than_its_limit_is_not_begun() {
+async fn request_past_deadline_is_not_started() {
     let (begun, requests) = mpsc::unbounded_channel();
     let tagged = |id, timeout_ms| TaggedRequest { id, request: Some(RegionRequest { timeout_ms, ..values(1) }) };
     let sent_nanos = MonotonicTime::monotonic().minus(Duration::from_secs(2)).0.max(1);
@@ -312,8 +312,8 @@ async fn a_request_that_is_older_than_its_limit_is_not_begun() {
         answers,
         None,
     ));
-    let refused = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
-    assert_eq!((requests.len(), refused.responses[0].id), (1, 2));
+    let rejected = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
+    assert_eq!((requests.len(), rejected.responses[0].id), (1, 2));
 }
 
 #[tokio::test]
@@ -349,8 +349,8 @@ async fn lock_wait_reaches_only_its_caller_and_needs_no_response() {
     let address = port_of(Arc::new(Contended::default())).await;
     let remote = Remote::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &MemoryBudget::default());
     let send = |region| LockWait::observe(|| call(&remote, RegionRequest { timeout_ms: u32::MAX, ..values(region) }));
-    let [(locked, _unanswered), (free, answer)] = [LOCKED_REGION, 1].map(send);
-    answer.await;
+    let [(locked, _unanswered), (free, response)] = [LOCKED_REGION, 1].map(send);
+    response.await;
     until("the wait is reported", async || locked.is_reported()).await;
     assert!(!free.is_reported());
 }

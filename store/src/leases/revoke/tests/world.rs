@@ -25,7 +25,7 @@ pub const LEASE: i64 = 7;
 const FIRST: i64 = 100;
 const CLUSTER: ClusterId = ClusterId(5);
 
-type Hook = Box<dyn FnOnce(&mut State, RegionRequest) -> Option<Answer> + Send>;
+type Hook = Box<dyn FnOnce(&mut FakeRegionsState, RegionRequest) -> Option<Answer> + Send>;
 
 /// A transaction that is not the revocation.
 pub fn other_txn() -> TxnId {
@@ -46,7 +46,7 @@ pub struct Held {
 }
 
 /// The state of the regions.
-pub struct State {
+pub struct FakeRegionsState {
     regions: Vec<Region>,
     /// Lease and revision of each user key.
     keys: BTreeMap<String, (i64, i64)>,
@@ -73,18 +73,18 @@ pub struct State {
 }
 
 /// The regions, and the way to them.
-pub struct World {
+pub struct FakeRegions {
     pub cluster: Arc<RegionClient>,
     pub terms: LockTerms,
     store: Arc<FakeStore>,
 }
 
 struct FakeStore {
-    state: Mutex<State>,
+    state: Mutex<FakeRegionsState>,
     asked: watch::Sender<u64>,
 }
 
-impl World {
+impl FakeRegions {
     /// Regions that begin at `cuts`, with these keys and their leases.
     pub fn new(cuts: &[&str], keys: &[(&str, i64)]) -> Self {
         let mut bounds = vec![""];
@@ -96,7 +96,7 @@ impl World {
             Region { id, start, end, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), peers }
         };
         let regions: Vec<Region> = (1..).zip(bounds.windows(2)).map(region).collect();
-        let state = State {
+        let state = FakeRegionsState {
             regions: regions.clone(),
             keys: keys.iter().map(|(key, lease)| ((*key).to_owned(), (*lease, FIRST))).collect(),
             revision: FIRST,
@@ -125,12 +125,12 @@ impl World {
     pub fn on(
         &self,
         name: &'static str,
-        hook: impl FnOnce(&mut State, RegionRequest) -> Option<Answer> + Send + 'static,
+        hook: impl FnOnce(&mut FakeRegionsState, RegionRequest) -> Option<Answer> + Send + 'static,
     ) {
         self.state().hooks.entry(name).or_default().push_back(Box::new(hook));
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub fn state(&self) -> MutexGuard<'_, FakeRegionsState> {
         self.store.state.lock()
     }
 
@@ -176,7 +176,7 @@ impl World {
     }
 
     /// Waits until a condition holds after a request.
-    pub async fn until(&self, holds: impl Fn(&State) -> bool) {
+    pub async fn until(&self, holds: impl Fn(&FakeRegionsState) -> bool) {
         let mut asked = self.store.asked.subscribe();
         while !holds(&self.state()) {
             asked.changed().await.expect("the store is there");
@@ -198,8 +198,8 @@ impl RegionService for FakeStore {
         }
         let hook = state.hooks.get_mut(name).and_then(VecDeque::pop_front);
         let instead = hook.and_then(|hook| hook(&mut state, request.clone()));
-        let answer = instead.unwrap_or_else(|| state.serve(request));
-        let listed = if let Answer::AttachedKeys(found) = &answer { found.keys.len() } else { 0 };
+        let response = instead.unwrap_or_else(|| state.serve(request));
+        let listed = if let Answer::AttachedKeys(found) = &response { found.keys.len() } else { 0 };
         state.listed += listed;
         let takes = state.key_time * listed as u32;
         drop(state);
@@ -210,12 +210,12 @@ impl RegionService for FakeStore {
             if !takes.is_zero() {
                 tokio::time::sleep(takes).await;
             }
-            RegionResponse { result: Some(answer), phases: None }
+            RegionResponse { result: Some(response), phases: None }
         })
     }
 }
 
-impl State {
+impl FakeRegionsState {
     /// Another client puts a key.
     pub fn put(&mut self, key: &str, lease: i64) {
         assert!(self.locks.iter().all(|held| !held.holds(key)), "{key} is locked");

@@ -1,0 +1,117 @@
+//! Merges a region into its neighbour: freezes it, and reports the outcome.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_host::ChangeRefused;
+use braid_proto::id::StoreId;
+use braid_proto::pb::{MergeRegionRequest, MergeRegionResponse, Refusal, Region};
+use braid_store_core::pipeline::{Until, busy, unknown};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::{AdminExecutor, STEP_TIMEOUT};
+use crate::merge;
+use crate::region::{BarrierError, LOCKS_BLOCKED_MAX, RegionPeer};
+
+/// How long an order to merge waits until the frozen region ends or continues.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(20);
+
+impl AdminExecutor {
+    /// Merges `region` into its neighbour: freezes it, and waits for the outcome. Once it is frozen, its leader completes the merge by
+    /// itself, whichever peer that is.
+    pub async fn merge(&self, region: Arc<RegionPeer>, request: MergeRegionRequest) -> MergeRegionResponse {
+        let rejected = |refusal| MergeRegionResponse { refusal: Some(refusal), ..Default::default() };
+        let failed = |failed| MergeRegionResponse { failed, ..Default::default() };
+        let target = request.target.unwrap_or_default();
+        let into = target.region_id();
+        match region.handle().frozen() {
+            Some(frozen) if frozen.target == into => return self.wait_merged(&region, &target).await,
+            Some(frozen) => return failed(format!("{} is being merged into {}", region.id(), frozen.target)),
+            None => {}
+        }
+        let current = region.handle().region();
+        if region.with_pipeline(|pipeline, _| pipeline.leading()).is_none() {
+            return rejected(region.not_leader());
+        }
+        if request.epoch != current.epoch {
+            return rejected(region.epoch_mismatch());
+        }
+        // From this refusal placement learns the current state of the target, and tries again.
+        if let Some(peer) = self.regions.get(into).filter(|peer| *peer.handle().region() != target) {
+            return rejected(peer.epoch_mismatch());
+        }
+        let wrong = match (merge::check(&current, &target), self.regions.get(into)) {
+            (Err(wrong), _) => Some(wrong),
+            (Ok(()), None) => Some(format!("{into} has no peer on this store")),
+            (Ok(()), Some(peer)) if peer.is_frozen() => Some(format!("{into} is being merged itself")),
+            _ if merge::is_awaited(&self.regions, region.id()) => {
+                Some(format!("another region is being merged into {}", region.id()))
+            }
+            _ => region
+                .handle()
+                .report()
+                .filter(|report| !report.down_peers.is_empty())
+                .map(|report| format!("{} has unresponsive peers: {:?}", region.id(), report.down_peers)),
+        };
+        if let Some(wrong) = wrong {
+            return failed(wrong);
+        }
+        if let Some(silent) = self.unresponsive_store(&current) {
+            return rejected(silent);
+        }
+        let undrained = |why| match why {
+            BarrierError::Rejected(refusal) => rejected(refusal),
+            BarrierError::BlockedByTxn(why) => failed(why),
+        };
+        if let Err(why) = merge::is_ready(&self.regions, &target).await {
+            return undrained(why);
+        }
+        let (term, barrier) = match region.barrier(request.epoch, Until::Empty, LOCKS_BLOCKED_MAX).await {
+            Ok(drained) => drained,
+            Err(why) => return undrained(why),
+        };
+        if let Some(silent) = self.unresponsive_store(&current) {
+            region.release_barrier(barrier);
+            return rejected(silent);
+        }
+        let (sender, receiver) = oneshot::channel();
+        region.handle().propose_freeze(term, target.clone(), Box::new(move |ended| _ = sender.send(ended)));
+        match region.outcome(barrier, receiver, STEP_TIMEOUT).await {
+            // Freezing has ended the barrier.
+            Some(Ok(())) => self.wait_merged(&region, &target).await,
+            Some(Err(ChangeRefused::NotLeader)) => rejected(region.not_leader()),
+            Some(Err(ChangeRefused::Epoch)) => rejected(region.epoch_mismatch()),
+            Some(Err(ChangeRefused::NotNow(why))) => rejected(busy(&why)),
+            Some(Err(ChangeRefused::Invalid(why))) => failed(why),
+            Some(Err(ChangeRefused::Unknown)) | None => {
+                rejected(unknown("the merge has started, and may still commit"))
+            }
+        }
+    }
+
+    /// The refusal if a store of `region` does not answer just now. It could not confirm the freeze, and nobody would serve the keys until
+    /// the merge is cancelled. Its peer counts as down only after seconds in one term, and every split begins new terms.
+    fn unresponsive_store(&self, region: &Region) -> Option<Refusal> {
+        let mut stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
+        let silent = stores.find(|store| *store != self.store_id && !self.host.hears(store.0))?;
+        Some(busy(&format!("{silent} has a peer of {}, and is unresponsive", region.region_id())))
+    }
+
+    /// Waits for the outcome for a region that is frozen to be merged into `target`.
+    async fn wait_merged(&self, source: &RegionPeer, target: &Region) -> MergeRegionResponse {
+        let into = target.region_id();
+        if timeout(MERGE_TIMEOUT, source.wait_unfrozen()).await.is_err() {
+            let refusal = Some(unknown("the region is frozen until the merge commits or is rolled back"));
+            return MergeRegionResponse { refusal, ..Default::default() };
+        }
+        let region = self.regions.get(into).map(|peer| (*peer.handle().region()).clone());
+        match source.is_destroyed() {
+            true => MergeRegionResponse { region, ..Default::default() },
+            false => {
+                let failed = format!("the merge into {into} was rolled back; the region is unchanged");
+                MergeRegionResponse { failed, ..Default::default() }
+            }
+        }
+    }
+}

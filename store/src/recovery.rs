@@ -1,0 +1,4 @@
+//! A store's part in unsafe recovery, and the keys that it sets aside.
+
+pub(crate) mod set_aside;
+pub(crate) mod unsafe_recovery;

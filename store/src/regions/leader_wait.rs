@@ -1,0 +1,116 @@
+//! Holds requests and watch subscriptions for a peer that is about to serve or to know its leader, so that callers need not poll.
+//!
+//! A hold comes before everything else that is done with a request. Afterwards the request is served or rejected as if it had just arrived,
+//! so to the protocol it is only a delay in the network.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_proto::election_timing::plus_round_trips;
+use braid_proto::id::RegionId;
+use braid_proto::pb::RegionEpoch;
+use braid_store_core::epoch;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+use super::RegionRegistry;
+use crate::region::RegionPeer;
+
+/// The longest hold. The peer may be cut off, while another one serves.
+const HOLD_MAX: Duration = Duration::from_millis(100);
+/// Requests with less time left are not held.
+const TIMEOUT_MIN: Duration = Duration::from_millis(20);
+/// What a store holds at a time. Further requests are rejected at once, and their callers back off.
+const HELD_BYTES_MAX: usize = 16 << 20;
+/// What each request counts in addition to its encoded size.
+const OVERHEAD_BYTES: usize = 2 << 10;
+
+/// The region whose leader a request needs.
+#[derive(Clone, Copy)]
+pub struct AwaitedLeader {
+    pub region: RegionId,
+    /// A request with another version than the region's is not held: its refusal corrects the route.
+    pub epoch: RegionEpoch,
+    /// False for requests that a merge may be waiting for (rule S4).
+    pub waits_for_merge: bool,
+}
+
+impl AwaitedLeader {
+    fn is_pending_at(self, peer: &RegionPeer) -> bool {
+        peer.awaits_leader()
+            && (self.waits_for_merge || !peer.is_frozen())
+            && epoch::serves(&peer.handle().region(), self.epoch)
+    }
+}
+
+pub(super) struct HeldRequests {
+    bytes: Arc<Semaphore>,
+    /// Children of splits that are not open yet: at most one for each apply thread.
+    children: Mutex<BTreeSet<RegionId>>,
+    opened: Notify,
+}
+
+impl Default for HeldRequests {
+    fn default() -> Self {
+        Self { bytes: Arc::new(Semaphore::new(HELD_BYTES_MAX)), children: Mutex::default(), opened: Notify::new() }
+    }
+}
+
+impl HeldRequests {
+    pub(super) fn before_split(&self, child: RegionId) {
+        self.children.lock().insert(child);
+    }
+
+    pub(super) fn is_splitting_off(&self, region: RegionId) -> bool {
+        self.children.lock().contains(&region)
+    }
+
+    pub(super) fn on_opened(&self, region: RegionId) {
+        if self.children.lock().remove(&region) {
+            self.opened.notify_waiters();
+        }
+    }
+}
+
+impl RegionRegistry {
+    /// The wait of a request of `bytes`, whose caller waits for `timeout`. It takes at most half of that, so that a refusal still arrives
+    /// in time. `None`: the request is to be served or rejected at once.
+    pub fn hold(
+        self: &Arc<Self>,
+        awaited: AwaitedLeader,
+        bytes: usize,
+        timeout: Duration,
+    ) -> Option<impl Future<Output = ()> + Send + use<>> {
+        let is_pending = self.holds.is_splitting_off(awaited.region)
+            || self.get(awaited.region).is_some_and(|peer| awaited.is_pending_at(&peer));
+        if !is_pending || timeout < TIMEOUT_MIN {
+            return None;
+        }
+        let bytes = u32::try_from(bytes + OVERHEAD_BYTES).ok()?;
+        let permit = Arc::clone(&self.holds.bytes).try_acquire_many_owned(bytes).ok()?;
+        let (regions, deadline) = (Arc::clone(self), Instant::now() + plus_round_trips(HOLD_MAX).min(timeout / 2));
+        Some(async move {
+            _ = timeout_at(deadline, regions.await_leader(awaited)).await;
+            drop(permit);
+        })
+    }
+
+    async fn await_leader(&self, awaited: AwaitedLeader) {
+        loop {
+            // Before the check, so that nothing in between is missed.
+            let opened = self.holds.opened.notified();
+            if !self.holds.is_splitting_off(awaited.region) {
+                break;
+            }
+            opened.await;
+        }
+        if let Some(peer) = self.get(awaited.region) {
+            peer.wait_until(|| !awaited.is_pending_at(&peer)).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,126 @@
+//! How a follow passes from its past events to new ones: none is left out, sent twice, or sent after the follow has ended.
+//!
+//! Three threads are involved. One reads the past, one applies entries and sends what they did, and one may end the follow. The first two
+//! hold the region's lock ([`super::subscriptions`]) when they call [`CatchUpHandover::join`], [`CatchUpHandover::go_live`] and [`CatchUpHandover::on_event`]. So
+//! everything that is applied before the follow joins is in the snapshot taken at that moment. Everything that is applied later waits here
+//! until the snapshot has been read.
+//!
+//! This module also knows up to which revision a follow has been sent everything. It is not enough to have read the past up to there: a
+//! share of a transaction may be applied later and wait here, although its revision is far below what was read. So a page only counts up to
+//! the revision at which its snapshot was final ([`CatchUpHandover::read`]).
+//!
+//! `tests/interleavings` runs through the interleavings.
+
+use braid_world::world;
+
+use crate::sync::Mutex;
+use crate::sync::atomic::{AtomicI64, Ordering};
+
+/// Events that can wait for a follow that is reading its past. In the end they must fit into its feed's queue.
+const WAITING_MAX: usize = 1 << 14;
+const WAITING_BYTES_MAX: usize = 16 << 20;
+
+/// How far a follow is. `E`: events that belong together.
+pub struct CatchUpHandover<E> {
+    /// Locked while anything is queued for the follow.
+    phase: Mutex<SubscriptionPhase<E>>,
+    /// Everything up to here has been queued. Inclusive; only increases. `i64::MAX` once the follow is live: then it is as far as its
+    /// region.
+    queued: AtomicI64,
+}
+
+enum SubscriptionPhase<E> {
+    /// It is reading its past, and will find there what happens meanwhile.
+    Past,
+    /// It is reading the rest of its past. What has happened since waits here, in the order of the log.
+    Joining {
+        waiting: Vec<E>,
+        bytes: usize,
+    },
+    /// It is sent new events.
+    Live,
+    Over,
+}
+
+/// What to do with new events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventAction {
+    /// The follow is live: queue them now.
+    Now,
+    /// Nothing. They are kept until the past is read, will be found there, or are not wanted any more.
+    Settled,
+    /// There is no room to keep them.
+    NoRoom,
+}
+
+impl<E> CatchUpHandover<E> {
+    /// Starts at the beginning of the past. Events above `after` are wanted.
+    pub fn new(after: i64) -> Self {
+        Self { phase: Mutex::new(SubscriptionPhase::Past), queued: AtomicI64::new(after) }
+    }
+
+    /// Everything up to here has been queued, if its region is this far.
+    pub fn queued(&self) -> i64 {
+        self.queued.load(Ordering::SeqCst)
+    }
+
+    /// Everything up to `revision` in some snapshot is queued. `frontier`: nothing that was applied after the snapshot is at or below it.
+    pub fn read(&self, revision: i64, frontier: i64) {
+        self.queued.fetch_max(revision.min(frontier), Ordering::SeqCst);
+    }
+
+    pub fn is_over(&self) -> bool {
+        matches!(*self.phase.lock(), SubscriptionPhase::Over)
+    }
+
+    /// Queues past events by calling `tell`. Returns `None` if the follow has ended.
+    pub fn send_past<T>(&self, tell: impl FnOnce() -> T) -> Option<T> {
+        let phase = self.phase.lock();
+        (!matches!(*phase, SubscriptionPhase::Over)).then(tell)
+    }
+
+    /// New events are kept from now on. Returns false if the follow has ended.
+    pub fn join(&self) -> bool {
+        let mut phase = self.phase.lock();
+        if matches!(*phase, SubscriptionPhase::Over) {
+            return false;
+        }
+        *phase = SubscriptionPhase::Joining { waiting: Vec::new(), bytes: 0 };
+        true
+    }
+
+    /// The past is queued. Queues what has happened since by calling `tell`, and the follow is live, unless it has ended.
+    pub fn go_live(&self, tell: impl FnMut(E)) {
+        let mut phase = self.phase.lock();
+        let SubscriptionPhase::Joining { waiting, .. } = &mut *phase else { return };
+        std::mem::take(waiting).into_iter().for_each(tell);
+        *phase = SubscriptionPhase::Live;
+        self.queued.store(i64::MAX, Ordering::SeqCst);
+    }
+
+    /// Something has happened. If it has to be kept, `event` creates the events and returns their size.
+    pub fn on_event(&self, event: impl FnOnce() -> (E, usize)) -> EventAction {
+        match &mut *self.phase.lock() {
+            SubscriptionPhase::Live => EventAction::Now,
+            SubscriptionPhase::Past | SubscriptionPhase::Over => EventAction::Settled,
+            SubscriptionPhase::Joining { waiting, bytes } => {
+                let (event, size) = event();
+                *bytes += size;
+                if waiting.len() >= world::limit(WAITING_MAX) || *bytes > WAITING_BYTES_MAX {
+                    return EventAction::NoRoom;
+                }
+                waiting.push(event);
+                EventAction::Settled
+            }
+        }
+    }
+
+    /// Ends the follow. `say` queues the message about it, and is not called if the follow had ended before.
+    pub fn end(&self, say: impl FnOnce()) {
+        let mut phase = self.phase.lock();
+        if !matches!(*phase, SubscriptionPhase::Over) {
+            *phase = SubscriptionPhase::Over;
+            say();
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! What followers are promised, and for which regions that can increase without looking at them. Pure.
+//!
+//! Every followed region is restless, or calm, or has stirred since the last flush began:
+//!
+//! - *Restless*: flushes look at it, and promise what they find.
+//! - *Calm*: when a flush looked at it, nothing was in flight and its lease held. It stirs before it requests a number, so until it stirs,
+//!   all numbers that it may still get are above what was heard. And while the support that its lease rests on is uninterrupted, nobody
+//!   else leads it. So without another check, it is promised everything that was heard before both were checked.
+//!
+//! The promise to calm regions only increases in [`PromisedFrontiers::begin`], where the set of calm regions is updated first. A region that is in
+//! neither state is promised nothing.
+
+use braid_store_core::frontier::Frontier;
+use rustc_hash::{FxHashMap, FxHashSet};
+
+/// See the module's documentation. `R` identifies a region, `S` uninterrupted support.
+pub struct PromisedFrontiers<R, S> {
+    dirty: FxHashMap<R, DirtyRegion>,
+    quiescent: FxHashSet<R>,
+    /// What the leases of calm regions rest on; `None` if no region can be calm.
+    support: Option<S>,
+    /// What every calm region is promised. Inclusive.
+    promised: i64,
+    /// Counts flushes over all feeds.
+    turn: u64,
+}
+
+/// A region that flushes look at.
+struct DirtyRegion {
+    /// The newest frontier that it was promised. What was held back then still counts if the region cannot be looked at.
+    promised: Frontier,
+    /// The newest flush over all feeds that had begun when it stirred or was looked at.
+    since: u64,
+}
+
+impl<R, S> Default for PromisedFrontiers<R, S> {
+    fn default() -> Self {
+        Self { dirty: FxHashMap::default(), quiescent: FxHashSet::default(), support: None, promised: 0, turn: 0 }
+    }
+}
+
+impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
+    /// A flush begins. `max_seen_revision` was sampled first, then `support`, and then the regions that have stirred were taken: whatever stirs later
+    /// also requests its numbers later. `whole`: the flush covers all feeds.
+    pub fn begin(&mut self, max_seen_revision: i64, support: Option<S>, newly_dirty: &[R], whole: bool) {
+        if support.is_none() || support != self.support {
+            for id in std::mem::take(&mut self.quiescent) {
+                self.dirty.insert(id, DirtyRegion { promised: Frontier::new(self.promised), since: self.turn });
+            }
+        }
+        self.support = support;
+        self.mark_dirty(newly_dirty);
+        self.promised = self.promised.max(max_seen_revision);
+        self.turn += u64::from(whole);
+    }
+
+    /// Regions have stirred.
+    pub fn mark_dirty(&mut self, ids: &[R]) {
+        for id in ids {
+            let promised = if self.quiescent.remove(id) { self.promised } else { 0 };
+            let promised = || DirtyRegion { promised: Frontier::new(promised), since: self.turn };
+            self.dirty.entry(*id).or_insert_with(promised).since = self.turn;
+        }
+    }
+
+    /// Whether flushes can skip a region that they have found calm.
+    pub fn may_skip_quiescent(&self) -> bool {
+        self.support.is_some()
+    }
+
+    /// How many regions flushes have to look at.
+    pub fn dirty_count(&self) -> usize {
+        self.dirty.len()
+    }
+
+    /// The regions that flushes have to look at.
+    pub fn dirty(&self) -> impl Iterator<Item = R> {
+        self.dirty.keys().copied()
+    }
+
+    /// Whether flushes have to look at a region.
+    pub fn is_dirty(&self, id: R) -> bool {
+        self.dirty.contains_key(&id)
+    }
+
+    /// Whether a region is in neither state. It is promised nothing, and must stir.
+    pub fn is_unknown(&self, id: R) -> bool {
+        !self.dirty.contains_key(&id) && !self.quiescent.contains(&id)
+    }
+
+    /// What a restless region was already promised.
+    pub fn promised_to_dirty(&self, id: R) -> Frontier {
+        self.dirty.get(&id).map(|dirty| dirty.promised.clone()).unwrap_or_default()
+    }
+
+    /// This flush has looked at a region and promised it `frontier`, which is no lower than before. `quiescent`: it has not stirred since, and
+    /// nothing is in flight.
+    pub fn on_checked(&mut self, id: R, frontier: Frontier, quiescent: bool) {
+        if quiescent && self.may_skip_quiescent() {
+            self.dirty.remove(&id);
+            self.quiescent.insert(id);
+        } else if let Some(dirty) = self.dirty.get_mut(&id) {
+            (dirty.promised, dirty.since) = (frontier, self.turn);
+        }
+    }
+
+    /// A flush over all feeds has ended. Forgets the restless regions that it did not reach: nobody follows them, and a new follow stirs
+    /// its region.
+    pub fn forget_unsubscribed(&mut self) {
+        let turn = self.turn;
+        self.dirty.retain(|_, dirty| dirty.since + 1 >= turn);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Makes region `id` calm.
+    fn rest(promises: &mut PromisedFrontiers<u8, u8>, id: u8, max_seen_revision: i64) {
+        promises.begin(max_seen_revision, Some(1), &[id], true);
+        assert!(promises.is_dirty(id));
+        promises.on_checked(id, Frontier::new(max_seen_revision), true);
+        assert!(!promises.is_dirty(id) && !promises.is_unknown(id));
+    }
+
+    #[test]
+    fn a_flush_takes_in_what_has_stirred_before_its_promise_rises() {
+        let mut promises = PromisedFrontiers::default();
+        rest(&mut promises, 7, 10);
+        // The region has number 11 and has not applied it yet; 12 was heard.
+        promises.begin(12, Some(1), &[7], false);
+        assert_eq!((promises.is_dirty(7), promises.promised_to_dirty(7).revision), (true, 10));
+    }
+
+    #[test]
+    fn who_stirs_after_the_flush_began_keeps_its_promise() {
+        let mut promises = PromisedFrontiers::default();
+        rest(&mut promises, 7, 10);
+        promises.begin(12, Some(1), &[], false);
+        promises.mark_dirty(&[7]);
+        assert_eq!((promises.is_dirty(7), promises.promised_to_dirty(7).revision), (true, 12));
+    }
+
+    #[test]
+    fn a_gap_in_the_support_wakes_everybody_and_promises_nothing_more() {
+        for support in [None, Some(2)] {
+            let mut promises = PromisedFrontiers::default();
+            rest(&mut promises, 7, 10);
+            promises.begin(12, support, &[], false);
+            assert_eq!((promises.is_dirty(7), promises.promised_to_dirty(7).revision), (true, 10));
+        }
+        let mut promises = PromisedFrontiers::<u8, u8>::default();
+        promises.begin(12, None, &[7], false);
+        promises.on_checked(7, Frontier::new(12), true);
+        assert!(promises.is_dirty(7), "no region is calm without support");
+    }
+
+    #[test]
+    fn a_region_that_nobody_follows_is_let_go_and_promised_nothing() {
+        let mut promises = PromisedFrontiers::<u8, u8>::default();
+        promises.begin(10, Some(1), &[7], true);
+        promises.forget_unsubscribed();
+        assert!(promises.is_dirty(7));
+        for _ in 0..2 {
+            promises.begin(11, Some(1), &[], true);
+            promises.forget_unsubscribed();
+        }
+        assert!(promises.is_unknown(7));
+        assert_eq!(promises.promised_to_dirty(7).revision, 0);
+    }
+}
