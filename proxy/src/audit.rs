@@ -14,7 +14,7 @@ use braid_common::audit::{AuditKind, AuditRecord, Audited, RemoteCaller, has_fil
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse};
-use braid_store_client::trace::lend;
+use braid_store_client::trace::with_swapped;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
@@ -32,7 +32,7 @@ thread_local! {
 
 /// Runs a part of the call that `record` belongs to.
 pub fn enter<T>(record: &mut Option<Box<AuditRecord>>, work: impl FnOnce() -> T) -> T {
-    if record.is_none() { work() } else { lend(&CURRENT, record, work) }
+    if record.is_none() { work() } else { with_swapped(&CURRENT, record, work) }
 }
 
 /// Ends `record` with `response` or, if that begins a stream, at the end of the stream.

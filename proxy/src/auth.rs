@@ -30,8 +30,8 @@ use braid_auth::{Access, AuthStore, Keys, Needs};
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::frozen_text::USERS_UNKNOWN;
 use braid_proto::key::KeyRange;
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_tls::CommonName;
 use braid_world::clocks::{DualClockTime, cycles::CycleRate};
@@ -280,7 +280,7 @@ impl Auth {
         let mut heard = self.heard.subscribe();
         while !self.knows(rights) {
             if !matches!(timeout_at(timeouts.leader_deadline(), heard.changed()).await, Ok(Ok(()))) {
-                return Err(bound::no_leader(timeouts).into());
+                return Err(read_revision::no_leader(timeouts).into());
             }
         }
         Ok(())

@@ -15,8 +15,8 @@ use braid_proto::etcd::etcdserverpb::auth_server::Auth as EtcdAuth;
 use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{ChangeUsersRequest, UserChange};
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision;
 use futures::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 
@@ -44,7 +44,7 @@ impl AuthService {
             ClientError::Refused(status) if status.code() == Code::FailedPrecondition => status,
             error => {
                 tracing::debug!(target: LOG_TARGET, %error, "cannot change users and roles");
-                bound::unconfirmed(&error, timeouts).into()
+                read_revision::unconfirmed(&error, timeouts).into()
             }
         })?;
         match answer.error {

@@ -28,9 +28,9 @@ use braid_proto::pb::{
 };
 use braid_proto::{election_timing, error};
 use braid_snapshot::spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
-use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::{Timeouts, lost_after};
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::read_revision::{self, ReadBound};
+use braid_store_client::regions::{CallError, RegionCall};
 use braid_world::low_priority::at_low_priority;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
@@ -124,7 +124,7 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     };
     let bound = tokio::select! {
         biased;
-        bound = bound::take(&shared.numbers, timeouts()) => bound?,
+        bound = read_revision::take(&shared.numbers, timeouts()) => bound?,
         () = leaderless => return Err(error::NO_LEADER.into()),
     };
     shared.presence.begin_backup(bound.revision);
@@ -158,7 +158,7 @@ fn run_bytes(shared: &Shared) -> usize {
 }
 
 /// Reads everything into a spool.
-async fn collect(shared: &Shared, bound: Bound) -> Result<Spooled, Status> {
+async fn collect(shared: &Shared, bound: ReadBound) -> Result<Spooled, Status> {
     let (sender, mut read) = mpsc::channel(PAGES_READY);
     let pages = Pages { sender, block_compacted: None };
     let mut spool =
@@ -195,7 +195,7 @@ fn versions<'a>(
     pages: &'a Pages,
 ) -> BoxFuture<'a, Result<i64, Status>> {
     Box::pin(async move {
-        let found = shared.regions.pieces(&span, timeouts()).await?;
+        let found = shared.regions.split_by_region(&span, timeouts()).await?;
         let read: Vec<_> =
             found.into_iter().map(|(_, piece)| read_piece(shared, piece, None, revision, pages)).collect();
         stream::iter(read).buffer_unordered(FANOUT).try_fold(0, async |floor, next| Ok(i64::max(floor, next))).await
@@ -223,12 +223,12 @@ async fn read_piece(
             block_compacted: pages.block_compacted,
         });
         let within = |range: &KeyRange| range.contains_range(&piece);
-        let ask = Ask { anchor: &piece.start, within, op: &op };
-        let page = match shared.regions.ask(ask, timeouts().naming_lost().prolongable()).await {
+        let ask = RegionCall { anchor: &piece.start, within, op: &op };
+        let page = match shared.regions.call(ask, timeouts().reporting_lost_regions().prolongable()).await {
             Ok(region_response::Result::Versions(page)) => page,
             Ok(other) => return Err(unexpected(other)),
-            Err(NoAnswer::Failed(status)) => return Err(status),
-            Err(NoAnswer::Spread | NoAnswer::TooLarge) => {
+            Err(CallError::Failed(status)) => return Err(status),
+            Err(CallError::Spread | CallError::TooLarge) => {
                 return read_in_order(shared, piece, before, revision, pages).await.map(|it| it.max(floor));
             }
         };
@@ -256,7 +256,7 @@ fn read_in_order<'a>(
 ) -> BoxFuture<'a, Result<i64, Status>> {
     Box::pin(async move {
         let mut floor = 0;
-        let found = shared.regions.pieces(&piece, timeouts()).await?;
+        let found = shared.regions.split_by_region(&piece, timeouts()).await?;
         for (_, part) in found {
             let before = before.filter(|_| part.start == piece.start);
             floor = floor.max(read_piece(shared, part, before, revision, pages).await?);
@@ -281,7 +281,7 @@ pub(crate) async fn users(shared: &Shared) -> Result<AuthStore, Status> {
     let timeouts = timeouts();
     let mut book = AuthStore::default();
     let answer = shared.placement.follow_users(request, timeouts.deadline).await;
-    let answer = answer.map_err(|_| Status::from(bound::no_leader(timeouts)))?;
+    let answer = answer.map_err(|_| Status::from(read_revision::no_leader(timeouts)))?;
     for row in &answer.rows {
         let name = Name::from_key(&row.name);
         let taken = name.is_some_and(|name| book.take(&name, row.value.as_deref()).is_ok());

@@ -40,9 +40,9 @@ pub async fn read(shared: &Shared, request: RangeRequest, timeouts: Timeouts) ->
 
 /// Returns when a key of some region has been read.
 async fn others(shared: &Shared, request: &RangeRequest, timeouts: Timeouts) {
-    if let Ok(pieces) = shared.regions.pieces(&KeyRange::user(b"", &[0]), timeouts).await {
+    if let Ok(pieces) = shared.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts).await {
         // Healthy regions come first.
-        let (well, troubled): (Vec<_>, Vec<_>) = pieces.iter().partition(|(route, _)| !route.trouble.any());
+        let (well, troubled): (Vec<_>, Vec<_>) = pieces.iter().partition(|(route, _)| !route.health.has_outage());
         let firsts = well.into_iter().chain(troubled).map(|(_, piece)| user_range(piece).0).take(OTHERS_MAX);
         // etcd does not accept the empty key.
         let keys = firsts.map(|key| if key.is_empty() { Bytes::from_static(&[0]) } else { key });

@@ -33,9 +33,9 @@ use braid_proto::key::{KeyRange, TAG_LEASE};
 use braid_proto::pb::{
     ClientBound, LeaseStateRequest, LeaseStateResponse, RevokeLeaseRequest, region_request, region_response,
 };
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::read_revision;
+use braid_store_client::regions::{CallError, RegionCall};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -84,7 +84,7 @@ impl Lease for LeaseService {
         mut request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let admitted = self.shared.admit(&mut request, Demand::of(Class::Write)).await?;
-        let timeouts = admitted.timeouts.naming_lost();
+        let timeouts = admitted.timeouts.reporting_lost_regions();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         audit::with(|record| _ = record.text("lease", format!("{:016x}", request.get_ref().id)));
         let _writing = caller.writes();
@@ -120,13 +120,13 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let class = if request.get_ref().keys { Class::Scan } else { Class::Get };
         let admitted = self.shared.admit(&mut request, Demand::of(class)).await?;
-        let timeouts = admitted.timeouts.naming_lost();
+        let timeouts = admitted.timeouts.reporting_lost_regions();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let reading = timeouts.reading(request.metadata());
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let state = state(&self.shared, id, false, timeouts).await?;
         // The lease's region only knows the revisions that it was involved in; other regions may have returned newer ones (rule R5).
-        let header = self.shared.header(bound::take(&self.shared.numbers, timeouts).await?.revision);
+        let header = self.shared.header(read_revision::take(&self.shared.numbers, timeouts).await?.revision);
         if state.granted_ttl == 0 {
             admitted.finish();
             return Ok(Response::new(LeaseTimeToLiveResponse {
@@ -152,7 +152,7 @@ impl Lease for LeaseService {
         mut request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let admitted = self.shared.admit(&mut request, Demand::of(Class::Scan)).await?;
-        let timeouts = admitted.timeouts.naming_lost();
+        let timeouts = admitted.timeouts.reporting_lost_regions();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let list = list::list(&self.shared, timeouts).await?;
         if caller.root().is_err() {
@@ -196,10 +196,10 @@ pub(crate) async fn ask(
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     let anchor = anchor(id);
-    let ask = Ask { anchor: &anchor, within: |_: &KeyRange| true, op };
-    shared.regions.ask(ask, timeouts).await.map_err(|failed| match failed {
-        NoAnswer::Failed(status) => status,
-        NoAnswer::Spread | NoAnswer::TooLarge => Status::internal("braid: a lease cannot belong to two regions"),
+    let ask = RegionCall { anchor: &anchor, within: |_: &KeyRange| true, op };
+    shared.regions.call(ask, timeouts).await.map_err(|failed| match failed {
+        CallError::Failed(status) => status,
+        CallError::Spread | CallError::TooLarge => Status::internal("braid: a lease cannot belong to two regions"),
     })
 }
 

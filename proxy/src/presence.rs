@@ -273,7 +273,12 @@ impl Presence {
             bounds_reached: limits_reached::reached_lately().into_iter().map(Into::into).collect(),
             leaking_client: limits_reached::leaking_client().unwrap_or_default(),
             restoring: self.restores.load(Ordering::Relaxed) > 0,
-            unanswering_stores: self.regions.unanswering(UNANSWERED_FOR).into_iter().map(|store| store.0).collect(),
+            unanswering_stores: self
+                .regions
+                .unresponsive_stores(UNANSWERED_FOR)
+                .into_iter()
+                .map(|store| store.0)
+                .collect(),
             ..self.request.clone()
         }
     }

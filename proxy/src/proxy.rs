@@ -60,7 +60,7 @@ use crate::watch::Source;
 use crate::watch::service::WatchService;
 use crate::watch::shards::Shards;
 use braid_store_client::RegionClient;
-use braid_store_client::locks::{LastAgents, LockTerms};
+use braid_store_client::locks::{LastAgents, LockHints};
 
 /// A running proxy. It serves clients wherever [`Proxy::serve`] is called.
 pub struct Proxy {
@@ -92,7 +92,7 @@ impl Proxy {
         let admission = admission(&config, Arc::clone(&regions), Arc::clone(&in_flight));
         let shared = Arc::new(Shared {
             regions,
-            lock_terms: LockTerms::default(),
+            lock_terms: LockHints::default(),
             last_agents: LastAgents::default(),
             write_streak: Default::default(),
             crowd: Default::default(),

@@ -31,8 +31,8 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::key::{KeyRange, prefix_end};
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision;
 use braid_store_core::eval;
 use bytes::Bytes;
 use prost::Message as _;
@@ -169,7 +169,7 @@ impl Recipes {
     async fn follow(&self, key: &[u8], range_end: &[u8], after: i64, by: &By) -> Result<Follow, Status> {
         if self.shared.numbers.heard().1 < after {
             // A source must not be asked for revisions that this process has not heard of.
-            bound::take(&self.shared.numbers, self.timeouts(by)).await?;
+            read_revision::take(&self.shared.numbers, self.timeouts(by)).await?;
         }
         let id = SubscriptionId(self.names.fetch_add(1, Ordering::Relaxed));
         let wanted = Wanted { range: KeyRange::user(key, range_end), start: after + 1, prev_kv: false };

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use braid_insight::load::{self, LoadSketches, NAME_BYTES_MAX, RequestUsage, SampleLabels, cut, cut_text};
 use braid_insight::slow_requests::{RequestPhase, SlowestRequests, fit};
 use braid_proto::pb::{Failure, LoadSources, SlowRequest};
-use braid_store_client::trace::{self, Trace};
+use braid_store_client::trace::{self, RequestTrace};
 use braid_world::clocks::MonotonicTime;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -107,7 +107,7 @@ impl ClientMeter {
 /// What is known about a call in progress. Empty if it is not recorded, or has ended.
 #[derive(Default)]
 pub struct Recording {
-    trace: Option<Trace>,
+    trace: Option<RequestTrace>,
     notes: Option<Notes>,
     /// The console's requests do not count as load, or they would top the list that it shows. Slow and failed ones are recorded.
     is_console: bool,
@@ -117,7 +117,7 @@ impl Recording {
     /// Begins to record `call`. Without a `meter` it is only traced, for admission control.
     pub fn begin(meter: Option<&Arc<ClientMeter>>, call: &Call, is_console: bool) -> Self {
         let notes = meter.map(|meter| Notes::new(Arc::clone(meter), call.name().1));
-        Self { trace: Some(Trace::new(call.begun())), notes, is_console }
+        Self { trace: Some(RequestTrace::new(call.begun())), notes, is_console }
     }
 
     /// Runs a part of the call.
@@ -166,7 +166,7 @@ impl Recording {
     }
 }
 
-fn details(notes: &Notes, trace: &Trace, took_us: u64, code: Code) -> SlowRequest {
+fn details(notes: &Notes, trace: &RequestTrace, took_us: u64, code: Code) -> SlowRequest {
     let (region_id, store_id) = trace.longest.map_or((0, 0), |(_, region, store)| (region.0, store.0));
     SlowRequest {
         unix_ms: MonotonicTime::monotonic().0 / 1_000_000,

@@ -42,10 +42,10 @@ use braid_proto::pb::{
     ReportRestoreResponse, RestoreDone, RestoreEnd, RestorePart, RestoreRequest, RestoreStep, RestoredChange,
     RestoredLease, RestoredSetting, RestoredTxn, UserChange, region_request, region_response,
 };
-use braid_store_client::bound::unheard;
-use braid_store_client::regions::{Ask, NoAnswer};
-use braid_store_client::route::Route;
-use braid_store_client::{RegionClient, bound};
+use braid_store_client::read_revision::placement_unavailable;
+use braid_store_client::regions::{CallError, RegionCall};
+use braid_store_client::route_table::Route;
+use braid_store_client::{RegionClient, read_revision};
 use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
@@ -290,7 +290,7 @@ impl<'s> Restoring<'s> {
         let timeouts = timeouts();
         // This proxy hears of it now, the others with their next heartbeats.
         let heard = self.shared.presence.ask(timeouts.deadline).await;
-        heard.map(drop).map_err(|why| unheard(why, timeouts))
+        heard.map(drop).map_err(|why| placement_unavailable(why, timeouts))
     }
 
     async fn step(&mut self, part: RestorePart) -> Result<RestoreDone, Status> {
@@ -382,7 +382,7 @@ impl<'s> Restoring<'s> {
         for change in &self.users {
             self.change_users(change).await?;
         }
-        let bound = bound::take(&self.shared.numbers, timeouts()).await?;
+        let bound = read_revision::take(&self.shared.numbers, timeouts()).await?;
         let revision = self.show(RestoreEnd { revision: end.revision.max(bound.revision + 1), ..end }).await?;
         let leases = std::mem::take(&mut self.leases);
         self.grant_all(leases).await?;
@@ -397,11 +397,11 @@ impl<'s> Restoring<'s> {
 
     /// Makes the data visible to reads. Returns the newest revision.
     async fn show(&self, end: RestoreEnd) -> Result<i64, Status> {
-        let before = bound::take(&self.shared.numbers, timeouts()).await?.revision;
+        let before = read_revision::take(&self.shared.numbers, timeouts()).await?.revision;
         // If this is repeated, the newest revision is `end.revision` already.
         let revision = if before > end.revision { before + 1 } else { end.revision };
         until_known(false, |_| skip_to(&self.shared.numbers, revision)).await?;
-        let newest = bound::take(&self.shared.numbers, timeouts()).await?;
+        let newest = read_revision::take(&self.shared.numbers, timeouts()).await?;
         if end.compacted > newest.compacted {
             self.compact(end.compacted).await?;
         }
@@ -416,7 +416,7 @@ impl<'s> Restoring<'s> {
     async fn compact_once(&self, revision: i64, again: bool) -> Result<(), Status> {
         let timeouts = timeouts();
         let answer = self.shared.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
-        match answer.map_err(|error| unheard(error, timeouts))?.error {
+        match answer.map_err(|error| placement_unavailable(error, timeouts))?.error {
             Some(error) if again && error.message == error::COMPACTED.message => Ok(()),
             Some(error) => Err(error.into()),
             None => Ok(()),
@@ -464,7 +464,7 @@ impl<'s> Restoring<'s> {
         let request = ChangeUsersRequest { change: Some(change) };
         let answer = until_accepted(|| self.shared.placement.change_users(request.clone(), timeouts.deadline)).await;
         let is_there = |text: &str| [error::USER_EXISTS, error::ROLE_EXISTS].iter().any(|it| it.message == text);
-        match answer.map_err(|error| unheard(error, timeouts))?.error {
+        match answer.map_err(|error| placement_unavailable(error, timeouts))?.error {
             Some(error) if again && is_there(&error.message) => Ok(()),
             Some(error) => Err(error.into()),
             None => Ok(()),
@@ -475,7 +475,7 @@ impl<'s> Restoring<'s> {
 /// Fails unless the cluster is new. Returns the sequencer's epoch and newest revision.
 async fn must_be_empty(shared: &Arc<Shared>) -> Result<(u64, i64), Status> {
     let timeouts = timeouts();
-    let bound = bound::take(&shared.numbers, timeouts).await?;
+    let bound = read_revision::take(&shared.numbers, timeouts).await?;
     let begun = (shared.numbers.heard().0, bound.revision);
     let everything =
         RangeRequest { key: vec![0].into(), range_end: vec![0].into(), count_only: true, ..RangeRequest::default() };
@@ -500,7 +500,7 @@ async fn must_be_empty(shared: &Arc<Shared>) -> Result<(u64, i64), Status> {
 
 /// Fails if a client has written since [`must_be_empty`] returned these.
 async fn must_be_unwritten(shared: &Shared, (epoch, revision): (u64, i64)) -> Result<(), Status> {
-    let bound = bound::take(&shared.numbers, timeouts()).await?;
+    let bound = read_revision::take(&shared.numbers, timeouts()).await?;
     // A new sequencer starts above the previous one, even if there were no writes.
     if shared.numbers.heard().0 == epoch && bound.revision != revision {
         return Err(Status::aborted(WRITTEN));
@@ -518,7 +518,7 @@ fn grants_nothing(change: &UserChange) -> Option<&AuthRoleGrantPermissionRequest
 
 /// Has the sequencer skip all revisions up to `revision`.
 async fn skip_to(numbers: &Numbers, revision: i64) -> Result<(), Status> {
-    if bound::take(numbers, timeouts()).await?.revision >= revision {
+    if read_revision::take(numbers, timeouts()).await?.revision >= revision {
         return Ok(());
     }
     let (sender, receiver) = oneshot::channel();
@@ -546,8 +546,8 @@ async fn put_in(
     let mut op = region_request::Op::Restore(request);
     let mut attempt = 1;
     loop {
-        let ask = Ask { anchor: &anchor, within, op: &op };
-        let asked = regions.ask(ask, timeouts().naming_lost()).await;
+        let ask = RegionCall { anchor: &anchor, within, op: &op };
+        let asked = regions.call(ask, timeouts().reporting_lost_regions()).await;
         let region_request::Op::Restore(request) = &mut op else { unreachable!("built above") };
         match asked {
             Ok(region_response::Result::Restore(_)) => return Ok(SentPart { lane, left: None }),
@@ -558,18 +558,18 @@ async fn put_in(
                 request.once_more = true;
             }
             Ok(other) => return Err(unexpected(other)),
-            Err(NoAnswer::Spread | NoAnswer::TooLarge) => {
+            Err(CallError::Spread | CallError::TooLarge) => {
                 tracing::debug!("a region was split during the restore");
                 let RestoreRequest { txns, by_key, once_more, .. } = std::mem::take(request);
                 let left = Load { txns, by_key, once_more };
                 return Ok(SentPart { lane, left: Some(left) });
             }
-            Err(NoAnswer::Failed(status)) if is_unknown(&status) && attempt < ATTEMPTS => {
+            Err(CallError::Failed(status)) if is_unknown(&status) && attempt < ATTEMPTS => {
                 tracing::info!(why = explain(&status), attempt, "resending part of a backup");
                 (request.again, request.once_more) = (true, true);
                 attempt += 1;
             }
-            Err(NoAnswer::Failed(status)) => return Err(status),
+            Err(CallError::Failed(status)) => return Err(status),
         }
     }
 }

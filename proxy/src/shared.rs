@@ -30,9 +30,9 @@ use crate::in_flight::InFlight;
 use crate::presence::Presence;
 use crate::requests::Requests;
 use braid_store_client::RegionClient;
-use braid_store_client::bound::{self, unheard};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::locks::{LastAgents, LockTerms};
+use braid_store_client::locks::{LastAgents, LockHints};
+use braid_store_client::read_revision::{self, placement_unavailable};
 use crowd::Crowd;
 use page_counts::PageCounts;
 use seen_revision::SeenRevision;
@@ -50,7 +50,7 @@ pub struct Shared {
     pub numbers: Arc<Numbers>,
     pub placement: Arc<PlacementClient>,
     /// The terms in which leaders of regions last took a lock of ours, as far as known.
-    pub lock_terms: LockTerms,
+    pub lock_terms: LockHints,
     pub last_agents: LastAgents,
     /// Whether transactions over several regions usually write.
     pub(crate) write_streak: WriteStreak,
@@ -111,7 +111,7 @@ impl Shared {
 
     /// Shortens the wait for leaders if this server most likely does not reach the others.
     fn as_reached(&self, timeouts: Timeouts) -> Timeouts {
-        if self.presence.is_cut_off() { timeouts.cut_off() } else { timeouts }
+        if self.presence.is_cut_off() { timeouts.when_partitioned() } else { timeouts }
     }
 
     /// Identifies the caller of a request. With authentication off, this costs one load of an atomic.
@@ -182,7 +182,7 @@ impl Shared {
         if !status.is_heard() {
             // Alarms outlive processes, and this one has just started.
             let heard = Box::pin(self.presence.heard(timeouts.leader_deadline())).await;
-            status = heard.map_err(|why| unheard(why, timeouts))?;
+            status = heard.map_err(|why| placement_unavailable(why, timeouts))?;
         }
         alarms::forbid(&status, puts)?;
         Ok(changing)
@@ -208,7 +208,7 @@ impl Shared {
     /// The current revision or, if the sequencer does not respond, the newest one that this process has returned or heard of. 0 means
     /// unknown: until a sequencer has answered this process, what it knows may be older than what it returned before its restart.
     pub async fn revision(&self) -> i64 {
-        match bound::take(&self.numbers, Timeouts::within(REVISION_TIMEOUT)).await {
+        match read_revision::take(&self.numbers, Timeouts::within(REVISION_TIMEOUT)).await {
             Ok(bound) => bound.revision,
             Err(_) if self.numbers.progress().0 == 0 => 0,
             Err(_) => self.watch_starts.heard().revision,

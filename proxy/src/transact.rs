@@ -85,7 +85,7 @@ pub async fn run(
 ) -> Result<region_response::Result, Status> {
     if matches!(&request, Request::Txn(txn) if !txn_writes(txn)) {
         // It takes no locks, so it can end with its client.
-        return Box::pin(attempts(shared, &request, timeouts.naming_lost())).await;
+        return Box::pin(attempts(shared, &request, timeouts.reporting_lost_regions())).await;
     }
     let request = Arc::new(request);
     loop {
@@ -127,7 +127,7 @@ async fn in_a_task(
     let shared = Arc::clone(shared);
     let work = tokio::spawn(trace::traced(move || async move {
         let _tickets = (ticket, charge);
-        Box::pin(attempts(&shared, &request, timeouts.naming_lost())).await
+        Box::pin(attempts(&shared, &request, timeouts.reporting_lost_regions())).await
     }));
     let _wait = trace::wait(RequestPhase::Network);
     let (result, waits) =

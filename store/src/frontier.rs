@@ -26,7 +26,7 @@ use braid_proto::pb::{
     region_request, region_response,
 };
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::Ask;
+use braid_store_client::regions::RegionCall;
 use braid_store_client::retry;
 use braid_store_core::pipeline::{busy, timed_out};
 use braid_world::invariant::{self, Invariant};
@@ -266,7 +266,7 @@ async fn query_once(region: &RegionPeer, leader: StoreId, wanted: i64) -> Option
         return call_leader(region, wanted, timeouts).await;
     }
     match cluster
-        .ask_store(leader, &region.handle().region(), &frontier_request(region, wanted), timeouts)
+        .call_store(leader, &region.handle().region(), &frontier_request(region, wanted), timeouts)
         .await
         .ok()?
     {
@@ -293,7 +293,7 @@ pub async fn has_newest(region: &RegionPeer) -> bool {
     let (_, Some(leader)) = leader(region) else { return false };
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, newest: true, ..FrontierRequest::default() });
     let timeouts = Timeouts::within(NEWEST_TIMEOUT);
-    match region.context().cluster.ask_store(leader, &region.handle().region(), &op, timeouts).await {
+    match region.context().cluster.call_store(leader, &region.handle().region(), &op, timeouts).await {
         Ok(region_response::Result::Frontier(response)) => {
             let is_applied = response.index <= region.handle().applied_index();
             sabotage!(Q3, let is_applied = true);
@@ -315,8 +315,8 @@ fn leader(region: &RegionPeer) -> TermAndLeader {
 fn serving_leader(region: &RegionPeer) -> TermAndLeader {
     let (term, known) = leader(region);
     let routed = || {
-        let route = region.context().cluster.router.known(&region.handle().region().start)?;
-        route.leader().filter(|_| route.region == region.id() && !route.trouble.any())
+        let route = region.context().cluster.router.find_cached(&region.handle().region().start)?;
+        route.leader().filter(|_| route.region == region.id() && !route.health.has_outage())
     };
     (term, known.or_else(routed))
 }
@@ -441,12 +441,12 @@ pub async fn wait_for(region: &Arc<RegionPeer>, wanted: i64, timeouts: Timeouts)
 async fn call_leader(region: &RegionPeer, at_least: i64, timeouts: Timeouts) -> Option<region_response::Result> {
     let anchor = region.handle().region().start.clone();
     let op = frontier_request(region, at_least);
-    let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
+    let ask = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
     let cluster = &region.context().cluster;
-    let response = cluster.ask(ask, timeouts).await.ok()?;
+    let response = cluster.call(ask, timeouts).await.ok()?;
     // A replica that was removed before a merge may not know of either. The index in the answer is one of another log then, and may be
     // lower than what is applied here.
-    let answered = cluster.router.known(&anchor)?;
+    let answered = cluster.router.find_cached(&anchor)?;
     (answered.region == region.id()).then_some(response)
 }
 

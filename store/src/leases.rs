@@ -11,10 +11,10 @@ use braid_proto::pb::{
     RegionResponse, RegisterLeaseRequest, RevokeLeaseResponse, region_request, region_response,
 };
 use braid_proto::service::BoxFuture;
-use braid_store_client::bound;
 use braid_store_client::deadline::{Timeouts, in_time_for};
-use braid_store_client::locks::LockTerms;
-use braid_store_client::regions::Ask;
+use braid_store_client::locks::LockHints;
+use braid_store_client::read_revision;
+use braid_store_client::regions::RegionCall;
 use braid_store_core::pipeline::{Keep, LeaseWork, Pipeline, Registered, Woken, revocation_continues};
 use futures::FutureExt as _;
 use tokio::sync::{Semaphore, oneshot};
@@ -39,7 +39,7 @@ fn revoke_timeout(elections: ElectionTiming) -> Duration {
 pub struct Revocations {
     permits: Semaphore,
     large: Semaphore,
-    terms: LockTerms,
+    terms: LockHints,
 }
 
 impl Default for Revocations {
@@ -47,7 +47,7 @@ impl Default for Revocations {
         Self {
             permits: Semaphore::new(REVOCATIONS_MAX),
             large: Semaphore::new(revoke::LARGE_MAX),
-            terms: LockTerms::default(),
+            terms: LockHints::default(),
         }
     }
 }
@@ -190,8 +190,9 @@ pub async fn register(region: Weak<RegionPeer>, request: u64, id: i64, range: Ke
     let range = LeaseRange { start: range.start, end: range.end };
     let op = region_request::Op::RegisterLease(RegisterLeaseRequest { id, range: Some(range) });
     let anchor = lease_key(id);
-    let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-    let registered = match cluster.ask(ask, Timeouts::within(election_timing::plus_elections(REGISTER_TIMEOUT))).await {
+    let ask = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
+    let registered = match cluster.call(ask, Timeouts::within(election_timing::plus_elections(REGISTER_TIMEOUT))).await
+    {
         Ok(region_response::Result::RegisterLease(response)) if response.found => Registered::Found,
         Ok(region_response::Result::RegisterLease(_)) => Registered::Missing,
         other => {
@@ -217,10 +218,10 @@ pub fn revoked(
     let gone = async move {
         let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once: false });
         let anchor = lease_key(id);
-        let state = cluster.ask(Ask { anchor: &anchor, within: |_: &_| true, op: &op }, timeouts).await;
+        let state = cluster.call(RegionCall { anchor: &anchor, within: |_: &_| true, op: &op }, timeouts).await;
         // If the state is that of a living lease, it was granted since.
         let Ok(region_response::Result::LeaseState(_)) = state else { return None };
-        let revision = bound::take(&sequencer, timeouts).await.ok()?.revision;
+        let revision = read_revision::take(&sequencer, timeouts).await.ok()?.revision;
         Some(RegionResponse {
             result: Some(region_response::Result::RevokeLease(RevokeLeaseResponse { revision })),
             phases: None,
@@ -254,7 +255,7 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
     let ranges: Vec<KeyRange> = ranges.into_iter().map(range).collect();
     let carried_out = async {
         let _turn = context.permits.acquire().await;
-        let timeouts = Timeouts::within(revoke_timeout(election_timing::current())).naming_lost();
+        let timeouts = Timeouts::within(revoke_timeout(election_timing::current())).reporting_lost_regions();
         let confirm = || is_revoking(Weak::clone(&region), id).boxed();
         revoke::delete_lease_keys(&cluster, &context.terms, &context.large, id, &ranges, &confirm, timeouts).await
     };

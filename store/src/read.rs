@@ -23,8 +23,8 @@ use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeade
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{ReadRequest, RegionEpoch, RegionResponse, region_response};
 use braid_proto::range::finish;
-use braid_store_client::bound::Bound;
 use braid_store_client::deadline::request_timeout;
+use braid_store_client::read_revision::ReadBound;
 use braid_store_core::eval::key_value;
 use braid_store_core::pipeline::{Pipeline, busy};
 use braid_world::sabotage;
@@ -101,11 +101,11 @@ async fn linearizable(
     let term = region.serving_term(asked).map_err(refusal)?;
     let bound = match read_at {
         0 => wait_with_timeout(timeout, region.bound()).await??,
-        given => Bound { revision: given, compacted: 0 },
+        given => ReadBound { revision: given, compacted: 0 },
     };
     let compacted = bound.compacted.max(region.data().boundary());
     sabotage!(C2, let compacted = 0);
-    let revision = Bound { compacted, ..bound }.read_at(range.revision).map_err(etcd_error)?;
+    let revision = ReadBound { compacted, ..bound }.read_at(range.revision).map_err(etcd_error)?;
     let mut committed = None;
     let written = wait_unless(region, asked.keys, (revision, term), true, |pipeline| {
         committed = from_share(region, pipeline, range, &asked.keys[0], revision);
@@ -168,7 +168,7 @@ async fn serializable(
         }
         let compacted = region.data().boundary();
         sabotage!(C2, let compacted = 0);
-        let revision = match (Bound { revision: applied, compacted }).read_at(range.revision) {
+        let revision = match (ReadBound { revision: applied, compacted }).read_at(range.revision) {
             Ok(_) if range.revision <= 0 && read_at > 0 => read_at,
             Ok(revision) => revision,
             Err(status) => return etcd_error(status),

@@ -9,7 +9,7 @@ use braid_proto::pb::{
     Share, TxnId, outcome_response, region_request, region_response,
 };
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::Ask;
+use braid_store_client::regions::RegionCall;
 use braid_store_core::epoch;
 use braid_store_core::pipeline::TxnOutcome;
 use braid_world::backoff::Backoff;
@@ -56,8 +56,8 @@ pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, rev
         let Some(term) = region.with_pipeline(|pipeline, _| pipeline.leading()) else { return };
         let cluster = Arc::clone(&region.context().cluster);
         drop(region);
-        let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-        let response = cluster.ask(ask, Timeouts::within(DELIVER_TIMEOUT)).await;
+        let ask = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
+        let response = cluster.call(ask, Timeouts::within(DELIVER_TIMEOUT)).await;
         let Some(region) = record.upgrade() else { return };
         if region.with_pipeline(|pipeline, _| pipeline.leading()) != Some(term) {
             return;
@@ -95,8 +95,8 @@ pub async fn check_txn_status(region: &RegionPeer, request: TxnStatusQuery) -> b
         region_version: pipeline.region().region_epoch().version,
         expects_decision: pipeline.expects_decision(token),
     }));
-    let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
-    let response = region.context().cluster.ask(ask, Timeouts::within(TXN_STATUS_TIMEOUT)).await;
+    let ask = RegionCall { anchor: &primary, within: |_: &_| true, op: &op };
+    let response = region.context().cluster.call(ask, Timeouts::within(TXN_STATUS_TIMEOUT)).await;
     let Ok(region_response::Result::Outcome(response)) = response else {
         tracing::debug!(region = %region.id(), answer = ?response, "the transaction's primary region is not responding");
         return false;

@@ -9,8 +9,8 @@ use braid_auth::{AuthStore, Name, RowError};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision;
 use braid_world::backoff::Backoff;
 use braid_world::clocks::DualClockTime;
 use braid_world::world;
@@ -101,13 +101,13 @@ impl Auth {
         let request = FollowUsersRequest { version: self.known(), at_once: true, ..Default::default() };
         let answer = placement.follow_users(request, timeouts.deadline).await.map_err(|error| {
             tracing::debug!(%error, "cannot get users and roles from placement");
-            Status::from(bound::no_leader(timeouts))
+            Status::from(read_revision::no_leader(timeouts))
         })?;
         let (mut heard, version) = (self.heard.subscribe(), answer.version);
         self.take_in(request.version, answer, DualClockTime::now());
         while self.known().is_none_or(|known| known < version) {
             if timeout_at(timeouts.deadline, heard.changed()).await.is_err() {
-                return Err(bound::no_leader(timeouts).into());
+                return Err(read_revision::no_leader(timeouts).into());
             }
         }
         Ok(())

@@ -251,7 +251,7 @@ async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_ena
     let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
     session.message(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }, 0);
     assert_eq!(session.take_orders().len(), 1, "it asks for a bound");
-    session.bound(1, bound::Bound { revision: 1, compacted: 0 });
+    session.bound(1, read_revision::ReadBound { revision: 1, compacted: 0 });
     // `take_in` changes these one after the other.
     auth.version.store(auth.version() + 1, Ordering::Release);
     session.judge();

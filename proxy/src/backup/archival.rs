@@ -11,7 +11,7 @@ use braid_proto::pb::{
     FollowedRequest, FollowedResponse, HoldHistoryRequest, KeepHistoryRequest, KeepHistoryResponse, ReadOthersRequest,
     ReadVersionsRequest, ReadVersionsResponse, RestorePart, RestoredLease, VersionsResponse,
 };
-use braid_store_client::bound;
+use braid_store_client::read_revision;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
 use tokio::sync::mpsc;
@@ -53,7 +53,7 @@ impl Archival for ArchivalService {
         self.shared.root(&request).await?;
         must_be_whole(&self.shared).await?;
         let shared = Arc::clone(&self.shared);
-        let bound = bound::take(&shared.numbers, timeouts()).await?;
+        let bound = read_revision::take(&shared.numbers, timeouts()).await?;
         let KeepHistoryRequest { revision, resumable, release } = request.into_inner();
         let revision = if revision == 0 { bound.revision } else { revision };
         if revision < 0 || revision > bound.revision {
@@ -158,7 +158,7 @@ impl Archival for ArchivalService {
 
 /// The start keys of regions, or only some of them if there would be too many parts.
 async fn cuts(shared: &Shared, parts_max: usize) -> Result<Vec<Bytes>, Status> {
-    let found = shared.regions.pieces(&KeyRange::user(b"", &[0]), timeouts()).await?;
+    let found = shared.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts()).await?;
     let in_each = found.len().div_ceil(parts_max).max(1);
     Ok(found.iter().skip(in_each).step_by(in_each).filter_map(|(_, piece)| strip_user(&piece.start)).collect())
 }

@@ -41,7 +41,7 @@ pub async fn send(shared: &Shared, request: HoldHistoryRequest) -> bool {
 async fn hold_at_stores(shared: &Shared, revision: i64) {
     let op = &region_request::Op::Versions(VersionsRequest { revision, hold: true, ..VersionsRequest::default() });
     let timeouts = Timeouts::within(RENEW_TIMEOUT);
-    let pieces = shared.regions.pieces(&KeyRange::default(), timeouts).await.unwrap_or_default();
+    let pieces = shared.regions.split_by_region(&KeyRange::default(), timeouts).await.unwrap_or_default();
     // One region per store is enough, because the request applies to the whole store.
     let mut stores = BTreeMap::new();
     for (route, _) in &pieces {
@@ -51,7 +51,7 @@ async fn hold_at_stores(shared: &Shared, revision: i64) {
     }
     let mut calls = Vec::new();
     for (store, route) in stores {
-        calls.push(shared.regions.ask_replica(route, store, op, timeouts));
+        calls.push(shared.regions.call_replica(route, store, op, timeouts));
     }
     join_all(calls).await;
 }

@@ -2,8 +2,8 @@
 //! set`). The number of replicas is not restored; it depends on the servers of the new cluster.
 
 use braid_proto::pb::{RestoredSetting, SchedulerListRequest, SchedulerSetRequest};
-use braid_store_client::bound::unheard;
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision::placement_unavailable;
 use tonic::Status;
 
 use crate::shared::Shared;
@@ -17,7 +17,7 @@ const REPLICAS: &str = "replicas";
 /// Placement did not respond in time.
 pub async fn read(shared: &Shared, timeouts: Timeouts) -> Result<Vec<RestoredSetting>, Status> {
     let answer = shared.placement.scheduler_list(SchedulerListRequest {}, timeouts.deadline).await;
-    let settings = answer.map_err(|error| unheard(error, timeouts))?.settings.into_iter();
+    let settings = answer.map_err(|error| placement_unavailable(error, timeouts))?.settings.into_iter();
     let changed = settings.filter(|setting| setting.value != setting.default_value && setting.name != REPLICAS);
     Ok(changed.map(|setting| RestoredSetting { name: setting.name, value: setting.value }).collect())
 }
@@ -31,7 +31,7 @@ pub async fn set(shared: &Shared, settings: Vec<RestoredSetting>, timeouts: Time
         let settings = settings.iter().map(|setting| (setting.name.clone(), setting.value.clone())).collect();
         let request = SchedulerSetRequest { settings, ..Default::default() };
         let answer = shared.placement.scheduler_set(request, timeouts.deadline).await;
-        answer.map(|answer| answer.failed).map_err(|error| unheard(error, timeouts))
+        answer.map(|answer| answer.failed).map_err(|error| placement_unavailable(error, timeouts))
     };
     // Some settings are only valid together with others.
     if settings.is_empty() || take(&settings).await?.is_empty() {

@@ -17,9 +17,9 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{HashKvRequest, HashKvResponse, ResponseHeader};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{HashRequest, StatusRequest, region_request, region_response};
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::read_revision;
+use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_core::hash::{RangeHash, never_zero};
 use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -51,12 +51,12 @@ pub async fn hash_kv(
     request: HashKvRequest,
     metadata: &MetadataMap,
 ) -> Result<HashKvResponse, Status> {
-    let overall = Timeouts::of(metadata, UNLIMITED).naming_lost();
+    let overall = Timeouts::of(metadata, UNLIMITED).reporting_lost_regions();
     // Starting again is no progress.
     let timeouts = for_one_step(overall);
     let mut attempt = 0;
     loop {
-        let bound = bound::take(&shared.numbers, shared.timeouts(metadata)).await?;
+        let bound = read_revision::take(&shared.numbers, shared.timeouts(metadata)).await?;
         let revision = bound.read_at(request.revision)?;
         let compact_revision = match bound.compacted {
             0 => NEVER_COMPACTED,
@@ -110,7 +110,7 @@ fn hash(
     timeouts: Timeouts,
 ) -> BoxFuture<'_, Result<RangeHash, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.pieces(&span, for_one_step(timeouts)).await?;
+        let pieces = shared.regions.split_by_region(&span, for_one_step(timeouts)).await?;
         let asked: Vec<_> =
             pieces.into_iter().map(|(_, piece)| hash_piece(shared, piece, revision, timeouts)).collect();
         let hashes = futures::stream::iter(asked).buffered(FANOUT);
@@ -130,11 +130,11 @@ async fn hash_piece(shared: &Shared, piece: KeyRange, revision: i64, timeouts: T
         audit: None,
     });
     let within = |range: &KeyRange| range.contains_range(&piece);
-    let ask = Ask { anchor: &piece.start, within, op: &op };
-    match shared.regions.ask(ask, for_one_step(timeouts)).await {
+    let ask = RegionCall { anchor: &piece.start, within, op: &op };
+    match shared.regions.call(ask, for_one_step(timeouts)).await {
         Ok(region_response::Result::Hash(hash)) => Ok(hash.into()),
         Ok(other) => Err(unexpected(other)),
-        Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => hash(shared, piece, revision, timeouts).await,
+        Err(CallError::Failed(status)) => Err(status),
+        Err(CallError::Spread | CallError::TooLarge) => hash(shared, piece, revision, timeouts).await,
     }
 }

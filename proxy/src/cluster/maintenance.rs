@@ -17,7 +17,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::pb::RaisedAlarm;
 use braid_proto::pb::change_members_request::Change;
-use braid_store_client::bound::unheard;
+use braid_store_client::read_revision::placement_unavailable;
 use tokio::time::timeout_at;
 use tonic::{Request, Response, Status};
 
@@ -78,7 +78,7 @@ impl Maintenance for MaintenanceService {
             }
         };
         let (status, revision) = tokio::join!(status, self.shared.revision());
-        let status = status.map_err(|why| unheard(why, timeouts))?;
+        let status = status.map_err(|why| placement_unavailable(why, timeouts))?;
         let mut raised = alarms::raised(&status, self.shared.config.member_id);
         raised.retain(|alarm| alarms::is_meant(&request, alarm));
         let forbids = raised.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);

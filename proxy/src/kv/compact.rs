@@ -8,8 +8,8 @@ use std::time::Duration;
 use braid_placement_client::ClientError;
 use braid_proto::etcd::etcdserverpb::{CompactionRequest, CompactionResponse};
 use braid_proto::pb::{AwaitDroppedRequest, CompactRequest};
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -47,6 +47,6 @@ fn failed(error: ClientError, timeouts: Timeouts) -> Status {
     tracing::debug!(%error, "compaction request to placement failed");
     match error {
         ClientError::Refused(status) if status.code() == Code::ResourceExhausted => status,
-        error => bound::unconfirmed(&error, timeouts).into(),
+        error => read_revision::unconfirmed(&error, timeouts).into(),
     }
 }

@@ -13,9 +13,9 @@ use tonic::Status;
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 use crate::transact;
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::read_revision;
+use braid_store_client::regions::{CallError, RegionCall};
 
 /// Handles a DeleteRange.
 ///
@@ -30,18 +30,18 @@ pub async fn delete_range(
     validate::size(&request, shared.config.max_request_bytes)?;
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
-        let revision = bound::take(&shared.numbers, timeouts).await?.revision;
+        let revision = read_revision::take(&shared.numbers, timeouts).await?.revision;
         let header = Some(ResponseHeader { revision, ..Default::default() });
         return Ok(DeleteRangeResponse { header, ..Default::default() });
     }
     let op = region_request::Op::DeleteRange(request);
     let within = |range: &KeyRange| range.contains_range(&span);
-    let ask = Ask { anchor: &span.start, within, op: &op };
-    match shared.regions.ask(ask, timeouts).await {
+    let ask = RegionCall { anchor: &span.start, within, op: &op };
+    match shared.regions.call(ask, timeouts).await {
         Ok(region_response::Result::DeleteRange(answer)) => Ok(answer),
         Ok(other) => Err(unexpected(other)),
-        Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => {
+        Err(CallError::Failed(status)) => Err(status),
+        Err(CallError::Spread | CallError::TooLarge) => {
             let region_request::Op::DeleteRange(request) = op else { unreachable!("built above") };
             transact::delete(shared, Request::DeleteRange(request), timeouts).await
         }

@@ -11,8 +11,8 @@ use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{ReadRequest, RegionRequest, RegionResponse, region_request, region_response};
 use braid_proto::span::txn_within;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
-use braid_store_client::route::Route;
+use braid_store_client::regions::{CallError, RegionCall};
+use braid_store_client::route_table::Route;
 use futures::future::try_join_all;
 use tonic::Status;
 
@@ -41,7 +41,7 @@ pub async fn together(
     }
     // A key that is alone costs less as a plain read.
     stores.retain(|_, parts| parts.len() > 1 || parts[0].places.len() > 1);
-    let gets = Gets { shared, ranges, revision, timeouts: timeouts.naming_lost() };
+    let gets = Gets { shared, ranges, revision, timeouts: timeouts.reporting_lost_regions() };
     let asked: Vec<_> = stores.values().map(|parts| gets.of_store(parts)).collect();
     let answers = try_join_all(asked).await?;
     let mut all = vec![None; ranges.len()];
@@ -83,15 +83,16 @@ impl Gets<'_> {
         let op = region_request::Op::Read(read);
         // The parts name epochs, so the request is not repeated on a newer route.
         let within = |_: &KeyRange| {
-            let (now, then) = (self.shared.regions.router.known(&anchor), &parts[0].route);
+            let (now, then) = (self.shared.regions.router.find_cached(&anchor), &parts[0].route);
             now.is_some_and(|now| (now.region, now.epoch) == (then.region, then.epoch))
         };
-        let served = match self.shared.regions.ask(Ask { anchor: &anchor, within, op: &op }, self.timeouts).await {
-            Ok(region_response::Result::Together(answer)) => answer.responses,
-            Ok(region_response::Result::Range(_)) | Err(NoAnswer::Spread | NoAnswer::TooLarge) => Vec::new(),
-            Ok(other) => return Err(unexpected(other)),
-            Err(NoAnswer::Failed(status)) => return Err(status),
-        };
+        let served =
+            match self.shared.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts).await {
+                Ok(region_response::Result::Together(answer)) => answer.responses,
+                Ok(region_response::Result::Range(_)) | Err(CallError::Spread | CallError::TooLarge) => Vec::new(),
+                Ok(other) => return Err(unexpected(other)),
+                Err(CallError::Failed(status)) => return Err(status),
+            };
         let mut served = served.into_iter();
         let asked: Vec<_> = parts.iter().map(|part| self.of_region(part, served.next().unwrap_or_default())).collect();
         try_join_all(asked).await
@@ -107,16 +108,16 @@ impl Gets<'_> {
         match answer {
             Ok(region_response::Result::Txn(answer)) => Ok(answer.responses),
             Ok(other) => Err(unexpected(other)),
-            Err(NoAnswer::Failed(status)) => Err(status),
-            Err(NoAnswer::Spread | NoAnswer::TooLarge) => Ok(Vec::new()),
+            Err(CallError::Failed(status)) => Err(status),
+            Err(CallError::Spread | CallError::TooLarge) => Ok(Vec::new()),
         }
     }
 
-    async fn ask_alone(&self, part: &Part) -> Result<region_response::Result, NoAnswer> {
+    async fn ask_alone(&self, part: &Part) -> Result<region_response::Result, CallError> {
         let op = region_request::Op::Txn(self.txn(part));
         let region_request::Op::Txn(txn) = &op else { unreachable!("built above") };
         let (anchor, within) = (user_key(&self.ranges[part.places[0]].key), |range: &KeyRange| txn_within(txn, range));
-        self.shared.regions.ask(Ask { anchor: &anchor, within, op: &op }, self.timeouts).await
+        self.shared.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts).await
     }
 
     fn txn(&self, part: &Part) -> TxnRequest {

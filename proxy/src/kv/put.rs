@@ -9,7 +9,7 @@ use tonic::Status;
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::regions::{CallError, RegionCall};
 
 /// Handles a Put.
 ///
@@ -20,12 +20,12 @@ pub async fn put(shared: &Shared, request: PutRequest, timeouts: Timeouts) -> Re
     validate::size(&request, shared.config.max_request_bytes)?;
     let anchor = user_key(&request.key);
     let op = region_request::Op::Put(request);
-    let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-    match shared.regions.ask(ask, timeouts).await {
+    let ask = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
+    match shared.regions.call(ask, timeouts).await {
         Ok(region_response::Result::Put(answer)) => Ok(answer),
         Ok(other) => Err(unexpected(other)),
-        Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::TooLarge) => Err(error::REQUEST_TOO_LARGE.into()),
-        Err(NoAnswer::Spread) => Err(Status::internal("braid: a key cannot belong to two regions")),
+        Err(CallError::Failed(status)) => Err(status),
+        Err(CallError::TooLarge) => Err(error::REQUEST_TOO_LARGE.into()),
+        Err(CallError::Spread) => Err(Status::internal("braid: a key cannot belong to two regions")),
     }
 }

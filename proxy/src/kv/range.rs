@@ -35,11 +35,11 @@ use crate::shared::memory_wait::refuse_if_too_large;
 use crate::shared::page_counts::Counted;
 use crate::store_response::unexpected;
 use crate::user_range::user_range;
-use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::read_revision::{self, ReadBound};
+use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_client::retry;
-use braid_store_client::route::Route;
+use braid_store_client::route_table::Route;
 
 /// Regions that one request asks in parallel.
 const FANOUT: usize = 64;
@@ -66,7 +66,7 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeout
     }
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
-        let bound = bound::take(&shared.numbers, timeouts).await?;
+        let bound = read_revision::take(&shared.numbers, timeouts).await?;
         bound.read_at(request.revision)?;
         let header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
         return Ok(RangeResponse { header, ..Default::default() });
@@ -77,11 +77,11 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeout
         && request.range_end.is_empty()
         && request.revision <= 0
         && !shared.regions.has_local()
-        && let Some(bound) = shared.get_bounds.take(|| bound::request(&shared.numbers), timeouts.deadline).await
+        && let Some(bound) = shared.get_bounds.take(|| read_revision::request(&shared.numbers), timeouts.deadline).await
     {
         match ask_one(shared, &span, request, At { read_at: bound.revision, floor: 0 }, timeouts).await {
             Ok(answer) => return Ok(answer),
-            Err((NoAnswer::Failed(status), _)) if !overtaken(&status, 0) => return Err(status),
+            Err((CallError::Failed(status), _)) if !overtaken(&status, 0) => return Err(status),
             Err((_, unanswered)) => request = unanswered,
         }
     }
@@ -99,8 +99,8 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeout
     }
     match ask_one(shared, &span, request, At::default(), timeouts).await {
         Ok(answer) => Ok(answer),
-        Err((NoAnswer::Failed(status), _)) => Err(status),
-        Err((NoAnswer::Spread | NoAnswer::TooLarge, request)) => {
+        Err((CallError::Failed(status), _)) => Err(status),
+        Err((CallError::Spread | CallError::TooLarge, request)) => {
             Box::pin(at_a_bound(shared, &request, &span, timeouts)).await
         }
     }
@@ -120,7 +120,7 @@ async fn at_a_bound(
 ) -> Result<RangeResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = bound::take(&shared.numbers, timeouts.renewed()).await?;
+        let bound = read_revision::take(&shared.numbers, timeouts.renewed()).await?;
         match snapshot(shared, request, span, bound, timeouts).await {
             Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, timeouts.renewed()).await?,
             answer => return answer,
@@ -153,7 +153,7 @@ pub(crate) async fn snapshot(
     shared: &Shared,
     request: &RangeRequest,
     span: &KeyRange,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let read_at = bound.read_at(request.revision)?;
@@ -178,7 +178,7 @@ pub(crate) async fn next_keys(
     while !span.is_empty() {
         let route = shared.regions.find(&span.start, timeouts).await?;
         let piece = span.intersect(&route.range);
-        let answer = ask_piece(shared, piece.clone(), request.clone(), timeouts.naming_lost()).await?;
+        let answer = ask_piece(shared, piece.clone(), request.clone(), timeouts.reporting_lost_regions()).await?;
         span.start = match answer.kvs.last() {
             Some(last) if answer.more => KeyRange::single(user_key(&last.key)).end,
             _ => piece.end,
@@ -204,9 +204,9 @@ pub(super) fn spread_out(
     is_continued: bool,
     timeouts: Timeouts,
 ) -> BoxFuture<'_, Result<RangeResponse, Status>> {
-    let timeouts = timeouts.naming_lost();
+    let timeouts = timeouts.reporting_lost_regions();
     Box::pin(async move {
-        let pieces = shared.regions.pieces(&span, timeouts).await?;
+        let pieces = shared.regions.split_by_region(&span, timeouts).await?;
         if let [first, rest @ ..] = &pieces[..]
             && !rest.is_empty()
             && !request.count_only
@@ -349,7 +349,7 @@ fn ask_in_turn(
 pub(crate) fn snapshots_in_turn(
     shared: &Shared,
     asked: Vec<(KeyRange, RangeRequest)>,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
     let read = move |(span, request): (KeyRange, RangeRequest)| async move {
@@ -370,8 +370,8 @@ async fn ask_piece(
     let request = RangeRequest { key, range_end, ..request };
     match ask_one(shared, &span, request, at, timeouts).await {
         Ok(answer) => Ok(answer),
-        Err((NoAnswer::Failed(status), _)) => Err(status),
-        Err((NoAnswer::Spread | NoAnswer::TooLarge, request)) => {
+        Err((CallError::Failed(status), _)) => Err(status),
+        Err((CallError::Spread | CallError::TooLarge, request)) => {
             spread_out(shared, request, span, false, timeouts).await
         }
     }
@@ -393,13 +393,13 @@ pub(super) async fn ask_one(
     request: RangeRequest,
     At { read_at, floor }: At,
     timeouts: Timeouts,
-) -> Result<RangeResponse, (NoAnswer, RangeRequest)> {
+) -> Result<RangeResponse, (CallError, RangeRequest)> {
     let op = region_request::Op::Read(ReadRequest { range: Some(request), read_at, floor, ..ReadRequest::default() });
     let within = |range: &KeyRange| range.contains_range(span);
-    let ask = Ask { anchor: &span.start, within, op: &op };
-    let failed = match shared.regions.ask(ask, timeouts).await {
+    let ask = RegionCall { anchor: &span.start, within, op: &op };
+    let failed = match shared.regions.call(ask, timeouts).await {
         Ok(region_response::Result::Range(answer)) => return Ok(answer),
-        Ok(other) => NoAnswer::Failed(unexpected(other)),
+        Ok(other) => CallError::Failed(unexpected(other)),
         Err(failed) => failed,
     };
     let region_request::Op::Read(ReadRequest { range: Some(request), .. }) = op else { unreachable!("built above") };

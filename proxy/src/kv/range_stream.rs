@@ -33,8 +33,8 @@ use super::range::{back_off, next_keys, overtaken, range, snapshot};
 use crate::in_flight::{Ticket, too_many};
 use crate::shared::Shared;
 use crate::shared::memory_wait::MemoryWait;
-use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision::{self, ReadBound};
 
 /// Number of keys in the first chunk.
 const FIRST_CHUNK: i64 = 10;
@@ -106,7 +106,7 @@ struct Walk {
     request: RangeRequest,
     /// The part that has not been sent yet.
     span: KeyRange,
-    bound: Bound,
+    bound: ReadBound,
     /// Number of keys in the whole range.
     count: i64,
     /// Number of keys left to send.
@@ -124,7 +124,7 @@ impl Walk {
         timeouts: Timeouts,
     ) -> Result<(RangeStreamResponse, Self), Status> {
         let span = KeyRange::user(&request.key, &request.range_end);
-        let bound = bound::take(&shared.numbers, timeouts).await?;
+        let bound = read_revision::take(&shared.numbers, timeouts).await?;
         let request = RangeRequest { revision: bound.read_at(request.revision)?, ..request.clone() };
         let count = RangeRequest { count_only: true, ..request.clone() };
         let count = snapshot(shared, &count, &span, bound, timeouts).await?.count;

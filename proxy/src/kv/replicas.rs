@@ -13,9 +13,9 @@ use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeade
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{FrontierRequest, FrontierResponse, region_request, region_response};
 use braid_proto::range::{RevisionFilter, for_each_region, merge};
-use braid_store_client::bound::{Bound, is_compacted};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::read_revision::{ReadBound, is_compacted};
+use braid_store_client::regions::{CallError, RegionCall};
 use braid_world::sabotage;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
@@ -70,8 +70,8 @@ async fn covering(
 ) -> Result<RangeResponse, Status> {
     match ask_one(shared, span, request.clone(), At { read_at: 0, floor }, timeouts).await {
         Ok(answer) => Ok(answer),
-        Err((NoAnswer::Failed(status), _)) => Err(status),
-        Err((NoAnswer::Spread | NoAnswer::TooLarge, _)) => spread(shared, request, span, floor, timeouts).await,
+        Err((CallError::Failed(status), _)) => Err(status),
+        Err((CallError::Spread | CallError::TooLarge, _)) => spread(shared, request, span, floor, timeouts).await,
     }
 }
 
@@ -94,7 +94,7 @@ async fn spread(
 
 /// The revision at which `request` reads from replicas that have reached `newest`. Stores check for compaction themselves.
 fn read_at(request: &RangeRequest, newest: i64) -> Result<i64, Status> {
-    Ok(Bound { revision: newest, compacted: 0 }.read_at(request.revision)?)
+    Ok(ReadBound { revision: newest, compacted: 0 }.read_at(request.revision)?)
 }
 
 /// Reads from replicas at the revision in `request`, or otherwise at `newest`. Fails if that is lower.
@@ -113,7 +113,7 @@ async fn snapshot(
 
 /// The lowest frontier of the regions in `span`.
 async fn least(shared: &Shared, span: &KeyRange, timeouts: Timeouts) -> Result<i64, Status> {
-    let pieces = shared.regions.pieces(span, timeouts).await?;
+    let pieces = shared.regions.split_by_region(span, timeouts).await?;
     let asked: Vec<_> = pieces.iter().map(|(_, piece)| frontier(shared, piece, timeouts)).collect();
     let frontiers: Vec<i64> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     frontiers.into_iter().min().ok_or_else(|| Status::internal("braid: no region contains the range"))
@@ -123,12 +123,12 @@ async fn least(shared: &Shared, span: &KeyRange, timeouts: Timeouts) -> Result<i
 async fn frontier(shared: &Shared, piece: &KeyRange, timeouts: Timeouts) -> Result<i64, Status> {
     let op = region_request::Op::Frontier(FrontierRequest::default());
     let within = |range: &KeyRange| range.contains_range(piece);
-    let ask = Ask { anchor: &piece.start, within, op: &op };
-    match shared.regions.ask(ask, timeouts).await {
+    let ask = RegionCall { anchor: &piece.start, within, op: &op };
+    match shared.regions.call(ask, timeouts).await {
         Ok(region_response::Result::Frontier(FrontierResponse { revision, .. })) => Ok(revision),
         Ok(other) => Err(unexpected(other)),
-        Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => Box::pin(least(shared, piece, timeouts)).await,
+        Err(CallError::Failed(status)) => Err(status),
+        Err(CallError::Spread | CallError::TooLarge) => Box::pin(least(shared, piece, timeouts)).await,
     }
 }
 

@@ -26,9 +26,9 @@ use crate::shared::Shared;
 use crate::shared::memory_wait::refuse_if_too_large;
 use crate::store_response::unexpected;
 use crate::transact;
-use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::read_revision::{self, ReadBound};
+use braid_store_client::regions::{CallError, RegionCall};
 
 /// Maximum number of levels of a transaction that contains others. A store gets it inside a frame, and sends the response in one; with more
 /// levels, the other side could not decode them, which ends the connection for all requests on it.
@@ -51,11 +51,11 @@ pub async fn txn(shared: &Arc<Shared>, request: TxnRequest, timeouts: Timeouts) 
     let op = region_request::Op::Txn(request);
     let region_request::Op::Txn(request) = &op else { unreachable!("built above") };
     let within = |range: &KeyRange| txn_within(request, range);
-    match shared.regions.ask(Ask { anchor: &anchor, within, op: &op }, timeouts).await {
+    match shared.regions.call(RegionCall { anchor: &anchor, within, op: &op }, timeouts).await {
         Ok(region_response::Result::Txn(answer)) => Ok(answer),
         Ok(other) => Err(unexpected(other)),
-        Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => match reads(request) {
+        Err(CallError::Failed(status)) => Err(status),
+        Err(CallError::Spread | CallError::TooLarge) => match reads(request) {
             Some(reads) => at_a_bound(shared, &reads, timeouts).await,
             None => {
                 let region_request::Op::Txn(request) = op else { unreachable!("built above") };
@@ -112,7 +112,7 @@ fn reads(txn: &TxnRequest) -> Option<Vec<&RangeRequest>> {
 async fn at_a_bound(shared: &Shared, ranges: &[&RangeRequest], timeouts: Timeouts) -> Result<TxnResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = bound::take(&shared.numbers, timeouts).await?;
+        let bound = read_revision::take(&shared.numbers, timeouts).await?;
         match read_all(shared, ranges, bound, timeouts).await {
             Err((status, asked)) if overtaken(&status, asked) => back_off(&mut attempt, timeouts).await?,
             Err((status, _)) => {
@@ -133,7 +133,7 @@ async fn at_a_bound(shared: &Shared, ranges: &[&RangeRequest], timeouts: Timeout
 async fn read_all(
     shared: &Shared,
     ranges: &[&RangeRequest],
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<Vec<ResponseOp>, (Status, i64)> {
     // All revisions are validated before anything is read.
@@ -155,14 +155,14 @@ async fn read_all(
 async fn read(
     shared: &Shared,
     range: &RangeRequest,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, (Status, i64)> {
     let span = KeyRange::user(&range.key, &range.range_end);
     snapshot(shared, range, &span, bound, timeouts).await.map_err(|status| (status, range.revision))
 }
 
-fn header(bound: Bound) -> Option<ResponseHeader> {
+fn header(bound: ReadBound) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: bound.revision, ..Default::default() })
 }
 

@@ -14,7 +14,7 @@ use braid_proto::pb::{GrantLeaseRequest, region_request, region_response};
 use braid_proto::{election_timing, error};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
-use braid_store_client::route::Route;
+use braid_store_client::route_table::Route;
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use tokio::time::Instant;
@@ -58,7 +58,7 @@ pub async fn grant(
     loop {
         let (id, within) = match request.id {
             0 => draw(shared, attempt, timeouts),
-            chosen => (chosen, timeouts.naming_lost()),
+            chosen => (chosen, timeouts.reporting_lost_regions()),
         };
         let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() });
         let status = match ask(shared, id, &op, within).await {
@@ -86,11 +86,11 @@ fn draw(shared: &Arc<Shared>, attempt: u32, timeouts: Timeouts) -> (i64, Timeout
     for _ in 0..DRAWS_MAX {
         let id = random();
         // A region is also tried if nothing is known about it. Otherwise only the first ones would ever get leases.
-        let Some(route) = shared.regions.router.known(&anchor(id)) else { return (id, elsewhere) };
-        if !route.trouble.any() {
+        let Some(route) = shared.regions.router.find_cached(&anchor(id)) else { return (id, elsewhere) };
+        if !route.health.has_outage() {
             return (id, if holds_all(&route) { timeouts } else { elsewhere });
         }
-        if route.trouble.may_check(now) {
+        if route.health.may_check(now) {
             // A response shows that it is healthy again.
             let shared = Arc::clone(shared);
             tokio::spawn(async move { state(&shared, id, true, Timeouts::within(CHECK_TIMEOUT)).await });

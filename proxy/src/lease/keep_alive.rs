@@ -25,7 +25,7 @@ use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{KeepLeaseRequest, KeepLeaseResponse, KeptLease, region_request, region_response};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::regions::{CallError, RegionCall};
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};
@@ -69,7 +69,7 @@ pub fn open(
 
 enum QueryResult {
     /// For these leases of a region.
-    Together(RegionId, Vec<i64>, Result<KeepLeaseResponse, NoAnswer>),
+    Together(RegionId, Vec<i64>, Result<KeepLeaseResponse, CallError>),
     /// For a single lease.
     Alone(i64, Result<KeepLeaseResponse, Status>),
 }
@@ -97,14 +97,14 @@ async fn keep_together(
     shared: &Shared,
     ids: Vec<i64>,
     timeouts: Timeouts,
-) -> (Vec<i64>, Result<KeepLeaseResponse, NoAnswer>) {
+) -> (Vec<i64>, Result<KeepLeaseResponse, CallError>) {
     let keys = ids.iter().map(|id| anchor(*id));
     let (first, last) = (keys.clone().min().unwrap_or_default(), keys.max().unwrap_or_default());
     let op = region_request::Op::KeepLease(KeepLeaseRequest { id: 0, ids });
     let within = |range: &KeyRange| range.contains(&last);
-    let ask = Ask { anchor: &first, within, op: &op };
-    let answer = shared.regions.ask(ask, timeouts).await;
-    let answer = answer.and_then(|answer| kept(answer).map_err(NoAnswer::Failed));
+    let ask = RegionCall { anchor: &first, within, op: &op };
+    let answer = shared.regions.call(ask, timeouts).await;
+    let answer = answer.and_then(|answer| kept(answer).map_err(CallError::Failed));
     let region_request::Op::KeepLease(KeepLeaseRequest { ids, .. }) = op else { unreachable!("built above") };
     (ids, answer)
 }
@@ -190,12 +190,12 @@ where
                 }
                 Ok(())
             }
-            QueryResult::Together(region, ids, Err(NoAnswer::Spread | NoAnswer::TooLarge)) => {
+            QueryResult::Together(region, ids, Err(CallError::Spread | CallError::TooLarge)) => {
                 self.lines.heard(region);
                 ids.into_iter().for_each(|id| self.lines.again(id, region_of(&self.shared, id)));
                 Ok(())
             }
-            QueryResult::Together(region, ids, Err(NoAnswer::Failed(why))) => {
+            QueryResult::Together(region, ids, Err(CallError::Failed(why))) => {
                 self.lines.heard(region);
                 self.give_up(&ids, why)
             }
@@ -291,7 +291,7 @@ where
 
 /// The region that holds a lease, as far as this process knows.
 fn region_of(shared: &Shared, id: i64) -> RegionId {
-    shared.regions.router.known(&anchor(id)).map_or(RegionId::INVALID, |route| route.region)
+    shared.regions.router.find_cached(&anchor(id)).map_or(RegionId::INVALID, |route| route.region)
 }
 
 /// Counts requests that are not answered.

@@ -8,9 +8,9 @@ use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::{
     AttachedKeysRequest, AttachedKeysResponse, LeaseRange, ListedKeys, region_request, region_response,
 };
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::read_revision;
+use braid_store_client::regions::{CallError, RegionCall};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -61,7 +61,7 @@ fn keys_in<'a>(
     timeouts: Timeouts,
 ) -> BoxFuture<'a, Result<Vec<Bytes>, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.pieces(&span, timeouts).await?;
+        let pieces = shared.regions.split_by_region(&span, timeouts).await?;
         let asked: Vec<_> =
             pieces.into_iter().map(|(_, piece)| keys_of_piece(shared, paid, id, piece, skipped, timeouts)).collect();
         let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
@@ -96,8 +96,8 @@ async fn keys_of_piece(
             Ok(answer.keys.iter().filter(|key| piece.contains(key)).filter_map(strip_user).collect())
         }
         Ok(other) => Err(unexpected(other)),
-        Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => keys_in(shared, paid, id, piece, skipped, timeouts).await,
+        Err(CallError::Failed(status)) => Err(status),
+        Err(CallError::Spread | CallError::TooLarge) => keys_in(shared, paid, id, piece, skipped, timeouts).await,
     }
 }
 
@@ -109,18 +109,19 @@ async fn list(
     piece: &KeyRange,
     skipped: &[KeyRange],
     timeouts: Timeouts,
-) -> Result<region_response::Result, NoAnswer> {
+) -> Result<region_response::Result, CallError> {
     let skipped = skipped.iter().filter(|range| range.overlaps(piece)).cloned();
     let skipped: Vec<_> = skipped.map(|KeyRange { start, end }| LeaseRange { start, end }).collect();
     let (mut keys, mut after) = (Vec::new(), ListedKeys { skipped: skipped.clone(), ..ListedKeys::default() });
     loop {
         let op = region_request::Op::AttachedKeys(AttachedKeysRequest { lease: id, close: false, after: Some(after) });
         let within = |range: &KeyRange| range.contains_range(piece);
-        let mut page = match shared.regions.ask(Ask { anchor: &piece.start, within, op: &op }, timeouts).await? {
+        let mut page = match shared.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts).await?
+        {
             region_response::Result::AttachedKeys(page) if page.is_page => page,
             other => return Ok(other),
         };
-        paid.add(shared, page.keys.iter().map(|key| 2 * key.len() + KEY_BYTES).sum()).map_err(NoAnswer::Failed)?;
+        paid.add(shared, page.keys.iter().map(|key| 2 * key.len() + KEY_BYTES).sum()).map_err(CallError::Failed)?;
         keys.append(&mut page.keys);
         if !page.more {
             return Ok(region_response::Result::AttachedKeys(AttachedKeysResponse { keys, ..page }));
@@ -141,7 +142,7 @@ async fn read(
     end.put_slice(&answer.last);
     end.put_u8(0);
     let mut span = KeyRange { start: answer.first.clone(), end: end.freeze() }.intersect(piece);
-    let bound = bound::take(&shared.numbers, timeouts).await?;
+    let bound = read_revision::take(&shared.numbers, timeouts).await?;
     let mut keys = Vec::new();
     while !span.is_empty() {
         let (key, range_end) = user_range(&span);

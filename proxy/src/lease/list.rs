@@ -3,9 +3,9 @@
 use braid_proto::etcd::etcdserverpb::{LeaseLeasesResponse, LeaseStatus};
 use braid_proto::key::{KeyRange, all_leases};
 use braid_proto::pb::{ListLeasesRequest, ListLeasesResponse, ListedLease, region_request, region_response};
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::read_revision;
+use braid_store_client::regions::{CallError, RegionCall};
 use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
@@ -26,7 +26,7 @@ const LEASE_BYTES: usize = 96;
 /// A region does not respond in time, or there is no memory for the list.
 pub async fn list(shared: &Shared, timeouts: Timeouts) -> Result<LeaseLeasesResponse, Status> {
     // Taken first: if this fails, this proxy is cut off, and no region should be blamed.
-    let bound = bound::take(&shared.numbers, timeouts).await?;
+    let bound = read_revision::take(&shared.numbers, timeouts).await?;
     let answers = list_in(shared, all_leases(), timeouts).await?;
     let mut leases: Vec<ListedLease> = answers.into_iter().flat_map(|answer| answer.leases).collect();
     leases.sort_unstable_by_key(|lease| (lease.left_ms, lease.id));
@@ -41,7 +41,7 @@ pub fn list_in(
     timeouts: Timeouts,
 ) -> BoxFuture<'_, Result<Vec<ListLeasesResponse>, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.pieces(&span, timeouts).await?;
+        let pieces = shared.regions.split_by_region(&span, timeouts).await?;
         let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| list_piece(shared, piece, timeouts)).collect();
         let answers = futures::stream::iter(asked).buffer_unordered(FANOUT);
         let paid = &Collected::default();
@@ -59,15 +59,15 @@ pub fn list_in(
 async fn list_piece(shared: &Shared, piece: KeyRange, timeouts: Timeouts) -> Result<Vec<ListLeasesResponse>, Status> {
     let op = region_request::Op::ListLeases(ListLeasesRequest {});
     let within = |range: &KeyRange| range.contains_range(&piece);
-    let ask = Ask { anchor: &piece.start, within, op: &op };
-    match shared.regions.ask(ask, timeouts).await {
+    let ask = RegionCall { anchor: &piece.start, within, op: &op };
+    match shared.regions.call(ask, timeouts).await {
         Ok(region_response::Result::ListLeases(mut answer)) => {
             // If the region has grown since, other regions return some of its leases too.
             answer.leases.retain(|lease| piece.contains(&anchor(lease.id)));
             Ok(vec![answer])
         }
         Ok(other) => Err(unexpected(other)),
-        Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => list_in(shared, piece, timeouts).await,
+        Err(CallError::Failed(status)) => Err(status),
+        Err(CallError::Spread | CallError::TooLarge) => list_in(shared, piece, timeouts).await,
     }
 }

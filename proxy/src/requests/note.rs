@@ -9,7 +9,7 @@ use braid_proto::etcd::etcdserverpb::response_op::Response;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeResponse, RangeResponse, TxnRequest, TxnResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::span::txn_writes;
-use braid_store_client::trace::lend;
+use braid_store_client::trace::with_swapped;
 use bytes::Bytes;
 
 use super::ClientMeter;
@@ -103,7 +103,7 @@ pub fn meter() -> Option<Arc<ClientMeter>> {
 
 /// Runs `work` with `notes` as the current ones.
 pub(super) fn enter<T>(notes: &mut Option<Notes>, work: impl FnOnce() -> T) -> T {
-    lend(&CURRENT, notes, work)
+    with_swapped(&CURRENT, notes, work)
 }
 
 impl Notes {

@@ -10,7 +10,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RestoreRequest, RestoredChange, RestoredTxn, region_request, region_response};
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::regions::{CallError, RegionCall};
 use bytes::Bytes;
 use tonic::Status;
 
@@ -29,10 +29,10 @@ pub async fn must_be_blank(shared: &Arc<Shared>, revision: i64) -> Result<(), St
     let timeouts = timeouts();
     let mut left = vec![KeyRange::user(&[0], &[0])];
     while let Some(range) = left.pop() {
-        for (_, piece) in shared.regions.pieces(&range, timeouts).await? {
+        for (_, piece) in shared.regions.split_by_region(&range, timeouts).await? {
             let op = region_request::Op::Restore(nothing(&piece, revision + 1));
             let within = |range: &KeyRange| range.contains_range(&piece);
-            let asked = shared.regions.ask(Ask { anchor: &piece.start, within, op: &op }, timeouts).await;
+            let asked = shared.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts).await;
             match asked {
                 Ok(region_response::Result::Restore(_)) => {}
                 Ok(region_response::Result::Error(error)) if error.message.starts_with(NOT_RESTORED) => {
@@ -44,8 +44,8 @@ pub async fn must_be_blank(shared: &Arc<Shared>, revision: i64) -> Result<(), St
                 // For example because a client watches the region.
                 Ok(other) => return Err(unexpected(other)),
                 // The region was split in the meantime.
-                Err(NoAnswer::Spread | NoAnswer::TooLarge) => left.push(piece),
-                Err(NoAnswer::Failed(status)) => return Err(status),
+                Err(CallError::Spread | CallError::TooLarge) => left.push(piece),
+                Err(CallError::Failed(status)) => return Err(status),
             }
         }
     }

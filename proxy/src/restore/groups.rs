@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::{RestoredChange, RestoredTxn};
-use braid_store_client::route::Route;
+use braid_store_client::route_table::Route;
 
 #[derive(Default)]
 pub struct Groups {
@@ -43,7 +43,7 @@ impl Groups {
 mod tests {
     use braid_proto::id::StoreId;
     use braid_proto::pb::{Region, RegionEpoch};
-    use braid_store_client::route::RouteTable;
+    use braid_store_client::route_table::RouteTable;
 
     use super::*;
 

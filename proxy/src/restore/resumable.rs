@@ -11,7 +11,7 @@ use braid_proto::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CheckpointRestoreRequest, CheckpointRestoreResponse,
     FinishRestoreRequest, LeaseRange, LeaseSpan, LoadRestoreRequest, RestoreCheckpoint, RestoreDone, RestoreProgress,
 };
-use braid_store_client::bound::{self, unheard};
+use braid_store_client::read_revision::{self, placement_unavailable};
 use tonic::{Code, Status, Streaming};
 
 use super::lanes::{self, Load};
@@ -71,7 +71,7 @@ pub async fn finish(
         for LeaseSpan { lease, first, last } in request.spans {
             let span = KeyRange::user(&first, &[&last[..], &[0]].concat());
             let ranges = restoring.ranges.entry(lease).or_default();
-            for (route, _) in shared.regions.pieces(&span, timeouts()).await? {
+            for (route, _) in shared.regions.split_by_region(&span, timeouts()).await? {
                 ranges.push(LeaseRange { start: route.range.start.clone(), end: route.range.end.clone() });
             }
             ranges.dedup();
@@ -89,7 +89,7 @@ pub async fn finish(
     if is_repeated && !stored.is_unfinished {
         // Only the response was lost, and clients may be using the cluster.
         return Ok(RestoreDone {
-            revision: bound::take(&shared.numbers, timeouts()).await?.revision,
+            revision: read_revision::take(&shared.numbers, timeouts()).await?.revision,
             not_set: Vec::new(),
         });
     }
@@ -156,5 +156,5 @@ fn unfinished(stored: CheckpointRestoreResponse, source: &str) -> Result<Restore
 async fn ask_placement(shared: &Shared, change: Option<Change>) -> Result<CheckpointRestoreResponse, Status> {
     let timeouts = timeouts();
     let asked = shared.placement.checkpoint_restore(CheckpointRestoreRequest { change }, timeouts.deadline).await;
-    asked.map_err(|error| unheard(error, timeouts))
+    asked.map_err(|error| placement_unavailable(error, timeouts))
 }

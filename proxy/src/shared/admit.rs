@@ -75,7 +75,7 @@ pub struct Admitted {
 impl Origin {
     /// Runs a part of a call.
     pub fn enter<T>(origin: &mut Option<Self>, work: impl FnOnce() -> T) -> T {
-        trace::lend(&CURRENT, origin, work)
+        trace::with_swapped(&CURRENT, origin, work)
     }
 
     /// Calls `change` with the origin of the current call.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_store_client::bound::Bound;
+use braid_store_client::read_revision::ReadBound;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_world::batch;
 use parking_lot::Mutex;
@@ -19,9 +19,9 @@ pub struct GetBounds {
 
 impl GetBounds {
     /// The result of `request`, unless the sequencer is slow or a timeout would cost the get more than half of its time.
-    pub async fn take<F, E>(&self, request: impl FnOnce() -> F, deadline: Instant) -> Option<Bound>
+    pub async fn take<F, E>(&self, request: impl FnOnce() -> F, deadline: Instant) -> Option<ReadBound>
     where
-        F: Future<Output = Result<Bound, E>>,
+        F: Future<Output = Result<ReadBound, E>>,
     {
         let now = batch::now();
         if deadline - now < 2 * TIMEOUT || self.timed_out.lock().is_some_and(|at| now - at < PAUSE) {
@@ -41,8 +41,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_sequencer_is_not_load_and_is_skipped_after_a_timeout_or_near_a_deadline() {
-        let (bounds, start, bound) = (GetBounds::default(), Instant::now(), Bound { revision: 7, compacted: 0 });
-        let (silent, answers) = (pending::<Result<Bound, ()>>, || ready(Ok::<_, ()>(bound)));
+        let (bounds, start, bound) = (GetBounds::default(), Instant::now(), ReadBound { revision: 7, compacted: 0 });
+        let (silent, answers) = (pending::<Result<ReadBound, ()>>, || ready(Ok::<_, ()>(bound)));
         let far = start + 9 * PAUSE;
         assert_eq!((bounds.take(silent, start + TIMEOUT).await, start.elapsed()), (None, Duration::ZERO));
         assert_eq!(bounds.take(answers, far).await, Some(bound));

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use braid_placement_client::{Block, NumberError, Numbers};
 use braid_proto::election_timing;
-use braid_store_client::bound;
+use braid_store_client::read_revision;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -112,7 +112,7 @@ impl SeenRevision {
         let wait = longest.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let asks = !self.question.lock().is_unanswered(longest);
         // A request that is already on its way may be older than the revision (rule Q1).
-        if asks && let Ok(Ok(bound)) = timeout(wait, bound::request(numbers)).await {
+        if asks && let Ok(Ok(bound)) = timeout(wait, read_revision::request(numbers)).await {
             self.note(bound.revision);
         }
         self.revision()

@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use braid_placement_client::Numbers;
-use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::trace::{self, RequestPhase};
 use braid_world::sabotage;
 use futures::future::BoxFuture;
@@ -63,18 +63,18 @@ impl WatchStarts {
     }
 
     /// The newest revision that is known to have been assigned, and the newest compacted one.
-    pub fn heard(&self) -> Bound {
-        Bound { revision: self.numbers.heard().1.max(self.seen.revision()), compacted: self.numbers.compacted() }
+    pub fn heard(&self) -> ReadBound {
+        ReadBound { revision: self.numbers.heard().1.max(self.seen.revision()), compacted: self.numbers.compacted() }
     }
 
     /// A bound, requested when this is called, or otherwise the newest revision known at that time. `begins` says whether a watch starts
     /// after it.
-    pub fn bound(self: &Arc<Self>, begins: bool) -> BoxFuture<'static, Bound> {
+    pub fn bound(self: &Arc<Self>, begins: bool) -> BoxFuture<'static, ReadBound> {
         let heard = self.heard();
         sabotage!(
             F6,
             if heard.revision > 0 {
-                return Box::pin(ready(Bound { revision: heard.revision + 1, ..heard }));
+                return Box::pin(ready(ReadBound { revision: heard.revision + 1, ..heard }));
             }
         );
         if heard.revision > 0 && self.alone.load(Ordering::Relaxed) {
@@ -84,7 +84,7 @@ impl WatchStarts {
             self.beginning.fetch_add(1, Ordering::SeqCst);
             Beginning(Arc::clone(self))
         });
-        let (starts, question) = (Arc::clone(self), bound::request(&self.numbers));
+        let (starts, question) = (Arc::clone(self), read_revision::request(&self.numbers));
         Box::pin(async move {
             let _until_answered = beginning;
             if let Ok(Ok(bound)) = timeout(SEQUENCER_TIMEOUT, question).await {
@@ -96,7 +96,7 @@ impl WatchStarts {
             }
             // A process that has never heard of a revision has nothing to begin at.
             loop {
-                match bound::take(&starts.numbers, Timeouts::within(CHECK_INTERVAL)).await {
+                match read_revision::take(&starts.numbers, Timeouts::within(CHECK_INTERVAL)).await {
                     Ok(bound) => return bound,
                     Err(error) => tracing::warn!(error = error.message, "watches are waiting for the sequencer"),
                 }
@@ -109,7 +109,7 @@ impl WatchStarts {
         if self.beginning.load(Ordering::SeqCst) > 0 {
             let _wait = trace::wait(RequestPhase::Number);
             // Without a response, the write gets no number either, or the watches begin after the last known revision.
-            _ = timeout(SEQUENCER_TIMEOUT, bound::request(&self.numbers)).await;
+            _ = timeout(SEQUENCER_TIMEOUT, read_revision::request(&self.numbers)).await;
         }
     }
 
@@ -141,7 +141,7 @@ impl WatchStarts {
 
     /// Sends a request, and waits for the response while the request is pending.
     async fn is_answered(&self) -> bool {
-        let mut question = pin!(bound::request(&self.numbers));
+        let mut question = pin!(read_revision::request(&self.numbers));
         let answer = match timeout(CHECK_INTERVAL, &mut question).await {
             Ok(answer) => answer,
             Err(_) => {

@@ -12,9 +12,9 @@ use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::key_set::KeySet;
 use braid_proto::pb::{region_request, region_response};
 use braid_proto::span::txn_writes;
-use braid_store_client::bound::Bound;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::read_revision::ReadBound;
+use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_core::eval::is_apart;
 use bytes::Bytes;
 use tonic::Status;
@@ -46,12 +46,12 @@ pub async fn run(
     let own = without_ranges(txn.clone(), &strip_user(&first.start).unwrap_or_default());
     let within = |range: &KeyRange| plan.locks.iter().all(|(span, _)| range.contains_range(span));
     let op = region_request::Op::Txn(own);
-    let ask = Ask { anchor: &first.start, within, op: &op };
-    let mut answer = match shared.regions.ask(ask, timeouts).await {
+    let ask = RegionCall { anchor: &first.start, within, op: &op };
+    let mut answer = match shared.regions.call(ask, timeouts).await {
         Ok(region_response::Result::Txn(answer)) => answer,
         Ok(other) => return Err(unexpected(other).into()),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => return Ok(None),
-        Err(NoAnswer::Failed(status)) => return Err(status.into()),
+        Err(CallError::Spread | CallError::TooLarge) => return Ok(None),
+        Err(CallError::Failed(status)) => return Err(status.into()),
     };
     let revision = answer.header.as_ref().map_or(0, |header| header.revision);
     let mut wait = MemoryWait::default();
@@ -114,7 +114,7 @@ impl<'a> Path<'a> {
             let written_later = later.overlaps(&KeyRange::user(&request.key, &request.range_end));
             // Its header shows whether there was a write before it.
             let seen = answer.header.as_ref().map_or(revision, |header| header.revision);
-            let bound = Bound { revision: if written_later { before } else { seen }, compacted: 0 };
+            let bound = ReadBound { revision: if written_later { before } else { seen }, compacted: 0 };
             reads.push(apart::read_at(shared, request, bound, timeouts));
             answers.push(answer);
         }

@@ -16,8 +16,8 @@ use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::key_set::within;
 use braid_proto::pb::{Change, Share, Wipe, region_response};
 use braid_proto::range::{Fetch, fetch, finish, for_each_region, merge};
-use braid_store_client::bound::Bound;
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision::ReadBound;
 use braid_store_core::eval::{self, Request, is_apart};
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -161,7 +161,7 @@ pub async fn past(
     shared: &Shared,
     request: &Request,
     answer: &mut region_response::Result,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<(), Status> {
     let named = open(request, answer).into_iter().filter(|open| open.request.revision > 0);
@@ -177,7 +177,7 @@ pub async fn present(
     request: &Request,
     answer: &mut region_response::Result,
     own: &Own,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<(), Status> {
     let unnamed = open(request, answer).into_iter().filter(|open| open.request.revision <= 0);
@@ -188,7 +188,7 @@ async fn answer_all(
     shared: &Shared,
     open: Vec<Open<'_>>,
     own: &Own,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<(), Status> {
     let (asked, answers): (Vec<_>, Vec<_>) =
@@ -202,7 +202,7 @@ async fn read(
     request: &RangeRequest,
     own: &Own,
     after: usize,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let span = KeyRange::user(&request.key, &request.range_end);
@@ -223,7 +223,7 @@ async fn read(
 pub async fn read_at(
     shared: &Shared,
     request: &RangeRequest,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let span = KeyRange::user(&request.key, &request.range_end);

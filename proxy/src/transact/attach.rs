@@ -10,7 +10,7 @@ use braid_proto::etcd::etcdserverpb::{RequestOp, TxnRequest, request_op};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{AttachLeaseRequest, region_request, region_response};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_core::eval::{Leases, Request};
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -82,12 +82,12 @@ pub async fn attach_leases(
 async fn attach_one(shared: &Shared, part: &Part, id: i64, timeouts: Timeouts) -> Result<bool, Failed> {
     let op = region_request::Op::AttachLease(AttachLeaseRequest { id });
     let within = |range: &KeyRange| part.lies_in(range);
-    let ask = Ask { anchor: part.key(), within, op: &op };
-    match shared.regions.ask(ask, timeouts).await {
+    let ask = RegionCall { anchor: part.key(), within, op: &op };
+    match shared.regions.call(ask, timeouts).await {
         Ok(region_response::Result::AttachLease(answer)) => Ok(answer.found),
         Ok(other) => Err(unexpected(other).into()),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => Err(Failed::Again("split")),
-        Err(NoAnswer::Failed(status)) => Err(status.into()),
+        Err(CallError::Spread | CallError::TooLarge) => Err(Failed::Again("split")),
+        Err(CallError::Failed(status)) => Err(status.into()),
     }
 }
 

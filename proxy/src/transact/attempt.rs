@@ -13,10 +13,10 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Change, RouteRequest, Share, region_request, region_response};
-use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::locks::{GrantedLock, Locks, NotDecided};
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::locks::{DecideError, GrantedLock, TxnLocks};
+use braid_store_client::read_revision::{self, ReadBound};
+use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_core::eval::{self, Context, EFFECT_BYTES_MAX, Evaluated, Leases, Request, WaitFor};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::view::{Judged, View};
@@ -78,9 +78,9 @@ enum Evaluation {
 
 /// A transaction that was evaluated under its locks, and still holds them.
 struct Locked {
-    locks: Locks,
+    locks: TxnLocks,
     taken: Vec<GrantedLock>,
-    bound: Bound,
+    bound: ReadBound,
     outcome: Result<Evaluation, Failed>,
 }
 
@@ -140,13 +140,13 @@ pub async fn run(
         }
         // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
         Ok(Evaluation::Read(answer)) => {
-            let current = bound::take(&shared.numbers, timeouts).await?;
+            let current = read_revision::take(&shared.numbers, timeouts).await?;
             sabotage!(M1, let current = bound);
             locks::end(shared, locks, timeouts).await?;
             unchanged(shared, request, answer, current, timeouts).await
         }
         Ok(Evaluation::Unattached) => {
-            locks.give_up().await;
+            locks.start_release_all().await;
             Err(Status::internal("braid: a transaction uses a lease that it has not requested").into())
         }
         // A missing lease may have been granted before the locks were taken.
@@ -202,7 +202,7 @@ async fn without_locks(
     parts: &[Part],
     again: bool,
     timeouts: Timeouts,
-) -> Result<ControlFlow<region_response::Result, Option<Bound>>, Failed> {
+) -> Result<ControlFlow<region_response::Result, Option<ReadBound>>, Failed> {
     let writes = match surely_writes(request) {
         // Replicas still have the keys that are being wiped, so a repeated DeleteRange would guess wrong and wait for the lock.
         _ if !plan.writes() || matches!(request, Request::DeleteRange(_)) => false,
@@ -212,7 +212,7 @@ async fn without_locks(
     if writes {
         return Ok(ControlFlow::Continue(None));
     }
-    let bound = bound::take(&shared.numbers, timeouts).await?;
+    let bound = read_revision::take(&shared.numbers, timeouts).await?;
     let state = read_unlocked(shared, plan, bound, timeouts).await?;
     if let Evaluation::Read(answer) =
         evaluate_all(shared.budget(), request, plan, state, bound, &KnownLeases::default()).await?
@@ -232,15 +232,15 @@ async fn with_locks(
     plan: &Plan,
     (parts, held): (&[Part], Option<locks::Held>),
     known: &KnownLeases,
-    taken_before: Option<Bound>,
+    taken_before: Option<ReadBound>,
     timeouts: Timeouts,
 ) -> Result<Locked, Failed> {
     // Needed only for the decision.
     let bound = async {
         match taken_before {
             Some(bound) => Ok(bound),
-            None if plan.names_revisions => bound::take(&shared.numbers, timeouts).await,
-            None => Ok(Bound { revision: shared.numbers.heard().1, compacted: 0 }),
+            None if plan.names_revisions => read_revision::take(&shared.numbers, timeouts).await,
+            None => Ok(ReadBound { revision: shared.numbers.heard().1, compacted: 0 }),
         }
     };
     let locked = async {
@@ -256,7 +256,7 @@ async fn with_locks(
     let (bound, state) = match seen.await {
         Ok(seen) => seen,
         Err(failed) => {
-            locks.give_up().await;
+            locks.start_release_all().await;
             return Err(failed);
         }
     };
@@ -274,8 +274,8 @@ async fn complete(
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
     let mut answer = filled(answer, Some(revision), revision - 1);
-    let (own, before) = (Own::new(own, revision), Bound { revision: revision - 1, compacted: 0 });
-    sabotage!(M9, let before = Bound { revision, ..before });
+    let (own, before) = (Own::new(own, revision), ReadBound { revision: revision - 1, compacted: 0 });
+    sabotage!(M9, let before = ReadBound { revision, ..before });
     let mut wait = MemoryWait::default();
     while let Err(why) = apart::present(shared, request, &mut answer, &own, before, timeouts).await {
         wait.after(why, timeouts.deadline).await.map_err(|why| untold(revision, &why))?;
@@ -287,7 +287,7 @@ async fn complete(
 /// transaction changes anything; an earlier guess would be unreliable.
 fn is_judged_in_turn(shared: &Shared, parts: &[Part]) -> bool {
     let judges = parts.first().filter(|primary| !primary.compares.is_empty());
-    judges.is_some_and(|primary| shared.lock_terms.is_wanted(primary.key()))
+    judges.is_some_and(|primary| shared.lock_terms.is_contended(primary.key()))
         || parts.iter().any(|part| shared.last_agents.is_contended_swap(&part.ranges, &part.compares))
 }
 
@@ -312,7 +312,7 @@ async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
     for (planned, answer) in plan.reads.iter().zip(answers) {
         state.add(planned, answer.kvs, answer.count);
     }
-    let bound = Bound { revision: heard, compacted: 0 };
+    let bound = ReadBound { revision: heard, compacted: 0 };
     matches!(
         evaluate_all(shared.budget(), request, plan, state, bound, &KnownLeases::default()).await,
         Ok(Evaluation::Write(..) | Evaluation::Unattached)
@@ -320,7 +320,7 @@ async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
 }
 
 /// Reads at the bound what decides the outcome of the transaction.
-async fn read_unlocked(shared: &Shared, plan: &Plan, bound: Bound, timeouts: Timeouts) -> Result<Fetched, Failed> {
+async fn read_unlocked(shared: &Shared, plan: &Plan, bound: ReadBound, timeouts: Timeouts) -> Result<Fetched, Failed> {
     let reads = plan.reads.iter().map(|planned| async move {
         if let ReadKind::Compare(compare) = &planned.kind {
             return compared::deciding(shared, (planned, compare), bound.revision, timeouts).await.map_err(failed);
@@ -357,7 +357,7 @@ async fn under(
     if left.is_empty() {
         return Ok(state);
     }
-    let bound = bound::take(&shared.numbers, timeouts).await?;
+    let bound = read_revision::take(&shared.numbers, timeouts).await?;
     let late: Vec<_> = left.into_iter().map(|planned| read_late(shared, planned, bound, timeouts)).collect();
     let mut late = futures::stream::iter(late).buffered(FANOUT);
     while let Some((planned, found)) = late.try_next().await? {
@@ -379,7 +379,7 @@ enum Late<'a> {
 async fn read_late<'a>(
     shared: &Shared,
     planned: &'a PlannedRead,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<(&'a PlannedRead, Late<'a>), Failed> {
     if let ReadKind::Compare(compare) = &planned.kind {
@@ -396,12 +396,12 @@ async fn judge(shared: &Shared, compare: &Compare, span: &KeyRange, timeouts: Ti
     let any = vec![RequestOp { request: Some(Op::RequestRange(any)) }];
     let op = region_request::Op::Txn(TxnRequest { compare: vec![compare], success: any.clone(), failure: any });
     let within = |range: &KeyRange| range.contains_range(span);
-    let ask = Ask { anchor: &span.start, within, op: &op };
-    let answer = match shared.regions.ask(ask, timeouts).await {
+    let ask = RegionCall { anchor: &span.start, within, op: &op };
+    let answer = match shared.regions.call(ask, timeouts).await {
         Ok(region_response::Result::Txn(answer)) => answer,
         Ok(other) => return Err(unexpected(other).into()),
-        Err(NoAnswer::Failed(status)) => return Err(status.into()),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => return Err(Failed::Again("split")),
+        Err(CallError::Failed(status)) => return Err(status.into()),
+        Err(CallError::Spread | CallError::TooLarge) => return Err(Failed::Again("split")),
     };
     Ok(match answer.responses.first().and_then(|first| first.response.as_ref()) {
         Some(Done::ResponseRange(range)) if range.kvs.is_empty() => Judged::NoKeys,
@@ -413,7 +413,7 @@ async fn judge(shared: &Shared, compare: &Compare, span: &KeyRange, timeouts: Ti
 /// Returns when all regions respond whose keys are read after the transaction. Without them, the client could not get a response.
 pub async fn reachable(shared: &Shared, plan: &Plan, timeouts: Timeouts) -> Result<(), Failed> {
     for span in &plan.apart {
-        for (route, _) in shared.regions.pieces(span, timeouts).await? {
+        for (route, _) in shared.regions.split_by_region(span, timeouts).await? {
             shared.regions.ready(&route, timeouts).await?;
         }
     }
@@ -425,7 +425,7 @@ async fn unchanged(
     shared: &Shared,
     request: &Request,
     mut answer: region_response::Result,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
     apart::past(shared, request, &mut answer, bound, timeouts).await?;
@@ -452,22 +452,22 @@ pub fn untold(revision: i64, why: &Status) -> Status {
 async fn parts(shared: &Shared, plan: &Plan, timeouts: Timeouts) -> Result<Vec<Part>, Failed> {
     let mut pieces = Vec::new();
     for (span, exclusive) in &plan.locks {
-        let found = shared.regions.pieces(span, timeouts).await?;
+        let found = shared.regions.split_by_region(span, timeouts).await?;
         pieces.extend(found.into_iter().map(|(route, piece)| (route, piece, *exclusive)));
     }
     by_region(pieces, &plan.reads).ok_or(Failed::Again("split"))
 }
 
 /// Sends the decision to the primary. From then on the transaction belongs to the primary, whatever the response is.
-async fn decide(shared: &Shared, locks: Locks, shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, Failed> {
+async fn decide(shared: &Shared, locks: TxnLocks, shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, Failed> {
     let txn = locks.txn();
     let revision = locks.decide(shares, timeouts).await.map_err(|why| match why {
-        NotDecided::Over => Failed::Again("over"),
-        NotDecided::TooLarge => too_large().into(),
-        NotDecided::Answer(other) => unexpected(other).into(),
-        NotDecided::Unknown(status) => status.into(),
+        DecideError::Over => Failed::Again("over"),
+        DecideError::TooLarge => too_large().into(),
+        DecideError::Answer(other) => unexpected(other).into(),
+        DecideError::Unknown(status) => status.into(),
     })?;
-    shared.lock_terms.happened(txn);
+    shared.lock_terms.decided(txn);
     Ok(revision)
 }
 
@@ -507,7 +507,7 @@ async fn evaluate_all(
     request: &Request,
     plan: &Plan,
     state: Fetched,
-    bound: Bound,
+    bound: ReadBound,
     known: &KnownLeases,
 ) -> Result<Evaluation, Failed> {
     if plan.reads.len() + state.keys() * plan.range_deletes.max(1) <= EVALUATED_HERE_MAX {
@@ -523,7 +523,7 @@ fn evaluate(
     budget: &MemoryBudget,
     request: &Request,
     state: Fetched,
-    bound: Bound,
+    bound: ReadBound,
     leases: Leases<'_>,
 ) -> Result<Evaluation, Failed> {
     // The fetched values are charged already. If they counted against the evaluation, it would wait for its own memory.
@@ -574,7 +574,7 @@ fn filled(mut answer: region_response::Result, own: Option<i64>, before: i64) ->
 async fn read_at_bound(
     shared: &Shared,
     planned: &PlannedRead,
-    bound: Bound,
+    bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Failed> {
     snapshot(shared, &planned.request(), &planned.span, bound, timeouts).await.map_err(failed)

@@ -29,7 +29,7 @@ pub async fn deciding(
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let mut reads = Vec::new();
-    for (_, span) in shared.regions.pieces(&planned.span, timeouts).await? {
+    for (_, span) in shared.regions.split_by_region(&planned.span, timeouts).await? {
         reads.push(deciding_in(shared, span, RangeRequest { revision, ..planned.request() }, compare, timeouts));
     }
     let (mut reads, mut found) = (futures::stream::iter(reads).buffered(FANOUT), None);

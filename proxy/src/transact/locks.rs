@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use braid_proto::error;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::locks::{self, GrantedLock, Locks, NotLocked};
-use braid_store_client::lost;
+use braid_store_client::locks::{self, AcquireLocksError, GrantedLock, TxnLocks};
+use braid_store_client::lost_region;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -21,14 +21,14 @@ use crate::store_response::unexpected;
 const HELD_UP: Duration = Duration::from_millis(200);
 
 /// The locks of all regions, in key order.
-pub type Held = (Locks, Vec<GrantedLock>);
+pub type Held = (TxnLocks, Vec<GrantedLock>);
 
 /// Locks all `parts`, which are in key order; there must be at least one. `puts` says whether the transaction may put keys.
 pub async fn take(shared: &Arc<Shared>, parts: &[Part], puts: bool, timeouts: Timeouts) -> Result<Held, Failed> {
     // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
-    let deferrable = shared.crowd.exists() && !shared.lock_terms.is_wanted(parts[0].key());
+    let deferrable = shared.crowd.exists() && !shared.lock_terms.is_contended(parts[0].key());
     let (parts, brief) = prepare(shared, parts, puts, deferrable, timeouts).await?;
-    Ok(Locks::take(&shared.regions, &shared.lock_terms, &parts, brief).await?)
+    Ok(TxnLocks::take(&shared.regions, &shared.lock_terms, &parts, brief).await?)
 }
 
 /// Waits until the regions of `parts` respond. Returns the lock requests, and their timeouts.
@@ -38,12 +38,12 @@ pub async fn prepare(
     puts: bool,
     deferrable: bool,
     timeouts: Timeouts,
-) -> Result<(Vec<locks::Part>, Timeouts), Failed> {
+) -> Result<(Vec<locks::RegionLockSpec>, Timeouts), Failed> {
     let begun = Instant::now();
     for part in parts {
         shared.regions.ready(&part.route, timeouts).await?;
     }
-    let part = |part: &Part| locks::Part {
+    let part = |part: &Part| locks::RegionLockSpec {
         region: part.route.region,
         ranges: part.ranges.clone(),
         reads: part.lock_reads(),
@@ -53,7 +53,7 @@ pub async fn prepare(
         early: true,
         deferrable,
     };
-    let parts: Vec<locks::Part> = parts.iter().map(part).collect();
+    let parts: Vec<locks::RegionLockSpec> = parts.iter().map(part).collect();
     // A region that has just taken long to answer is only slow. It gets as long again, or no attempt would ever succeed.
     let brief = Timeouts { lost_after: Some(HELD_UP + begun.elapsed()), ..timeouts };
     Ok((parts, brief))
@@ -61,25 +61,25 @@ pub async fn prepare(
 
 /// Releases the locks of a transaction that ends without a decision. Fails if they have not existed until now: then others may have changed
 /// what was read under them.
-pub async fn end(shared: &Shared, locks: Locks, timeouts: Timeouts) -> Result<(), Failed> {
-    let stand = locks.stand(&shared.lock_terms, timeouts).await;
-    locks.give_up().await;
+pub async fn end(shared: &Shared, locks: TxnLocks, timeouts: Timeouts) -> Result<(), Failed> {
+    let stand = locks.are_held(&shared.lock_terms, timeouts).await;
+    locks.start_release_all().await;
     if stand? { Ok(()) } else { Err(Failed::Again("over")) }
 }
 
-impl From<NotLocked> for Failed {
-    fn from(why: NotLocked) -> Self {
+impl From<AcquireLocksError> for Failed {
+    fn from(why: AcquireLocksError) -> Self {
         match why {
-            NotLocked::Again(reason) => Self::Again(reason),
-            NotLocked::TooLarge => too_large().into(),
-            NotLocked::Answer(answer) => unexpected(answer).into(),
+            AcquireLocksError::Again(reason) => Self::Again(reason),
+            AcquireLocksError::TooLarge => too_large().into(),
+            AcquireLocksError::Answer(answer) => unexpected(answer).into(),
             // The next attempt waits for the region without holding any locks.
-            NotLocked::Failed(status) if lost::is(&status) => Self::Again("lost"),
+            AcquireLocksError::Failed(status) if lost_region::is_lost_region(&status) => Self::Again("lost"),
             // Without a decision nothing happens, whether the lock was taken or not.
-            NotLocked::Failed(status) if is_unknown(&status) => Self::Again("unanswered"),
-            NotLocked::Failed(status) => status.into(),
+            AcquireLocksError::Failed(status) if is_unknown(&status) => Self::Again("unanswered"),
+            AcquireLocksError::Failed(status) => status.into(),
             // The leases were attached, so the region has a new leader or a new range.
-            NotLocked::Unattached(_) => Self::Again("unattached"),
+            AcquireLocksError::Unattached(_) => Self::Again("unattached"),
         }
     }
 }

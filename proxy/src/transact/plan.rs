@@ -9,7 +9,7 @@ use braid_proto::key_set::KeySet;
 use braid_proto::pb::{LockRange, LockRead};
 use braid_proto::range::{has_filters, needs_values};
 use braid_proto::span::op_writes;
-use braid_store_client::route::Route;
+use braid_store_client::route_table::Route;
 use braid_store_core::eval::{Request, is_apart};
 
 use crate::user_range::user_range;
@@ -321,7 +321,7 @@ mod tests {
     use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
     use braid_proto::id::StoreId;
     use braid_proto::pb::Region;
-    use braid_store_client::route::RouteTable;
+    use braid_store_client::route_table::RouteTable;
 
     use super::*;
 

@@ -14,8 +14,8 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Change, Share, Wipe, region_response};
-use braid_store_client::bound;
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision;
 use braid_store_core::record::Record;
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -88,7 +88,7 @@ impl Segments {
         if spans.is_empty() {
             return Ok(());
         }
-        let (bound, all) = (bound::take(&shared.numbers, timeouts).await?, RangeRequest::default());
+        let (bound, all) = (read_revision::take(&shared.numbers, timeouts).await?, RangeRequest::default());
         let reads: Vec<_> = spans.iter().map(|&span| snapshot(shared, &all, span, bound, timeouts)).collect();
         let found: Result<Vec<RangeResponse>, _> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await;
         let mut found = match found {

@@ -306,7 +306,7 @@ impl Hub {
         let Some(hub) = self.this.upgrade() else { return sender };
         let way = match self.regions.local(store).filter(|service| service.can_be_followed()) {
             Some(service) => Way::Here(service),
-            None => Way::There(self.regions.address(store), self.regions.detours()),
+            None => Way::There(self.regions.address(store), self.regions.relays()),
         };
         let mut stopped = self.stop.subscribe();
         let cluster_id = self.cluster_id;
@@ -377,11 +377,11 @@ impl Hub {
             Trouble::None => tokio::time::sleep(retry::pause(last)).await,
             Trouble::Refused(store, why) => {
                 tracing::debug!(%store, ?why, attempt, "store rejected a watch subscription");
-                self.regions.heed(&key, store, Some(why), last, timeouts).await;
+                self.regions.on_region_error(&key, store, Some(why), last, timeouts).await;
             }
-            Trouble::Lost(store) => self.regions.heed(&key, store, None, last, timeouts).await,
+            Trouble::Lost(store) => self.regions.on_region_error(&key, store, None, last, timeouts).await,
         }
-        let pieces = match self.regions.pieces(&range, Timeouts::within(PLACE_TIMEOUT)).await {
+        let pieces = match self.regions.split_by_region(&range, Timeouts::within(PLACE_TIMEOUT)).await {
             Ok(pieces) => pieces,
             Err(why) => {
                 tracing::debug!(why = why.message(), attempt, "no route for a watch");

@@ -20,7 +20,7 @@ use braid_proto::admin::HELD_HISTORY;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, WatchRequest};
 use braid_proto::pb::ClientBound;
-use braid_store_client::bound::Bound;
+use braid_store_client::read_revision::ReadBound;
 use braid_tls::CommonName;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -57,7 +57,7 @@ const BYTES_MAX: usize = 4 << 20;
 pub trait Outside: Send + Sync + 'static {
     /// A bound, requested when this is called. Without a sequencer, it is the newest known revision. If `begins`, a watch starts after it,
     /// and writes that arrive at this process from now on get a higher revision.
-    fn bound(&self, begins: bool) -> BoxFuture<'static, Bound>;
+    fn bound(&self, begins: bool) -> BoxFuture<'static, ReadBound>;
 
     /// The newest revision that this process has heard of.
     fn heard(&self) -> i64;
@@ -234,7 +234,7 @@ impl StreamingService<WatchRequest> for Method {
 struct Proxy(Arc<Shared>);
 
 impl Outside for Proxy {
-    fn bound(&self, begins: bool) -> BoxFuture<'static, Bound> {
+    fn bound(&self, begins: bool) -> BoxFuture<'static, ReadBound> {
         self.0.watch_starts.bound(begins)
     }
 

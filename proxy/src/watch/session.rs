@@ -41,7 +41,7 @@ use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::ClientBound;
 use braid_proto::{error, limits_reached};
-use braid_store_client::bound::Bound;
+use braid_store_client::read_revision::ReadBound;
 use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use rustc_hash::FxHashMap;
@@ -156,7 +156,7 @@ struct Question {
     requests: Vec<RequestUnion>,
     /// Watches that are due for a progress notification.
     due: Vec<SubscriptionId>,
-    answer: Option<Bound>,
+    answer: Option<ReadBound>,
 }
 
 /// The watch stream of one client.
@@ -278,7 +278,7 @@ impl Session {
     }
 
     /// Processes the response to an [`Order::Bound`].
-    pub fn bound(&mut self, question: u64, bound: Bound) {
+    pub fn bound(&mut self, question: u64, bound: ReadBound) {
         self.newest = self.newest.max(bound.revision);
         if let Some(asked) = self.questions.iter_mut().find(|asked| asked.number == question) {
             asked.answer = Some(bound);
@@ -291,7 +291,7 @@ impl Session {
         self.handle_boundless();
     }
 
-    fn answer(&mut self, question: Question, bound: Bound) {
+    fn answer(&mut self, question: Question, bound: ReadBound) {
         for request in question.requests {
             match request {
                 RequestUnion::CreateRequest(request) => self.create(request, bound),
@@ -528,7 +528,7 @@ impl Session {
         }
     }
 
-    fn create(&mut self, request: WatchCreateRequest, bound: Bound) {
+    fn create(&mut self, request: WatchCreateRequest, bound: ReadBound) {
         let range = range_of(&request);
         let id = match self.choose_id(&request, &range) {
             Ok(id) => id,

@@ -25,7 +25,7 @@ use braid_proto::pb::region_watch_client::RegionWatchClient;
 use braid_proto::pb::watch_order::Order;
 use braid_proto::pb::{Joined, WatchFeed, WatchNews, WatchOrder, watch_news};
 use braid_proto::service::RegionService;
-use braid_store_client::stores::connection::{self, Down};
+use braid_store_client::stores::connection::{self, StoreStreamError};
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -84,7 +84,7 @@ pub async fn run(
         Way::There(Some(address), detours) => {
             there(cluster_id, store, address, detours, orders, Arc::clone(&owes)).await
         }
-        Way::There(None, _) => Err(Down::Unknown),
+        Way::There(None, _) => Err(StoreStreamError::Unknown),
     };
     // Follows wait for the whole attempt, so one that hangs is not repeated soon.
     let has_hung = opened.is_err() && dialled.elapsed() > plus_round_trips(POLL_INTERVAL);
@@ -95,7 +95,7 @@ pub async fn run(
         }
         Err(why) => (why, Duration::ZERO),
     };
-    let rest = if matches!(end, Down::Mute) { REST } else { Duration::ZERO };
+    let rest = if matches!(end, StoreStreamError::Mute) { REST } else { Duration::ZERO };
     tracing::info!(%store, why = %end, "watch stream to store is unavailable");
     if let Way::There(Some(address), detours) = way {
         detours.doubt(address);
@@ -106,9 +106,12 @@ pub async fn run(
 /// The messages of a store.
 type Feeds = BoxStream<'static, Result<WatchFeed, Status>>;
 
-fn here(service: &dyn RegionService, mut orders: mpsc::UnboundedReceiver<WatchOrder>) -> Result<Feeds, Down> {
+fn here(
+    service: &dyn RegionService,
+    mut orders: mpsc::UnboundedReceiver<WatchOrder>,
+) -> Result<Feeds, StoreStreamError> {
     let orders = stream::poll_fn(move |context| orders.poll_recv(context)).boxed();
-    Ok(service.follow(orders).ok_or(Down::Closed)?.map(Ok).boxed())
+    Ok(service.follow(orders).ok_or(StoreStreamError::Closed)?.map(Ok).boxed())
 }
 
 async fn there(
@@ -118,7 +121,7 @@ async fn there(
     detours: &Arc<Detours>,
     mut orders: mpsc::UnboundedReceiver<WatchOrder>,
     owes: Arc<AtomicBool>,
-) -> Result<(Feeds, Option<PoolPeer>), Down> {
+) -> Result<(Feeds, Option<PoolPeer>), StoreStreamError> {
     let via = detours.via(address);
     let peer = PoolPeer::through(address, via.as_deref());
     let channel = peer.connect().await?.to(Callee::Store(cluster_id, store));
@@ -147,7 +150,7 @@ async fn serve(
     mut feeds: Feeds,
     owes: &AtomicBool,
     peer: Option<PoolPeer>,
-) -> Down {
+) -> StoreStreamError {
     let is_owed = || owes.load(Ordering::Relaxed) && listener.listens(store);
     let mut answers = false;
     loop {
@@ -155,7 +158,7 @@ async fn serve(
             // Reads everything that has arrived before concluding that nothing has.
             biased;
             next = feeds.next() => next,
-            Some(()) = silence(peer.as_ref(), is_owed), if answers => return Down::Mute,
+            Some(()) = silence(peer.as_ref(), is_owed), if answers => return StoreStreamError::Mute,
         };
         owes.store(false, Ordering::Relaxed);
         match next {
@@ -163,8 +166,8 @@ async fn serve(
                 answers |= feed.news.iter().any(answers_nudges);
                 listener.feed(store, feed);
             }
-            None => return Down::Closed,
-            Some(Err(status)) => return Down::Refused(status),
+            None => return StoreStreamError::Closed,
+            Some(Err(status)) => return StoreStreamError::Refused(status),
         }
     }
 }
@@ -282,7 +285,7 @@ mod tests {
             let peer = PoolPeer::at(&port.local_addr().expect("bound").to_string());
             let serving = serve(&Deaf, StoreId(3), first.chain(frozen).boxed(), &owes, Some(peer));
             let end = tokio::time::timeout(Duration::from_secs(1), serving).await;
-            assert_eq!(matches!(end, Ok(Down::Mute)), is_silent, "answers {answers}, owes {owes_it}");
+            assert_eq!(matches!(end, Ok(StoreStreamError::Mute)), is_silent, "answers {answers}, owes {owes_it}");
         }
     }
 

@@ -25,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 const READING_MAX: Duration = Duration::from_secs(300);
 /// See [`lost_after`].
 const LOST_AFTER: Duration = Duration::from_secs(5);
-/// See [`Timeouts::cut_off`].
+/// See [`Timeouts::when_partitioned`].
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The header with the time for which a client waits.
@@ -73,7 +73,7 @@ pub struct Timeouts {
     pub require_leader: bool,
     /// If a region has not answered anyone for this long, the request gives up and names it, instead of waiting until the deadline.
     pub lost_after: Option<Duration>,
-    /// See [`Self::cut_off`].
+    /// See [`Self::when_partitioned`].
     pub leader_by: Option<Instant>,
     /// See [`Self::reading`].
     pub pages_by: Option<Instant>,
@@ -153,13 +153,13 @@ impl Timeouts {
         }
     }
 
-    /// The same after a store has worked on a page for so long and then refused it, for example after a split. That was no wait.
+    /// The same after a store has worked on a page for so long and then rejected it, for example after a split. That was no wait.
     pub fn after_reading(self, took: Duration) -> Self {
         self.pages_by.map_or(self, |by| Self { deadline: by.min(self.deadline + took), ..self })
     }
 
     /// The same for a store's answer to `op`.
-    pub fn for_answer(self, op: &region_request::Op) -> Self {
+    pub fn for_response(self, op: &region_request::Op) -> Self {
         match (self.pages_by, op) {
             (Some(deadline), region_request::Op::Read(ReadRequest { range: Some(range), .. })) if is_page(range) => {
                 Self { deadline, ..self }
@@ -171,7 +171,7 @@ impl Timeouts {
 
     /// The same, but if the request needs a region that is lost, its client is told which one. This is for requests that may need several
     /// regions. etcd has no error for that, because it never loses only a part of the keys.
-    pub fn naming_lost(self) -> Self {
+    pub fn reporting_lost_regions(self) -> Self {
         Self { lost_after: Some(lost_after()), ..self }
     }
 
@@ -182,14 +182,14 @@ impl Timeouts {
 
     /// The same in a process that most likely does not reach the others. Each step of the request looks for a leader only for a moment, so
     /// that its client can soon try another server. Whoever does respond may take as long as before.
-    pub fn cut_off(self) -> Self {
+    pub fn when_partitioned(self) -> Self {
         Self { leader_by: Some(Instant::now() + election_timing::plus_round_trips(LEADER_SEARCH_TIMEOUT)), ..self }
     }
 
     /// The same for the next step of the request. The steps before have found their leaders, so this one may look for its own as long as
     /// they did. Otherwise see [`Self::renewed`].
     pub fn for_next_step(self) -> Self {
-        if self.leader_by.is_some() { self.cut_off() } else { self.renewed() }
+        if self.leader_by.is_some() { self.when_partitioned() } else { self.renewed() }
     }
 
     /// Until when a read may wait to begin: the client's own deadline, if it has one.
@@ -283,7 +283,7 @@ mod tests {
             RangeRequest { range_end: "z".into(), limit: 1, sort_order: 2, serializable: true, ..Default::default() };
         let mut txn = TxnRequest { success: vec![Default::default()], ..Default::default() };
         txn.success[0].request = Some(request_op::Request::RequestRange(sorted));
-        assert_eq!(timeouts.reading(&metadata).for_answer(&region_request::Op::Txn(txn)).deadline, end);
+        assert_eq!(timeouts.reading(&metadata).for_response(&region_request::Op::Txn(txn)).deadline, end);
         while !timeouts.is_over() {
             timeouts = timeouts.prolonged();
             assert_eq!(timeouts.deadline, end.min(Instant::now() + REQUEST_TIMEOUT));

@@ -10,11 +10,11 @@
 //! | Module | What it does |
 //! |---|---|
 //! | [`regions`], [`retry`] | one request to one region: attempts, and how to react to refusals |
-//! | [`route`], [`router`] | which region holds a key, and whether it is in trouble |
+//! | [`route_table`], [`router`] | which region holds a key, and whether it is in trouble |
 //! | [`stores`] | calls and connections to stores |
 //! | [`locks`] | the locks of a transaction over several regions |
-//! | [`lost`], [`trouble`] | regions that do not answer |
-//! | [`bound`], [`deadline`] | revisions to read at, time limits |
+//! | [`lost_region`], [`region_health`] | regions that do not answer |
+//! | [`read_revision`], [`deadline`] | revisions to read at, time limits |
 //! | [`trace`] | where the time of a request goes |
 //!
 //! It owns no state, only caches, which refusals correct.
@@ -23,17 +23,17 @@
 // There is one for each request in progress. What requests hardly ever need, such as a call to placement, should be boxed.
 #![warn(clippy::large_futures)]
 
-pub mod bound;
 pub mod deadline;
 pub mod locks;
-pub mod lost;
+pub mod lost_region;
 pub mod operation;
+pub mod read_revision;
+pub mod region_health;
 pub mod regions;
 pub mod retry;
-pub mod route;
+pub mod route_table;
 pub mod router;
 pub mod stores;
 pub mod trace;
-pub mod trouble;
 
 pub use regions::RegionClient;

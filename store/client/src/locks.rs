@@ -15,7 +15,7 @@
 //! 6. A region does not let a transaction with other locks wait for something that may last. Then release everything, wait for that
 //!    region's keys alone, and tell the caller to start again.
 //!
-//! Meanwhile, the primary gets signs of life. The caller finds out what changes under the locks, and ends with [`Locks::decide`].
+//! Meanwhile, the primary gets signs of life. The caller finds out what changes under the locks, and ends with [`TxnLocks::decide`].
 //!
 //! Small transactions on single keys try [`LastAgents::commit`] first, which leaves one region unlocked.
 
@@ -37,27 +37,27 @@ use tokio::task::JoinHandle;
 use tonic::Status;
 
 use crate::deadline::Timeouts;
-use crate::regions::{Ask, NoAnswer, RegionClient};
+use crate::regions::{CallError, RegionCall, RegionClient};
 
+mod acquire;
+mod hints;
 mod last_agent;
-mod taking;
-mod terms;
 #[cfg(test)]
 mod tests;
+use acquire::LockAcquisition;
+pub use hints::LockHints;
 pub use last_agent::{LastAgentOutcome, LastAgents};
-use taking::Taking;
-pub use terms::LockTerms;
 
 /// Pause between signs of life: a sixth of the time that a primary waits for one.
 const HOLD_INTERVAL: Duration = Duration::from_millis(500);
 /// A lock surely exists for this long after it was requested. Without signs of life, the primary waits for three seconds.
-const LASTS_MIN: Duration = Duration::from_secs(2);
+const LOCK_LIFETIME_MIN: Duration = Duration::from_secs(2);
 /// How long releasing is tried. After that, the locks end by themselves.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What is locked in one region.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct RegionLockSpec {
     /// The region, as far as is known.
     pub region: RegionId,
     /// The ranges to lock, in key order; at least one.
@@ -71,7 +71,7 @@ pub struct Part {
     /// Compares that must hold, or the transaction changes nothing anywhere; inside the ranges.
     pub compares: Vec<Compare>,
     /// If this is the primary, it may respond before its lock is in the log. What is read under the locks then counts only after
-    /// [`Locks::decide`] or [`Locks::stand`].
+    /// [`TxnLocks::decide`] or [`TxnLocks::are_held`].
     pub early: bool,
     /// Whether the lock, and the decision, may wait a moment for a commit group that they share with others.
     pub deferrable: bool,
@@ -91,7 +91,7 @@ pub struct GrantedLock {
 
 /// Leases that must be attached to a region before it can be locked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unattached {
+pub struct UnattachedLeases {
     /// Index of the region among the parts.
     pub part: usize,
     /// The leases to attach to the region of this part.
@@ -100,9 +100,9 @@ pub struct Unattached {
 
 /// Why nothing is locked. Locks that were granted meanwhile are released.
 #[derive(Debug)]
-pub enum NotLocked {
+pub enum AcquireLocksError {
     /// These leases must be attached first. Everything is already released.
-    Unattached(Vec<Unattached>),
+    Unattached(Vec<UnattachedLeases>),
     /// Something has changed meanwhile, and this is what. Start again.
     Again(&'static str),
     /// There is more to read than an answer can hold.
@@ -114,7 +114,7 @@ pub enum NotLocked {
 }
 
 #[derive(Debug)]
-pub enum NotDecided {
+pub enum DecideError {
     /// The primary has aborted the transaction. It never happens, and its locks are released.
     Over,
     /// It changes more than a region accepts. Likewise.
@@ -126,7 +126,7 @@ pub enum NotDecided {
 }
 
 /// The locks of one attempt. Dropping this releases them.
-pub struct Locks {
+pub struct TxnLocks {
     regions: Arc<RegionClient>,
     txn: TxnId,
     /// Before the first lock was requested.
@@ -138,16 +138,16 @@ pub struct Locks {
     has_last_agent: bool,
     /// See [`LockRequest::returns_failed_txn`].
     returns_failed_txn: bool,
-    /// Overrides [`Part::deferrable`].
+    /// Overrides [`RegionLockSpec::deferrable`].
     is_urgent: bool,
     /// A key in each region where a lock may be held or waited for, and may be released from here.
-    asked: Vec<Bytes>,
+    requested_keys: Vec<Bytes>,
     /// The primary's lock, while it is unknown whether the primary has got the decision.
     in_doubt: Option<LockToken>,
-    holding: Option<JoinHandle<()>>,
+    heartbeat_task: Option<JoinHandle<()>>,
 }
 
-enum LockAnswer {
+enum LockAttempt {
     Taken {
         lock: GrantedLock,
         /// These transactions have been decided, but may still hold other locks.
@@ -163,7 +163,7 @@ enum LockAnswer {
 
 /// How to request a lock.
 #[derive(Clone, Copy)]
-enum How<'a> {
+enum LockWaitPolicy<'a> {
     /// Wait for any lock that is in the way.
     Wait,
     /// Wait only for the locks of these transactions.
@@ -176,18 +176,18 @@ enum How<'a> {
     },
 }
 
-impl Locks {
+impl TxnLocks {
     /// Locks all `parts`, which are in key order; at least one.
     pub async fn take(
         regions: &Arc<RegionClient>,
-        terms: &LockTerms,
-        parts: &[Part],
+        terms: &LockHints,
+        parts: &[RegionLockSpec],
         timeouts: Timeouts,
-    ) -> Result<(Self, Vec<GrantedLock>), NotLocked> {
-        Taking::new(regions, terms, parts, timeouts).run().await
+    ) -> Result<(Self, Vec<GrantedLock>), AcquireLocksError> {
+        LockAcquisition::new(regions, terms, parts, timeouts).run().await
     }
 
-    fn new(regions: &Arc<RegionClient>, parts: &[Part]) -> Self {
+    fn new(regions: &Arc<RegionClient>, parts: &[RegionLockSpec]) -> Self {
         Self {
             regions: Arc::clone(regions),
             txn: TxnId { high: world::random_u64(), low: world::random_u64() },
@@ -197,9 +197,9 @@ impl Locks {
             has_last_agent: false,
             returns_failed_txn: false,
             is_urgent: false,
-            asked: Vec::new(),
+            requested_keys: Vec::new(),
             in_doubt: None,
-            holding: None,
+            heartbeat_task: None,
         }
     }
 
@@ -213,16 +213,16 @@ impl Locks {
     ///
     /// # Errors
     /// The primary does not answer.
-    pub async fn stand(&self, terms: &LockTerms, timeouts: Timeouts) -> Result<bool, Status> {
-        if !self.early && terms.passed_since(self.begun).is_some_and(|passed| passed < LASTS_MIN) {
+    pub async fn are_held(&self, terms: &LockHints, timeouts: Timeouts) -> Result<bool, Status> {
+        if !self.early && terms.passed_since(self.begun).is_some_and(|passed| passed < LOCK_LIFETIME_MIN) {
             return Ok(true);
         }
         let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(self.txn), ..OutcomeRequest::default() });
-        let ask = Ask { anchor: &self.primary, within: |_: &_| true, op: &op };
-        match self.regions.ask(ask, timeouts).await {
+        let region_call = RegionCall { anchor: &self.primary, within: |_: &_| true, op: &op };
+        match self.regions.call(region_call, timeouts).await {
             Ok(region_response::Result::Outcome(answer)) => Ok(answer.outcome() == outcome_response::Outcome::Later),
-            Err(NoAnswer::Failed(status)) => Err(status),
-            Ok(_) | Err(NoAnswer::Spread | NoAnswer::TooLarge) => Ok(false),
+            Err(CallError::Failed(status)) => Err(status),
+            Ok(_) | Err(CallError::Spread | CallError::TooLarge) => Ok(false),
         }
     }
 
@@ -231,32 +231,32 @@ impl Locks {
     /// If there is no answer, or the future is dropped, the transaction may have happened, and its shares need their locks. So only the
     /// primary's lock is released, which has no effect after a decision. Otherwise the keys would stay locked until the primary has missed
     /// its signs of life.
-    pub async fn decide(mut self, mut shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, NotDecided> {
+    pub async fn decide(mut self, mut shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, DecideError> {
         if let Some(own) = shares.iter().position(|share| share.key == self.primary) {
             shares[..=own].rotate_right(1);
         }
-        let asked = std::mem::take(&mut self.asked);
+        let asked = std::mem::take(&mut self.requested_keys);
         self.in_doubt = self.only_lock_of_primary(&shares);
         let op = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares, last_agent: None });
-        let ask = Ask { anchor: &self.primary, within: |_: &_| true, op: &op };
-        let why = match self.regions.ask(ask, timeouts).await {
+        let region_call = RegionCall { anchor: &self.primary, within: |_: &_| true, op: &op };
+        let why = match self.regions.call(region_call, timeouts).await {
             Ok(region_response::Result::Decide(DecideResponse { over: false, revision })) => {
                 self.in_doubt = None;
                 return Ok(revision);
             }
-            Ok(region_response::Result::Decide(_)) => NotDecided::Over,
-            Err(NoAnswer::Spread | NoAnswer::TooLarge) => NotDecided::TooLarge,
-            Ok(other) => return Err(NotDecided::Answer(other)),
-            Err(NoAnswer::Failed(status)) => return Err(NotDecided::Unknown(status)),
+            Ok(region_response::Result::Decide(_)) => DecideError::Over,
+            Err(CallError::Spread | CallError::TooLarge) => DecideError::TooLarge,
+            Ok(other) => return Err(DecideError::Answer(other)),
+            Err(CallError::Failed(status)) => return Err(DecideError::Unknown(status)),
         };
-        (self.asked, self.in_doubt) = (asked, None);
-        self.give_up().await;
+        (self.requested_keys, self.in_doubt) = (asked, None);
+        self.start_release_all().await;
         Err(why)
     }
 
     /// The primary's lock, unless its region may have another one: a store before 0.1.0 would release that one with it.
     fn only_lock_of_primary(&self, shares: &[Share]) -> Option<LockToken> {
-        let (primary, route) = (shares.first()?.token?, self.regions.router.known(&self.primary)?);
+        let (primary, route) = (shares.first()?.token?, self.regions.router.find_cached(&self.primary)?);
         let is_beside = |other: &Share| {
             route.range.contains(&other.key) || other.token.is_some_and(|other| other.region_id == primary.region_id)
         };
@@ -265,13 +265,13 @@ impl Locks {
 
     /// Releases everything, and waits until that is done.
     pub async fn release(mut self, timeouts: Timeouts) {
-        release(Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.asked), timeouts).await;
+        release(Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.requested_keys), timeouts).await;
     }
 
     /// Releases everything. When this returns, the requests to all regions have been sent, so later ones arrive after them. It does not
     /// wait for the answers.
-    pub async fn give_up(mut self) {
-        let (txn, asked) = (self.txn, std::mem::take(&mut self.asked));
+    pub async fn start_release_all(mut self) {
+        let (txn, asked) = (self.txn, std::mem::take(&mut self.requested_keys));
         if asked.is_empty() {
             return;
         }
@@ -280,19 +280,25 @@ impl Locks {
 
     /// Releases only these locks, in the same way. It tries for as long as the transaction may want them again, because it would then wait
     /// for itself.
-    async fn give_back(&self, locks: Vec<GrantedLock>, timeouts: Timeouts) {
+    async fn start_release(&self, locks: Vec<GrantedLock>, timeouts: Timeouts) {
         let (regions, txn) = (Arc::clone(&self.regions), self.txn);
         send(async move {
-            let messages = locks.iter().map(|lock| tell(&regions, txn, Some(lock.token), &lock.key, timeouts));
+            let messages =
+                locks.iter().map(|lock| release_in_region(&regions, txn, Some(lock.token), &lock.key, timeouts));
             join_all(messages).await;
         })
         .await;
     }
 
-    async fn ask(&self, part: &Part, how: How<'_>, timeouts: Timeouts) -> Result<LockAnswer, NotLocked> {
+    async fn request_lock(
+        &self,
+        part: &RegionLockSpec,
+        how: LockWaitPolicy<'_>,
+        timeouts: Timeouts,
+    ) -> Result<LockAttempt, AcquireLocksError> {
         let (decided, parallel) = match how {
-            How::Wait => (Vec::new(), None),
-            How::Try { happened, parallel } => (happened.to_vec(), parallel),
+            LockWaitPolicy::Wait => (Vec::new(), None),
+            LockWaitPolicy::Try { happened, parallel } => (happened.to_vec(), parallel),
         };
         let (primary_region, (primary_term, primary_seq)) =
             parallel.map_or((0, (0, 0)), |parallel| (part.region.0, parallel));
@@ -301,7 +307,7 @@ impl Locks {
             primary: self.primary.clone(),
             ranges: part.ranges.clone(),
             reads: part.reads.clone(),
-            wait: matches!(how, How::Wait),
+            wait: matches!(how, LockWaitPolicy::Wait),
             puts: part.puts,
             primary_region,
             primary_term,
@@ -316,10 +322,10 @@ impl Locks {
             ..LockRequest::default()
         });
         let within = |range: &KeyRange| part.lies_in(range);
-        let ask = Ask { anchor: part.key(), within, op: &op };
-        match self.regions.ask(ask, timeouts).await {
-            Ok(region_response::Result::Lock(LockResponse { conflict: true, .. })) => Ok(LockAnswer::Conflict),
-            Ok(region_response::Result::Lock(LockResponse { fails: true, .. })) => Ok(LockAnswer::Fails),
+        let region_call = RegionCall { anchor: part.key(), within, op: &op };
+        match self.regions.call(region_call, timeouts).await {
+            Ok(region_response::Result::Lock(LockResponse { conflict: true, .. })) => Ok(LockAttempt::Conflict),
+            Ok(region_response::Result::Lock(LockResponse { fails: true, .. })) => Ok(LockAttempt::Fails),
             Ok(region_response::Result::Lock(LockResponse {
                 token: Some(token),
                 data,
@@ -329,52 +335,52 @@ impl Locks {
             })) => {
                 let ranges = part.ranges.iter().map(key_range).collect();
                 let lock = GrantedLock { key: part.key().clone(), ranges, token, data, changes_first };
-                Ok(LockAnswer::Taken { lock, happened: decided })
+                Ok(LockAttempt::Taken { lock, happened: decided })
             }
             Ok(region_response::Result::Lock(LockResponse { unattached, .. })) if !unattached.is_empty() => {
-                Ok(LockAnswer::Unattached(unattached))
+                Ok(LockAttempt::Unattached(unattached))
             }
-            Ok(other) => Err(NotLocked::Answer(other)),
+            Ok(other) => Err(AcquireLocksError::Answer(other)),
             // The region was split after its route was looked up.
-            Err(NoAnswer::Spread) => Err(NotLocked::Again("split")),
-            Err(NoAnswer::TooLarge) => Err(NotLocked::TooLarge),
-            Err(NoAnswer::Failed(status)) => Err(NotLocked::Failed(status)),
+            Err(CallError::Spread) => Err(AcquireLocksError::Again("split")),
+            Err(CallError::TooLarge) => Err(AcquireLocksError::TooLarge),
+            Err(CallError::Failed(status)) => Err(AcquireLocksError::Failed(status)),
         }
     }
 
     /// Sends the primary regular signs of life.
-    fn hold(&mut self) {
+    fn start_heartbeat(&mut self) {
         let (regions, txn, primary) = (Arc::clone(&self.regions), self.txn, self.primary.clone());
-        self.holding = Some(tokio::spawn(async move {
+        self.heartbeat_task = Some(tokio::spawn(async move {
             let op = region_request::Op::Hold(HoldRequest { txn: Some(txn) });
             loop {
                 tokio::time::sleep(HOLD_INTERVAL).await;
-                let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
-                let answer = regions.ask(ask, Timeouts::within(HOLD_INTERVAL)).await;
+                let region_call = RegionCall { anchor: &primary, within: |_: &_| true, op: &op };
+                let answer = regions.call(region_call, Timeouts::within(HOLD_INTERVAL)).await;
                 tracing::trace!(?answer, "held a transaction's locks");
             }
         }));
     }
 }
 
-impl Drop for Locks {
+impl Drop for TxnLocks {
     fn drop(&mut self) {
-        if let Some(holding) = self.holding.take() {
+        if let Some(holding) = self.heartbeat_task.take() {
             holding.abort();
         }
         if let Some(token) = self.in_doubt {
             let (regions, txn, primary) = (Arc::clone(&self.regions), self.txn, self.primary.clone());
             let timeouts = Timeouts::within(RELEASE_TIMEOUT);
-            tokio::spawn(async move { tell(&regions, txn, Some(token), &primary, timeouts).await });
+            tokio::spawn(async move { release_in_region(&regions, txn, Some(token), &primary, timeouts).await });
         }
-        if !self.asked.is_empty() {
-            let (regions, txn, asked) = (Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.asked));
+        if !self.requested_keys.is_empty() {
+            let (regions, txn, asked) = (Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.requested_keys));
             tokio::spawn(release(regions, txn, asked, Timeouts::within(RELEASE_TIMEOUT)));
         }
     }
 }
 
-impl Part {
+impl RegionLockSpec {
     /// The first key locked.
     pub fn key(&self) -> &Bytes {
         &self.ranges[0].start
@@ -388,14 +394,20 @@ impl Part {
 
 /// Releases what `txn` has locked, or is about to lock, in the regions of `keys`.
 async fn release(regions: Arc<RegionClient>, txn: TxnId, keys: Vec<Bytes>, timeouts: Timeouts) {
-    join_all(keys.iter().map(|key| tell(&regions, txn, None, key, timeouts))).await;
+    join_all(keys.iter().map(|key| release_in_region(&regions, txn, None, key, timeouts))).await;
 }
 
 /// Releases what `txn` has locked in the region of `key`, or only one lock. If the region does not answer, the locks end by themselves.
-async fn tell(regions: &RegionClient, txn: TxnId, token: Option<LockToken>, key: &Bytes, timeouts: Timeouts) {
+async fn release_in_region(
+    regions: &RegionClient,
+    txn: TxnId,
+    token: Option<LockToken>,
+    key: &Bytes,
+    timeouts: Timeouts,
+) {
     let op = region_request::Op::Release(ReleaseRequest { txn: Some(txn), token });
-    let ask = Ask { anchor: key, within: |_: &_| true, op: &op };
-    if let Err(why) = regions.ask(ask, timeouts).await {
+    let region_call = RegionCall { anchor: key, within: |_: &_| true, op: &op };
+    if let Err(why) = regions.call(region_call, timeouts).await {
         tracing::debug!(?why, "failed to release a transaction's locks in a region");
     }
 }

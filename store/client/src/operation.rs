@@ -4,27 +4,27 @@ use braid_proto::pb::region_request::Op;
 use braid_proto::span::txn_writes;
 use braid_world::sabotage;
 
-use crate::retry::Kind;
+use crate::retry::RetryClass;
 
 /// A row of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rule {
+pub struct OperationRule {
     /// Whether it may be repeated if its outcome is unknown.
-    pub kind: Kind,
+    pub kind: RetryClass,
     /// Whether any replica may answer, not only the leader.
     pub any_replica: bool,
 }
 
-const ANYWHERE: Rule = Rule { kind: Kind::Read, any_replica: true };
+const ANYWHERE: OperationRule = OperationRule { kind: RetryClass::Read, any_replica: true };
 /// A second copy does no harm, however late it arrives: the one that was sent first may come last, after anything else has happened.
-const LEADER: Rule = Rule { kind: Kind::Read, any_replica: false };
-const LEADER_ONCE: Rule = Rule { kind: Kind::Write, any_replica: false };
+const LEADER: OperationRule = OperationRule { kind: RetryClass::Read, any_replica: false };
+const LEADER_ONCE: OperationRule = OperationRule { kind: RetryClass::Write, any_replica: false };
 
-pub fn rule(op: &Op) -> Rule {
+pub fn rule(op: &Op) -> OperationRule {
     match op {
         Op::Read(read) if read.range.as_ref().is_some_and(|range| range.serializable) => ANYWHERE,
         Op::Read(_) => LEADER,
-        Op::Frontier(question) if !question.leader => ANYWHERE,
+        Op::Frontier(hedged_request) if !hedged_request.leader => ANYWHERE,
         Op::Frontier(_) => LEADER,
         Op::Hash(_) | Op::Versions(_) => ANYWHERE,
         Op::Put(_) | Op::DeleteRange(_) | Op::Restore(_) => LEADER_ONCE,

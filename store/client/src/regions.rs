@@ -1,12 +1,12 @@
 //! Sends a request to a region, until it is answered, must not be repeated, or its time is up.
 //!
-//! 1. Find the region of the request's first key. If the request needs other regions, too, return [`NoAnswer::Spread`].
+//! 1. Find the region of the request's first key. If the request needs other regions, too, return [`CallError::Spread`].
 //! 2. Ask the store that is believed to lead. A replica that is about to serve, or to know the leader, holds the request until then. A new
 //!    hint or route is followed at once. While no leader is known, requests queue to try one replica after the other.
-//! 3. An answer ends the request. After a refusal, [`crate::retry`] decides what to do. If a store falls silent, requests that may be
-//!    repeated are sent to another one at once, while the answer of the silent store still counts. Writes wait for their answer, the end
+//! 3. An answer ends the request. After a refusal, [`crate::retry`] decides what to do. If a store becomes unresponsive, requests that may be
+//!    repeated are sent to another one at once, while the answer of the unresponsive store still counts. Writes wait for their answer, the end
 //!    of their connection, or their deadline.
-//! 4. A region's route records for how long the region has not answered anyone ([`crate::trouble`]). After a while, requests that need
+//! 4. A region's route records for how long the region has not answered anyone ([`crate::region_health`]). After a while, requests that need
 //!    several regions give up, and name the one that is lost. So do requests that could go to another region as well, such as grants of
 //!    leases with random ids.
 //!
@@ -39,19 +39,19 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
-use crate::bound::no_leader;
 use crate::deadline::Timeouts;
-use crate::lost::lost;
-use crate::operation::{Rule, rule};
-use crate::retry::{self, Kind, RouteUpdate, Step};
-use crate::route::{PROBE_INTERVAL, Route};
-use crate::router::{NoRoute, Router};
-use crate::stores::{Answering, Stores};
+use crate::lost_region::lost;
+use crate::operation::{OperationRule, rule};
+use crate::read_revision::no_leader;
+use crate::retry::{self, RetryClass, RetryDecision, RouteUpdate};
+use crate::route_table::{PROBE_INTERVAL, Route};
+use crate::router::{RouteError, Router};
+use crate::stores::{PendingStoreResponse, StoreClients};
 use crate::trace::{self, RequestPhase};
 
-mod overdue;
-mod silent;
-use silent::{InHand, Question};
+mod hedge;
+mod stalled_leader;
+use hedge::{HedgedRequest, PendingCall};
 
 /// Time limit for placement to say where a region is.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -60,9 +60,9 @@ const REFRESH_WAIT: Duration = Duration::from_millis(100);
 /// How many requests may wait for regions that do not answer: a third of what a proxy can have in progress. Further ones fail at once.
 const STALLED_MAX: usize = 32_768;
 /// If a region has not answered for this long, it counts as in trouble, and requests that run out of time name it.
-const SILENT: Duration = Duration::from_millis(500);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(500);
 /// How long a request tries a region that others have found to be lost.
-const TRIED: Duration = Duration::from_millis(200);
+const LOST_REGION_TRY_TIME: Duration = Duration::from_millis(200);
 /// After this many attempts, a hint that replaces another hint does not skip the pause: replicas may name each other as the leader.
 const REDIRECTS_MAX: u32 = 3;
 
@@ -70,12 +70,12 @@ const REDIRECTS_MAX: u32 = 3;
 pub struct RegionClient {
     me: Weak<Self>,
     pub router: Router,
-    stores: Arc<Stores>,
+    stores: Arc<StoreClients>,
     /// Limits the requests that wait for regions that do not answer.
     stalled: Semaphore,
 }
 
-pub struct Ask<'a, C> {
+pub struct RegionCall<'a, C> {
     /// An internal key in the region.
     pub anchor: &'a [u8],
     /// Whether a region with this range holds everything that the operation accesses.
@@ -84,7 +84,7 @@ pub struct Ask<'a, C> {
 }
 
 #[derive(Debug)]
-pub enum NoAnswer {
+pub enum CallError {
     /// The operation needs several regions.
     Spread,
     /// It changes or reads more than a region can do at once.
@@ -94,22 +94,22 @@ pub enum NoAnswer {
 }
 
 #[derive(Default)]
-struct Attempts<'a> {
+struct CallAttempts<'a> {
     count: u32,
     /// How often another replica had to be chosen.
-    turns: usize,
+    replica_switches: usize,
     /// The store that did not lead or could not be reached last time. It is skipped for one round.
-    shunned: Option<StoreId>,
+    skipped_store: Option<StoreId>,
     /// Since when the region has had no leader that answers.
-    refused: Option<Instant>,
+    leaderless_since: Option<Instant>,
     /// Its place among the requests that wait.
     stalled: Option<SemaphorePermit<'a>>,
-    /// The answer that a silent store may still send.
-    in_hand: Option<InHand>,
+    /// The answer that an unresponsive store may still send.
+    pending_call: Option<PendingCall>,
 }
 
-/// An attempt that `store` has refused, and what [`retry::decide`] makes of it.
-struct Retry {
+/// An attempt that `store` has rejected, and what [`retry::decide`] makes of it.
+struct RetryPlan {
     store: StoreId,
     update: RouteUpdate,
     refresh: bool,
@@ -130,7 +130,7 @@ impl RegionClient {
         streams: usize,
         budget: MemoryBudget,
     ) -> Arc<Self> {
-        let stores = Arc::new(Stores::new(cluster_id, Arc::clone(placement.detours()), streams, budget));
+        let stores = Arc::new(StoreClients::new(cluster_id, Arc::clone(placement.detours()), streams, budget));
         let router = Router::new(placement, Arc::clone(&stores));
         let stalled = Semaphore::new(STALLED_MAX);
         Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled })
@@ -151,62 +151,64 @@ impl RegionClient {
         self.stores.remove_local(store);
     }
 
-    pub async fn ask<C: Fn(&KeyRange) -> bool>(
+    pub async fn call<C: Fn(&KeyRange) -> bool>(
         &self,
-        ask: Ask<'_, C>,
+        region_call: RegionCall<'_, C>,
         timeouts: Timeouts,
-    ) -> Result<region_response::Result, NoAnswer> {
+    ) -> Result<region_response::Result, CallError> {
         let mut timeouts = timeouts.for_next_step();
-        let mut attempts = Attempts::default();
-        let Rule { kind, any_replica } = rule(ask.op);
+        let mut attempts = CallAttempts::default();
+        let OperationRule { kind, any_replica } = rule(region_call.op);
         loop {
-            let route = match self.router.known(ask.anchor) {
+            let route = match self.router.find_cached(region_call.anchor) {
                 Some(route) => route,
-                None => self.find(ask.anchor, timeouts).await.map_err(NoAnswer::Failed)?,
+                None => self.find(region_call.anchor, timeouts).await.map_err(CallError::Failed)?,
             };
-            if !(ask.within)(&route.range) {
-                return Err(NoAnswer::Spread);
+            if !(region_call.within)(&route.range) {
+                return Err(CallError::Spread);
             }
-            let store = if !any_replica && route.leader().is_none() && route.trouble.any() {
+            let store = if !any_replica && route.leader().is_none() && route.health.has_outage() {
                 match Box::pin(self.await_probe(&route, &mut attempts, timeouts)).await? {
                     Some(store) => store,
                     None => continue,
                 }
             } else {
-                self.choose(&route, &attempts, any_replica)
+                self.choose_store(&route, &attempts, any_replica)
             };
             let begun = batch::now();
-            let question = Question { key: ask.anchor, op: ask.op, kind };
-            let in_hand = &mut attempts.in_hand;
-            let refusal = match self.attempt(&route, store, question, in_hand, timeouts).await {
+            let hedged_request = HedgedRequest { key: region_call.anchor, op: region_call.op, kind };
+            let pending_call = &mut attempts.pending_call;
+            let refusal = match self.attempt(&route, store, hedged_request, pending_call, timeouts).await {
                 Ok((_, region_response::Result::Refusal(refusal))) => refusal,
                 Ok((from, answer)) => {
                     if !any_replica {
-                        route.answered(from);
+                        route.on_leader_response(from);
                     }
                     return Ok(answer);
                 }
-                Err(silence) => return Err(self.silent(&route, store, begun, kind, timeouts).unwrap_or(silence)),
+                Err(silence) => {
+                    return Err(self.on_region_timeout(&route, store, begun, kind, timeouts).unwrap_or(silence));
+                }
             };
             tracing::trace!(region = %route.region, %store, attempt = attempts.count, ?refusal, "refused");
             if !matches!(refusal.reason, Some(refusal::Reason::Unknown(_) | refusal::Reason::TimedOut(_))) {
                 timeouts = timeouts.after_reading(begun.elapsed());
             }
             if matches!(refusal.reason, Some(refusal::Reason::TimedOut(_))) {
-                self.doubt_leader(ask.anchor, store);
+                self.spawn_leader_check(region_call.anchor, store);
             }
             if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == LARGE_DELETE_RUNNING) {
                 if timeouts.restarts {
-                    return Err(NoAnswer::Failed(Status::unavailable(LARGE_DELETE_RUNNING)));
+                    return Err(CallError::Failed(Status::unavailable(LARGE_DELETE_RUNNING)));
                 }
                 timeouts = timeouts.prolonged();
-                if any_replica && timeouts.left_ms() < retry::WIPING_REPORT_MS {
-                    return Err(NoAnswer::Failed(retry::still_wiping(route.region)));
+                if any_replica && timeouts.left_ms() < retry::DELETE_RANGE_REPORT_MS {
+                    return Err(CallError::Failed(retry::delete_range_pending(route.region)));
                 }
             }
             // A last agent's decision is small, and its caller has locks: it is repeated here.
             if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == WAITING_FOR_MEMORY)
-                && !matches!(ask.op, region_request::Op::Decide(_))
+                && !matches!(region_call.op, region_request::Op::Decide(_))
             {
                 if timeouts.reports_shortage {
                     return Ok(region_response::Result::Error(self.budget().shortage()));
@@ -217,38 +219,38 @@ impl RegionClient {
                 }
             }
             match retry::decide(kind, refusal, attempts.count) {
-                Step::TooLarge => return Err(NoAnswer::TooLarge),
-                Step::Fail(status) => return Err(NoAnswer::Failed(status.into())),
-                Step::Again { update, refresh, pause, reason } => {
+                RetryDecision::TooLarge => return Err(CallError::TooLarge),
+                RetryDecision::Fail(status) => return Err(CallError::Failed(status.into())),
+                RetryDecision::Again { update, refresh, pause, reason } => {
                     let _wait = trace::wait(RequestPhase::Retry);
                     metrics::counter!("braid_proxy_retries_total", "reason" => reason).increment(1);
-                    let retry = Retry { store, update, refresh, pause, any_replica };
+                    let retry = RetryPlan { store, update, refresh, pause, any_replica };
                     // Boxed, because few requests get here.
-                    Box::pin(self.back_off(retry, &route, ask.anchor, &mut attempts, timeouts)).await?;
+                    Box::pin(self.back_off(retry, &route, region_call.anchor, &mut attempts, timeouts)).await?;
                 }
             }
         }
     }
 
-    /// Returns when a request that was refused may be sent again.
+    /// Returns when a request that was rejected may be sent again.
     async fn back_off<'a>(
         &'a self,
-        retry: Retry,
+        retry: RetryPlan,
         route: &Arc<Route>,
         key: &[u8],
-        attempts: &mut Attempts<'a>,
+        attempts: &mut CallAttempts<'a>,
         timeouts: Timeouts,
-    ) -> Result<(), NoAnswer> {
+    ) -> Result<(), CallError> {
         let (any_replica, leaderless) = (retry.any_replica, retry.update.is_about_leader());
         if leaderless {
-            attempts.refused_by(route, any_replica);
+            attempts.record_no_leader(route, any_replica);
         }
         // Before the route is examined, so that no answer to another request is missed.
         let changed = route.changed();
         let pause = self.update_route(retry, route, key, attempts, timeouts).await;
-        let check = |attempts: &Attempts<'_>| match leaderless {
+        let check = |attempts: &CallAttempts<'_>| match leaderless {
             true => attempts.check_leader_wait(route, any_replica, timeouts),
-            false if timeouts.is_over() => Err(NoAnswer::Failed(error::TIMEOUT.into())),
+            false if timeouts.is_over() => Err(CallError::Failed(error::TIMEOUT.into())),
             false => Ok(()),
         };
         check(attempts)?;
@@ -260,7 +262,7 @@ impl RegionClient {
         }
         let deadline = if leaderless { timeouts.leader_deadline() } else { timeouts.deadline };
         if timeout_at(deadline.min(Instant::now() + pause), changed).await.is_ok() {
-            attempts.shunned = None;
+            attempts.skipped_store = None;
         }
         if Instant::now() < deadline { Ok(()) } else { check(attempts) }
     }
@@ -269,31 +271,35 @@ impl RegionClient {
     /// newer route or another leader to try.
     async fn update_route(
         &self,
-        retry: Retry,
+        retry: RetryPlan,
         route: &Arc<Route>,
         key: &[u8],
-        attempts: &mut Attempts<'_>,
+        attempts: &mut CallAttempts<'_>,
         timeouts: Timeouts,
     ) -> Duration {
-        let Retry { store, update, refresh, pause, any_replica } = retry;
-        let leader = |attempts: &Attempts<'_>| {
-            route.leader().filter(|leader| attempts.shunned != Some(*leader) && !self.stores.is_silent(*leader))
+        let RetryPlan { store, update, refresh, pause, any_replica } = retry;
+        let leader = |attempts: &CallAttempts<'_>| {
+            route
+                .leader()
+                .filter(|leader| attempts.skipped_store != Some(*leader) && !self.stores.is_unresponsive(*leader))
         };
-        let (had_leader, turns) = (leader(attempts).is_some(), attempts.turns);
+        let (had_leader, turns) = (leader(attempts).is_some(), attempts.replica_switches);
         let (leaderless, is_rerouted) = (update.is_about_leader(), matches!(update, RouteUpdate::Regions(_)));
         attempts.count = attempts.count.saturating_add(1);
-        self.take_in(update, route, store, key, attempts);
+        self.apply_route_update(update, route, store, key, attempts);
         // Whatever keeps this replica from answering, the next one may be free of it.
-        if any_replica && !is_rerouted && attempts.turns == turns {
-            attempts.turn(&route.peers);
+        if any_replica && !is_rerouted && attempts.replica_switches == turns {
+            attempts.next_replica(&route.peers);
         }
         let has_new_leader = leaderless
             && !any_replica
             && leader(attempts).is_some_and(|leader| leader != store)
             && (!had_leader || route.is_confirmed() || attempts.count <= REDIRECTS_MAX);
-        let has_news =
-            || has_new_leader || self.router.known(key).is_some_and(|known| known.newness() > route.newness());
-        if refresh && route.trouble.may_ask(Instant::now()) {
+        let has_news = || {
+            has_new_leader
+                || self.router.find_cached(key).is_some_and(|known| known.epoch_order() > route.epoch_order())
+        };
+        if refresh && route.health.may_refresh_route(Instant::now()) {
             let (changed, refreshed) = (route.changed(), self.spawn_refresh(route, key));
             if !has_news() {
                 // Only briefly: placement may have no leader either, and meanwhile another replica may say who leads.
@@ -302,18 +308,18 @@ impl RegionClient {
                     () = changed => {}
                     _ = timeout_at(timeouts.deadline.min(Instant::now() + REFRESH_WAIT), refreshed) => {}
                 }
-                // Placement may still name the store that has just refused.
-                if attempts.shunned == Some(store) && !route.is_confirmed() {
+                // Placement may still name the store that has just rejected.
+                if attempts.skipped_store == Some(store) && !route.is_confirmed() {
                     route.forget_leader(store);
                 }
             }
         }
-        // A silent store says nothing about an election. The pause follows the refusal of a voter that responds.
-        let responds = |peer: &Peer| !peer.learner && !self.stores.is_silent(StoreId(peer.store_id));
+        // An unresponsive store says nothing about an election. The pause follows the refusal of a voter that responds.
+        let responds = |peer: &Peer| !peer.learner && !self.stores.is_unresponsive(StoreId(peer.store_id));
         let tries_next = leaderless
             && !any_replica
             && route.leader().is_none()
-            && self.stores.is_silent(store)
+            && self.stores.is_unresponsive(store)
             && route.peers.iter().any(responds);
         if has_news() || tries_next { Duration::ZERO } else { pause }
     }
@@ -322,20 +328,21 @@ impl RegionClient {
     async fn await_probe<'a>(
         &'a self,
         route: &Route,
-        attempts: &mut Attempts<'a>,
+        attempts: &mut CallAttempts<'a>,
         timeouts: Timeouts,
-    ) -> Result<Option<StoreId>, NoAnswer> {
+    ) -> Result<Option<StoreId>, CallError> {
         let changed = route.changed();
-        let mut probe = pin!(route.next_probe(attempts.shunned.take()));
+        let mut probe = pin!(route.next_probe(attempts.skipped_store.take()));
         let store = match probe.as_mut().now_or_never() {
             Some(store) => store,
             None => {
                 let (_wait, now) = (trace::wait(RequestPhase::Retry), Instant::now());
-                attempts.refused.get_or_insert(now);
+                attempts.leaderless_since.get_or_insert(now);
                 attempts.stall(&self.stalled)?;
                 // A request that gives up on a lost region has to check for that in between.
-                let recheck =
-                    timeouts.lost_after.map_or(timeouts.deadline, |after| now + after.clamp(PROBE_INTERVAL, TRIED));
+                let recheck = timeouts
+                    .lost_after
+                    .map_or(timeouts.deadline, |after| now + after.clamp(PROBE_INTERVAL, LOST_REGION_TRY_TIME));
                 tokio::select! {
                     biased;
                     () = changed => return Ok(None),
@@ -346,7 +353,7 @@ impl RegionClient {
                 }
             }
         };
-        Ok(Some(store.unwrap_or_else(|| self.choose(route, attempts, false))))
+        Ok(Some(store.unwrap_or_else(|| self.choose_store(route, attempts, false))))
     }
 
     /// Has the replica in this process serve a linearizable range over `span`, if its region's leader is in another process and answers.
@@ -357,11 +364,11 @@ impl RegionClient {
         range: &RangeRequest,
         timeouts: Timeouts,
     ) -> Option<BoxFuture<RegionResponse>> {
-        let route = self.router.known(&span.start)?;
+        let route = self.router.find_cached(&span.start)?;
         let here = |peer: &Peer| Some((StoreId(peer.store_id), self.stores.local(StoreId(peer.store_id))?));
         let (store, service) = route.peers.iter().find_map(here)?;
         let is_led_elsewhere = route.leader().is_some_and(|leader| leader != store);
-        if !is_led_elsewhere || route.trouble.any() || !route.range.contains_range(span) {
+        if !is_led_elsewhere || route.health.has_outage() || !route.range.contains_range(span) {
             return None;
         }
         service.follower_read(route.region, route.epoch, range, Duration::from_millis(timeouts.left_ms().into()))
@@ -373,48 +380,53 @@ impl RegionClient {
     /// # Errors
     /// If it is lost, or does not answer in time.
     pub async fn ready(&self, route: &Route, timeouts: Timeouts) -> Result<(), Status> {
-        if !route.trouble.any() {
+        if !route.health.has_outage() {
             return Ok(());
         }
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-        let ask = Ask { anchor: &route.range.start, within: |_: &_| true, op: &op };
-        match self.ask(ask, timeouts).await {
-            Ok(_) | Err(NoAnswer::Spread | NoAnswer::TooLarge) => Ok(()),
-            Err(NoAnswer::Failed(why)) => Err(why),
+        let region_call = RegionCall { anchor: &route.range.start, within: |_: &_| true, op: &op };
+        match self.call(region_call, timeouts).await {
+            Ok(_) | Err(CallError::Spread | CallError::TooLarge) => Ok(()),
+            Err(CallError::Failed(why)) => Err(why),
         }
     }
 
     /// The request's time is up, and the region has not answered since `begun`. Returns an error that names the region, if it is lost and
     /// the caller wants that. Writes keep the plain timeout, because they may have been executed.
-    fn silent(
+    fn on_region_timeout(
         &self,
         route: &Route,
         store: StoreId,
         begun: Instant,
-        kind: Kind,
+        kind: RetryClass,
         timeouts: Timeouts,
-    ) -> Option<NoAnswer> {
+    ) -> Option<CallError> {
         let now = Instant::now();
         let silent = now - begun;
-        if silent < SILENT {
+        if silent < UNRESPONSIVE_AFTER {
             return None;
         }
-        if !route.trouble.any() {
-            // Most likely the whole store is silent, so this holds for all regions that it leads. Any answer ends it.
-            self.router.led_by(store).iter().for_each(|route| route.trouble.unanswered(now));
+        if !route.health.has_outage() {
+            // Most likely the whole store is unresponsive, so this holds for all regions that it leads. Any answer ends it.
+            self.router.led_by(store).iter().for_each(|route| route.health.record_failure(now));
         }
-        route.trouble.unanswered(now);
-        let lasts = route.trouble.lasts(now).filter(|_| timeouts.lost_after.is_some() && kind == Kind::Read);
-        lasts.map(|lasts| NoAnswer::Failed(lost(route, lasts.max(silent))))
+        route.health.record_failure(now);
+        let lasts =
+            route.health.outage_duration(now).filter(|_| timeouts.lost_after.is_some() && kind == RetryClass::Read);
+        lasts.map(|lasts| CallError::Failed(lost(route, lasts.max(silent))))
     }
 
     /// The regions of `range`, each with its part of it.
     ///
     /// # Errors
     /// If some are unknown, and placement does not answer in time.
-    pub async fn pieces(&self, range: &KeyRange, timeouts: Timeouts) -> Result<Vec<(Arc<Route>, KeyRange)>, Status> {
+    pub async fn split_by_region(
+        &self,
+        range: &KeyRange,
+        timeouts: Timeouts,
+    ) -> Result<Vec<(Arc<Route>, KeyRange)>, Status> {
         let timeouts = timeouts.for_next_step();
-        self.persist(timeouts, || self.router.pieces(range, timeouts.leader_deadline())).await
+        self.retry_route_lookup(timeouts, || self.router.split_by_region(range, timeouts.leader_deadline())).await
     }
 
     /// The region of `key`, an internal key.
@@ -423,12 +435,12 @@ impl RegionClient {
     /// If it is unknown, and placement does not answer in time.
     pub async fn find(&self, key: &[u8], timeouts: Timeouts) -> Result<Arc<Route>, Status> {
         let timeouts = timeouts.for_next_step();
-        self.persist(timeouts, || self.router.find(key, timeouts.leader_deadline())).await
+        self.retry_route_lookup(timeouts, || self.router.find(key, timeouts.leader_deadline())).await
     }
 
     /// Stores in other processes that have answered nothing for at least `silence_min`, although they were asked.
-    pub fn unanswering(&self, silence_min: Duration) -> Vec<StoreId> {
-        self.stores.unanswering(silence_min)
+    pub fn unresponsive_stores(&self, silence_min: Duration) -> Vec<StoreId> {
+        self.stores.unresponsive_stores(silence_min)
     }
 
     /// Learns addresses of stores that do not come with placement's routes.
@@ -443,8 +455,8 @@ impl RegionClient {
 
     /// The store that gets the first attempt of a request for `key`, if its route is known.
     pub fn first_store(&self, key: &[u8], any_replica: bool) -> Option<StoreId> {
-        let route = self.router.known(key)?;
-        if any_replica { Some(self.choose(&route, &Attempts::default(), true)) } else { route.leader() }
+        let route = self.router.find_cached(key)?;
+        if any_replica { Some(self.choose_store(&route, &CallAttempts::default(), true)) } else { route.leader() }
     }
 
     /// Whether any store runs in this process.
@@ -468,25 +480,34 @@ impl RegionClient {
     }
 
     /// The ways around broken links.
-    pub fn detours(&self) -> Arc<Detours> {
-        Arc::clone(&self.stores.detours)
+    pub fn relays(&self) -> Arc<Detours> {
+        Arc::clone(&self.stores.relays)
     }
 
     /// The store that most likely leads a region: the one that is believed to, or else the replica whose turn it is. Stores that requests
-    /// have found silent are passed over, unless all are.
+    /// have found unresponsive are passed over, unless all are.
     pub fn likely_leader(&self, route: &Route, attempt: u32) -> StoreId {
-        let of_turn = |turns| next_peer(&route.peers, &Attempts { turns, ..Attempts::default() }, false);
+        let of_turn = |turns| {
+            next_peer(&route.peers, &CallAttempts { replica_switches: turns, ..CallAttempts::default() }, false)
+        };
         let turn = attempt as usize;
         let mut stores = route.leader().into_iter().chain((turn..).take(route.peers.len()).map(of_turn));
-        stores.find(|store| !self.stores.is_silent(*store)).unwrap_or_else(|| of_turn(turn))
+        stores.find(|store| !self.stores.is_unresponsive(*store)).unwrap_or_else(|| of_turn(turn))
     }
 
-    /// Updates the route of `key` after `store` has refused an order for this region on another stream. `refusal` is `None` if the store
+    /// Updates the route of `key` after `store` has rejected an order for this region on another stream. `refusal` is `None` if the store
     /// cannot be reached. Returns after the pause that belongs before attempt number `attempt` + 1.
-    pub async fn heed(&self, key: &[u8], store: StoreId, refusal: Option<Refusal>, attempt: u32, timeouts: Timeouts) {
+    pub async fn on_region_error(
+        &self,
+        key: &[u8],
+        store: StoreId,
+        refusal: Option<Refusal>,
+        attempt: u32,
+        timeouts: Timeouts,
+    ) {
         let lost = Refusal { reason: Some(refusal::Reason::NotLeader(NotLeader { leader: None })) };
-        let step = retry::decide(Kind::Read, refusal.unwrap_or(lost), attempt);
-        let Step::Again { mut update, refresh, pause, .. } = step else { return };
+        let step = retry::decide(RetryClass::Read, refusal.unwrap_or(lost), attempt);
+        let RetryDecision::Again { mut update, refresh, pause, .. } = step else { return };
         let Ok(route) = self.find(key, timeouts).await else { return };
         // The order was routed earlier. If a request has learned these regions since, that does not mean that the store lags.
         let is_known = |region: &Region| (region.region_id(), region.region_epoch()) == (route.region, route.epoch);
@@ -497,8 +518,8 @@ impl RegionClient {
             update = RouteUpdate::Nothing;
         }
         let refresh = refresh || (self.address(store).is_none() && !self.stores.is_local(store));
-        let retry = Retry { store, update, refresh, pause, any_replica: false };
-        let (changed, mut attempts) = (route.changed(), Attempts { count: attempt, ..Attempts::default() });
+        let retry = RetryPlan { store, update, refresh, pause, any_replica: false };
+        let (changed, mut attempts) = (route.changed(), CallAttempts { count: attempt, ..CallAttempts::default() });
         let pause = self.update_route(retry, &route, key, &mut attempts, timeouts).await;
         if !pause.is_zero() {
             _ = timeout_at(timeouts.deadline.min(Instant::now() + pause), changed).await;
@@ -506,13 +527,13 @@ impl RegionClient {
     }
 
     /// Asks for routes until they are known or the time is up.
-    async fn persist<T, F>(&self, timeouts: Timeouts, question: impl Fn() -> F) -> Result<T, Status>
+    async fn retry_route_lookup<T, F>(&self, timeouts: Timeouts, hedged_request: impl Fn() -> F) -> Result<T, Status>
     where
-        F: Future<Output = Result<T, NoRoute>>,
+        F: Future<Output = Result<T, RouteError>>,
     {
         let mut attempt = 2;
         loop {
-            match question().await {
+            match hedged_request().await {
                 Ok(routes) => return Ok(routes),
                 Err(why) if timeouts.is_leader_overdue() => {
                     tracing::debug!(%why, "no route");
@@ -528,21 +549,28 @@ impl RegionClient {
         }
     }
 
-    fn choose(&self, route: &Route, attempts: &Attempts<'_>, any_replica: bool) -> StoreId {
-        if any_replica && attempts.turns == 0 {
+    fn choose_store(&self, route: &Route, attempts: &CallAttempts<'_>, any_replica: bool) -> StoreId {
+        if any_replica && attempts.replica_switches == 0 {
             let local =
                 route.peers.iter().map(|peer| StoreId(peer.store_id)).find(|store| self.stores.is_local(*store));
             if let Some(local) = local {
                 return local;
             }
         }
-        let usable = |hint: &StoreId| attempts.shunned != Some(*hint) && (!any_replica || attempts.turns == 0);
+        let usable =
+            |hint: &StoreId| attempts.skipped_store != Some(*hint) && (!any_replica || attempts.replica_switches == 0);
         let hint = route.leader().filter(usable);
         hint.unwrap_or_else(|| next_peer(&route.peers, attempts, any_replica))
     }
 
     /// `None`: the address of that store is unknown.
-    fn send(&self, route: &Route, store: StoreId, op: &region_request::Op, timeouts: Timeouts) -> Option<Answering> {
+    fn send(
+        &self,
+        route: &Route,
+        store: StoreId,
+        op: &region_request::Op,
+        timeouts: Timeouts,
+    ) -> Option<PendingStoreResponse> {
         let request = RegionRequest {
             region_id: route.region.0,
             epoch: Some(route.epoch),
@@ -557,16 +585,16 @@ impl RegionClient {
     ///
     /// # Errors
     /// If it does not answer in time.
-    pub async fn ask_replica(
+    pub async fn call_replica(
         &self,
         route: &Route,
         store: StoreId,
         op: &region_request::Op,
         timeouts: Timeouts,
-    ) -> Result<region_response::Result, NoAnswer> {
+    ) -> Result<region_response::Result, CallError> {
         let _wait = trace::wait_for_region(route.region, store, self.stores.is_local(store));
         match self.send(route, store, op, timeouts) {
-            Some(answering) => result_of(answering.by(timeouts.deadline).await),
+            Some(answering) => result_of(answering.wait_until(timeouts.deadline).await),
             None => Ok(unknown_store()),
         }
     }
@@ -575,32 +603,32 @@ impl RegionClient {
     ///
     /// # Errors
     /// If it does not answer in time.
-    pub async fn ask_store(
+    pub async fn call_store(
         &self,
         store: StoreId,
         region: &Region,
         op: &region_request::Op,
         timeouts: Timeouts,
-    ) -> Result<region_response::Result, NoAnswer> {
-        self.ask_replica(&Route::new(region.clone(), StoreId::INVALID), store, op, timeouts).await
+    ) -> Result<region_response::Result, CallError> {
+        self.call_replica(&Route::new(region.clone(), StoreId::INVALID), store, op, timeouts).await
     }
 
-    fn take_in(
+    fn apply_route_update(
         &self,
         update: RouteUpdate,
         route: &Arc<Route>,
         store: StoreId,
         anchor: &[u8],
-        attempts: &mut Attempts<'_>,
+        attempts: &mut CallAttempts<'_>,
     ) {
         let not_this_store = match update {
             RouteUpdate::Nothing => false,
             RouteUpdate::NotThisStore => true,
             // Followers name a failed leader until they have elected another one.
-            RouteUpdate::Leader(leader) if leader != store && self.stores.is_silent(leader) => true,
+            RouteUpdate::Leader(leader) if leader != store && self.stores.is_unresponsive(leader) => true,
             RouteUpdate::Leader(leader) => {
-                route.believe(leader);
-                attempts.shunned = attempts.shunned.filter(|shunned| *shunned != leader);
+                route.set_leader_hint(leader);
+                attempts.skipped_store = attempts.skipped_store.filter(|skipped_store| *skipped_store != leader);
                 false
             }
             RouteUpdate::Regions(regions) => {
@@ -611,8 +639,8 @@ impl RegionClient {
         };
         if not_this_store {
             route.forget_leader(store);
-            attempts.shunned = Some(store);
-            attempts.turn(&route.peers);
+            attempts.skipped_store = Some(store);
+            attempts.next_replica(&route.peers);
         }
     }
 
@@ -625,7 +653,7 @@ impl RegionClient {
             if let Err(why) = &refreshed {
                 tracing::debug!(%why, "no newer route");
             }
-            route.trouble.placement_answered(!matches!(refreshed, Err(NoRoute::Placement(_))));
+            route.health.record_placement_result(!matches!(refreshed, Err(RouteError::Placement(_))));
         })
     }
 }
@@ -640,38 +668,42 @@ fn refusal_for(reason: refusal::Reason) -> region_response::Result {
 }
 
 /// Takes the result out of a store's answer; `None`: it did not come in time.
-fn result_of(answer: Option<RegionResponse>) -> Result<region_response::Result, NoAnswer> {
-    let answer = answer.ok_or_else(|| NoAnswer::Failed(error::TIMEOUT.into()))?;
-    trace::answered(answer.phases);
+fn result_of(answer: Option<RegionResponse>) -> Result<region_response::Result, CallError> {
+    let answer = answer.ok_or_else(|| CallError::Failed(error::TIMEOUT.into()))?;
+    trace::record_response(answer.phases);
     Ok(answer.result.unwrap_or_else(|| region_response::Result::Refusal(Refusal::default())))
 }
 
-impl<'a> Attempts<'a> {
+impl<'a> CallAttempts<'a> {
     /// Takes one of the `places` for requests that wait for a leader, unless it has one.
-    fn stall(&mut self, places: &'a Semaphore) -> Result<(), NoAnswer> {
+    fn stall(&mut self, places: &'a Semaphore) -> Result<(), CallError> {
         if self.stalled.is_none() {
-            let full = |_| NoAnswer::Failed(error::NO_LEADER.into());
+            let full = |_| CallError::Failed(error::NO_LEADER.into());
             self.stalled = Some(places.try_acquire().map_err(full)?);
         }
         Ok(())
     }
 
     /// Records that the region of `route` has no leader that answers.
-    fn refused_by(&mut self, route: &Route, any_replica: bool) {
+    fn record_no_leader(&mut self, route: &Route, any_replica: bool) {
         let now = Instant::now();
-        self.refused.get_or_insert(now);
+        self.leaderless_since.get_or_insert(now);
         if !any_replica {
-            route.trouble.unanswered(now);
+            route.health.record_failure(now);
         }
     }
 
     /// Fails if the request may not wait for a leader any longer. If any replica may answer, only the time of this request counts.
-    fn check_leader_wait(&self, route: &Route, any_replica: bool, timeouts: Timeouts) -> Result<(), NoAnswer> {
+    fn check_leader_wait(&self, route: &Route, any_replica: bool, timeouts: Timeouts) -> Result<(), CallError> {
         let now = Instant::now();
-        let lasts = if any_replica { self.refused.map(|since| now - since) } else { route.trouble.lasts(now) };
+        let lasts = if any_replica {
+            self.leaderless_since.map(|since| now - since)
+        } else {
+            route.health.outage_duration(now)
+        };
         match lasts.filter(|lasts| self.gives_up(*lasts, timeouts)) {
-            Some(lasts) => Err(NoAnswer::Failed(lost(route, lasts))),
-            None if timeouts.is_leader_overdue() => Err(NoAnswer::Failed(no_leader(timeouts).into())),
+            Some(lasts) => Err(CallError::Failed(lost(route, lasts))),
+            None if timeouts.is_leader_overdue() => Err(CallError::Failed(no_leader(timeouts).into())),
             None => Ok(()),
         }
     }
@@ -680,25 +712,26 @@ impl<'a> Attempts<'a> {
     /// what other requests have seen may be over.
     fn gives_up(&self, lasts: Duration, timeouts: Timeouts) -> bool {
         let Some(after) = timeouts.lost_after else { return false };
-        let tried = self.refused.map_or(Duration::ZERO, |since| since.elapsed());
-        (lasts >= after && tried >= after.min(TRIED)) || (lasts >= SILENT && timeouts.is_over())
+        let tried = self.leaderless_since.map_or(Duration::ZERO, |since| since.elapsed());
+        (lasts >= after && tried >= after.min(LOST_REGION_TRY_TIME))
+            || (lasts >= UNRESPONSIVE_AFTER && timeouts.is_over())
     }
 
     /// Moves on to the next replica. After each round, the skipped store may be asked again.
-    fn turn(&mut self, peers: &[Peer]) {
-        self.turns += 1;
-        if self.turns.is_multiple_of(peers.len().max(1)) {
-            self.shunned = None;
+    fn next_replica(&mut self, peers: &[Peer]) {
+        self.replica_switches += 1;
+        if self.replica_switches.is_multiple_of(peers.len().max(1)) {
+            self.skipped_store = None;
         }
     }
 }
 
 /// The replica whose turn it is, if no leader is known.
-fn next_peer(peers: &[Peer], attempts: &Attempts<'_>, learners: bool) -> StoreId {
-    let shunned = |store: u64| peers.len() > 1 && attempts.shunned == Some(StoreId(store));
-    let mut candidates = peers.iter().filter(|peer| (learners || !peer.learner) && !shunned(peer.store_id));
+fn next_peer(peers: &[Peer], attempts: &CallAttempts<'_>, learners: bool) -> StoreId {
+    let skipped_store = |store: u64| peers.len() > 1 && attempts.skipped_store == Some(StoreId(store));
+    let mut candidates = peers.iter().filter(|peer| (learners || !peer.learner) && !skipped_store(peer.store_id));
     let count = candidates.clone().count().max(1);
-    candidates.nth(attempts.turns % count).map_or(StoreId::INVALID, |peer| StoreId(peer.store_id))
+    candidates.nth(attempts.replica_switches % count).map_or(StoreId::INVALID, |peer| StoreId(peer.store_id))
 }
 
 #[cfg(test)]
@@ -747,20 +780,20 @@ mod tests {
         let placement = silent.local_addr().expect("it has one").to_string();
         let regions = RegionClient::connect(ClusterId(1), Arc::new(PlacementClient::new(vec![placement])));
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-        let ask = async |timeouts: Timeouts| {
+        let region_call = async |timeouts: Timeouts| {
             let begun = Instant::now();
-            match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await {
-                Err(NoAnswer::Failed(status)) => (status.message().to_owned(), begun.elapsed()),
+            match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await {
+                Err(CallError::Failed(status)) => (status.message().to_owned(), begun.elapsed()),
                 other => panic!("{other:?}"),
             }
         };
         let long = Duration::from_secs(7);
-        let (why, took) = ask(Timeouts::within(long).cut_off()).await;
+        let (why, took) = region_call(Timeouts::within(long).when_partitioned()).await;
         assert!(why == error::NO_LEADER.message && took < long / 4, "without a route: {why} after {took:?}");
         add_leaderless(&regions);
-        let (why, took) = ask(Timeouts::within(long).cut_off()).await;
+        let (why, took) = region_call(Timeouts::within(long).when_partitioned()).await;
         assert!(why == error::NO_LEADER.message && took < long / 4, "with a route: {why} after {took:?}");
-        let (why, took) = ask(Timeouts::within(long)).await;
+        let (why, took) = region_call(Timeouts::within(long)).await;
         assert!(why == error::TIMEOUT.message && took > long / 2, "{why} after {took:?}");
     }
 
@@ -785,11 +818,11 @@ mod tests {
         regions.add_local(StoreId(1), Arc::new(Elected::default()));
         let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
         regions.router.learn(vec![Region { id: 7, epoch, peers: vec![Peer::voter(1, 1)], ..Region::default() }]);
-        let timeouts = Timeouts::within(Duration::from_secs(7)).cut_off();
+        let timeouts = Timeouts::within(Duration::from_secs(7)).when_partitioned();
         // The steps before have taken this long.
         tokio::time::advance(Duration::from_secs(2)).await;
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-        let answer = regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await;
+        let answer = regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await;
         assert!(matches!(answer, Ok(region_response::Result::Frontier(_))), "{answer:?}");
     }
 
@@ -800,12 +833,12 @@ mod tests {
         let asked = add_leaderless(&regions);
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
         // One after the other, so that some ask while others wait.
-        let ask = async |number| {
+        let region_call = async |number| {
             tokio::time::sleep(Duration::from_millis(number)).await;
-            let ask = Ask { anchor: b"k", within: |_: &_| true, op: &op };
-            regions.ask(ask, Timeouts::within(Duration::from_secs(2))).await
+            let region_call = RegionCall { anchor: b"k", within: |_: &_| true, op: &op };
+            regions.call(region_call, Timeouts::within(Duration::from_secs(2))).await
         };
-        let answers = join_all((0..300).map(|number| ask(number % 50))).await;
+        let answers = join_all((0..300).map(|number| region_call(number % 50))).await;
         assert!(answers.iter().all(Result::is_err), "nobody leads");
         // Alone, each of them would ask some ten times.
         assert!(asked.load(Ordering::Relaxed) < 150, "{asked:?}");
@@ -816,8 +849,8 @@ mod tests {
         let regions =
             RegionClient::connect(ClusterId(1), Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()])));
         add_leaderless(&regions);
-        let route = regions.router.known(b"k").expect("just learned");
-        route.follow(StoreId(1));
+        let route = regions.router.find_cached(b"k").expect("just learned");
+        route.set_leader(StoreId(1));
         (regions, route)
     }
 
@@ -826,8 +859,8 @@ mod tests {
         let (regions, _) = led_by_first_store();
         regions.add_local(StoreId(2), Arc::new(Elected::default()));
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-        let ask = Ask { anchor: b"k", within: |_: &_| true, op: &op };
-        let answer = regions.ask(ask, Timeouts::within(Duration::from_secs(7))).now_or_never();
+        let region_call = RegionCall { anchor: b"k", within: |_: &_| true, op: &op };
+        let answer = regions.call(region_call, Timeouts::within(Duration::from_secs(7))).now_or_never();
         assert!(matches!(answer, Some(Ok(region_response::Result::Frontier(_)))), "{answer:?}");
     }
 
@@ -837,7 +870,13 @@ mod tests {
         route.forget_leader(StoreId(1));
         let heed = |store, leader| {
             let reason = Some(refusal::Reason::NotLeader(NotLeader { leader: Some(Peer::voter(leader, leader)) }));
-            regions.heed(b"k", StoreId(store), Some(Refusal { reason }), 8, Timeouts::within(retry::pause(8) / 4))
+            regions.on_region_error(
+                b"k",
+                StoreId(store),
+                Some(Refusal { reason }),
+                8,
+                Timeouts::within(retry::pause(8) / 4),
+            )
         };
         assert!(heed(2, 3).now_or_never().is_some());
         assert!(heed(3, 2).now_or_never().is_none());
@@ -849,7 +888,9 @@ mod tests {
         let (regions, route) = led_by_first_store();
         let current = vec![Region { id: 7, epoch: Some(route.epoch), peers: route.peers.clone(), ..Region::default() }];
         let reason = Some(refusal::Reason::EpochMismatch(EpochMismatch { current }));
-        regions.heed(b"k", StoreId(1), Some(Refusal { reason }), 0, Timeouts::within(Duration::from_secs(1))).await;
+        regions
+            .on_region_error(b"k", StoreId(1), Some(Refusal { reason }), 0, Timeouts::within(Duration::from_secs(1)))
+            .await;
         assert_eq!(route.leader(), Some(StoreId(1)));
     }
 
@@ -857,9 +898,10 @@ mod tests {
     async fn an_answer_of_the_leader_ends_the_wait_for_placement() {
         let (regions, route) = led_by_first_store();
         let refusal = Refusal { reason: Some(refusal::Reason::RegionNotFound(RegionNotFound {})) };
-        let mut wait = pin!(regions.heed(b"k", StoreId(1), Some(refusal), 3, Timeouts::within(Duration::from_secs(1))));
+        let mut wait =
+            pin!(regions.on_region_error(b"k", StoreId(1), Some(refusal), 3, Timeouts::within(Duration::from_secs(1))));
         assert!(wait.as_mut().now_or_never().is_none());
-        route.answered(StoreId(2));
+        route.on_leader_response(StoreId(2));
         assert!(wait.now_or_never().is_some());
     }
 
@@ -870,25 +912,27 @@ mod tests {
     #[test]
     fn replicas_take_turns_and_learners_only_answer_stale_reads() {
         let peers = [peer(1, false), peer(2, true), peer(3, false)];
-        let next = |turns, learners| next_peer(&peers, &Attempts { turns, ..Default::default() }, learners).0;
+        let next = |turns, learners| {
+            next_peer(&peers, &CallAttempts { replica_switches: turns, ..Default::default() }, learners).0
+        };
         let turns = |learners| (0..5).map(|turn| next(turn, learners)).collect::<Vec<_>>();
         assert_eq!(turns(false), [1, 3, 1, 3, 1]);
         assert_eq!(turns(true), [1, 2, 3, 1, 2]);
-        assert_eq!(next_peer(&[], &Attempts::default(), true), StoreId::INVALID);
+        assert_eq!(next_peer(&[], &CallAttempts::default(), true), StoreId::INVALID);
     }
 
     #[test]
     fn a_shunned_store_comes_back_after_a_round() {
         let peers = [peer(1, false), peer(2, false), peer(3, false)];
-        let mut attempts = Attempts { shunned: Some(StoreId(2)), ..Default::default() };
+        let mut attempts = CallAttempts { skipped_store: Some(StoreId(2)), ..Default::default() };
         let mut asked = Vec::new();
         for _ in 0..6 {
-            attempts.turn(&peers);
+            attempts.next_replica(&peers);
             asked.push(next_peer(&peers, &attempts, false).0);
         }
         assert!(!asked[..2].contains(&2), "{asked:?}");
         assert!(asked[2..].contains(&2), "{asked:?}");
-        let alone = Attempts { shunned: Some(StoreId(1)), ..Default::default() };
+        let alone = CallAttempts { skipped_store: Some(StoreId(1)), ..Default::default() };
         assert_eq!(next_peer(&peers[..1], &alone, false), StoreId(1));
     }
 }

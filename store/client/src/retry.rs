@@ -28,7 +28,7 @@ use tonic::Status;
 
 /// The milliseconds until a hash or a backup hears again that a large delete is running, with its pause. With less time left it would end
 /// without the reason.
-pub(crate) const WIPING_REPORT_MS: u32 = 1_500;
+pub(crate) const DELETE_RANGE_REPORT_MS: u32 = 1_500;
 
 /// How many retries have no pause.
 const IMMEDIATE: u32 = 2;
@@ -39,7 +39,7 @@ const REFRESH_EVERY: u32 = 4;
 
 /// Whether a request may be repeated if its outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RetryClass {
     /// It may: executing it twice has the same effect as once.
     Read,
     /// It may not.
@@ -53,7 +53,7 @@ pub enum RouteUpdate {
     Nothing,
     /// This store leads.
     Leader(StoreId),
-    /// The store that refused does not lead or cannot be reached.
+    /// The store that rejected does not lead or cannot be reached.
     NotThisStore,
     /// These regions hold the keys.
     Regions(Vec<Region>),
@@ -67,7 +67,7 @@ impl RouteUpdate {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Step {
+pub enum RetryDecision {
     Again {
         /// Update the route with this first.
         update: RouteUpdate,
@@ -85,14 +85,14 @@ pub enum Step {
 }
 
 /// The next step after `refusal`, the answer to attempt number `attempt`, counted from 0.
-pub fn decide(kind: Kind, refusal: Refusal, attempt: u32) -> Step {
-    let again = |reason, update| Step::Again {
+pub fn decide(kind: RetryClass, refusal: Refusal, attempt: u32) -> RetryDecision {
+    let again = |reason, update| RetryDecision::Again {
         update,
         refresh: attempt % REFRESH_EVERY == REFRESH_EVERY - 1,
         pause: pause(attempt),
         reason,
     };
-    let refreshed = |reason, update| Step::Again { update, refresh: true, pause: pause(attempt), reason };
+    let refreshed = |reason, update| RetryDecision::Again { update, refresh: true, pause: pause(attempt), reason };
     match (refusal.reason, kind) {
         (Some(Reason::NotLeader(not_leader)), _) => match not_leader.leader {
             Some(leader) => again("not_leader", RouteUpdate::Leader(StoreId(leader.store_id))),
@@ -103,21 +103,21 @@ pub fn decide(kind: Kind, refusal: Refusal, attempt: u32) -> Step {
         }
         (Some(Reason::EpochMismatch(mismatch)), _) => again("epoch", RouteUpdate::Regions(mismatch.current)),
         (Some(Reason::RegionNotFound(_)), _) => refreshed("region_not_found", RouteUpdate::NotThisStore),
-        (Some(Reason::Busy(busy)), _) => Step::Again {
+        (Some(Reason::Busy(busy)), _) => RetryDecision::Again {
             update: RouteUpdate::Nothing,
             refresh: false,
             pause: pause(attempt).max(Duration::from_millis(busy.retry_after_ms.into()).min(BACKOFF.longest())),
             reason: "busy",
         },
         (Some(Reason::TimedOut(_)), _) => again("timed_out", RouteUpdate::Nothing),
-        (Some(Reason::DiskFull(_)), Kind::Write) => Step::Fail(error::NO_SPACE),
-        (Some(Reason::Unknown(unknown)), Kind::Write) if unknown.why == CONNECTION_LOST => {
-            Step::Fail(error::TIMEOUT_CONNECTION_LOST)
+        (Some(Reason::DiskFull(_)), RetryClass::Write) => RetryDecision::Fail(error::NO_SPACE),
+        (Some(Reason::Unknown(unknown)), RetryClass::Write) if unknown.why == CONNECTION_LOST => {
+            RetryDecision::Fail(error::TIMEOUT_CONNECTION_LOST)
         }
-        (Some(Reason::TooLarge(_)), _) => Step::TooLarge,
+        (Some(Reason::TooLarge(_)), _) => RetryDecision::TooLarge,
         // A reason that this version does not know may mean that the write was executed.
-        (Some(Reason::Unknown(_)) | None, Kind::Write) => Step::Fail(error::TIMEOUT_LEADER_FAIL),
-        (Some(Reason::DiskFull(_) | Reason::Unknown(_)) | None, Kind::Read) => {
+        (Some(Reason::Unknown(_)) | None, RetryClass::Write) => RetryDecision::Fail(error::TIMEOUT_LEADER_FAIL),
+        (Some(Reason::DiskFull(_) | Reason::Unknown(_)) | None, RetryClass::Read) => {
             again("unanswered", RouteUpdate::NotThisStore)
         }
     }
@@ -125,7 +125,7 @@ pub fn decide(kind: Kind, refusal: Refusal, attempt: u32) -> Step {
 
 /// The error of a read that cannot wait for the end of a large delete. With the code UNAVAILABLE, etcd's clients would repeat the request,
 /// and report only their own timeout.
-pub(crate) fn still_wiping(region: RegionId) -> Status {
+pub(crate) fn delete_range_pending(region: RegionId) -> Status {
     Status::failed_precondition(format!(
         "braid: region {region} is still applying a large delete; allow more time, or retry when `braid admin region show \
          {region}` no longer lists it"

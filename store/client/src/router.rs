@@ -1,4 +1,4 @@
-//! Keeps the route table up to date: from placement if a key is unknown, otherwise from what stores say when they refuse.
+//! Keeps the route table up to date: from placement if a key is unknown, otherwise from what stores say when they reject.
 //!
 //! Only one question to placement is in progress at a time. Requests that arrive meanwhile wait for it, and ask again only if the answer
 //! does not cover their key. So an empty or outdated cache costs placement one question, not one for each request.
@@ -16,15 +16,15 @@ use thiserror::Error;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, timeout_at};
 
-use crate::route::{Pieces, Route, RouteTable};
-use crate::stores::Stores;
+use crate::route_table::{RangeRoutes, Route, RouteTable};
+use crate::stores::StoreClients;
 use crate::trace::{self, RequestPhase};
 
 /// How many regions to ask for at once. A page of them costs placement little more than a single one.
 const ROUTES_PAGE: u32 = 256;
 
 #[derive(Debug, Error)]
-pub enum NoRoute {
+pub enum RouteError {
     /// Placement did not answer in time.
     #[error(transparent)]
     Placement(#[from] ClientError),
@@ -42,28 +42,28 @@ pub enum NoRoute {
 /// The route table, and the way to fill it.
 pub struct Router {
     placement: Arc<PlacementClient>,
-    stores: Arc<Stores>,
+    stores: Arc<StoreClients>,
     table: RwLock<RouteTable>,
     /// Notified when stores have sent regions.
     learned: Notify,
     /// How many questions placement has answered.
-    answered: AtomicU64,
-    /// Identifies the stores' addresses that placement has sent so far. Used only while `asking` is held.
+    completed_queries: AtomicU64,
+    /// Identifies the stores' addresses that placement has sent so far. Used only while `query_lock` is held.
     stores_version: AtomicU64,
     /// Locked while placement is asked. Contains the range that the last answer covered.
-    asking: Mutex<KeyRange>,
+    query_lock: Mutex<KeyRange>,
 }
 
 impl Router {
-    pub fn new(placement: Arc<PlacementClient>, stores: Arc<Stores>) -> Self {
+    pub fn new(placement: Arc<PlacementClient>, stores: Arc<StoreClients>) -> Self {
         Self {
             placement,
             stores,
             table: RwLock::default(),
             learned: Notify::new(),
             stores_version: AtomicU64::new(0),
-            answered: AtomicU64::new(0),
-            asking: Mutex::default(),
+            completed_queries: AtomicU64::new(0),
+            query_lock: Mutex::default(),
         }
     }
 
@@ -71,9 +71,9 @@ impl Router {
     ///
     /// # Errors
     /// If it is unknown, and placement does not answer before the deadline.
-    pub async fn find(&self, key: &[u8], deadline: Instant) -> Result<Arc<Route>, NoRoute> {
-        let seen = self.answered();
-        if let Some(route) = self.known(key) {
+    pub async fn find(&self, key: &[u8], deadline: Instant) -> Result<Arc<Route>, RouteError> {
+        let seen = self.completed_queries();
+        if let Some(route) = self.find_cached(key) {
             return Ok(route);
         }
         // Boxed, here and below, because hardly any request needs it.
@@ -81,17 +81,17 @@ impl Router {
     }
 
     /// Asks placement, but does not wait for its answer if a store sends the region first.
-    async fn await_route(&self, key: &[u8], seen: u64, deadline: Instant) -> Result<Arc<Route>, NoRoute> {
-        let mut asking = std::pin::pin!(self.ask(key, seen, deadline));
+    async fn await_route(&self, key: &[u8], seen: u64, deadline: Instant) -> Result<Arc<Route>, RouteError> {
+        let mut asking = std::pin::pin!(self.query_placement(key, seen, deadline));
         loop {
             // Before the check, so that nothing in between is missed.
             let learned = self.learned.notified();
-            if let Some(route) = self.known(key) {
+            if let Some(route) = self.find_cached(key) {
                 return Ok(route);
             }
             tokio::select! {
                 biased;
-                asked = &mut asking => return asked.and_then(|()| self.known(key).ok_or(NoRoute::Gap)),
+                asked = &mut asking => return asked.and_then(|()| self.find_cached(key).ok_or(RouteError::Gap)),
                 () = learned => {}
             }
         }
@@ -101,19 +101,23 @@ impl Router {
     ///
     /// # Errors
     /// If some are unknown, and placement does not answer before the deadline.
-    pub async fn pieces(&self, range: &KeyRange, deadline: Instant) -> Result<Vec<(Arc<Route>, KeyRange)>, NoRoute> {
+    pub async fn split_by_region(
+        &self,
+        range: &KeyRange,
+        deadline: Instant,
+    ) -> Result<Vec<(Arc<Route>, KeyRange)>, RouteError> {
         let mut asked: Option<Bytes> = None;
         loop {
-            let seen = self.answered();
-            let missing = match self.table.read().pieces(range) {
-                Pieces::Known(pieces) => return Ok(pieces),
-                Pieces::Unknown(missing) => missing,
+            let seen = self.completed_queries();
+            let missing = match self.table.read().split_by_region(range) {
+                RangeRoutes::Known(pieces) => return Ok(pieces),
+                RangeRoutes::Unknown(missing) => missing,
             };
             // Each answer must take us further along the range.
             if asked.is_some_and(|asked| missing <= asked) {
-                return Err(NoRoute::Gap);
+                return Err(RouteError::Gap);
             }
-            Box::pin(self.ask(&missing, seen, deadline)).await?;
+            Box::pin(self.query_placement(&missing, seen, deadline)).await?;
             asked = Some(missing);
         }
     }
@@ -133,8 +137,8 @@ impl Router {
     ///
     /// # Errors
     /// If placement does not answer before the deadline, or has no region for the key.
-    pub async fn refresh(&self, key: &[u8], deadline: Instant) -> Result<(), NoRoute> {
-        self.ask(key, self.answered(), deadline).await
+    pub async fn refresh(&self, key: &[u8], deadline: Instant) -> Result<(), RouteError> {
+        self.query_placement(key, self.completed_queries(), deadline).await
     }
 
     /// Asks placement which keys `region` has now. `None`: it knows no such region.
@@ -150,15 +154,15 @@ impl Router {
         Ok(range)
     }
 
-    fn answered(&self) -> u64 {
-        self.answered.load(Ordering::Acquire)
+    fn completed_queries(&self) -> u64 {
+        self.completed_queries.load(Ordering::Acquire)
     }
 
     /// The same for a request that did not find its route after `seen` answers. A later answer may contain it.
-    async fn ask(&self, key: &[u8], seen: u64, deadline: Instant) -> Result<(), NoRoute> {
+    async fn query_placement(&self, key: &[u8], seen: u64, deadline: Instant) -> Result<(), RouteError> {
         let _wait = trace::wait(RequestPhase::Retry);
-        let mut covered = timeout_at(deadline, self.asking.lock()).await.map_err(|_| NoRoute::Queue)?;
-        if self.answered() != seen && covered.contains(key) {
+        let mut covered = timeout_at(deadline, self.query_lock.lock()).await.map_err(|_| RouteError::Queue)?;
+        if self.completed_queries() != seen && covered.contains(key) {
             return Ok(());
         }
         let stores_version = self.stores_version.load(Ordering::Relaxed);
@@ -166,14 +170,14 @@ impl Router {
         let answer = self.placement.get_routes(request, deadline).await?;
         metrics::counter!("braid_proxy_route_refreshes_total").increment(1);
         if !answer.not_ready.is_empty() {
-            return Err(NoRoute::NotReady(answer.not_ready));
+            return Err(RouteError::NotReady(answer.not_ready));
         }
         self.stores.learn(&answer.stores);
         let peers = answer.routes.iter().flat_map(|route| &route.region).flat_map(|region| &region.peers);
         self.stores.connect(peers.map(|peer| StoreId(peer.store_id)));
         self.stores_version.store(answer.stores_version, Ordering::Relaxed);
         let mut regions = answer.routes.iter().filter_map(|route| route.region.as_ref());
-        let first = regions.next().ok_or(NoRoute::Gap)?;
+        let first = regions.next().ok_or(RouteError::Gap)?;
         let last = regions.next_back().unwrap_or(first);
         // Covers the whole first region, so that requests that wait for its lower keys need not ask again.
         *covered = KeyRange { start: first.start.clone(), end: last.end.clone() };
@@ -182,7 +186,7 @@ impl Router {
             table.learn(route.region.unwrap_or_default(), StoreId(route.leader_store));
         }
         drop(table);
-        self.answered.fetch_add(1, Ordering::Release);
+        self.completed_queries.fetch_add(1, Ordering::Release);
         Ok(())
     }
 
@@ -192,7 +196,7 @@ impl Router {
     }
 
     /// The region that holds `key`, if it is known.
-    pub fn known(&self, key: &[u8]) -> Option<Arc<Route>> {
+    pub fn find_cached(&self, key: &[u8]) -> Option<Arc<Route>> {
         self.table.read().find(key).cloned()
     }
 }
@@ -211,7 +215,8 @@ mod tests {
     async fn a_region_that_a_store_sends_ends_the_wait_for_placement() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let placement = Arc::new(PlacementClient::new(vec![silent.local_addr().unwrap().to_string()]));
-        let router = Router::new(placement, Arc::new(Stores::new(ClusterId(1), Arc::default(), 1, Default::default())));
+        let router =
+            Router::new(placement, Arc::new(StoreClients::new(ClusterId(1), Arc::default(), 1, Default::default())));
         let mut finding = Box::pin(router.find(b"key", Instant::now() + Duration::from_secs(60)));
         assert!(finding.as_mut().now_or_never().is_none());
         router.learn(vec![Region { id: 7, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), ..Region::default() }]);

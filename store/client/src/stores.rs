@@ -23,27 +23,27 @@ use parking_lot::RwLock;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use outbox::Answer;
-use remote::Remote;
+use outbox::IncomingResponse;
+use remote::RemoteStore;
 
 /// Every store that this process can reach.
-pub struct Stores {
+pub struct StoreClients {
     cluster_id: ClusterId,
     /// Connections to each store in another process.
     streams: usize,
     /// The ways around broken links.
-    pub detours: Arc<Detours>,
+    pub relays: Arc<Detours>,
     /// Pays for the answers of stores in other processes.
     pub budget: MemoryBudget,
     local: RwLock<HashMap<StoreId, Arc<dyn RegionService>>>,
     /// All stores that placement has reported. Those of this process are not dialled.
-    remote: RwLock<HashMap<StoreId, Remote>>,
+    remote: RwLock<HashMap<StoreId, RemoteStore>>,
 }
 
-impl Stores {
+impl StoreClients {
     /// Starts without stores. Those of this process are added, the others are learned from placement.
     pub fn new(cluster_id: ClusterId, detours: Arc<Detours>, streams: usize, budget: MemoryBudget) -> Self {
-        Self { cluster_id, streams, detours, budget, local: RwLock::default(), remote: RwLock::default() }
+        Self { cluster_id, streams, relays: detours, budget, local: RwLock::default(), remote: RwLock::default() }
     }
 
     /// From now on, `store` is called directly, because it runs in this process.
@@ -80,36 +80,39 @@ impl Stores {
     }
 
     /// Stores in other processes that have answered nothing for at least `silence_min`, although they were asked.
-    pub fn unanswering(&self, silence_min: Duration) -> Vec<StoreId> {
+    pub fn unresponsive_stores(&self, silence_min: Duration) -> Vec<StoreId> {
         let remotes = self.remote.read();
-        let silent = |remote: &Remote| remote.unanswered_for().is_some_and(|lasts| lasts >= silence_min);
+        let silent = |remote: &RemoteStore| remote.unresponsive_for().is_some_and(|lasts| lasts >= silence_min);
         remotes.iter().filter(|(_, remote)| silent(remote)).map(|(id, _)| *id).collect()
     }
 
-    /// Whether requests have found that `store` is silent or cannot be reached.
-    pub fn is_silent(&self, store: StoreId) -> bool {
-        self.remote.read().get(&store).is_some_and(Remote::is_silent)
+    /// Whether requests have found that `store` is unresponsive or cannot be reached.
+    pub fn is_unresponsive(&self, store: StoreId) -> bool {
+        self.remote.read().get(&store).is_some_and(RemoteStore::is_unresponsive)
     }
 
     pub fn saturation(&self, store: StoreId) -> Saturation {
         match self.local(store) {
             Some(local) => local.saturation(),
-            None => self.remote.read().get(&store).map(Remote::saturation).unwrap_or_default(),
+            None => self.remote.read().get(&store).map(RemoteStore::saturation).unwrap_or_default(),
         }
     }
 
     /// Sends a request to `store`. `None`: its address is unknown.
-    pub fn call(&self, store: StoreId, request: RegionRequest) -> Option<Answering> {
+    pub fn call(&self, store: StoreId, request: RegionRequest) -> Option<PendingStoreResponse> {
         if let Some(local) = self.local(store) {
-            return Some(Answering::Here(local.call(request)));
+            return Some(PendingStoreResponse::Local(local.call(request)));
         }
-        self.remote.read().get(&store).map(|remote| Answering::There(remote.ask(request)))
+        self.remote.read().get(&store).map(|remote| PendingStoreResponse::Remote(remote.call(request)))
     }
 
     /// Connects to the stores of routes: by the first request, DNS may be down or a certificate may have expired.
     pub fn connect(&self, stores: impl Iterator<Item = StoreId>) {
         let remotes = self.remote.read();
-        stores.filter(|store| !self.is_local(*store)).filter_map(|store| remotes.get(&store)).for_each(Remote::connect);
+        stores
+            .filter(|store| !self.is_local(*store))
+            .filter_map(|store| remotes.get(&store))
+            .for_each(RemoteStore::connect);
     }
 
     /// Learns the addresses of stores. A store with a new address gets a new connection. Known stores that are not in the list are kept,
@@ -117,62 +120,65 @@ impl Stores {
     pub fn learn(&self, stores: &[Store]) {
         for Store { id, peer_addr: address, .. } in stores {
             let id = StoreId(*id);
-            let is_known = |remotes: &HashMap<_, Remote>| remotes.get(&id).is_some_and(|it| it.address() == address);
+            let is_known =
+                |remotes: &HashMap<_, RemoteStore>| remotes.get(&id).is_some_and(|it| it.address() == address);
             if is_known(&self.remote.read()) {
                 continue;
             }
             let mut remotes = self.remote.write();
             if !is_known(&remotes) {
                 tracing::debug!(store = %id, address, "resolved store address");
-                remotes
-                    .insert(id, Remote::new(self.cluster_id, id, address, &self.detours, self.streams, &self.budget));
+                remotes.insert(
+                    id,
+                    RemoteStore::new(self.cluster_id, id, address, &self.relays, self.streams, &self.budget),
+                );
             }
         }
     }
 }
 
 /// An answer that has not arrived yet.
-pub enum Answering {
+pub enum PendingStoreResponse {
     /// From a store in this process.
-    Here(BoxFuture<RegionResponse>),
+    Local(BoxFuture<RegionResponse>),
     /// From a store in another process.
-    There(oneshot::Receiver<Answer>),
+    Remote(oneshot::Receiver<IncomingResponse>),
 }
 
 /// The next news about a request.
-pub enum Word {
-    Answer(RegionResponse),
-    /// The store has fallen silent before it has answered. It may still process the request, and then the answer arrives here.
-    Silence(Answering),
+pub enum CallEvent {
+    Response(RegionResponse),
+    /// The store has become unresponsive before it has answered. It may still process the request, and then the answer arrives here.
+    Unresponsive(PendingStoreResponse),
     /// The time is up. The answer may still arrive here.
-    Overdue(Answering),
+    Overdue(PendingStoreResponse),
 }
 
-impl Answering {
+impl PendingStoreResponse {
     /// The answer, if it starts to arrive before `deadline`. The pieces of a large one may take longer, as long as the connection lasts and
     /// the client waits.
-    pub async fn by(mut self, deadline: Instant) -> Option<RegionResponse> {
+    pub async fn wait_until(mut self, deadline: Instant) -> Option<RegionResponse> {
         loop {
-            match self.word(deadline).await {
-                Word::Overdue(_) => return None,
-                Word::Answer(answer) => return Some(answer),
-                Word::Silence(rest) => self = rest,
+            match self.next_event(deadline).await {
+                CallEvent::Overdue(_) => return None,
+                CallEvent::Response(answer) => return Some(answer),
+                CallEvent::Unresponsive(rest) => self = rest,
             }
         }
     }
 
-    /// The same, but also returns when the store falls silent, so that the caller can ask another one.
-    pub async fn word(mut self, deadline: Instant) -> Word {
+    /// The same, but also returns when the store becomes unresponsive, so that the caller can ask another one.
+    pub async fn next_event(mut self, deadline: Instant) -> CallEvent {
         let answer = match &mut self {
-            Self::Here(answer) => before(deadline, answer).await,
-            Self::There(answer) => match before(deadline, answer).await {
-                Some(Ok(Answer::Whole(answer))) => Some(answer),
-                Some(Ok(Answer::Late(rest))) => return Word::Silence(Self::There(rest)),
-                Some(begun) => Some(Box::pin(remote::whole(begun)).await),
+            Self::Local(answer) => before(deadline, answer).await,
+            Self::Remote(answer) => match before(deadline, answer).await {
+                Some(Ok(IncomingResponse::Whole(answer))) => Some(answer),
+                Some(Ok(IncomingResponse::Late(rest))) => return CallEvent::Unresponsive(Self::Remote(rest)),
+                Some(begun) => Some(Box::pin(remote::complete_response(begun)).await),
                 None => None,
             },
         };
-        answer.map_or(Word::Overdue(self), Word::Answer)
+        answer.map_or(CallEvent::Overdue(self), CallEvent::Response)
     }
 }
 

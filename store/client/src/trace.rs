@@ -1,6 +1,6 @@
 //! Where the time of a request goes, in a proxy or in a store.
 //!
-//! A request owns its [`Trace`], and lends it to the thread while it is polled. Code that waits holds a [`Wait`], which does nothing outside
+//! A request owns its [`RequestTrace`], and lends it to the thread while it is polled. Code that waits holds a [`TracedWait`], which does nothing outside
 //! of a traced request. So no function passes a trace on, and nothing is allocated or locked.
 //!
 //! Waits may overlap, as when a request asks several regions. Each moment counts once, for the wait that ends first.
@@ -21,12 +21,12 @@ use tokio::time::Instant;
 pub const REPORTED_US_MIN: u64 = 10_000;
 
 thread_local! {
-    static CURRENT: RefCell<Option<Trace>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<RequestTrace>> = const { RefCell::new(None) };
 }
 
 /// The waits of one request.
 #[derive(Debug)]
-pub struct Trace {
+pub struct RequestTrace {
     /// The time of the waits that have ended.
     pub phases: Phases,
     pub region_requests: u32,
@@ -45,7 +45,7 @@ pub struct Trace {
     reported: Option<Box<Phases>>,
 }
 
-impl Trace {
+impl RequestTrace {
     pub fn new(begun: Instant) -> Self {
         Self {
             phases: Phases::default(),
@@ -74,7 +74,7 @@ impl Trace {
         now
     }
 
-    fn end(&mut self, wait: &Wait) {
+    fn end(&mut self, wait: &TracedWait) {
         let took = self.advance().saturating_sub(wait.begun_us);
         let share = took.min(self.unassigned_us);
         self.unassigned_us -= share;
@@ -95,7 +95,7 @@ impl Trace {
 }
 
 /// A wait of the current request. It ends when this is dropped.
-pub struct Wait {
+pub struct TracedWait {
     phase: RequestPhase,
     /// When its trace began. The future of a store in this process may be dropped while the proxy's trace is the current one.
     trace: Instant,
@@ -103,7 +103,7 @@ pub struct Wait {
     target: Option<(RegionId, StoreId)>,
 }
 
-impl Drop for Wait {
+impl Drop for TracedWait {
     fn drop(&mut self) {
         with(|trace| {
             if trace.begun == self.trace {
@@ -115,24 +115,24 @@ impl Drop for Wait {
 
 /// Begins a wait, if a request is being traced.
 #[must_use = "the wait ends when this is dropped"]
-pub fn wait(phase: RequestPhase) -> Option<Wait> {
+pub fn wait(phase: RequestPhase) -> Option<TracedWait> {
     begin(phase, None)
 }
 
 /// Begins a wait for a region's answer.
-pub(crate) fn wait_for_region(region: RegionId, store: StoreId, is_local: bool) -> Option<Wait> {
+pub(crate) fn wait_for_region(region: RegionId, store: StoreId, is_local: bool) -> Option<TracedWait> {
     begin(if is_local { RequestPhase::Store } else { RequestPhase::Network }, Some((region, store)))
 }
 
 /// Notes the phases in a region's answer, just before the wait for it ends.
-pub(crate) fn answered(reported: Option<Box<Phases>>) {
+pub(crate) fn record_response(reported: Option<Box<Phases>>) {
     if reported.is_some() {
         with(|trace| trace.reported = reported);
     }
 }
 
 /// Adds the trace of a task that has worked for the current request, just before the wait for it ends.
-pub fn absorb(task: &Trace) {
+pub fn absorb(task: &RequestTrace) {
     with(|trace| {
         let took = task.elapsed_us();
         trace.reported = (took >= REPORTED_US_MIN).then(|| Box::new(fit(&task.phases, took, RequestPhase::Proxy)));
@@ -142,43 +142,43 @@ pub fn absorb(task: &Trace) {
 }
 
 /// Runs `work` with `trace` as the current one.
-pub fn enter<T>(trace: &mut Option<Trace>, work: impl FnOnce() -> T) -> T {
-    lend(&CURRENT, trace, work)
+pub fn enter<T>(trace: &mut Option<RequestTrace>, work: impl FnOnce() -> T) -> T {
+    with_swapped(&CURRENT, trace, work)
 }
 
 /// Has `value` in `slot` while `work` runs.
-pub fn lend<V: 'static, T>(slot: &'static LocalKey<RefCell<V>>, value: &mut V, work: impl FnOnce() -> T) -> T {
-    struct Loan<'a, V: 'static>(&'static LocalKey<RefCell<V>>, &'a mut V);
+pub fn with_swapped<V: 'static, T>(slot: &'static LocalKey<RefCell<V>>, value: &mut V, work: impl FnOnce() -> T) -> T {
+    struct SlotSwapGuard<'a, V: 'static>(&'static LocalKey<RefCell<V>>, &'a mut V);
 
-    impl<V: 'static> Loan<'_, V> {
+    impl<V: 'static> SlotSwapGuard<'_, V> {
         fn swap(&mut self) {
             // A thread that is ending may still drop requests.
             _ = self.0.try_with(|slot| std::mem::swap(&mut *slot.borrow_mut(), &mut *self.1));
         }
     }
 
-    impl<V: 'static> Drop for Loan<'_, V> {
+    impl<V: 'static> Drop for SlotSwapGuard<'_, V> {
         fn drop(&mut self) {
             self.swap();
         }
     }
 
-    let mut loan = Loan(slot, value);
+    let mut loan = SlotSwapGuard(slot, value);
     loan.swap();
     work()
 }
 
-/// The current request's [`Trace::on_lock_wait`].
+/// The current request's [`RequestTrace::on_lock_wait`].
 pub fn on_lock_wait() -> Option<Waker> {
     with(|trace| trace.on_lock_wait.clone()).flatten()
 }
 
-/// Runs a future with a trace of its own, which inherits [`Trace::on_lock_wait`]. The future is made here, because one that was passed in
+/// Runs a future with a trace of its own, which inherits [`RequestTrace::on_lock_wait`]. The future is made here, because one that was passed in
 /// would take its space twice.
-pub fn traced<F: Future>(make: impl FnOnce() -> F) -> impl Future<Output = (F::Output, Trace)> {
+pub fn traced<F: Future>(make: impl FnOnce() -> F) -> impl Future<Output = (F::Output, RequestTrace)> {
     let on_lock_wait = on_lock_wait();
     async move {
-        let mut trace = Some(Trace { on_lock_wait, ..Trace::new(Instant::now()) });
+        let mut trace = Some(RequestTrace { on_lock_wait, ..RequestTrace::new(Instant::now()) });
         let mut work = pin!(make());
         let output = poll_fn(|context| enter(&mut trace, || work.as_mut().poll(context))).await;
         (output, trace.expect("it was only lent"))
@@ -187,14 +187,17 @@ pub fn traced<F: Future>(make: impl FnOnce() -> F) -> impl Future<Output = (F::O
 
 /// Calls `start`, which begins a request of another process. `on_lock_wait` is woken if that request waits for a lock.
 pub fn reporting_lock_wait<T>(on_lock_wait: Waker, start: impl FnOnce() -> T) -> T {
-    enter(&mut Some(Trace { on_lock_wait: Some(on_lock_wait), ..Trace::new(braid_world::batch::now()) }), start)
+    enter(
+        &mut Some(RequestTrace { on_lock_wait: Some(on_lock_wait), ..RequestTrace::new(braid_world::batch::now()) }),
+        start,
+    )
 }
 
 /// Traces a store's work on a request. Unless that is quick, the response gets the phases, in addition to those that it has.
 pub fn with_phases<F: Future<Output = RegionResponse>>(
     serve: impl FnOnce() -> F,
 ) -> impl Future<Output = RegionResponse> {
-    futures::FutureExt::map(traced(serve), |(mut response, mut trace): (RegionResponse, Trace)| {
+    futures::FutureExt::map(traced(serve), |(mut response, mut trace): (RegionResponse, RequestTrace)| {
         let took = trace.elapsed_us();
         if took >= REPORTED_US_MIN {
             for (phase, micros) in response.phases.as_deref().into_iter().flat_map(phases) {
@@ -212,16 +215,16 @@ pub async fn sleep_until(phase: RequestPhase, deadline: Instant) {
     tokio::time::sleep_until(deadline).await;
 }
 
-fn begin(phase: RequestPhase, target: Option<(RegionId, StoreId)>) -> Option<Wait> {
+fn begin(phase: RequestPhase, target: Option<(RegionId, StoreId)>) -> Option<TracedWait> {
     with(|trace| {
         let begun_us = trace.advance();
         trace.open += 1;
-        Wait { phase, trace: trace.begun, begun_us, target }
+        TracedWait { phase, trace: trace.begun, begun_us, target }
     })
 }
 
 /// Calls `change` with the trace of the current request, if it has one.
-pub fn with<T>(change: impl FnOnce(&mut Trace) -> T) -> Option<T> {
+pub fn with<T>(change: impl FnOnce(&mut RequestTrace) -> T) -> Option<T> {
     CURRENT.try_with(|current| current.borrow_mut().as_mut().map(change)).ok().flatten()
 }
 
@@ -242,7 +245,7 @@ mod tests {
 
     async fn ask(region: u64, phase: RequestPhase, millis: u64) {
         let _wait = wait_for_region(RegionId(region), StoreId(1), false);
-        answered(with_phases(|| serve(phase, millis)).await.phases);
+        record_response(with_phases(|| serve(phase, millis)).await.phases);
     }
 
     #[tokio::test(start_paused = true)]

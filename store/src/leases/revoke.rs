@@ -40,11 +40,11 @@ use braid_proto::pb::{
 use braid_proto::service::BoxFuture;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::{Timeouts, lost_after};
-use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotDecided, NotLocked, Part};
-use braid_store_client::lost;
-use braid_store_client::regions::{Ask, NoAnswer};
+use braid_store_client::locks::{AcquireLocksError, DecideError, GrantedLock, LockHints, RegionLockSpec, TxnLocks};
+use braid_store_client::lost_region;
+use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_client::retry;
-use braid_store_client::route::Route;
+use braid_store_client::route_table::Route;
 use braid_store_core::pipeline::lease_keys_at_once;
 use braid_world::{sabotage, world};
 use bytes::Bytes;
@@ -102,7 +102,7 @@ enum RevokeAttemptError {
 
 struct Revocation<'a> {
     cluster: &'a Arc<RegionClient>,
-    terms: &'a LockTerms,
+    terms: &'a LockHints,
     large: &'a Semaphore,
     lease: i64,
     ranges: &'a [KeyRange],
@@ -140,7 +140,7 @@ struct CloseResponses {
 /// `terms`: what this store has heard so far. `large`: its [`LARGE_MAX`] turns. `timeouts` are for each step.
 pub async fn delete_lease_keys(
     cluster: &Arc<RegionClient>,
-    terms: &LockTerms,
+    terms: &LockHints,
     large: &Semaphore,
     lease: i64,
     ranges: &[KeyRange],
@@ -186,7 +186,7 @@ pub async fn delete_lease_keys(
         let has_learned = wide != was_wide || !long_lists.is_empty();
         // A wipe may take hours, and other leases need this one's turn.
         let is_behind_wipe = why.message() == LARGE_DELETE_RUNNING && begun.elapsed() >= TURN_MAX;
-        if ((timeouts.is_over() || is_behind_wipe) && !has_learned) || lost::is(&why) {
+        if ((timeouts.is_over() || is_behind_wipe) && !has_learned) || lost_region::is_lost_region(&why) {
             return Err(not_done(attempts, why));
         }
         sleep(pause).await;
@@ -240,7 +240,7 @@ impl Revocation<'_> {
         if parts.is_empty() {
             return Ok(closed.iter().map(|closed| closed.keys.revision).max().unwrap_or_default());
         }
-        let (locks, taken) = Locks::take(self.cluster, self.terms, &parts, self.timeouts().restarting()).await?;
+        let (locks, taken) = TxnLocks::take(self.cluster, self.terms, &parts, self.timeouts().restarting()).await?;
         self.note_progress();
         let shares = match shares(self.lease, &parts, &taken) {
             Ok(shares) => shares,
@@ -263,7 +263,7 @@ impl Revocation<'_> {
     }
 
     /// Whether a locked range still has a key of the lease between its ends. Its region lists them again, now that nobody can change them.
-    async fn has_keys_within(&self, parts: &[Part]) -> bool {
+    async fn has_keys_within(&self, parts: &[RegionLockSpec]) -> bool {
         for part in parts.iter().filter(|part| part.reads[0].count_only) {
             let range = KeyRange { start: part.ranges[0].start.clone(), end: part.ranges[0].end.clone() };
             let piece = RegionRanges { region: part.region, ranges: vec![range.clone()] };
@@ -285,7 +285,7 @@ impl Revocation<'_> {
     async fn close(&self, listed: &[ClosedRegion]) -> Result<CloseResponses, RevokeAttemptError> {
         let mut pieces = Vec::new();
         for range in self.ranges {
-            let found = self.cluster.pieces(range, self.timeouts()).await;
+            let found = self.cluster.split_by_region(range, self.timeouts()).await;
             pieces.extend(found.map_err(|why| RevokeAttemptError::Retry("no_route", why))?);
         }
         self.note_progress();
@@ -343,46 +343,48 @@ impl Revocation<'_> {
         });
         let within = |region: &KeyRange| piece.ranges.iter().all(|range| region.contains_range(range));
         let anchor = &piece.ranges[0].start;
-        let ask = Ask { anchor, within, op: &op };
+        let ask = RegionCall { anchor, within, op: &op };
         sabotage!(L5, {
             let op = region_request::Op::DetachLease(DetachLeaseRequest { lease: self.lease });
-            _ = Box::pin(self.cluster.ask(Ask { anchor, within, op: &op }, timeouts)).await;
+            _ = Box::pin(self.cluster.call(RegionCall { anchor, within, op: &op }, timeouts)).await;
         });
-        match self.cluster.ask(ask, timeouts).await {
+        match self.cluster.call(ask, timeouts).await {
             Ok(region_response::Result::AttachedKeys(keys)) if keys.count <= 0 || bounded(&keys) => {
                 self.note_progress();
                 Ok(keys)
             }
             Ok(other) => Err(RevokeAttemptError::Fatal(unexpected(other))),
-            Err(NoAnswer::Spread | NoAnswer::TooLarge) => {
+            Err(CallError::Spread | CallError::TooLarge) => {
                 Err(RevokeAttemptError::Retry("split", error::TIMEOUT.into()))
             }
-            Err(NoAnswer::Failed(why)) if lost::is(&why) || timeouts.is_over() => Err(RevokeAttemptError::Lost(why)),
-            Err(NoAnswer::Failed(why)) => Err(RevokeAttemptError::Retry("unanswered", why)),
+            Err(CallError::Failed(why)) if lost_region::is_lost_region(&why) || timeouts.is_over() => {
+                Err(RevokeAttemptError::Lost(why))
+            }
+            Err(CallError::Failed(why)) => Err(RevokeAttemptError::Retry("unanswered", why)),
         }
     }
 }
 
-impl From<NotDecided> for RevokeAttemptError {
-    fn from(why: NotDecided) -> Self {
+impl From<DecideError> for RevokeAttemptError {
+    fn from(why: DecideError) -> Self {
         match why {
-            NotDecided::Over => Self::Retry("over", error::TIMEOUT.into()),
-            NotDecided::TooLarge => Self::TooLarge,
-            NotDecided::Answer(answer) => Self::Fatal(unexpected(answer)),
+            DecideError::Over => Self::Retry("over", error::TIMEOUT.into()),
+            DecideError::TooLarge => Self::TooLarge,
+            DecideError::Answer(answer) => Self::Fatal(unexpected(answer)),
             // If it happens after all, the next attempt finds the keys deleted, or still locked until they are.
-            NotDecided::Unknown(why) => Self::Retry("unknown", why),
+            DecideError::Unknown(why) => Self::Retry("unknown", why),
         }
     }
 }
 
-impl From<NotLocked> for RevokeAttemptError {
-    fn from(why: NotLocked) -> Self {
+impl From<AcquireLocksError> for RevokeAttemptError {
+    fn from(why: AcquireLocksError) -> Self {
         match why {
-            NotLocked::Again(reason) => Self::Retry(reason, error::TIMEOUT.into()),
-            NotLocked::TooLarge => Self::TooLarge,
-            NotLocked::Answer(answer) => Self::Fatal(unexpected(answer)),
-            NotLocked::Failed(why) => Self::NotLocked(why),
-            NotLocked::Unattached(leases) => {
+            AcquireLocksError::Again(reason) => Self::Retry(reason, error::TIMEOUT.into()),
+            AcquireLocksError::TooLarge => Self::TooLarge,
+            AcquireLocksError::Answer(answer) => Self::Fatal(unexpected(answer)),
+            AcquireLocksError::Failed(why) => Self::NotLocked(why),
+            AcquireLocksError::Unattached(leases) => {
                 tracing::error!(?leases, "a region requires leases that the revocation did not list");
                 Self::Fatal(Status::internal("braid: a region requires leases that the revocation did not list"))
             }
@@ -405,7 +407,7 @@ fn by_region(pieces: Vec<(Arc<Route>, KeyRange)>) -> Vec<RegionRanges> {
 /// What is locked and read in each region that has keys: the keys themselves if there are few, otherwise everything from the first to the
 /// last. Such a range is counted, with the keys of others. The two keys at its ends are read too: usually one of them shows that some
 /// of the lease's keys are left.
-fn parts(closed: &[ClosedRegion], wide: bool) -> Vec<Part> {
+fn parts(closed: &[ClosedRegion], wide: bool) -> Vec<RegionLockSpec> {
     let (mut listed, mut bytes) = (0, 0);
     let mut parts = Vec::new();
     for ClosedRegion { piece, keys } in closed.iter().filter(|closed| closed.keys.count > 0) {
@@ -436,7 +438,7 @@ fn parts(closed: &[ClosedRegion], wide: bool) -> Vec<Part> {
         let lock = |range: KeyRange| LockRange { start: range.start, end: range.end, exclusive: true };
         let ranges = ranges.into_iter().map(lock).collect();
         let (attaches, compares) = (Vec::new(), Vec::new());
-        parts.push(Part {
+        parts.push(RegionLockSpec {
             region: piece.region,
             ranges,
             reads,
@@ -462,7 +464,7 @@ fn enclosing(keys: &AttachedKeysResponse, piece: &RegionRanges) -> KeyRange {
 
 /// What is deleted under each lock, numbered in key order. Many keys of one region are deleted a few at a time. Keys in a range that have
 /// another lease, or none, leave gaps between the numbers.
-fn shares(lease: i64, parts: &[Part], taken: &[GrantedLock]) -> Result<Vec<Share>, Status> {
+fn shares(lease: i64, parts: &[RegionLockSpec], taken: &[GrantedLock]) -> Result<Vec<Share>, Status> {
     let mut next = 0_u32;
     let mut shares = Vec::with_capacity(taken.len());
     for (part, lock) in parts.iter().zip(taken) {

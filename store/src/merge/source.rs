@@ -10,7 +10,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{AbsorbRequest, AbsorbResponse, FrozenRequest, Region, region_request, region_response};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::Ask;
+use braid_store_client::regions::RegionCall;
 use braid_store_client::retry;
 use braid_store_core::pipeline::timed_out;
 use bytes::Bytes;
@@ -43,7 +43,7 @@ pub async fn is_ready(regions: &RegionRegistry, target: &Region) -> Result<(), B
     let Some(leader) = peer.handle().leader() else { return unanswered("has no leader") };
     let op = region_request::Op::Frozen(FrozenRequest {});
     let cluster = &peer.context().cluster;
-    let asked = cluster.ask_store(StoreId(leader.store_id), target, &op, Timeouts::within(READY_TIMEOUT));
+    let asked = cluster.call_store(StoreId(leader.store_id), target, &op, Timeouts::within(READY_TIMEOUT));
     match asked.await {
         Ok(region_response::Result::Frozen(response)) if response.held.is_empty() => Ok(()),
         Ok(region_response::Result::Frozen(response)) => Err((response.held, response.lasts).into()),
@@ -111,8 +111,8 @@ async fn step(
                 target_id: into.0,
                 epoch: Some(frozen.epoch),
             });
-            let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-            match cluster.ask(ask, timeouts).await {
+            let ask = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
+            match cluster.call(ask, timeouts).await {
                 Ok(region_response::Result::Absorb(AbsorbResponse { absorbed: true, .. })) => {
                     if let Some(peer) = source.upgrade()
                         && timeout(DESTROY_TIMEOUT, peer.destroyed()).await.is_err()
@@ -173,6 +173,6 @@ async fn target_key(
         return None;
     }
     let before = KeyRange { start: Bytes::new(), end: source.start.clone() };
-    let (route, piece) = cluster.pieces(&before, timeouts).await.ok()?.pop()?;
+    let (route, piece) = cluster.split_by_region(&before, timeouts).await.ok()?.pop()?;
     (route.region == frozen.target).then_some(piece.start)
 }

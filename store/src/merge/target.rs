@@ -132,7 +132,7 @@ async fn frozen_on(target: &RegionPeer, source: &Region, store: StoreId, wanted:
         }
         let timeouts = Timeouts::within(left.min(FROZEN_TIMEOUT));
         let cluster = &target.context().cluster;
-        match cluster.ask_store(store, source, &op, timeouts).await {
+        match cluster.call_store(store, source, &op, timeouts).await {
             Ok(region_response::Result::Frozen(response)) if response.frozen => {
                 return (RegionId(response.target_id), response.epoch) == (wanted.0, Some(wanted.1));
             }

@@ -17,7 +17,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{ReadRequest, RegionResponse, region_request};
 use braid_proto::range::{Fetch, fetch};
 use braid_store_client::deadline::{Timeouts, in_time_for, request_timeout};
-use braid_store_client::regions::Ask;
+use braid_store_client::regions::RegionCall;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::pipeline::timed_out;
 use braid_world::backoff::Backoff;
@@ -93,13 +93,13 @@ async fn read_at_leader(
         ..ReadRequest::default()
     });
     let holds = |range: &KeyRange| range.contains_range(span);
-    let ask = Ask { anchor: &span.start, within: holds, op: &op };
+    let ask = RegionCall { anchor: &span.start, within: holds, op: &op };
     let cluster = &region.context().cluster;
-    if cluster.router.known(&span.start).is_none() {
+    if cluster.router.find_cached(&span.start).is_none() {
         // Placement may be the party that is lost.
         cluster.router.learn(vec![(*region.handle().region()).clone()]);
     }
-    let response = cluster.ask(ask, timeouts).await.ok()?;
+    let response = cluster.call(ask, timeouts).await.ok()?;
     Some(RegionResponse { result: Some(response), phases: None })
 }
 

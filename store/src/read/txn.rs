@@ -11,7 +11,7 @@ use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
 use braid_proto::span::txn_spans;
-use braid_store_client::bound::Bound;
+use braid_store_client::read_revision::ReadBound;
 use braid_store_core::eval::Request;
 
 use super::{read_or_offload, wait_with_timeout};
@@ -66,8 +66,8 @@ async fn read_once(
 ) -> Result<RegionResponse, ScopedReadError> {
     region.admit(asked)?;
     let term = region.serving_term(asked).map_err(refusal)?;
-    let Bound { revision, compacted } = match read_at {
-        Some(revision) => Bound { revision, compacted: region.data().boundary() },
+    let ReadBound { revision, compacted } = match read_at {
+        Some(revision) => ReadBound { revision, compacted: region.data().boundary() },
         None => wait_with_timeout(timeout, region.bound()).await??,
     };
     let Some(gone) = wait_with_timeout(timeout, pending_deletes(region, txn, asked.keys, (revision, term))).await?

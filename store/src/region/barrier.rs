@@ -132,7 +132,7 @@ impl RegionPeer {
             return (self.awaits_transactions(), false);
         }
         let other = match &held.elsewhere {
-            Elsewhere::Primary(key) => self.context.cluster.router.known(key).map(|route| route.region),
+            Elsewhere::Primary(key) => self.context.cluster.router.find_cached(key).map(|route| route.region),
             Elsewhere::Share(region) => Some(*region),
             Elsewhere::Nowhere => None,
         };

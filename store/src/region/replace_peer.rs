@@ -29,7 +29,7 @@ use braid_proto::pb::{
 };
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::route::Route;
+use braid_store_client::route_table::Route;
 use braid_store_core::pipeline::busy;
 use braid_world::backoff::Backoff;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -241,7 +241,7 @@ async fn step(
         Ok(None) => return Ok(true),
         Err(why) => {
             // The route may be outdated.
-            cluster.heed(&route.range.start, leader, None, attempt, timeouts).await;
+            cluster.on_region_error(&route.range.start, leader, None, attempt, timeouts).await;
             return Err(why);
         }
     };
@@ -259,7 +259,7 @@ async fn step(
         Ok(ChangePeersResponse { failed, .. }) => (Some(busy(&failed)), Err(failed)),
         Err(why) => (None, Err(format!("{leader}: {why}"))),
     };
-    cluster.heed(&route.range.start, leader, refusal, attempt, timeouts).await;
+    cluster.on_region_error(&route.range.start, leader, refusal, attempt, timeouts).await;
     ended
 }
 

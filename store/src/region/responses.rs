@@ -3,7 +3,7 @@
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::Term;
 use braid_proto::pb::{NotLeader, Refusal, RegionEpoch, RegionResponse, refusal as refused, region_response};
-use braid_store_client::bound::{self, Bound};
+use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{busy, not_found, timed_out};
@@ -25,9 +25,9 @@ impl RegionPeer {
     ///
     /// # Errors
     /// The response to the read, if there is no bound.
-    pub async fn bound(&self) -> Result<Bound, RegionResponse> {
+    pub async fn bound(&self) -> Result<ReadBound, RegionResponse> {
         let _wait = trace::wait(RequestPhase::Number);
-        let bound = bound::request(&self.context().sequencer).await;
+        let bound = read_revision::request(&self.context().sequencer).await;
         bound.map_err(|error| refusal(timed_out(&error.to_string())))
     }
 

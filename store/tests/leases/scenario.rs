@@ -11,7 +11,7 @@ use braid_proto::pb::{
     region_response,
 };
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::Ask;
+use braid_store_client::regions::RegionCall;
 use bytes::Bytes;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -178,7 +178,7 @@ async fn revoke(world: Arc<ClusterHandle>, id: i64) {
     let (anchor, timeouts) = (lease_key(id), Timeouts::within(WAIT_TIMEOUT));
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id });
     loop {
-        match world.client.ask(Ask { anchor: &anchor, within: |_: &_| true, op: &op }, timeouts).await {
+        match world.client.call(RegionCall { anchor: &anchor, within: |_: &_| true, op: &op }, timeouts).await {
             Ok(region_response::Result::RevokeLease(_)) => return,
             // An earlier attempt was successful, but its answer was lost.
             Ok(region_response::Result::Error(error)) => {

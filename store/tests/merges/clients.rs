@@ -12,7 +12,7 @@ use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Change, LockRange, LockRead, ReadRequest, Share, region_request, region_response};
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotDecided, NotLocked, Part};
+use braid_store_client::locks::{AcquireLocksError, DecideError, GrantedLock, LockHints, RegionLockSpec, TxnLocks};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -155,7 +155,7 @@ async fn puts((world, stop, done, log, at): Run, letter: char) {
 }
 
 async fn raises((world, stop, done, log, at): Run) {
-    let terms = LockTerms::default();
+    let terms = LockHints::default();
     while !stop.load(Ordering::SeqCst) {
         sleep(THINK_TIME).await;
         if let Some((revision, value)) = raise(&world, &terms, &log).await {
@@ -224,9 +224,9 @@ async fn get_at(world: &ClusterHandle, key: &str, read_at: i64) -> Option<KeyVal
 }
 
 /// Raises both counters in one transaction, wherever they are. `None`: another transaction was in the way, or the outcome is unknown.
-async fn raise(world: &ClusterHandle, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i64, String)> {
+async fn raise(world: &ClusterHandle, terms: &LockHints, log: &Mutex<Log>) -> Option<(i64, String)> {
     let timeouts = Timeouts::within(WRITE_TIMEOUT);
-    let mut parts: Vec<Part> = Vec::new();
+    let mut parts: Vec<RegionLockSpec> = Vec::new();
     for key in COUNTERS.map(|key| user_key(key.as_bytes())) {
         let region: RegionId = world.client.find(&key, timeouts).await.ok()?.region;
         let KeyRange { start, end } = KeyRange::single(key);
@@ -239,7 +239,7 @@ async fn raise(world: &ClusterHandle, terms: &LockTerms, log: &Mutex<Log>) -> Op
             }
             None => {
                 let (attaches, compares) = (Vec::new(), Vec::new());
-                parts.push(Part {
+                parts.push(RegionLockSpec {
                     early: true,
                     deferrable: true,
                     region,
@@ -252,13 +252,13 @@ async fn raise(world: &ClusterHandle, terms: &LockTerms, log: &Mutex<Log>) -> Op
             }
         }
     }
-    let (locks, taken) = match Locks::take(&world.client, terms, &parts, timeouts).await {
+    let (locks, taken) = match TxnLocks::take(&world.client, terms, &parts, timeouts).await {
         Ok(taken) => taken,
-        Err(NotLocked::Again(_)) => {
+        Err(AcquireLocksError::Again(_)) => {
             sleep(POLL_INTERVAL).await;
             return None;
         }
-        Err(NotLocked::Failed(_)) => return None,
+        Err(AcquireLocksError::Failed(_)) => return None,
         Err(other) => panic!("{other:?}"),
     };
     let count = |kv: &KeyValue| std::str::from_utf8(&kv.value).expect("text").parse::<u64>().expect("a number");
@@ -272,7 +272,7 @@ async fn raise(world: &ClusterHandle, terms: &LockTerms, log: &Mutex<Log>) -> Op
     let shares = shares(&taken, &value);
     match locks.decide(shares, timeouts).await {
         Ok(revision) => Some((world.sequencer.uses(revision), value)),
-        Err(NotDecided::Over | NotDecided::Unknown(_)) => None,
+        Err(DecideError::Over | DecideError::Unknown(_)) => None,
         Err(other) => panic!("{other:?}"),
     }
 }

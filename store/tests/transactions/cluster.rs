@@ -17,8 +17,8 @@ use braid_proto::service::{InProcessSequencer, RegionService};
 use braid_store::{RegionStoreService, Store};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::Ask;
-use braid_store_client::route::Route;
+use braid_store_client::regions::RegionCall;
+use braid_store_client::route_table::Route;
 use braid_store_core::pipeline::FINISHED_WAIT_MS;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
@@ -298,8 +298,8 @@ impl ClusterHandle {
 
     /// Asks the region of an internal key until it answers. The request must be one that can be repeated.
     pub async fn ask(&self, anchor: &[u8], op: region_request::Op, timeout: Duration) -> region_response::Result {
-        let ask = Ask { anchor, within: |_: &_| true, op: &op };
-        let asked = self.client.ask(ask, Timeouts::within(timeout)).await;
+        let ask = RegionCall { anchor, within: |_: &_| true, op: &op };
+        let asked = self.client.call(ask, Timeouts::within(timeout)).await;
         asked.unwrap_or_else(|why| panic!("no answer about {anchor:?} in {timeout:?}: {why:?}"))
     }
 

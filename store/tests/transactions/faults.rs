@@ -13,7 +13,7 @@ use braid_proto::pb::{
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_store_client::operation::rule;
-use braid_store_client::retry::Kind;
+use braid_store_client::retry::RetryClass;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -248,7 +248,7 @@ impl Faults {
 
     fn copy(&self, to: u64, request: &RegionRequest) {
         if let Some(copies) = &mut self.state.lock().copies
-            && request.op.as_ref().is_some_and(|op| rule(op).kind == Kind::Read)
+            && request.op.as_ref().is_some_and(|op| rule(op).kind == RetryClass::Read)
         {
             copies.push((to, request.clone()));
         }

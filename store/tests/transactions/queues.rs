@@ -10,7 +10,7 @@ use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Change, LockRange, LockRead, Share};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotDecided, NotLocked, Part};
+use braid_store_client::locks::{AcquireLocksError, DecideError, GrantedLock, LockHints, RegionLockSpec, TxnLocks};
 use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -31,22 +31,22 @@ const DOOMED: u64 = 9;
 struct Process {
     world: Arc<ClusterHandle>,
     way: Arc<RegionClient>,
-    terms: LockTerms,
+    terms: LockHints,
 }
 
 impl Process {
     fn new(world: &Arc<ClusterHandle>, way: Arc<RegionClient>) -> Arc<Self> {
-        Arc::new(Self { world: Arc::clone(world), way, terms: LockTerms::default() })
+        Arc::new(Self { world: Arc::clone(world), way, terms: LockHints::default() })
     }
 
     /// Locks the key that exists in every region of `name`.
-    async fn lock(&self, name: &str) -> Result<(Locks, Vec<GrantedLock>), NotLocked> {
+    async fn lock(&self, name: &str) -> Result<(TxnLocks, Vec<GrantedLock>), AcquireLocksError> {
         let part = |(letter, region): (char, u64)| {
             let KeyRange { start, end } = KeyRange::single(user_key(existing(letter, name).as_bytes()));
             let read = LockRead { start: start.clone(), end: end.clone(), count_only: false, ..LockRead::default() };
             let ranges = vec![LockRange { start, end, exclusive: true }];
             let (attaches, compares) = (Vec::new(), Vec::new());
-            Part {
+            RegionLockSpec {
                 early: true,
                 deferrable: false,
                 region: RegionId(region),
@@ -57,8 +57,8 @@ impl Process {
                 compares,
             }
         };
-        let parts: Vec<Part> = LETTERS.into_iter().zip(1..).map(part).collect();
-        Locks::take(&self.way, &self.terms, &parts, Timeouts::within(WAIT_TIMEOUT)).await
+        let parts: Vec<RegionLockSpec> = LETTERS.into_iter().zip(1..).map(part).collect();
+        TxnLocks::take(&self.way, &self.terms, &parts, Timeouts::within(WAIT_TIMEOUT)).await
     }
 
     /// Raises the value of every key. `None`: that certainly did not happen, or the outcome is unknown.
@@ -66,7 +66,7 @@ impl Process {
         let (locks, taken) = match self.lock(name).await {
             Ok(taken) => taken,
             // A leader is gone, or there is another one.
-            Err(NotLocked::Again(_) | NotLocked::Failed(_)) => return None,
+            Err(AcquireLocksError::Again(_) | AcquireLocksError::Failed(_)) => return None,
             Err(other) => panic!("{other:?}"),
         };
         let found: Vec<&KeyValue> = taken.iter().map(|lock| &lock.data[0].kvs[0]).collect();
@@ -88,7 +88,7 @@ impl Process {
         let shares = (0..).zip(taken.iter().zip(&found)).map(share).collect();
         match locks.decide(shares, Timeouts::within(WAIT_TIMEOUT)).await {
             Ok(revision) => Some(self.world.sequencer.uses(revision)),
-            Err(NotDecided::Over | NotDecided::Unknown(_)) => None,
+            Err(DecideError::Over | DecideError::Unknown(_)) => None,
             Err(other) => panic!("{other:?}"),
         }
     }

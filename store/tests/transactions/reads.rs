@@ -111,7 +111,7 @@ async fn counts_at_replicas(world: &ClusterHandle, key: &str, range_end: &str, f
     let range = RangeRequest { key: text(key), range_end: text(range_end), serializable: true, ..Default::default() };
     let read = region_request::Op::Read(ReadRequest { range: Some(range), floor, ..Default::default() });
     let count =
-        async |store| match world.client.ask_replica(&route, StoreId(store), &read, Timeouts::within(LIMIT)).await {
+        async |store| match world.client.call_replica(&route, StoreId(store), &read, Timeouts::within(LIMIT)).await {
             Ok(region_response::Result::Range(answer)) => answer.count,
             other => panic!("store {store}: {other:?}"),
         };

@@ -59,7 +59,7 @@ async fn a_write_that_comes_after_a_watch_has_asked_waits_for_its_bound() {
     sequencer.answers.store(true, Ordering::SeqCst);
     timeout(LONG, pass).await.expect("in time");
     let bound = timeout(LONG, bound).await.expect("in time");
-    assert_eq!(bound, Bound { revision: 42, compacted: 7 });
+    assert_eq!(bound, ReadBound { revision: 42, compacted: 7 });
     assert_eq!(starts.beginning.load(Ordering::SeqCst), 0);
     assert!(starts.wait_for_bounds().now_or_never().is_some());
     assert_eq!(write(&starts).await, 43);
@@ -84,7 +84,7 @@ async fn without_a_sequencer_what_was_heard_stands_for_its_word() {
     sequencer.answers.store(false, Ordering::SeqCst);
     // What other servers have returned to clients is known to have happened, too.
     starts.seen.note(45);
-    let heard = Bound { revision: 45, compacted: 7 };
+    let heard = ReadBound { revision: 45, compacted: 7 };
     assert_eq!(timeout(LONG, starts.bound(true)).await.expect("in time"), heard);
     // From then on, nothing waits.
     assert_eq!(starts.bound(true).now_or_never(), Some(heard));

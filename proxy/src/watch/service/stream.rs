@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::WatchRequest;
-use braid_store_client::bound::Bound;
+use braid_store_client::read_revision::ReadBound;
 use braid_world::world;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
@@ -122,7 +122,7 @@ struct State {
 
 /// The result of an order.
 enum Done {
-    Bound(u64, Bound),
+    Bound(u64, ReadBound),
     Reached(Purpose, i64, Vec<SubscriptionId>),
     Paused,
 }
@@ -271,7 +271,7 @@ impl WatchStream {
             busy = true;
             self.inner.with(|session| match done {
                 Done::Bound(question, bound) if self.reads_held_history => {
-                    session.bound(question, Bound { compacted: 0, ..bound })
+                    session.bound(question, ReadBound { compacted: 0, ..bound })
                 }
                 Done::Bound(question, bound) => session.bound(question, bound),
                 Done::Reached(purpose, revision, reached) => session.reached(purpose, revision, &reached),

@@ -62,11 +62,11 @@ impl Script {
     }
 
     fn bound(&mut self, revision: i64) {
-        self.answer(Bound { revision, compacted: 0 });
+        self.answer(ReadBound { revision, compacted: 0 });
     }
 
     /// Answers the oldest pending request for a bound.
-    fn answer(&mut self, bound: Bound) {
+    fn answer(&mut self, bound: ReadBound) {
         self.1 += 1;
         self.0.bound(self.1, bound);
     }
@@ -210,9 +210,9 @@ fn every_request_is_served_by_the_bound_that_was_asked_for_when_it_came() {
     assert_eq!(script.orders(), ["bound"]);
     script.create(create("b"));
     assert_eq!(script.orders(), ["bound"], "at once: the client may already write");
-    script.0.bound(2, Bound { revision: 12, compacted: 0 });
+    script.0.bound(2, ReadBound { revision: 12, compacted: 0 });
     assert!(script.heard().is_empty(), "the first watch may have missed something up to @12");
-    script.0.bound(1, Bound { revision: 10, compacted: 0 });
+    script.0.bound(1, ReadBound { revision: 10, compacted: 0 });
     assert_eq!(script.heard(), ["0 @10 created", "1 @12 created"]);
     assert_eq!(script.orders(), [r#"subscribe 1 b" a"..b" a\0" @11"#, r#"subscribe 2 b" b"..b" b\0" @13"#]);
 }
@@ -323,7 +323,7 @@ fn a_compacted_start_is_created_and_then_cancelled() {
     script.create(from("a", 5));
     script.create(from("a", 20));
     script.orders();
-    script.answer(Bound { revision: 41, compacted: 20 });
+    script.answer(ReadBound { revision: 41, compacted: 20 });
     assert_eq!(script.heard(), ["0 @41 created", "0 @0 canceled compacted 20", "1 @41 created"]);
     assert_eq!(script.orders(), [r#"subscribe 1 b" a"..b" a\0" @20"#], "the boundary itself is legal");
 }
@@ -774,7 +774,7 @@ fn reports_stay_unanswered_until_a_watch_that_a_compaction_has_ended_is_cancelle
     script.create(from("c", 5));
     script.progress();
     assert_eq!(script.orders(), ["bound"]);
-    script.answer(Bound { revision: 20, compacted: 15 });
+    script.answer(ReadBound { revision: 20, compacted: 15 });
     assert_eq!(script.heard(), ["2 @20 created", "2 @0 canceled compacted 15"]);
     assert!(script.orders().is_empty());
     for id in [0, 2] {

@@ -26,11 +26,14 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::taking::FAILS;
-use super::{GrantedLock, How, LockAnswer, LockTerms, Locks, NotLocked, Part, RELEASE_TIMEOUT, release};
+use super::acquire::FAILS;
+use super::{
+    AcquireLocksError, GrantedLock, LockAttempt, LockHints, LockWaitPolicy, RELEASE_TIMEOUT, RegionLockSpec, TxnLocks,
+    release,
+};
 use crate::deadline::Timeouts;
-use crate::lost;
-use crate::regions::{Ask, NoAnswer, RegionClient};
+use crate::lost_region;
+use crate::regions::{CallError, RegionCall, RegionClient};
 
 /// Enough to find the contended region, and then its new leader.
 const ATTEMPTS_MAX: usize = 3;
@@ -74,7 +77,7 @@ impl KnownLeader {
 
 pub enum LastAgentOutcome {
     /// It has won a contended compare-and-swap, and locked all regions. The caller evaluates and decides it.
-    Locked(Box<(Locks, Vec<GrantedLock>)>),
+    Locked(Box<(TxnLocks, Vec<GrantedLock>)>),
     Committed(TxnResponse),
     Unchanged(TxnResponse),
     /// An error, or the wrong kind of response.
@@ -90,10 +93,10 @@ impl LastAgents {
     pub async fn commit(
         &self,
         regions: &Arc<RegionClient>,
-        terms: &LockTerms,
-        (txn, parts): (&TxnRequest, &[Part]),
+        terms: &LockHints,
+        (txn, parts): (&TxnRequest, &[RegionLockSpec]),
         timeouts: Timeouts,
-    ) -> Result<LastAgentOutcome, NotLocked> {
+    ) -> Result<LastAgentOutcome, AcquireLocksError> {
         let mut rejected_by = None;
         for _ in 0..ATTEMPTS_MAX {
             let Some(index) = self.choose(parts) else { break };
@@ -105,13 +108,13 @@ impl LastAgents {
             let known = self.leaders.get(&own.region).map(|known| *known);
             let known = match known.filter(|known| known.token.is_some() || known.is_newer_than(UNSUPPORTED_FOR)) {
                 Some(known) => known,
-                None => self.ask_leader(regions, own, timeouts).await?,
+                None => self.query_leader(regions, own, timeouts).await?,
             };
             let Some(leader) = known.token else { return Ok(LastAgentOutcome::Declined("old_leader")) };
             if rejected_by == Some((leader.region_id, leader.term)) {
                 return Ok(LastAgentOutcome::Declined("aborted"));
             }
-            let mut locks = Locks::new(regions, &parts[index..]);
+            let mut locks = TxnLocks::new(regions, &parts[index..]);
             locks.has_last_agent = true;
             // The hot region batches these anyway, so waiting for others would only add latency.
             locks.is_urgent = own.deferrable && self.repeats_a_write(own);
@@ -121,21 +124,21 @@ impl LastAgents {
                 if known.is_newer_than(RESPONSIVE_FOR) || self.is_responsive(regions, own) {
                     Ok(known)
                 } else {
-                    self.ask_leader(regions, own, timeouts).await
+                    self.query_leader(regions, own, timeouts).await
                 }
             };
-            let happened = terms.last_happened();
+            let happened = terms.recently_decided();
             let locked = try_join(self.lock_all(&mut locks, &others, &happened, timeouts), responds).await;
             let participants = match locked.map(|(granted, _)| participants(&others, granted)) {
                 Ok(Some(participants)) => participants,
                 Ok(None) => {
-                    locks.give_up().await;
+                    locks.start_release_all().await;
                     return Ok(LastAgentOutcome::Declined("large"));
                 }
                 Err(why) => {
-                    locks.give_up().await;
+                    locks.start_release_all().await;
                     match why {
-                        NotLocked::Again(CONFLICT) => continue,
+                        AcquireLocksError::Again(CONFLICT) => continue,
                         why => return Err(why),
                     }
                 }
@@ -172,27 +175,27 @@ impl LastAgents {
     async fn lock_contended_first(
         &self,
         regions: &Arc<RegionClient>,
-        terms: &LockTerms,
-        (txn, parts): (&TxnRequest, &[Part]),
+        terms: &LockHints,
+        (txn, parts): (&TxnRequest, &[RegionLockSpec]),
         index: usize,
         timeouts: Timeouts,
-    ) -> Result<LastAgentOutcome, NotLocked> {
-        let (own, mut locks) = (&parts[index], Locks::new(regions, &parts[index..]));
-        locks.asked.push(own.key().clone());
+    ) -> Result<LastAgentOutcome, AcquireLocksError> {
+        let (own, mut locks) = (&parts[index], TxnLocks::new(regions, &parts[index..]));
+        locks.requested_keys.push(own.key().clone());
         (locks.is_urgent, locks.returns_failed_txn) = (true, txn.failure.is_empty());
-        let lost = match locks.ask(own, How::Wait, timeouts).await {
-            Ok(LockAnswer::Taken { lock, mut happened }) => {
+        let lost = match locks.request_lock(own, LockWaitPolicy::Wait, timeouts).await {
+            Ok(LockAttempt::Taken { lock, mut happened }) => {
                 locks.returns_failed_txn = false;
-                locks.hold();
-                happened.extend(terms.last_happened());
+                locks.start_heartbeat();
+                happened.extend(terms.recently_decided());
                 return match self.lock_all(&mut locks, &without(parts, index), &happened, timeouts).await {
                     Ok(mut granted) => {
                         granted.insert(index, lock);
                         Ok(LastAgentOutcome::Locked(Box::new((locks, granted))))
                     }
                     Err(why) => {
-                        locks.give_up().await;
-                        if matches!(why, NotLocked::Again(CONFLICT)) {
+                        locks.start_release_all().await;
+                        if matches!(why, AcquireLocksError::Again(CONFLICT)) {
                             Ok(LastAgentOutcome::Declined("contended"))
                         } else {
                             Err(why)
@@ -200,31 +203,33 @@ impl LastAgents {
                     }
                 };
             }
-            Err(NotLocked::Answer(region_response::Result::Txn(response))) => Ok(LastAgentOutcome::Unchanged(response)),
-            Ok(LockAnswer::Fails) => Err(NotLocked::Again(FAILS)),
-            Ok(LockAnswer::Conflict) => return Err(NotLocked::Again(CONFLICT)),
-            Ok(LockAnswer::Unattached(_)) => return Err(NotLocked::Again("unattached")),
+            Err(AcquireLocksError::Answer(region_response::Result::Txn(response))) => {
+                Ok(LastAgentOutcome::Unchanged(response))
+            }
+            Ok(LockAttempt::Fails) => Err(AcquireLocksError::Again(FAILS)),
+            Ok(LockAttempt::Conflict) => return Err(AcquireLocksError::Again(CONFLICT)),
+            Ok(LockAttempt::Unattached(_)) => return Err(AcquireLocksError::Again("unattached")),
             Err(why) => return Err(why),
         };
-        locks.asked.clear();
+        locks.requested_keys.clear();
         self.note_conflict(own);
         lost
     }
 
     /// Whether `part` writes a key of the previous transaction's last agent.
-    fn repeats_a_write(&self, part: &Part) -> bool {
+    fn repeats_a_write(&self, part: &RegionLockSpec) -> bool {
         let previous = std::mem::replace(&mut *self.previous.lock(), part.ranges.clone());
         part.ranges
             .iter()
             .any(|range| range.exclusive && previous.binary_search_by(|other| other.start.cmp(&range.start)).is_ok())
     }
 
-    fn is_responsive(&self, regions: &RegionClient, part: &Part) -> bool {
+    fn is_responsive(&self, regions: &RegionClient, part: &RegionLockSpec) -> bool {
         let responded = leader_store(regions, part).and_then(|store| self.responses.get(&store).map(|at| *at));
         responded.is_some_and(|at| batch::now() < at + RESPONSIVE_FOR)
     }
 
-    fn note_response(&self, regions: &RegionClient, part: &Part) {
+    fn note_response(&self, regions: &RegionClient, part: &RegionLockSpec) {
         if let Some(store) = leader_store(regions, part) {
             self.responses.insert(store, batch::now());
         }
@@ -235,7 +240,7 @@ impl LastAgents {
     }
 
     /// The index of the last agent. `None`: several parts are contended.
-    fn choose(&self, parts: &[Part]) -> Option<usize> {
+    fn choose(&self, parts: &[RegionLockSpec]) -> Option<usize> {
         let conflicts: Vec<_> = parts
             .iter()
             .enumerate()
@@ -245,7 +250,7 @@ impl LastAgents {
         (contended <= 1).then(|| conflicts.iter().max().map_or(0, |(_, index)| *index))
     }
 
-    fn note_conflict(&self, part: &Part) {
+    fn note_conflict(&self, part: &RegionLockSpec) {
         if self.conflicts.len() >= CONFLICTS_MAX {
             self.conflicts.clear();
         }
@@ -254,19 +259,19 @@ impl LastAgents {
         }
     }
 
-    async fn ask_leader(
+    async fn query_leader(
         &self,
         regions: &RegionClient,
-        part: &Part,
+        part: &RegionLockSpec,
         timeouts: Timeouts,
-    ) -> Result<KnownLeader, NotLocked> {
+    ) -> Result<KnownLeader, AcquireLocksError> {
         let op = region_request::Op::Hold(HoldRequest::default());
-        let ask = Ask { anchor: part.key(), within: |range: &KeyRange| part.lies_in(range), op: &op };
-        let leader = match Box::pin(regions.ask(ask, timeouts)).await {
+        let region_call = RegionCall { anchor: part.key(), within: |range: &KeyRange| part.lies_in(range), op: &op };
+        let leader = match Box::pin(regions.call(region_call, timeouts)).await {
             Ok(region_response::Result::Hold(answer)) => answer.leader,
-            Ok(other) => return Err(NotLocked::Answer(other)),
-            Err(NoAnswer::Spread | NoAnswer::TooLarge) => return Err(NotLocked::Again("split")),
-            Err(NoAnswer::Failed(status)) => return Err(NotLocked::Failed(status)),
+            Ok(other) => return Err(AcquireLocksError::Answer(other)),
+            Err(CallError::Spread | CallError::TooLarge) => return Err(AcquireLocksError::Again("split")),
+            Err(CallError::Failed(status)) => return Err(AcquireLocksError::Failed(status)),
         };
         let known = KnownLeader { token: leader, heard_at: batch::now() };
         self.leaders.insert(leader.map_or(part.region, |leader| RegionId(leader.region_id)), known);
@@ -276,53 +281,55 @@ impl LastAgents {
     /// Tries all `parts` at once, and waits only for transactions that have committed. After an error, the caller releases `locks`.
     async fn lock_all(
         &self,
-        locks: &mut Locks,
-        parts: &[&Part],
+        locks: &mut TxnLocks,
+        parts: &[&RegionLockSpec],
         happened: &[TxnId],
         timeouts: Timeouts,
-    ) -> Result<Vec<GrantedLock>, NotLocked> {
-        let held = locks.asked.len();
-        locks.asked.extend(parts.iter().map(|part| part.key().clone()));
-        let asked = parts.iter().map(|part| locks.ask(part, How::Try { happened, parallel: None }, timeouts));
-        let answers: Vec<LockAnswer> = join_all(asked).await.into_iter().collect::<Result<_, _>>()?;
-        locks.asked.truncate(held);
+    ) -> Result<Vec<GrantedLock>, AcquireLocksError> {
+        let held = locks.requested_keys.len();
+        locks.requested_keys.extend(parts.iter().map(|part| part.key().clone()));
+        let asked = parts
+            .iter()
+            .map(|part| locks.request_lock(part, LockWaitPolicy::Try { happened, parallel: None }, timeouts));
+        let answers: Vec<LockAttempt> = join_all(asked).await.into_iter().collect::<Result<_, _>>()?;
+        locks.requested_keys.truncate(held);
         let (mut granted, mut failure) = (Vec::with_capacity(parts.len()), None);
         for (part, answer) in parts.iter().zip(answers) {
             match answer {
-                LockAnswer::Taken { lock, .. } => {
-                    locks.asked.push(part.key().clone());
+                LockAttempt::Taken { lock, .. } => {
+                    locks.requested_keys.push(part.key().clone());
                     granted.push(lock);
                 }
-                LockAnswer::Conflict => {
+                LockAttempt::Conflict => {
                     metrics::counter!("braid_proxy_lock_conflicts_total").increment(1);
                     self.note_conflict(part);
                     failure = failure.or(Some(CONFLICT));
                 }
-                LockAnswer::Fails => {
+                LockAttempt::Fails => {
                     if swaps(&part.ranges, &part.compares) {
                         self.note_conflict(part);
                     }
                     failure = Some(FAILS);
                 }
-                LockAnswer::Unattached(_) => failure = Some("unattached"),
+                LockAttempt::Unattached(_) => failure = Some("unattached"),
             }
         }
-        if let Some(reason) = failure { Err(NotLocked::Again(reason)) } else { Ok(granted) }
+        if let Some(reason) = failure { Err(AcquireLocksError::Again(reason)) } else { Ok(granted) }
     }
 }
 
 const CONFLICT: &str = "conflict";
 
-fn leader_store(regions: &RegionClient, part: &Part) -> Option<StoreId> {
-    regions.router.known(part.key())?.leader()
+fn leader_store(regions: &RegionClient, part: &RegionLockSpec) -> Option<StoreId> {
+    regions.router.find_cached(part.key())?.leader()
 }
 
-fn without(parts: &[Part], index: usize) -> Vec<&Part> {
+fn without(parts: &[RegionLockSpec], index: usize) -> Vec<&RegionLockSpec> {
     parts[..index].iter().chain(&parts[index + 1..]).collect()
 }
 
 /// What the last agent has to know of the locks of `parts`. `None`: that is too much.
-fn participants(parts: &[&Part], granted: Vec<GrantedLock>) -> Option<Vec<Participant>> {
+fn participants(parts: &[&RegionLockSpec], granted: Vec<GrantedLock>) -> Option<Vec<Participant>> {
     let is_complete = granted.iter().flat_map(|lock| &lock.data).all(|data| !data.left);
     let participants = parts.iter().zip(granted).map(|(part, lock)| Participant {
         token: Some(lock.token),
@@ -352,21 +359,21 @@ fn keys_of(ranges: &[LockRange]) -> impl Iterator<Item = &[u8]> {
 
 /// Sends the decision. `None`: the last agent has aborted the transaction.
 async fn decide(
-    mut locks: Locks,
-    terms: &LockTerms,
-    own: &Part,
+    mut locks: TxnLocks,
+    terms: &LockHints,
+    own: &RegionLockSpec,
     sent: LastAgent,
     timeouts: Timeouts,
-) -> Result<Option<LastAgentOutcome>, NotLocked> {
+) -> Result<Option<LastAgentOutcome>, AcquireLocksError> {
     // From here on, shares may need the locks, so dropping this future must not release them.
-    let asked = std::mem::take(&mut locks.asked);
+    let asked = std::mem::take(&mut locks.requested_keys);
     let shares = vec![Share { key: own.key().clone(), ..Share::default() }];
     let op =
         region_request::Op::Decide(DecideRequest { txn: Some(locks.txn), shares, last_agent: Some(Box::new(sent)) });
-    let ask = Ask { anchor: own.key(), within: |range: &KeyRange| own.lies_in(range), op: &op };
-    let outcome = match locks.regions.ask(ask, timeouts).await {
+    let region_call = RegionCall { anchor: own.key(), within: |range: &KeyRange| own.lies_in(range), op: &op };
+    let outcome = match locks.regions.call(region_call, timeouts).await {
         Ok(region_response::Result::Txn(response)) if has_written(&response) => {
-            terms.happened(locks.txn);
+            terms.decided(locks.txn);
             return Ok(Some(LastAgentOutcome::Committed(response)));
         }
         Ok(region_response::Result::Txn(response)) => Ok(Some(LastAgentOutcome::Unchanged(response))),
@@ -377,24 +384,27 @@ async fn decide(
             return Ok(Some(LastAgentOutcome::Error(answer)));
         }
         // A write gets this error only if all its attempts were rejected.
-        Err(NoAnswer::Failed(status)) if lost::is(&status) => Err(NotLocked::Failed(status)),
-        Err(NoAnswer::Failed(status)) => {
+        Err(CallError::Failed(status)) if lost_region::is_lost_region(&status) => {
+            Err(AcquireLocksError::Failed(status))
+        }
+        Err(CallError::Failed(status)) => {
             tokio::spawn(abort(Arc::clone(&locks.regions), locks.txn, own.key().clone(), asked));
             return Ok(Some(LastAgentOutcome::Unknown(status)));
         }
-        Err(NoAnswer::TooLarge) => Ok(Some(LastAgentOutcome::Declined("large"))),
-        Err(NoAnswer::Spread) => Err(NotLocked::Again("split")),
+        Err(CallError::TooLarge) => Ok(Some(LastAgentOutcome::Declined("large"))),
+        Err(CallError::Spread) => Err(AcquireLocksError::Again("split")),
     };
-    locks.asked = asked;
-    locks.give_up().await;
+    locks.requested_keys = asked;
+    locks.start_release_all().await;
     outcome
 }
 
 /// Has the last agent abort `txn` unless it has committed, and then releases the locks at `keys`.
 async fn abort(regions: Arc<RegionClient>, txn: TxnId, primary: Bytes, keys: Vec<Bytes>) {
     let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(txn), ..OutcomeRequest::default() });
-    let (ask, timeouts) = (Ask { anchor: &primary, within: |_: &_| true, op: &op }, Timeouts::within(RELEASE_TIMEOUT));
-    let answer = regions.ask(ask, timeouts).await;
+    let (region_call, timeouts) =
+        (RegionCall { anchor: &primary, within: |_: &_| true, op: &op }, Timeouts::within(RELEASE_TIMEOUT));
+    let answer = regions.call(region_call, timeouts).await;
     if matches!(answer, Ok(region_response::Result::Outcome(answer)) if answer.outcome() == outcome_response::Outcome::Over)
     {
         release(regions, txn, keys, timeouts).await;

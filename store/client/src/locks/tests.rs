@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::*;
 
 /// A region's answer to a lock request.
-enum Line {
+enum ScriptedLockResponse {
     Locked,
     /// Locked. This transaction held the same keys before, and was decided.
     LockedAfter(TxnId),
@@ -27,7 +27,7 @@ struct Script {
     /// How many terms the leaders are past the first one.
     elections: u64,
     /// The next answers to lock requests, whichever region gets them.
-    lines: VecDeque<Line>,
+    lines: VecDeque<ScriptedLockResponse>,
     /// The answer to a decision; `None`: there is none.
     decision: Option<DecideResponse>,
     asked: Vec<String>,
@@ -54,14 +54,16 @@ impl RegionService for Store {
                 script.asked.push(format!("r{region} lock{how}{leases}"));
                 script.txns.push(lock.txn.expect("an id"));
                 let token = LockToken { region_id: region, term: 4 + script.elections, seq: script.txns.len() as u64 };
-                region_response::Result::Lock(match script.lines.pop_front().unwrap_or(Line::Locked) {
-                    Line::Locked => LockResponse { token: Some(token), ..LockResponse::default() },
-                    Line::LockedAfter(txn) => {
+                region_response::Result::Lock(match script.lines.pop_front().unwrap_or(ScriptedLockResponse::Locked) {
+                    ScriptedLockResponse::Locked => LockResponse { token: Some(token), ..LockResponse::default() },
+                    ScriptedLockResponse::LockedAfter(txn) => {
                         LockResponse { token: Some(token), decided: vec![txn], ..LockResponse::default() }
                     }
-                    Line::Fails => LockResponse { fails: true, ..LockResponse::default() },
-                    Line::Conflict => LockResponse { conflict: true, ..LockResponse::default() },
-                    Line::Unattached(ids) => LockResponse { unattached: ids.to_vec(), ..LockResponse::default() },
+                    ScriptedLockResponse::Fails => LockResponse { fails: true, ..LockResponse::default() },
+                    ScriptedLockResponse::Conflict => LockResponse { conflict: true, ..LockResponse::default() },
+                    ScriptedLockResponse::Unattached(ids) => {
+                        LockResponse { unattached: ids.to_vec(), ..LockResponse::default() }
+                    }
                 })
             }
             region_request::Op::Release(release) => {
@@ -86,12 +88,12 @@ impl RegionService for Store {
 
 struct World {
     regions: Arc<RegionClient>,
-    terms: LockTerms,
+    terms: LockHints,
     store: Arc<Store>,
 }
 
 impl World {
-    fn new(lines: impl IntoIterator<Item = Line>) -> Self {
+    fn new(lines: impl IntoIterator<Item = ScriptedLockResponse>) -> Self {
         braid_test_clock::ignore_stalls();
         let store = Arc::new(Store::default());
         store.0.lock().lines.extend(lines);
@@ -106,20 +108,20 @@ impl World {
             peers: vec![Peer::voter(id + 10, 1)],
         };
         regions.router.learn(vec![region(1, "", "m"), region(2, "m", "t"), region(3, "t", "")]);
-        Self { regions, terms: LockTerms::default(), store }
+        Self { regions, terms: LockHints::default(), store }
     }
 
     /// Locks two regions, each with leases.
-    async fn take(&self) -> Result<(Locks, Vec<GrantedLock>), NotLocked> {
+    async fn take(&self) -> Result<(TxnLocks, Vec<GrantedLock>), AcquireLocksError> {
         self.take_parts(&[part(1, "a", &[7]), part(2, "n", &[7, 8])]).await
     }
 
-    async fn take_parts(&self, parts: &[Part]) -> Result<(Locks, Vec<GrantedLock>), NotLocked> {
-        Locks::take(&self.regions, &self.terms, parts, timeouts()).await
+    async fn take_parts(&self, parts: &[RegionLockSpec]) -> Result<(TxnLocks, Vec<GrantedLock>), AcquireLocksError> {
+        TxnLocks::take(&self.regions, &self.terms, parts, timeouts()).await
     }
 
     /// Locks all three regions, and returns what they were asked.
-    async fn take_all(&self, lines: impl IntoIterator<Item = Line>) -> Vec<String> {
+    async fn take_all(&self, lines: impl IntoIterator<Item = ScriptedLockResponse>) -> Vec<String> {
         self.store.0.lock().lines.extend(lines);
         let (locks, taken) =
             self.take_parts(&[part(1, "a", &[]), part(2, "n", &[]), part(3, "u", &[])]).await.expect("locked");
@@ -130,9 +132,9 @@ impl World {
         self.asked()
     }
 
-    async fn missing(&self) -> Vec<Unattached> {
+    async fn missing(&self) -> Vec<UnattachedLeases> {
         match self.take().await {
-            Err(NotLocked::Unattached(missing)) => missing,
+            Err(AcquireLocksError::Unattached(missing)) => missing,
             Err(other) => panic!("{other:?}"),
             Ok((_, taken)) => panic!("{taken:?}"),
         }
@@ -143,11 +145,20 @@ impl World {
     }
 }
 
-fn part(region: u64, key: &'static str, leases: &[i64]) -> Part {
+fn part(region: u64, key: &'static str, leases: &[i64]) -> RegionLockSpec {
     let KeyRange { start, end } = KeyRange::single(key.into());
     let ranges = vec![LockRange { start, end, exclusive: true }];
     let (reads, attaches, compares) = (Vec::new(), leases.to_vec(), Vec::new());
-    Part { region: RegionId(region), ranges, reads, puts: true, attaches, compares, early: false, deferrable: false }
+    RegionLockSpec {
+        region: RegionId(region),
+        ranges,
+        reads,
+        puts: true,
+        attaches,
+        compares,
+        early: false,
+        deferrable: false,
+    }
 }
 
 fn timeouts() -> Timeouts {
@@ -164,15 +175,15 @@ const OTHER: TxnId = TxnId { high: 1, low: 2 };
 
 #[tokio::test]
 async fn a_primary_without_its_lease_is_the_only_one_asked() {
-    let world = World::new([Line::Unattached(&[7])]);
-    assert_eq!(world.missing().await, [Unattached { part: 0, leases: vec![7] }]);
+    let world = World::new([ScriptedLockResponse::Unattached(&[7])]);
+    assert_eq!(world.missing().await, [UnattachedLeases { part: 0, leases: vec![7] }]);
     assert_eq!(world.asked(), ["r1 lock wait [7]"]);
 }
 
 #[tokio::test]
 async fn leases_missing_elsewhere_give_up_what_is_locked() {
-    let world = World::new([Line::Locked, Line::Unattached(&[8])]);
-    assert_eq!(world.missing().await, [Unattached { part: 1, leases: vec![8] }]);
+    let world = World::new([ScriptedLockResponse::Locked, ScriptedLockResponse::Unattached(&[8])]);
+    assert_eq!(world.missing().await, [UnattachedLeases { part: 1, leases: vec![8] }]);
     assert_eq!(world.asked(), ["r1 lock wait [7]", "r2 lock [7, 8]", "r1 release"]);
 }
 
@@ -180,9 +191,9 @@ async fn leases_missing_elsewhere_give_up_what_is_locked() {
 async fn leases_missing_in_several_regions_are_told_together() {
     let world = World::new([]);
     drop(world.take().await.expect("both are locked"));
-    let both = [Line::Unattached(&[7]), Line::Unattached(&[7, 8])];
+    let both = [ScriptedLockResponse::Unattached(&[7]), ScriptedLockResponse::Unattached(&[7, 8])];
     world.store.0.lock().lines.extend(both);
-    let expected = [Unattached { part: 0, leases: vec![7] }, Unattached { part: 1, leases: vec![7, 8] }];
+    let expected = [UnattachedLeases { part: 0, leases: vec![7] }, UnattachedLeases { part: 1, leases: vec![7, 8] }];
     assert_eq!(world.missing().await, expected);
 }
 
@@ -190,14 +201,18 @@ async fn leases_missing_in_several_regions_are_told_together() {
 async fn leases_come_before_somebody_in_the_way() {
     let world = World::new([]);
     drop(world.take().await.expect("both are locked"));
-    world.store.0.lock().lines.extend([Line::Conflict, Line::Unattached(&[8])]);
-    assert_eq!(world.missing().await, [Unattached { part: 1, leases: vec![8] }]);
+    world.store.0.lock().lines.extend([ScriptedLockResponse::Conflict, ScriptedLockResponse::Unattached(&[8])]);
+    assert_eq!(world.missing().await, [UnattachedLeases { part: 1, leases: vec![8] }]);
 }
 
 #[tokio::test]
 async fn a_lease_that_is_missing_after_waiting_gives_up_what_is_locked() {
-    let world = World::new([Line::Locked, Line::Conflict, Line::Unattached(&[7, 8])]);
-    assert_eq!(world.missing().await, [Unattached { part: 1, leases: vec![7, 8] }]);
+    let world = World::new([
+        ScriptedLockResponse::Locked,
+        ScriptedLockResponse::Conflict,
+        ScriptedLockResponse::Unattached(&[7, 8]),
+    ]);
+    assert_eq!(world.missing().await, [UnattachedLeases { part: 1, leases: vec![7, 8] }]);
     assert_eq!(world.asked(), ["r1 lock wait [7]", "r2 lock [7, 8]", "r2 lock wait [7, 8]", "r1 release"]);
 }
 
@@ -205,9 +220,24 @@ async fn a_lease_that_is_missing_after_waiting_gives_up_what_is_locked() {
 #[tokio::test]
 async fn somebody_in_the_way_is_waited_for_in_key_order() {
     let world = World::new([]);
-    let asked = world.take_all([Line::Locked, Line::Locked, Line::Conflict, Line::Locked]).await;
+    let asked = world
+        .take_all([
+            ScriptedLockResponse::Locked,
+            ScriptedLockResponse::Locked,
+            ScriptedLockResponse::Conflict,
+            ScriptedLockResponse::Locked,
+        ])
+        .await;
     assert_eq!(asked, ["r1 lock wait", "r2 lock", "r3 lock", "r3 lock wait"]);
-    let asked = world.take_all([Line::Locked, Line::Conflict, Line::Conflict, Line::Locked, Line::Locked]).await;
+    let asked = world
+        .take_all([
+            ScriptedLockResponse::Locked,
+            ScriptedLockResponse::Conflict,
+            ScriptedLockResponse::Conflict,
+            ScriptedLockResponse::Locked,
+            ScriptedLockResponse::Locked,
+        ])
+        .await;
     assert_eq!(asked, ["r1 lock in 4", "r2 lock", "r3 lock", "r2 lock wait", "r3 lock"]);
     let txns = world.store.0.lock().txns.clone();
     assert!(txns[..4].iter().all(|txn| *txn == txns[0]) && txns[4..].iter().all(|txn| *txn == txns[4]), "{txns:?}");
@@ -217,7 +247,13 @@ async fn somebody_in_the_way_is_waited_for_in_key_order() {
 #[tokio::test]
 async fn who_has_happened_is_waited_for_everywhere() {
     let world = World::new([]);
-    let asked = world.take_all([Line::LockedAfter(OTHER), Line::Locked, Line::Locked]).await;
+    let asked = world
+        .take_all([
+            ScriptedLockResponse::LockedAfter(OTHER),
+            ScriptedLockResponse::Locked,
+            ScriptedLockResponse::Locked,
+        ])
+        .await;
     assert_eq!(asked, ["r1 lock wait", "r2 lock behind 1", "r3 lock behind 1"]);
 }
 
@@ -226,9 +262,9 @@ async fn who_has_happened_is_waited_for_everywhere() {
 async fn who_has_happened_here_is_waited_for_at_once() {
     let world = World::new([]);
     world.take_all([]).await;
-    world.terms.happened(OTHER);
+    world.terms.decided(OTHER);
     assert_eq!(world.take_all([]).await, ["r1 lock in 4 behind 1", "r2 lock behind 1", "r3 lock behind 1"]);
-    (0..100).for_each(|_| world.terms.happened(OTHER));
+    (0..100).for_each(|_| world.terms.decided(OTHER));
     assert_eq!(world.take_all([]).await[1], "r2 lock behind 16");
 }
 
@@ -236,7 +272,9 @@ async fn who_has_happened_here_is_waited_for_at_once() {
 #[tokio::test]
 async fn what_is_locked_behind_somebody_is_given_back() {
     let world = World::new([]);
-    let asked = world.take_all([Line::Locked, Line::Conflict, Line::Locked]).await;
+    let asked = world
+        .take_all([ScriptedLockResponse::Locked, ScriptedLockResponse::Conflict, ScriptedLockResponse::Locked])
+        .await;
     assert_eq!(asked, ["r1 lock wait", "r2 lock", "r3 lock", "r3 release one", "r2 lock wait", "r3 lock"]);
     let txns = world.store.0.lock().txns.clone();
     assert!(txns.iter().all(|txn| *txn == txns[0]), "{txns:?}");
@@ -246,10 +284,12 @@ async fn what_is_locked_behind_somebody_is_given_back() {
 #[tokio::test]
 async fn a_wanted_primary_is_locked_first() {
     let world = World::new([]);
-    world.take_all([Line::Locked]).await;
+    world.take_all([ScriptedLockResponse::Locked]).await;
     let alone = ["r1 lock in 4", "r2 lock", "r3 lock"];
     assert_eq!(world.take_all([]).await, alone);
-    let asked = world.take_all([Line::Conflict, Line::Locked, Line::Conflict]).await;
+    let asked = world
+        .take_all([ScriptedLockResponse::Conflict, ScriptedLockResponse::Locked, ScriptedLockResponse::Conflict])
+        .await;
     assert_eq!(asked, [&alone[..], &["r2 release", "r1 lock wait", "r2 lock", "r3 lock"]].concat());
     let in_turn = ["r1 lock wait", "r2 lock", "r3 lock"];
     let mut locks = 0;
@@ -261,29 +301,31 @@ async fn a_wanted_primary_is_locked_first() {
     assert_eq!(world.take_all([]).await, alone);
 }
 
-/// If the leader refuses the guessed term, that does not count as contention.
+/// If the leader rejects the guessed term, that does not count as contention.
 #[tokio::test]
 async fn another_leader_costs_one_round() {
     let world = World::new([]);
     world.take_all([]).await;
     world.store.0.lock().elections = 1;
-    world.take_all([Line::Conflict, Line::Conflict, Line::Conflict]).await;
+    world
+        .take_all([ScriptedLockResponse::Conflict, ScriptedLockResponse::Conflict, ScriptedLockResponse::Conflict])
+        .await;
     assert_eq!(world.take_all([]).await, ["r1 lock in 5", "r2 lock", "r3 lock"]);
 }
 
 /// A transaction that would change nothing is evaluated again, and has nothing locked meanwhile.
 #[tokio::test]
 async fn who_would_change_nothing_gives_up_what_is_locked() {
-    let world = World::new([Line::Fails]);
-    assert!(matches!(world.take().await, Err(NotLocked::Again("compare"))));
+    let world = World::new([ScriptedLockResponse::Fails]);
+    assert!(matches!(world.take().await, Err(AcquireLocksError::Again("compare"))));
     assert_eq!(world.asked(), ["r1 lock wait [7]"]);
-    world.store.0.lock().lines.extend([Line::Locked, Line::Fails]);
-    assert!(matches!(world.take().await, Err(NotLocked::Again("compare"))));
+    world.store.0.lock().lines.extend([ScriptedLockResponse::Locked, ScriptedLockResponse::Fails]);
+    assert!(matches!(world.take().await, Err(AcquireLocksError::Again("compare"))));
     assert_eq!(world.asked(), ["r1 lock wait [7]", "r2 lock [7, 8]", "r1 release"]);
 }
 
 #[tokio::test]
-async fn the_primary_is_asked_about_locks_only_if_they_may_be_gone() {
+async fn primary_lock_is_checked_only_if_it_may_have_expired() {
     for (has_clocks, early) in [(false, false), (true, false), (true, true)] {
         let world = World::new([]);
         if has_clocks {
@@ -295,10 +337,12 @@ async fn the_primary_is_asked_about_locks_only_if_they_may_be_gone() {
             };
             (0..9).for_each(sample_clocks);
         }
-        let (locks, _) =
-            world.take_parts(&[Part { early, ..part(1, "a", &[]) }, part(2, "n", &[])]).await.expect("both are locked");
+        let (locks, _) = world
+            .take_parts(&[RegionLockSpec { early, ..part(1, "a", &[]) }, part(2, "n", &[])])
+            .await
+            .expect("both are locked");
         world.asked();
-        let stand = locks.stand(&world.terms, timeouts()).await.expect("answered");
+        let stand = locks.are_held(&world.terms, timeouts()).await.expect("answered");
         let expected: &[&str] = if has_clocks && !early { &[] } else { &["r1 outcome"] };
         assert_eq!(stand, expected.is_empty());
         assert_eq!(world.asked(), expected);
@@ -307,8 +351,13 @@ async fn the_primary_is_asked_about_locks_only_if_they_may_be_gone() {
 
 #[tokio::test]
 async fn keys_that_stay_locked_are_waited_for_without_other_locks() {
-    let world = World::new([Line::Locked, Line::Conflict, Line::Conflict, Line::Locked]);
-    assert!(matches!(world.take().await, Err(NotLocked::Again("conflict"))));
+    let world = World::new([
+        ScriptedLockResponse::Locked,
+        ScriptedLockResponse::Conflict,
+        ScriptedLockResponse::Conflict,
+        ScriptedLockResponse::Locked,
+    ]);
+    assert!(matches!(world.take().await, Err(AcquireLocksError::Again("conflict"))));
     let with_others = ["r1 lock wait [7]", "r2 lock [7, 8]", "r2 lock wait [7, 8]", "r1 release", "r2 release"];
     assert_eq!(world.asked(), [&with_others[..], &["r2 lock wait", "r2 release"]].concat());
     let txns = world.store.0.lock().txns.clone();
@@ -321,7 +370,7 @@ async fn an_aborted_transaction_releases_everything() {
     let (locks, taken) = world.take().await.expect("both are locked");
     world.asked();
     world.store.0.lock().decision = Some(DecideResponse { over: true, revision: 0 });
-    assert!(matches!(locks.decide(shares(&taken), timeouts()).await, Err(NotDecided::Over)));
+    assert!(matches!(locks.decide(shares(&taken), timeouts()).await, Err(DecideError::Over)));
     assert_eq!(world.asked(), ["r1 release", "r2 release"]);
 }
 

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::*;
 use crate::deadline::Timeouts;
-use crate::regions::{Ask, NoAnswer, RegionClient};
+use crate::regions::{CallError, RegionCall, RegionClient};
 
 fn refusal(reason: Reason) -> Refusal {
     Refusal { reason: Some(reason) }
@@ -28,11 +28,11 @@ fn unknown(why: &str) -> Refusal {
     refusal(Reason::Unknown(pb::Unknown { why: why.into() }))
 }
 
-fn again(reason: &'static str, update: RouteUpdate, refresh: bool, pause_ms: u64) -> Step {
-    Step::Again { update, refresh, pause: Duration::from_millis(pause_ms), reason }
+fn again(reason: &'static str, update: RouteUpdate, refresh: bool, pause_ms: u64) -> RetryDecision {
+    RetryDecision::Again { update, refresh, pause: Duration::from_millis(pause_ms), reason }
 }
 
-fn check(kind: Kind, attempt: u32, given: Refusal, expect: Step) {
+fn check(kind: RetryClass, attempt: u32, given: Refusal, expect: RetryDecision) {
     assert_eq!(decide(kind, given.clone(), attempt), expect, "{kind:?} attempt {attempt}: {given:?}");
 }
 
@@ -40,7 +40,7 @@ fn check(kind: Kind, attempt: u32, given: Refusal, expect: Step) {
 fn what_certainly_did_not_happen_is_tried_again() {
     let region = Region { id: 7, ..Default::default() };
     let mismatch = |current| refusal(Reason::EpochMismatch(pb::EpochMismatch { current }));
-    for kind in [Kind::Read, Kind::Write] {
+    for kind in [RetryClass::Read, RetryClass::Write] {
         check(kind, 0, not_leader(3), again("not_leader", RouteUpdate::Leader(StoreId(3)), false, 0));
         check(kind, 0, not_leader(0), again("no_leader", RouteUpdate::NotThisStore, false, 0));
         check(
@@ -61,9 +61,14 @@ fn what_certainly_did_not_happen_is_tried_again() {
 #[test]
 fn a_write_that_may_have_happened_is_never_tried_again() {
     for attempt in [0, 1, 5, 1000] {
-        check(Kind::Write, attempt, unknown(CONNECTION_LOST), Step::Fail(error::TIMEOUT_CONNECTION_LOST));
-        check(Kind::Write, attempt, unknown("the peer is gone"), Step::Fail(error::TIMEOUT_LEADER_FAIL));
-        check(Kind::Write, attempt, Refusal { reason: None }, Step::Fail(error::TIMEOUT_LEADER_FAIL));
+        check(
+            RetryClass::Write,
+            attempt,
+            unknown(CONNECTION_LOST),
+            RetryDecision::Fail(error::TIMEOUT_CONNECTION_LOST),
+        );
+        check(RetryClass::Write, attempt, unknown("the peer is gone"), RetryDecision::Fail(error::TIMEOUT_LEADER_FAIL));
+        check(RetryClass::Write, attempt, Refusal { reason: None }, RetryDecision::Fail(error::TIMEOUT_LEADER_FAIL));
     }
 }
 
@@ -71,13 +76,13 @@ fn a_write_that_may_have_happened_is_never_tried_again() {
 fn a_read_is_always_tried_again() {
     for given in [unknown(CONNECTION_LOST), unknown(""), refusal(Reason::DiskFull(pb::DiskFull {})), Refusal::default()]
     {
-        check(Kind::Read, 0, given, again("unanswered", RouteUpdate::NotThisStore, false, 0));
+        check(RetryClass::Read, 0, given, again("unanswered", RouteUpdate::NotThisStore, false, 0));
     }
 }
 
 #[test]
 fn a_full_disk_is_no_space_for_a_write() {
-    check(Kind::Write, 0, refusal(Reason::DiskFull(pb::DiskFull {})), Step::Fail(error::NO_SPACE));
+    check(RetryClass::Write, 0, refusal(Reason::DiskFull(pb::DiskFull {})), RetryDecision::Fail(error::NO_SPACE));
 }
 
 #[test]
@@ -85,20 +90,20 @@ fn pauses_grow_to_a_bound_and_placement_is_asked_now_and_then() {
     let pauses: Vec<u128> = (0..10).map(|attempt| pause(attempt).as_millis()).collect();
     assert_eq!(pauses, [0, 0, 10, 20, 40, 80, 160, 320, 320, 320]);
     assert_eq!(pause(u32::MAX), BACKOFF.longest());
-    check(Kind::Write, 3, not_leader(0), again("no_leader", RouteUpdate::NotThisStore, true, 20));
-    check(Kind::Write, 4, not_leader(0), again("no_leader", RouteUpdate::NotThisStore, false, 40));
-    check(Kind::Write, 7, not_leader(1), again("not_leader", RouteUpdate::Leader(StoreId(1)), true, 320));
+    check(RetryClass::Write, 3, not_leader(0), again("no_leader", RouteUpdate::NotThisStore, true, 20));
+    check(RetryClass::Write, 4, not_leader(0), again("no_leader", RouteUpdate::NotThisStore, false, 40));
+    check(RetryClass::Write, 7, not_leader(1), again("not_leader", RouteUpdate::Leader(StoreId(1)), true, 320));
 }
 
 #[test]
 fn a_store_cannot_ask_for_an_endless_pause() {
-    check(Kind::Write, 0, busy(3_600_000), again("busy", RouteUpdate::Nothing, false, 320));
+    check(RetryClass::Write, 0, busy(3_600_000), again("busy", RouteUpdate::Nothing, false, 320));
 }
 
 /// A replica that applies a large delete until then.
-struct WipingUntil(Instant);
+struct DeletingRangeUntil(Instant);
 
-impl RegionService for WipingUntil {
+impl RegionService for DeletingRangeUntil {
     fn call(&self, _: pb::RegionRequest) -> BoxFuture<pb::RegionResponse> {
         let busy = Reason::Busy(pb::Busy { what: LARGE_DELETE_RUNNING.to_owned(), retry_after_ms: 20 });
         let result = Some(match Instant::now() < self.0 {
@@ -115,15 +120,15 @@ impl RegionService for WipingUntil {
 #[tokio::test(start_paused = true)]
 async fn a_long_read_outlasts_a_large_delete_or_names_it() {
     let regions = RegionClient::connect(ClusterId(1), Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()])));
-    regions.add_local(StoreId(1), Arc::new(WipingUntil(Instant::now() + Duration::from_secs(300))));
+    regions.add_local(StoreId(1), Arc::new(DeletingRangeUntil(Instant::now() + Duration::from_secs(300))));
     let epoch = Some(pb::RegionEpoch { conf_ver: 1, version: 1 });
     regions.router.learn(vec![Region { id: 7, epoch, peers: vec![Peer::voter(11, 1)], ..Region::default() }]);
     let op = region_request::Op::Versions(Default::default());
-    let minute = || Timeouts::within(Duration::from_secs(60)).naming_lost();
-    match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, minute()).await {
-        Err(NoAnswer::Failed(status)) => assert!(status.message().contains("r7 is still applying"), "{status}"),
+    let minute = || Timeouts::within(Duration::from_secs(60)).reporting_lost_regions();
+    match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, minute()).await {
+        Err(CallError::Failed(status)) => assert!(status.message().contains("r7 is still applying"), "{status}"),
         other => panic!("{other:?}"),
     }
-    let page = regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, minute().prolongable()).await;
+    let page = regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, minute().prolongable()).await;
     assert!(matches!(page, Ok(region_response::Result::Versions(_))), "{page:?}");
 }

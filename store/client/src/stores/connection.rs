@@ -17,7 +17,7 @@ const LAST_REQUEST_KEY: &str = "braid-last-request";
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Error)]
-pub enum Down {
+pub enum StoreStreamError {
     #[error("its address is unknown")]
     Unknown,
     #[error("cannot connect: {}", explain(.0))]
@@ -37,7 +37,7 @@ pub enum Down {
     Rerouted,
 }
 
-impl Down {
+impl StoreStreamError {
     /// The highest id of a request that the store may have begun.
     pub(super) fn last_begun_id(&self) -> u64 {
         let Self::Refused(status) = self else { return u64::MAX };
@@ -57,7 +57,7 @@ pub fn drained(last_begun_id: u64) -> Status {
 ///
 /// # Errors
 /// If it refuses, or does not answer in time.
-pub async fn opened<T>(answer: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Down> {
+pub async fn opened<T>(answer: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, StoreStreamError> {
     Ok(timeout(plus_round_trips(OPEN_TIMEOUT), answer).await??.into_inner())
 }
 
@@ -68,14 +68,14 @@ mod tests {
     #[tokio::test]
     async fn it_says_why_there_is_none() {
         let silent = opened(std::future::pending::<Result<Response<()>, Status>>()).await;
-        assert!(matches!(silent, Err(Down::Silent(_))));
+        assert!(matches!(silent, Err(StoreStreamError::Silent(_))));
         let refused = opened(std::future::ready(Err::<Response<()>, _>(Status::unimplemented("no")))).await;
-        assert!(matches!(refused, Err(Down::Refused(status)) if status.message() == "no"));
+        assert!(matches!(refused, Err(StoreStreamError::Refused(status)) if status.message() == "no"));
     }
 
     #[test]
     fn a_reason_has_no_quotes_because_bundles_hide_what_is_in_them() {
         let broken = Status::from_error(Box::new(std::io::Error::other("broken pipe")));
-        assert_eq!(Down::from(broken).to_string(), "broken pipe");
+        assert_eq!(StoreStreamError::from(broken).to_string(), "broken pipe");
     }
 }

@@ -15,7 +15,7 @@
 //! Answers are paid for as they arrive ([`braid_common::budget`]). A client's read that finds no room ends with the refusal. It cannot wait,
 //! because it would hold up all others on the connection.
 //!
-//! While the store owes answers, it is monitored ([`super::remote`]). If it falls silent, waiting requests are refused, and so are new ones
+//! While the store owes answers, it is monitored ([`super::remote`]). If it falls silent, waiting requests are rejected, and so are new ones
 //! until it sends something again. Callers whose requests were already sent are notified, and get a receiver for the answer, in case it
 //! still comes.
 
@@ -38,34 +38,34 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{error_of, lost, not_sent, refusal_of};
+use crate::region_health::OutageTracker;
 use crate::trace;
-use crate::trouble::Trouble;
 
 const FRAME_REQUESTS_MAX: usize = 512;
 /// A frame that has reached this many bytes gets no more requests. A single request may exceed it.
 const FRAME_BYTES: usize = 1 << 20;
-/// Larger requests are refused here. Stores accept frames of 64 MiB or more, and end the connection at a larger one, with all requests on it.
+/// Larger requests are rejected here. Stores accept frames of 64 MiB or more, and end the connection at a larger one, with all requests on it.
 /// A lock request has each key of its transaction several times, so it can be much larger than the client's request.
 const REQUEST_BYTES_MAX: usize = 62 << 20;
 
 /// An answer, as soon as it starts to arrive.
 #[derive(Debug)]
-pub enum Answer {
+pub enum IncomingResponse {
     Whole(RegionResponse),
     /// A large answer, which arrives in pieces ([`braid_common::chunked_response::join`]). All of them arrive here, once the last one has come.
-    Pieces(oneshot::Receiver<Received>),
-    /// There is no answer yet, and the store has fallen silent. If it still answers, the answer arrives here.
-    Late(oneshot::Receiver<Answer>),
+    Pieces(oneshot::Receiver<ReassembledResponse>),
+    /// There is no answer yet, and the store has become unresponsive. If it still answers, the answer arrives here.
+    Late(oneshot::Receiver<IncomingResponse>),
 }
 
 /// All pieces of an answer, or the refusal if there is no memory for them.
-pub type Received = Result<Vec<Bytes>, EtcdError>;
+pub type ReassembledResponse = Result<Vec<Bytes>, EtcdError>;
 
-type Reply = oneshot::Sender<Answer>;
+type StoreReplySender = oneshot::Sender<IncomingResponse>;
 
 /// The contents of a frame.
 #[derive(Debug, Default, PartialEq)]
-pub struct Next {
+pub struct FrameContents {
     pub requests: Vec<TaggedRequest>,
     /// Requests whose callers no longer wait for the remaining pieces.
     pub unwanted: Vec<u64>,
@@ -78,7 +78,7 @@ pub struct Next {
 /// A request that is not sent yet.
 struct WaitingRequest {
     request: RegionRequest,
-    reply: Reply,
+    reply: StoreReplySender,
     place: Option<ReservePermit>,
     since: Instant,
     on_lock_wait: Option<Waker>,
@@ -87,34 +87,34 @@ struct WaitingRequest {
 /// A request that was sent, and is not completely answered.
 enum SentRequest {
     /// With its caller's [`trace::on_lock_wait`].
-    Asked(Reply, IfNoRoom, Option<Waker>),
+    Awaited(StoreReplySender, OverBudgetPolicy, Option<Waker>),
     /// The pieces of a large answer so far, and where they go.
-    Coming(Vec<Bytes>, oneshot::Sender<Received>, IfNoRoom),
+    Receiving(Vec<Bytes>, oneshot::Sender<ReassembledResponse>, OverBudgetPolicy),
     /// No caller waits for the answer: it has left, or this is a question for a sign of life.
     Unawaited,
 }
 
 /// What becomes of an answer for which there is no memory.
 #[derive(Clone, Copy)]
-enum IfNoRoom {
+enum OverBudgetPolicy {
     /// With the bytes of the answer so far.
-    Refuse(usize),
+    Reject(usize),
     /// It is small, or its request may have changed something.
     Keep,
 }
 
-impl IfNoRoom {
+impl OverBudgetPolicy {
     fn of(request: &RegionRequest) -> Self {
         match &request.op {
-            Some(Op::Read(_)) => Self::Refuse(0),
-            Some(Op::Txn(txn)) if !txn_writes(txn) => Self::Refuse(0),
+            Some(Op::Read(_)) => Self::Reject(0),
+            Some(Op::Txn(txn)) if !txn_writes(txn) => Self::Reject(0),
             _ => Self::Keep,
         }
     }
 
-    fn pay(&mut self, budget: &MemoryBudget, bytes: usize) -> Result<MemoryCharge, EtcdError> {
+    fn charge(&mut self, budget: &MemoryBudget, bytes: usize) -> Result<MemoryCharge, EtcdError> {
         match self {
-            Self::Refuse(total) => {
+            Self::Reject(total) => {
                 *total += bytes;
                 budget
                     .try_take(bytes)
@@ -127,8 +127,8 @@ impl IfNoRoom {
 
 impl SentRequest {
     /// If no answer has started to arrive, returns the caller's reply channel and a receiver. The answer will go to that receiver instead.
-    fn put_off(&mut self) -> Option<(Reply, oneshot::Receiver<Answer>)> {
-        let Self::Asked(reply, ..) = self else { return None };
+    fn defer_reply(&mut self) -> Option<(StoreReplySender, oneshot::Receiver<IncomingResponse>)> {
+        let Self::Awaited(reply, ..) = self else { return None };
         let (later, answer) = oneshot::channel();
         Some((std::mem::replace(reply, later), answer))
     }
@@ -136,16 +136,16 @@ impl SentRequest {
 
 /// The requests to one store.
 #[derive(Default)]
-pub struct Outbox {
-    state: Mutex<State>,
+pub struct RequestOutbox {
+    state: Mutex<RequestOutboxState>,
     /// How long the store has answered nothing, on any connection.
-    trouble: Arc<Trouble>,
+    health: Arc<OutageTracker>,
     budget: MemoryBudget,
 }
 
 #[derive(Default)]
-struct State {
-    gate: Gate,
+struct RequestOutboxState {
+    gate: OutboxGate,
     /// How many connections have ended. Frames are refused to connections that have.
     ended: u64,
     waiting: VecDeque<WaitingRequest>,
@@ -162,47 +162,47 @@ struct State {
     last_id: u64,
     /// The task that writes, if it is waiting.
     writer: Option<Waker>,
-    /// The store has sent something since [`Outbox::is_quiet`] was last called.
-    heard: bool,
+    /// The store has sent something since [`RequestOutbox::is_quiet`] was last called.
+    has_received: bool,
     /// The next frame asks for a sign of life.
-    doubtful: bool,
+    needs_ping: bool,
     /// The task that monitors the store, if it is waiting because the store owes nothing.
     watcher: Option<Waker>,
-    /// The task that waits in [`Outbox::poll_drained`].
+    /// The task that waits in [`RequestOutbox::poll_drained`].
     drainer: Option<Waker>,
 }
 
 /// What happens to new requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Gate {
+enum OutboxGate {
     /// They wait for a connection.
     #[default]
     Waiting,
     /// They are sent.
     Open,
-    /// They are refused at once, because the store is silent or cannot be reached. The gate opens as soon as it sends something.
+    /// They are rejected at once, because the store is unresponsive or cannot be reached. The gate opens as soon as it sends something.
     Shut,
 }
 
-impl Outbox {
-    /// The outbox of one of the connections to a store, which share `trouble`.
-    pub fn new(trouble: Arc<Trouble>, budget: MemoryBudget) -> Self {
-        Self { state: Mutex::default(), trouble, budget }
+impl RequestOutbox {
+    /// The outbox of one of the connections to a store, which share `health`.
+    pub fn new(health: Arc<OutageTracker>, budget: MemoryBudget) -> Self {
+        Self { state: Mutex::default(), health, budget }
     }
 
     /// Queues a request. Its answer arrives at the receiver. If that is dropped before the request is sent, it is not sent.
-    pub fn push(&self, request: RegionRequest) -> oneshot::Receiver<Answer> {
+    pub fn push(&self, request: RegionRequest) -> oneshot::Receiver<IncomingResponse> {
         let (reply, answer) = oneshot::channel();
         let mut state = self.state.lock();
         let place = match state.admit(&request) {
             Ok(place) => place,
             Err(refused) => {
-                let is_unreachable = state.gate != Gate::Open;
+                let is_unreachable = state.gate != OutboxGate::Open;
                 drop(state);
                 if is_unreachable {
-                    self.trouble.unanswered(Instant::now());
+                    self.health.record_failure(Instant::now());
                 }
-                _ = reply.send(Answer::Whole(*refused));
+                _ = reply.send(IncomingResponse::Whole(*refused));
                 return answer;
             }
         };
@@ -237,13 +237,13 @@ impl Outbox {
     }
 
     /// Returns the contents of the next frame, which is never empty. `None`: the connection that asks has ended.
-    pub fn poll_frame(&self, connection: u64, context: &mut Context<'_>) -> Poll<Option<Next>> {
+    pub fn poll_frame(&self, connection: u64, context: &mut Context<'_>) -> Poll<Option<FrameContents>> {
         let mut state = self.state.lock();
         if state.ended != connection {
             return Poll::Ready(None);
         }
         let frame = state.next_frame();
-        if frame == Next::default() {
+        if frame == FrameContents::default() {
             state.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
@@ -256,7 +256,7 @@ impl Outbox {
     }
 
     /// Ready as soon as the store owes an answer.
-    pub fn poll_owed(&self, context: &mut Context<'_>) -> Poll<()> {
+    pub fn poll_outstanding(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
         if state.sent.is_empty() {
             state.watcher = Some(context.waker().clone());
@@ -265,10 +265,10 @@ impl Outbox {
         Poll::Ready(())
     }
 
-    /// Ready as soon as the store owes no answer, or has fallen silent.
+    /// Ready as soon as the store owes no answer, or has become unresponsive.
     pub fn poll_drained(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
-        if state.sent.is_empty() || state.gate == Gate::Shut {
+        if state.sent.is_empty() || state.gate == OutboxGate::Shut {
             return Poll::Ready(());
         }
         state.drainer = Some(context.waker().clone());
@@ -281,9 +281,9 @@ impl Outbox {
     /// lock, they would all be executed at once when it is released.
     pub fn find_abandoned(&self) {
         let mut state = self.state.lock();
-        let State { sent, abandoned, .. } = &mut *state;
+        let RequestOutboxState { sent, abandoned, .. } = &mut *state;
         for (id, request) in sent {
-            if matches!(request, SentRequest::Asked(reply, ..) if reply.is_closed()) {
+            if matches!(request, SentRequest::Awaited(reply, ..) if reply.is_closed()) {
                 *request = SentRequest::Unawaited;
                 abandoned.push(*id);
             }
@@ -296,29 +296,30 @@ impl Outbox {
     /// Whether the store owes answers, and has sent nothing since the last call.
     pub fn is_quiet(&self) -> bool {
         let mut state = self.state.lock();
-        !std::mem::take(&mut state.heard) && !state.sent.is_empty()
+        !std::mem::take(&mut state.has_received) && !state.sent.is_empty()
     }
 
     /// Asks the store something that it answers at once, however busy it is.
-    pub fn ask_for_sign(&self) {
+    pub fn request_ping(&self) {
         let mut state = self.state.lock();
-        state.doubtful = true;
+        state.needs_ping = true;
         wake_writer(state);
     }
 
-    pub fn is_refusing(&self) -> bool {
-        self.state.lock().gate == Gate::Shut
+    pub fn is_rejecting(&self) -> bool {
+        self.state.lock().gate == OutboxGate::Shut
     }
 
     /// Passes on the answers in one frame.
-    pub fn answer(&self, responses: Vec<TaggedResponse>) {
-        self.trouble.answered();
+    pub fn on_responses(&self, responses: Vec<TaggedResponse>) {
+        self.health.record_success();
         let mut state = self.state.lock();
-        state.heard = true;
-        if state.gate == Gate::Shut {
-            state.gate = Gate::Open;
+        state.has_received = true;
+        if state.gate == OutboxGate::Shut {
+            state.gate = OutboxGate::Open;
         }
-        let answers: Vec<_> = responses.into_iter().filter_map(|tagged| state.take_in(tagged, &self.budget)).collect();
+        let answers: Vec<_> =
+            responses.into_iter().filter_map(|tagged| state.on_response(tagged, &self.budget)).collect();
         let writer = if state.unwanted.is_empty() { None } else { state.writer.take() };
         let drainer = if state.sent.is_empty() { state.drainer.take() } else { None };
         drop(state);
@@ -331,7 +332,7 @@ impl Outbox {
     /// The store reports that request `id` waits for a lock.
     pub fn on_lock_wait(&self, id: u64) {
         let waker = match self.state.lock().sent.get_mut(&id) {
-            Some(SentRequest::Asked(_, _, on_lock_wait)) => on_lock_wait.take(),
+            Some(SentRequest::Awaited(_, _, on_lock_wait)) => on_lock_wait.take(),
             _ => None,
         };
         waker.into_iter().for_each(Waker::wake);
@@ -339,31 +340,31 @@ impl Outbox {
 
     /// There is a connection: requests are sent.
     pub fn open(&self) {
-        self.set_gate(Gate::Open);
+        self.set_gate(OutboxGate::Open);
     }
 
     /// There will be an attempt to connect: requests wait for it.
     pub fn wait(&self) {
-        self.set_gate(Gate::Waiting);
+        self.set_gate(OutboxGate::Waiting);
     }
 
-    /// The store has fallen silent, or the attempt to connect takes long: waiting requests are refused, and so are new ones. Callers of
+    /// The store has become unresponsive, or the attempt to connect takes long: waiting requests are rejected, and so are new ones. Callers of
     /// those that were sent are notified.
-    pub fn refuse(&self) {
+    pub fn reject(&self) {
         let mut state = self.state.lock();
-        state.gate = Gate::Shut;
+        state.gate = OutboxGate::Shut;
         let waiting = std::mem::take(&mut state.waiting);
         if !(waiting.is_empty() && state.sent.is_empty()) {
-            self.trouble.unanswered(Instant::now());
+            self.health.record_failure(Instant::now());
         }
-        let put_off: Vec<_> = state.sent.values_mut().filter_map(SentRequest::put_off).collect();
+        let put_off: Vec<_> = state.sent.values_mut().filter_map(SentRequest::defer_reply).collect();
         let drainer = state.drainer.take();
         drop(state);
         if let Some(drainer) = drainer {
             drainer.wake();
         }
-        waiting.into_iter().for_each(|request| _ = request.reply.send(Answer::Whole(not_sent())));
-        put_off.into_iter().for_each(|(reply, answer)| _ = reply.send(Answer::Late(answer)));
+        waiting.into_iter().for_each(|request| _ = request.reply.send(IncomingResponse::Whole(not_sent())));
+        put_off.into_iter().for_each(|(reply, answer)| _ = reply.send(IncomingResponse::Late(answer)));
     }
 
     /// There is no connection: all requests in progress get an answer that says so, and so do new ones.
@@ -373,39 +374,39 @@ impl Outbox {
 
     /// The same, if the store has begun no request above `last_begun_id`. Those count as not sent.
     pub fn close_after(&self, last_begun_id: u64) {
-        self.end_connection(Gate::Shut, last_begun_id);
+        self.end_connection(OutboxGate::Shut, last_begun_id);
     }
 
     /// Another connection replaces this one at once. Requests that were not sent wait for it.
     pub fn reroute(&self) {
-        self.end_connection(Gate::Waiting, u64::MAX);
+        self.end_connection(OutboxGate::Waiting, u64::MAX);
     }
 
-    fn end_connection(&self, gate: Gate, last_begun_id: u64) {
+    fn end_connection(&self, gate: OutboxGate, last_begun_id: u64) {
         let mut state = self.state.lock();
         state.gate = gate;
         state.ended += 1;
         let sent = std::mem::take(&mut state.sent);
         if !sent.is_empty() {
-            self.trouble.unanswered(Instant::now());
+            self.health.record_failure(Instant::now());
         }
         state.places.clear();
         state.unwanted.clear();
         state.abandoned.clear();
-        (state.heard, state.doubtful) = (false, false);
+        (state.has_received, state.needs_ping) = (false, false);
         wake_writer(state);
-        if gate == Gate::Shut {
-            self.refuse();
+        if gate == OutboxGate::Shut {
+            self.reject();
         }
         for (id, sent) in sent {
             // Callers that wait for more pieces notice that their channel is closed.
-            if let SentRequest::Asked(reply, ..) = sent {
-                _ = reply.send(Answer::Whole(if id > last_begun_id { not_sent() } else { lost() }));
+            if let SentRequest::Awaited(reply, ..) = sent {
+                _ = reply.send(IncomingResponse::Whole(if id > last_begun_id { not_sent() } else { lost() }));
             }
         }
     }
 
-    fn set_gate(&self, gate: Gate) {
+    fn set_gate(&self, gate: OutboxGate) {
         let mut state = self.state.lock();
         state.gate = gate;
         wake_writer(state);
@@ -413,7 +414,7 @@ impl Outbox {
 }
 
 /// Releases the lock first, which the writer needs.
-fn wake_writer(mut state: MutexGuard<'_, State>) {
+fn wake_writer(mut state: MutexGuard<'_, RequestOutboxState>) {
     let writer = state.writer.take();
     drop(state);
     if let Some(writer) = writer {
@@ -421,9 +422,9 @@ fn wake_writer(mut state: MutexGuard<'_, State>) {
     }
 }
 
-impl State {
+impl RequestOutboxState {
     fn admit(&mut self, request: &RegionRequest) -> Result<Option<ReservePermit>, Box<RegionResponse>> {
-        if self.gate == Gate::Shut {
+        if self.gate == OutboxGate::Shut {
             return Err(not_sent().into());
         }
         self.reserve.admit(request, self.waiting.len() + self.sent.len()).map_err(|ConnectionFull| {
@@ -432,16 +433,16 @@ impl State {
         })
     }
 
-    fn next_frame(&mut self) -> Next {
+    fn next_frame(&mut self) -> FrameContents {
         let (mut bytes, mut now, mut reports_lock_waits) = (0, None, false);
         let mut requests = Vec::with_capacity(self.waiting.len().min(FRAME_REQUESTS_MAX));
-        if std::mem::take(&mut self.doubtful) {
+        if std::mem::take(&mut self.needs_ping) {
             // It is for no region, so stores of every version answer it without any work.
             self.last_id += 1;
             self.sent.insert(self.last_id, SentRequest::Unawaited);
             requests.push(TaggedRequest { id: self.last_id, request: Some(RegionRequest::default()) });
         }
-        while self.gate == Gate::Open && bytes < FRAME_BYTES && requests.len() < FRAME_REQUESTS_MAX {
+        while self.gate == OutboxGate::Open && bytes < FRAME_BYTES && requests.len() < FRAME_REQUESTS_MAX {
             let Some(WaitingRequest { mut request, reply, place, since, on_lock_wait }) = self.waiting.pop_front()
             else {
                 break;
@@ -454,17 +455,17 @@ impl State {
             request.timeout_ms -= waited.min(request.timeout_ms.saturating_sub(1));
             let size = request.encoded_len();
             if size > REQUEST_BYTES_MAX {
-                _ = reply.send(Answer::Whole(refusal_of(refusal::Reason::TooLarge(TooLarge {}))));
+                _ = reply.send(IncomingResponse::Whole(refusal_of(refusal::Reason::TooLarge(TooLarge {}))));
                 continue;
             }
             bytes += size;
             reports_lock_waits |= on_lock_wait.is_some();
             self.last_id += 1;
-            self.sent.insert(self.last_id, SentRequest::Asked(reply, IfNoRoom::of(&request), on_lock_wait));
+            self.sent.insert(self.last_id, SentRequest::Awaited(reply, OverBudgetPolicy::of(&request), on_lock_wait));
             self.places.extend(place.map(|place| (self.last_id, place)));
             requests.push(TaggedRequest { id: self.last_id, request: Some(request) });
         }
-        Next {
+        FrameContents {
             requests,
             unwanted: std::mem::take(&mut self.unwanted),
             abandoned: std::mem::take(&mut self.abandoned),
@@ -473,28 +474,32 @@ impl State {
     }
 
     /// Processes an answer or a piece of one. Returns what to send to the caller.
-    fn take_in(&mut self, tagged: TaggedResponse, budget: &MemoryBudget) -> Option<(Reply, Answer)> {
+    fn on_response(
+        &mut self,
+        tagged: TaggedResponse,
+        budget: &MemoryBudget,
+    ) -> Option<(StoreReplySender, IncomingResponse)> {
         let TaggedResponse { id, response, piece, more, keys } = tagged;
         let sent = self.sent.remove(&id);
         let place = self.places.remove(&id);
         if piece.is_empty() {
-            let Some(SentRequest::Asked(reply, mut if_no_room, _)) = sent else { return None };
+            let Some(SentRequest::Awaited(reply, mut if_no_room, _)) = sent else { return None };
             let mut response = response.unwrap_or_default();
             if let Some(result) = &mut response.result {
-                match if_no_room.pay(budget, result_bytes(result)) {
+                match if_no_room.charge(budget, result_bytes(result)) {
                     Ok(mut charge) => charge.attach_to_result(result),
                     Err(refused) => response = error_of(refused),
                 }
             }
-            return Some((reply, Answer::Whole(response)));
+            return Some((reply, IncomingResponse::Whole(response)));
         }
         let (mut pieces, whole, mut if_no_room, answered) = match sent {
-            Some(SentRequest::Coming(pieces, whole, if_no_room)) if !whole.is_closed() => {
+            Some(SentRequest::Receiving(pieces, whole, if_no_room)) if !whole.is_closed() => {
                 (pieces, whole, if_no_room, None)
             }
-            Some(SentRequest::Asked(reply, if_no_room, _)) if !reply.is_closed() => {
+            Some(SentRequest::Awaited(reply, if_no_room, _)) if !reply.is_closed() => {
                 let (whole, rest) = oneshot::channel();
-                (Vec::new(), whole, if_no_room, Some((reply, Answer::Pieces(rest))))
+                (Vec::new(), whole, if_no_room, Some((reply, IncomingResponse::Pieces(rest))))
             }
             _ => {
                 self.unwanted.extend(more.then_some(id));
@@ -502,7 +507,7 @@ impl State {
             }
         };
         // Decoded keys and values are slices of their piece, so they keep its charge.
-        match if_no_room.pay(budget, piece.len() + keys as usize * KEY_BYTES) {
+        match if_no_room.charge(budget, piece.len() + keys as usize * KEY_BYTES) {
             Ok(charge) => pieces.push(charge.attach(piece)),
             Err(refused) => {
                 self.unwanted.extend(more.then_some(id));
@@ -511,7 +516,7 @@ impl State {
             }
         }
         if more {
-            self.sent.insert(id, SentRequest::Coming(pieces, whole, if_no_room));
+            self.sent.insert(id, SentRequest::Receiving(pieces, whole, if_no_room));
             self.places.extend(place.map(|place| (id, place)));
         } else {
             // The caller may have stopped waiting, which is fine.

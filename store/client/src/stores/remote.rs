@@ -2,15 +2,15 @@
 //! side, so it can keep one core busy. Each works by itself:
 //!
 //! 1. A task connects, and opens the stream with an empty frame. The store's answer to that proves that it is the right store.
-//! 2. The connection's own task then writes frames from the [`Outbox`], and this task passes the answers on. Large answers arrive in
+//! 2. The connection's own task then writes frames from the [`RequestOutbox`], and this task passes the answers on. Large answers arrive in
 //!    pieces, so that small ones do not wait behind them.
-//! 3. If the store owes answers and sends nothing, it is asked for a sign of life. If the pool then finds it silent, callers are notified
+//! 3. If the store owes answers and sends nothing, it is asked for a sign of life. If the pool then finds it unresponsive, callers are notified
 //!    within half a second, and can send requests that may be repeated to other stores.
 //! 4. If the connection ends, all requests in progress get an answer that says so. It also ends if HTTP/2 pings are not answered, or if the
-//!    store stays silent although they are. New requests are refused at once until the next attempt to connect. If that takes long,
-//!    requests that wait for it are refused, too, because another store most likely leads by then.
+//!    store stays unresponsive although they are. New requests are rejected at once until the next attempt to connect. If that takes long,
+//!    requests that wait for it are rejected, too, because another store most likely leads by then.
 //! 5. The pauses between attempts grow. They are much longer while there is nothing to send.
-//! 6. A store that is silent or cannot be reached may get a [detour](Detours). The connection follows when that begins or ends,
+//! 6. A store that is unresponsive or cannot be reached may get a [detour](Detours). The connection follows when that begins or ends,
 //!    without a pause.
 //! 7. A store that shuts down says [which requests it has not begun](connection::drained), so that writes can go to another one.
 
@@ -37,10 +37,10 @@ use tokio::sync::oneshot::{self, error::RecvError};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
-use super::connection::{self, Down};
-use super::outbox::{Answer, Next, Outbox};
+use super::connection::{self, StoreStreamError};
+use super::outbox::{FrameContents, IncomingResponse, RequestOutbox};
 use super::{error_of, lost, refusal_of};
-use crate::trouble::Trouble;
+use crate::region_health::OutageTracker;
 
 /// How long requests wait for an attempt to connect.
 const CONNECT_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -58,30 +58,30 @@ const READS_IN_A_ROW: usize = 32;
 const SATURATION_TTL: Duration = Duration::from_secs(1);
 
 /// A store in another process. Dropping it closes the connections.
-pub struct Remote {
+pub struct RemoteStore {
     /// At least one.
-    connections: Vec<Connection>,
-    trouble: Arc<Trouble>,
+    connections: Vec<StoreConnection>,
+    health: Arc<OutageTracker>,
     reads: AtomicUsize,
 }
 
-struct Connection {
-    shared: Arc<Shared>,
+struct StoreConnection {
+    shared: Arc<StoreConnectionState>,
     /// Set once the task is started. Dropping it stops the task.
     alive: OnceLock<oneshot::Sender<()>>,
 }
 
-struct Shared {
+struct StoreConnectionState {
     cluster_id: ClusterId,
     store_id: StoreId,
     address: String,
-    outbox: Outbox,
-    detours: Arc<Detours>,
+    outbox: RequestOutbox,
+    relays: Arc<Detours>,
     /// What the last frame on any connection reported, and when that expires.
     saturation: Arc<Mutex<Option<(Saturation, Instant)>>>,
 }
 
-impl Remote {
+impl RemoteStore {
     /// The store `store_id` at `address` ("host:port"). It is not connected yet.
     pub fn new(
         cluster_id: ClusterId,
@@ -91,26 +91,26 @@ impl Remote {
         streams: usize,
         budget: &MemoryBudget,
     ) -> Self {
-        let (trouble, saturation) = (Arc::new(Trouble::default()), Arc::default());
+        let (health, saturation) = (Arc::new(OutageTracker::default()), Arc::default());
         let connection = |_| {
-            let (outbox, detours) = (Outbox::new(Arc::clone(&trouble), budget.clone()), Arc::clone(detours));
-            let shared = Arc::new(Shared {
+            let (outbox, detours) = (RequestOutbox::new(Arc::clone(&health), budget.clone()), Arc::clone(detours));
+            let shared = Arc::new(StoreConnectionState {
                 cluster_id,
                 store_id,
                 address: address.to_owned(),
                 outbox,
-                detours,
+                relays: detours,
                 saturation: Arc::clone(&saturation),
             });
-            Connection { shared, alive: OnceLock::new() }
+            StoreConnection { shared, alive: OnceLock::new() }
         };
         let connections = (0..streams.max(1)).map(connection).collect();
-        Self { connections, trouble, reads: AtomicUsize::new(0) }
+        Self { connections, health, reads: AtomicUsize::new(0) }
     }
 
     /// Connects without waiting for a request.
     pub fn connect(&self) {
-        self.connections.iter().for_each(Connection::start_once);
+        self.connections.iter().for_each(StoreConnection::start_once);
     }
 
     pub fn address(&self) -> &str {
@@ -118,8 +118,8 @@ impl Remote {
     }
 
     /// How long it has answered nothing, although it was asked.
-    pub fn unanswered_for(&self) -> Option<Duration> {
-        self.trouble.still_lasts(Instant::now())
+    pub fn unresponsive_for(&self) -> Option<Duration> {
+        self.health.active_outage_duration(Instant::now())
     }
 
     pub fn saturation(&self) -> Saturation {
@@ -130,12 +130,12 @@ impl Remote {
     }
 
     /// Whether it is silent or cannot be reached.
-    pub fn is_silent(&self) -> bool {
-        self.refusing().is_some()
+    pub fn is_unresponsive(&self) -> bool {
+        self.rejecting().is_some()
     }
 
     /// Sends a request. Its answer arrives at the receiver.
-    pub fn ask(&self, request: RegionRequest) -> oneshot::Receiver<Answer> {
+    pub fn call(&self, request: RegionRequest) -> oneshot::Receiver<IncomingResponse> {
         let connection = &self.connections[self.choose(&request)];
         connection.start_once();
         connection.shared.outbox.push(request)
@@ -147,9 +147,9 @@ impl Remote {
         if count == 1 {
             return 0;
         }
-        // What one connection has found holds for all: a write that is sent to a silent store cannot be tried elsewhere.
-        if self.trouble.any()
-            && let Some(refusing) = self.refusing()
+        // What one connection has found holds for all: a write that is sent to an unresponsive store cannot be tried elsewhere.
+        if self.health.has_outage()
+            && let Some(refusing) = self.rejecting()
         {
             return refusing;
         }
@@ -159,12 +159,12 @@ impl Remote {
         }
     }
 
-    fn refusing(&self) -> Option<usize> {
-        self.connections.iter().position(|connection| connection.shared.outbox.is_refusing())
+    fn rejecting(&self) -> Option<usize> {
+        self.connections.iter().position(|connection| connection.shared.outbox.is_rejecting())
     }
 }
 
-impl Connection {
+impl StoreConnection {
     fn start_once(&self) {
         self.alive.get_or_init(|| self.start());
     }
@@ -184,12 +184,12 @@ impl Connection {
 }
 
 /// The whole answer, once it has started to arrive.
-pub async fn whole(mut answer: Result<Answer, RecvError>) -> RegionResponse {
+pub async fn complete_response(mut answer: Result<IncomingResponse, RecvError>) -> RegionResponse {
     let pieces = loop {
         match answer {
-            Ok(Answer::Whole(answer)) => return answer,
-            Ok(Answer::Pieces(pieces)) => break pieces.await,
-            Ok(Answer::Late(late)) => answer = late.await,
+            Ok(IncomingResponse::Whole(answer)) => return answer,
+            Ok(IncomingResponse::Pieces(pieces)) => break pieces.await,
+            Ok(IncomingResponse::Late(late)) => answer = late.await,
             Err(_) => return lost(),
         }
     };
@@ -208,7 +208,7 @@ pub async fn whole(mut answer: Result<Answer, RecvError>) -> RegionResponse {
     refusal_of(refusal::Reason::Unknown(Unknown { why: format!("cannot reassemble a chunked response: {why}") }))
 }
 
-impl Shared {
+impl StoreConnectionState {
     async fn run(self: &Arc<Self>) {
         let mut pause = ReconnectBackoff::default();
         // Why it could not be reached. This is logged only once, because a store may be down for days.
@@ -219,31 +219,31 @@ impl Shared {
                 timeout(idle, std::future::poll_fn(|context| self.outbox.poll_waiting(context))).await.is_ok();
             idle = if idle < IDLE_PAUSE_MAX { (idle * 2).max(CONNECT_WAIT_MAX) } else { Duration::MAX };
             let mut stood = Duration::ZERO;
-            let via = self.detours.via(&self.address);
+            let via = self.relays.via(&self.address);
             let via = via.as_deref();
             let peer = PoolPeer::through(&self.address, via);
             let connected = tokio::select! {
                 biased;
                 connected = self.connect_soon(&peer, wait_max) => connected,
-                () = self.detours.changed(&self.address, via) => Err(Down::Rerouted),
+                () = self.relays.changed(&self.address, via) => Err(StoreStreamError::Rerouted),
             };
             let end = match connected {
                 Ok(answers) => {
                     logged.clear();
                     let begun = Instant::now();
                     let end = tokio::select! {
-                        // Answers that have arrived are read first. Only then can the store count as silent.
+                        // Answers that have arrived are read first. Only then can the store count as unresponsive.
                         biased;
                         end = self.serve(answers, &peer) => end,
                         end = self.monitor(&peer) => end,
-                        () = self.leave(via) => Down::Rerouted,
+                        () = self.await_reroute(via) => StoreStreamError::Rerouted,
                     };
                     tracing::info!(store = %self.store_id, address = self.address, why = %end, "lost the connection to a store");
                     (stood, idle, is_needed) = (begun.elapsed(), CONNECT_WAIT_MAX, true);
                     end
                 }
                 Err(end) => {
-                    self.detours.doubt(&self.address);
+                    self.relays.doubt(&self.address);
                     let why = end.to_string();
                     if why != logged {
                         tracing::info!(store = %self.store_id, address = self.address, why, "cannot reach a store");
@@ -252,7 +252,7 @@ impl Shared {
                     end
                 }
             };
-            if matches!(end, Down::Rerouted) {
+            if matches!(end, StoreStreamError::Rerouted) {
                 self.outbox.reroute();
                 (idle, wait_max) = (Duration::ZERO, CONNECT_WAIT_MAX);
                 continue;
@@ -260,7 +260,7 @@ impl Shared {
             metrics::counter!("braid_proxy_store_disconnects_total").increment(is_needed.into());
             self.outbox.close_after(end.last_begun_id());
             wait_max = RECONNECT_WAIT_MAX;
-            _ = timeout(pause.linear_after(stood), self.detours.changed(&self.address, via)).await;
+            _ = timeout(pause.linear_after(stood), self.relays.changed(&self.address, via)).await;
             self.outbox.wait();
         }
     }
@@ -270,35 +270,35 @@ impl Shared {
         self: &Arc<Self>,
         peer: &PoolPeer,
         wait_max: Duration,
-    ) -> Result<Streaming<ResponseFrame>, Down> {
+    ) -> Result<Streaming<ResponseFrame>, StoreStreamError> {
         let mut connecting = pin!(self.connect(peer));
         match timeout(plus_round_trips(wait_max), &mut connecting).await {
             Ok(connected) => connected,
             Err(_) => {
-                self.outbox.refuse();
-                self.detours.doubt(&self.address);
+                self.outbox.reject();
+                self.relays.doubt(&self.address);
                 connecting.await
             }
         }
     }
 
-    /// Notices when callers leave, and when the store falls silent. Returns when it has been silent for too long.
-    async fn monitor(&self, peer: &PoolPeer) -> Down {
+    /// Notices when callers leave, and when the store becomes unresponsive. Returns when it has been silent for too long.
+    async fn monitor(&self, peer: &PoolPeer) -> StoreStreamError {
         let is_quiet = || async move {
             sleep(POLL_INTERVAL).await;
             self.outbox.find_abandoned();
             self.outbox.is_quiet()
         };
         loop {
-            std::future::poll_fn(|context| self.outbox.poll_owed(context)).await;
+            std::future::poll_fn(|context| self.outbox.poll_outstanding(context)).await;
             if !is_quiet().await {
                 continue;
             }
-            self.outbox.ask_for_sign();
+            self.outbox.request_ping();
             let silence = async {
                 peer.until_unresponsive().await;
-                self.outbox.refuse();
-                self.detours.doubt(&self.address);
+                self.outbox.reject();
+                self.relays.doubt(&self.address);
                 metrics::counter!("braid_proxy_store_silences_total").increment(1);
                 tracing::info!(store = %self.store_id, address = self.address, "store is unresponsive; routing requests to other stores");
                 std::future::pending::<()>().await;
@@ -306,18 +306,18 @@ impl Shared {
             tokio::select! {
                 biased;
                 () = async { while is_quiet().await {} } => {}
-                _ = timeout(plus_round_trips(MUTE), silence) => return Down::Mute,
+                _ = timeout(plus_round_trips(MUTE), silence) => return StoreStreamError::Mute,
             }
         }
     }
 
     /// Returns when the connection through `via` has to make room for one that takes another way. A way that still works is left only when
     /// nothing is under way on it, so that no request fails because a link has recovered, or a busy store has missed a probe.
-    async fn leave(&self, via: Option<&str>) {
+    async fn await_reroute(&self, via: Option<&str>) {
         let drained = || std::future::poll_fn(move |context| self.outbox.poll_drained(context));
         for attempt in 0.. {
-            self.detours.changed(&self.address, via).await;
-            if self.outbox.is_refusing() {
+            self.relays.changed(&self.address, via).await;
+            if self.outbox.is_rejecting() {
                 return;
             }
             self.outbox.wait();
@@ -329,19 +329,23 @@ impl Shared {
         }
     }
 
-    async fn connect(self: &Arc<Self>, peer: &PoolPeer) -> Result<Streaming<ResponseFrame>, Down> {
+    async fn connect(self: &Arc<Self>, peer: &PoolPeer) -> Result<Streaming<ResponseFrame>, StoreStreamError> {
         let channel = peer.connect().await?.to(Callee::Store(self.cluster_id, self.store_id));
-        let signed = self.detours.generations.sign(channel);
+        let signed = self.relays.generations.sign(channel);
         let mut client = RegionStoreClient::new(signed).max_decoding_message_size(usize::MAX);
-        let frames =
-            Frames { shared: Arc::clone(self), peer: peer.clone(), connection: self.outbox.ended(), greeted: false };
+        let frames = RequestFrameStream {
+            shared: Arc::clone(self),
+            peer: peer.clone(),
+            connection: self.outbox.ended(),
+            greeted: false,
+        };
         let mut request = tonic::Request::new(frames);
         request.metadata_mut().insert(connection::ACCEPTS_DRAIN_KEY, 1_u64.into());
         connection::opened(client.serve(request)).await
     }
 
     /// Passes on answers until the connection ends. Returns why it did.
-    async fn serve(&self, mut answers: Streaming<ResponseFrame>, peer: &PoolPeer) -> Down {
+    async fn serve(&self, mut answers: Streaming<ResponseFrame>, peer: &PoolPeer) -> StoreStreamError {
         self.outbox.open();
         loop {
             match answers.message().await {
@@ -349,33 +353,35 @@ impl Shared {
                     peer.record_response();
                     *self.saturation.lock() = frame.saturation.map(|it| (it, Instant::now() + SATURATION_TTL));
                     frame.lock_waits.into_iter().for_each(|id| self.outbox.on_lock_wait(id));
-                    self.outbox.answer(frame.responses);
+                    self.outbox.on_responses(frame.responses);
                 }
-                Ok(None) => return Down::Closed,
-                Err(status) => return Down::Refused(status),
+                Ok(None) => return StoreStreamError::Closed,
+                Err(status) => return StoreStreamError::Refused(status),
             }
         }
     }
 }
 
 /// The frames to send: first an empty one, which opens the stream, then those of the outbox.
-struct Frames {
-    shared: Arc<Shared>,
+struct RequestFrameStream {
+    shared: Arc<StoreConnectionState>,
     peer: PoolPeer,
     /// The outbox's number for this connection.
     connection: u64,
     greeted: bool,
 }
 
-impl Stream for Frames {
+impl Stream for RequestFrameStream {
     type Item = RequestFrame;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<RequestFrame>> {
         let next = match self.greeted {
             true => std::task::ready!(self.shared.outbox.poll_frame(self.connection, context)),
-            false => Some(Next::default()),
+            false => Some(FrameContents::default()),
         };
-        let Some(Next { requests, unwanted, abandoned, reports_lock_waits }) = next else { return Poll::Ready(None) };
+        let Some(FrameContents { requests, unwanted, abandoned, reports_lock_waits }) = next else {
+            return Poll::Ready(None);
+        };
         let takes_pieces = !std::mem::replace(&mut self.greeted, true);
         let (cluster_id, to_store) = (self.shared.cluster_id.0, self.shared.store_id.0);
         let sent_nanos = self.peer.clock().unwrap_or_default().0;
@@ -403,7 +409,7 @@ mod tests {
 
     #[test]
     fn requests_use_all_connections_until_one_finds_the_store_silent() {
-        let remote = Remote::new(ClusterId(1), StoreId(1), "", &Arc::default(), 2, &MemoryBudget::default());
+        let remote = RemoteStore::new(ClusterId(1), StoreId(1), "", &Arc::default(), 2, &MemoryBudget::default());
         let of_region = |region_id| remote.choose(&RegionRequest { region_id, ..RegionRequest::default() });
         assert_eq!([1, 2, 1, 2].map(of_region), [1, 0, 1, 0]);
         let read =
@@ -414,21 +420,21 @@ mod tests {
         outbox.open();
         let _answer = outbox.push(read);
         assert!(outbox.poll_frame(0, &mut Context::from_waker(Waker::noop())).is_ready());
-        outbox.refuse();
-        assert_eq!((remote.is_silent(), [1, 2].map(of_region)), (true, [1, 1]));
-        outbox.answer(Vec::new());
-        assert_eq!((remote.is_silent(), [1, 2].map(of_region)), (false, [1, 0]));
+        outbox.reject();
+        assert_eq!((remote.is_unresponsive(), [1, 2].map(of_region)), (true, [1, 1]));
+        outbox.on_responses(Vec::new());
+        assert_eq!((remote.is_unresponsive(), [1, 2].map(of_region)), (false, [1, 0]));
     }
 
     /// A connection on which one request has been sent.
-    fn asked() -> (Shared, oneshot::Receiver<Answer>) {
+    fn asked() -> (StoreConnectionState, oneshot::Receiver<IncomingResponse>) {
         let (cluster_id, store_id, address) = (ClusterId(1), StoreId(1), String::new());
-        let shared = Shared {
+        let shared = StoreConnectionState {
             cluster_id,
             store_id,
             address,
-            outbox: Outbox::default(),
-            detours: Arc::default(),
+            outbox: RequestOutbox::default(),
+            relays: Arc::default(),
             saturation: Arc::default(),
         };
         shared.outbox.open();
@@ -441,11 +447,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_detour_that_works_is_left_with_its_last_answer() {
         let (shared, _answer) = asked();
-        let mut leaving = pin!(shared.leave(Some("a member")));
+        let mut leaving = pin!(shared.await_reroute(Some("a member")));
         // Into the second attempt.
         assert!(timeout(DRAIN * 11 + DRAIN / 2, &mut leaving).await.is_err());
         let begun = Instant::now();
-        let answering = async { shared.outbox.answer(vec![TaggedResponse { id: 1, ..TaggedResponse::default() }]) };
+        let answering =
+            async { shared.outbox.on_responses(vec![TaggedResponse { id: 1, ..TaggedResponse::default() }]) };
         tokio::join!(leaving, answering);
         assert_eq!(begun.elapsed(), Duration::ZERO);
     }
@@ -454,6 +461,6 @@ mod tests {
     async fn a_store_that_stays_silent_loses_its_connection() {
         let (shared, _answer) = asked();
         let end = timeout(Duration::from_secs(60), shared.monitor(&PoolPeer::at("127.0.0.1:1"))).await;
-        assert!(matches!(end, Ok(Down::Mute)));
+        assert!(matches!(end, Ok(StoreStreamError::Mute)));
     }
 }

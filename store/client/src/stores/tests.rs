@@ -78,11 +78,11 @@ impl SimulatedEnv for Net {
 }
 
 /// The stores of a proxy that has asked for its routes.
-async fn routed() -> (Rc<Net>, Arc<Stores>) {
+async fn routed() -> (Rc<Net>, Arc<StoreClients>) {
     let net = Rc::new(Net::default());
     world::simulate(Some(net.clone()));
     let placement = Arc::new(PlacementClient::new(vec![format!("127.0.0.1:{PLACEMENT_PORT}")]));
-    let stores = Arc::new(Stores::new(ClusterId(1), Arc::default(), 1, MemoryBudget::default()));
+    let stores = Arc::new(StoreClients::new(ClusterId(1), Arc::default(), 1, MemoryBudget::default()));
     Router::new(placement, Arc::clone(&stores)).refresh(b"key", Instant::now() + HOUR).await.expect("routes");
     (net, stores)
 }
@@ -92,7 +92,7 @@ async fn only_the_stores_of_routes_are_dialled_without_a_request() {
     let (net, stores) = routed().await;
     sleep(HOUR).await;
     assert!(net.0.borrow().contains(&1) && !net.0.borrow().contains(&2));
-    stores.call(StoreId(2), RegionRequest::default()).expect("it is known").by(Instant::now() + HOUR).await;
+    stores.call(StoreId(2), RegionRequest::default()).expect("it is known").wait_until(Instant::now() + HOUR).await;
     assert!(net.0.borrow().contains(&2));
 }
 
@@ -103,7 +103,7 @@ async fn a_store_that_stays_away_is_dialled_only_for_requests() {
     assert!((2..20).contains(&net.0.take().len()), "the pauses grow");
     sleep(24 * HOUR).await;
     assert!(net.0.borrow().is_empty(), "it may have been removed");
-    stores.call(StoreId(1), RegionRequest::default()).expect("it is known").by(Instant::now() + HOUR).await;
+    stores.call(StoreId(1), RegionRequest::default()).expect("it is known").wait_until(Instant::now() + HOUR).await;
     assert_eq!(*net.0.borrow(), [1]);
 }
 
@@ -113,7 +113,7 @@ async fn reconnect_backoff_does_not_refuse_requests_after_a_restart() {
     for request in 0..30 {
         sleep(Duration::from_millis(100)).await;
         net.0.borrow_mut().clear();
-        stores.call(StoreId(2), RegionRequest::default()).expect("it is known").by(Instant::now() + HOUR).await;
+        stores.call(StoreId(2), RegionRequest::default()).expect("it is known").wait_until(Instant::now() + HOUR).await;
         assert!(net.0.borrow().contains(&2), "request {request} was refused without an attempt to connect");
     }
 }

@@ -39,7 +39,7 @@ impl FakeRegions {
             LEASE,
             &ranges,
             &is_revoking,
-            Timeouts::within(step_timeout).naming_lost(),
+            Timeouts::within(step_timeout).reporting_lost_regions(),
         )
         .await
     }

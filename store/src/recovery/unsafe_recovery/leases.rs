@@ -21,7 +21,7 @@ use braid_proto::pb::region_request::Op;
 use braid_proto::pb::{GrantLeaseRequest, LeaseRange, RegisterLeaseRequest, region_response};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::regions::Ask;
+use braid_store_client::regions::RegionCall;
 use braid_store_core::view::Damaged;
 use braid_world::backoff::Backoff;
 use braid_world::world;
@@ -138,6 +138,6 @@ async fn check(cluster: &RegionClient, id: i64, range: KeyRange) {
 }
 
 async fn send_request(cluster: &RegionClient, anchor: &[u8], op: &Op) -> Option<region_response::Result> {
-    let ask = Ask { anchor, within: |_: &_| true, op };
-    Box::pin(cluster.ask(ask, Timeouts::within(election_timing::plus_elections(REQUEST_TIMEOUT)))).await.ok()
+    let ask = RegionCall { anchor, within: |_: &_| true, op };
+    Box::pin(cluster.call(ask, Timeouts::within(election_timing::plus_elections(REQUEST_TIMEOUT)))).await.ok()
 }

@@ -6,7 +6,7 @@ use braid_judges::{Answer, Request};
 use braid_proto::error;
 use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::span::txn_spans;
-use braid_store_client::lost;
+use braid_store_client::lost_region;
 use tonic::{Code, Status};
 
 use super::{Book, now};
@@ -48,7 +48,8 @@ impl Book {
     /// Judges a request that was answered or given up. `steady`: nothing had changed for a long time when it was sent.
     pub(super) fn judge_liveness(&self, server: Address, request: &Request, steady: Option<Steady>, answer: &Answer) {
         let Answer::Refused { code, message } = answer else { return };
-        let is_given_up = lost::is(&Status::new(*code, message)) || message == error::NO_LEADER.message;
+        let is_given_up =
+            lost_region::is_lost_region(&Status::new(*code, message)) || message == error::NO_LEADER.message;
         let is_late = *code == Code::DeadlineExceeded || message.contains("timed out") || is_given_up;
         // A put with a lease that is ending is refused only when all its keys are gone, in whatever region.
         let keys = if self.has_ending_lease(request) { vec![KeyRange::default()] } else { keys(request) };

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use braid_proto::key::user_key;
-use braid_store_client::bound::Bound;
+use braid_store_client::read_revision::ReadBound;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -186,8 +186,8 @@ impl FakeCluster {
 }
 
 impl Outside for FakeCluster {
-    fn bound(&self, _: bool) -> BoxFuture<'static, Bound> {
-        let bound = Bound { revision: self.revision.load(Ordering::SeqCst), compacted: 0 };
+    fn bound(&self, _: bool) -> BoxFuture<'static, ReadBound> {
+        let bound = ReadBound { revision: self.revision.load(Ordering::SeqCst), compacted: 0 };
         Box::pin(std::future::ready(bound))
     }
 

@@ -23,7 +23,7 @@ fn request(region_id: u64) -> RegionRequest {
     RegionRequest { region_id, ..Default::default() }
 }
 
-fn frame(outbox: &Outbox) -> Option<Vec<TaggedRequest>> {
+fn frame(outbox: &RequestOutbox) -> Option<Vec<TaggedRequest>> {
     match outbox.poll_frame(outbox.ended(), &mut Context::from_waker(Waker::noop())) {
         Poll::Ready(frame) => frame.map(|next| next.requests),
         Poll::Pending => None,
@@ -34,9 +34,9 @@ fn regions(frame: &[TaggedRequest]) -> Vec<u64> {
     frame.iter().map(|tagged| tagged.request.as_ref().expect("a request").region_id).collect()
 }
 
-fn reason(answer: Answer) -> refusal::Reason {
+fn reason(answer: IncomingResponse) -> refusal::Reason {
     match answer {
-        Answer::Whole(RegionResponse { result: Some(region_response::Result::Refusal(refusal)), .. }) => {
+        IncomingResponse::Whole(RegionResponse { result: Some(region_response::Result::Refusal(refusal)), .. }) => {
             refusal.reason.expect("a reason")
         }
         other => panic!("not a refusal: {other:?}"),
@@ -45,7 +45,7 @@ fn reason(answer: Answer) -> refusal::Reason {
 
 #[test]
 fn one_frame_carries_all_that_waits_and_answers_find_their_requests() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     outbox.open();
     let mut answers: Vec<_> = (1..=3).map(|region| outbox.push(request(region))).collect();
     let sent = frame(&outbox).expect("three wait");
@@ -61,11 +61,13 @@ fn one_frame_carries_all_that_waits_and_answers_find_their_requests() {
             ..Default::default()
         }
     };
-    outbox.answer(sent.iter().rev().map(answer).collect());
-    outbox.answer(sent.iter().map(answer).collect());
+    outbox.on_responses(sent.iter().rev().map(answer).collect());
+    outbox.on_responses(sent.iter().map(answer).collect());
     for (region, answer) in (1..=3).zip(&mut answers) {
         let answer = answer.try_recv().expect("answered");
-        let Answer::Whole(RegionResponse { result: Some(region_response::Result::Error(error)), .. }) = answer else {
+        let IncomingResponse::Whole(RegionResponse { result: Some(region_response::Result::Error(error)), .. }) =
+            answer
+        else {
             panic!("{answer:?}")
         };
         assert_eq!(error.code, region);
@@ -74,7 +76,7 @@ fn one_frame_carries_all_that_waits_and_answers_find_their_requests() {
 
 #[test]
 fn pieces_are_kept_until_the_last_and_refused_when_nobody_waits() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     let wakes = Arc::new(Wakes::default());
     let waker = Waker::from(Arc::clone(&wakes));
     let mut context = Context::from_waker(&waker);
@@ -88,22 +90,22 @@ fn pieces_are_kept_until_the_last_and_refused_when_nobody_waits() {
         more,
         ..Default::default()
     };
-    outbox.answer(vec![piece(&sent[0], "one", true), piece(&sent[1], "one", true)]);
-    let Ok(Answer::Pieces(mut whole)) = wanted.try_recv() else { panic!("it has begun to come") };
+    outbox.on_responses(vec![piece(&sent[0], "one", true), piece(&sent[1], "one", true)]);
+    let Ok(IncomingResponse::Pieces(mut whole)) = wanted.try_recv() else { panic!("it has begun to come") };
     assert!(whole.try_recv().is_err() && wakes.0.load(Ordering::Relaxed) == 0);
     drop(unwanted);
-    outbox.answer(vec![piece(&sent[1], "two", true), piece(&sent[0], "two", false)]);
+    outbox.on_responses(vec![piece(&sent[1], "two", true), piece(&sent[0], "two", false)]);
     assert_eq!(whole.try_recv(), Ok(Ok(vec!["one".into(), "two".into()])));
     assert_eq!(wakes.0.load(Ordering::Relaxed), 1, "the store is to be told");
-    let next = Next { unwanted: vec![sent[1].id], ..Next::default() };
+    let next = FrameContents { unwanted: vec![sent[1].id], ..FrameContents::default() };
     assert_eq!(outbox.poll_frame(0, &mut context), Poll::Ready(Some(next)));
-    outbox.answer(vec![piece(&sent[1], "three", false)]);
+    outbox.on_responses(vec![piece(&sent[1], "three", false)]);
     assert!(outbox.poll_frame(0, &mut context).is_pending(), "that was the last one anyway");
 }
 
 #[test]
 fn the_store_hears_once_of_a_caller_that_has_left_and_still_owes_the_answer() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     let wakes = Arc::new(Wakes::default());
     let waker = Waker::from(Arc::clone(&wakes));
     let mut context = Context::from_waker(&waker);
@@ -114,19 +116,19 @@ fn the_store_hears_once_of_a_caller_that_has_left_and_still_owes_the_answer() {
     drop(leaves);
     outbox.find_abandoned();
     assert_eq!(wakes.0.load(Ordering::Relaxed), 1);
-    let next = Next { abandoned: vec![sent[1].id], ..Next::default() };
+    let next = FrameContents { abandoned: vec![sent[1].id], ..FrameContents::default() };
     assert_eq!(outbox.poll_frame(0, &mut context), Poll::Ready(Some(next)));
     outbox.find_abandoned();
     assert!(outbox.poll_frame(0, &mut context).is_pending());
     for (tagged, owes_more) in sent.iter().zip([true, false]) {
-        outbox.answer(vec![TaggedResponse { id: tagged.id, ..Default::default() }]);
-        assert_eq!(outbox.poll_owed(&mut context).is_ready(), owes_more);
+        outbox.on_responses(vec![TaggedResponse { id: tagged.id, ..Default::default() }]);
+        assert_eq!(outbox.poll_outstanding(&mut context).is_ready(), owes_more);
     }
 }
 
 #[test]
 fn what_was_not_sent_did_not_happen_and_what_was_sent_is_unknown() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     outbox.open();
     let mut sent = outbox.push(request(1));
     assert!(frame(&outbox).is_some());
@@ -143,7 +145,7 @@ fn what_was_not_sent_did_not_happen_and_what_was_sent_is_unknown() {
 
 #[test]
 fn requests_wait_for_the_connection() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     let wakes = Arc::new(Wakes::default());
     let waker = Waker::from(Arc::clone(&wakes));
     let mut context = Context::from_waker(&waker);
@@ -160,7 +162,7 @@ fn requests_wait_for_the_connection() {
 
 #[test]
 fn requests_nobody_waits_for_are_not_sent() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     outbox.open();
     drop(outbox.push(request(1)));
     let _kept = outbox.push(request(2));
@@ -171,7 +173,7 @@ fn requests_nobody_waits_for_are_not_sent() {
 
 #[test]
 fn frames_are_bounded_in_number_and_bytes() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     outbox.open();
     let _small: Vec<_> = (0..FRAME_REQUESTS_MAX as u64 + 1).map(|region| outbox.push(request(region))).collect();
     assert_eq!(frame(&outbox).expect("many wait").len(), FRAME_REQUESTS_MAX);
@@ -186,7 +188,7 @@ fn frames_are_bounded_in_number_and_bytes() {
 
 #[test]
 fn a_request_that_would_end_the_connection_is_refused() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     outbox.open();
     let put = PutRequest { value: vec![0; REQUEST_BYTES_MAX].into(), ..PutRequest::default() };
     let op = Some(region_request::Op::Put(put));
@@ -198,7 +200,7 @@ fn a_request_that_would_end_the_connection_is_refused() {
 
 #[test]
 fn too_many_requests_are_refused_as_busy_and_those_that_end_locks_last() {
-    let (outbox, mut kept) = (Outbox::default(), Vec::new());
+    let (outbox, mut kept) = (RequestOutbox::default(), Vec::new());
     let owner = RegionRequest { holds_locks: true, ..request(1) };
     let decision = RegionRequest { op: Some(region_request::Op::Decide(DecideRequest::default())), ..request(1) };
     for (request, taken) in [(request(1), 16_384 + RESERVE_PER_REGION), (owner, 8_192), (decision, 8_192)] {
@@ -211,7 +213,7 @@ fn too_many_requests_are_refused_as_busy_and_those_that_end_locks_last() {
 
 #[test]
 fn an_ended_connection_takes_nothing_from_the_next_one() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     let wakes = Arc::new(Wakes::default());
     let waker = Waker::from(Arc::clone(&wakes));
     let mut context = Context::from_waker(&waker);
@@ -228,49 +230,53 @@ fn an_ended_connection_takes_nothing_from_the_next_one() {
 
 #[test]
 fn who_waits_for_a_silent_store_is_told_and_gets_the_answer_all_the_same() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     outbox.open();
-    assert!(outbox.poll_owed(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert!(outbox.poll_outstanding(&mut Context::from_waker(Waker::noop())).is_pending());
     let mut sent = outbox.push(request(7));
     let id = frame(&outbox).expect("one waits")[0].id;
-    assert!(outbox.poll_owed(&mut Context::from_waker(Waker::noop())).is_ready());
+    assert!(outbox.poll_outstanding(&mut Context::from_waker(Waker::noop())).is_ready());
     assert!(outbox.is_quiet());
-    outbox.ask_for_sign();
+    outbox.request_ping();
     let asked = frame(&outbox).expect("it is asked for a sign of life");
     assert_eq!(asked[0].request, Some(RegionRequest::default()));
     let mut waiting = outbox.push(request(8));
     assert!(sent.try_recv().is_err(), "it has a moment to answer");
-    outbox.refuse();
-    let Ok(Answer::Late(mut late)) = sent.try_recv() else { panic!("the caller is notified") };
+    outbox.reject();
+    let Ok(IncomingResponse::Late(mut late)) = sent.try_recv() else { panic!("the caller is notified") };
     let mut refused = outbox.push(request(9));
     for answer in [&mut waiting, &mut refused] {
         assert!(matches!(reason(answer.try_recv().expect("answered")), refusal::Reason::NotLeader(_)));
     }
-    assert!(outbox.trouble.still_lasts(Instant::now()).is_some());
+    assert!(outbox.health.active_outage_duration(Instant::now()).is_some());
 
     // The store continues.
-    outbox.answer(vec![TaggedResponse { id: asked[0].id, response: Some(Default::default()), ..Default::default() }]);
-    assert_eq!(outbox.trouble.still_lasts(Instant::now()), None);
+    outbox.on_responses(vec![TaggedResponse {
+        id: asked[0].id,
+        response: Some(Default::default()),
+        ..Default::default()
+    }]);
+    assert_eq!(outbox.health.active_outage_duration(Instant::now()), None);
     let _again = outbox.push(request(10));
     assert_eq!(regions(&frame(&outbox).expect("it is taken again")), [10]);
     assert!(late.try_recv().is_err());
-    outbox.answer(vec![TaggedResponse { id, response: Some(Default::default()), ..Default::default() }]);
-    assert!(matches!(late.try_recv(), Ok(Answer::Whole(_))));
+    outbox.on_responses(vec![TaggedResponse { id, response: Some(Default::default()), ..Default::default() }]);
+    assert!(matches!(late.try_recv(), Ok(IncomingResponse::Whole(_))));
 }
 
 #[test]
 fn a_store_that_was_silent_may_lose_its_connection_as_well() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     outbox.open();
     let mut sent = outbox.push(request(7));
     assert!(frame(&outbox).is_some());
-    outbox.refuse();
+    outbox.reject();
     outbox.close();
-    let Ok(Answer::Late(mut late)) = sent.try_recv() else { panic!("the caller is notified") };
+    let Ok(IncomingResponse::Late(mut late)) = sent.try_recv() else { panic!("the caller is notified") };
     assert!(matches!(reason(late.try_recv().expect("answered")), refusal::Reason::Unknown(_)));
     outbox.wait();
     let mut waiting = outbox.push(request(8));
-    outbox.refuse();
+    outbox.reject();
     let mut refused = outbox.push(request(9));
     for answer in [&mut waiting, &mut refused] {
         assert!(matches!(reason(answer.try_recv().expect("answered")), refusal::Reason::NotLeader(_)));
@@ -278,8 +284,8 @@ fn a_store_that_was_silent_may_lose_its_connection_as_well() {
 }
 
 #[test]
-fn requests_that_wait_in_one_region_leave_room_for_keep_alives_and_other_regions() {
-    let (outbox, mut kept) = (Outbox::default(), Vec::new());
+fn blocked_region_does_not_starve_keep_alives_or_other_regions() {
+    let (outbox, mut kept) = (RequestOutbox::default(), Vec::new());
     outbox.open();
     let mut is_taken = |request| {
         let mut answer = outbox.push(request);
@@ -289,7 +295,7 @@ fn requests_that_wait_in_one_region_leave_room_for_keep_alives_and_other_regions
     assert_eq!((0..QueueClass::Normal.limit()).filter(|_| is_taken(request(2))).count(), RESERVE_PER_REGION);
     let last = std::iter::from_fn(|| frame(&outbox)).flatten().last().expect("sent");
     assert!(!is_taken(request(2)), "they keep their places until they are answered");
-    outbox.answer(vec![TaggedResponse { id: last.id, ..TaggedResponse::default() }]);
+    outbox.on_responses(vec![TaggedResponse { id: last.id, ..TaggedResponse::default() }]);
     assert!(is_taken(request(2)));
     let others = (0..2 * RESERVE as u64).filter(|number| is_taken(request(3 + number % 100))).count();
     assert_eq!(others, RESERVE - 2 * RESERVE_PER_REGION);
@@ -301,7 +307,7 @@ fn requests_that_wait_in_one_region_leave_room_for_keep_alives_and_other_regions
 
 #[tokio::test(start_paused = true)]
 async fn the_wait_for_a_connection_counts_towards_a_limit() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     let _answers = [1_000, 200].map(|timeout_ms| outbox.push(RegionRequest { timeout_ms, ..request(1) }));
     tokio::time::advance(Duration::from_millis(300)).await;
     outbox.open();
@@ -311,7 +317,7 @@ async fn the_wait_for_a_connection_counts_towards_a_limit() {
 
 #[test]
 fn only_requests_after_the_last_begun_one_count_as_not_sent() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     outbox.open();
     let [mut begun, mut unread] = [1, 2].map(|region| outbox.push(request(region)));
     outbox.close_after(frame(&outbox).expect("a frame")[0].id);
@@ -321,7 +327,7 @@ fn only_requests_after_the_last_begun_one_count_as_not_sent() {
 
 #[test]
 fn waiting_requests_survive_a_change_of_route() {
-    let outbox = Outbox::default();
+    let outbox = RequestOutbox::default();
     let _before = outbox.push(request(1));
     outbox.reroute();
     let _after = outbox.push(request(2));

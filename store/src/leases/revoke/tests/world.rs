@@ -14,7 +14,7 @@ use braid_proto::pb::region_response::Result as Answer;
 use braid_proto::pb::*;
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_store_client::RegionClient;
-use braid_store_client::locks::LockTerms;
+use braid_store_client::locks::LockHints;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -75,7 +75,7 @@ pub struct FakeRegionsState {
 /// The regions, and the way to them.
 pub struct FakeRegions {
     pub cluster: Arc<RegionClient>,
-    pub terms: LockTerms,
+    pub terms: LockHints,
     store: Arc<FakeStore>,
 }
 
@@ -118,7 +118,7 @@ impl FakeRegions {
         let cluster = RegionClient::connect(CLUSTER, Arc::new(PlacementClient::new(vec!["127.0.0.1:1".into()])));
         cluster.add_local(StoreId(1), Arc::clone(&store) as Arc<dyn RegionService>);
         cluster.router.learn(regions);
-        Self { cluster, terms: LockTerms::default(), store }
+        Self { cluster, terms: LockHints::default(), store }
     }
 
     /// Sets `hook` for the next request of this name that has no hook yet.

@@ -25,8 +25,8 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::*;
-use crate::lost;
-use crate::regions::Ask;
+use crate::lost_region;
+use crate::regions::RegionCall;
 
 /// Far longer than anything here takes.
 const LONG: Duration = Duration::from_secs(30);
@@ -35,12 +35,12 @@ const HEIR: StoreId = StoreId(2);
 
 /// Sends nothing until `goes_on` is notified. Then it answers only the first request.
 #[derive(Clone, Default)]
-struct Frozen {
+struct PausedStore {
     asked: Arc<AtomicUsize>,
     goes_on: Arc<Notify>,
 }
 
-impl Frozen {
+impl PausedStore {
     /// Starts to listen, and returns the address.
     async fn serve(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
@@ -52,7 +52,7 @@ impl Frozen {
 }
 
 #[tonic::async_trait]
-impl RegionStore for Frozen {
+impl RegionStore for PausedStore {
     type ServeStream = BoxStream<'static, Result<ResponseFrame, Status>>;
 
     async fn serve(&self, request: Request<Streaming<RequestFrame>>) -> Result<Response<Self::ServeStream>, Status> {
@@ -109,13 +109,13 @@ impl RegionStore for Frozen {
 
 /// The other replica. Until it is elected, it names the frozen one as the leader.
 #[derive(Default)]
-struct Heir {
+struct SuccessorStore {
     leads: AtomicBool,
     asked: AtomicUsize,
     puts: AtomicUsize,
 }
 
-impl RegionService for Heir {
+impl RegionService for SuccessorStore {
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
         self.asked.fetch_add(1, Ordering::SeqCst);
         let result = match request.op {
@@ -133,7 +133,7 @@ impl RegionService for Heir {
     }
 }
 
-impl Heir {
+impl SuccessorStore {
     async fn asked_more_than(&self, count: usize) {
         let asked = async {
             while self.asked.load(Ordering::SeqCst) <= count {
@@ -145,66 +145,66 @@ impl Heir {
 }
 
 /// A region with two replicas, as a proxy knows it: `frozen` leads.
-async fn led_by(frozen: &Frozen) -> (Arc<RegionClient>, Arc<Heir>) {
+async fn led_by(frozen: &PausedStore) -> (Arc<RegionClient>, Arc<SuccessorStore>) {
     braid_test_clock::ignore_stalls();
-    let heir = Arc::new(Heir::default());
+    let successor = Arc::new(SuccessorStore::default());
     let regions = RegionClient::connect(ClusterId(1), Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()])));
     regions.learn_stores(&[Store { id: FROZEN.0, peer_addr: frozen.serve().await, ..Store::default() }]);
-    regions.add_local(HEIR, Arc::clone(&heir) as Arc<dyn RegionService>);
+    regions.add_local(HEIR, Arc::clone(&successor) as Arc<dyn RegionService>);
     let peers = vec![Peer::voter(11, FROZEN.0), Peer::voter(12, HEIR.0)];
     let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
     regions.router.learn(vec![Region { id: 7, epoch, peers, ..Region::default() }]);
-    regions.router.known(b"k").expect("just learned").follow(FROZEN);
-    (regions, heir)
+    regions.router.find_cached(b"k").expect("just learned").set_leader(FROZEN);
+    (regions, successor)
 }
 
-async fn ask(regions: &RegionClient, op: region_request::Op) -> Result<region_response::Result, NoAnswer> {
-    let ask = Ask { anchor: b"k", within: |_: &_| true, op: &op };
-    regions.ask(ask, Timeouts::within(LONG)).await
+async fn ask(regions: &RegionClient, op: region_request::Op) -> Result<region_response::Result, CallError> {
+    let region_call = RegionCall { anchor: b"k", within: |_: &_| true, op: &op };
+    regions.call(region_call, Timeouts::within(LONG)).await
 }
 
 #[tokio::test]
 async fn requests_leave_a_frozen_leader_and_a_write_on_its_way_ends_with_its_connection() {
-    let (regions, heir) = led_by(&Frozen::default()).await;
+    let (regions, successor) = led_by(&PausedStore::default()).await;
     let put = || region_request::Op::Put(PutRequest::default());
     let frontier = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
     let asking = Arc::clone(&regions);
     let mut write = tokio::spawn(async move { ask(&asking, put()).await });
     let asking = Arc::clone(&regions);
     let read = tokio::spawn(async move { ask(&asking, frontier).await });
-    heir.asked_more_than(4).await;
+    successor.asked_more_than(4).await;
     assert!(!write.is_finished() && !read.is_finished(), "the frozen store may continue, and no other leads");
 
-    heir.leads.store(true, Ordering::SeqCst);
+    successor.leads.store(true, Ordering::SeqCst);
     assert!(matches!(read.await.expect("no panic"), Ok(region_response::Result::Frontier(_))));
     assert!(!write.is_finished(), "only its store can tell what has become of it");
     regions.learn_stores(&[Store { id: FROZEN.0, peer_addr: "127.0.0.1:1".to_owned(), ..Store::default() }]);
     match (&mut write).await.expect("no panic") {
-        Err(NoAnswer::Failed(status)) => assert_eq!(status.message(), TIMEOUT_CONNECTION_LOST.message),
+        Err(CallError::Failed(status)) => assert_eq!(status.message(), TIMEOUT_CONNECTION_LOST.message),
         other => panic!("{other:?}"),
     }
-    assert_eq!(heir.puts.load(Ordering::SeqCst), 0, "a write that may have been done is not done again");
+    assert_eq!(successor.puts.load(Ordering::SeqCst), 0, "a write that may have been done is not done again");
     assert!(matches!(ask(&regions, put()).await, Ok(region_response::Result::Put(_))));
 }
 
 #[tokio::test]
 async fn a_write_to_a_silent_and_replaced_leader_fails_before_its_connection_does() {
-    let (regions, heir) = led_by(&Frozen::default()).await;
-    heir.leads.store(true, Ordering::SeqCst);
+    let (regions, successor) = led_by(&PausedStore::default()).await;
+    successor.leads.store(true, Ordering::SeqCst);
     let put = region_request::Op::Put(PutRequest::default());
     // The stream lasts for ten seconds.
     let timeouts = Timeouts::within(Duration::from_secs(9));
-    match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &put }, timeouts).await {
-        Err(NoAnswer::Failed(status)) => assert_eq!(status.message(), TIMEOUT_CONNECTION_LOST.message),
+    match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &put }, timeouts).await {
+        Err(CallError::Failed(status)) => assert_eq!(status.message(), TIMEOUT_CONNECTION_LOST.message),
         other => panic!("{other:?}"),
     }
-    assert_eq!(heir.puts.load(Ordering::SeqCst), 0, "its outcome is unknown");
+    assert_eq!(successor.puts.load(Ordering::SeqCst), 0, "its outcome is unknown");
 }
 
 /// A store that was only busy has already done the read, so that is not repeated.
 #[tokio::test]
 async fn the_first_answer_of_a_store_that_was_busy_counts() {
-    let busy = Frozen::default();
+    let busy = PausedStore::default();
     let (regions, others) = led_by(&busy).await;
     let read = async {
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
@@ -222,23 +222,24 @@ async fn the_first_answer_of_a_store_that_was_busy_counts() {
 /// Otherwise the client's own timeout comes first, and hides the reason.
 #[tokio::test(start_paused = true)]
 async fn the_wait_for_a_silent_store_ends_at_the_deadline() {
-    let (regions, _) = led_by(&Frozen::default()).await;
-    let route = regions.router.known(b"k").expect("known");
+    let (regions, _) = led_by(&PausedStore::default()).await;
+    let route = regions.router.find_cached(b"k").expect("known");
     let op = region_request::Op::Frontier(FrontierRequest::default());
-    let mut in_hand = Some(InHand { store: FROZEN, answer: Box::pin(std::future::pending()) });
-    let question = Question { key: b"k", op: &op, kind: Kind::Read };
-    let attempt = regions.attempt(&route, FROZEN, question, &mut in_hand, Timeouts::within(POLL_INTERVAL / 10));
+    let mut pending_call = Some(PendingCall { store: FROZEN, response: Box::pin(std::future::pending()) });
+    let hedged_request = HedgedRequest { key: b"k", op: &op, kind: RetryClass::Read };
+    let attempt =
+        regions.attempt(&route, FROZEN, hedged_request, &mut pending_call, Timeouts::within(POLL_INTERVAL / 10));
     assert!(tokio::time::timeout(POLL_INTERVAL / 2, attempt).await.is_ok());
 }
 
 /// Its transaction would keep its other locks until there is another leader.
 #[tokio::test]
 async fn a_lock_on_its_way_to_a_frozen_leader_is_given_up_with_the_region() {
-    let (regions, _) = led_by(&Frozen::default()).await;
+    let (regions, _) = led_by(&PausedStore::default()).await;
     let op = region_request::Op::Lock(LockRequest::default());
     let timeouts = Timeouts { lost_after: Some(Duration::from_millis(200)), ..Timeouts::within(LONG) };
-    match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await {
-        Err(NoAnswer::Failed(status)) => assert!(lost::is(&status), "{status}"),
+    match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await {
+        Err(CallError::Failed(status)) => assert!(lost_region::is_lost_region(&status), "{status}"),
         other => panic!("{other:?}"),
     }
 }
@@ -253,28 +254,30 @@ impl RegionService for Hanging {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_leave_a_leader_that_is_alive_and_finishes_nothing() {
+async fn requests_fail_over_from_stalled_leader() {
     let put = region_request::Op::Put(PutRequest::default());
     // A client may also give up before its answer counts as overdue.
     for limit in [LONG, OVERDUE / 10] {
-        let (regions, heir) = led_by(&Frozen::default()).await;
+        let (regions, successor) = led_by(&PausedStore::default()).await;
         regions.add_local(FROZEN, Arc::new(Hanging));
-        heir.leads.store(true, Ordering::SeqCst);
-        let first = regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &put }, Timeouts::within(limit)).await;
-        assert!(matches!(&first, Err(NoAnswer::Failed(status)) if status.message() == TIMEOUT.message), "{first:?}");
-        heir.asked_more_than(0).await;
+        successor.leads.store(true, Ordering::SeqCst);
+        let first =
+            regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &put }, Timeouts::within(limit)).await;
+        assert!(matches!(&first, Err(CallError::Failed(status)) if status.message() == TIMEOUT.message), "{first:?}");
+        successor.asked_more_than(0).await;
         assert!(matches!(ask(&regions, put.clone()).await, Ok(region_response::Result::Put(_))));
-        assert_eq!(heir.puts.load(Ordering::SeqCst), 1, "the first put is not repeated");
+        assert_eq!(successor.puts.load(Ordering::SeqCst), 1, "the first put is not repeated");
     }
 }
 
 #[tokio::test]
 async fn watches_are_not_sent_to_a_store_that_requests_have_found_silent() {
-    let (regions, _) = led_by(&Frozen::default()).await;
-    let route = regions.router.known(b"k").expect("known");
+    let (regions, _) = led_by(&PausedStore::default()).await;
+    let route = regions.router.find_cached(b"k").expect("known");
     assert_eq!(regions.likely_leader(&route, 0), FROZEN);
     let (put, timeouts) = (region_request::Op::Put(PutRequest::default()), Timeouts::within(LONG));
-    let _unanswered = regions.send(&route, FROZEN, &put, timeouts).expect("an address").word(timeouts.deadline).await;
+    let _unanswered =
+        regions.send(&route, FROZEN, &put, timeouts).expect("an address").next_event(timeouts.deadline).await;
     assert_eq!([0, 1, 2].map(|attempt| regions.likely_leader(&route, attempt)), [HEIR; 3]);
 }
 
@@ -292,23 +295,23 @@ impl RegionService for Revoking {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_revocation_outlasts_a_transfer() {
-    let (regions, heir) = led_by(&Frozen::default()).await;
+    let (regions, successor) = led_by(&PausedStore::default()).await;
     regions.add_local(FROZEN, Arc::new(Revoking));
-    heir.leads.store(true, Ordering::SeqCst);
+    successor.leads.store(true, Ordering::SeqCst);
     let answer = ask(&regions, region_request::Op::RevokeLease(Default::default())).await;
     assert!(matches!(answer, Ok(region_response::Result::RevokeLease(_))), "{answer:?}");
 }
 
 #[tokio::test]
 async fn writes_wait_for_a_former_leader_and_ask_nobody() {
-    let busy = Frozen::default();
-    let (regions, heir) = led_by(&busy).await;
+    let busy = PausedStore::default();
+    let (regions, successor) = led_by(&busy).await;
     let put = region_request::Op::Put(PutRequest::default());
     let mut writes = pin!(futures::future::select_all((0..500).map(|_| Box::pin(ask(&regions, put.clone())))));
     let moves = async {
-        heir.asked_more_than(0).await;
-        heir.leads.store(true, Ordering::SeqCst);
-        while regions.router.known(b"k").and_then(|route| route.leader()) != Some(HEIR) {
+        successor.asked_more_than(0).await;
+        successor.leads.store(true, Ordering::SeqCst);
+        while regions.router.find_cached(b"k").and_then(|route| route.leader()) != Some(HEIR) {
             sleep(POLL_INTERVAL).await;
         }
         // Nothing tells that a write has not given up. Each checks the route twice in this time.
@@ -317,5 +320,5 @@ async fn writes_wait_for_a_former_leader_and_ask_nobody() {
     };
     let ((first, ..), ()) = tokio::join!(&mut writes, moves);
     assert!(first.is_ok(), "{first:?}");
-    assert!(heir.asked.load(Ordering::SeqCst) < 100, "{:?}", heir.asked);
+    assert!(successor.asked.load(Ordering::SeqCst) < 100, "{:?}", successor.asked);
 }

@@ -13,14 +13,14 @@ use crate::trace::{self, RequestPhase};
 
 /// The sequencer's answer to a request for a bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bound {
+pub struct ReadBound {
     /// Every revision acknowledged before the request is at or below this one.
     pub revision: i64,
     /// Newest compacted revision; 0: never compacted.
     pub compacted: i64,
 }
 
-impl Bound {
+impl ReadBound {
     /// The revision to read at, for a request that wants `asked` (0 or less: none in particular). Serializable reads ask this too, with
     /// the frontier of their replicas as the bound.
     ///
@@ -45,13 +45,13 @@ pub fn is_compacted(asked: i64, compacted: i64) -> bool {
 ///
 /// # Errors
 /// If there is no answer.
-pub fn request(numbers: &Numbers) -> impl Future<Output = Result<Bound, NumberError>> + Send + use<> {
+pub fn request(numbers: &Numbers) -> impl Future<Output = Result<ReadBound, NumberError>> + Send + use<> {
     let (sender, receiver) = oneshot::channel();
     // The caller may have been cancelled.
     numbers.request(0, Box::new(move |answer| _ = sender.send(answer)));
     async move {
         let block = receiver.await.unwrap_or(Err(NumberError::Stopped))?;
-        Ok(Bound { revision: block.base, compacted: block.compacted })
+        Ok(ReadBound { revision: block.base, compacted: block.compacted })
     }
 }
 
@@ -59,12 +59,12 @@ pub fn request(numbers: &Numbers) -> impl Future<Output = Result<Bound, NumberEr
 ///
 /// # Errors
 /// If the sequencer does not answer in time.
-pub async fn take(numbers: &Numbers, timeouts: Timeouts) -> Result<Bound, EtcdStatus> {
+pub async fn take(numbers: &Numbers, timeouts: Timeouts) -> Result<ReadBound, EtcdStatus> {
     let timeouts = timeouts.for_next_step();
     let _wait = trace::wait(RequestPhase::Number);
     let mut attempt = 0;
     loop {
-        match ask(numbers, timeouts).await {
+        match try_request(numbers, timeouts).await {
             Some(bound) => return Ok(bound),
             None if timeouts.is_leader_overdue() => return Err(no_leader(timeouts)),
             None => {
@@ -82,7 +82,7 @@ pub fn no_leader(timeouts: Timeouts) -> EtcdStatus {
 }
 
 /// The error if placement has not responded.
-pub fn unheard(error: ClientError, timeouts: Timeouts) -> Status {
+pub fn placement_unavailable(error: ClientError, timeouts: Timeouts) -> Status {
     match error {
         ClientError::Refused(status) => status,
         ClientError::Unreachable { .. } => no_leader(timeouts).into(),
@@ -98,7 +98,7 @@ pub fn unconfirmed(why: &ClientError, timeouts: Timeouts) -> EtcdStatus {
     }
 }
 
-async fn ask(numbers: &Numbers, timeouts: Timeouts) -> Option<Bound> {
+async fn try_request(numbers: &Numbers, timeouts: Timeouts) -> Option<ReadBound> {
     match timeout_at(timeouts.leader_deadline(), request(numbers)).await {
         Ok(Ok(bound)) => Some(bound),
         Ok(Err(why)) => {
@@ -117,7 +117,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_change_that_may_have_happened_is_not_said_to_have_found_no_leader() {
-        let cut_off = Timeouts::within(Duration::from_secs(7)).cut_off();
+        let cut_off = Timeouts::within(Duration::from_secs(7)).when_partitioned();
         let unknown = ClientError::Refused(Status::deadline_exceeded("no answer in time"));
         assert_eq!(unconfirmed(&unknown, cut_off), error::TIMEOUT);
         let nobody = ClientError::Unreachable { endpoints: String::new(), last: String::new() };
@@ -126,13 +126,13 @@ mod tests {
 
     #[test]
     fn explicit_revisions_are_judged_against_the_bound() {
-        let bound = Bound { revision: 50, compacted: 20 };
+        let bound = ReadBound { revision: 50, compacted: 20 };
         assert_eq!(bound.read_at(0), Ok(50));
         assert_eq!(bound.read_at(-3), Ok(50));
         assert_eq!(bound.read_at(50), Ok(50));
         assert_eq!(bound.read_at(51), Err(error::FUTURE_REVISION));
         assert_eq!(bound.read_at(20), Ok(20));
         assert_eq!(bound.read_at(19), Err(error::COMPACTED));
-        assert_eq!(Bound { revision: 50, compacted: 0 }.read_at(1), Ok(1));
+        assert_eq!(ReadBound { revision: 50, compacted: 0 }.read_at(1), Ok(1));
     }
 }

@@ -28,7 +28,7 @@ fn print(table: &RouteTable) -> String {
     table.routes.values().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// Adds facts of the form "region > leader" (leader may be "-"), and compares the table. A fact that starts with "!" must be refused as
+/// Adds facts of the form "region > leader" (leader may be "-"), and compares the table. A fact that starts with "!" must be rejected as
 /// old.
 fn check(facts: &[&str], expect: &[&str]) -> RouteTable {
     let mut table = RouteTable::default();
@@ -100,7 +100,7 @@ fn placements_word_fills_a_gap_but_does_not_overrule_a_store() {
     assert_eq!(route.leader(), Some(StoreId(1)), "only the refused hint is forgotten");
     route.forget_leader(StoreId(1));
     assert_eq!(route.leader(), None);
-    route.follow(StoreId(2));
+    route.set_leader(StoreId(2));
     assert_eq!(route.leader(), Some(StoreId(2)));
 }
 
@@ -114,10 +114,10 @@ fn ranges_are_cut_at_region_boundaries() {
     let facts = ["r1 ..f e1.3 s1 > s1", "r2 f..m e1.3 s1 > s1", "r3 p.. e1.3 s1 > s1"];
     let table = check(&facts, &["r1 ..f e1.3 s1", "r2 f..m e1.3 s1", "r3 p.. e1.3 s1"]);
     let cut = |start: &'static str, end: &'static str| match table
-        .pieces(&KeyRange { start: start.into(), end: end.into() })
+        .split_by_region(&KeyRange { start: start.into(), end: end.into() })
     {
-        Pieces::Unknown(key) => format!("unknown from {}", String::from_utf8_lossy(&key)),
-        Pieces::Known(pieces) => {
+        RangeRoutes::Unknown(key) => format!("unknown from {}", String::from_utf8_lossy(&key)),
+        RangeRoutes::Known(pieces) => {
             let text = |key: &Bytes| String::from_utf8_lossy(key).into_owned();
             let piece = |(route, piece): &(Arc<Route>, KeyRange)| {
                 format!("{} {}..{}", route.region, text(&piece.start), text(&piece.end))
@@ -152,9 +152,9 @@ async fn waiting_ends_early_when_the_route_changes() {
             begin.elapsed()
         }
     };
-    let (waited, ()) = tokio::join!(wait(), async { route.follow(StoreId(2)) });
+    let (waited, ()) = tokio::join!(wait(), async { route.set_leader(StoreId(2)) });
     assert_eq!(waited, Duration::ZERO);
-    let (waited, ()) = tokio::join!(wait(), async { route.follow(StoreId(2)) });
+    let (waited, ()) = tokio::join!(wait(), async { route.set_leader(StoreId(2)) });
     assert_eq!(waited, Duration::from_secs(60), "the same hint again is no news");
     let (waited, newer) = tokio::join!(wait(), async { table.learn(region("r1 .. e1.2 s1,s2"), StoreId(0)) });
     assert!(newer);

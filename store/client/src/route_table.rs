@@ -2,9 +2,9 @@
 //!
 //! - A region replaces all regions that it overlaps, unless one of them is newer: it has a larger version, or if it is the same region, a
 //!   larger (version, conf_ver). So old information, from a slow store or from placement, is dropped.
-//! - Leaders are hints. [`Route::follow`] sets a store that has answered as the leader. Placement's information is older, and is used only
+//! - Leaders are hints. [`Route::set_leader`] sets a store that has answered as the leader. Placement's information is older, and is used only
 //!   if there is no hint.
-//! - Correctness does not depend on any of this: stores compare the epoch by equality, and refuse with the current regions.
+//! - Correctness does not depend on any of this: stores compare the epoch by equality, and reject with the current regions.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,7 +20,7 @@ use tokio::sync::futures::Notified;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep_until};
 
-use crate::trouble::Trouble;
+use crate::region_health::OutageTracker;
 
 /// While a region has no known leader, its replicas get one request in this time, however many wait.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(20);
@@ -35,7 +35,7 @@ pub struct Route {
     pub range: KeyRange,
     pub peers: Vec<Peer>,
     /// How long it has not answered anyone in this process.
-    pub trouble: Trouble,
+    pub health: OutageTracker,
     /// Whether its replicas are being asked if one of them has replaced the leader.
     pub(crate) is_checked: AtomicBool,
     /// Store id of the leader; 0: unknown.
@@ -43,13 +43,13 @@ pub struct Route {
     /// Whether that store has answered as the leader. Otherwise it is only a hint.
     is_confirmed: AtomicBool,
     /// Requests queue here while no leader is known.
-    probes: Mutex<Probes>,
+    probes: Mutex<LeaderProbes>,
     /// Wakes requests that wait for a newer route or another leader.
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Probes {
+struct LeaderProbes {
     /// The position in `peers` at which the round continues.
     position: usize,
     not_before: Option<Instant>,
@@ -62,7 +62,7 @@ impl Route {
             epoch: region.region_epoch(),
             range: KeyRange { start: region.start, end: region.end },
             peers: region.peers,
-            trouble: Trouble::default(),
+            health: OutageTracker::default(),
             is_checked: AtomicBool::new(false),
             leader: AtomicU64::new(leader.0),
             is_confirmed: AtomicBool::new(false),
@@ -83,23 +83,23 @@ impl Route {
     }
 
     /// Accepts a hint that `leader` leads. This wakes no request: with outdated hints, they would wake each other without end.
-    pub fn believe(&self, leader: StoreId) {
+    pub fn set_leader_hint(&self, leader: StoreId) {
         if self.leader.swap(leader.0, Ordering::Relaxed) != leader.0 {
             self.is_confirmed.store(false, Ordering::Relaxed);
         }
     }
 
     /// This store leads. Wakes the requests that wait for a leader.
-    pub fn follow(&self, leader: StoreId) {
-        self.believe(leader);
+    pub fn set_leader(&self, leader: StoreId) {
+        self.set_leader_hint(leader);
         if !self.is_confirmed.swap(true, Ordering::Relaxed) {
             self.changed.notify_waiters();
         }
     }
 
-    /// Waits until the caller may try a replica, and returns the next voter in the round, other than `shunned` if possible. `None`: a
+    /// Waits until the caller may try a replica, and returns the next voter in the round, other than `skipped_store` if possible. `None`: a
     /// leader is known by now, or there is no voter.
-    pub(crate) async fn next_probe(&self, shunned: Option<StoreId>) -> Option<StoreId> {
+    pub(crate) async fn next_probe(&self, skipped_store: Option<StoreId>) -> Option<StoreId> {
         let mut probes = self.probes.lock().await;
         if let Some(due) = probes.not_before.filter(|due| self.leader().is_none() && *due > Instant::now()) {
             sleep_until(due).await;
@@ -109,8 +109,8 @@ impl Route {
         }
         let round = self.peers.iter().enumerate().cycle().skip(probes.position).take(self.peers.len());
         let voters = round.filter(|(_, peer)| !peer.learner).map(|(at, peer)| (at, StoreId(peer.store_id)));
-        let (at, store) = voters.min_by_key(|(_, store)| shunned == Some(*store))?;
-        *probes = Probes { position: at + 1, not_before: Some(Instant::now() + PROBE_INTERVAL) };
+        let (at, store) = voters.min_by_key(|(_, store)| skipped_store == Some(*store))?;
+        *probes = LeaderProbes { position: at + 1, not_before: Some(Instant::now() + PROBE_INTERVAL) };
         Some(store)
     }
 
@@ -121,11 +121,11 @@ impl Route {
     }
 
     /// `leader` has answered as the leader. Wakes the requests that wait for one.
-    pub fn answered(&self, leader: StoreId) {
-        let was_in_trouble = self.trouble.any();
-        self.trouble.answered();
+    pub fn on_leader_response(&self, leader: StoreId) {
+        let was_in_trouble = self.health.has_outage();
+        self.health.record_success();
         if self.leader() != Some(leader) || !self.is_confirmed() {
-            self.follow(leader);
+            self.set_leader(leader);
         } else if was_in_trouble {
             self.changed.notify_waiters();
         }
@@ -137,14 +137,14 @@ impl Route {
         self.changed.notified()
     }
 
-    pub(crate) fn newness(&self) -> (u64, u64) {
+    pub(crate) fn epoch_order(&self) -> (u64, u64) {
         (self.epoch.version, self.epoch.conf_ver)
     }
 }
 
 /// A range, divided at the boundaries of regions.
 #[derive(Debug)]
-pub enum Pieces {
+pub enum RangeRoutes {
     /// Each region of the range with its part of it, in key order. Empty for an empty range.
     Known(Vec<(Arc<Route>, KeyRange)>),
     /// No known region holds this key of the range.
@@ -167,11 +167,11 @@ impl RouteTable {
     }
 
     /// Divides `range` at the boundaries of regions.
-    pub fn pieces(&self, range: &KeyRange) -> Pieces {
+    pub fn split_by_region(&self, range: &KeyRange) -> RangeRoutes {
         let mut pieces = Vec::new();
         let mut rest = range.clone();
         while !rest.is_empty() {
-            let Some(route) = self.find(&rest.start) else { return Pieces::Unknown(rest.start) };
+            let Some(route) = self.find(&rest.start) else { return RangeRoutes::Unknown(rest.start) };
             let piece = rest.intersect(&route.range);
             let end = piece.end.clone();
             pieces.push((Arc::clone(route), piece));
@@ -180,7 +180,7 @@ impl RouteTable {
             }
             rest.start = end;
         }
-        Pieces::Known(pieces)
+        RangeRoutes::Known(pieces)
     }
 
     /// Adds a region, and its leader if `leader` is valid. Returns false if the region is empty, or something newer is known.
@@ -192,15 +192,15 @@ impl RouteTable {
         let rivals: Vec<Arc<Route>> = self.overlapping(&route.range).chain(elsewhere).cloned().collect();
         if let [known] = &rivals[..]
             && known.region == route.region
-            && known.newness() == route.newness()
+            && known.epoch_order() == route.epoch_order()
         {
             if known.leader().is_none() && leader.is_valid() {
-                known.believe(leader);
+                known.set_leader_hint(leader);
             }
             return true;
         }
         let is_older = |known: &Arc<Route>| match known.region == route.region {
-            true => known.newness() < route.newness(),
+            true => known.epoch_order() < route.epoch_order(),
             false => known.epoch.version <= route.epoch.version,
         };
         if route.range.is_empty() || !rivals.iter().all(is_older) {

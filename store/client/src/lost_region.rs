@@ -11,12 +11,12 @@ use braid_proto::id::StoreId;
 use braid_proto::key::{KeyRange, TAG_LEASE, TAG_USER};
 use tonic::{Code, Status};
 
-use crate::route::Route;
+use crate::route_table::Route;
 
 /// The error for a request that needs the region of `route`, which has not answered anyone for `lasts`.
 pub fn lost(route: &Route, lasts: Duration) -> Status {
     let seconds = lasts.as_secs_f64().max(0.1);
-    let (region, range) = (route.region, Span(&route.range));
+    let (region, range) = (route.region, DisplayRange(&route.range));
     let mut stores = String::new();
     for peer in route.peers.iter().filter(|peer| !peer.learner) {
         let comma = if stores.is_empty() { "" } else { ", " };
@@ -29,14 +29,14 @@ pub fn lost(route: &Route, lasts: Duration) -> Status {
 }
 
 /// Whether `status` comes from [`lost`].
-pub fn is(status: &Status) -> bool {
+pub fn is_lost_region(status: &Status) -> bool {
     status.code() == Code::FailedPrecondition && status.message().starts_with(REGION_UNRESPONSIVE)
 }
 
 /// A range of internal keys, for people.
-struct Span<'a>(&'a KeyRange);
+struct DisplayRange<'a>(&'a KeyRange);
 
-impl fmt::Display for Span<'_> {
+impl fmt::Display for DisplayRange<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "from ")?;
         bound(f, &self.0.start, "the first key")?;
@@ -69,9 +69,9 @@ mod tests {
         let peers = vec![Peer::voter(1, 3), Peer { learner: true, ..Peer::voter(2, 4) }, Peer::voter(3, 5)];
         let region = Region { id: 7, start: lease_key(0x2a << 56), end: user_key(b"/b\n"), peers, epoch: None };
         let status = lost(&Route::new(region, StoreId::INVALID), Duration::from_millis(4_200));
-        assert!(is(&status) && !is(&Status::failed_precondition("no")));
+        assert!(is_lost_region(&status) && !is_lost_region(&Status::failed_precondition("no")));
         let named = "region r7 (from lease 2a00000000000000 to \"/b\\n\"), which has not answered for 4.2 s; its stores are s3, s5,";
         assert!(status.message().contains(named), "{}", status.message());
-        assert_eq!(Span(&KeyRange::default()).to_string(), "from the first key to the last key");
+        assert_eq!(DisplayRange(&KeyRange::default()).to_string(), "from the first key to the last key");
     }
 }
