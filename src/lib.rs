@@ -69,7 +69,7 @@ fn start(cli: Cli) -> Result<ExitCode> {
     if let Some(process) = cli.command.process() {
         braid_proto::election_timing::set(process.elections.read().0);
         if let Some(keys) = process.keys_at_once {
-            braid_store_core::eval::at_once(keys);
+            braid_store_core::eval::set_batch_limits(keys);
         }
         if process.tiny_levels {
             braid_store::engine::use_tiny_levels();

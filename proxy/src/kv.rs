@@ -165,7 +165,7 @@ impl KvService {
         let asked = caller.asks(|| validate::txn(txn, ops_max).map(|()| Needs::txn(txn)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = match is_write {
-            true => Some(self.shared.may_change(|| eval::Request::Txn(txn.clone()).puts(), timeouts).await?),
+            true => Some(self.shared.may_change(|| eval::EvalRequest::Txn(txn.clone()).has_puts(), timeouts).await?),
             false => None,
         };
         self.shared.watch_starts.wait_for_bounds().await;

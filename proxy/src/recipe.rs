@@ -123,7 +123,7 @@ impl Recipes {
         drop(received);
         let _asked = self.ask(Needs::txn(&request), by).await?;
         let timeouts = self.timeouts(by);
-        let _changing = self.shared.may_change(|| eval::Request::Txn(request.clone()).puts(), timeouts).await?;
+        let _changing = self.shared.may_change(|| eval::EvalRequest::Txn(request.clone()).has_puts(), timeouts).await?;
         let audited = by.audit.begin_txn(&request);
         let result = txn::txn(&self.shared, request, timeouts).await;
         audited.end(&result);

@@ -40,7 +40,7 @@ use braid_proto::span::txn_writes;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
 use braid_store_client::trace::{self, RequestPhase};
-use braid_store_core::eval::{EFFECT_BYTES_MAX, Request};
+use braid_store_core::eval::{EFFECT_BYTES_MAX, EvalRequest};
 use prost::Message as _;
 use tonic::Status;
 
@@ -80,10 +80,10 @@ impl From<EtcdError> for Failed {
 /// The same as etcd's.
 pub async fn run(
     shared: &Arc<Shared>,
-    request: Request,
+    request: EvalRequest,
     mut timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
-    if matches!(&request, Request::Txn(txn) if !txn_writes(txn)) {
+    if matches!(&request, EvalRequest::Txn(txn) if !txn_writes(txn)) {
         // It takes no locks, so it can end with its client.
         return Box::pin(attempts(shared, &request, timeouts.reporting_lost_regions())).await;
     }
@@ -116,12 +116,12 @@ impl Drop for Handover<'_> {
 
 async fn in_a_task(
     shared: &Arc<Shared>,
-    request: Arc<Request>,
+    request: Arc<EvalRequest>,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     // Counted in addition to its request, which ends when the client disconnects, while this goes on.
     let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
-    let size = if let Request::Txn(txn) = &*request { txn.encoded_len() } else { 0 };
+    let size = if let EvalRequest::Txn(txn) = &*request { txn.encoded_len() } else { 0 };
     let charge = Arc::new(OnceLock::new());
     let _handover = Handover { budget: shared.budget(), bytes: size * WRITE_COPIES, to: Arc::downgrade(&charge) };
     let shared = Arc::clone(shared);
@@ -140,7 +140,11 @@ async fn in_a_task(
 ///
 /// # Errors
 /// The same as etcd's.
-pub async fn delete(shared: &Arc<Shared>, request: Request, timeouts: Timeouts) -> Result<DeleteRangeResponse, Status> {
+pub async fn delete(
+    shared: &Arc<Shared>,
+    request: EvalRequest,
+    timeouts: Timeouts,
+) -> Result<DeleteRangeResponse, Status> {
     match run(shared, request, timeouts).await? {
         region_response::Result::DeleteRange(answer) => Ok(answer),
         other => Err(unexpected(other)),
@@ -149,7 +153,7 @@ pub async fn delete(shared: &Arc<Shared>, request: Request, timeouts: Timeouts) 
 
 async fn attempts(
     shared: &Arc<Shared>,
-    request: &Request,
+    request: &EvalRequest,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     metrics::counter!("braid_proxy_spread_txns_total").increment(1);
@@ -177,12 +181,12 @@ async fn attempts(
 /// One attempt at a request.
 async fn alone_or_locked(
     shared: &Arc<Shared>,
-    request: &Request,
+    request: &EvalRequest,
     again: bool,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
     let plan = Plan::of(request);
-    if let Request::Txn(txn) = request
+    if let EvalRequest::Txn(txn) = request
         && let Some(answer) = alone::run(shared, txn, &plan, timeouts).await?
     {
         return Ok(region_response::Result::Txn(answer));

@@ -14,7 +14,7 @@ use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, CreateRegionsResponse, LeaderCause, Region, TransferLeaderRequest,
     TransferLeaderResponse,
 };
-use braid_store_core::pipeline::{Until, busy, unknown};
+use braid_store_core::pipeline::{BarrierCondition, busy, unknown};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -105,7 +105,7 @@ impl AdminExecutor {
         region: Arc<RegionPeer>,
         request: TransferLeaderRequest,
     ) -> TransferLeaderResponse {
-        if request.to_store != self.store_id.0 && region.pipeline().awaits_sign_of_life() {
+        if request.to_store != self.store_id.0 && region.pipeline().awaits_txn_heartbeat() {
             let refusal = Some(busy(&region.awaits_transactions()));
             return TransferLeaderResponse { refusal, ..Default::default() };
         }
@@ -140,7 +140,7 @@ impl AdminExecutor {
                 return TransferLeaderResponse { failed, ..Default::default() };
             }
         }
-        let (term, barrier) = match region.barrier(request.epoch, Until::Idle, STEP_TIMEOUT).await {
+        let (term, barrier) = match region.barrier(request.epoch, BarrierCondition::Idle, STEP_TIMEOUT).await {
             Ok(drained) => drained,
             Err(why) => return TransferLeaderResponse { refusal: Some(why.into_refusal()), ..Default::default() },
         };

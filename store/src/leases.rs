@@ -15,7 +15,9 @@ use braid_store_client::deadline::{Timeouts, in_time_for};
 use braid_store_client::locks::LockHints;
 use braid_store_client::read_revision;
 use braid_store_client::regions::RegionCall;
-use braid_store_core::pipeline::{Keep, LeaseWork, Pipeline, Registered, Woken, revocation_continues};
+use braid_store_core::pipeline::{
+    LeaseCommand, Pipeline, RegisterOutcome, RenewOutcome, WakeReason, revocation_continues,
+};
 use futures::FutureExt as _;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -56,7 +58,7 @@ impl Default for Revocations {
 enum LeaseLookup<T> {
     Ready(T),
     /// The lease is about to end. The receiver is notified when it is gone.
-    Wait(oneshot::Receiver<Woken>),
+    Wait(oneshot::Receiver<WakeReason>),
     /// A remaining time is stored for it, and must be cleared first.
     ClearCheckpoint,
 }
@@ -64,11 +66,11 @@ enum LeaseLookup<T> {
 /// Keeps a lease alive. The answer comes from memory.
 pub async fn keep_alive(region: Arc<RegionPeer>, id: i64, epoch: RegionEpoch) -> RegionResponse {
     loop {
-        let seen = with_lease(&region, id, epoch, |pipeline, wait| match pipeline.keep_lease(id) {
-            Keep::Alive(ttl) => LeaseLookup::Ready(ttl),
-            Keep::Gone => LeaseLookup::Ready(0),
-            Keep::Clear => LeaseLookup::ClearCheckpoint,
-            Keep::Wait => wait(pipeline),
+        let seen = with_lease(&region, id, epoch, |pipeline, wait| match pipeline.renew_lease(id) {
+            RenewOutcome::Alive(ttl) => LeaseLookup::Ready(ttl),
+            RenewOutcome::Gone => LeaseLookup::Ready(0),
+            RenewOutcome::ClearCheckpoint => LeaseLookup::ClearCheckpoint,
+            RenewOutcome::Wait => wait(pipeline),
         });
         let (term, ttl) = match seen {
             Ok((term, LeaseLookup::Ready(ttl))) => (term, ttl),
@@ -78,7 +80,7 @@ pub async fn keep_alive(region: Arc<RegionPeer>, id: i64, epoch: RegionEpoch) ->
             }
             Ok((_, LeaseLookup::ClearCheckpoint)) => {
                 let (reply, written) = oneshot::channel();
-                region.submit(LeaseWork::ClearRest(id).into(), epoch, true, reply);
+                region.submit(LeaseCommand::ClearCheckpoint(id).into(), epoch, true, reply);
                 match written.await.map(|response| response.result) {
                     Ok(Some(region_response::Result::KeepLease(_))) => continue,
                     Ok(other) => return RegionResponse { result: other, phases: None },
@@ -95,11 +97,11 @@ pub async fn keep_alive(region: Arc<RegionPeer>, id: i64, epoch: RegionEpoch) ->
 /// Keeps those of `ids` alive that need no waiting. The others are about to end, or have a stored remaining time.
 pub async fn keep_alive_batch(region: Arc<RegionPeer>, ids: Vec<i64>, epoch: RegionEpoch) -> RegionResponse {
     let found = region.with_pipeline(|pipeline, _| {
-        let term = pipeline.speaks_of_leases(&ids, epoch)?;
-        let keep = |id| match pipeline.keep_lease(id) {
-            Keep::Alive(ttl) => Some(KeptLease { id, ttl }),
-            Keep::Gone => Some(KeptLease { id, ttl: 0 }),
-            Keep::Clear | Keep::Wait => None,
+        let term = pipeline.serving_term_for_leases(&ids, epoch)?;
+        let keep = |id| match pipeline.renew_lease(id) {
+            RenewOutcome::Alive(ttl) => Some(KeptLease { id, ttl }),
+            RenewOutcome::Gone => Some(KeptLease { id, ttl: 0 }),
+            RenewOutcome::ClearCheckpoint | RenewOutcome::Wait => None,
         };
         Ok((term, ids.into_iter().filter_map(keep).collect()))
     });
@@ -151,7 +153,7 @@ pub async fn state(region: Arc<RegionPeer>, id: i64, at_once: bool, epoch: Regio
 /// All leases whose records are in the region.
 pub async fn list(region: Arc<RegionPeer>, epoch: RegionEpoch) -> RegionResponse {
     let found =
-        region.with_pipeline(|pipeline, _| Ok((pipeline.speaks_of_leases(&[], epoch)?, pipeline.list_leases())));
+        region.with_pipeline(|pipeline, _| Ok((pipeline.serving_term_for_leases(&[], epoch)?, pipeline.list_leases())));
     let (term, leases) = match found {
         Ok(found) => found,
         Err(rejected) => return refusal(rejected),
@@ -172,7 +174,7 @@ fn with_lease<T>(
     see: impl FnOnce(&mut Pipeline<Requester, WakeSender>, LeaseLookupFn<'_, T>) -> LeaseLookup<T>,
 ) -> Result<(Term, LeaseLookup<T>), Box<RegionResponse>> {
     let result = region.with_pipeline(|pipeline, effects| {
-        let term = pipeline.speaks_of_leases(&[id], epoch)?;
+        let term = pipeline.serving_term_for_leases(&[id], epoch)?;
         let mut wait = |pipeline: &mut Pipeline<Requester, WakeSender>| {
             let (wake, woken) = oneshot::channel();
             pipeline.wait_lease(id, wake, effects);
@@ -193,15 +195,15 @@ pub async fn register(region: Weak<RegionPeer>, request: u64, id: i64, range: Ke
     let ask = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
     let registered = match cluster.call(ask, Timeouts::within(election_timing::plus_elections(REGISTER_TIMEOUT))).await
     {
-        Ok(region_response::Result::RegisterLease(response)) if response.found => Registered::Found,
-        Ok(region_response::Result::RegisterLease(_)) => Registered::Missing,
+        Ok(region_response::Result::RegisterLease(response)) if response.found => RegisterOutcome::Found,
+        Ok(region_response::Result::RegisterLease(_)) => RegisterOutcome::Missing,
         other => {
             tracing::debug!(?other, lease = id, "the lease's region did not confirm whether the lease exists");
-            Registered::Unanswered
+            RegisterOutcome::NoResponse
         }
     };
     if let Some(region) = region.upgrade() {
-        region.with_pipeline(|pipeline, effects| pipeline.registered(id, request, registered, effects));
+        region.with_pipeline(|pipeline, effects| pipeline.on_lease_registered(id, request, registered, effects));
     }
 }
 
@@ -246,7 +248,7 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
     let (wake, over) = oneshot::channel();
     let reign = peer.with_pipeline(|pipeline, effects| {
         pipeline.wait_lease(id, wake, effects);
-        pipeline.reign()
+        pipeline.leader_state_id()
     });
     let Some(reign) = reign else { return };
     let (cluster, context) = (Arc::clone(&peer.context().cluster), Arc::clone(&peer.context().hooks.revocations));
@@ -266,11 +268,11 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
     };
     let Some(peer) = region.upgrade() else { return };
     peer.with_pipeline(|pipeline, effects| match ended {
-        _ if pipeline.reign() != Some(reign) => {}
-        Ok(revision) => pipeline.lease_keys_gone(id, revision, effects),
+        _ if pipeline.leader_state_id() != Some(reign) => {}
+        Ok(revision) => pipeline.on_lease_keys_deleted(id, revision, effects),
         Err(why) => {
             tracing::debug!(%why, lease = id, region = %peer.id(), "the keys of a lease are not deleted yet");
-            pipeline.lease_keys_stay(id);
+            pipeline.on_revocation_failed(id);
         }
     });
 }

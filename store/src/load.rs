@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use braid_proto::key::{KeyRange, lease_key, user_key};
 use braid_proto::pb::region_request::Op;
-use braid_store_core::load::{Rates, Sample, Unsplit};
+use braid_store_core::load::{KeySample, LoadRates, LoadSplitError};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
@@ -29,10 +29,10 @@ pub struct LoadRecorder {
 
 #[derive(Default)]
 struct LoadState {
-    rates: Rates,
+    rates: LoadRates,
     /// Milliseconds of the store's clock at the last fold.
     folded: u64,
-    sample: Sample,
+    sample: KeySample,
 }
 
 impl LoadRecorder {
@@ -50,7 +50,7 @@ impl LoadRecorder {
     /// The region has another range. Its rates are measured again, or those of a left half would be too high for many seconds.
     pub fn on_range_changed(&self, now: u64) {
         let mut state = self.state.lock();
-        (state.rates, state.folded) = (Rates::default(), now);
+        (state.rates, state.folded) = (LoadRates::default(), now);
         self.ops.store(0, Ordering::Relaxed);
         self.bytes.store(0, Ordering::Relaxed);
     }
@@ -92,7 +92,7 @@ impl LoadRecorder {
     }
 
     /// Folds what was counted since the last time into the rates, and returns them.
-    pub fn fold(&self, now: u64) -> Rates {
+    pub fn fold(&self, now: u64) -> LoadRates {
         let mut state = self.state.lock();
         let (ops, bytes) = (self.ops.swap(0, Ordering::Relaxed), self.bytes.swap(0, Ordering::Relaxed));
         // A region that was not folded for long was idle until it had something to count.
@@ -106,12 +106,12 @@ impl LoadRecorder {
         state.rates
     }
 
-    /// The key at which half of the load lies; see [`Sample::middle`].
+    /// The key at which half of the load lies; see [`KeySample::split_key`].
     ///
     /// # Errors
     /// See there.
-    pub fn split_key(&self, range: &KeyRange, now: u64) -> Result<Bytes, Unsplit> {
-        self.state.lock().sample.middle(range, now)
+    pub fn split_key(&self, range: &KeyRange, now: u64) -> Result<Bytes, LoadSplitError> {
+        self.state.lock().sample.split_key(range, now)
     }
 }
 
@@ -216,7 +216,7 @@ mod tests {
         // The load under another leader is unknown here, so this leader starts again.
         load.set_leading(false, 30_000);
         load.set_leading(true, 31_000);
-        assert_eq!(load.split_key(&all(), 31_000), Err(Unsplit::Idle));
+        assert_eq!(load.split_key(&all(), 31_000), Err(LoadSplitError::Idle));
         assert_eq!(load.fold(32_000).ops(), 0);
     }
 }

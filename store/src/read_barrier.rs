@@ -6,7 +6,7 @@ use std::sync::Arc;
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_store_client::trace::{self, RequestPhase};
-use braid_store_core::pipeline::{Blocker, Pipeline, Woken};
+use braid_store_core::pipeline::{Pipeline, ReadBlocker, WakeReason};
 use braid_world::backoff::Backoff;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -48,19 +48,20 @@ pub async fn wait_unless(
             if pipeline.leading() != Some(term) {
                 return Err(());
             }
-            let locked = spans.iter().find_map(|span| pipeline.locked(span, revision, masked));
-            let (wiped, locked) = match locked.map_or_else(|| pipeline.wiped(spans, revision, region.data()), Err) {
-                Ok(wiped) => (wiped, None),
-                Err(blocker) => (Vec::new(), Some(blocker)),
-            };
+            let locked = spans.iter().find_map(|span| pipeline.read_blocker(span, revision, masked));
+            let (wiped, locked) =
+                match locked.map_or_else(|| pipeline.pending_range_deletes(spans, revision, region.data()), Err) {
+                    Ok(wiped) => (wiped, None),
+                    Err(blocker) => (Vec::new(), Some(blocker)),
+                };
             let in_flight = spans.iter().filter_map(|span| pipeline.in_flight(span, revision)).max();
             let (sender, receiver) = oneshot::channel();
             match (&locked, in_flight) {
                 (None, None) => return Ok((wiped, None)),
                 (None, Some(_)) if wiped.is_empty() && is_served(pipeline) => return Ok((wiped, None)),
-                (Some(Blocker::InFlight(seq)), _) => pipeline.wait_applied(*seq, sender, effects),
+                (Some(ReadBlocker::InFlight(seq)), _) => pipeline.wait_applied(*seq, sender, effects),
                 (None, Some(seq)) => pipeline.wait_applied(seq, sender, effects),
-                (Some(Blocker::Share(token) | Blocker::Lock { token, .. }), _) => {
+                (Some(ReadBlocker::Share(token) | ReadBlocker::Lock { token, .. }), _) => {
                     pipeline.wait_unlocked(*token, sender, effects)
                 }
             }
@@ -76,16 +77,18 @@ pub async fn wait_unless(
             on_lock_wait.wake();
         }
         match locked {
-            None | Some(Blocker::InFlight(_) | Blocker::Share(_)) => match receiver.await.unwrap_or(Woken::Lost) {
-                Woken::Applied if locked.is_none() => return Some(wiped),
-                Woken::Applied | Woken::Again => {}
-                Woken::Lost => return None,
-            },
-            Some(Blocker::Lock { token, txn, primary }) => {
+            None | Some(ReadBlocker::InFlight(_) | ReadBlocker::Share(_)) => {
+                match receiver.await.unwrap_or(WakeReason::Lost) {
+                    WakeReason::Applied if locked.is_none() => return Some(wiped),
+                    WakeReason::Applied | WakeReason::Retry => {}
+                    WakeReason::Lost => return None,
+                }
+            }
+            Some(ReadBlocker::Lock { token, txn, primary }) => {
                 let request = two_phase::TxnStatusQuery { token, txn, primary, read_at: revision };
                 let has_news = match timeout(LOCK_WAIT.after(unanswered), receiver).await {
-                    Ok(Ok(Woken::Applied | Woken::Again)) => true,
-                    Ok(Ok(Woken::Lost) | Err(_)) => return None,
+                    Ok(Ok(WakeReason::Applied | WakeReason::Retry)) => true,
+                    Ok(Ok(WakeReason::Lost) | Err(_)) => return None,
                     // Boxed, because hardly any read needs it.
                     Err(_) => Box::pin(two_phase::check_txn_status(region, request)).await,
                 };

@@ -23,7 +23,7 @@ use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::{self, Region, RegionEpoch, RegionResponse, Shortage, StoredLease, region_request};
 use braid_rows::DB;
 use braid_store_core::epoch;
-use braid_store_core::pipeline::{Decision, Effect, LeaseWork, Pipeline, Woken, Work};
+use braid_store_core::pipeline::{Command, Effect, LastAgentTxn, LeaseCommand, Pipeline, WakeReason};
 use braid_store_core::view::Damaged;
 use braid_world::batch;
 use parking_lot::Mutex;
@@ -64,7 +64,7 @@ pub use responses::{etcd_error, refusal};
 /// Where a response goes. It is no error if the caller is gone.
 pub type ResponseSender = oneshot::Sender<RegionResponse>;
 /// A caller that is waiting for writes in flight and locks.
-pub type WakeSender = oneshot::Sender<Woken>;
+pub type WakeSender = oneshot::Sender<WakeReason>;
 /// What the pipeline wants done after an event.
 pub type Effects = Vec<Effect<Requester, WakeSender>>;
 
@@ -115,7 +115,7 @@ impl RegionPeer {
             data,
             pipeline: Mutex::new(
                 Pipeline::new(Arc::clone(&region))
-                    .with_gone(Requester::is_cancelled)
+                    .with_cancel_check(Requester::is_cancelled)
                     .with_parked(Requester::on_parked)
                     .with_unparked(Requester::on_unparked)
                     .with_budget(context.cluster.budget().clone()),
@@ -175,7 +175,7 @@ impl RegionPeer {
     }
 
     /// Submits work of any kind. `reply` gets the response, whatever happens.
-    pub fn submit(&self, work: Work, epoch: RegionEpoch, span_ok: bool, reply: ResponseSender) {
+    pub fn submit(&self, work: Command, epoch: RegionEpoch, span_ok: bool, reply: ResponseSender) {
         if self.is_damaged() {
             _ = reply.send(self.reject_damaged());
             return;
@@ -190,7 +190,7 @@ impl RegionPeer {
             return self.reply_if_leader(reply, term, response);
         }
         let on_lock_wait = braid_store_client::trace::on_lock_wait();
-        if matches!(work, Work::Evaluate(_) | Work::LastAgent(_))
+        if matches!(work, Command::Evaluate(_) | Command::LastAgent(_))
             && batch::is_open()
             && let Some(me) = self.me.upgrade()
         {
@@ -231,23 +231,23 @@ impl RegionPeer {
         let mut effects = Effects::new();
         let (result, joins, wait_times) = {
             let mut pipeline = self.pipeline.lock();
-            pipeline.at(self.context.now());
+            pipeline.set_time(self.context.now());
             pipeline.set_lacks_space(self.context.space.shortage(&self.handle) == Shortage::Deletes);
-            pipeline.hold_back();
+            pipeline.wait_for_commit_group();
             let result = event(&mut pipeline, &mut effects);
             let max_seen_revision = self.context.sequencer.heard().1;
-            if let Err(damage) = pipeline.pump(&self.data, max_seen_revision, &mut effects) {
+            if let Err(damage) = pipeline.drive(&self.data, max_seen_revision, &mut effects) {
                 self.poison(&damage.0);
                 self.redirect_on_damage(&mut effects);
             }
             self.propose_all(&mut effects, group);
             self.update_activity(&pipeline);
             self.mark_leading(pipeline.leading().is_some());
-            if !pipeline.is_calm() {
+            if !pipeline.is_quiescent() {
                 // Before a number is requested, so that no later flush can miss it.
                 self.context.dirty_regions.mark_dirty_locked(|| self.id(), &self.dirty);
             }
-            (result, self.counted_held.raise(pipeline.held(self.is_watched())), pipeline.wait_times())
+            (result, self.counted_held.raise(pipeline.waiting_for_group(self.is_watched())), pipeline.wait_times())
         };
         request_timing::add_phases(&mut effects, wait_times, self.handle.slow_log_us());
         effects.into_iter().for_each(carry_out);
@@ -278,7 +278,7 @@ impl RegionPeer {
         }
         self.with_pipeline(|pipeline, effects| {
             pipeline.tick(effects);
-            pipeline.forget_gone(Requester::is_cancelled, WakeSender::is_closed);
+            pipeline.drop_cancelled(Requester::is_cancelled, WakeSender::is_closed);
         });
     }
 
@@ -291,7 +291,7 @@ impl RegionPeer {
 
     /// Whether it leads and nothing holds its frontier back. It stirs before that changes.
     pub fn is_quiescent(&self) -> bool {
-        self.pipeline.lock().is_calm()
+        self.pipeline.lock().is_quiescent()
     }
 
     /// Something may hold its frontier back from now on, so the publisher looks at it in its next flush.
@@ -357,28 +357,28 @@ impl Drop for RegionPeer {
 }
 
 /// The answer to work that a region with this shortage does not begin. Work that ends locks always goes on.
-fn no_space_response(work: &Work, shortage: Shortage) -> Option<RegionResponse> {
+fn no_space_response(work: &Command, shortage: Shortage) -> Option<RegionResponse> {
     if adds_data(work) {
         return Some(etcd_error(error::NO_SPACE));
     }
-    if shortage == Shortage::Deletes && matches!(work, Work::LastAgent(_)) {
+    if shortage == Shortage::Deletes && matches!(work, Command::LastAgent(_)) {
         // It must not wait for space while it holds locks.
-        return Some(RegionResponse { result: Some(Decision::OVER), phases: None });
+        return Some(RegionResponse { result: Some(LastAgentTxn::OVER), phases: None });
     }
-    (shortage == Shortage::Deletes && matches!(work, Work::Evaluate(_) | Work::Lock(_))).then(|| {
+    (shortage == Shortage::Deletes && matches!(work, Command::Evaluate(_) | Command::Lock(_))).then(|| {
         let what = "deletes are waiting for disk space: compact to the latest revision".to_owned();
         refusal(pb::Refusal { reason: Some(pb::refusal::Reason::Busy(pb::Busy { what, retry_after_ms: 1_000 })) })
     })
 }
 
 /// Whether work may add keys or leases. A full store rejects it.
-fn adds_data(work: &Work) -> bool {
+fn adds_data(work: &Command) -> bool {
     match work {
-        Work::Evaluate(request) => request.puts(),
-        Work::Lock(lock) => lock.puts,
-        Work::LastAgent(decision) => decision.request.puts(),
-        Work::Restore(_) | Work::Load(_) => true,
-        Work::Lease(lease) => matches!(lease, LeaseWork::Grant { .. } | LeaseWork::Restore { .. }),
+        Command::Evaluate(request) => request.has_puts(),
+        Command::Lock(lock) => lock.puts,
+        Command::LastAgent(decision) => decision.request.has_puts(),
+        Command::Restore(_) | Command::Load(_) => true,
+        Command::Lease(lease) => matches!(lease, LeaseCommand::Grant { .. } | LeaseCommand::Restore { .. }),
         _ => false,
     }
 }

@@ -16,7 +16,7 @@ use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
 use braid_store_client::deadline::Timeouts;
-use braid_store_core::pipeline::{timed_out, wiping};
+use braid_store_core::pipeline::{delete_in_progress, timed_out};
 use braid_store_core::view::Damaged;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -91,7 +91,7 @@ async fn caught_up(
         let is_here = tokio::select! {
             biased;
             is_here = frontier::wait_for(&region, params.revision, params.catch_up) => is_here,
-            () = wait_delete_progress(&region, params.revision) => return Err(Box::new(refusal(wiping()))),
+            () = wait_delete_progress(&region, params.revision) => return Err(Box::new(refusal(delete_in_progress()))),
         };
         if !region.is_destroyed() {
             let behind = "this replica has not caught up to the revision yet";
@@ -173,7 +173,7 @@ mod tests {
         let mut read = Box::pin(caught_up(&store.regions, Arc::clone(&region), &params));
         assert!(futures::poll!(&mut read).is_pending());
         apply_chunk(256);
-        assert_eq!(read.await.err(), Some(Box::new(refusal(wiping()))));
+        assert_eq!(read.await.err(), Some(Box::new(refusal(delete_in_progress()))));
         drop(region);
         store.close().await;
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use braid_proto::admin::COUNTED_BYTES_MAX;
 use braid_proto::id::{RegionId, Revision};
 use braid_proto::pb::{Region, RegionReport};
-use braid_store_core::load::{Rates, about, steady};
+use braid_store_core::load::{LoadRates, rate_to_report, size_to_report};
 
 use crate::region::{RegionPeer, StoreContext};
 use crate::regions::RegionRegistry;
@@ -56,7 +56,7 @@ pub struct RegionReporter {
 
 #[derive(Default)]
 struct UnreportedLoad {
-    rates: Rates,
+    rates: LoadRates,
     /// When the rates were last updated, and what has been counted since.
     folded: Option<u64>,
     ops: u64,
@@ -90,7 +90,7 @@ impl RegionReporter {
     }
 
     /// The total load of the regions that report theirs as 0.
-    pub fn unreported_load(&self) -> Rates {
+    pub fn unreported_load(&self) -> LoadRates {
         self.unreported.rates
     }
 
@@ -183,17 +183,20 @@ impl RegionReporter {
         let last = &next.report;
         report.running_delete = delete;
         report.frozen = Some(region.is_frozen());
-        report.approximate_bytes =
-            about(last.approximate_bytes, next.bytes.max(exact_keys.unwrap_or(0) * KEY_BYTES_MIN), BYTES_SLACK);
+        report.approximate_bytes = size_to_report(
+            last.approximate_bytes,
+            next.bytes.max(exact_keys.unwrap_or(0) * KEY_BYTES_MIN),
+            BYTES_SLACK,
+        );
         report.approximate_keys = match exact_keys {
             Some(keys) if next.bytes <= COUNTED_BYTES_MAX => keys,
-            Some(keys) => about(last.approximate_keys, keys, 0),
+            Some(keys) => size_to_report(last.approximate_keys, keys, 0),
             // Placement takes 0 for an empty region.
-            None => about(last.approximate_keys, (next.keys + leases).max(u64::from(next.bytes > 0)), 0),
+            None => size_to_report(last.approximate_keys, (next.keys + leases).max(u64::from(next.bytes > 0)), 0),
         };
         report.is_uncounted = !rates.is_counted();
-        report.ops_per_second = steady(last.ops_per_second, rates.ops(), OPS_LEAST);
-        report.written_per_second = steady(last.written_per_second, rates.bytes(), BYTES_LEAST);
+        report.ops_per_second = rate_to_report(last.ops_per_second, rates.ops(), OPS_LEAST);
+        report.written_per_second = rate_to_report(last.written_per_second, rates.bytes(), BYTES_LEAST);
         self.unreported.ops += if report.ops_per_second == 0 { new_ops } else { 0 };
         self.unreported.bytes += if report.written_per_second == 0 { new_bytes } else { 0 };
         if is_watched(&report, rates) {
@@ -228,7 +231,7 @@ impl LastReport {
 }
 
 /// Whether its report is likely to change soon, by itself or because its peers are being changed.
-fn is_watched(report: &RegionReport, rates: Rates) -> bool {
+fn is_watched(report: &RegionReport, rates: LoadRates) -> bool {
     let moving = report.ops_per_second > 0 || report.written_per_second > 0 || report.running_delete.is_some();
     let waking = rates.ops() > 0 || rates.bytes() >= BYTES_LEAST / 4;
     let waking = waking || report.is_uncounted;

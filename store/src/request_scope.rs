@@ -138,7 +138,7 @@ impl RegionPeer {
     /// # Errors
     /// It does not lead it.
     pub fn serving_term(&self, asked: RequestScope<'_>) -> Result<Term, Refusal> {
-        self.pipeline().speaks(asked.epoch, |range| asked.lie_in(range))
+        self.pipeline().serving_term(asked.epoch, |range| asked.lie_in(range))
     }
 
     /// Calls `see` with what the region's leader has in memory, and returns the term too. The answer must then be [judged](Self::response_if_leader).
@@ -154,7 +154,7 @@ impl RegionPeer {
             return Err(self.reject_damaged().into());
         }
         let seen = self.with_pipeline(|pipeline, effects| {
-            let term = pipeline.speaks(asked.epoch, |range| asked.lie_in(range))?;
+            let term = pipeline.serving_term(asked.epoch, |range| asked.lie_in(range))?;
             Ok((term, see(pipeline, effects)))
         });
         seen.map_err(|rejected| refusal(if self.is_destroyed() { self.destroyed_refusal() } else { rejected }).into())

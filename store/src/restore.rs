@@ -1,5 +1,5 @@
 //! Restores what a backup has for a region of an empty cluster: keys with their whole history as files of rows
-//! ([`crate::engine::build_ingest_rows`]), everything else as transactions ([`Work::Restore`]).
+//! ([`crate::engine::build_ingest_rows`]), everything else as transactions ([`Command::Restore`]).
 //!
 //! Restored revisions are lower than all that the sequencer will assign next. A watch would miss them, so there must be none. Reads may
 //! have been told that there is nothing up to a higher revision: every change of placement's leader raises the newest one, also in an empty
@@ -12,7 +12,7 @@ use std::time::Duration;
 use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::pb::{EtcdError, RegionEpoch, RegionResponse, RestoreRequest, RestoredTxn, region_response};
 use braid_proto::service::BoxFuture;
-use braid_store_core::pipeline::Work;
+use braid_store_core::pipeline::Command;
 use braid_world::world;
 use prost::Message as _;
 use tonic::Code;
@@ -45,7 +45,7 @@ pub fn serve(
     request.again &= region.data().frontier() >= first;
     let span_ok = holds_all(&region, &request);
     let turn = region.context().flow.admit(timeout, || request.encoded_len());
-    throttled(region, turn, move |region, reply| region.submit(Work::Restore(request), epoch, span_ok, reply))
+    throttled(region, turn, move |region, reply| region.submit(Command::Restore(request), epoch, span_ok, reply))
 }
 
 /// Serves a request whose keys were never here: converts them to rows first.
@@ -66,7 +66,8 @@ fn load(
         let made = world::off_thread(move || build_ingest_rows(&db, &request.txns)).await;
         match made.map_err(|error| error.to_string()).flatten() {
             Ok(rows) => {
-                let submit = move |region: &RegionPeer, reply| region.submit(Work::Load(rows), epoch, span_ok, reply);
+                let submit =
+                    move |region: &RegionPeer, reply| region.submit(Command::Load(rows), epoch, span_ok, reply);
                 throttled(region, turn, submit).await
             }
             Err(why) => restore_error(format!("{NOT_RESTORED}{why}")),

@@ -26,8 +26,8 @@ use braid_proto::span::{txn_within, txn_writes};
 use braid_store_client::operation::rule;
 use braid_store_client::stores::connection::{ACCEPTS_DRAIN_KEY, drained};
 use braid_store_client::trace::{self, RequestPhase};
-use braid_store_core::eval::Request;
-use braid_store_core::pipeline::{Decision, LeaseWork, Work, busy, timed_out};
+use braid_store_core::eval::EvalRequest;
+use braid_store_core::pipeline::{Command, LastAgentTxn, LeaseCommand, busy, timed_out};
 use braid_world::cpu_saturation;
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -100,16 +100,16 @@ impl LocalRegions {
             Some(region_request::Op::Read(read)) => {
                 Box::pin(trace::with_phases(move || read::read(region, read, epoch, timeout)))
             }
-            Some(region_request::Op::Put(put)) => write(region, epoch, timeout, Request::Put(put)),
+            Some(region_request::Op::Put(put)) => write(region, epoch, timeout, EvalRequest::Put(put)),
             Some(region_request::Op::DeleteRange(delete)) => {
-                write(region, epoch, timeout, Request::DeleteRange(delete))
+                write(region, epoch, timeout, EvalRequest::DeleteRange(delete))
             }
             Some(region_request::Op::Txn(txn)) if !txn_writes(&txn) => {
                 Box::pin(trace::with_phases(move || read::txn(region, txn, epoch, timeout)))
             }
             Some(region_request::Op::Txn(txn)) => {
-                let request = Request::Txn(txn);
-                match request.counts() {
+                let request = EvalRequest::Txn(txn);
+                match request.needs_key_counts() {
                     true => once_counted(region, timeout, move |region| write(region, epoch, timeout, request)),
                     false => write(region, epoch, timeout, request),
                 }
@@ -119,19 +119,24 @@ impl LocalRegions {
             }
             Some(region_request::Op::Lock(lock)) => self::lock(region, epoch, timeout, lock),
             Some(region_request::Op::Decide(DecideRequest { txn, last_agent: Some(sent), .. })) => {
-                decide_as_last_agent(region, epoch, timeout, Box::new(Decision::new(txn.unwrap_or_default(), *sent)))
+                decide_as_last_agent(
+                    region,
+                    epoch,
+                    timeout,
+                    Box::new(LastAgentTxn::new(txn.unwrap_or_default(), *sent)),
+                )
             }
             Some(region_request::Op::Decide(decide)) => {
                 let span_ok = decide.shares.first().is_some_and(|own| holds(&region, &own.key));
-                submit_command(&region, epoch, Work::Decide(decide), span_ok)
+                submit_command(&region, epoch, Command::Decide(decide), span_ok)
             }
             Some(region_request::Op::Release(release)) => {
-                let all = || Work::Release(release.txn.unwrap_or_default());
-                submit_command(&region, epoch, release.token.map_or_else(all, Work::GiveBack), true)
+                let all = || Command::Release(release.txn.unwrap_or_default());
+                submit_command(&region, epoch, release.token.map_or_else(all, Command::ReleaseLock), true)
             }
             Some(region_request::Op::Commit(commit)) => {
                 let span_ok = commit.share.as_ref().is_some_and(|share| holds(&region, &share.key));
-                submit_command(&region, epoch, Work::Commit(commit), span_ok)
+                submit_command(&region, epoch, Command::Commit(commit), span_ok)
             }
             Some(region_request::Op::Outcome(question)) => Box::pin(two_phase::outcome(region, question, epoch)),
             Some(region_request::Op::Hold(hold)) => Box::pin(two_phase::txn_heartbeat(region, hold, epoch)),
@@ -152,18 +157,18 @@ impl LocalRegions {
             Some(region_request::Op::GrantLease(grant)) => {
                 let GrantLeaseRequest { id, ttl, ranges } = grant;
                 let work = match ranges.is_empty() {
-                    true => LeaseWork::Grant { id, ttl },
-                    false => LeaseWork::Restore { id, ttl, ranges },
+                    true => LeaseCommand::Grant { id, ttl },
+                    false => LeaseCommand::Restore { id, ttl, ranges },
                 };
                 submit_lease_command(&region, epoch, id, work)
             }
             Some(region_request::Op::RevokeLease(revoke)) => {
-                let response = submit_lease_command(&region, epoch, revoke.id, LeaseWork::Revoke(revoke.id));
+                let response = submit_lease_command(&region, epoch, revoke.id, LeaseCommand::Revoke(revoke.id));
                 leases::revoked(&region, revoke.id, response, timeout)
             }
             Some(region_request::Op::RegisterLease(register)) => {
                 let LeaseRange { start, end } = register.range.unwrap_or_default();
-                let work = LeaseWork::Register { id: register.id, range: KeyRange { start, end } };
+                let work = LeaseCommand::Register { id: register.id, range: KeyRange { start, end } };
                 submit_lease_command(&region, epoch, register.id, work)
             }
             Some(region_request::Op::KeepLease(keep)) if keep.ids.is_empty() => {
@@ -175,14 +180,14 @@ impl LocalRegions {
             }
             Some(region_request::Op::ListLeases(_)) => Box::pin(leases::list(region, epoch)),
             Some(region_request::Op::AttachLease(attach)) => {
-                submit_command(&region, epoch, LeaseWork::Attach(attach.id).into(), true)
+                submit_command(&region, epoch, LeaseCommand::Attach(attach.id).into(), true)
             }
             Some(region_request::Op::AttachedKeys(keys)) => {
-                let keys = LeaseWork::Keys { id: keys.lease, close: keys.close, after: keys.after };
+                let keys = LeaseCommand::Keys { id: keys.lease, close: keys.close, after: keys.after };
                 submit_command(&region, epoch, keys.into(), true)
             }
             Some(region_request::Op::DetachLease(detach)) => {
-                submit_command(&region, epoch, LeaseWork::Detach(detach.lease).into(), true)
+                submit_command(&region, epoch, LeaseCommand::Detach(detach.lease).into(), true)
             }
             None => ready(refusal(busy("this version does not support the requested operation"))),
         }
@@ -298,7 +303,7 @@ fn lock_throttled(
         |(start, end): (&Bytes, &Bytes)| range.contains_range(&KeyRange { start: start.clone(), end: end.clone() });
     let span_ok = key_ranges.chain(reads).all(within);
     let turn = region.context().flow.admit(timeout, || if lock.puts { lock.encoded_len() } else { 0 });
-    let work = move |region: &RegionPeer, reply| region.submit(Work::Lock(lock), epoch, span_ok, reply);
+    let work = move |region: &RegionPeer, reply| region.submit(Command::Lock(lock), epoch, span_ok, reply);
     let locked = throttled(region, turn, work);
     // This may wait a long time for others. A caller that has stopped waiting must not get a lock.
     Box::pin(
@@ -310,7 +315,7 @@ fn decide_as_last_agent(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
-    decision: Box<Decision>,
+    decision: Box<LastAgentTxn>,
 ) -> BoxFuture<RegionResponse> {
     let term = region.handle().term();
     if region.handle().lease(term) || !region.leads() {
@@ -318,7 +323,7 @@ fn decide_as_last_agent(
     }
     // If this leader has lost its quorum, the outcome would be unknown, and the other regions would stay locked.
     Box::pin(async move {
-        let confirmed = region.response_if_leader(term, epoch, Decision::OVER).await;
+        let confirmed = region.response_if_leader(term, epoch, LastAgentTxn::OVER).await;
         match confirmed.result {
             Some(region_response::Result::Refusal(_)) => confirmed,
             _ => decide_throttled(region, epoch, timeout, decision).await,
@@ -330,7 +335,7 @@ fn decide_throttled(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
-    decision: Box<Decision>,
+    decision: Box<LastAgentTxn>,
 ) -> BoxFuture<RegionResponse> {
     once_cached(
         region,
@@ -342,7 +347,7 @@ fn decide_throttled(
             throttled(region, turn, move |region, reply| {
                 let range = region.handle().region().range();
                 let span_ok = decision.accesses.iter().all(|(span, _)| range.contains_range(span));
-                region.submit(Work::LastAgent(decision), epoch, span_ok, reply);
+                region.submit(Command::LastAgent(decision), epoch, span_ok, reply);
             })
         },
     )
@@ -352,7 +357,7 @@ fn write(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
-    request: Request,
+    request: EvalRequest,
 ) -> BoxFuture<RegionResponse> {
     once_cached(region, timeout, request, spans_of, move |region, left, request| {
         write_throttled(region, epoch, left, request)
@@ -360,20 +365,20 @@ fn write(
 }
 
 /// The keys that the evaluation of `request` may read.
-fn spans_of(request: &Request) -> Vec<KeyRange> {
+fn spans_of(request: &EvalRequest) -> Vec<KeyRange> {
     match request {
-        Request::Put(put) => vec![KeyRange::user(&put.key, b"")],
-        Request::DeleteRange(delete) => vec![KeyRange::user(&delete.key, &delete.range_end)],
-        Request::Txn(txn) => read::spans_of(txn),
+        EvalRequest::Put(put) => vec![KeyRange::user(&put.key, b"")],
+        EvalRequest::DeleteRange(delete) => vec![KeyRange::user(&delete.key, &delete.range_end)],
+        EvalRequest::Txn(txn) => read::spans_of(txn),
     }
 }
 
 /// What `request` counts for flow control.
-fn added_bytes(request: &Request) -> usize {
+fn added_bytes(request: &EvalRequest) -> usize {
     match request {
-        Request::Put(put) => put.encoded_len(),
-        Request::Txn(txn) if request.puts() => txn.encoded_len(),
-        Request::Txn(_) | Request::DeleteRange(_) => 0,
+        EvalRequest::Put(put) => put.encoded_len(),
+        EvalRequest::Txn(txn) if request.has_puts() => txn.encoded_len(),
+        EvalRequest::Txn(_) | EvalRequest::DeleteRange(_) => 0,
     }
 }
 
@@ -381,17 +386,17 @@ fn write_throttled(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
-    request: Request,
+    request: EvalRequest,
 ) -> BoxFuture<RegionResponse> {
     let turn = region.context().flow.admit(timeout, || added_bytes(&request));
     throttled(region, turn, move |region, reply| {
         let range = region.handle().region().range();
         let span_ok = match &request {
-            Request::Put(put) => range.contains_range(&KeyRange::user(&put.key, b"")),
-            Request::DeleteRange(delete) => range.contains_range(&KeyRange::user(&delete.key, &delete.range_end)),
-            Request::Txn(txn) => txn_within(txn, &range),
+            EvalRequest::Put(put) => range.contains_range(&KeyRange::user(&put.key, b"")),
+            EvalRequest::DeleteRange(delete) => range.contains_range(&KeyRange::user(&delete.key, &delete.range_end)),
+            EvalRequest::Txn(txn) => txn_within(txn, &range),
         };
-        region.submit(Work::Evaluate(request), epoch, span_ok, reply);
+        region.submit(Command::Evaluate(request), epoch, span_ok, reply);
     })
 }
 
@@ -428,7 +433,7 @@ pub fn throttled(
     }
 }
 
-fn submit_command(region: &RegionPeer, epoch: RegionEpoch, work: Work, span_ok: bool) -> BoxFuture<RegionResponse> {
+fn submit_command(region: &RegionPeer, epoch: RegionEpoch, work: Command, span_ok: bool) -> BoxFuture<RegionResponse> {
     let (reply, response) = oneshot::channel();
     region.submit(work, epoch, span_ok, reply);
     Box::pin(async move { response.await.unwrap_or_else(|_| refusal(outcome_unknown())) })
@@ -439,7 +444,7 @@ fn submit_lease_command(
     region: &RegionPeer,
     epoch: RegionEpoch,
     id: i64,
-    lease: LeaseWork,
+    lease: LeaseCommand,
 ) -> BoxFuture<RegionResponse> {
     submit_command(region, epoch, lease.into(), holds(region, &lease_key(id)))
 }

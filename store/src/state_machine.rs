@@ -9,7 +9,7 @@ use std::sync::Arc;
 use braid_host::{DataRange, PeerHandle, RegionMachine, StateMachine, blocking_at_low_priority};
 use braid_proto::pb::{Peer, Region, SnapshotManifest};
 use braid_rows::{ColumnFamilyDescriptor, DB, Options, WriteBatch};
-use braid_store_core::entry::Txns;
+use braid_store_core::entry::DecodedTxns;
 use bytes::Bytes;
 
 use crate::engine::{self, EngineOptions};
@@ -80,7 +80,7 @@ impl StateMachine for KvStateMachine {
     }
 
     fn read_ahead(&self, db: &DB, entries: &[&Bytes]) {
-        let mut txns = Txns::default();
+        let mut txns = DecodedTxns::default();
         for data in entries {
             // Apply reports an entry that cannot be decoded.
             _ = txns.decode(data);

@@ -21,7 +21,7 @@ use crate::region::{RegionPeer, refusal};
 use crate::regions::RegionRegistry;
 use crate::request_scope::RequestScope;
 
-/// Time between two ticks of the locks: see [`braid_store_core::pipeline::SILENT_TICKS_MAX`].
+/// Time between two ticks of the locks: see [`braid_store_core::pipeline::UNRESPONSIVE_TICKS_MAX`].
 pub const TICK: Duration = Duration::from_millis(500);
 /// How long one attempt to deliver a share may take.
 const DELIVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, rev
         }
         match response {
             Ok(region_response::Result::Commit(_)) => {
-                return region.with_pipeline(|pipeline, _| pipeline.delivered(token, under));
+                return region.with_pipeline(|pipeline, _| pipeline.on_share_delivered(token, under));
             }
             other => {
                 tracing::warn!(?other, region = %region.id(), revision, "a transaction participant has not finished yet")
@@ -103,7 +103,7 @@ pub async fn check_txn_status(region: &RegionPeer, request: TxnStatusQuery) -> b
     };
     let outcome = match response.outcome() {
         outcome_response::Outcome::Over => TxnOutcome::Over,
-        outcome_response::Outcome::Later => TxnOutcome::Later,
+        outcome_response::Outcome::Later => TxnOutcome::Undecided,
         outcome_response::Outcome::Committed => TxnOutcome::Committed(response.revision),
     };
     region.with_pipeline(|pipeline, _| pipeline.on_outcome(token, outcome, read_at));
@@ -132,7 +132,7 @@ pub async fn outcome(region: Arc<RegionPeer>, request: OutcomeRequest, epoch: Re
                 frozen.target.0 == request.region_id && request.region_version <= frozen.epoch.version
             });
             let frozen = pipeline.frozen_term().filter(|_| is_awaited && epoch::serves(pipeline.region(), epoch));
-            let term = frozen.map_or_else(|| pipeline.speaks(epoch, |_| true), Ok)?;
+            let term = frozen.map_or_else(|| pipeline.serving_term(epoch, |_| true), Ok)?;
             let outcome = pipeline.resolve(&request, effects);
             let waiting = match outcome {
                 TxnOutcome::Wait(seq) => {
@@ -154,7 +154,7 @@ pub async fn outcome(region: Arc<RegionPeer>, request: OutcomeRequest, epoch: Re
                 continue;
             }
             (TxnOutcome::Committed(revision), _) => (outcome_response::Outcome::Committed, revision),
-            (TxnOutcome::Later, _) => (outcome_response::Outcome::Later, 0),
+            (TxnOutcome::Undecided, _) => (outcome_response::Outcome::Later, 0),
             (TxnOutcome::Over | TxnOutcome::Wait(_), _) => (outcome_response::Outcome::Over, 0),
         };
         let response = OutcomeResponse { outcome: outcome.into(), revision };
@@ -165,7 +165,7 @@ pub async fn outcome(region: Arc<RegionPeer>, request: OutcomeRequest, epoch: Re
 /// Records that a coordinator is still at work, and names this leader.
 pub async fn txn_heartbeat(region: Arc<RegionPeer>, hold: HoldRequest, epoch: RegionEpoch) -> RegionResponse {
     let held = region.with_leader_state(RequestScope { epoch, keys: &[] }, |pipeline, _| HoldResponse {
-        over: !pipeline.hold(hold.txn.unwrap_or_default()),
+        over: !pipeline.on_txn_heartbeat(hold.txn.unwrap_or_default()),
         leader: pipeline.leader_token(),
     });
     match held {

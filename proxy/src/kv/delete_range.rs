@@ -7,7 +7,7 @@ use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, R
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{region_request, region_response};
 use braid_proto::validate;
-use braid_store_core::eval::Request;
+use braid_store_core::eval::EvalRequest;
 use tonic::Status;
 
 use crate::shared::Shared;
@@ -43,7 +43,7 @@ pub async fn delete_range(
         Err(CallError::Failed(status)) => Err(status),
         Err(CallError::Spread | CallError::TooLarge) => {
             let region_request::Op::DeleteRange(request) = op else { unreachable!("built above") };
-            transact::delete(shared, Request::DeleteRange(request), timeouts).await
+            transact::delete(shared, EvalRequest::DeleteRange(request), timeouts).await
         }
     }
 }

@@ -15,7 +15,7 @@ use braid_proto::key::{KeyRange, TAG_USER};
 use braid_proto::pb::{region_request, region_response};
 use braid_proto::span::{txn_spans, txn_within};
 use braid_proto::validate;
-use braid_store_core::eval::{Request, is_compacted_in_txn};
+use braid_store_core::eval::{EvalRequest, is_compacted_in_txn};
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
@@ -59,7 +59,7 @@ pub async fn txn(shared: &Arc<Shared>, request: TxnRequest, timeouts: Timeouts) 
             Some(reads) => at_a_bound(shared, &reads, timeouts).await,
             None => {
                 let region_request::Op::Txn(request) = op else { unreachable!("built above") };
-                match transact::run(shared, Request::Txn(request), timeouts).await? {
+                match transact::run(shared, EvalRequest::Txn(request), timeouts).await? {
                     region_response::Result::Txn(answer) => Ok(answer),
                     other => Err(unexpected(other)),
                 }

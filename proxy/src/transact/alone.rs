@@ -15,7 +15,7 @@ use braid_proto::span::txn_writes;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::ReadBound;
 use braid_store_client::regions::{CallError, RegionCall};
-use braid_store_core::eval::is_apart;
+use braid_store_core::eval::is_separable;
 use bytes::Bytes;
 use tonic::Status;
 
@@ -83,7 +83,7 @@ impl<'a> Path<'a> {
         for (op, done) in ops.iter().zip(&mut answer.responses) {
             match (op.request.as_ref(), done.response.as_mut()) {
                 (Some(Op::RequestRange(range)), Some(Done::ResponseRange(answer))) => {
-                    self.open.extend(is_apart(range).then_some((range, answer)));
+                    self.open.extend(is_separable(range).then_some((range, answer)));
                 }
                 (Some(Op::RequestPut(put)), _) => self.wrote(&put.key, b""),
                 (Some(Op::RequestDeleteRange(delete)), Some(Done::ResponseDeleteRange(answer)))
@@ -126,7 +126,7 @@ impl<'a> Path<'a> {
 fn without_ranges(mut txn: TxnRequest, key: &Bytes) -> TxnRequest {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
-            Some(Op::RequestRange(range)) if is_apart(range) => {
+            Some(Op::RequestRange(range)) if is_separable(range) => {
                 *range = RangeRequest {
                     key: key.clone(),
                     revision: range.revision,
@@ -189,7 +189,7 @@ fn add_steps(ops: &[RequestOp], steps: &mut Vec<Step>) {
             Some(Op::RequestDeleteRange(delete)) => {
                 steps.push(Step::Writes(KeyRange::user(&delete.key, &delete.range_end)));
             }
-            Some(Op::RequestRange(range)) if is_apart(range) => {
+            Some(Op::RequestRange(range)) if is_separable(range) => {
                 steps.push(Step::Reads(KeyRange::user(&range.key, &range.range_end)));
             }
             Some(Op::RequestTxn(nested)) => {

@@ -18,7 +18,7 @@ use braid_proto::pb::{Change, Share, Wipe, region_response};
 use braid_proto::range::{Fetch, fetch, finish, for_each_region, merge};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::ReadBound;
-use braid_store_core::eval::{self, Request, is_apart};
+use braid_store_core::eval::{self, EvalRequest, is_separable};
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
@@ -130,9 +130,9 @@ struct Open<'a> {
 }
 
 /// The ranges without a result, on the path that the transaction took according to `answer`.
-fn open<'a>(request: &'a Request, answer: &'a mut region_response::Result) -> Vec<Open<'a>> {
+fn open<'a>(request: &'a EvalRequest, answer: &'a mut region_response::Result) -> Vec<Open<'a>> {
     let (mut found, mut made) = (Vec::new(), 0);
-    if let (Request::Txn(txn), region_response::Result::Txn(answer)) = (request, answer) {
+    if let (EvalRequest::Txn(txn), region_response::Result::Txn(answer)) = (request, answer) {
         find(txn, answer, &mut made, &mut found);
     }
     found
@@ -143,7 +143,7 @@ fn find<'a>(txn: &'a TxnRequest, answer: &'a mut TxnResponse, made: &mut usize, 
     for (op, done) in ops.iter().zip(&mut answer.responses) {
         match (op.request.as_ref(), done.response.as_mut()) {
             (Some(Op::RequestRange(request)), Some(Done::ResponseRange(answer))) => {
-                found.extend(is_apart(request).then_some(Open { request, answer, after: *made }));
+                found.extend(is_separable(request).then_some(Open { request, answer, after: *made }));
             }
             (Some(Op::RequestTxn(nested)), Some(Done::ResponseTxn(answer))) => find(nested, answer, made, found),
             (_, Some(Done::ResponsePut(_))) => *made += 1,
@@ -159,7 +159,7 @@ fn find<'a>(txn: &'a TxnRequest, answer: &'a mut TxnResponse, made: &mut usize, 
 /// A revision is compacted, or a region did not respond in time.
 pub async fn past(
     shared: &Shared,
-    request: &Request,
+    request: &EvalRequest,
     answer: &mut region_response::Result,
     bound: ReadBound,
     timeouts: Timeouts,
@@ -174,7 +174,7 @@ pub async fn past(
 /// The bound is compacted, or a region did not respond in time.
 pub async fn present(
     shared: &Shared,
-    request: &Request,
+    request: &EvalRequest,
     answer: &mut region_response::Result,
     own: &Own,
     bound: ReadBound,

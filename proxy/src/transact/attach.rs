@@ -11,7 +11,7 @@ use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{AttachLeaseRequest, region_request, region_response};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{CallError, RegionCall};
-use braid_store_core::eval::{Leases, Request};
+use braid_store_core::eval::{EvalLeases, EvalRequest};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -35,8 +35,8 @@ pub struct KnownLeases {
 }
 
 impl KnownLeases {
-    pub fn leases(&self) -> Leases<'_> {
-        Leases { attached: Some(&self.attached), missing: &self.missing }
+    pub fn leases(&self) -> EvalLeases<'_> {
+        EvalLeases { attached: Some(&self.attached), missing: &self.missing }
     }
 
     /// Whether a missing lease exists by now.
@@ -56,7 +56,7 @@ impl KnownLeases {
 /// A region does not respond in time, or the regions have changed.
 pub async fn attach_leases(
     shared: &Shared,
-    request: &Request,
+    request: &EvalRequest,
     parts: &mut [Part],
     timeouts: Timeouts,
 ) -> Result<KnownLeases, Failed> {
@@ -92,12 +92,12 @@ async fn attach_one(shared: &Shared, part: &Part, id: i64, timeouts: Timeouts) -
 }
 
 /// The keys that `request` may put with a lease, in any branch, with that lease.
-fn named(request: &Request) -> Vec<(Bytes, i64)> {
+fn named(request: &EvalRequest) -> Vec<(Bytes, i64)> {
     let mut named = Vec::new();
     match request {
-        Request::Put(put) if put.lease != 0 => named.push((user_key(&put.key), put.lease)),
-        Request::Put(_) | Request::DeleteRange(_) => {}
-        Request::Txn(txn) => named_by(txn, &mut named),
+        EvalRequest::Put(put) if put.lease != 0 => named.push((user_key(&put.key), put.lease)),
+        EvalRequest::Put(_) | EvalRequest::DeleteRange(_) => {}
+        EvalRequest::Txn(txn) => named_by(txn, &mut named),
     }
     named
 }
@@ -133,6 +133,6 @@ mod tests {
             ..Default::default()
         };
         let expected = [("a", 1), ("n", 3), ("c", -2)].map(|(key, lease)| (user_key(key.as_bytes()), lease));
-        assert_eq!(named(&Request::Txn(txn)), expected);
+        assert_eq!(named(&EvalRequest::Txn(txn)), expected);
     }
 }

@@ -17,9 +17,9 @@ use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{DecideError, GrantedLock, TxnLocks};
 use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::regions::{CallError, RegionCall};
-use braid_store_core::eval::{self, Context, EFFECT_BYTES_MAX, Evaluated, Leases, Request, WaitFor};
+use braid_store_core::eval::{self, EFFECT_BYTES_MAX, EvalContext, EvalLeases, EvalOutcome, EvalRequest, WaitFor};
 use braid_store_core::overlay::Overlay;
-use braid_store_core::view::{Judged, View};
+use braid_store_core::view::{OverlayView, RangeCompare};
 use braid_world::invariant::{Invariant, broken};
 use braid_world::{sabotage, world};
 use futures::future::try_join_all;
@@ -87,7 +87,7 @@ struct Locked {
 /// Runs a transaction. If `again`, an earlier attempt has failed, and guessing is skipped.
 pub async fn run(
     shared: &Arc<Shared>,
-    request: &Request,
+    request: &EvalRequest,
     plan: &Plan,
     again: bool,
     timeouts: Timeouts,
@@ -112,7 +112,7 @@ pub async fn run(
     let has_won_race = held.is_some();
     let Locked { locks, taken, bound, outcome } =
         Box::pin(with_locks(shared, request, plan, (&parts, held), &known, taken_before, timeouts)).await?;
-    if matches!(request, Request::Txn(_)) && !surely_writes(request) {
+    if matches!(request, EvalRequest::Txn(_)) && !surely_writes(request) {
         shared.write_streak.note(matches!(outcome, Ok(Evaluation::Write(..))));
     }
     match outcome {
@@ -165,7 +165,7 @@ pub async fn run(
 /// Refuses a Txn that changes more than the oldest store supports. Any store may become a leader before the wipes end.
 async fn check_versions(
     shared: &Shared,
-    request: &Request,
+    request: &EvalRequest,
     taken: &[GrantedLock],
     changes: &[Change],
     segments: &Segments,
@@ -173,7 +173,7 @@ async fn check_versions(
 ) -> Result<(), Status> {
     let bytes: usize = changes.iter().map(Change::encoded_len).sum();
     let is_small = segments.keys(changes) <= OLD_LEADER_KEYS_MAX && bytes <= OLD_LEADER_BYTES_MAX;
-    if is_small || !matches!(request, Request::Txn(_)) {
+    if is_small || !matches!(request, EvalRequest::Txn(_)) {
         return Ok(());
     }
     let old = if let Some(lock) = taken.iter().find(|lock| !lock.changes_first) {
@@ -197,7 +197,7 @@ async fn check_versions(
 /// Answers a transaction that changes nothing, unless it is expected to write. Otherwise returns the bound, if it has taken one.
 async fn without_locks(
     shared: &Arc<Shared>,
-    request: &Request,
+    request: &EvalRequest,
     plan: &Plan,
     parts: &[Part],
     again: bool,
@@ -205,7 +205,7 @@ async fn without_locks(
 ) -> Result<ControlFlow<region_response::Result, Option<ReadBound>>, Failed> {
     let writes = match surely_writes(request) {
         // Replicas still have the keys that are being wiped, so a repeated DeleteRange would guess wrong and wait for the lock.
-        _ if !plan.writes() || matches!(request, Request::DeleteRange(_)) => false,
+        _ if !plan.writes() || matches!(request, EvalRequest::DeleteRange(_)) => false,
         sure if sure || again => sure,
         _ => shared.write_streak.holds() || is_judged_in_turn(shared, parts) || guess(shared, request, plan).await,
     };
@@ -217,7 +217,7 @@ async fn without_locks(
     if let Evaluation::Read(answer) =
         evaluate_all(shared.budget(), request, plan, state, bound, &KnownLeases::default()).await?
     {
-        if matches!(request, Request::Txn(_)) && plan.writes() {
+        if matches!(request, EvalRequest::Txn(_)) && plan.writes() {
             shared.write_streak.note(false);
         }
         return unchanged(shared, request, answer, bound, timeouts).await.map(ControlFlow::Break);
@@ -228,7 +228,7 @@ async fn without_locks(
 /// Takes the locks unless they are `held`, and evaluates the transaction on the data under them.
 async fn with_locks(
     shared: &Arc<Shared>,
-    request: &Request,
+    request: &EvalRequest,
     plan: &Plan,
     (parts, held): (&[Part], Option<locks::Held>),
     known: &KnownLeases,
@@ -246,7 +246,7 @@ async fn with_locks(
     let locked = async {
         match held {
             Some(held) => Ok(held),
-            None => locks::take(shared, parts, request.puts(), timeouts).await,
+            None => locks::take(shared, parts, request.has_puts(), timeouts).await,
         }
     };
     let (locked, bound) = tokio::join!(locked, bound);
@@ -267,7 +267,7 @@ async fn with_locks(
 /// Completes the response of a transaction that has happened at `revision`: inserts that, and reads the ranges that are read apart.
 async fn complete(
     shared: &Arc<Shared>,
-    request: &Request,
+    request: &EvalRequest,
     answer: region_response::Result,
     own: Share,
     revision: i64,
@@ -293,7 +293,7 @@ fn is_judged_in_turn(shared: &Shared, parts: &[Part]) -> bool {
 
 /// Guesses whether the transaction will change anything, from the data of the nearest replicas, without a bound or a common revision. A
 /// wrong guess only costs time: if it predicts a write, the transaction is evaluated under its locks, otherwise at a bound.
-async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
+async fn guess(shared: &Shared, request: &EvalRequest, plan: &Plan) -> bool {
     if plan.reads.len() > UNLOCKED_READS_MAX {
         return true;
     }
@@ -372,7 +372,7 @@ async fn under(
 /// The result of a read that a region has left to the coordinator.
 enum Late<'a> {
     Read(RangeResponse),
-    Judged(&'a Compare, Judged),
+    Judged(&'a Compare, RangeCompare),
 }
 
 /// Carries out `planned`, whose keys are locked, at a bound taken after the lock.
@@ -389,7 +389,12 @@ async fn read_late<'a>(
 }
 
 /// Has the region of `span`, which is locked, evaluate a compare there, outside its pipeline.
-async fn judge(shared: &Shared, compare: &Compare, span: &KeyRange, timeouts: Timeouts) -> Result<Judged, Failed> {
+async fn judge(
+    shared: &Shared,
+    compare: &Compare,
+    span: &KeyRange,
+    timeouts: Timeouts,
+) -> Result<RangeCompare, Failed> {
     let (key, range_end) = user_range(span);
     let compare = Compare { key: key.clone(), range_end: range_end.clone(), ..compare.clone() };
     let any = RangeRequest { key, range_end, limit: 1, keys_only: true, ..RangeRequest::default() };
@@ -404,9 +409,9 @@ async fn judge(shared: &Shared, compare: &Compare, span: &KeyRange, timeouts: Ti
         Err(CallError::Spread | CallError::TooLarge) => return Err(Failed::Again("split")),
     };
     Ok(match answer.responses.first().and_then(|first| first.response.as_ref()) {
-        Some(Done::ResponseRange(range)) if range.kvs.is_empty() => Judged::NoKeys,
-        _ if answer.succeeded => Judged::Holds,
-        _ => Judged::Fails,
+        Some(Done::ResponseRange(range)) if range.kvs.is_empty() => RangeCompare::NoKeys,
+        _ if answer.succeeded => RangeCompare::Holds,
+        _ => RangeCompare::Fails,
     })
 }
 
@@ -423,7 +428,7 @@ pub async fn reachable(shared: &Shared, plan: &Plan, timeouts: Timeouts) -> Resu
 /// The response of a transaction that changes nothing, evaluated at `bound`.
 async fn unchanged(
     shared: &Shared,
-    request: &Request,
+    request: &EvalRequest,
     mut answer: region_response::Result,
     bound: ReadBound,
     timeouts: Timeouts,
@@ -504,7 +509,7 @@ fn shares(taken: &[GrantedLock], writes: Share) -> Result<Vec<Share>, Status> {
 /// requests.
 async fn evaluate_all(
     budget: &MemoryBudget,
-    request: &Request,
+    request: &EvalRequest,
     plan: &Plan,
     state: Fetched,
     bound: ReadBound,
@@ -521,40 +526,40 @@ async fn evaluate_all(
 
 fn evaluate(
     budget: &MemoryBudget,
-    request: &Request,
+    request: &EvalRequest,
     state: Fetched,
     bound: ReadBound,
-    leases: Leases<'_>,
+    leases: EvalLeases<'_>,
 ) -> Result<Evaluation, Failed> {
     // The fetched values are charged already. If they counted against the evaluation, it would wait for its own memory.
     let tab = RunningCharge::for_write(budget, request.encoded_len() + state.value_bytes() / budget::WRITE_COPIES);
-    let context = Context {
-        heard: bound.revision,
-        heard_is_fresh: true,
+    let context = EvalContext {
+        max_seen_revision: bound.revision,
+        max_seen_is_fresh: true,
         compacted: bound.compacted,
         effect_bytes_max: EFFECT_BYTES_MAX,
         effect_changes_max: usize::MAX,
         records_read_max: RECORDS_READ_MAX,
         leases,
-        leaves_ranges: true,
+        defers_ranges: true,
         tab: Some(&tab),
     };
     let overlay = Overlay::default();
-    let mut evaluated = eval::evaluate(request, &View { overlay: &overlay, base: &state }, &context);
-    if let Ok(Evaluated::Read { response, .. } | Evaluated::Write { response, .. }) = &mut evaluated {
+    let mut evaluated = eval::evaluate(request, &OverlayView { overlay: &overlay, base: &state }, &context);
+    if let Ok(EvalOutcome::Read { response, .. } | EvalOutcome::Write { response, .. }) = &mut evaluated {
         tab.settle().attach_to_result(response);
     }
     match evaluated {
-        Ok(Evaluated::TooLarge) if tab.lacked().is_some_and(|bytes| budget.may_fit(bytes)) => {
+        Ok(EvalOutcome::TooLarge) if tab.lacked().is_some_and(|bytes| budget.may_fit(bytes)) => {
             Err(budget.shortage().into())
         }
-        Ok(Evaluated::TooLarge) if tab.lacked().is_some() => Err(budget.rejection().into()),
-        Ok(Evaluated::Read { response, .. }) => Ok(Evaluation::Read(response)),
-        Ok(Evaluated::Write { changes, response, .. }) => Ok(Evaluation::Write(changes, state.segments, response)),
-        Ok(Evaluated::Fail { error, .. }) => Err(error.into()),
-        Ok(Evaluated::TooLarge) => Err(too_large().into()),
-        Ok(Evaluated::Wait(WaitFor::Lease(_))) => Ok(Evaluation::Unattached),
-        Ok(Evaluated::Wait(wait)) => {
+        Ok(EvalOutcome::TooLarge) if tab.lacked().is_some() => Err(budget.rejection().into()),
+        Ok(EvalOutcome::Read { response, .. }) => Ok(Evaluation::Read(response)),
+        Ok(EvalOutcome::Write { changes, response, .. }) => Ok(Evaluation::Write(changes, state.segments, response)),
+        Ok(EvalOutcome::Fail { error, .. }) => Err(error.into()),
+        Ok(EvalOutcome::TooLarge) => Err(too_large().into()),
+        Ok(EvalOutcome::Wait(WaitFor::Lease(_))) => Ok(Evaluation::Unattached),
+        Ok(EvalOutcome::Wait(wait)) => {
             Err(Status::internal(format!("braid: unexpected wait with no write in flight: {wait:?}")).into())
         }
         Err(damaged) => {

@@ -4,8 +4,8 @@ use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
 use braid_store_client::deadline::Timeouts;
-use braid_store_core::eval::judged;
-use braid_store_core::view::Judged;
+use braid_store_core::eval::compare_keys;
+use braid_store_core::view::RangeCompare;
 use braid_world::world;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
@@ -59,5 +59,5 @@ async fn deciding_in(
 }
 
 fn fails(compare: &Compare, kv: Option<&KeyValue>) -> bool {
-    judged(compare, kv.cloned()) == Judged::Fails
+    compare_keys(compare, kv.cloned()) == RangeCompare::Fails
 }

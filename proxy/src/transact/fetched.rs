@@ -9,9 +9,9 @@ use braid_proto::etcd::etcdserverpb::Compare;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::key_set::{KeySet, within};
-use braid_store_core::eval::{judged, record};
+use braid_store_core::eval::{compare_keys, record};
 use braid_store_core::record::Record;
-use braid_store_core::view::{BaseView, Damaged, Judged, Visit};
+use braid_store_core::view::{BaseView, Damaged, RangeCompare, Visit};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -28,14 +28,14 @@ pub struct Fetched {
     paid: Vec<Bytes>,
     pub segments: Segments,
     /// Compares by their encoding: the ranges where each was evaluated, and the result.
-    compares: HashMap<Vec<u8>, (KeySet, Judged)>,
+    compares: HashMap<Vec<u8>, (KeySet, RangeCompare)>,
 }
 
 impl Fetched {
     /// Adds the result of `planned`, or of a part of it in one region.
     pub fn add(&mut self, planned: &PlannedRead, kvs: Vec<KeyValue>, count: i64) {
         match &planned.kind {
-            ReadKind::Compare(compare) => return self.judge(compare, &planned.span, judged(compare, kvs)),
+            ReadKind::Compare(compare) => return self.judge(compare, &planned.span, compare_keys(compare, kvs)),
             ReadKind::Count => self.live.extend(self.segments.add(&planned.span, count)),
             ReadKind::Records | ReadKind::Keys => {
                 self.paid.extend(kvs.iter().map(|kv| kv.key.clone()));
@@ -54,14 +54,14 @@ impl Fetched {
     }
 
     /// Adds the result of `compare` in `span`, which is its whole range or a part.
-    pub fn judge(&mut self, compare: &Compare, span: &KeyRange, judged: Judged) {
+    pub fn judge(&mut self, compare: &Compare, span: &KeyRange, judged: RangeCompare) {
         let (ranges, all) =
-            self.compares.entry(compare.encode_to_vec()).or_insert_with(|| (KeySet::default(), Judged::NoKeys));
+            self.compares.entry(compare.encode_to_vec()).or_insert_with(|| (KeySet::default(), RangeCompare::NoKeys));
         ranges.insert(span.clone());
         *all = match (*all, judged) {
-            (Judged::Fails, _) | (_, Judged::Fails) => Judged::Fails,
-            (Judged::Holds, _) | (_, Judged::Holds) => Judged::Holds,
-            (Judged::NoKeys, Judged::NoKeys) => Judged::NoKeys,
+            (RangeCompare::Fails, _) | (_, RangeCompare::Fails) => RangeCompare::Fails,
+            (RangeCompare::Holds, _) | (_, RangeCompare::Holds) => RangeCompare::Holds,
+            (RangeCompare::NoKeys, RangeCompare::NoKeys) => RangeCompare::NoKeys,
         };
     }
 }
@@ -78,10 +78,10 @@ impl BaseView for Fetched {
         }
     }
 
-    fn judged(&self, compare: &Compare) -> Result<Option<Judged>, Damaged> {
+    fn known_compare(&self, compare: &Compare) -> Result<Option<RangeCompare>, Damaged> {
         let range = KeyRange::user(&compare.key, &compare.range_end);
         match self.compares.get(&compare.encode_to_vec()) {
-            _ if range.is_empty() => Ok(Some(Judged::NoKeys)),
+            _ if range.is_empty() => Ok(Some(RangeCompare::NoKeys)),
             Some((ranges, judged)) if ranges.contains_range(&range) => Ok(Some(*judged)),
             _ => Err(not_read(&range)),
         }

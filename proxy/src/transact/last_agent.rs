@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use braid_proto::pb::region_response;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::LastAgentOutcome;
-use braid_store_core::eval::Request;
+use braid_store_core::eval::EvalRequest;
 use braid_world::world;
 use prost::Message as _;
 
@@ -22,16 +22,16 @@ const BYTES_MAX: usize = 256 << 10;
 /// Runs `request`, whose leases are attached. Continues if it has to be evaluated under locks in all regions, which it may have taken.
 pub async fn run(
     shared: &Shared,
-    request: &Request,
+    request: &EvalRequest,
     plan: &Plan,
     parts: &[Part],
     timeouts: Timeouts,
 ) -> Result<ControlFlow<region_response::Result, Option<Held>>, Failed> {
-    let Request::Txn(txn) = request else { return Ok(ControlFlow::Continue(None)) };
+    let EvalRequest::Txn(txn) = request else { return Ok(ControlFlow::Continue(None)) };
     if parts.len() < 2 || !has_few_single_keys(plan) || txn.encoded_len() > BYTES_MAX {
         return Ok(ControlFlow::Continue(None));
     }
-    let (parts, brief) = locks::prepare(shared, parts, request.puts(), shared.crowd.exists(), timeouts).await?;
+    let (parts, brief) = locks::prepare(shared, parts, request.has_puts(), shared.crowd.exists(), timeouts).await?;
     let outcome = shared.last_agents.commit(&shared.regions, &shared.lock_terms, (txn, &parts), brief).await?;
     let has_committed = matches!(outcome, LastAgentOutcome::Committed(_));
     match outcome {

@@ -10,7 +10,7 @@ use braid_proto::pb::{LockRange, LockRead};
 use braid_proto::range::{has_filters, needs_values};
 use braid_proto::span::op_writes;
 use braid_store_client::route_table::Route;
-use braid_store_core::eval::{Request, is_apart};
+use braid_store_core::eval::{EvalRequest, is_separable};
 
 use crate::user_range::user_range;
 
@@ -92,12 +92,12 @@ struct Planner {
 }
 
 impl Plan {
-    pub fn of(request: &Request) -> Self {
+    pub fn of(request: &EvalRequest) -> Self {
         let mut planner = Planner::default();
         match request {
-            Request::Put(put) => planner.put(put),
-            Request::DeleteRange(delete) => planner.delete(&delete.key, &delete.range_end, delete.prev_kv),
-            Request::Txn(txn) => planner.txn(txn),
+            EvalRequest::Put(put) => planner.put(put),
+            EvalRequest::DeleteRange(delete) => planner.delete(&delete.key, &delete.range_end, delete.prev_kv),
+            EvalRequest::Txn(txn) => planner.txn(txn),
         }
         let Planner { accesses, mut records, keys, deleted, returned, mut plan } = planner;
         plan.locks = disjoint(accesses);
@@ -134,7 +134,7 @@ impl Planner {
                 self.plan.names_revisions |= range.revision != 0 || has_filters(range);
             }
             match &op.request {
-                Some(request_op::Request::RequestRange(range)) if is_apart(range) => {
+                Some(request_op::Request::RequestRange(range)) if is_separable(range) => {
                     let span = KeyRange::user(&range.key, &range.range_end);
                     self.plan.apart.extend((!span.is_empty()).then_some(span));
                 }
@@ -291,8 +291,8 @@ pub fn part_of(parts: &[Part], key: &[u8]) -> Option<usize> {
 }
 
 /// Adds to each part the compares in its region, if `request` changes nothing unless all of them hold.
-pub fn compare(request: &Request, parts: &mut [Part]) {
-    let Request::Txn(txn) = request else { return };
+pub fn compare(request: &EvalRequest, parts: &mut [Part]) {
+    let EvalRequest::Txn(txn) = request else { return };
     if txn.failure.iter().any(op_writes) {
         return;
     }
@@ -305,11 +305,11 @@ pub fn compare(request: &Request, parts: &mut [Part]) {
 }
 
 /// Whether `request` changes something in any state, so that reading in advance is useless.
-pub fn surely_writes(request: &Request) -> bool {
+pub fn surely_writes(request: &EvalRequest) -> bool {
     match request {
-        Request::Put(_) => true,
-        Request::DeleteRange(_) => false,
-        Request::Txn(txn) => {
+        EvalRequest::Put(_) => true,
+        EvalRequest::DeleteRange(_) => false,
+        EvalRequest::Txn(txn) => {
             let put = |op: &RequestOp| matches!(op.request, Some(request_op::Request::RequestPut(_)));
             txn.compare.is_empty() && txn.success.iter().any(put)
         }
@@ -397,7 +397,7 @@ mod tests {
             success: vec![put("b"), op(request_op::Request::RequestTxn(nested))],
             failure: vec![range("r", "", 0)],
         };
-        let plan = Plan::of(&Request::Txn(txn));
+        let plan = Plan::of(&EvalRequest::Txn(txn));
         let shown = |span: &KeyRange| String::from_utf8_lossy(&span.start[1..]).into_owned();
         let locks: Vec<_> = plan.locks.iter().map(|(span, writes)| (shown(span), *writes)).collect();
         let expected = [("a", false), ("b", true), ("c", false), ("m", true), ("r", false)];

@@ -23,7 +23,7 @@ use braid_proto::pb::{
 use braid_proto::range::{Fetch, fetch, finish};
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_store_core::hash::RangeHash;
-use braid_store_core::record::Head;
+use braid_store_core::record::RecordHead;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -583,7 +583,7 @@ impl State {
         for (key, states) in self.keys.iter().filter(|(key, _)| span.contains(&user_key(key))) {
             for state in states.iter().rev().filter(|state| state.mod_revision <= revision && state.version > 0) {
                 let KeyValue { create_revision, mod_revision, version, lease, .. } = *state;
-                hash.add(key, &Head { create_revision, mod_revision, version, lease }, &state.value, 0);
+                hash.add(key, &RecordHead { create_revision, mod_revision, version, lease }, &state.value, 0);
             }
         }
         hash

@@ -47,7 +47,7 @@ struct Bucket {
 
 /// Consecutive buckets. Never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Chunk {
+struct BucketChunk {
     keys: u64,
     buckets: Vec<Bucket>,
 }
@@ -56,28 +56,28 @@ struct Chunk {
 #[derive(Clone, Debug)]
 pub struct Buckets {
     keys: u64,
-    chunks: Vec<Arc<Chunk>>,
+    chunks: Vec<Arc<BucketChunk>>,
 }
 
 impl Default for Buckets {
     fn default() -> Self {
-        Builder::default().finish()
+        BucketsBuilder::default().finish()
     }
 }
 
 #[derive(Debug)]
-pub struct Builder {
+pub struct BucketsBuilder {
     done: Vec<Bucket>,
     open: Bucket,
 }
 
-impl Default for Builder {
+impl Default for BucketsBuilder {
     fn default() -> Self {
         Self { done: Vec::new(), open: Bucket { start: Bytes::new(), keys: 0 } }
     }
 }
 
-impl Builder {
+impl BucketsBuilder {
     pub fn push(&mut self, key: &[u8]) {
         if self.open.keys == BUCKET_KEYS_BUILT {
             let next = Bucket { start: Bytes::copy_from_slice(key), keys: 0 };
@@ -92,7 +92,7 @@ impl Builder {
     }
 }
 
-/// A bucket that should be split. The owner scans it and calls [`Buckets::split`] after every [`Self::piece`] keys.
+/// A bucket that should be split. The owner scans it and calls [`Buckets::split`] after every [`Self::keys_per_part`] keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overfull {
     pub range: KeyRange,
@@ -102,14 +102,14 @@ pub struct Overfull {
 
 impl Overfull {
     /// The number of keys for each part, so that all parts have about the same size.
-    pub fn piece(&self) -> u64 {
+    pub fn keys_per_part(&self) -> u64 {
         self.keys.div_ceil(self.keys.div_ceil(BUCKET_KEYS_BUILT).max(1)).max(1)
     }
 }
 
 impl Buckets {
     fn from_buckets(buckets: Vec<Bucket>) -> Self {
-        let chunks = buckets.chunks(CHUNK_BUCKETS_MAX / 2).map(|buckets| Arc::new(Chunk::new(buckets.to_vec())));
+        let chunks = buckets.chunks(CHUNK_BUCKETS_MAX / 2).map(|buckets| Arc::new(BucketChunk::new(buckets.to_vec())));
         let chunks: Vec<_> = chunks.collect();
         Self { keys: chunks.iter().map(|chunk| chunk.keys).sum(), chunks }
     }
@@ -202,8 +202,8 @@ impl Buckets {
         chunk.buckets.insert(b + 1, right);
         if chunk.buckets.len() > CHUNK_BUCKETS_MAX {
             let upper = chunk.buckets.split_off(CHUNK_BUCKETS_MAX / 2);
-            *chunk = Chunk::new(std::mem::take(&mut chunk.buckets));
-            self.chunks.insert(c + 1, Arc::new(Chunk::new(upper)));
+            *chunk = BucketChunk::new(std::mem::take(&mut chunk.buckets));
+            self.chunks.insert(c + 1, Arc::new(BucketChunk::new(upper)));
         }
     }
 
@@ -298,7 +298,7 @@ impl Buckets {
     }
 }
 
-impl Chunk {
+impl BucketChunk {
     fn new(buckets: Vec<Bucket>) -> Self {
         Self { keys: buckets.iter().map(|bucket| bucket.keys).sum(), buckets }
     }

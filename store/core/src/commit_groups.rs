@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 
 /// Commit groups that may be under way at once, without eager requests.
-const UNDER_WAY_MAX: usize = 2;
+const GROUPS_IN_FLIGHT_MAX: usize = 2;
 /// How many milliseconds a commit group keeps others waiting at most, unless CPU is short. Its regions may be far away, or have lost their
 /// quorum.
 pub const ROUND_WAIT_MS_MAX: u64 = 20;
@@ -22,7 +22,7 @@ const CPU_WAIT_MS_MAX: u64 = 300;
 /// A CPU wait that the granularity of timers does not explain.
 const SATURATED_MS: u64 = 10;
 
-/// How long a commit group keeps [eager](Requests::is_eager) requests waiting, unless CPU is short. One that takes longer is presumably
+/// How long a commit group keeps [eager](WaitingCounts::is_eager) requests waiting, unless CPU is short. One that takes longer is presumably
 /// waiting for disks or the network.
 const EAGER_WAIT_MS: u64 = 4;
 
@@ -38,7 +38,7 @@ const DEFERRABLE_MAX: usize = 32;
 
 /// Numbers of requests that wait for a commit group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Requests {
+pub struct WaitingCounts {
     /// Those that begin one as soon as possible.
     pub urgent: usize,
     /// One of these is a step of a last-agent commit, whose client waits for two commit groups in a row.
@@ -52,7 +52,7 @@ pub struct Requests {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitGroupId(u64);
 
-struct UnderWay {
+struct InFlightGroup {
     id: CommitGroupId,
     requests: usize,
     begun_ms: u64,
@@ -71,7 +71,7 @@ pub struct CommitGroups<R> {
     took_ms: u64,
     cpu_wait_ms: u64,
     /// Oldest first.
-    under_way: VecDeque<UnderWay>,
+    in_flight: VecDeque<InFlightGroup>,
     begun: u64,
     last_requests: usize,
 }
@@ -86,7 +86,7 @@ impl<R> Default for CommitGroups<R> {
             linger_until_ms: None,
             took_ms: 0,
             cpu_wait_ms: 0,
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             begun: 0,
             last_requests: 0,
         }
@@ -100,7 +100,7 @@ impl<R> CommitGroups<R> {
         self.requests += requests;
     }
 
-    /// One of the requests that have joined is [eager](Requests::is_eager).
+    /// One of the requests that have joined is [eager](WaitingCounts::is_eager).
     pub fn mark_eager(&mut self) {
         self.is_eager = true;
     }
@@ -127,20 +127,20 @@ impl<R> CommitGroups<R> {
 
     /// Whether requests come one by one, so that it is useless to look for company.
     pub fn is_quiet(&self) -> bool {
-        self.under_way.is_empty() && self.last_requests <= 1 && self.requests == 0 && self.deferrable == 0
+        self.in_flight.is_empty() && self.last_requests <= 1 && self.requests == 0 && self.deferrable == 0
     }
 
     /// From when on the next commit group may begin; `None` if nobody waits.
     pub fn due(&self) -> Option<u64> {
         if self.requests == 0 && !self.waiting.is_empty() {
-            return Some(self.under_way.back().map_or(0, |last| last.until_ms).max(self.linger_until_ms.unwrap_or(0)));
+            return Some(self.in_flight.back().map_or(0, |last| last.until_ms).max(self.linger_until_ms.unwrap_or(0)));
         }
         // Overlapping commit groups hide latency, which helps only while there is CPU to spare.
         let larger =
-            self.under_way.back().filter(|last| last.requests > self.requests || self.cpu_wait_ms >= SATURATED_MS);
-        let in_the_way = larger.or_else(|| self.under_way.iter().nth_back(UNDER_WAY_MAX - 1));
+            self.in_flight.back().filter(|last| last.requests > self.requests || self.cpu_wait_ms >= SATURATED_MS);
+        let in_the_way = larger.or_else(|| self.in_flight.iter().nth_back(GROUPS_IN_FLIGHT_MAX - 1));
         let due = in_the_way.map_or(0, |group| group.until_ms);
-        let overlapped = self.under_way.back().filter(|_| self.is_eager && self.cpu_wait_ms < SATURATED_MS);
+        let overlapped = self.in_flight.back().filter(|_| self.is_eager && self.cpu_wait_ms < SATURATED_MS);
         (!self.waiting.is_empty()).then(|| overlapped.map_or(due, |last| due.min(last.begun_ms + EAGER_WAIT_MS)))
     }
 
@@ -152,14 +152,14 @@ impl<R> CommitGroups<R> {
 
     pub fn begin(&mut self, now_ms: u64) -> Option<(CommitGroupId, Vec<R>)> {
         self.due().filter(|due| *due <= now_ms)?;
-        self.under_way.retain(|group| group.until_ms > now_ms);
+        self.in_flight.retain(|group| group.until_ms > now_ms);
         self.begun += 1;
         self.is_eager = false;
         (self.deferrable, self.linger_until_ms) = (0, None);
         self.last_requests = std::mem::take(&mut self.requests);
         let id = CommitGroupId(self.begun);
         let until_ms = now_ms + ROUND_WAIT_MS_MAX + self.cpu_wait_ms;
-        self.under_way.push_back(UnderWay { id, requests: self.last_requests, begun_ms: now_ms, until_ms });
+        self.in_flight.push_back(InFlightGroup { id, requests: self.last_requests, begun_ms: now_ms, until_ms });
         Some((id, std::mem::take(&mut self.waiting)))
     }
 
@@ -188,10 +188,10 @@ impl<R> CommitGroups<R> {
 
     /// A commit group keeps nobody waiting any more.
     pub fn end(&mut self, id: CommitGroupId, now_ms: u64) {
-        if let Some(group) = self.under_way.iter().find(|group| group.id == id) {
+        if let Some(group) = self.in_flight.iter().find(|group| group.id == id) {
             self.took_ms = now_ms.saturating_sub(group.begun_ms);
         }
-        self.under_way.retain(|group| group.id != id);
+        self.in_flight.retain(|group| group.id != id);
     }
 }
 

@@ -10,7 +10,7 @@ use prost::{DecodeError, Message};
 
 const LOADED: u8 = 0;
 const TXNS_FIELD: u32 = 3;
-/// [`Txns`] keeps the memory of so many transactions, and in each of them that of so many changes.
+/// [`DecodedTxns`] keeps the memory of so many transactions, and in each of them that of so many changes.
 const KEPT_MAX: (usize, usize) = (4_096, 4);
 
 pub fn encode(entry: &RegionEntry) -> Bytes {
@@ -32,13 +32,13 @@ pub fn decode(data: &Bytes) -> Result<RegionEntry, DecodeError> {
 
 /// The transactions of consecutive entries. Once it has been used, decoding a put allocates nothing: keys and values stay in the entry.
 #[derive(Default)]
-pub struct Txns {
+pub struct DecodedTxns {
     /// Those from `count` on are empty.
     all: Vec<TxnEffect>,
     count: usize,
 }
 
-impl Txns {
+impl DecodedTxns {
     /// Adds the transactions of an entry, and returns the rest of it.
     ///
     /// # Errors
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn memory_that_is_used_again_keeps_nothing_of_earlier_entries() {
-        let (mut txns, mut first) = (Txns::default(), None);
+        let (mut txns, mut first) = (DecodedTxns::default(), None);
         for size in [4_u32, 1, 3, 2] {
             let changes = vec![Change { key: "k".into(), delete: size > 2, ..Change::default() }; size as usize];
             let txn = TxnEffect { revision: (size - 1).into(), changes, subs: (1..size).collect() };

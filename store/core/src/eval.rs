@@ -6,7 +6,7 @@
 //! 3. The operations run in order. Each sees what earlier ones of the same transaction have written (`txn`).
 //! 4. If nothing changes, the response is that of a read, at the revision before. Otherwise all changes take one revision.
 //!
-//! Revisions that are not known yet are placeholders ([`crate::placeholder`]), in changes and in responses. [`fill`] and [`fill_changes`]
+//! Revisions that are not known yet are placeholders ([`crate::placeholder`]), in changes and in responses. [`fill_revisions`] and [`fill_changes`]
 //! replace them when the numbers have arrived. If the result depends on such a revision, the evaluation does not guess. It returns what to
 //! wait for (rule O5), and has no effect.
 //!
@@ -27,12 +27,12 @@ use braid_proto::span::txn_accesses;
 use braid_world::world;
 use prost::Message as _;
 
-use crate::view::{Damaged, View};
+use crate::view::{Damaged, OverlayView};
 
 mod compare;
 mod delete;
-mod fill;
-mod growth;
+mod fill_revisions;
+mod key_count_delta;
 mod lease_check;
 mod own_revision;
 mod put;
@@ -43,13 +43,13 @@ mod run;
 pub(crate) mod tests;
 mod txn;
 
-pub use compare::{deciding, judged};
-pub use fill::{fill, fill_changes};
-pub use range::{is_apart, is_compacted_in_txn, read};
+pub use compare::{compare_keys, deciding_keys};
+pub use fill_revisions::{fill, fill_changes};
+pub use range::{is_compacted_in_txn, is_separable, read};
 pub use read_budget::ReadBudget;
 pub use run::{ROW_BYTES_MAX, ROWS_BYTES_MAX, key_value, record};
 
-use run::{Run, Stop};
+use run::{EvalState, EvalStop};
 
 /// The number of keys that one request may change in one entry of one region. Larger requests use the protocol for transactions over
 /// several regions (rule M8), because evaluating and applying them at once would stall the region.
@@ -60,37 +60,37 @@ pub const EFFECT_BYTES_MAX: usize = braid_proto::validate::REQUEST_BYTES_MAX + (
 /// to read more also use the protocol for several regions, which reads ranges and large compares outside the region's pipeline.
 pub const RECORDS_READ_MAX: usize = 4_096;
 
-/// See [`at_once`].
+/// See [`set_batch_limits`].
 static KEYS_AT_ONCE: AtomicUsize = AtomicUsize::new(usize::MAX);
 
 /// Lowers the limits on how many keys a region of this process changes and reads at once. Tests set this before they start, to check that
 /// requests have the same result whether or not they use the protocol for several regions.
-pub fn at_once(keys: usize) {
+pub fn set_batch_limits(keys: usize) {
     KEYS_AT_ONCE.store(keys, Ordering::Relaxed);
 }
 
 /// How many keys one request may change in one entry.
-pub fn changes_at_once() -> usize {
+pub fn entry_changes_max() -> usize {
     world::limit(EFFECT_CHANGES_MAX).min(KEYS_AT_ONCE.load(Ordering::Relaxed))
 }
 
 /// How many records one request may read while others wait.
-pub fn records_at_once() -> usize {
+pub fn eval_records_max() -> usize {
     world::limit(RECORDS_READ_MAX).min(KEYS_AT_ONCE.load(Ordering::Relaxed))
 }
 
 /// A request that may change data.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Request {
+pub enum EvalRequest {
     Put(PutRequest),
     DeleteRange(DeleteRangeRequest),
     /// A transaction, even if it only reads.
     Txn(TxnRequest),
 }
 
-impl Request {
-    /// Whether it contains a put, in either branch. A full store refuses such requests.
-    pub fn puts(&self) -> bool {
+impl EvalRequest {
+    /// Whether it contains a put, in either branch. A full store rejects such requests.
+    pub fn has_puts(&self) -> bool {
         match self {
             Self::Put(_) => true,
             Self::DeleteRange(_) => false,
@@ -108,7 +108,7 @@ impl Request {
     }
 
     /// Whether it may have to count the keys of a range without reading all of them.
-    pub fn counts(&self) -> bool {
+    pub fn needs_key_counts(&self) -> bool {
         matches!(self, Self::Txn(txn) if txn_counts(txn))
     }
 
@@ -147,12 +147,12 @@ fn txn_counts(txn: &TxnRequest) -> bool {
 
 /// What an evaluation knows besides the data.
 #[derive(Clone, Copy, Debug)]
-pub struct Context<'a> {
+pub struct EvalContext<'a> {
     /// The newest revision that this process had heard of before the evaluation. The item's own number is greater.
-    pub heard: i64,
-    /// A bound was requested for this item after it had arrived, and `heard` is at least that bound. So a revision above `heard` had
+    pub max_seen_revision: i64,
+    /// A bound was requested for this item after it had arrived, and `max_seen_revision` is at least that bound. So a revision above `max_seen_revision` had
     /// certainly not happened when the item arrived.
-    pub heard_is_fresh: bool,
+    pub max_seen_is_fresh: bool,
     /// The newest compacted revision. 0: none.
     pub compacted: i64,
     /// The maximum size of the changes, in bytes. Beyond it the request is too large.
@@ -162,34 +162,34 @@ pub struct Context<'a> {
     /// The maximum number of records that its ranges, compares and deletes may read ([`ReadBudget`]). Beyond it the request is too large.
     pub records_read_max: usize,
     /// The leases that a put may name.
-    pub leases: Leases<'a>,
-    /// Ranges that can be read [apart](is_apart) from the transaction are only checked, and get a response that contains just a header. The
+    pub leases: EvalLeases<'a>,
+    /// Ranges that can be read [apart](is_separable) from the transaction are only checked, and get a response that contains just a header. The
     /// caller reads them. Nothing that a transaction does depends on them.
-    pub leaves_ranges: bool,
+    pub defers_ranges: bool,
     /// Pays for the keys that the response returns, and for the values that are replaced. If it finds no room, the request is too large.
     pub tab: Option<&'a RunningCharge<'a>>,
 }
 
 /// What is known about leases. A put with a lease that is in neither list has to wait.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Leases<'a> {
+pub struct EvalLeases<'a> {
     /// These exist, and are registered for all keys that the request may put. `None`: none.
     pub attached: Option<&'a HashSet<i64>>,
     /// These did not exist at some time after the request had arrived.
     pub missing: &'a [i64],
 }
 
-impl Default for Context<'_> {
+impl Default for EvalContext<'_> {
     fn default() -> Self {
         Self {
-            heard: 0,
-            heard_is_fresh: false,
+            max_seen_revision: 0,
+            max_seen_is_fresh: false,
             compacted: 0,
             effect_bytes_max: EFFECT_BYTES_MAX,
             effect_changes_max: EFFECT_CHANGES_MAX,
             records_read_max: usize::MAX,
-            leases: Leases::default(),
-            leaves_ranges: false,
+            leases: EvalLeases::default(),
+            defers_ranges: false,
             tab: None,
         }
     }
@@ -197,26 +197,26 @@ impl Default for Context<'_> {
 
 /// The result of an evaluation.
 ///
-/// `rests_on` is the newest write in flight that the evaluation has read. The response must not be sent before that write is applied (rule
+/// `depends_on` is the newest write in flight that the evaluation has read. The response must not be sent before that write is applied (rule
 /// O4).
 #[derive(Clone, Debug, PartialEq)]
-pub enum Evaluated {
+pub enum EvalOutcome {
     /// It cannot be decided yet. Evaluate the request again, from the start, when this has happened.
     Wait(WaitFor),
     /// Nothing changes, and the response is an error.
     Fail {
         error: EtcdError,
         /// See above.
-        rests_on: Option<u64>,
+        depends_on: Option<u64>,
     },
     /// Nothing changes. Takes a bound.
     Read {
         /// The response. Its headers contain [`crate::placeholder::BEFORE`].
         response: region_response::Result,
         /// See above.
-        rests_on: Option<u64>,
+        depends_on: Option<u64>,
     },
-    /// It would change or read more than [`Context`] allows. Nothing changes.
+    /// It would change or read more than [`EvalContext`] allows. Nothing changes.
     TooLarge,
     /// It changes keys. Takes a number.
     Write {
@@ -224,14 +224,14 @@ pub enum Evaluated {
         changes: Vec<Change>,
         response: region_response::Result,
         /// See above.
-        rests_on: Option<u64>,
+        depends_on: Option<u64>,
     },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitFor {
     /// The number of this write in flight. Earlier writes get theirs no later.
-    Number(u64),
+    Revision(u64),
     /// This write in flight has to be applied.
     Applied(u64),
     /// A bound that is requested from now on. The request names a revision, and only a fresh bound shows whether that is in the future.
@@ -244,26 +244,30 @@ pub enum WaitFor {
 ///
 /// # Errors
 /// The data under `view` cannot be read.
-pub fn evaluate(request: &Request, view: &View<'_>, context: &Context<'_>) -> Result<Evaluated, Damaged> {
-    let mut run = Run::new(view, context);
+pub fn evaluate(
+    request: &EvalRequest,
+    view: &OverlayView<'_>,
+    context: &EvalContext<'_>,
+) -> Result<EvalOutcome, Damaged> {
+    let mut run = EvalState::new(view, context);
     let result = match request {
-        Request::Put(put) => put::put_alone(&mut run, put).map(region_response::Result::Put),
-        Request::DeleteRange(delete) => {
+        EvalRequest::Put(put) => put::standalone_put(&mut run, put).map(region_response::Result::Put),
+        EvalRequest::DeleteRange(delete) => {
             delete::delete(&mut run, delete, None).map(region_response::Result::DeleteRange)
         }
-        Request::Txn(txn) => txn::txn(&mut run, txn).map(region_response::Result::Txn),
+        EvalRequest::Txn(txn) => txn::txn(&mut run, txn).map(region_response::Result::Txn),
     };
-    let rests_on = run.rests_on();
+    let depends_on = run.depends_on();
     match result {
-        Ok(response) if run.changes.is_empty() => Ok(Evaluated::Read { response, rests_on }),
-        Ok(response) => Ok(Evaluated::Write { changes: run.changes, response, rests_on }),
-        Err(Stop::TooLarge) => Ok(Evaluated::TooLarge),
-        Err(Stop::Wait(wait)) => Ok(Evaluated::Wait(wait)),
-        Err(Stop::Fail(error)) => Ok(Evaluated::Fail { error, rests_on }),
-        Err(Stop::Damaged(damaged)) => Err(damaged),
+        Ok(response) if run.changes.is_empty() => Ok(EvalOutcome::Read { response, depends_on }),
+        Ok(response) => Ok(EvalOutcome::Write { changes: run.changes, response, depends_on }),
+        Err(EvalStop::TooLarge) => Ok(EvalOutcome::TooLarge),
+        Err(EvalStop::Wait(wait)) => Ok(EvalOutcome::Wait(wait)),
+        Err(EvalStop::Fail(error)) => Ok(EvalOutcome::Fail { error, depends_on }),
+        Err(EvalStop::Damaged(damaged)) => Err(damaged),
     }
 }
 
-fn fail(error: EtcdStatus) -> Stop {
-    Stop::Fail(error.into())
+fn fail(error: EtcdStatus) -> EvalStop {
+    EvalStop::Fail(error.into())
 }

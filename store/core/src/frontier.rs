@@ -36,31 +36,32 @@ impl LockedRange {
 
 /// A transaction's lock that may hold back a frontier.
 #[derive(Clone, Copy, Debug)]
-pub struct Holder<'a> {
+pub struct FrontierLock<'a> {
     pub row: &'a StoredLock,
     /// The transaction's writes will be above this.
     pub revision: i64,
 }
 
-impl<'a> Holder<'a> {
+impl<'a> FrontierLock<'a> {
     /// The bounds of the ranges that the transaction may still write.
     fn written(self) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> {
         let row = self.row;
-        let (ranges, wipes) = if only_wipes(row) { (&[][..], &row.wipes[..]) } else { (&row.ranges[..], &[][..]) };
+        let (ranges, range_deletes) =
+            if only_range_deletes_left(row) { (&[][..], &row.wipes[..]) } else { (&row.ranges[..], &[][..]) };
         let locked = ranges.iter().filter(|range| range.exclusive).map(|range| (&range.start, &range.end));
-        locked.chain(wipes.iter().map(|wipe| (&wipe.start, &wipe.end)))
+        locked.chain(range_deletes.iter().map(|range_delete| (&range_delete.start, &range_delete.end)))
     }
 }
 
 /// Whether the transaction of an applied `row` has happened, and its wipes are all that is left to do here. The lock then covers only
 /// these (rule M8). The row keeps its ranges, which older leaders and splits go by.
-pub(crate) fn only_wipes(row: &StoredLock) -> bool {
+pub(crate) fn only_range_deletes_left(row: &StoredLock) -> bool {
     row.revision > 0 && row.changes.is_empty() && !row.wipes.is_empty()
 }
 
 /// The lowest frontier of any key of the region: `revision`, unless one of the `holders` is lower. Each read needs this, so it copies
 /// nothing.
-pub fn least<'a>(revision: i64, holders: impl Iterator<Item = Holder<'a>>) -> i64 {
+pub fn least<'a>(revision: i64, holders: impl Iterator<Item = FrontierLock<'a>>) -> i64 {
     let writers = holders.filter(|holder| holder.written().next().is_some());
     writers.map(|holder| holder.revision).fold(revision, i64::min)
 }
@@ -72,8 +73,8 @@ impl Frontier {
     }
 
     /// The frontier is `revision`, except where `holders` hold it back.
-    pub fn below<'a>(revision: i64, holders: impl Iterator<Item = Holder<'a>>) -> Self {
-        let held = |holder: Holder<'a>| {
+    pub fn below<'a>(revision: i64, holders: impl Iterator<Item = FrontierLock<'a>>) -> Self {
+        let held = |holder: FrontierLock<'a>| {
             holder.written().map(move |(start, end)| LockedRange {
                 range: KeyRange { start: start.clone(), end: end.clone() },
                 revision: holder.revision,
@@ -118,7 +119,7 @@ mod tests {
         let row = |ranges| StoredLock { ranges, ..StoredLock::default() };
         let (low, high) = (row(vec![lock("c", "d", true), lock("m", "n", false)]), row(vec![lock("c", "x", true)]));
         let shared = row(vec![lock("m", "n", false)]);
-        let holders = [(&low, 50), (&high, 100), (&shared, 10)].map(|(row, revision)| Holder { row, revision });
+        let holders = [(&low, 50), (&high, 100), (&shared, 10)].map(|(row, revision)| FrontierLock { row, revision });
         let frontier = Frontier::below(100, holders.into_iter());
         assert_eq!(frontier.of(&keys("a", "c")), 100);
         assert_eq!(frontier.of(&keys("c0", "c1")), 50);

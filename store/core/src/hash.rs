@@ -1,7 +1,7 @@
 //! A hash of everything that reads can see. It is the same for all replicas of a range, no matter which old versions each of them has
 //! already deleted from its disk.
 //!
-//! - It covers the versions that are visible at some revision of a [`Window`]. It does not cover versions that were superseded at or below
+//! - It covers the versions that are visible at some revision of a [`HashWindow`]. It does not cover versions that were superseded at or below
 //!   the compaction boundary, because they may be deleted already, nor those that are newer than the window.
 //! - Each version is hashed as its key, its head, the revision that superseded it (0 if that is after the window) and its value. Each part
 //!   has a fixed length, or its length comes before it, so different sequences of versions are never the same bytes.
@@ -11,7 +11,7 @@
 
 use braid_proto::pb::HashResponse;
 
-use crate::record::Head;
+use crate::record::RecordHead;
 
 /// The bytes hashed for each version besides its key and value: their lengths, create revision, mod revision, version, lease, and the
 /// revision that superseded it.
@@ -29,12 +29,12 @@ pub fn never_zero(crc: u32) -> u32 {
 
 /// The revisions that a hash covers. Both ends are inclusive, and `first <= last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Window {
+pub struct HashWindow {
     first: i64,
     last: i64,
 }
 
-impl Window {
+impl HashWindow {
     /// From the compaction boundary, but at least revision 1, to `last`. `None` if the window would be empty.
     pub fn new(boundary: i64, last: i64) -> Option<Self> {
         let first = boundary.max(1);
@@ -50,7 +50,7 @@ impl Window {
 }
 
 /// The bytes that are hashed before a version's key and value.
-pub fn version_header(key: &[u8], head: &Head, value: &[u8], end: i64) -> [u8; FIXED_BYTES] {
+pub fn version_header(key: &[u8], head: &RecordHead, value: &[u8], end: i64) -> [u8; FIXED_BYTES] {
     let mut fixed = [0; FIXED_BYTES];
     let numbers =
         [key.len() as i64, value.len() as i64, head.create_revision, head.mod_revision, head.version, head.lease, end];
@@ -72,8 +72,8 @@ pub struct RangeHash {
 }
 
 impl RangeHash {
-    /// Adds the next version in key order, newest first. `end` comes from [`Window::end_of`].
-    pub fn add(&mut self, key: &[u8], head: &Head, value: &[u8], end: i64) {
+    /// Adds the next version in key order, newest first. `end` comes from [`HashWindow::end_of`].
+    pub fn add(&mut self, key: &[u8], head: &RecordHead, value: &[u8], end: i64) {
         for part in [&version_header(key, head, value, end)[..], key, value] {
             self.crc = crc32c::crc32c_append(self.crc, part);
             self.bytes += part.len() as u64;
@@ -111,9 +111,9 @@ impl From<HashResponse> for RangeHash {
 mod tests {
     use super::*;
 
-    const HEAD: Head = Head { create_revision: 3, mod_revision: 7, version: 2, lease: 0 };
+    const HEAD: RecordHead = RecordHead { create_revision: 3, mod_revision: 7, version: 2, lease: 0 };
 
-    fn one(key: &[u8], head: Head, value: &[u8], end: i64) -> RangeHash {
+    fn one(key: &[u8], head: RecordHead, value: &[u8], end: i64) -> RangeHash {
         let mut hash = RangeHash::default();
         hash.add(key, &head, value, end);
         hash
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_window_holds_what_some_read_in_it_shows() {
-        let window = Window::new(10, 20).expect("not empty");
+        let window = HashWindow::new(10, 20).expect("not empty");
         let shown = |made, superseded| {
             let at = |revision: i64| made <= revision && (superseded == 0 || revision < superseded);
             (10..=20).any(at)
@@ -136,9 +136,9 @@ mod tests {
                 }
             }
         }
-        assert_eq!(Window::new(0, 1), Window::new(1, 1));
-        assert_eq!(Window::new(21, 20), None);
-        assert_eq!(Window::new(0, 0), None);
+        assert_eq!(HashWindow::new(0, 1), HashWindow::new(1, 1));
+        assert_eq!(HashWindow::new(21, 20), None);
+        assert_eq!(HashWindow::new(0, 0), None);
     }
 
     #[test]
@@ -149,10 +149,10 @@ mod tests {
             one(b"k", HEAD, b"valuf", 0),
             one(b"kv", HEAD, b"alue", 0),
             one(b"k", HEAD, b"value", 9),
-            one(b"k", Head { create_revision: 4, ..HEAD }, b"value", 0),
-            one(b"k", Head { mod_revision: 8, ..HEAD }, b"value", 0),
-            one(b"k", Head { version: 3, ..HEAD }, b"value", 0),
-            one(b"k", Head { lease: 1, ..HEAD }, b"value", 0),
+            one(b"k", RecordHead { create_revision: 4, ..HEAD }, b"value", 0),
+            one(b"k", RecordHead { mod_revision: 8, ..HEAD }, b"value", 0),
+            one(b"k", RecordHead { version: 3, ..HEAD }, b"value", 0),
+            one(b"k", RecordHead { lease: 1, ..HEAD }, b"value", 0),
             RangeHash::default(),
         ];
         for (i, a) in hashes.iter().enumerate() {
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn neighbours_make_the_whole_wherever_it_is_cut() {
         let add = |hash: &mut RangeHash, n: u8| {
-            hash.add(&[n; 3], &Head { lease: n.into(), ..HEAD }, &vec![n; usize::from(n) * 40], 0);
+            hash.add(&[n; 3], &RecordHead { lease: n.into(), ..HEAD }, &vec![n; usize::from(n) * 40], 0);
             hash.keys += 1;
         };
         let of = |range: std::ops::Range<u8>| {

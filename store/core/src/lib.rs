@@ -3,7 +3,7 @@
 //! ```text
 //!   pipeline  write path of a region's leader: queue ─► eval ─► numbers ─► raft entry ─► responses
 //!      │
-//!    eval     etcd's transaction semantics on a `view::View`; knows nothing about the order of requests
+//!    eval     etcd's transaction semantics on a `view::OverlayView`; knows nothing about the order of requests
 //!      │
 //!    view     what an evaluation sees: writes in flight (`overlay`) on top of applied data (`view::BaseView`)
 //!      │

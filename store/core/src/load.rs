@@ -1,7 +1,7 @@
 //! How busy a region is, and which keys are: decaying rates, and a small sample of recently used keys.
 //!
-//! The shell counts operations and samples some of their keys ([`Rates::stride`], [`Sample`]) while it serves them. About once a second
-//! it adds the counts to [`Rates`]. Reported rates lag on purpose ([`steady`]), so that a region whose load has not changed has
+//! The shell counts operations and samples some of their keys ([`LoadRates::stride`], [`KeySample`]) while it serves them. About once a second
+//! it adds the counts to [`LoadRates`]. Reported rates lag on purpose ([`rate_to_report`]), so that a region whose load has not changed has
 //! nothing to report.
 
 use std::collections::VecDeque;
@@ -25,14 +25,14 @@ const MOVING_SHARE: usize = 10;
 
 /// Recent operations and bytes per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Rates {
+pub struct LoadRates {
     ops: f64,
     bytes: f64,
     /// How long operations have been counted, in milliseconds.
     counted_ms: u64,
 }
 
-impl Rates {
+impl LoadRates {
     /// Adds the operations and bytes of the last `ms` milliseconds.
     pub fn fold(&mut self, ops: u64, bytes: u64, ms: u64) {
         self.counted_ms = self.counted_ms.saturating_add(ms);
@@ -44,11 +44,11 @@ impl Rates {
     }
 
     pub fn ops(&self) -> u64 {
-        self.known(self.ops).round() as u64
+        self.corrected(self.ops).round() as u64
     }
 
     pub fn bytes(&self) -> u64 {
-        self.known(self.bytes).round() as u64
+        self.corrected(self.bytes).round() as u64
     }
 
     /// Whether the counting has lasted long enough to say how busy the region is.
@@ -57,7 +57,7 @@ impl Rates {
     }
 
     /// Corrects a rate for the time before the counting started, which would otherwise count as idle.
-    fn known(&self, rate: f64) -> f64 {
+    fn corrected(&self, rate: f64) -> f64 {
         let forgotten = (-(self.counted_ms.max(COUNTED_MS) as f64) / HALF_LIFE_MS).exp2();
         rate / (1.0 - forgotten)
     }
@@ -65,14 +65,14 @@ impl Rates {
     /// One in this many uses of a key belongs in the sample at the current rate, so that the sample covers the whole time for which it is
     /// useful.
     pub fn stride(&self) -> u64 {
-        let touches = self.known(self.ops) * SAMPLE_MS as f64 / 1_000.0;
+        let touches = self.corrected(self.ops) * SAMPLE_MS as f64 / 1_000.0;
         (touches / SAMPLE_KEYS as f64) as u64 + 1
     }
 }
 
 /// The rate to report if it is now `now`, and `reported` was the last report. Rates below `least` count as zero. The result is `reported`
 /// as long as that is right within a sixteenth, or within the noise of a low rate. Stores cannot be balanced more evenly than that.
-pub fn steady(reported: u64, now: u64, least: u64) -> u64 {
+pub fn rate_to_report(reported: u64, now: u64, least: u64) -> u64 {
     let slack = (reported / 16).max(reported.saturating_mul(least).isqrt() / 2);
     match now {
         now if reported.abs_diff(now) <= slack => reported,
@@ -83,18 +83,18 @@ pub fn steady(reported: u64, now: u64, least: u64) -> u64 {
 
 /// The size to report if it is now `now`, and `reported` was the last report. The result is `reported` as long as the difference is at most
 /// three per cent or `slack`.
-pub fn about(reported: u64, now: u64, slack: u64) -> u64 {
+pub fn size_to_report(reported: u64, now: u64, slack: u64) -> u64 {
     if reported > 0 && reported.abs_diff(now) <= (reported / 32).max(slack) { reported } else { now }
 }
 
 /// Recently used keys, oldest first.
 #[derive(Clone, Debug, Default)]
-pub struct Sample {
+pub struct KeySample {
     touches: VecDeque<(u64, Bytes)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unsplit {
+pub enum LoadSplitError {
     /// The load is too low.
     Idle,
     /// Nearly all of the load is on one key.
@@ -103,7 +103,7 @@ pub enum Unsplit {
     Moving,
 }
 
-impl Sample {
+impl KeySample {
     /// Adds a use of the internal key `key` at time `now`, in milliseconds.
     pub fn touch(&mut self, key: &[u8], now: u64) {
         if self.touches.len() >= SAMPLE_KEYS {
@@ -119,12 +119,12 @@ impl Sample {
 
     /// The key at which to split the load in half: a key of user data or of a lease, strictly inside `range`, with about half of the sample
     /// on each side.
-    pub fn middle(&self, range: &KeyRange, now: u64) -> Result<Bytes, Unsplit> {
+    pub fn split_key(&self, range: &KeyRange, now: u64) -> Result<Bytes, LoadSplitError> {
         let lately =
             self.touches.iter().filter(|(at, key)| now.saturating_sub(*at) <= SAMPLE_MS && range.contains(key));
         let by_time: Vec<&Bytes> = lately.map(|(_, key)| key).collect();
         if by_time.len() < SAMPLE_KEYS_MIN {
-            return Err(Unsplit::Idle);
+            return Err(LoadSplitError::Idle);
         }
         let mut keys = by_time.clone();
         keys.sort_unstable();
@@ -134,17 +134,17 @@ impl Sample {
         // The keys from the cut on go to the right half.
         let best = cuts.max_by_key(|at| (*at).min(keys.len() - at));
         let Some(best) = best.filter(|at| (*at).min(keys.len() - at) >= keys.len() / HALF_SHARE) else {
-            return Err(Unsplit::OneKey);
+            return Err(LoadSplitError::OneKey);
         };
-        if moves_on(&by_time) {
-            return Err(Unsplit::Moving);
+        if is_sequential(&by_time) {
+            return Err(LoadSplitError::Moving);
         }
         Ok(keys[best].clone())
     }
 }
 
 /// Whether the newer half of `keys`, which are in order of time, lies beyond the older half.
-fn moves_on(keys: &[&Bytes]) -> bool {
+fn is_sequential(keys: &[&Bytes]) -> bool {
     let (older, newer) = keys.split_at(keys.len() / 2);
     let (Some(least), Some(greatest)) = (older.iter().min(), older.iter().max()) else { return false };
     let most = newer.len() - newer.len() / MOVING_SHARE;

@@ -32,7 +32,7 @@ mod tests;
 
 /// One key after one write in flight.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Version {
+pub struct OverlayVersion {
     /// The write.
     pub seq: u64,
     /// Its revision, or its placeholder.
@@ -42,11 +42,11 @@ pub struct Version {
 }
 
 #[derive(Debug)]
-struct Item {
+struct OverlayWrite {
     seq: u64,
     /// The newest revision that this process had heard of before requesting the write's number. The number is greater. Exclusive.
     floor: i64,
-    numbered: bool,
+    has_revision: bool,
     /// Its transaction has committed, whatever becomes of this write.
     committed: bool,
     keys: SmallVec<[Bytes; 1]>,
@@ -55,17 +55,17 @@ struct Item {
 /// Writes in flight.
 #[derive(Debug, Default)]
 pub struct Overlay {
-    keys: BTreeMap<Bytes, SmallVec<[Version; 1]>>,
-    items: VecDeque<Item>,
+    keys: BTreeMap<Bytes, SmallVec<[OverlayVersion; 1]>>,
+    items: VecDeque<OverlayWrite>,
 }
 
 impl Overlay {
-    /// Adds the changes of write `seq`. `heard` is the newest revision that this process has heard of now, before it requests the number.
+    /// Adds the changes of write `seq`. `max_seen_revision` is the newest revision that this process has heard of now, before it requests the number.
     /// A value from the time of a later comparison would be wrong, because the number may have been assigned before that.
     ///
     /// # Panics
     /// If `seq` is not greater than that of every write in the overlay.
-    pub fn push(&mut self, seq: u64, heard: i64, changes: &[Change]) {
+    pub fn push(&mut self, seq: u64, max_seen_revision: i64, changes: &[Change]) {
         let newest = self.newest_write().unwrap_or_default();
         assert!(seq > newest, "write {seq} comes after write {newest}");
         let own = |revision: i64| if revision == OWN { pending(seq) } else { revision };
@@ -78,7 +78,7 @@ impl Overlay {
                 lease: change.lease,
                 value: change.value.clone(),
             });
-            let version = Version { seq, revision: pending(seq), record };
+            let version = OverlayVersion { seq, revision: pending(seq), record };
             let versions = self.keys.entry(change.key.clone()).or_default();
             match versions.last_mut().filter(|last| last.seq == seq) {
                 Some(last) => *last = version,
@@ -88,7 +88,13 @@ impl Overlay {
                 }
             }
         }
-        self.items.push_back(Item { seq, floor: heard, numbered: false, committed: false, keys });
+        self.items.push_back(OverlayWrite {
+            seq,
+            floor: max_seen_revision,
+            has_revision: false,
+            committed: false,
+            keys,
+        });
     }
 
     /// Like [`Self::push`], for changes whose revision is known already: a transaction over several regions has happened at `revision`.
@@ -102,7 +108,7 @@ impl Overlay {
     pub fn resolve(&mut self, seq: u64, revision: i64) {
         let Some(position) = self.position(seq) else { return };
         let item = &mut self.items[position];
-        item.numbered = true;
+        item.has_revision = true;
         for key in &item.keys {
             let Some(versions) = self.keys.get_mut(key) else { continue };
             let first = versions.partition_point(|version| version.seq < seq);
@@ -127,7 +133,7 @@ impl Overlay {
     pub fn prune(&mut self, seq: u64) {
         while self.items.front().is_some_and(|item| item.seq <= seq) {
             let Some(item) = self.items.pop_front() else { break };
-            assert!(item.numbered, "write {} is applied without a number", item.seq);
+            assert!(item.has_revision, "write {} is applied without a number", item.seq);
             for key in &item.keys {
                 self.keep(key, |version| version.seq > seq);
             }
@@ -145,12 +151,12 @@ impl Overlay {
     }
 
     /// The newest version of `key`, if a write of it is in flight.
-    pub fn newest(&self, key: &[u8]) -> Option<&Version> {
+    pub fn newest(&self, key: &[u8]) -> Option<&OverlayVersion> {
         self.keys.get(key).and_then(|versions| versions.last())
     }
 
     /// The newest versions of all keys in `range` with writes in flight, in key order.
-    pub fn range<'a>(&'a self, range: &KeyRange) -> impl Iterator<Item = (&'a Bytes, &'a Version)> + use<'a> {
+    pub fn range<'a>(&'a self, range: &KeyRange) -> impl Iterator<Item = (&'a Bytes, &'a OverlayVersion)> + use<'a> {
         self.versions(range).filter_map(|(key, versions)| versions.last().map(|newest| (key, newest)))
     }
 
@@ -173,7 +179,7 @@ impl Overlay {
     }
 
     /// The version of `key` that [`Self::touches_at`] finds, if it came from [`Self::push_known`].
-    pub fn committed_at(&self, key: &[u8], revision: i64) -> Option<&Version> {
+    pub fn committed_at(&self, key: &[u8], revision: i64) -> Option<&OverlayVersion> {
         let version = newest_at(self.keys.get(key)?, revision)?;
         self.items[self.position(version.seq)?].committed.then_some(version)
     }
@@ -189,8 +195,8 @@ impl Overlay {
 
     /// The newest write in flight up to `seq` whose number is not known yet. `seq` itself may have one before older writes do
     /// ([`Self::push_known`]).
-    pub fn unnumbered(&self, seq: u64) -> Option<u64> {
-        self.items.iter().rev().find(|item| item.seq <= seq && !item.numbered).map(|item| item.seq)
+    pub fn newest_without_revision(&self, seq: u64) -> Option<u64> {
+        self.items.iter().rev().find(|item| item.seq <= seq && !item.has_revision).map(|item| item.seq)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -209,12 +215,12 @@ impl Overlay {
     fn versions<'a>(
         &'a self,
         range: &KeyRange,
-    ) -> impl Iterator<Item = (&'a Bytes, &'a SmallVec<[Version; 1]>)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a Bytes, &'a SmallVec<[OverlayVersion; 1]>)> + use<'a> {
         within(&self.keys, range)
     }
 
     /// Keeps the `wanted` versions of `key`, in one pass, because a hot key may have many.
-    fn keep(&mut self, key: &Bytes, wanted: impl Fn(&Version) -> bool) {
+    fn keep(&mut self, key: &Bytes, wanted: impl Fn(&OverlayVersion) -> bool) {
         let Entry::Occupied(mut entry) = self.keys.entry(key.clone()) else { return };
         let versions = entry.get_mut();
         if versions.first().is_some_and(&wanted) && versions.last().is_some_and(&wanted) {
@@ -228,6 +234,6 @@ impl Overlay {
 }
 
 /// The newest of `versions` that is, or may be, at or below `revision`.
-fn newest_at(versions: &[Version], revision: i64) -> Option<&Version> {
+fn newest_at(versions: &[OverlayVersion], revision: i64) -> Option<&OverlayVersion> {
     versions.iter().rev().find(|version| version.revision <= revision || version.revision >= PENDING)
 }

@@ -28,7 +28,7 @@ pub const BEFORE: i64 = i64::MIN;
 
 /// The write whose number a placeholder stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unknown {
+pub enum PlaceholderSource {
     /// The write in flight with this seq.
     InFlight(u64),
     /// The item being evaluated.
@@ -40,10 +40,10 @@ pub fn pending(seq: u64) -> i64 {
 }
 
 /// The write that `revision` stands for. `None`: it is not a placeholder.
-pub fn unknown(revision: i64) -> Option<Unknown> {
+pub fn unknown(revision: i64) -> Option<PlaceholderSource> {
     match revision {
-        OWN => Some(Unknown::Own),
-        PENDING.. => Some(Unknown::InFlight((revision - PENDING) as u64)),
+        OWN => Some(PlaceholderSource::Own),
+        PENDING.. => Some(PlaceholderSource::InFlight((revision - PENDING) as u64)),
         _ => None,
     }
 }
@@ -56,8 +56,8 @@ pub fn unknown(revision: i64) -> Option<Unknown> {
 pub fn filled(revision: i64, lookup: &dyn Fn(u64) -> i64, own: Option<i64>) -> i64 {
     match unknown(revision) {
         None => revision,
-        Some(Unknown::InFlight(seq)) => lookup(seq),
-        Some(Unknown::Own) => own.expect("an item without a number wrote a record"),
+        Some(PlaceholderSource::InFlight(seq)) => lookup(seq),
+        Some(PlaceholderSource::Own) => own.expect("an item without a number wrote a record"),
     }
 }
 

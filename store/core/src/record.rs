@@ -61,7 +61,7 @@ impl Record {
     /// # Errors
     /// These bytes are not a record: the data is damaged, or has a later format.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damaged> {
-        let (head, value) = Head::decode(bytes)?;
+        let (head, value) = RecordHead::decode(bytes)?;
         Ok(Self {
             create_revision: head.create_revision,
             mod_revision: head.mod_revision,
@@ -74,7 +74,7 @@ impl Record {
 
 /// A record without its value, for readers that do not need it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct RecordHead {
     /// See [`Record::create_revision`].
     pub create_revision: i64,
     /// See [`Record::mod_revision`].
@@ -85,7 +85,7 @@ pub struct Head {
     pub lease: i64,
 }
 
-impl Head {
+impl RecordHead {
     /// Splits a stored record into its head and its value.
     ///
     /// # Errors
@@ -99,7 +99,7 @@ impl Head {
     }
 }
 
-fn decode_head(rest: &mut &[u8]) -> Option<Head> {
+fn decode_head(rest: &mut &[u8]) -> Option<RecordHead> {
     let (flags, after) = rest.split_first()?;
     *rest = after;
     if flags & !FLAG_LEASE != 0 {
@@ -120,7 +120,7 @@ fn decode_head(rest: &mut &[u8]) -> Option<Head> {
             i64::from_le_bytes(*lease)
         }
     };
-    Some(Head { create_revision, mod_revision, version, lease })
+    Some(RecordHead { create_revision, mod_revision, version, lease })
 }
 
 fn start(bytes: &[u8]) -> &[u8] {

@@ -21,13 +21,13 @@ pub struct Damaged(pub String);
 
 /// A live key's record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct FoundRecord {
     pub record: Record,
     /// The stored row, if it had to be read from a file. Otherwise empty.
     pub row: Bytes,
 }
 
-impl From<Record> for Found {
+impl From<Record> for FoundRecord {
     fn from(record: Record) -> Self {
         Self { record, row: Bytes::new() }
     }
@@ -35,7 +35,7 @@ impl From<Record> for Found {
 
 /// The result of a compare over a range, if it is known without reading the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Judged {
+pub enum RangeCompare {
     /// The range is empty.
     NoKeys,
     /// The compare holds for every key.
@@ -48,7 +48,7 @@ pub enum Judged {
 pub type Visit<'a> = &'a mut dyn FnMut(&Bytes, &Record) -> ControlFlow<()>;
 
 /// Called for each key that a scan skips. May stop the scan.
-pub type Pass<'a> = &'a mut dyn FnMut() -> ControlFlow<()>;
+pub type VisitSkipped<'a> = &'a mut dyn FnMut() -> ControlFlow<()>;
 
 /// Applied data of one region. Keys are internal keys.
 ///
@@ -59,18 +59,18 @@ pub trait BaseView {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged>;
 
     /// The live record of `key`, and the row that it was read from.
-    fn find(&self, key: &[u8]) -> Result<Option<Found>, Damaged> {
-        Ok(self.get(key)?.map(Found::from))
+    fn find(&self, key: &[u8]) -> Result<Option<FoundRecord>, Damaged> {
+        Ok(self.get(key)?.map(FoundRecord::from))
     }
 
     /// [`Self::find`] for the first of `keys`, as many as it is cheaper to look up together. By default that is none.
-    fn find_many(&self, _keys: &[Bytes]) -> Result<Vec<Option<Found>>, Damaged> {
+    fn find_many(&self, _keys: &[Bytes]) -> Result<Vec<Option<FoundRecord>>, Damaged> {
         Ok(Vec::new())
     }
 
     /// The result of `compare`, which compares a range; `None` if its keys have to be read. It is known only in a state that was fetched
     /// for one transaction: there the regions have evaluated the compare, and have not sent their keys.
-    fn judged(&self, _compare: &Compare) -> Result<Option<Judged>, Damaged> {
+    fn known_compare(&self, _compare: &Compare) -> Result<Option<RangeCompare>, Damaged> {
         Ok(None)
     }
 
@@ -107,7 +107,13 @@ pub trait BaseView {
 
     /// Like [`Self::scan_at`], for callers that limit the cost. To find the records of a past revision, any number of keys may have to be
     /// skipped that were created later or deleted earlier; `pass` is called for each of them.
-    fn scan_at_cost(&self, range: &KeyRange, revision: i64, pass: Pass<'_>, visit: Visit<'_>) -> Result<(), Damaged> {
+    fn scan_at_cost(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        pass: VisitSkipped<'_>,
+        visit: Visit<'_>,
+    ) -> Result<(), Damaged> {
         _ = pass;
         self.scan_at(range, revision, visit)
     }
@@ -142,19 +148,19 @@ pub trait BaseView {
 
 /// The overlay on top of the base. If both have a key, the overlay's version counts (rule O6).
 #[derive(Clone, Copy)]
-pub struct View<'a> {
+pub struct OverlayView<'a> {
     /// Writes in flight.
     pub overlay: &'a Overlay,
     /// Applied data.
     pub base: &'a dyn BaseView,
 }
 
-impl View<'_> {
+impl OverlayView<'_> {
     /// The live record of `key`, and the row that it was read from.
-    pub fn find(&self, key: &[u8]) -> Result<Option<Found>, Damaged> {
+    pub fn find(&self, key: &[u8]) -> Result<Option<FoundRecord>, Damaged> {
         sabotage!(O6, return self.base.find(key));
         match self.overlay.newest(key) {
-            Some(version) => Ok(version.record.clone().map(Found::from)),
+            Some(version) => Ok(version.record.clone().map(FoundRecord::from)),
             None => self.base.find(key),
         }
     }
@@ -183,7 +189,7 @@ impl View<'_> {
     }
 
     /// What a wipe of `range` deletes: all live records, or, if `lease` is not 0, those with this lease attached.
-    pub fn wiped(&self, lease: i64, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
+    pub fn scan_to_delete(&self, lease: i64, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
         if lease == 0 { self.scan(range, visit) } else { self.attached(lease, range, visit) }
     }
 
@@ -200,12 +206,12 @@ impl View<'_> {
 }
 
 /// A scan of the lower layer, which passes each key to the visitor.
-pub(crate) type Walk<'a> = &'a mut dyn FnMut(Visit<'_>) -> Result<(), Damaged>;
+pub(crate) type BaseScan<'a> = &'a mut dyn FnMut(Visit<'_>) -> Result<(), Damaged>;
 
 /// Scans `lower` with `upper` on top of it. Both are in key order. `None` in `upper` hides the key.
 pub(crate) fn merge<'u>(
     upper: impl Iterator<Item = (&'u Bytes, Option<&'u Record>)>,
-    lower: Walk<'_>,
+    lower: BaseScan<'_>,
     visit: Visit<'_>,
 ) -> Result<(), Damaged> {
     let mut upper = upper.peekable();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use braid_host::ChangeRefused;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{MergeRegionRequest, MergeRegionResponse, Refusal, Region};
-use braid_store_core::pipeline::{Until, busy, unknown};
+use braid_store_core::pipeline::{BarrierCondition, busy, unknown};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -67,7 +67,7 @@ impl AdminExecutor {
         if let Err(why) = merge::is_ready(&self.regions, &target).await {
             return undrained(why);
         }
-        let (term, barrier) = match region.barrier(request.epoch, Until::Empty, LOCKS_BLOCKED_MAX).await {
+        let (term, barrier) = match region.barrier(request.epoch, BarrierCondition::Empty, LOCKS_BLOCKED_MAX).await {
             Ok(drained) => drained,
             Err(why) => return undrained(why),
         };

@@ -7,8 +7,8 @@ use braid_proto::id::RegionId;
 use braid_proto::key::{TAG_USER, lease_of};
 use braid_proto::pb::split_region_request::By;
 use braid_proto::pb::{Region, SplitRegionRequest, SplitRegionResponse};
-use braid_store_core::load::Unsplit;
-use braid_store_core::pipeline::{Until, busy, timed_out};
+use braid_store_core::load::LoadSplitError;
+use braid_store_core::pipeline::{BarrierCondition, busy, timed_out};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
@@ -34,7 +34,7 @@ impl AdminExecutor {
         if let Err(invalid) = check_split(&current, &request) {
             return SplitRegionResponse { invalid, ..Default::default() };
         }
-        let until = Until::Uncut(request.split_key.clone());
+        let until = BarrierCondition::NoLockAcross(request.split_key.clone());
         let (term, barrier) = match region.barrier(request.epoch, until, LOCKS_BLOCKED_MAX).await {
             Ok(drained) => drained,
             Err(BarrierError::Rejected(refusal)) => {
@@ -85,9 +85,9 @@ impl AdminExecutor {
                 let range = region.handle().region().range();
                 let found = region.load().split_key(&range, region.context().now());
                 found.map_err(|why| match why {
-                    Unsplit::Idle => invalid("there is too little load to choose a split key"),
-                    Unsplit::OneKey => invalid("all load is on one key: a split would not spread it"),
-                    Unsplit::Moving => {
+                    LoadSplitError::Idle => invalid("there is too little load to choose a split key"),
+                    LoadSplitError::OneKey => invalid("all load is on one key: a split would not spread it"),
+                    LoadSplitError::Moving => {
                         invalid("the access pattern is sequential: a split would leave all load on one side")
                     }
                 })

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::Region;
-use braid_store_core::buckets::{BUCKET_KEYS_MAX, Buckets, Builder, Overfull};
+use braid_store_core::buckets::{BUCKET_KEYS_MAX, Buckets, BucketsBuilder, Overfull};
 use braid_store_core::view::Damaged;
 use braid_world::invariant::{self, Invariant};
 use bytes::Bytes;
@@ -121,7 +121,7 @@ impl RegionData {
                 tracing::warn!(region = %self.region, ?bucket, walked, "key count mismatch in a bucket");
                 return Ok(None);
             }
-            cuts.into_iter().for_each(|cut| counts.split(cut, bucket.piece()));
+            cuts.into_iter().for_each(|cut| counts.split(cut, bucket.keys_per_part()));
         }
         Ok(Some(counts))
     }
@@ -183,7 +183,7 @@ impl RegionData {
             (inner.published.range.clone(), found)
         };
         for bucket in overfull {
-            let piece = bucket.piece();
+            let piece = bucket.keys_per_part();
             let (cuts, walked) = bucket_split_points(&bucket, &own, EngineReader::now(&self.db), i64::MAX)?;
             if walked != bucket.keys {
                 let (region, range, counted) = (self.region, &bucket.range, bucket.keys);
@@ -252,7 +252,7 @@ impl PublishedState {
 
 /// The counts from a walk over all keys. `None`: it was given up.
 fn count_by_scan(snapshot: &EngineSnapshot, goes_on: &dyn Fn() -> bool) -> Result<Option<Buckets>, Damaged> {
-    let (mut builder, mut is_whole) = (Builder::default(), true);
+    let (mut builder, mut is_whole) = (BucketsBuilder::default(), true);
     snapshot.reader().walk_keys(snapshot.range(), snapshot.published().sound_upto, &mut |key| {
         builder.push(key);
         is_whole = goes_on();
@@ -273,7 +273,7 @@ fn bucket_split_points(
     reader: EngineReader<'_>,
     upto: i64,
 ) -> Result<(Vec<Bytes>, u64), Damaged> {
-    let (mut cuts, mut walked, piece) = (Vec::new(), 0_u64, bucket.piece());
+    let (mut cuts, mut walked, piece) = (Vec::new(), 0_u64, bucket.keys_per_part());
     // The first and the last bucket extend beyond the region, into the keys of its neighbours.
     reader.walk_keys(&bucket.range.intersect(own), upto, &mut |key| {
         if walked > 0 && walked.is_multiple_of(piece) {

@@ -8,7 +8,7 @@ use braid_proto::key_set::KeySet;
 use braid_rows::Pinned;
 use braid_store_core::eval::{ROW_BYTES_MAX, ReadBudget};
 use braid_store_core::record::Record;
-use braid_store_core::view::{BaseView, Damaged, Found, Visit};
+use braid_store_core::view::{BaseView, Damaged, FoundRecord, Visit};
 use braid_world::sabotage;
 use bytes::Bytes;
 use thiserror::Error;
@@ -111,12 +111,12 @@ impl BaseView for RegionData {
         self.get_latest(key)
     }
 
-    fn find(&self, key: &[u8]) -> Result<Option<Found>, Damaged> {
+    fn find(&self, key: &[u8]) -> Result<Option<FoundRecord>, Damaged> {
         self.check_undamaged()?;
         EngineReader::now(&self.db).live(key)?.map(|value| found(key, &value)).transpose()
     }
 
-    fn find_many(&self, keys: &[Bytes]) -> Result<Vec<Option<Found>>, Damaged> {
+    fn find_many(&self, keys: &[Bytes]) -> Result<Vec<Option<FoundRecord>>, Damaged> {
         self.check_undamaged()?;
         let (mut all, mut bytes) = (Vec::with_capacity(keys.len()), 0);
         for (key, value) in keys.iter().zip(self.db.get_many_cf(EngineReader::now(&self.db).family(LATEST), keys)) {
@@ -164,11 +164,11 @@ impl BaseView for RegionData {
     }
 }
 
-fn found(key: &[u8], value: &Pinned<'_>) -> Result<Found, Damaged> {
+fn found(key: &[u8], value: &Pinned<'_>) -> Result<FoundRecord, Damaged> {
     // What is in memory here is most likely in memory at the other replicas, too.
     let is_sent = !value.is_from_buffer() && value.len() <= ROW_BYTES_MAX;
     let row = if is_sent { Bytes::copy_from_slice(value) } else { Bytes::new() };
-    Ok(Found { record: decode_record(key, decode_live(key, value)?.record)?, row })
+    Ok(FoundRecord { record: decode_record(key, decode_live(key, value)?.record)?, row })
 }
 
 /// Ranges whose keys are deleted at the revision of a read, but are still in the data.

@@ -1,7 +1,7 @@
 //! Hashes what reads at a range of revisions return for a range of keys.
 //!
 //! 1. Walk live records and history of one snapshot side by side, in key order, newest version first.
-//! 2. Skip what no read in the window returns ([`Window`]). Rows that one replica has dropped and another still has are all among those, so
+//! 2. Skip what no read in the window returns ([`HashWindow`]). Rows that one replica has dropped and another still has are all among those, so
 //!    they do not matter.
 //! 3. Afterwards, compare with the store's floor. If it is above the window's boundary, needed rows may have been dropped meanwhile. A
 //!    compaction alone does no harm, so a hash of much data can outlast several while its caller holds the floor.
@@ -12,8 +12,8 @@ use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::HashedPiece;
-use braid_store_core::hash::{RangeHash, Window, version_header};
-use braid_store_core::record::Head;
+use braid_store_core::hash::{HashWindow, RangeHash, version_header};
+use braid_store_core::record::RecordHead;
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
 use ring::digest;
@@ -78,7 +78,7 @@ impl EngineSnapshot {
         mut digest: Option<&mut digest::Context>,
         visit: &mut dyn FnMut(&VersionRow<'_>) -> Result<(), Damaged>,
     ) -> Result<HashedPiece, HashError> {
-        let window = Window::new(boundary, revision).ok_or(HashError::Compacted)?;
+        let window = HashWindow::new(boundary, revision).ok_or(HashError::Compacted)?;
         let mut hash = RangeHash::default();
         let mut newest_key = Vec::new();
         let (mut rows, mut read_bytes, mut next_key) = (0, 0, Bytes::new());
@@ -91,7 +91,7 @@ impl EngineSnapshot {
             let VersionRow { key, written_at: made, superseded, record, .. } = version;
             read_bytes += (key.len() + record.len()) as u64;
             let Some(end) = window.end_of(made.0, superseded.0) else { return Ok(ControlFlow::Continue(())) };
-            let (head, value) = Head::decode(record)?;
+            let (head, value) = RecordHead::decode(record)?;
             if hash.keys == 0 || newest_key != key {
                 if hash.bytes >= bytes_max {
                     next_key = Bytes::copy_from_slice(key);

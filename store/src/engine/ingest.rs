@@ -22,7 +22,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LoadedBucket, LoadedFile, LoadedRows, RestoredChange, RestoredTxn};
 use braid_rows::{DB, TableWriter, WriteBatch, WriteOptions};
-use braid_store_core::buckets::{Buckets, Builder};
+use braid_store_core::buckets::{Buckets, BucketsBuilder};
 use braid_store_core::record::{Record, put_varint};
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
@@ -52,7 +52,7 @@ pub fn build_ingest_rows(db: &DB, txns: &[RestoredTxn]) -> Result<LoadedRows, St
         last: keys.last().map(|past| key_of(past[0].1).clone()).unwrap_or_default(),
         ..LoadedRows::default()
     };
-    let mut counts = Builder::default();
+    let mut counts = BucketsBuilder::default();
     for KeyValue { key, lease, .. } in keys.iter().filter_map(|past| live(past)?.1.kv.as_ref()) {
         counts.push(key);
         if *lease != 0 {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use braid_proto::pb::{LockRow, LockToken, Region, StoredLock, Wipe};
 use braid_rows::{DB, WriteBatch};
-use braid_store_core::frontier::{self, Frontier, Holder};
+use braid_store_core::frontier::{self, Frontier, FrontierLock};
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
 use prost::Message;
@@ -56,8 +56,8 @@ impl AppliedLocks {
     }
 
     /// The locks that hold back the frontier: their transactions may still write here (rule M7).
-    fn holders(&self) -> impl Iterator<Item = Holder<'_>> {
-        self.0.iter().map(|(_, lock)| Holder {
+    fn holders(&self) -> impl Iterator<Item = FrontierLock<'_>> {
+        self.0.iter().map(|(_, lock)| FrontierLock {
             row: lock,
             revision: if lock.revision > 0 { lock.revision - 1 } else { lock.floor },
         })

@@ -13,10 +13,10 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::region_response;
 use braid_proto::range::finish;
-use braid_store_core::eval::{self, Context, Evaluated, ReadBudget, Request};
+use braid_store_core::eval::{self, EvalContext, EvalOutcome, EvalRequest, ReadBudget};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::record::Record;
-use braid_store_core::view::{BaseView, Damaged, View, Visit};
+use braid_store_core::view::{BaseView, Damaged, OverlayView, Visit};
 use braid_world::{sabotage, world};
 use bytes::Bytes;
 
@@ -148,7 +148,7 @@ impl ReadView<'_> {
     /// Those of [`Self::range`]. The client has not named `revision`.
     pub fn txn(
         &self,
-        request: &Request,
+        request: &EvalRequest,
         revision: i64,
         compacted: i64,
         gone: &DeletedRanges,
@@ -156,17 +156,25 @@ impl ReadView<'_> {
     ) -> Result<region_response::Result, EngineReadError> {
         let base = AsOfView { counting: self.counting()?, revision };
         let within = LimitedView::new(&base, scan_limit, revision, base.counting.is_count_cheap(revision));
-        let context = Context { heard: revision, heard_is_fresh: true, compacted, tab: self.tab, ..Context::default() };
+        let context = EvalContext {
+            max_seen_revision: revision,
+            max_seen_is_fresh: true,
+            compacted,
+            tab: self.tab,
+            ..EvalContext::default()
+        };
         let without = MaskedView { base: &within, deleted: gone };
-        let view =
-            View { overlay: &Overlay::default(), base: if gone.ranges().is_empty() { &within } else { &without } };
+        let view = OverlayView {
+            overlay: &Overlay::default(),
+            base: if gone.ranges().is_empty() { &within } else { &without },
+        };
         let evaluated = eval::evaluate(request, &view, &context)?;
         within.end()?;
         if base.counting.is_compacted(revision) {
             return Err(EngineReadError::Compacted);
         }
         match evaluated {
-            Evaluated::Read { mut response, .. } => {
+            EvalOutcome::Read { mut response, .. } => {
                 let nothing = |seq| unreachable!("nothing is in flight, but the answer refers to {seq}");
                 eval::fill(&mut response, &nothing, None, revision);
                 if let Some(tab) = self.tab {
@@ -174,8 +182,8 @@ impl ReadView<'_> {
                 }
                 Ok(response)
             }
-            Evaluated::TooLarge => Err(EngineReadError::LimitExceeded),
-            Evaluated::Fail { error, .. } => Ok(region_response::Result::Error(error)),
+            EvalOutcome::TooLarge => Err(EngineReadError::LimitExceeded),
+            EvalOutcome::Fail { error, .. } => Ok(region_response::Result::Error(error)),
             other => unreachable!("{request:?} changes nothing, but its evaluation returned {other:?}"),
         }
     }

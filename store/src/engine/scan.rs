@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
 use braid_rows::{DB, Family, Pinned, ReadOptions};
-use braid_store_core::record::{Head, Record, take_varint};
-use braid_store_core::view::{Damaged, Pass, Visit};
+use braid_store_core::record::{Record, RecordHead, take_varint};
+use braid_store_core::view::{Damaged, Visit, VisitSkipped};
 use bytes::Bytes;
 
 use super::iterator::StoredRows;
@@ -31,7 +31,7 @@ pub struct EngineReader<'a> {
 /// A value of `latest`: the sub-revision of the put, its head, and the stored record.
 pub struct LiveRow<'a> {
     pub sub: u32,
-    pub head: Head,
+    pub head: RecordHead,
     pub record: &'a [u8],
 }
 
@@ -58,7 +58,7 @@ pub fn decode_live<'a>(key: &[u8], value: &'a [u8]) -> Result<LiveRow<'a>, Damag
     let mut rest = value;
     let sub = take_varint(&mut rest).and_then(|sub| u32::try_from(sub).ok());
     let sub = sub.ok_or_else(|| damaged_record(key, &Damaged("no sub-revision".to_owned())))?;
-    let (head, _) = Head::decode(rest).map_err(|why| damaged_record(key, &why))?;
+    let (head, _) = RecordHead::decode(rest).map_err(|why| damaged_record(key, &why))?;
     Ok(LiveRow { sub, head, record: rest })
 }
 
@@ -197,7 +197,7 @@ impl<'a> EngineReader<'a> {
         range: &KeyRange,
         revision: i64,
         changed: &BTreeSet<Bytes>,
-        pass: Pass<'_>,
+        pass: VisitSkipped<'_>,
         visit: Visit<'_>,
     ) -> Result<(), Damaged> {
         let mut changed = changed.iter().peekable();
@@ -238,7 +238,7 @@ impl<'a> EngineReader<'a> {
         &self,
         range: &KeyRange,
         revision: i64,
-        pass: Pass<'_>,
+        pass: VisitSkipped<'_>,
         visit: Visit<'_>,
     ) -> Result<(), Damaged> {
         self.walk_versions(range, revision, true, pass, &mut |key, record| {
@@ -264,7 +264,7 @@ impl<'a> EngineReader<'a> {
         range: &KeyRange,
         revision: i64,
         fill_cache: bool,
-        pass: Pass<'_>,
+        pass: VisitSkipped<'_>,
         visit: VisitStored<'_>,
     ) -> Result<(), Damaged> {
         let mut live = self.rows_of_latest(range, fill_cache);

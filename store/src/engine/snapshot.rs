@@ -8,7 +8,7 @@ use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_rows::{DB, OwnedSnapshot};
 use braid_store_core::record::Record;
-use braid_store_core::view::{BaseView, Damaged, Pass, Visit};
+use braid_store_core::view::{BaseView, Damaged, Visit, VisitSkipped};
 use bytes::Bytes;
 
 use super::compaction_boundary::CompactionBoundary;
@@ -163,7 +163,13 @@ impl BaseView for EngineSnapshot {
         self.scan_at_cost(range, revision, &mut || ControlFlow::Continue(()), visit)
     }
 
-    fn scan_at_cost(&self, range: &KeyRange, revision: i64, pass: Pass<'_>, visit: Visit<'_>) -> Result<(), Damaged> {
+    fn scan_at_cost(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        pass: VisitSkipped<'_>,
+        visit: Visit<'_>,
+    ) -> Result<(), Damaged> {
         if range.is_single() {
             if let Some(record) = self.get_at(&range.start, revision)? {
                 _ = visit(&range.start, &record);

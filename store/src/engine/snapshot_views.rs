@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 
 use braid_proto::key::KeyRange;
 use braid_store_core::record::Record;
-use braid_store_core::view::{BaseView, Damaged, Pass, Visit};
+use braid_store_core::view::{BaseView, Damaged, Visit, VisitSkipped};
 
 use super::region::RegionData;
 use super::snapshot::EngineSnapshot;
@@ -78,7 +78,13 @@ impl BaseView for CountingSnapshot<'_> {
         self.snapshot.scan_at(range, revision, visit)
     }
 
-    fn scan_at_cost(&self, range: &KeyRange, revision: i64, pass: Pass<'_>, visit: Visit<'_>) -> Result<(), Damaged> {
+    fn scan_at_cost(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        pass: VisitSkipped<'_>,
+        visit: Visit<'_>,
+    ) -> Result<(), Damaged> {
         self.snapshot.scan_at_cost(range, revision, pass, visit)
     }
 
@@ -124,7 +130,13 @@ impl BaseView for AsOfView<'_> {
         self.counting.scan_at(range, revision, visit)
     }
 
-    fn scan_at_cost(&self, range: &KeyRange, revision: i64, pass: Pass<'_>, visit: Visit<'_>) -> Result<(), Damaged> {
+    fn scan_at_cost(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        pass: VisitSkipped<'_>,
+        visit: Visit<'_>,
+    ) -> Result<(), Damaged> {
         self.counting.scan_at_cost(range, revision, pass, visit)
     }
 

@@ -45,7 +45,7 @@ use braid_store_client::lost_region;
 use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_client::retry;
 use braid_store_client::route_table::Route;
-use braid_store_core::pipeline::lease_keys_at_once;
+use braid_store_core::pipeline::lease_keys_per_entry;
 use braid_world::{sabotage, world};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
@@ -479,7 +479,7 @@ fn shares(lease: i64, parts: &[RegionLockSpec], taken: &[GrantedLock]) -> Result
             next = u32::try_from(count).ok().and_then(|count| next.checked_add(count)).ok_or_else(too_many)?;
         } else {
             let kvs = lock.data.iter().flat_map(|data| &data.kvs).filter(|kv| kv.lease == lease);
-            let many = kvs.clone().count() > lease_keys_at_once();
+            let many = kvs.clone().count() > lease_keys_per_entry();
             for kv in kvs {
                 let (key, supersedes) = (user_key(&kv.key), kv.mod_revision);
                 if many {

@@ -35,7 +35,7 @@ async fn with_lease(test_store: &TestStore) -> Arc<RegionPeer> {
     }
     let (reply, granted) = oneshot::channel();
     let epoch = peer.handle().region().region_epoch();
-    peer.submit(LeaseWork::Grant { id: LEASE, ttl: 60 }.into(), epoch, true, reply);
+    peer.submit(LeaseCommand::Grant { id: LEASE, ttl: 60 }.into(), epoch, true, reply);
     assert!(matches!(granted.await.expect("an answer").result, Some(region_response::Result::GrantLease(_))));
     peer
 }
@@ -95,7 +95,7 @@ async fn a_revocation_ends_when_its_leader_does_not_lead_any_more() {
     let epoch = peer.handle().region().region_epoch();
     let elsewhere = test_store.regions.get(RegionId(2)).expect("just created").handle().region().range();
     let (reply, registered) = oneshot::channel();
-    peer.submit(LeaseWork::Register { id: LEASE, range: elsewhere }.into(), epoch, true, reply);
+    peer.submit(LeaseCommand::Register { id: LEASE, range: elsewhere }.into(), epoch, true, reply);
     assert!(matches!(registered.await.expect("an answer").result, Some(region_response::Result::RegisterLease(_))));
 
     // No revocation gets its turn, so none can end by itself.
@@ -103,7 +103,7 @@ async fn a_revocation_ends_when_its_leader_does_not_lead_any_more() {
     let turns = revocations.permits.acquire_many(REVOCATIONS_MAX as u32).await.expect("never closed");
     assert!(!is_revoking(peer.weak(), LEASE).await, "it lives");
     let (reply, _revoked) = oneshot::channel();
-    peer.submit(LeaseWork::Revoke(LEASE).into(), epoch, true, reply);
+    peer.submit(LeaseCommand::Revoke(LEASE).into(), epoch, true, reply);
     let marked = async {
         while !is_revoking(peer.weak(), LEASE).await {
             tokio::task::yield_now().await;
@@ -126,7 +126,7 @@ async fn a_lease_that_is_overdue_has_no_negative_time() {
     let peer = with_lease(&test_store).await;
     for late_ms in [1, 1_500] {
         peer.with_pipeline(|pipeline, _| {
-            pipeline.at(pipeline.leases().get(LEASE).expect("granted").deadline + late_ms)
+            pipeline.set_time(pipeline.leases().get(LEASE).expect("granted").deadline + late_ms)
         });
         match state(Arc::clone(&peer), LEASE, true, peer.handle().region().region_epoch()).await.result {
             Some(region_response::Result::LeaseState(state)) => assert_eq!((state.granted_ttl, state.ttl), (60, 0)),

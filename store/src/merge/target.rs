@@ -11,7 +11,7 @@ use braid_proto::pb::{
 };
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
-use braid_store_core::pipeline::{Until, busy, unknown};
+use braid_store_core::pipeline::{BarrierCondition, busy, unknown};
 use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -56,7 +56,7 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
     if let Err(why) = ready_to_absorb(&region, &source, &current).await {
         return abort_merge(&region, &source, (term, epoch), &why, response).await;
     }
-    let (term, barrier) = match region.barrier(Some(epoch), Until::Empty, PREPARE_TIMEOUT).await {
+    let (term, barrier) = match region.barrier(Some(epoch), BarrierCondition::Empty, PREPARE_TIMEOUT).await {
         Ok(drained) => drained,
         Err(BarrierError::BlockedByTxn(why)) => {
             return abort_merge(&region, &source, (term, epoch), &why, response).await;

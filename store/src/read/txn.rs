@@ -12,7 +12,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
 use braid_proto::span::txn_spans;
 use braid_store_client::read_revision::ReadBound;
-use braid_store_core::eval::Request;
+use braid_store_core::eval::EvalRequest;
 
 use super::{read_or_offload, wait_with_timeout};
 use crate::engine::{DeletedRanges, ReadView, ScanLimit};
@@ -23,7 +23,7 @@ use crate::request_scope::{RequestScope, ScopedReadError};
 /// Serves `txn`, which has neither puts nor deletes.
 pub async fn txn(region: Arc<RegionPeer>, txn: TxnRequest, epoch: RegionEpoch, timeout: Duration) -> RegionResponse {
     let keys = spans_of(&txn);
-    let (txn, asked) = (Arc::new(Request::Txn(txn)), RequestScope { epoch, keys: &keys });
+    let (txn, asked) = (Arc::new(EvalRequest::Txn(txn)), RequestScope { epoch, keys: &keys });
     loop {
         match read_once(&region, &txn, asked, None, timeout).await {
             Ok(response) => return response,
@@ -43,7 +43,7 @@ pub async fn txn_at(
     timeout: Duration,
 ) -> RegionResponse {
     let keys = spans_of(&txn);
-    let (txn, asked) = (Arc::new(Request::Txn(txn)), RequestScope { epoch, keys: &keys });
+    let (txn, asked) = (Arc::new(EvalRequest::Txn(txn)), RequestScope { epoch, keys: &keys });
     read_once(&region, &txn, asked, Some(read_at), timeout).await.unwrap_or_else(ScopedReadError::response)
 }
 
@@ -59,7 +59,7 @@ pub fn spans_of(txn: &TxnRequest) -> Vec<KeyRange> {
 
 async fn read_once(
     region: &Arc<RegionPeer>,
-    txn: &Arc<Request>,
+    txn: &Arc<EvalRequest>,
     asked: RequestScope<'_>,
     read_at: Option<i64>,
     timeout: Duration,
@@ -85,12 +85,12 @@ async fn read_once(
 /// Waits for earlier writes, but not for the end of a large delete. Returns what such deletes have left. `None`: leadership was lost.
 async fn pending_deletes(
     region: &Arc<RegionPeer>,
-    txn: &Request,
+    txn: &EvalRequest,
     keys: &[KeyRange],
     (revision, term): (i64, Term),
 ) -> Option<DeletedRanges> {
     let mut gone = DeletedRanges::new(wait_for_earlier_writes(region, keys, (revision, term), true).await?);
-    if let Request::Txn(txn) = txn
+    if let EvalRequest::Txn(txn) = txn
         && !gone.ranges().is_empty()
     {
         let mut named = BTreeSet::new();

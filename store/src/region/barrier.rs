@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use braid_proto::id::Term;
 use braid_proto::pb::{Refusal, RegionEpoch};
-use braid_store_core::pipeline::{BarrierId, Elsewhere, Obstacle, Since, Until, busy, timed_out};
+use braid_store_core::pipeline::{
+    BarrierCondition, BarrierId, BlockingAge, BlockingTxn, TxnDependency, busy, timed_out,
+};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -53,7 +55,7 @@ impl RegionPeer {
     pub async fn barrier(
         &self,
         epoch: Option<RegionEpoch>,
-        until: Until,
+        until: BarrierCondition,
         wait_max: Duration,
     ) -> Result<(Term, BarrierId), BarrierError> {
         let rejected = |refusal| Err(BarrierError::Rejected(refusal));
@@ -77,10 +79,10 @@ impl RegionPeer {
     }
 
     /// If this returns an error, there is no barrier.
-    async fn drain(&self, until: Until, wait_max: Duration) -> Result<BarrierId, BarrierError> {
+    async fn drain(&self, until: BarrierCondition, wait_max: Duration) -> Result<BarrierId, BarrierError> {
         let (sender, receiver) = oneshot::channel();
         let begun = self.with_pipeline(|pipeline, _| {
-            if let Some(held) = pipeline.obstacle(&until).filter(|held| held.since != Since::Lately) {
+            if let Some(held) = pipeline.blocking_txn(&until).filter(|held| held.since != BlockingAge::Recent) {
                 return Err(Some(held));
             }
             let barrier = pipeline.begin_barrier(until.clone()).ok_or(None)?;
@@ -102,12 +104,12 @@ impl RegionPeer {
             }
             Err(_) => {
                 let held = self.with_pipeline(|pipeline, _| {
-                    let held = pipeline.obstacle(&until);
+                    let held = pipeline.blocking_txn(&until);
                     pipeline.end_barrier(barrier);
                     held
                 });
                 Err(match held {
-                    Some(held) => self.blocked_by(&Obstacle { since: Since::Long, ..held }).into(),
+                    Some(held) => self.blocked_by(&BlockingTxn { since: BlockingAge::Long, ..held }).into(),
                     None => BarrierError::Rejected(timed_out("the region's writes did not drain in time")),
                 })
             }
@@ -116,8 +118,8 @@ impl RegionPeer {
 
     /// Why no barrier for a merge could begin now, and whether that may last. `None` if this peer does not lead, or knows no reason.
     pub fn merge_blocker(&self) -> Option<(String, bool)> {
-        let held = self.with_pipeline(|pipeline, _| pipeline.obstacle(&Until::Empty))?;
-        (held.since != Since::Lately).then(|| self.blocked_by(&held))
+        let held = self.with_pipeline(|pipeline, _| pipeline.blocking_txn(&BarrierCondition::Empty))?;
+        (held.since != BlockingAge::Recent).then(|| self.blocked_by(&held))
     }
 
     /// Why a new leader rejects orders for a moment.
@@ -126,15 +128,15 @@ impl RegionPeer {
     }
 
     /// Why there is no barrier, and whether that may last.
-    fn blocked_by(&self, held: &Obstacle) -> (String, bool) {
+    fn blocked_by(&self, held: &BlockingTxn) -> (String, bool) {
         let id = self.id();
-        if held.since != Since::Long {
+        if held.since != BlockingAge::Long {
             return (self.awaits_transactions(), false);
         }
-        let other = match &held.elsewhere {
-            Elsewhere::Primary(key) => self.context.cluster.router.find_cached(key).map(|route| route.region),
-            Elsewhere::Share(region) => Some(*region),
-            Elsewhere::Nowhere => None,
+        let other = match &held.depends_on {
+            TxnDependency::Primary(key) => self.context.cluster.router.find_cached(key).map(|route| route.region),
+            TxnDependency::Share(region) => Some(*region),
+            TxnDependency::Nowhere => None,
         };
         let why = match other.filter(|other| *other != id) {
             Some(other) => format!(

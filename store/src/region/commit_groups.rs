@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_store_core::commit_groups::{CommitGroupId, CommitGroups, Requests};
+use braid_store_core::commit_groups::{CommitGroupId, CommitGroups, WaitingCounts};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
@@ -65,17 +65,17 @@ pub struct CountedRequests {
 
 impl CountedRequests {
     /// Counts `held`. If that is more than before, returns whether the region is new to the commit group, and the additional requests.
-    pub fn raise(&self, held: Requests) -> Option<(bool, Requests)> {
+    pub fn raise(&self, held: WaitingCounts) -> Option<(bool, WaitingCounts)> {
         let urgent = self.urgent.fetch_max(held.urgent, Ordering::Relaxed);
         let deferrable = self.deferrable.fetch_max(held.deferrable, Ordering::Relaxed);
         let deferred = self.deferred.fetch_max(held.deferred, Ordering::Relaxed);
-        let more = Requests {
+        let more = WaitingCounts {
             urgent: held.urgent.saturating_sub(urgent),
             is_eager: held.is_eager && held.urgent > urgent,
             deferrable: held.deferrable.saturating_sub(deferrable),
             deferred: held.deferred.saturating_sub(deferred),
         };
-        (more != Requests::default()).then_some((urgent + deferrable + deferred == 0, more))
+        (more != WaitingCounts::default()).then_some((urgent + deferrable + deferred == 0, more))
     }
 
     /// Their commit group has begun.
@@ -116,7 +116,7 @@ impl Drop for CommitGroup {
 }
 
 /// Adds requests to the next commit group, and their region unless it waits already. The caller holds no lock of a region.
-pub fn join(context: &Arc<StoreContext>, region: Option<&RegionPeer>, requests: Requests) {
+pub fn join(context: &Arc<StoreContext>, region: Option<&RegionPeer>, requests: WaitingCounts) {
     let mut state = context.commit_groups.state.lock();
     let (is_quiet, now) = (state.groups.is_quiet(), context.now());
     let region = region.map(|region| WaitingRegion {
@@ -170,7 +170,7 @@ async fn begin_when_due(store: Weak<StoreContext>) {
 /// Has each region make its batch, and asks the sequencer once for all of them.
 fn run(context: &Arc<StoreContext>, (id, regions): (CommitGroupId, Vec<WaitingRegion>)) {
     let upgrade = |waiting: &WaitingRegion| waiting.region.upgrade();
-    let asks = regions.iter().filter_map(upgrade).any(|region| region.pipeline().needs_numbers());
+    let asks = regions.iter().filter_map(upgrade).any(|region| region.pipeline().needs_sequencer());
     let group = Arc::new(CommitGroup {
         context: Arc::downgrade(context),
         id,

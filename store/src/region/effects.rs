@@ -3,12 +3,12 @@
 //! | Effect | Done by | Result |
 //! |---|---|---|
 //! | `Propose` | raft, in order: under the pipeline's lock | `on_entry_outcome` |
-//! | `Number` | the sequencer | `numbered`, `not_numbered` |
-//! | `Judge`, `Reply`, `Wake`, `Drained` | notifying the caller | |
+//! | `RequestRevisions` | the sequencer | `on_revisions`, `on_revisions_failed` |
+//! | `CheckLease`, `Reply`, `Wake`, `Drained` | notifying the caller | |
 //! | `Resume` | a task of its own | `resume` |
-//! | `Broken` | raft, which begins a new term | |
-//! | `Deliver`, `Ask`, `Poll` | modules that know other regions: [`RegionHooks`] | `delivered`, `on_outcome` |
-//! | `Register`, `Revoke` | the same | `registered`, `lease_keys_gone`, `lease_keys_stay` |
+//! | `Panicked` | raft, which begins a new term | |
+//! | `DeliverShare`, `CheckTxnStatus`, `PollTxnStatus` | modules that know other regions: [`RegionHooks`] | `delivered`, `on_outcome` |
+//! | `RegisterLease`, `RevokeLease` | the same | `registered`, `on_lease_keys_deleted`, `on_revocation_failed` |
 
 use std::sync::Arc;
 
@@ -18,7 +18,9 @@ use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LeaseRange, LockToken, Share, TxnId};
 use braid_store_core::eval::{EFFECT_BYTES_MAX, ROWS_BYTES_MAX};
-use braid_store_core::pipeline::{BATCH_BYTES_MAX, BatchId, Block, Effect, EntryEnd, EntryId, Pipeline};
+use braid_store_core::pipeline::{
+    AssignedRevisions, BATCH_BYTES_MAX, BatchId, Effect, EntryId, EntryOutcome, Pipeline,
+};
 use braid_world::invariant::{Invariant, broken};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -34,19 +36,19 @@ pub trait RegionHooks {
     type PerStore;
     type PerRegion: Default;
 
-    /// Makes sure that another region does its share of a transaction. See [`Effect::Deliver`].
+    /// Makes sure that another region does its share of a transaction. See [`Effect::DeliverShare`].
     fn deliver(&self, record: LockToken, txn: TxnId, revision: i64, share: Share);
 
-    /// Asks for the outcome of a transaction that has locks here. See [`Effect::Ask`].
+    /// Asks for the outcome of a transaction that has locks here. See [`Effect::CheckTxnStatus`].
     fn check_txn_status(&self, lock: LockToken, txn: TxnId, primary: Bytes);
 
-    /// The same at short intervals. See [`Effect::Poll`].
+    /// The same at short intervals. See [`Effect::PollTxnStatus`].
     fn poll_txn_status(&self, lock: LockToken, txn: TxnId, primary: Bytes);
 
-    /// Has this region's range added to the record of a lease, for a put. See [`Effect::Register`].
+    /// Has this region's range added to the record of a lease, for a put. See [`Effect::RegisterLease`].
     fn register(&self, request: u64, lease: i64, range: KeyRange);
 
-    /// Deletes the keys of a lease that has ended. See [`Effect::Revoke`].
+    /// Deletes the keys of a lease that has ended. See [`Effect::RevokeLease`].
     fn revoke(&self, lease: i64, ranges: Vec<LeaseRange>);
 
     /// Whether a watch waits for the region's events. Called under the pipeline's lock.
@@ -73,7 +75,7 @@ impl RegionPeer {
             pipeline.begin_commit_group(group.needs_sequencer);
         };
         self.with_group(Some(group), begin, |effect| match effect {
-            Effect::Number { batch, count } if self.may_assign_revisions(count) => {
+            Effect::RequestRevisions { batch, count } if self.may_assign_revisions(count) => {
                 requests.push((count, self.revisions_callback(batch, Some((Arc::clone(group), Arc::clone(burst))))));
             }
             effect => self.run_effects(effect),
@@ -103,22 +105,22 @@ impl RegionPeer {
             let Some(region) = me.upgrade() else { return };
             match outcome {
                 // On the apply thread, which holds no lock of this region.
-                Outcome::Applied => region.on_entry_outcome(entry, EntryEnd::Applied),
+                Outcome::Applied => region.on_entry_outcome(entry, EntryOutcome::Applied),
                 // Maybe from within `propose`, under the pipeline's lock.
-                Outcome::Dropped => region.end_elsewhere(entry, EntryEnd::Dropped),
-                Outcome::Unknown => region.end_elsewhere(entry, EntryEnd::Unknown),
+                Outcome::Dropped => region.end_elsewhere(entry, EntryOutcome::Dropped),
+                Outcome::Unknown => region.end_elsewhere(entry, EntryOutcome::Unknown),
             }
         });
         self.handle.propose(term, data, done);
     }
 
-    fn end_elsewhere(self: Arc<Self>, entry: EntryId, end: EntryEnd) {
+    fn end_elsewhere(self: Arc<Self>, entry: EntryId, end: EntryOutcome) {
         let runtime = self.context.runtime.clone();
         runtime.spawn(async move { self.on_entry_outcome(entry, end) });
     }
 
-    fn on_entry_outcome(&self, entry: EntryId, end: EntryEnd) {
-        self.with_pipeline(|pipeline, effects| pipeline.entry_ended(entry, end, effects));
+    fn on_entry_outcome(&self, entry: EntryId, end: EntryOutcome) {
+        self.with_pipeline(|pipeline, effects| pipeline.on_entry_outcome(entry, end, effects));
         self.publish_frontier();
     }
 
@@ -126,21 +128,21 @@ impl RegionPeer {
     pub(super) fn run_effects(&self, effect: Effect<Requester, WakeSender>) {
         match effect {
             Effect::Propose { .. } => {}
-            Effect::Number { batch, count } => self.request_revisions(batch, count),
-            Effect::Judge { to, term, answer: response } => self.reply_if_leader(to.reply, term, response),
+            Effect::RequestRevisions { batch, count } => self.request_revisions(batch, count),
+            Effect::CheckLease { to, term, answer: response } => self.reply_if_leader(to.reply, term, response),
             Effect::Reply { to, answer: response } => _ = to.reply.send(response),
             Effect::Wake { reader, woken } => _ = reader.send(woken),
             Effect::Drained(barrier) => self.on_barrier_drained(barrier),
             Effect::Resume { work } => self.resume(work),
-            Effect::Broken { term, why } => {
+            Effect::Panicked { term, why } => {
                 self.abandon_term(term);
                 broken(Invariant::Evaluation, format_args!("{} stopped leading in {term}: {why}", self.id()));
             }
-            Effect::Deliver { token, txn, revision, share } => self.deliver(token, txn, revision, share),
-            Effect::Ask { token, txn, primary } => self.check_txn_status(token, txn, primary),
-            Effect::Poll { token, txn, primary } => self.poll_txn_status(token, txn, primary),
-            Effect::Register { question: request, lease, range } => self.register(request, lease, range),
-            Effect::Revoke { lease, ranges } => self.revoke(lease, ranges),
+            Effect::DeliverShare { token, txn, revision, share } => self.deliver(token, txn, revision, share),
+            Effect::CheckTxnStatus { token, txn, primary } => self.check_txn_status(token, txn, primary),
+            Effect::PollTxnStatus { token, txn, primary } => self.poll_txn_status(token, txn, primary),
+            Effect::RegisterLease { question: request, lease, range } => self.register(request, lease, range),
+            Effect::RevokeLease { lease, ranges } => self.revoke(lease, ranges),
         }
     }
 
@@ -174,7 +176,7 @@ impl RegionPeer {
                 Ok(_) => "a restore is running, or has not been completed".to_owned(),
                 Err(error) => error.to_string(),
             };
-            region.with_pipeline(|pipeline, effects| pipeline.not_numbered(batch, &why, effects));
+            region.with_pipeline(|pipeline, effects| pipeline.on_revisions_failed(batch, &why, effects));
             region.publish_after_revisions();
         });
         self.context.sequencer.request(0, done);
@@ -196,12 +198,12 @@ impl RegionPeer {
             });
             let event = |pipeline: &mut Pipeline<Requester, WakeSender>, effects: &mut Effects| match response {
                 Ok(block) => {
-                    let given = Block { base: block.base, compacted: block.compacted };
-                    if !pipeline.numbered(batch, given, effects) {
+                    let given = AssignedRevisions { base: block.base, compacted: block.compacted };
+                    if !pipeline.on_revisions(batch, given, effects) {
                         count_holes(u64::from(block.count));
                     }
                 }
-                Err(error) => pipeline.not_numbered(batch, &error.to_string(), effects),
+                Err(error) => pipeline.on_revisions_failed(batch, &error.to_string(), effects),
             };
             region.with_group(group, event, |effect| region.run_effects(effect));
             region.publish_after_revisions();

@@ -61,7 +61,7 @@ impl Requester {
         }
         let (lock_us, entries_us) = (1_000 * self.parked_ms, 1_000 * (now.entries_ms - self.before.entries_ms));
         let log_sync_us = log_us.saturating_sub(self.log_before_us).min(entries_us);
-        let number_us = 1_000 * (now.numbers_ms - self.before.numbers_ms);
+        let number_us = 1_000 * (now.sequencer_ms - self.before.sequencer_ms);
         let unparked = Phases { number_us, log_sync_us, replicas_us: entries_us - log_sync_us, ..Phases::default() };
         Some(Phases { lock_us, ..fit(&unparked, took_us.saturating_sub(lock_us), RequestPhase::Store) })
     }
@@ -70,7 +70,7 @@ impl Requester {
 /// Adds their phases to the responses of slow requests.
 pub fn add_phases(effects: &mut Effects, now: WaitTimes, log_us: u64) {
     for effect in effects {
-        if let Effect::Reply { to, answer: response } | Effect::Judge { to, answer: response, .. } = effect {
+        if let Effect::Reply { to, answer: response } | Effect::CheckLease { to, answer: response, .. } = effect {
             response.phases = to.phases(now, log_us).map(Box::new);
         }
     }
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn a_slow_write_gets_the_waits_of_its_region_since_it_was_unparked() {
-        let at = |now_ms, numbers_ms, entries_ms| WaitTimes { now_ms, numbers_ms, entries_ms };
+        let at = |now_ms, numbers_ms, entries_ms| WaitTimes { now_ms, sequencer_ms: numbers_ms, entries_ms };
         let mut requester = Requester::new(oneshot::channel().0, None, 1_000, at(1_001, 50, 70), 9_000);
         assert_eq!(requester.phases(at(1_009, 51, 75), 9_000), None);
         requester.on_unparked(at(1_201, 100, 200));

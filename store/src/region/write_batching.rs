@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use braid_proto::pb::RegionEpoch;
-use braid_store_core::pipeline::Work;
+use braid_store_core::pipeline::Command;
 use braid_world::batch;
 
 use super::{RegionPeer, Requester, ResponseSender};
@@ -18,7 +18,7 @@ const WRITES_MAX: usize = 64;
 
 /// The arguments of [`RegionPeer::submit`].
 pub struct BatchedWrite {
-    pub command: Work,
+    pub command: Command,
     pub epoch: RegionEpoch,
     pub span_ok: bool,
     pub reply: ResponseSender,

@@ -16,7 +16,7 @@ use crate::region::RegionPeer;
 
 thread_local! {
     /// Empty between two batches.
-    static TXNS: Cell<entry::Txns> = Cell::default();
+    static TXNS: Cell<entry::DecodedTxns> = Cell::default();
 }
 
 impl RegionMachine for RegionPeer {

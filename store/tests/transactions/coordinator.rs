@@ -14,7 +14,7 @@ use braid_proto::pb::{
     LockResponse, LockToken, LockedData, OutcomeRequest, OutcomeResponse, Participant, ReleaseRequest, Share, TxnId,
     Wipe, outcome_response, region_request, region_response,
 };
-use braid_store_core::pipeline::SILENT_TICKS_MAX;
+use braid_store_core::pipeline::UNRESPONSIVE_TICKS_MAX;
 use braid_store_core::placeholder::OWN;
 use bytes::Bytes;
 use tokio::task::JoinHandle;
@@ -24,7 +24,7 @@ use super::cluster::ClusterHandle;
 /// Time between two ticks of a store's locks.
 const TICK: Duration = Duration::from_millis(500);
 /// How long a lock can outlive the last message of its coordinator, while the primary's leader stays the same.
-pub const TIME_TO_LIVE: Duration = TICK.saturating_mul(SILENT_TICKS_MAX + 1);
+pub const TIME_TO_LIVE: Duration = TICK.saturating_mul(UNRESPONSIVE_TICKS_MAX + 1);
 /// How long after a crash all keys must be free again: a leader is elected, which starts counting again, participants ask it once a second,
 /// and the machine is slow.
 pub const LIMIT: Duration = TIME_TO_LIVE.saturating_add(Duration::from_secs(6));

@@ -3,7 +3,7 @@
 use braid_proto::key::user_key;
 use braid_proto::pb::RestoredChange;
 use braid_store_core::hash::RangeHash;
-use braid_store_core::record::Head;
+use braid_store_core::record::RecordHead;
 
 use crate::order::NewestFilter;
 
@@ -18,7 +18,7 @@ impl KeyHasher {
     pub fn add(&mut self, revision: i64, change: &RestoredChange) {
         let is_live = self.newest.accept(revision, change) && !change.deleted;
         let Some(kv) = change.kv.as_ref().filter(|_| is_live) else { return };
-        let head = Head {
+        let head = RecordHead {
             create_revision: kv.create_revision,
             mod_revision: kv.mod_revision,
             version: kv.version,

@@ -6,9 +6,9 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::pb::{Change, region_response};
 use braid_scripts::dice::Dice;
-use braid_store_core::eval::{self, Context, Evaluated, ReadBudget, Request, deciding};
+use braid_store_core::eval::{self, EvalContext, EvalOutcome, EvalRequest, ReadBudget, deciding_keys};
 use braid_store_core::overlay::Overlay;
-use braid_store_core::view::View;
+use braid_store_core::view::OverlayView;
 
 use super::super::plan::{Plan, ReadKind};
 use super::super::wipe::deletes;
@@ -96,9 +96,10 @@ impl BaseView for Whole {
     }
 }
 
-fn evaluated(txn: &Request, state: &dyn BaseView) -> Evaluated {
-    let context = Context { heard: 9, heard_is_fresh: true, leaves_ranges: true, ..Context::default() };
-    let done = eval::evaluate(txn, &View { overlay: &Overlay::default(), base: state }, &context);
+fn evaluated(txn: &EvalRequest, state: &dyn BaseView) -> EvalOutcome {
+    let context =
+        EvalContext { max_seen_revision: 9, max_seen_is_fresh: true, defers_ranges: true, ..EvalContext::default() };
+    let done = eval::evaluate(txn, &OverlayView { overlay: &Overlay::default(), base: state }, &context);
     done.unwrap_or_else(|why| panic!("{txn:?}: {why}"))
 }
 
@@ -118,12 +119,12 @@ fn locked(plan: &Plan, kvs: &[KeyValue], cuts: &[&'static str], late: bool) -> F
             let count = inside.len() as i64;
             let found = match &planned.kind {
                 ReadKind::Compare(compare) if late => {
-                    read.judge(compare, &here, judged(compare, inside));
+                    read.judge(compare, &here, compare_keys(compare, inside));
                     continue;
                 }
                 ReadKind::Compare(compare) => {
-                    let view = View { overlay: &Overlay::default(), base: &Whole::of(kvs) };
-                    let found = deciding(&view, compare, &here, &ReadBudget::new(100));
+                    let view = OverlayView { overlay: &Overlay::default(), base: &Whole::of(kvs) };
+                    let found = deciding_keys(&view, compare, &here, &ReadBudget::new(100));
                     found.expect("all is known").expect("there are few keys")
                 }
                 ReadKind::Keys => inside.into_iter().map(|kv| KeyValue { value: Bytes::new(), ..kv }).collect(),
@@ -137,8 +138,8 @@ fn locked(plan: &Plan, kvs: &[KeyValue], cuts: &[&'static str], late: bool) -> F
 }
 
 /// Replaces the stand-ins by the keys of their segments.
-fn listed(evaluated: Evaluated, segments: &Segments, kvs: &[KeyValue]) -> Evaluated {
-    let Evaluated::Write { changes, mut response, rests_on } = evaluated else { return evaluated };
+fn listed(evaluated: EvalOutcome, segments: &Segments, kvs: &[KeyValue]) -> EvalOutcome {
+    let EvalOutcome::Write { changes, mut response, depends_on: rests_on } = evaluated else { return evaluated };
     let inside =
         |span: &KeyRange| kvs.iter().filter(|kv| span.contains(&user_key(&kv.key))).cloned().collect::<Vec<_>>();
     let writes = segments.expand(changes, &mut response).expect("few keys");
@@ -158,7 +159,7 @@ fn listed(evaluated: Evaluated, segments: &Segments, kvs: &[KeyValue]) -> Evalua
         let keys = |kv: &KeyValue| segments.find(&user_key(&kv.key)).map_or_else(|| vec![kv.clone()], inside);
         delete.prev_kvs = delete.prev_kvs.iter().flat_map(keys).collect();
     }
-    Evaluated::Write { changes: changes.into_values().collect(), response, rests_on }
+    EvalOutcome::Write { changes: changes.into_values().collect(), response, depends_on: rests_on }
 }
 
 #[test]
@@ -174,13 +175,13 @@ fn what_locks_answer_decides_a_transaction_as_the_whole_state_does() {
         }
         let txn = some_txn(&mut random, 2);
         let ranges = txn.compare.iter().any(|compare| compare.target == 3 && !compare.range_end.is_empty());
-        let txn = Request::Txn(txn);
+        let txn = EvalRequest::Txn(txn);
         let expected = evaluated(&txn, &Whole::of(&kvs));
         for (cuts, late) in [(&[][..], false), (&["c", "f"], false), (&["c", "f"], true)] {
             let read = locked(&Plan::of(&txn), &kvs, cuts, late);
             assert_eq!(listed(evaluated(&txn, &read), &read.segments, &kvs), expected, "{txn:?} on {kvs:?}");
         }
-        if let (true, Evaluated::Write { response: region_response::Result::Txn(answer), .. }) = (ranges, &expected) {
+        if let (true, EvalOutcome::Write { response: region_response::Result::Txn(answer), .. }) = (ranges, &expected) {
             taken[usize::from(answer.succeeded)] += 1;
         }
     }
@@ -216,11 +217,11 @@ fn what_was_not_read_is_no_empty_answer() {
         read.get(&user_key(b"n")).map(|_| ()),
         read.scan(&range("b", "d"), on),
         read.scan(&range("n", "u"), on),
-        read.judged(&compare("m", "t")).map(|_| ()),
-        read.judged(&compare("m", "p")).map(|_| ()),
+        read.known_compare(&compare("m", "t")).map(|_| ()),
+        read.known_compare(&compare("m", "p")).map(|_| ()),
     ] {
         assert!(unread.is_err());
     }
-    read.judge(&compare("m", "t"), &range("p", "t"), Judged::Holds);
-    assert_eq!(read.judged(&compare("m", "t")), Ok(Some(Judged::Holds)));
+    read.judge(&compare("m", "t"), &range("p", "t"), RangeCompare::Holds);
+    assert_eq!(read.known_compare(&compare("m", "t")), Ok(Some(RangeCompare::Holds)));
 }

@@ -27,7 +27,7 @@ fn range(start: u64, end: u64) -> KeyRange {
 impl Owner {
     fn built(numbers: impl Iterator<Item = u64>) -> Self {
         let keys: BTreeSet<Bytes> = numbers.map(key).collect();
-        let mut builder = Builder::default();
+        let mut builder = BucketsBuilder::default();
         keys.iter().for_each(|key| builder.push(key));
         Self { keys, counts: builder.finish(), walked: 0 }
     }
@@ -38,7 +38,7 @@ impl Owner {
             let overfull = self.counts.overfull(&key).expect("the bucket is overfull");
             let inside: Vec<_> = self.keys.iter().filter(|key| overfull.range.contains(key)).cloned().collect();
             assert_eq!(inside.len() as u64, overfull.keys);
-            let piece = overfull.piece();
+            let piece = overfull.keys_per_part();
             for cut in inside.chunks(piece as usize).skip(1) {
                 self.counts.split(cut[0].clone(), piece);
             }

@@ -13,44 +13,44 @@ use braid_proto::key::{KeyRange, user_key};
 
 use super::WaitFor;
 use super::read_budget::ReadBudget;
-use super::run::{ON, Run, Stop, key_value, record};
+use super::run::{EvalState, EvalStop, ON, key_value, record};
 use crate::overlay::Overlay;
-use crate::placeholder::{Unknown, compare_unknown, unknown};
+use crate::placeholder::{PlaceholderSource, compare_unknown, unknown};
 use crate::record::Record;
-use crate::view::{Damaged, Judged, View};
+use crate::view::{Damaged, OverlayView, RangeCompare};
 
 /// The result of a compare for one key, or of all compares of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum CompareVerdict {
     Holds,
     /// It depends on the number of this write in flight.
-    HangsOn(u64),
+    DependsOn(u64),
     Fails,
 }
 
-impl Verdict {
+impl CompareVerdict {
     /// Both must hold. If one fails, the other does not matter. If both depend on numbers, the later one arrives last.
     fn and(self, other: Self) -> Self {
         match (self, other) {
             (Self::Fails, _) | (_, Self::Fails) => Self::Fails,
-            (Self::HangsOn(a), Self::HangsOn(b)) => Self::HangsOn(a.max(b)),
-            (Self::HangsOn(seq), _) | (_, Self::HangsOn(seq)) => Self::HangsOn(seq),
+            (Self::DependsOn(a), Self::DependsOn(b)) => Self::DependsOn(a.max(b)),
+            (Self::DependsOn(seq), _) | (_, Self::DependsOn(seq)) => Self::DependsOn(seq),
             (Self::Holds, Self::Holds) => Self::Holds,
         }
     }
 }
 
-pub fn all_hold(run: &Run<'_>, txn: &TxnRequest) -> Result<bool, Stop> {
-    let mut verdict = Verdict::Holds;
+pub fn all_hold(run: &EvalState<'_>, txn: &TxnRequest) -> Result<bool, EvalStop> {
+    let mut verdict = CompareVerdict::Holds;
     for compare in &txn.compare {
-        verdict = verdict.and(judge(run, compare)?);
-        if verdict == Verdict::Fails {
+        verdict = verdict.and(eval_compare(run, compare)?);
+        if verdict == CompareVerdict::Fails {
             return Ok(false);
         }
     }
     match verdict {
-        Verdict::HangsOn(seq) => Err(Stop::Wait(WaitFor::Number(seq))),
-        verdict => Ok(verdict == Verdict::Holds),
+        CompareVerdict::DependsOn(seq) => Err(EvalStop::Wait(WaitFor::Revision(seq))),
+        verdict => Ok(verdict == CompareVerdict::Holds),
     }
 }
 
@@ -60,8 +60,8 @@ pub fn all_hold(run: &Run<'_>, txn: &TxnRequest) -> Result<bool, Stop> {
 ///
 /// # Errors
 /// The data under `view` cannot be read.
-pub fn deciding(
-    view: &View<'_>,
+pub fn deciding_keys(
+    view: &OverlayView<'_>,
     compare: &Compare,
     range: &KeyRange,
     budget: &ReadBudget,
@@ -71,13 +71,13 @@ pub fn deciding(
         if !budget.take_record(key.len() + record.value.len()) {
             return ControlFlow::Break(());
         }
-        match judge_record(view.overlay, compare, record) {
-            Verdict::Fails => {
+        match compare_record(view.overlay, compare, record) {
+            CompareVerdict::Fails => {
                 found = vec![key_value(key, record)];
                 return ControlFlow::Break(());
             }
-            Verdict::Holds if holds => return ON,
-            verdict => holds |= verdict == Verdict::Holds,
+            CompareVerdict::Holds if holds => return ON,
+            verdict => holds |= verdict == CompareVerdict::Holds,
         }
         found.push(key_value(key, record));
         ON
@@ -85,49 +85,49 @@ pub fn deciding(
     Ok((!budget.is_exceeded()).then_some(found))
 }
 
-/// The result of `compare` over a range. `kvs` are all of its keys, or those returned by [`deciding`]. Their revisions must be known.
-pub fn judged(compare: &Compare, kvs: impl IntoIterator<Item = KeyValue>) -> Judged {
-    let (overlay, mut all) = (Overlay::default(), Judged::NoKeys);
+/// The result of `compare` over a range. `kvs` are all of its keys, or those returned by [`deciding_keys`]. Their revisions must be known.
+pub fn compare_keys(compare: &Compare, kvs: impl IntoIterator<Item = KeyValue>) -> RangeCompare {
+    let (overlay, mut all) = (Overlay::default(), RangeCompare::NoKeys);
     for kv in kvs {
-        match judge_record(&overlay, compare, &record(kv)) {
-            Verdict::Holds => all = Judged::Holds,
-            Verdict::HangsOn(_) | Verdict::Fails => return Judged::Fails,
+        match compare_record(&overlay, compare, &record(kv)) {
+            CompareVerdict::Holds => all = RangeCompare::Holds,
+            CompareVerdict::DependsOn(_) | CompareVerdict::Fails => return RangeCompare::Fails,
         }
     }
     all
 }
 
-fn judge(run: &Run<'_>, compare: &Compare) -> Result<Verdict, Stop> {
+fn eval_compare(run: &EvalState<'_>, compare: &Compare) -> Result<CompareVerdict, EvalStop> {
     let overlay = run.view.overlay;
     if compare.range_end.is_empty() {
         return Ok(match run.find_before(&user_key(&compare.key))? {
-            Some(found) => judge_record(overlay, compare, &found.record),
-            None => judge_absent(overlay, compare),
+            Some(found) => compare_record(overlay, compare, &found.record),
+            None => compare_absent(overlay, compare),
         });
     }
-    match run.view.base.judged(compare)? {
-        Some(Judged::NoKeys) => return Ok(judge_absent(overlay, compare)),
-        Some(Judged::Holds) => return Ok(Verdict::Holds),
-        Some(Judged::Fails) => return Ok(Verdict::Fails),
+    match run.view.base.known_compare(compare)? {
+        Some(RangeCompare::NoKeys) => return Ok(compare_absent(overlay, compare)),
+        Some(RangeCompare::Holds) => return Ok(CompareVerdict::Holds),
+        Some(RangeCompare::Fails) => return Ok(CompareVerdict::Fails),
         None => {}
     }
     let mut verdict = None;
     run.scan_before(&KeyRange::user(&compare.key, &compare.range_end), &mut |_, record| {
-        let all = verdict.unwrap_or(Verdict::Holds).and(judge_record(overlay, compare, record));
+        let all = verdict.unwrap_or(CompareVerdict::Holds).and(compare_record(overlay, compare, record));
         verdict = Some(all);
-        if all == Verdict::Fails { ControlFlow::Break(()) } else { ON }
+        if all == CompareVerdict::Fails { ControlFlow::Break(()) } else { ON }
     })?;
-    Ok(verdict.unwrap_or_else(|| judge_absent(overlay, compare)))
+    Ok(verdict.unwrap_or_else(|| compare_absent(overlay, compare)))
 }
 
-fn judge_absent(overlay: &Overlay, compare: &Compare) -> Verdict {
+fn compare_absent(overlay: &Overlay, compare: &Compare) -> CompareVerdict {
     match compare.target() {
-        CompareTarget::Value if compare.target == CompareTarget::Value as i32 => Verdict::Fails,
-        _ => judge_record(overlay, compare, &Record::default()),
+        CompareTarget::Value if compare.target == CompareTarget::Value as i32 => CompareVerdict::Fails,
+        _ => compare_record(overlay, compare, &Record::default()),
     }
 }
 
-fn judge_record(overlay: &Overlay, compare: &Compare, record: &Record) -> Verdict {
+fn compare_record(overlay: &Overlay, compare: &Compare, record: &Record) -> CompareVerdict {
     let union = compare.target_union.as_ref();
     let ordering = match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Version) => match union {
@@ -144,15 +144,15 @@ fn judge_record(overlay: &Overlay, compare: &Compare, record: &Record) -> Verdic
         },
         Ok(CompareTarget::Create) => match union {
             Some(TargetUnion::CreateRevision(wanted)) => {
-                return judge_revision(overlay, compare, record.create_revision, *wanted);
+                return compare_revision(overlay, compare, record.create_revision, *wanted);
             }
-            _ => return judge_revision(overlay, compare, record.create_revision, 0),
+            _ => return compare_revision(overlay, compare, record.create_revision, 0),
         },
         Ok(CompareTarget::Mod) => match union {
             Some(TargetUnion::ModRevision(wanted)) => {
-                return judge_revision(overlay, compare, record.mod_revision, *wanted);
+                return compare_revision(overlay, compare, record.mod_revision, *wanted);
             }
-            _ => return judge_revision(overlay, compare, record.mod_revision, 0),
+            _ => return compare_revision(overlay, compare, record.mod_revision, 0),
         },
         // Unknown targets compare as equal, as in etcd.
         Err(_) => Ordering::Equal,
@@ -162,18 +162,18 @@ fn judge_record(overlay: &Overlay, compare: &Compare, record: &Record) -> Verdic
 
 /// Rule O5: a revision that has not arrived is greater than what this process had heard of before requesting it. Nothing else is known
 /// about it.
-fn judge_revision(overlay: &Overlay, compare: &Compare, revision: i64, wanted: i64) -> Verdict {
+fn compare_revision(overlay: &Overlay, compare: &Compare, revision: i64, wanted: i64) -> CompareVerdict {
     match unknown(revision) {
         None => verdict(compare, revision.cmp(&wanted)),
-        Some(Unknown::InFlight(seq)) => match compare_unknown(overlay.floor(seq), wanted) {
+        Some(PlaceholderSource::InFlight(seq)) => match compare_unknown(overlay.floor(seq), wanted) {
             Some(ordering) => verdict(compare, ordering),
-            None => Verdict::HangsOn(seq),
+            None => CompareVerdict::DependsOn(seq),
         },
-        Some(Unknown::Own) => unreachable!("the state before a transaction has none of its writes"),
+        Some(PlaceholderSource::Own) => unreachable!("the state before a transaction has none of its writes"),
     }
 }
 
-fn verdict(compare: &Compare, ordering: Ordering) -> Verdict {
+fn verdict(compare: &Compare, ordering: Ordering) -> CompareVerdict {
     let holds = match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => ordering.is_eq(),
         Ok(CompareResult::NotEqual) => ordering.is_ne(),
@@ -182,5 +182,5 @@ fn verdict(compare: &Compare, ordering: Ordering) -> Verdict {
         // Unknown relations always hold, as in etcd.
         Err(_) => true,
     };
-    if holds { Verdict::Holds } else { Verdict::Fails }
+    if holds { CompareVerdict::Holds } else { CompareVerdict::Fails }
 }

@@ -6,18 +6,18 @@ use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
 use braid_proto::key::KeyRange;
 use bytes::Bytes;
 
-use super::run::{Applied, ON, Run, Stop};
-use crate::view::{Found, Visit};
+use super::run::{AppliedRecord, EvalState, EvalStop, ON};
+use crate::view::{FoundRecord, Visit};
 
 /// Deletes a key or a range, in key order.
 pub fn delete(
-    run: &mut Run<'_>,
+    run: &mut EvalState<'_>,
     request: &DeleteRangeRequest,
-    applied: Option<Applied>,
-) -> Result<DeleteRangeResponse, Stop> {
+    applied: Option<AppliedRecord>,
+) -> Result<DeleteRangeResponse, EvalStop> {
     let found = match &request.range_end[..] {
-        [] => one(run, &request.key, applied)?,
-        _ => many(run, &KeyRange::user(&request.key, &request.range_end))?,
+        [] => delete_key(run, &request.key, applied)?,
+        _ => delete_keys(run, &KeyRange::user(&request.key, &request.range_end))?,
     };
     let mut response = DeleteRangeResponse { deleted: found.len() as i64, ..DeleteRangeResponse::default() };
     for (key, found) in found {
@@ -30,12 +30,16 @@ pub fn delete(
     Ok(response)
 }
 
-fn one(run: &Run<'_>, key: &[u8], applied: Option<Applied>) -> Result<Vec<(Bytes, Found)>, Stop> {
+fn delete_key(
+    run: &EvalState<'_>,
+    key: &[u8],
+    applied: Option<AppliedRecord>,
+) -> Result<Vec<(Bytes, FoundRecord)>, EvalStop> {
     let (key, found) = run.find(key, applied)?;
     Ok(found.map(|found| (key, found)).into_iter().collect())
 }
 
-fn many(run: &Run<'_>, range: &KeyRange) -> Result<Vec<(Bytes, Found)>, Stop> {
+fn delete_keys(run: &EvalState<'_>, range: &KeyRange) -> Result<Vec<(Bytes, FoundRecord)>, EvalStop> {
     let mut found = Vec::new();
     let mut bytes = 0;
     let mut full = false;
@@ -49,5 +53,5 @@ fn many(run: &Run<'_>, range: &KeyRange) -> Result<Vec<(Bytes, Found)>, Stop> {
         ON
     };
     run.scan(range, visit)?;
-    if full { Err(Stop::TooLarge) } else { Ok(found) }
+    if full { Err(EvalStop::TooLarge) } else { Ok(found) }
 }

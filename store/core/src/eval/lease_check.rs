@@ -6,15 +6,15 @@
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::PutRequest;
 
-use super::run::{Run, Stop};
+use super::run::{EvalState, EvalStop};
 use super::{WaitFor, fail};
 
-pub fn check(run: &Run<'_>, request: &PutRequest) -> Result<(), Stop> {
+pub fn check(run: &EvalState<'_>, request: &PutRequest) -> Result<(), EvalStop> {
     let leases = &run.context.leases;
     match request.lease {
         0 => Ok(()),
         lease if leases.attached.is_some_and(|attached| attached.contains(&lease)) => Ok(()),
         lease if leases.missing.contains(&lease) => Err(fail(error::LEASE_NOT_FOUND)),
-        lease => Err(Stop::Wait(WaitFor::Lease(lease))),
+        lease => Err(EvalStop::Wait(WaitFor::Lease(lease))),
     }
 }

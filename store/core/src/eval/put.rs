@@ -4,13 +4,13 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{PutRequest, PutResponse};
 use braid_proto::key::user_key;
 
-use super::run::{Applied, Run, Stop};
+use super::run::{AppliedRecord, EvalState, EvalStop};
 use super::{fail, lease_check};
 use crate::placeholder::OWN;
 use crate::record::Record;
 
 /// If a put keeps the key's value or lease, checks that the key exists in the state before.
-pub fn check_kept(run: &Run<'_>, request: &PutRequest) -> Result<(), Stop> {
+pub fn check_kept(run: &EvalState<'_>, request: &PutRequest) -> Result<(), EvalStop> {
     if (request.ignore_value || request.ignore_lease) && run.find_before(&user_key(&request.key))?.is_none() {
         return Err(fail(error::KEY_NOT_FOUND));
     }
@@ -18,7 +18,7 @@ pub fn check_kept(run: &Run<'_>, request: &PutRequest) -> Result<(), Stop> {
 }
 
 /// Runs a put that is not part of a transaction.
-pub fn put_alone(run: &mut Run<'_>, request: &PutRequest) -> Result<PutResponse, Stop> {
+pub fn standalone_put(run: &mut EvalState<'_>, request: &PutRequest) -> Result<PutResponse, EvalStop> {
     lease_check::check(run, request)?;
     check_kept(run, request)?;
     put(run, request, None)
@@ -28,7 +28,11 @@ pub fn put_alone(run: &mut Run<'_>, request: &PutRequest) -> Result<PutResponse,
 ///
 /// With `ignore_value` or `ignore_lease`, the key may be missing nevertheless: an earlier operation of the same transaction may have
 /// deleted it, through a gap in the check for duplicate keys. etcd panics in this case. Here the transaction fails, without any effect.
-pub fn put(run: &mut Run<'_>, request: &PutRequest, applied: Option<Applied>) -> Result<PutResponse, Stop> {
+pub fn put(
+    run: &mut EvalState<'_>,
+    request: &PutRequest,
+    applied: Option<AppliedRecord>,
+) -> Result<PutResponse, EvalStop> {
     let (key, found) = run.find(&request.key, applied)?;
     let previous = found.as_ref().map(|found| &found.record);
     if (request.ignore_value || request.ignore_lease) && previous.is_none() {

@@ -7,16 +7,16 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use bytes::Bytes;
 
-use super::run::{Run, Stop};
+use super::run::{EvalState, EvalStop};
 use super::{compare, delete, fail, lease_check, put, range};
 
 /// The branch that a transaction takes, and those of the transactions nested in this branch, in order.
-struct Path {
+struct BranchPath {
     succeeded: bool,
-    nested: Vec<Path>,
+    nested: Vec<BranchPath>,
 }
 
-pub fn txn(run: &mut Run<'_>, request: &TxnRequest) -> Result<TxnResponse, Stop> {
+pub fn txn(run: &mut EvalState<'_>, request: &TxnRequest) -> Result<TxnResponse, EvalStop> {
     let path = choose(run, request)?;
     check(run, request, &path)?;
     let mut response = execute(run, request, &path)?;
@@ -28,7 +28,7 @@ fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     if succeeded { &request.success } else { &request.failure }
 }
 
-fn choose(run: &Run<'_>, request: &TxnRequest) -> Result<Path, Stop> {
+fn choose(run: &EvalState<'_>, request: &TxnRequest) -> Result<BranchPath, EvalStop> {
     let succeeded = compare::all_hold(run, request)?;
     let mut nested = Vec::new();
     for op in branch(request, succeeded) {
@@ -36,11 +36,11 @@ fn choose(run: &Run<'_>, request: &TxnRequest) -> Result<Path, Stop> {
             nested.push(choose(run, inner)?);
         }
     }
-    Ok(Path { succeeded, nested })
+    Ok(BranchPath { succeeded, nested })
 }
 
 /// Checks the operations that will run, in order, against the state before the transaction. Clients get the first error.
-fn check(run: &Run<'_>, request: &TxnRequest, path: &Path) -> Result<(), Stop> {
+fn check(run: &EvalState<'_>, request: &TxnRequest, path: &BranchPath) -> Result<(), EvalStop> {
     let mut nested = path.nested.iter();
     for op in branch(request, path.succeeded) {
         match &op.request {
@@ -69,7 +69,7 @@ fn changed_key(op: &RequestOp) -> Option<&Bytes> {
 }
 
 /// Runs the operations. The header of a nested transaction is present but empty, as in etcd.
-fn execute(run: &mut Run<'_>, request: &TxnRequest, path: &Path) -> Result<TxnResponse, Stop> {
+fn execute(run: &mut EvalState<'_>, request: &TxnRequest, path: &BranchPath) -> Result<TxnResponse, EvalStop> {
     let mut nested = path.nested.iter();
     let ops = branch(request, path.succeeded);
     let mut responses = Vec::with_capacity(ops.len());

@@ -135,7 +135,7 @@ fn a_read_at_a_revision_waits_for_what_may_lie_at_or_below_it() {
 }
 
 #[test]
-fn the_floor_is_what_was_heard_when_the_write_was_pushed() {
+fn floor_is_max_seen_revision_at_push() {
     let mut overlay = Overlay::default();
     overlay.push(1, 10, &[put("a", OWN)]);
     overlay.push(5, 30, &[put("b", OWN)]);

@@ -7,9 +7,9 @@ use braid_proto::queue_limits::QueueClass;
 use bytes::Bytes;
 
 use super::barrier::BarrierId;
-use super::leases::LeaseWork;
-use super::multi::Decision;
-use crate::eval::Request;
+use super::leases::LeaseCommand;
+use super::two_phase::LastAgentTxn;
+use crate::eval::EvalRequest;
 
 /// Identifies a numbering request of a pipeline. Only answers to the newest one count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct BatchId(pub(super) u64);
 pub struct EntryId(pub(super) u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EntryEnd {
+pub enum EntryOutcome {
     /// Committed and applied here.
     Applied,
     /// It will certainly not happen.
@@ -31,14 +31,14 @@ pub enum EntryEnd {
 /// What the shell has to do. `R` answers a request, `W` wakes a reader.
 #[derive(Debug)]
 pub enum Effect<R, W> {
-    /// Request `count` numbers, then call [`super::Pipeline::numbered`] or [`super::Pipeline::not_numbered`].
-    Number {
+    /// Request `count` numbers, then call [`super::Pipeline::on_revisions`] or [`super::Pipeline::on_revisions_failed`].
+    RequestRevisions {
         /// The id to pass to these.
         batch: BatchId,
         /// How many numbers; 0: only a bound.
         count: u32,
     },
-    /// Propose `data` in `term`, then call [`super::Pipeline::entry_ended`]. Proposals must be made in the order of the effects.
+    /// Propose `data` in `term`, then call [`super::Pipeline::on_entry_outcome`]. Proposals must be made in the order of the effects.
     Propose {
         /// The id to pass to it.
         entry: EntryId,
@@ -49,7 +49,7 @@ pub enum Effect<R, W> {
         numbers: u64,
     },
     /// Answer `to`, but only if this peer has a lease of `term`. Check that after this effect was created (rule Q2).
-    Judge {
+    CheckLease {
         /// The client.
         to: R,
         /// The term whose lease is needed.
@@ -62,7 +62,7 @@ pub enum Effect<R, W> {
         answer: RegionResponse,
     },
     /// The wait of this reader has ended.
-    Wake { reader: W, woken: Woken },
+    Wake { reader: W, woken: WakeReason },
     /// Long work was interrupted. Release the region, so that others get their turn, then call [`super::Pipeline::resume`].
     Resume {
         /// The id to pass to it.
@@ -71,14 +71,14 @@ pub enum Effect<R, W> {
     /// The barrier that [`super::Pipeline::begin_barrier`] has started is drained: nothing is in flight.
     Drained(BarrierId),
     /// There was a panic while this peer evaluated in `term`. It does not evaluate in this term any more. Give up the leadership.
-    Broken {
+    Panicked {
         term: Term,
         /// The panic's message.
         why: String,
     },
     /// The transaction has happened at `revision`. Send `share` to its region, again and again until it is done, then call
-    /// [`super::Pipeline::delivered`].
-    Deliver {
+    /// [`super::Pipeline::on_share_delivered`].
+    DeliverShare {
         /// The token of the record.
         token: LockToken,
         txn: TxnId,
@@ -87,7 +87,7 @@ pub enum Effect<R, W> {
         share: Share,
     },
     /// Ask the primary for the outcome of `txn`, then call [`super::Pipeline::on_outcome`].
-    Ask {
+    CheckTxnStatus {
         /// The lock that waits for the answer.
         token: LockToken,
         txn: TxnId,
@@ -95,9 +95,9 @@ pub enum Effect<R, W> {
         primary: Bytes,
     },
     /// Work waits for this undecided lock. Ask its primary at short intervals while [`super::Pipeline::needs_polling`].
-    Poll { token: LockToken, txn: TxnId, primary: Bytes },
-    /// Make sure that `range` is in the record of `lease`, if the lease exists, then call [`super::Pipeline::registered`].
-    Register {
+    PollTxnStatus { token: LockToken, txn: TxnId, primary: Bytes },
+    /// Make sure that `range` is in the record of `lease`, if the lease exists, then call [`super::Pipeline::on_lease_registered`].
+    RegisterLease {
         /// The id to pass to it.
         question: u64,
         lease: i64,
@@ -105,8 +105,8 @@ pub enum Effect<R, W> {
         range: KeyRange,
     },
     /// No key can be attached to `lease` any more. Try to delete its keys, which are in `ranges`, then call
-    /// [`super::Pipeline::lease_keys_gone`] or [`super::Pipeline::lease_keys_stay`].
-    Revoke {
+    /// [`super::Pipeline::on_lease_keys_deleted`] or [`super::Pipeline::on_revocation_failed`].
+    RevokeLease {
         lease: i64,
         /// The ranges that may have its keys.
         ranges: Vec<LeaseRange>,
@@ -115,68 +115,71 @@ pub enum Effect<R, W> {
 
 /// How a reader's wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Woken {
+pub enum WakeReason {
     /// What it waited for is applied.
     Applied,
     /// What it waited for was cancelled, or a lock or lease has changed. The reader must check again. A cancelled write may have happened
     /// nevertheless, if it was the share of a transaction that is decided elsewhere.
-    Again,
+    Retry,
     /// Leadership is lost, or the keys belong to another region now.
     Lost,
 }
 
 /// Work for a region's leader.
 #[derive(Debug)]
-pub enum Work {
+pub enum Command {
     /// A client's request.
-    Evaluate(Request),
+    Evaluate(EvalRequest),
     Lock(pb::LockRequest),
     Decide(pb::DecideRequest),
     /// Evaluate and decide a transaction that has locked only the other regions.
-    LastAgent(Box<Decision>),
+    LastAgent(Box<LastAgentTxn>),
     /// Release everything that a transaction has locked here.
     Release(TxnId),
     /// Release this lock, while its transaction continues.
-    GiveBack(LockToken),
+    ReleaseLock(LockToken),
     /// Do this region's share of a transaction that has happened.
     Commit(pb::CommitRequest),
     /// The region's own work: the next step of a decided transaction that holds this lock.
-    Step(LockToken),
+    DeleteRangeStep(LockToken),
     /// The region's own work: release the locks of transactions that are over without a decision.
-    Tidy,
-    Lease(LeaseWork),
+    CleanUpLocks,
+    Lease(LeaseCommand),
     /// Restore transactions of another cluster.
     Restore(pb::RestoreRequest),
     /// Restore keys with their history, as rows. None of them was ever here.
     Load(pb::LoadedRows),
 }
 
-impl Work {
+impl Command {
     /// See [`QueueClass`].
     pub(super) fn room(&self) -> QueueClass {
         match self {
             Self::Lock(lock) => lock.queue_class(),
             Self::LastAgent(_) => QueueClass::LockOwner,
-            Self::Decide(_) | Self::Release(_) | Self::GiveBack(_) | Self::Commit(_) | Self::Step(_) | Self::Tidy => {
-                QueueClass::NonBlocking
-            }
+            Self::Decide(_)
+            | Self::Release(_)
+            | Self::ReleaseLock(_)
+            | Self::Commit(_)
+            | Self::DeleteRangeStep(_)
+            | Self::CleanUpLocks => QueueClass::NonBlocking,
             // A keep-alive waits for it.
-            Self::Lease(LeaseWork::ClearRest(_)) => QueueClass::NonBlocking,
-            Self::Lease(LeaseWork::Keys { close: true, .. } | LeaseWork::Detach(_)) => QueueClass::LockOwner,
+            Self::Lease(LeaseCommand::ClearCheckpoint(_)) => QueueClass::NonBlocking,
+            Self::Lease(LeaseCommand::Keys { close: true, .. } | LeaseCommand::Detach(_)) => QueueClass::LockOwner,
             Self::Evaluate(_) | Self::Lease(_) | Self::Restore(_) | Self::Load(_) => QueueClass::Normal,
         }
     }
 }
 
-impl From<LeaseWork> for Work {
-    fn from(work: LeaseWork) -> Self {
+impl From<LeaseCommand> for Command {
+    fn from(work: LeaseCommand) -> Self {
         Self::Lease(work)
     }
 }
 
 /// The sequencer's answer to a numbering request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Block {
+pub struct AssignedRevisions {
     /// The revision before the block. Its numbers are `base + 1 ..= base + count`.
     pub base: i64,
     /// The newest compacted revision; 0 if there is none.

@@ -8,7 +8,7 @@ use braid_proto::pb::region_response;
 
 use super::{EAGER_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX, EntryId};
 
-pub struct Entry<R> {
+pub struct ProposedEntry<R> {
     /// Its id, for reporting the outcome.
     pub id: EntryId,
     /// The term in which it was proposed.
@@ -20,27 +20,27 @@ pub struct Entry<R> {
     pub items: usize,
     pub bytes: usize,
     /// The responses to send when it is applied.
-    pub answers: Vec<(R, region_response::Result)>,
+    pub responses: Vec<(R, region_response::Result)>,
 }
 
 /// All proposed entries, in the order of the log.
-pub struct Entries<R> {
-    in_flight: VecDeque<Entry<R>>,
+pub struct ProposedEntries<R> {
+    in_flight: VecDeque<ProposedEntry<R>>,
     bytes: usize,
 }
 
-impl<R> Entries<R> {
+impl<R> ProposedEntries<R> {
     pub fn new() -> Self {
         Self { in_flight: VecDeque::new(), bytes: 0 }
     }
 
-    pub fn push(&mut self, entry: Entry<R>) {
+    pub fn push(&mut self, entry: ProposedEntry<R>) {
         self.bytes += entry.bytes;
         self.in_flight.push_back(entry);
     }
 
     /// Takes out the entry `id`, which has ended.
-    pub fn take(&mut self, id: EntryId) -> Option<Entry<R>> {
+    pub fn take(&mut self, id: EntryId) -> Option<ProposedEntry<R>> {
         let position = self.in_flight.iter().position(|entry| entry.id == id)?;
         let ended = self.in_flight.remove(position)?;
         self.bytes -= ended.bytes;
@@ -50,7 +50,7 @@ impl<R> Entries<R> {
     /// Whether another entry, with this many requests, may be proposed now. Each entry costs all replicas the same, no matter how much it
     /// contains. So an entry must have at least as many requests as the last one in flight. Then few large entries carry a heavy load.
     /// An entry with an eager item may be of any size: the store's commit groups pace those.
-    pub fn may_follow(&self, items: usize, is_eager: bool) -> bool {
+    pub fn may_propose(&self, items: usize, is_eager: bool) -> bool {
         if is_eager {
             return self.in_flight.len() < EAGER_ENTRIES_IN_FLIGHT_MAX;
         }

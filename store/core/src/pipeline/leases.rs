@@ -3,7 +3,7 @@
 //! | Requested by | What | Effect here |
 //! |---|---|---|
 //! | proxy | grant | writes the record (`records`) |
-//! | proxy | keep, state | only uses memory: [`Pipeline::keep_lease`], [`Pipeline::lease_state`] |
+//! | proxy | keep, state | only uses memory: [`Pipeline::renew_lease`], [`Pipeline::lease_state`] |
 //! | proxy, itself | revoke, expire | one entry if all keys are here, otherwise a mark in the record |
 //! | another region | register | adds its range to the record |
 //! | itself | remove, rest, clear rest | deletes the record, or stores how much time is left |
@@ -17,34 +17,34 @@ use braid_proto::id::Term;
 use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::{LeaseRange, ListedKeys, ListedLease, Refusal, RegionEpoch, StoredLease, region_response};
 
-use super::answers::{busy, refuse};
 use super::evaluate::Evaluator;
-use super::queue::Queued;
-use super::{Effect, Pipeline, Woken, Work};
+use super::queue::QueuedCommand;
+use super::responses::{busy, reject};
+use super::{Command, Effect, Pipeline, WakeReason};
 use crate::view::Damaged;
 
 mod attached;
-mod ending;
+mod expiry;
 mod keys;
 mod lease;
 mod ranges;
 mod records;
+mod revoke_waiters;
+mod scan_budget;
 mod table;
-mod turns;
-mod until_gone;
 
-pub use attached::{Attached, Registered};
-pub use keys::{Listing, lease_keys_at_once};
-pub use lease::Keep;
-use lease::Lease;
-pub use table::{EXPIRING_MAX, LeaseTable, checkpoint_ms, extension_ms};
+pub use attached::{AttachedLeases, RegisterOutcome};
+pub use keys::{LeaseKeyListing, lease_keys_per_entry};
+pub use lease::RenewOutcome;
+use lease::TrackedLease;
+pub use revoke_waiters::{RevokeWaiters, revocation_continues};
+pub use scan_budget::LeaseScanBudget;
 #[cfg(test)]
-pub use turns::TURN_KEYS;
-pub use turns::Turns;
-pub use until_gone::{UntilGone, revocation_continues};
+pub use scan_budget::TURN_KEYS;
+pub use table::{EXPIRING_MAX, LeaseTable, checkpoint_ms, extension_ms};
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum LeaseWork {
+pub enum LeaseCommand {
     Grant {
         id: i64,
         /// Its TTL in seconds.
@@ -67,9 +67,9 @@ pub enum LeaseWork {
     /// The region's own work: delete its record. Its keys are gone in all regions, the last one at this revision.
     Remove(i64, i64),
     /// The region's own work: store its remaining time for the next leader.
-    Rest(i64),
+    Checkpoint(i64),
     /// Clear the stored remaining time, so that it can be renewed.
-    ClearRest(i64),
+    ClearCheckpoint(i64),
     /// Make sure that keys of this region can be put with it.
     Attach(i64),
     /// List the keys of this region that have it.
@@ -97,7 +97,7 @@ impl<R, W> Pipeline<R, W> {
     /// The leases whose records belong to this region. Empty if this peer does not lead.
     pub fn leases(&self) -> &LeaseTable {
         static NONE: LazyLock<LeaseTable> = LazyLock::new(LeaseTable::default);
-        self.state.reign().map_or(&NONE, |reign| &reign.leases)
+        self.state.leader_state().map_or(&NONE, |leader_state| &leader_state.leases)
     }
 
     /// The term in which this peer may answer a question about the leases `ids` that was routed by `epoch`. The leader's own lease is
@@ -106,16 +106,18 @@ impl<R, W> Pipeline<R, W> {
     ///
     /// # Errors
     /// The refusal of the question.
-    pub fn speaks_of_leases(&self, ids: &[i64], epoch: RegionEpoch) -> Result<Term, Refusal> {
-        self.speaks(epoch, |range| ids.iter().all(|id| range.contains(&lease_key(*id))))
+    pub fn serving_term_for_leases(&self, ids: &[i64], epoch: RegionEpoch) -> Result<Term, Refusal> {
+        self.serving_term(epoch, |range| ids.iter().all(|id| range.contains(&lease_key(*id))))
     }
 
-    /// Renews a lease. [`Keep::Alive`] is only valid while this peer leads, so check that last (rule L4).
-    pub fn keep_lease(&mut self, id: i64) -> Keep {
-        let (Some(reign), now) = (self.state.reign_mut(), self.lasting.now) else { return Keep::Gone };
-        let kept = reign.leases.keep(id, now);
-        if kept == Keep::Wait {
-            reign.expire_due(now);
+    /// Renews a lease. [`RenewOutcome::Alive`] is only valid while this peer leads, so check that last (rule L4).
+    pub fn renew_lease(&mut self, id: i64) -> RenewOutcome {
+        let (Some(leader_state), now) = (self.state.leader_state_mut(), self.cross_term.now) else {
+            return RenewOutcome::Gone;
+        };
+        let kept = leader_state.leases.renew(id, now);
+        if kept == RenewOutcome::Wait {
+            leader_state.expire_due(now);
         }
         kept
     }
@@ -123,7 +125,7 @@ impl<R, W> Pipeline<R, W> {
     /// The state of a lease. `None`: it does not exist, or is still being granted. Only valid while this peer leads.
     pub fn lease_state(&self, id: i64) -> Option<LeaseState> {
         let lease = self.leases().get(id).filter(|lease| !lease.new)?;
-        Some(LeaseState { row: lease.row.clone(), left_ms: lease.left_ms(self.lasting.now) })
+        Some(LeaseState { row: lease.row.clone(), left_ms: lease.left_ms(self.cross_term.now) })
     }
 
     /// Whether questions about a lease have to wait until it is gone or certain to remain.
@@ -133,9 +135,9 @@ impl<R, W> Pipeline<R, W> {
 
     pub fn list_leases(&self) -> Vec<ListedLease> {
         let granted = self.leases().iter().filter(|(_, lease)| !lease.new);
-        let listed = |(id, lease): (i64, &Lease)| ListedLease {
+        let listed = |(id, lease): (i64, &TrackedLease)| ListedLease {
             id,
-            left_ms: lease.left_ms(self.lasting.now),
+            left_ms: lease.left_ms(self.cross_term.now),
             ttl: lease.row.ttl,
         };
         granted.map(listed).collect()
@@ -143,89 +145,97 @@ impl<R, W> Pipeline<R, W> {
 
     /// The leases that puts may name without asking. Empty if this peer does not lead.
     pub fn attached_leases(&self) -> Vec<i64> {
-        let mut known =
-            self.state.reign().map_or_else(Vec::new, |reign| Vec::from_iter(reign.attached.known().clone()));
+        let mut known = self
+            .state
+            .leader_state()
+            .map_or_else(Vec::new, |leader_state| Vec::from_iter(leader_state.attached.known().clone()));
         known.sort_unstable();
         known
     }
 
     /// Wakes `waiter` when the lease is gone, or remains after all.
     pub fn wait_lease(&mut self, id: i64, waiter: W, effects: &mut Vec<Effect<R, W>>) {
-        let now = self.lasting.now;
+        let now = self.cross_term.now;
         let may_go =
             |table: &LeaseTable| table.is_ending(id) || table.get(id).is_some_and(|lease| lease.deadline <= now);
-        match self.state.reign_mut().filter(|reign| may_go(&reign.leases)) {
-            Some(reign) => reign.until_gone.wait(id, waiter),
-            None => effects.push(Effect::Wake { reader: waiter, woken: Woken::Again }),
+        match self.state.leader_state_mut().filter(|leader_state| may_go(&leader_state.leases)) {
+            Some(leader_state) => leader_state.revoke_waiters.wait(id, waiter),
+            None => effects.push(Effect::Wake { reader: waiter, woken: WakeReason::Retry }),
         }
     }
 
-    /// The leader of the lease's region has answered the [`Effect::Register`] with this name.
-    pub fn registered(&mut self, id: i64, name: u64, registered: Registered, effects: &mut Vec<Effect<R, W>>) {
-        let Some(reign) = self.state.reign_mut() else { return };
-        let work = reign.attached.answered(id, name, registered);
-        if registered != Registered::Unanswered {
-            return reign.queue.put_first(work);
+    /// The leader of the lease's region has answered the [`Effect::RegisterLease`] with this name.
+    pub fn on_lease_registered(
+        &mut self,
+        id: i64,
+        name: u64,
+        registered: RegisterOutcome,
+        effects: &mut Vec<Effect<R, W>>,
+    ) {
+        let Some(leader_state) = self.state.leader_state_mut() else { return };
+        let command = leader_state.attached.on_response(id, name, registered);
+        if registered != RegisterOutcome::NoResponse {
+            return leader_state.queue.put_first(command);
         }
         let why = "the lease's region is not responding";
-        effects.extend(work.into_iter().filter_map(|queued| queued.to).map(|to| refuse(to, busy(why))));
+        effects.extend(command.into_iter().filter_map(|queued| queued.to).map(|to| reject(to, busy(why))));
     }
 
-    /// No key has the lease any more, in any region. The last one was deleted at `revision`. This is an answer to [`Effect::Revoke`].
-    pub fn lease_keys_gone(&mut self, id: i64, revision: i64, effects: &mut Vec<Effect<R, W>>) {
-        let Some(reign) = self.state.reign_mut() else { return };
-        if reign.leases.unstall(id) {
-            reign.retry_revocations(self.lasting.now, effects);
+    /// No key has the lease any more, in any region. The last one was deleted at `revision`. This is an answer to [`Effect::RevokeLease`].
+    pub fn on_lease_keys_deleted(&mut self, id: i64, revision: i64, effects: &mut Vec<Effect<R, W>>) {
+        let Some(leader_state) = self.state.leader_state_mut() else { return };
+        if leader_state.leases.unstall(id) {
+            leader_state.retry_revocations(self.cross_term.now, effects);
         }
-        reign.queue.push_own(LeaseWork::Remove(id, revision));
+        leader_state.queue.push_internal(LeaseCommand::Remove(id, revision));
     }
 
-    /// Some keys still have the lease, because a region does not respond. This is an answer to [`Effect::Revoke`], which will be repeated.
-    pub fn lease_keys_stay(&mut self, id: i64) {
-        let Some(reign) = self.state.reign_mut() else { return };
-        reign.leases.stall(id, self.lasting.now);
+    /// Some keys still have the lease, because a region does not respond. This is an answer to [`Effect::RevokeLease`], which will be repeated.
+    pub fn on_revocation_failed(&mut self, id: i64) {
+        let Some(leader_state) = self.state.leader_state_mut() else { return };
+        leader_state.leases.stall(id, self.cross_term.now);
         // Another lease can expire in its place.
-        reign.expire_due(self.lasting.now);
+        leader_state.expire_due(self.cross_term.now);
     }
 }
 
 /// Evaluation of the queue.
 impl<R, W> Evaluator<'_, R, W> {
-    pub fn evaluate_lease(&mut self, head: Queued<R>) -> Result<(), Damaged> {
-        let Work::Lease(work) = &head.work else { unreachable!("evaluated by others") };
-        let leases = &self.reign.leases;
-        match work.clone() {
-            LeaseWork::Grant { id, .. }
-            | LeaseWork::Restore { id, .. }
-            | LeaseWork::Register { id, .. }
-            | LeaseWork::Revoke(id)
+    pub fn evaluate_lease(&mut self, head: QueuedCommand<R>) -> Result<(), Damaged> {
+        let Command::Lease(command) = &head.command else { unreachable!("evaluated by others") };
+        let leases = &self.leader_state.leases;
+        match command.clone() {
+            LeaseCommand::Grant { id, .. }
+            | LeaseCommand::Restore { id, .. }
+            | LeaseCommand::Register { id, .. }
+            | LeaseCommand::Revoke(id)
                 if leases.is_ending(id) =>
             {
-                self.reign.until_gone.park(id, head);
+                self.leader_state.revoke_waiters.park(id, head);
             }
-            LeaseWork::Grant { id, ttl } => self.grant(head.to, id, ttl, &[]),
-            LeaseWork::Restore { id, ttl, ranges } => self.grant(head.to, id, ttl, &ranges),
-            LeaseWork::Register { id, range } => self.register(head.to, id, &range),
-            LeaseWork::Revoke(id) if leases.get(id).is_none() => {
-                self.judge(head.to, region_response::Result::Error(error::LEASE_NOT_FOUND.into()));
+            LeaseCommand::Grant { id, ttl } => self.grant(head.to, id, ttl, &[]),
+            LeaseCommand::Restore { id, ttl, ranges } => self.grant(head.to, id, ttl, &ranges),
+            LeaseCommand::Register { id, range } => self.register(head.to, id, &range),
+            LeaseCommand::Revoke(id) if leases.get(id).is_none() => {
+                self.reply_if_leader(head.to, region_response::Result::Error(error::LEASE_NOT_FOUND.into()));
             }
-            LeaseWork::Revoke(_) | LeaseWork::Expire(_) | LeaseWork::Keys { .. } | LeaseWork::Detach(_)
-                if self.reign.turns.is_over() && !head.was_parked =>
+            LeaseCommand::Revoke(_) | LeaseCommand::Expire(_) | LeaseCommand::Keys { .. } | LeaseCommand::Detach(_)
+                if self.leader_state.lease_scan_budget.is_over() && !head.was_parked =>
             {
                 self.await_turn(head);
             }
-            LeaseWork::Revoke(id) => self.revoke(head, id)?,
-            LeaseWork::Expire(id) => {
+            LeaseCommand::Revoke(id) => self.revoke(head, id)?,
+            LeaseCommand::Expire(id) => {
                 if leases.get(id).is_some_and(|lease| lease.due && !lease.row.revoking) {
                     self.expire(head, id)?;
                 }
             }
-            LeaseWork::Remove(id, revision) => self.remove(id, revision),
-            LeaseWork::Rest(id) => self.rest(id),
-            LeaseWork::ClearRest(id) => self.clear_rest(head.to, id),
-            LeaseWork::Attach(id) => self.attach(head, id),
-            LeaseWork::Keys { id, close, after } => self.keys(head, id, close, after)?,
-            LeaseWork::Detach(id) => self.detach(head, id)?,
+            LeaseCommand::Remove(id, revision) => self.remove(id, revision),
+            LeaseCommand::Checkpoint(id) => self.checkpoint(id),
+            LeaseCommand::ClearCheckpoint(id) => self.clear_checkpoint(head.to, id),
+            LeaseCommand::Attach(id) => self.attach(head, id),
+            LeaseCommand::Keys { id, close, after } => self.keys(head, id, close, after)?,
+            LeaseCommand::Detach(id) => self.detach(head, id)?,
         }
         Ok(())
     }

@@ -13,18 +13,18 @@ use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
 use braid_proto::pb::{LockRequest, RegionEpoch, TxnId};
 
-use super::leases::Listing;
-use super::multi::{LockTable, Wants};
-use super::numbers::Numbers;
-use super::{BatchId, Work};
+use super::leases::LeaseKeyListing;
+use super::recent_revisions::RecentRevisions;
+use super::two_phase::{AccessSet, LockTable};
+use super::{BatchId, Command};
 
 /// The time that a transaction should have left after its first lock, unless that is more than a third of its timeout.
 const COMMIT_MS: u32 = 400;
 
-pub struct Queued<R> {
+pub struct QueuedCommand<R> {
     /// The recipient of the response. `None`: the region's own work.
     pub to: Option<R>,
-    pub work: Work,
+    pub command: Command,
     /// The epoch by which it was routed, if the region with this epoch has everything that it touches.
     pub epoch: Option<RegionEpoch>,
     /// Leases that did not exist when their region was asked on behalf of this work.
@@ -34,28 +34,28 @@ pub struct Queued<R> {
     /// Whether it has waited for a lock. Then it waits for no turn, or later locks could pass it every time (rule M2).
     pub was_parked: bool,
     /// Its place among parked work, which it keeps if it is parked again.
-    pub position: Position,
-    /// When it becomes [`Priority::Late`], once it is parked.
+    pub position: ParkPosition,
+    /// When it becomes [`ParkPriority::Late`], once it is parked.
     pub late_at_ms: u64,
     /// Its keys, if others stay parked because it is about to lock them. They must be woken if it does not.
     pub contended: Option<Box<KeySet>>,
     /// The keys of a lease that it has listed so far.
-    pub listing: Option<Box<Listing>>,
+    pub listing: Option<Box<LeaseKeyListing>>,
     /// For a list of a lease's keys: the newest seq when it was first evaluated. It does not wait for later locks.
     pub arrived: Option<u64>,
 }
 
-impl<R> Queued<R> {
+impl<R> QueuedCommand<R> {
     /// The region's own work, for which nobody waits.
-    pub fn own(work: Work) -> Self {
+    pub fn internal(command: Command) -> Self {
         Self {
             to: None,
-            work,
+            command,
             epoch: None,
             missing: Vec::new(),
             is_bounded: false,
             was_parked: false,
-            position: Position::NEW,
+            position: ParkPosition::NEW,
             late_at_ms: u64::MAX,
             contended: None,
             listing: None,
@@ -65,7 +65,7 @@ impl<R> Queued<R> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Priority {
+enum ParkPriority {
     /// The decision of a last agent. It holds locks elsewhere, and takes none here.
     Decision,
     Normal,
@@ -76,21 +76,21 @@ enum Priority {
 
 /// Orders parked work by priority, then by arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position(Priority, u64);
+pub struct ParkPosition(ParkPriority, u64);
 
-impl Position {
+impl ParkPosition {
     /// Of work that was never parked.
-    const NEW: Self = Self(Priority::Normal, u64::MAX);
+    const NEW: Self = Self(ParkPriority::Normal, u64::MAX);
 }
 
 /// Work that waits for locks to be released.
-pub struct Parked<R> {
-    pub queued: Queued<R>,
+pub struct ParkedCommand<R> {
+    pub queued: QueuedCommand<R>,
     /// What it reads or, if the flag is set, writes. New locks there must not overtake it.
     pub accesses: Vec<(KeyRange, bool)>,
 }
 
-impl<R> Parked<R> {
+impl<R> ParkedCommand<R> {
     fn keys(&self) -> impl Iterator<Item = KeyRange> {
         self.accesses.iter().map(|(span, _)| span.clone())
     }
@@ -100,41 +100,41 @@ impl<R> Parked<R> {
     }
 }
 
-/// The request, if `work` waits for the first lock of its transaction.
-fn first_lock(work: &Work) -> Option<&LockRequest> {
-    let Work::Lock(lock) = work else { return None };
+/// The request, if `command` waits for the first lock of its transaction.
+fn first_lock(command: &Command) -> Option<&LockRequest> {
+    let Command::Lock(lock) = command else { return None };
     (lock.wait && lock.ranges.first().is_some_and(|first| first.start == lock.primary)).then_some(lock)
 }
 
 /// A write in flight that work may wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Awaited {
+pub enum AwaitedWrite {
     /// The number of this write. Once it is applied, it has one.
-    Number(u64),
+    Revision(u64),
     /// This write has to be applied.
     Applied(u64),
 }
 
-pub struct Queue<R> {
+pub struct CommandQueue<R> {
     /// In order of evaluation.
-    line: VecDeque<Queued<R>>,
+    ready: VecDeque<QueuedCommand<R>>,
     /// Why nothing is evaluated.
-    blocked: Option<Awaited>,
+    blocked: Option<AwaitedWrite>,
     /// Work that is set aside, by id.
-    aside: BTreeMap<u64, Queued<R>>,
+    suspended: BTreeMap<u64, QueuedCommand<R>>,
     /// Work that waits for locks to be released, by position.
-    parked: Vec<Parked<R>>,
+    parked: Vec<ParkedCommand<R>>,
     /// How much work was ever parked.
     arrivals: u64,
     pub now_ms: u64,
 }
 
-impl<R> Queue<R> {
+impl<R> CommandQueue<R> {
     pub fn new() -> Self {
         Self {
-            line: VecDeque::new(),
+            ready: VecDeque::new(),
             blocked: None,
-            aside: BTreeMap::new(),
+            suspended: BTreeMap::new(),
             parked: Vec::new(),
             arrivals: 0,
             now_ms: 0,
@@ -143,93 +143,96 @@ impl<R> Queue<R> {
 
     /// The amount of waiting work, wherever it waits.
     pub fn len(&self) -> usize {
-        self.line.len() + self.aside.len() + self.parked.len()
+        self.ready.len() + self.suspended.len() + self.parked.len()
     }
 
-    pub fn push(&mut self, queued: Queued<R>) {
-        self.line.push_back(queued);
+    pub fn push(&mut self, queued: QueuedCommand<R>) {
+        self.ready.push_back(queued);
     }
 
     /// Adds the region's own work. There is little of it: at most one step for each lock, one check of all locks, and a limited number of
     /// leases at once.
-    pub fn push_own(&mut self, work: impl Into<Work>) {
-        self.line.push_back(Queued::own(work.into()));
+    pub fn push_internal(&mut self, command: impl Into<Command>) {
+        self.ready.push_back(QueuedCommand::internal(command.into()));
     }
 
     /// Puts work that was taken out earlier in front of everything that arrived after it.
-    pub fn put_first(&mut self, work: Vec<Queued<R>>) {
-        work.into_iter().rev().for_each(|queued| self.line.push_front(queued));
+    pub fn put_first(&mut self, command: Vec<QueuedCommand<R>>) {
+        command.into_iter().rev().for_each(|queued| self.ready.push_front(queued));
     }
 
     /// Takes out the next work to evaluate. `None`: there is none, or everything waits.
-    pub fn pop(&mut self) -> Option<Queued<R>> {
-        if self.blocked.is_some() { None } else { self.line.pop_front() }
+    pub fn pop(&mut self) -> Option<QueuedCommand<R>> {
+        if self.blocked.is_some() { None } else { self.ready.pop_front() }
     }
 
     /// Puts `head` back, where it waits for `awaited`.
-    pub fn block(&mut self, head: Queued<R>, awaited: Awaited) {
+    pub fn block(&mut self, head: QueuedCommand<R>, awaited: AwaitedWrite) {
         self.blocked = Some(awaited);
-        self.line.push_front(head);
+        self.ready.push_front(head);
     }
 
     /// Everything up to `seq` is applied.
     pub fn applied(&mut self, seq: u64) {
-        self.unblock(|awaited| matches!(awaited, Awaited::Applied(of) | Awaited::Number(of) if of <= seq));
+        self.unblock(|awaited| matches!(awaited, AwaitedWrite::Applied(of) | AwaitedWrite::Revision(of) if of <= seq));
     }
 
     /// These numbers have arrived.
-    pub fn numbered(&mut self, numbers: &Numbers) {
-        self.unblock(|awaited| matches!(awaited, Awaited::Number(of) if numbers.knows(of)));
+    pub fn on_revisions(&mut self, numbers: &RecentRevisions) {
+        self.unblock(|awaited| matches!(awaited, AwaitedWrite::Revision(of) if numbers.contains(of)));
     }
 
     /// Writes were cancelled. What is waited for may be among them. Lists of keys that have seen them may be wrong, and start again.
-    pub fn taken_back(&mut self) {
+    pub fn on_rolled_back(&mut self) {
         self.blocked = None;
-        self.line.iter_mut().chain(self.aside.values_mut()).for_each(|queued| queued.listing = None);
+        self.ready.iter_mut().chain(self.suspended.values_mut()).for_each(|queued| queued.listing = None);
     }
 
     /// Lets evaluation continue if what it waits for `has_happened`.
-    fn unblock(&mut self, has_happened: impl FnOnce(Awaited) -> bool) {
+    fn unblock(&mut self, has_happened: impl FnOnce(AwaitedWrite) -> bool) {
         self.blocked.take_if(|awaited| has_happened(*awaited));
     }
 
-    pub fn set_aside(&mut self, queued: Queued<R>, id: u64) {
-        self.aside.insert(id, queued);
+    pub fn suspend(&mut self, queued: QueuedCommand<R>, id: u64) {
+        self.suspended.insert(id, queued);
     }
 
     /// Takes out the work that was set aside under this id.
-    pub fn take_aside(&mut self, id: u64) -> Option<Queued<R>> {
-        self.aside.remove(&id)
+    pub fn take_suspended(&mut self, id: u64) -> Option<QueuedCommand<R>> {
+        self.suspended.remove(&id)
     }
 
     /// This bound has arrived. The work that has waited for it is evaluated next. Returns whether there is any.
-    pub fn bounded(&mut self, bound: BatchId) -> bool {
-        let Some(queued) = self.take_aside(bound.0) else { return false };
-        self.put_first(vec![Queued { is_bounded: true, ..queued }]);
+    pub fn on_bound(&mut self, bound: BatchId) -> bool {
+        let Some(queued) = self.take_suspended(bound.0) else { return false };
+        self.put_first(vec![QueuedCommand { is_bounded: true, ..queued }]);
         true
     }
 
     /// Parks work until a lock that blocks its `accesses` is released.
-    pub fn park(&mut self, mut queued: Queued<R>, accesses: Vec<(KeyRange, bool)>) {
-        if queued.position == Position::NEW {
+    pub fn park(&mut self, mut queued: QueuedCommand<R>, accesses: Vec<(KeyRange, bool)>) {
+        if queued.position == ParkPosition::NEW {
             self.arrivals += 1;
-            let priority =
-                if matches!(queued.work, Work::LastAgent(_)) { Priority::Decision } else { Priority::Normal };
-            queued.position = Position(priority, self.arrivals);
-            if let Some(lock) = first_lock(&queued.work).filter(|lock| lock.timeout_ms > 0) {
+            let priority = if matches!(queued.command, Command::LastAgent(_)) {
+                ParkPriority::Decision
+            } else {
+                ParkPriority::Normal
+            };
+            queued.position = ParkPosition(priority, self.arrivals);
+            if let Some(lock) = first_lock(&queued.command).filter(|lock| lock.timeout_ms > 0) {
                 queued.late_at_ms = self.now_ms + u64::from(lock.timeout_ms - (lock.timeout_ms / 3).min(COMMIT_MS));
             }
         }
         let at = self.parked.partition_point(|parked| parked.queued.position < queued.position);
-        self.parked.insert(at, Parked { queued: Queued { was_parked: true, ..queued }, accesses });
+        self.parked.insert(at, ParkedCommand { queued: QueuedCommand { was_parked: true, ..queued }, accesses });
     }
 
     /// Work that waits for locks to be released, by position.
-    pub fn parked(&self) -> impl ExactSizeIterator<Item = &Parked<R>> {
+    pub fn parked(&self) -> impl ExactSizeIterator<Item = &ParkedCommand<R>> {
         self.parked.iter()
     }
 
-    pub fn parked_before(&self, position: Position) -> impl Iterator<Item = &Parked<R>> {
+    pub fn parked_before(&self, position: ParkPosition) -> impl Iterator<Item = &ParkedCommand<R>> {
         self.parked.iter().take_while(move |parked| parked.queued.position < position)
     }
 
@@ -239,16 +242,16 @@ impl<R> Queue<R> {
         let demoted = self.demote_late();
         let Some(mut keys) = keys else { return self.unpark() };
         keys.extend(demoted);
-        let mut next_owner: Option<Wants> = None;
-        let wakes = |parked: &mut Parked<R>| {
+        let mut next_owner: Option<AccessSet> = None;
+        let wakes = |parked: &mut ParkedCommand<R>| {
             if !parked.overlaps(&keys) {
                 return false;
             }
-            if first_lock(&parked.queued.work).is_some() {
-                if next_owner.as_ref().is_some_and(|wants| wants.meet(&parked.accesses)) {
+            if first_lock(&parked.queued.command).is_some() {
+                if next_owner.as_ref().is_some_and(|wants| wants.conflicts_with(&parked.accesses)) {
                     return false;
                 }
-                next_owner = Some(Wants::of(&parked.accesses));
+                next_owner = Some(AccessSet::of(&parked.accesses));
                 parked.queued.contended = Some(Box::new(parked.keys().collect()));
             }
             keys.extend(parked.keys());
@@ -259,8 +262,8 @@ impl<R> Queue<R> {
     }
 
     /// The request at `position` has not locked `keys`. Work that waits behind it is evaluated again, unless a lock blocks it.
-    pub fn unpark_behind(&mut self, position: Position, mut keys: KeySet, locks: &LockTable) {
-        let wakes = |parked: &mut Parked<R>| {
+    pub fn unpark_behind(&mut self, position: ParkPosition, mut keys: KeySet, locks: &LockTable) {
+        let wakes = |parked: &mut ParkedCommand<R>| {
             let wakes =
                 parked.queued.position > position && parked.overlaps(&keys) && !locks.conflict_with(&parked.accesses);
             if wakes {
@@ -271,17 +274,17 @@ impl<R> Queue<R> {
         let mut again: Vec<_> = self.parked.extract_if(.., wakes).map(|parked| parked.queued).collect();
         if !again.is_empty() {
             // Work that was woken with that request keeps its order among them.
-            let woken = self.line.iter().take_while(|queued| queued.was_parked).count();
-            again.extend(self.line.drain(..woken));
+            let woken = self.ready.iter().take_while(|queued| queued.was_parked).count();
+            again.extend(self.ready.drain(..woken));
             again.sort_by_key(|queued| queued.position);
             self.put_first(again);
         }
     }
 
     /// The same for requests that have `left`, by position.
-    fn unpark_after(&mut self, left: &[Parked<R>], locks: &LockTable) {
+    fn unpark_after(&mut self, left: &[ParkedCommand<R>], locks: &LockTable) {
         if let Some(first) = left.first() {
-            self.unpark_behind(first.queued.position, left.iter().flat_map(Parked::keys).collect(), locks);
+            self.unpark_behind(first.queued.position, left.iter().flat_map(ParkedCommand::keys).collect(), locks);
         }
     }
 
@@ -289,7 +292,7 @@ impl<R> Queue<R> {
     fn demote_late(&mut self) -> Vec<KeyRange> {
         let mut keys = Vec::new();
         for parked in self.parked.iter_mut().filter(|parked| parked.queued.late_at_ms <= self.now_ms) {
-            (parked.queued.position.0, parked.queued.late_at_ms) = (Priority::Late, u64::MAX);
+            (parked.queued.position.0, parked.queued.late_at_ms) = (ParkPriority::Late, u64::MAX);
             keys.extend(parked.keys());
         }
         if !keys.is_empty() {
@@ -305,11 +308,11 @@ impl<R> Queue<R> {
     }
 
     /// Takes out all lock requests of `txn`, which is given up.
-    pub fn withdraw(&mut self, txn: TxnId, locks: &LockTable) -> impl Iterator<Item = Queued<R>> + use<R> {
-        let wants = |queued: &Queued<R>| matches!(&queued.work, Work::Lock(lock) if lock.txn == Some(txn));
+    pub fn withdraw(&mut self, txn: TxnId, locks: &LockTable) -> impl Iterator<Item = QueuedCommand<R>> + use<R> {
+        let wants = |queued: &QueuedCommand<R>| matches!(&queued.command, Command::Lock(lock) if lock.txn == Some(txn));
         let parked: Vec<_> = self.parked.extract_if(.., |parked| wants(&parked.queued)).collect();
-        let (withdrawn, left): (VecDeque<_>, _) = std::mem::take(&mut self.line).into_iter().partition(wants);
-        self.line = left;
+        let (withdrawn, left): (VecDeque<_>, _) = std::mem::take(&mut self.ready).into_iter().partition(wants);
+        self.ready = left;
         // Others may have waited behind them.
         if withdrawn.iter().any(|queued| queued.contended.is_some()) {
             self.unpark();
@@ -318,15 +321,15 @@ impl<R> Queue<R> {
         parked.into_iter().map(|parked| parked.queued).chain(withdrawn)
     }
 
-    /// See [`super::Pipeline::forget_gone`].
-    pub fn forget_gone(&mut self, is_gone: &impl Fn(&R) -> bool, locks: &LockTable) {
+    /// See [`super::Pipeline::drop_cancelled`].
+    pub fn drop_cancelled(&mut self, is_gone: &impl Fn(&R) -> bool, locks: &LockTable) {
         let gone: Vec<_> =
             self.parked.extract_if(.., |parked| parked.queued.to.as_ref().is_some_and(is_gone)).collect();
         self.unpark_after(&gone, locks);
     }
 
     /// Drops the parked requests for which `leaves` is true, and returns their senders.
-    pub fn send_back(&mut self, leaves: impl Fn(&Parked<R>) -> bool) -> Vec<R> {
+    pub fn evict_parked(&mut self, leaves: impl Fn(&ParkedCommand<R>) -> bool) -> Vec<R> {
         let left = self.parked.extract_if(.., |parked| parked.queued.to.is_some() && leaves(parked));
         let senders: Vec<R> = left.filter_map(|parked| parked.queued.to).collect();
         if !senders.is_empty() {
@@ -337,8 +340,8 @@ impl<R> Queue<R> {
     }
 
     /// All work that is left when the reign ends.
-    pub fn into_work(self) -> impl Iterator<Item = Queued<R>> {
+    pub fn into_commands(self) -> impl Iterator<Item = QueuedCommand<R>> {
         let parked = self.parked.into_iter().map(|parked| parked.queued);
-        parked.chain(self.aside.into_values()).chain(self.line)
+        parked.chain(self.suspended.into_values()).chain(self.ready)
     }
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::*;
-use crate::eval::Request;
+use crate::eval::EvalRequest;
 use crate::record::Record;
 
 mod leasing;
@@ -29,14 +29,14 @@ mod scripts;
 
 /// The applied state: the newest versions, the rows of locks, what each entry has made of each key, and each key's last delete.
 #[derive(Default)]
-struct Applied(
+struct AppliedData(
     BTreeMap<Bytes, Record>,
     BTreeMap<(Bytes, u64), StoredLock>,
     BTreeMap<(Bytes, i64), Option<Record>>,
     BTreeMap<Bytes, (i64, u32)>,
 );
 
-impl BaseView for Applied {
+impl BaseView for AppliedData {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
         Ok(self.0.get(key).cloned())
     }
@@ -80,7 +80,7 @@ impl BaseView for Applied {
     }
 }
 
-impl Applied {
+impl AppliedData {
     fn apply(&mut self, data: &Bytes) {
         let entry = RegionEntry::decode(data.clone()).expect("an entry");
         for txn in entry.txns {
@@ -114,19 +114,19 @@ impl Applied {
 }
 
 /// The applied state, while some keys cannot be read.
-struct Partial<'a> {
-    applied: &'a Applied,
+struct PartlyUnreadable<'a> {
+    applied: &'a AppliedData,
     lost: &'a KeyRange,
 }
 
-impl Partial<'_> {
-    fn found(&self, range: &KeyRange) -> Result<&Applied, Damaged> {
+impl PartlyUnreadable<'_> {
+    fn found(&self, range: &KeyRange) -> Result<&AppliedData, Damaged> {
         let is_lost = range.overlaps(self.lost);
         if is_lost { Err(Damaged("IO error: Too many open files".to_owned())) } else { Ok(self.applied) }
     }
 }
 
-impl BaseView for Partial<'_> {
+impl BaseView for PartlyUnreadable<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
         self.found(&KeyRange::single(Bytes::copy_from_slice(key)))?.get(key)
     }
@@ -156,9 +156,9 @@ impl BaseView for Partial<'_> {
 const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
 
 /// A pipeline and its environment. Requests and readers are identified by numbers.
-struct Script {
+struct PipelineFixture {
     pipeline: Pipeline<u32, u32>,
-    applied: Applied,
+    applied: AppliedData,
     heard: i64,
     effects: Vec<Effect<u32, u32>>,
     /// The number of answers whose numbers remained unused.
@@ -167,17 +167,17 @@ struct Script {
     question: u64,
 }
 
-impl Script {
-    /// A region whose peer leads term 5, in a process that has heard of revision `heard`.
-    fn leading(heard: i64) -> Self {
-        Self::leading_region(Region { id: 7, epoch: Some(EPOCH), ..Default::default() }, heard)
+impl PipelineFixture {
+    /// A region whose peer leads term 5, in a process that has heard of revision `max_seen_revision`.
+    fn leading(max_seen_revision: i64) -> Self {
+        Self::leading_region(Region { id: 7, epoch: Some(EPOCH), ..Default::default() }, max_seen_revision)
     }
 
-    fn leading_region(region: Region, heard: i64) -> Self {
+    fn leading_region(region: Region, max_seen_revision: i64) -> Self {
         let mut script = Self {
             pipeline: Pipeline::new(region),
-            applied: Applied::default(),
-            heard,
+            applied: AppliedData::default(),
+            heard: max_seen_revision,
             effects: Vec::new(),
             unused: 0,
             question: 0,
@@ -199,39 +199,39 @@ impl Script {
     }
 
     fn pump(&mut self) {
-        self.pipeline.pump(&self.applied, self.heard, &mut self.effects).expect("readable data");
+        self.pipeline.drive(&self.applied, self.heard, &mut self.effects).expect("readable data");
     }
 
     /// Continues while the keys in `lost` cannot be read. Returns whether any of them were needed.
     fn misses(&mut self, lost: &KeyRange) -> bool {
-        let data = Partial { applied: &self.applied, lost };
-        self.pipeline.pump(&data, self.heard, &mut self.effects).is_err()
+        let data = PartlyUnreadable { applied: &self.applied, lost };
+        self.pipeline.drive(&data, self.heard, &mut self.effects).is_err()
     }
 
-    fn submit(&mut self, id: u32, request: Request) {
-        self.work(id, Work::Evaluate(request));
+    fn submit(&mut self, id: u32, request: EvalRequest) {
+        self.work(id, Command::Evaluate(request));
     }
 
-    fn work(&mut self, id: u32, work: Work) {
-        self.pipeline.submit(id, work, EPOCH, true, &mut self.effects);
+    fn work(&mut self, id: u32, command: Command) {
+        self.pipeline.submit(id, command, EPOCH, true, &mut self.effects);
         self.pump();
     }
 
     /// Takes out the only numbering request: its id and count.
     fn asked(&mut self) -> (BatchId, u32) {
-        let position = self.effects.iter().position(|e| matches!(e, Effect::Number { .. }));
+        let position = self.effects.iter().position(|e| matches!(e, Effect::RequestRevisions { .. }));
         match self.effects.remove(position.expect("a numbering request")) {
-            Effect::Number { batch, count } => (batch, count),
+            Effect::RequestRevisions { batch, count } => (batch, count),
             _ => unreachable!(),
         }
     }
 
     fn asks_nothing(&self) -> bool {
-        !self.effects.iter().any(|e| matches!(e, Effect::Number { .. }))
+        !self.effects.iter().any(|e| matches!(e, Effect::RequestRevisions { .. }))
     }
 
     fn numbered(&mut self, batch: BatchId, base: i64) {
-        if !self.pipeline.numbered(batch, Block { base, compacted: 0 }, &mut self.effects) {
+        if !self.pipeline.on_revisions(batch, AssignedRevisions { base, compacted: 0 }, &mut self.effects) {
             self.unused += 1;
         }
         self.heard = self.heard.max(base);
@@ -249,11 +249,11 @@ impl Script {
 
     fn apply(&mut self, (entry, data): (EntryId, Bytes)) {
         self.applied.apply(&data);
-        self.end(entry, EntryEnd::Applied);
+        self.end(entry, EntryOutcome::Applied);
     }
 
-    fn end(&mut self, entry: EntryId, end: EntryEnd) {
-        self.pipeline.entry_ended(entry, end, &mut self.effects);
+    fn end(&mut self, entry: EntryId, end: EntryOutcome) {
+        self.pipeline.on_entry_outcome(entry, end, &mut self.effects);
         self.pump();
     }
 
@@ -262,7 +262,7 @@ impl Script {
         let effects = std::mem::take(&mut self.effects);
         let (answered, rest): (Vec<_>, Vec<_>) = effects
             .into_iter()
-            .partition(|e| matches!(e, Effect::Reply { .. } | Effect::Judge { .. } | Effect::Wake { .. }));
+            .partition(|e| matches!(e, Effect::Reply { .. } | Effect::CheckLease { .. } | Effect::Wake { .. }));
         self.effects = rest;
         answered.into_iter().map(describe).collect()
     }
@@ -270,18 +270,18 @@ impl Script {
 
 fn describe(effect: Effect<u32, u32>) -> String {
     match effect {
-        Effect::Reply { to, answer } => format!("{to} {}", describe_answer(answer)),
-        Effect::Judge { to, answer, .. } => format!("{to} judged {}", describe_answer(answer)),
-        Effect::Wake { reader, woken: Woken::Applied } => format!("wake {reader} true"),
-        Effect::Wake { reader, woken: Woken::Again } => format!("wake {reader} again"),
-        Effect::Wake { reader, woken: Woken::Lost } => format!("wake {reader} false"),
+        Effect::Reply { to, answer: response } => format!("{to} {}", describe_answer(response)),
+        Effect::CheckLease { to, answer: response, .. } => format!("{to} judged {}", describe_answer(response)),
+        Effect::Wake { reader, woken: WakeReason::Applied } => format!("wake {reader} true"),
+        Effect::Wake { reader, woken: WakeReason::Retry } => format!("wake {reader} again"),
+        Effect::Wake { reader, woken: WakeReason::Lost } => format!("wake {reader} false"),
         other => panic!("no answer: {other:?}"),
     }
 }
 
-fn describe_answer(answer: RegionResponse) -> String {
+fn describe_answer(response: RegionResponse) -> String {
     let header = |header: Option<braid_proto::etcd::etcdserverpb::ResponseHeader>| header.unwrap_or_default().revision;
-    match answer.result.expect("a result") {
+    match response.result.expect("a result") {
         region_response::Result::Put(put) => {
             let before = put.prev_kv.map(|kv| format!(" before {}@{}", text(&kv.value), kv.mod_revision));
             format!("put @{}{}", header(put.header), before.unwrap_or_default())
@@ -305,22 +305,22 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).expect("text")
 }
 
-fn put(key: &str, value: &str) -> Request {
-    Request::Put(put_request(key, value))
+fn put(key: &str, value: &str) -> EvalRequest {
+    EvalRequest::Put(put_request(key, value))
 }
 
 fn put_request(key: &str, value: &str) -> PutRequest {
     PutRequest { key: key.as_bytes().to_vec().into(), value: value.as_bytes().to_vec().into(), ..Default::default() }
 }
 
-fn delete(key: &str) -> Request {
-    Request::DeleteRange(DeleteRangeRequest { key: key.as_bytes().to_vec().into(), ..Default::default() })
+fn delete(key: &str) -> EvalRequest {
+    EvalRequest::DeleteRange(DeleteRangeRequest { key: key.as_bytes().to_vec().into(), ..Default::default() })
 }
 
 /// `if mod(key) <result> revision then put key=new else get key`.
-fn guarded_put(key: &str, result: compare::CompareResult, revision: i64) -> Request {
+fn guarded_put(key: &str, result: compare::CompareResult, revision: i64) -> EvalRequest {
     let key: Bytes = key.as_bytes().to_vec().into();
-    Request::Txn(TxnRequest {
+    EvalRequest::Txn(TxnRequest {
         compare: vec![Compare {
             result: result.into(),
             target: compare::CompareTarget::Mod.into(),
@@ -347,7 +347,7 @@ fn single(key: &str) -> KeyRange {
 
 #[test]
 fn a_put_is_numbered_proposed_applied_and_answered() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("k", "v"));
     let (batch, count) = script.asked();
     assert_eq!(count, 1);
@@ -361,8 +361,8 @@ fn a_put_is_numbered_proposed_applied_and_answered() {
 
 /// N1: one entry contains everything that was evaluated while the previous numbers were in transit.
 #[test]
-fn work_that_arrives_while_a_number_is_on_its_way_joins_the_next_batch() {
-    let mut script = Script::leading(1);
+fn command_during_revision_request_joins_next_batch() {
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("a", "1"));
     let (first, _) = script.asked();
     script.submit(2, put("b", "2"));
@@ -383,8 +383,8 @@ fn work_that_arrives_while_a_number_is_on_its_way_joins_the_next_batch() {
 
 /// N2: a read at R waits for a write whose number is still in transit, because it may be below R.
 #[test]
-fn a_read_waits_for_a_write_whose_number_is_unknown() {
-    let mut script = Script::leading(50);
+fn read_waits_for_write_without_revision() {
+    let mut script = PipelineFixture::leading(50);
     script.submit(1, put("k", "v"));
     let (batch, _) = script.asked();
     // The sequencer has assigned 99, and the answer is in transit. Another store's write at 100 was acknowledged, and then a reader got the
@@ -401,8 +401,8 @@ fn a_read_waits_for_a_write_whose_number_is_unknown() {
 
 /// Q2: a read at R does not wait for a write that is known to be later.
 #[test]
-fn a_read_does_not_wait_for_a_later_write() {
-    let mut script = Script::leading(50);
+fn read_does_not_wait_for_later_write() {
+    let mut script = PipelineFixture::leading(50);
     script.submit(1, put("k", "v"));
     let (batch, _) = script.asked();
     script.numbered(batch, 100);
@@ -412,8 +412,8 @@ fn a_read_does_not_wait_for_a_later_write() {
 
 /// N1: a failed compare gets its bound from the same ordered request, so its header is below the write that it did not see.
 #[test]
-fn a_failed_compare_has_the_bound_of_its_place_in_the_order() {
-    let mut script = Script::leading(50).with_key("k", "v1", 40);
+fn failed_compare_gets_bound_in_evaluation_order() {
+    let mut script = PipelineFixture::leading(50).with_key("k", "v1", 40);
     script.submit(1, guarded_put("k", compare::CompareResult::Equal, 39));
     script.submit(2, put("k", "v2"));
     let (batch, count) = script.asked();
@@ -431,7 +431,7 @@ fn a_failed_compare_has_the_bound_of_its_place_in_the_order() {
 /// The same, with both in one numbering request.
 #[test]
 fn bounds_and_numbers_of_one_request_keep_their_order() {
-    let mut script = Script::leading(50).with_key("k", "v1", 40);
+    let mut script = PipelineFixture::leading(50).with_key("k", "v1", 40);
     script.submit(1, put("x", "1"));
     let (first, _) = script.asked();
     script.submit(2, guarded_put("k", compare::CompareResult::Equal, 39));
@@ -446,8 +446,8 @@ fn bounds_and_numbers_of_one_request_keep_their_order() {
 
 /// O5: a compare that depends on a number waits until it arrives. Others are decided at once.
 #[test]
-fn a_compare_with_an_unknown_revision_waits_for_the_number() {
-    let mut script = Script::leading(400);
+fn compare_waits_for_unassigned_revision() {
+    let mut script = PipelineFixture::leading(400);
     script.submit(1, put("k", "v"));
     let (batch, _) = script.asked();
     script.submit(2, guarded_put("k", compare::CompareResult::Less, 500));
@@ -463,9 +463,9 @@ fn a_compare_with_an_unknown_revision_waits_for_the_number() {
 
 #[test]
 fn who_is_gone_before_its_turn_delays_nobody() {
-    let mut script = Script::leading(400);
+    let mut script = PipelineFixture::leading(400);
     script.pipeline =
-        std::mem::replace(&mut script.pipeline, Pipeline::new(Region::default())).with_gone(|id| *id == 3);
+        std::mem::replace(&mut script.pipeline, Pipeline::new(Region::default())).with_cancel_check(|id| *id == 3);
     script.submit(1, put("k", "v"));
     let (batch, _) = script.asked();
     script.submit(2, guarded_put("k", compare::CompareResult::Less, 500));
@@ -478,7 +478,7 @@ fn who_is_gone_before_its_turn_delays_nobody() {
 
 #[test]
 fn a_compare_with_a_revision_already_heard_is_decided_at_once() {
-    let mut script = Script::leading(400);
+    let mut script = PipelineFixture::leading(400);
     script.submit(1, put("k", "v"));
     let (first, _) = script.asked();
     script.submit(2, guarded_put("k", compare::CompareResult::Greater, 400));
@@ -488,16 +488,16 @@ fn a_compare_with_a_revision_already_heard_is_decided_at_once() {
 }
 
 /// A transaction that reads `key` at `revision` if the compares hold.
-fn get_at(compare: Vec<Compare>, key: &str, revision: i64) -> Request {
+fn get_at(compare: Vec<Compare>, key: &str, revision: i64) -> EvalRequest {
     let get = RangeRequest { key: key.as_bytes().to_vec().into(), revision, ..Default::default() };
     let get = RequestOp { request: Some(request_op::Request::RequestRange(get)) };
-    Request::Txn(TxnRequest { compare, success: vec![get], ..Default::default() })
+    EvalRequest::Txn(TxnRequest { compare, success: vec![get], ..Default::default() })
 }
 
 /// N1: it is not evaluated before its bound has arrived. Otherwise a region would stand still for as long as the sequencer does not answer.
 #[test]
-fn a_request_that_needs_a_bound_first_delays_no_others() {
-    let mut script = Script::leading(50).with_key("k", "old", 40);
+fn request_awaiting_bound_blocks_no_others() {
+    let mut script = PipelineFixture::leading(50).with_key("k", "old", 40);
     script.submit(1, get_at(Vec::new(), "k", 45));
     script.submit(2, get_at(Vec::new(), "k", 45));
     let (bound, _) = script.asked();
@@ -509,7 +509,7 @@ fn a_request_that_needs_a_bound_first_delays_no_others() {
     let entry = script.proposed();
     script.apply(entry);
     assert_eq!(script.answers(), ["3 put @61"]);
-    script.pipeline.not_numbered(other, "no sequencer", &mut script.effects);
+    script.pipeline.on_revisions_failed(other, "no sequencer", &mut script.effects);
     script.numbered(bound, 61);
     let (batch, _) = script.asked();
     script.numbered(batch, 61);
@@ -519,7 +519,7 @@ fn a_request_that_needs_a_bound_first_delays_no_others() {
 /// O5: the revision that it names may be that of the write which its compare has seen.
 #[test]
 fn a_named_revision_is_not_the_future_before_the_numbers_of_seen_writes_are_known() {
-    let mut script = Script::leading(50);
+    let mut script = PipelineFixture::leading(50);
     script.submit(1, put("k", "v"));
     let (batch, _) = script.asked();
     let was_put = Compare {
@@ -544,8 +544,8 @@ fn a_named_revision_is_not_the_future_before_the_numbers_of_seen_writes_are_know
 
 /// O4: a response that depends on a write in flight is lost with it.
 #[test]
-fn an_answer_that_saw_a_lost_write_is_never_given() {
-    let mut script = Script::leading(1);
+fn response_depending_on_lost_write_is_dropped() {
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("k", "dirty"));
     let (batch, _) = script.asked();
     script.numbered(batch, 1);
@@ -555,14 +555,14 @@ fn an_answer_that_saw_a_lost_write_is_never_given() {
     script.numbered(batch, 2);
     assert!(script.answers().is_empty());
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
-    script.end(entry, EntryEnd::Dropped);
+    script.end(entry, EntryOutcome::Dropped);
     assert_eq!(script.answers(), ["2 not leader", "1 not leader"]);
 }
 
 /// O3: if a proposal is dropped, nothing that was evaluated on top of it may be proposed.
 #[test]
-fn work_that_rests_on_a_dropped_proposal_is_dropped_with_it() {
-    let mut script = Script::leading(1);
+fn dropped_proposal_drops_dependent_commands() {
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("k", "1"));
     let (batch, _) = script.asked();
     script.numbered(batch, 1);
@@ -570,7 +570,7 @@ fn work_that_rests_on_a_dropped_proposal_is_dropped_with_it() {
     let (entry, _) = script.proposed();
     script.submit(2, guarded_put("k", compare::CompareResult::Equal, 2));
     let (batch, _) = script.asked();
-    script.end(entry, EntryEnd::Dropped);
+    script.end(entry, EntryOutcome::Dropped);
     script.numbered(batch, 2);
     assert!(!script.effects.iter().any(|e| matches!(e, Effect::Propose { .. })));
     assert_eq!(script.answers(), ["1 not leader", "2 not leader"]);
@@ -580,8 +580,8 @@ fn work_that_rests_on_a_dropped_proposal_is_dropped_with_it() {
 
 /// O1: a peer leads, follows and leads again. Nothing of the old term is proposed in the new one.
 #[test]
-fn a_late_number_of_an_older_term_is_ignored() {
-    let mut script = Script::leading(1).with_key("k", "old", 1);
+fn late_revision_from_older_term_is_ignored() {
+    let mut script = PipelineFixture::leading(1).with_key("k", "old", 1);
     script.submit(1, put("k", "term five"));
     let (late, _) = script.asked();
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
@@ -601,7 +601,7 @@ fn a_late_number_of_an_older_term_is_ignored() {
 /// O1: a peer may lead again before the pipeline has heard that it followed. What was evaluated in the old term is dropped anyway.
 #[test]
 fn a_term_that_comes_at_once_ends_the_former_one() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("k", "term five"));
     let (batch, _) = script.asked();
     script.pipeline.on_leader(Term(6), Vec::new(), Vec::new(), &mut script.effects);
@@ -615,8 +615,8 @@ fn a_term_that_comes_at_once_ends_the_former_one() {
 
 /// O2: nothing is evaluated before the first entry of the term is applied.
 #[test]
-fn nothing_is_evaluated_before_the_term_is_ready() {
-    let mut script = Script::leading(1);
+fn no_evaluation_before_term_is_ready() {
+    let mut script = PipelineFixture::leading(1);
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     script.submit(1, put("k", "v"));
     assert_eq!(script.answers(), ["1 not leader"]);
@@ -626,7 +626,7 @@ fn nothing_is_evaluated_before_the_term_is_ready() {
 /// The threads of raft and apply may overtake each other. A role change that arrives late does not undo a newer one.
 #[test]
 fn an_older_role_change_is_ignored() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.pipeline.on_follower(Term(4), None, &mut script.effects);
     assert_eq!(script.pipeline.leading(), Some(Term(5)));
     script.pipeline.on_follower(Term(8), None, &mut script.effects);
@@ -636,14 +636,14 @@ fn an_older_role_change_is_ignored() {
 
 /// N5, N6: without numbers in time, the requests certainly did not happen, and a late answer is ignored.
 #[test]
-fn unnumbered_work_is_refused_and_leaves_nothing_behind() {
-    let mut script = Script::leading(1);
+fn sequencer_timeout_rejects_and_rolls_back_batch() {
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("k", "v"));
     let (batch, _) = script.asked();
     script.submit(2, put("k", "w"));
     let seq = script.pipeline.in_flight(&single("k"), 5).expect("in flight");
     script.pipeline.wait_applied(seq, 9, &mut script.effects);
-    script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects);
+    script.pipeline.on_revisions_failed(batch, "no sequencer", &mut script.effects);
     script.pump();
     assert_eq!(script.answers(), ["1 timed out", "2 timed out", "wake 9 again"]);
     assert_eq!(script.pipeline.in_flight(&single("k"), i64::MAX >> 2), None);
@@ -661,24 +661,24 @@ fn unnumbered_work_is_refused_and_leaves_nothing_behind() {
 /// Otherwise the second request would wait until something else happens in its region.
 #[test]
 fn a_request_whose_key_cannot_be_read_delays_no_others() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     for (id, key) in [(1, "a"), (2, "b")] {
-        script.pipeline.submit(id, Work::Evaluate(put(key, "v")), EPOCH, true, &mut script.effects);
+        script.pipeline.submit(id, Command::Evaluate(put(key, "v")), EPOCH, true, &mut script.effects);
     }
     assert!(script.misses(&single("a")));
-    let answers = script.answers();
-    assert!(answers.len() == 1 && answers[0].starts_with("1 Error"), "{answers:?}");
+    let responses = script.answers();
+    assert!(responses.len() == 1 && responses[0].starts_with("1 Error"), "{responses:?}");
     assert_eq!(script.asked().1, 1, "the second request takes a number");
 }
 
 /// S1, O7: behind a barrier, evaluated requests end and others wait. None are lost.
 #[test]
-fn a_barrier_drains_and_then_lets_the_queue_go_on() {
-    let mut script = Script::leading(1);
+fn barrier_drains_then_resumes_queue() {
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("a", "1"));
     let (batch, _) = script.asked();
-    let barrier = script.pipeline.begin_barrier(Until::Idle).expect("no other");
-    assert!(script.pipeline.begin_barrier(Until::Idle).is_none(), "one barrier at a time");
+    let barrier = script.pipeline.begin_barrier(BarrierCondition::Idle).expect("no other");
+    assert!(script.pipeline.begin_barrier(BarrierCondition::Idle).is_none(), "one barrier at a time");
     script.submit(2, put("b", "2"));
     script.numbered(batch, 1);
     let entry = script.proposed();
@@ -695,7 +695,7 @@ fn a_barrier_drains_and_then_lets_the_queue_go_on() {
 /// Several entries may be in flight for one hot key. Their number is limited.
 #[test]
 fn entries_in_flight_are_bounded_and_the_rest_joins_one_batch() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     let mut entries = Vec::new();
     for id in 0..ENTRIES_IN_FLIGHT_MAX as u32 {
         script.submit(id, put("k", "v"));
@@ -715,7 +715,7 @@ fn entries_in_flight_are_bounded_and_the_rest_joins_one_batch() {
 /// Every entry costs all replicas the same. So a small one does not follow a large one that is in flight.
 #[test]
 fn an_entry_is_no_smaller_than_the_one_in_flight_before_it() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("k", "v"));
     let (one, _) = script.asked();
     for id in 2..5 {
@@ -747,10 +747,10 @@ fn an_entry_is_no_smaller_than_the_one_in_flight_before_it() {
 /// The prev_kv of a put on top of a put in flight shows the value of the latter and, once it is known, its revision.
 #[test]
 fn results_that_name_unnumbered_writes_are_filled_in() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("k", "one"));
     let (first, _) = script.asked();
-    script.submit(2, Request::Put(PutRequest { prev_kv: true, ..put_request("k", "two") }));
+    script.submit(2, EvalRequest::Put(PutRequest { prev_kv: true, ..put_request("k", "two") }));
     script.numbered(first, 30);
     let one = script.proposed();
     let (second, _) = script.asked();

@@ -11,7 +11,7 @@ use super::{BATCH_ITEMS_MAX, BatchId};
 
 /// How an item gets its revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Numbering {
+pub enum RevisionSource {
     /// It changes nothing, and takes a bound.
     Bound,
     /// It takes the next number.
@@ -35,17 +35,17 @@ pub enum Urgency {
     Deferrable,
     /// No client waits for it, so it waits longer.
     Deferred,
-    /// It waits for the region's next entry, or until [`Unproposed::schedule_idle`].
+    /// It waits for the region's next entry, or until [`UnproposedItems::schedule_idle`].
     Idle,
 }
 
 /// Evaluated work.
-pub struct Item<R> {
+pub struct EvaluatedItem<R> {
     /// The recipient of the response, if there is one.
     pub to: Option<R>,
     /// The response, with placeholders.
     pub response: region_response::Result,
-    pub numbering: Numbering,
+    pub revision_source: RevisionSource,
     /// How soon it needs its entry.
     pub urgency: Urgency,
     pub changes: Vec<Change>,
@@ -62,7 +62,7 @@ pub struct Item<R> {
     /// The lease records that it writes.
     pub leases: Vec<LeaseRow>,
     /// For a bound: the newest write in flight that the response depends on.
-    pub rests_on: Option<u64>,
+    pub depends_on: Option<u64>,
     /// For a bound: the transaction whose locks in other regions must last until the bound arrives, and the seq that its coordinator knew.
     pub under_locks: Option<Box<(TxnId, u64)>>,
     /// Its placeholders refer only to writes above this seq. Set when it is pushed.
@@ -73,13 +73,13 @@ pub struct Item<R> {
     pub _charge: MemoryCharge,
 }
 
-impl<R> Item<R> {
+impl<R> EvaluatedItem<R> {
     /// An item that changes nothing, takes no number and depends on no write.
     pub fn new(to: Option<R>, response: region_response::Result, seq: u64) -> Self {
         Self {
             to,
             response,
-            numbering: Numbering::None,
+            revision_source: RevisionSource::None,
             urgency: Urgency::Urgent,
             changes: Vec::new(),
             subs: Vec::new(),
@@ -88,7 +88,7 @@ impl<R> Item<R> {
             seq,
             locks: Vec::new(),
             leases: Vec::new(),
-            rests_on: None,
+            depends_on: None,
             under_locks: None,
             applied_seq: 0,
             bytes: 0,
@@ -96,41 +96,41 @@ impl<R> Item<R> {
         }
     }
 
-    fn is_numberless(&self) -> bool {
-        matches!(self.numbering, Numbering::Known(_) | Numbering::None)
+    fn skips_sequencer(&self) -> bool {
+        matches!(self.revision_source, RevisionSource::Known(_) | RevisionSource::None)
     }
 }
 
 /// Items for one entry.
-pub struct Batch<R> {
+pub struct ItemBatch<R> {
     /// In order.
-    pub items: Vec<Item<R>>,
+    pub items: Vec<EvaluatedItem<R>>,
     pub bytes: usize,
     /// Whether it is proposed without asking the sequencer.
-    pub is_numberless: bool,
+    pub skips_sequencer: bool,
 }
 
 struct AwaitedBatch<R> {
     id: BatchId,
-    batch: Batch<R>,
+    batch: ItemBatch<R>,
     /// The newest revision that this process had heard of before it requested the numbers.
-    heard: i64,
+    max_seen_revision: i64,
 }
 
-pub struct Unproposed<R> {
-    ready: VecDeque<Item<R>>,
+pub struct UnproposedItems<R> {
+    ready: VecDeque<EvaluatedItem<R>>,
     ready_bytes: usize,
     /// How many of `ready` have each urgency.
     by_urgency: [usize; 5],
-    asked: Option<AwaitedBatch<R>>,
+    requested: Option<AwaitedBatch<R>>,
 }
 
-impl<R> Unproposed<R> {
+impl<R> UnproposedItems<R> {
     pub fn new() -> Self {
-        Self { ready: VecDeque::new(), ready_bytes: 0, by_urgency: [0; 5], asked: None }
+        Self { ready: VecDeque::new(), ready_bytes: 0, by_urgency: [0; 5], requested: None }
     }
 
-    pub fn push(&mut self, mut item: Item<R>) {
+    pub fn push(&mut self, mut item: EvaluatedItem<R>) {
         let bytes = |change: &Change| change.key.len() + change.value.len() + change.superseded.len() + 64;
         let changes: usize = item.changes.iter().map(bytes).sum();
         let locks: usize = item.locks.iter().map(Message::encoded_len).sum();
@@ -167,45 +167,45 @@ impl<R> Unproposed<R> {
     }
 
     /// Whether an item that is in no batch needs a number or a bound.
-    pub fn needs_numbers(&self) -> bool {
-        !self.ready.iter().all(Item::is_numberless)
+    pub fn needs_sequencer(&self) -> bool {
+        !self.ready.iter().all(EvaluatedItem::skips_sequencer)
     }
 
     pub fn len(&self) -> usize {
-        self.ready.len() + self.asked.as_ref().map_or(0, |asked| asked.batch.items.len())
+        self.ready.len() + self.requested.as_ref().map_or(0, |asked| asked.batch.items.len())
     }
 
     pub fn is_empty(&self) -> bool {
-        self.ready.is_empty() && !self.is_asking()
+        self.ready.is_empty() && !self.awaits_revisions()
     }
 
     /// Whether a batch waits for its numbers.
-    pub fn is_asking(&self) -> bool {
-        self.asked.is_some()
+    pub fn awaits_revisions(&self) -> bool {
+        self.requested.is_some()
     }
 
     pub fn bytes(&self) -> usize {
-        self.ready_bytes + self.asked.as_ref().map_or(0, |asked| asked.batch.bytes)
+        self.ready_bytes + self.requested.as_ref().map_or(0, |asked| asked.batch.bytes)
     }
 
     /// If numbers are requested: they are greater than this.
     pub fn floor(&self) -> Option<i64> {
-        let asked = self.asked.as_ref().filter(|asked| asked.batch.items.iter().any(|item| item.seq > 0));
-        asked.map(|asked| asked.heard)
+        let asked = self.requested.as_ref().filter(|asked| asked.batch.items.iter().any(|item| item.seq > 0));
+        asked.map(|asked| asked.max_seen_revision)
     }
 
-    /// Takes out the next batch, unless another one waits for its numbers. `group_asks`: its commit group asks the sequencer in any case.
-    pub fn next_batch(&mut self, group_asks: bool, bytes_max: usize) -> Option<Batch<R>> {
+    /// Takes out the next batch, unless another one waits for its numbers. `group_needs_sequencer`: its commit group asks the sequencer in any case.
+    pub fn next_batch(&mut self, group_needs_sequencer: bool, bytes_max: usize) -> Option<ItemBatch<R>> {
         // Urgent items that need no number do not wait for one, unless they come after an item that does. Others wait with their commit
         // group, which would otherwise take two syncs.
-        let first = self.ready.front().filter(|_| !self.is_asking())?;
-        let is_numberless =
-            first.is_numberless() && (matches!(first.urgency, Urgency::Eager | Urgency::Urgent) || !group_asks);
+        let first = self.ready.front().filter(|_| !self.awaits_revisions())?;
+        let is_numberless = first.skips_sequencer()
+            && (matches!(first.urgency, Urgency::Eager | Urgency::Urgent) || !group_needs_sequencer);
         let mut items = Vec::with_capacity(self.ready.len().min(BATCH_ITEMS_MAX));
         let mut bytes = 0;
         while let Some(item) = self.ready.front() {
             let full = !items.is_empty() && bytes + item.bytes > bytes_max;
-            if full || items.len() >= BATCH_ITEMS_MAX || (is_numberless && !item.is_numberless()) {
+            if full || items.len() >= BATCH_ITEMS_MAX || (is_numberless && !item.skips_sequencer()) {
                 break;
             }
             bytes += item.bytes;
@@ -213,27 +213,27 @@ impl<R> Unproposed<R> {
             items.extend(self.ready.pop_front());
         }
         self.ready_bytes -= bytes;
-        Some(Batch { items, bytes, is_numberless })
+        Some(ItemBatch { items, bytes, skips_sequencer: is_numberless })
     }
 
     /// The numbers of `batch` are requested under `id`. Returns how many it needs.
-    pub fn ask(&mut self, id: BatchId, batch: Batch<R>, heard: i64) -> u32 {
-        let count = batch.items.iter().filter(|item| item.numbering == Numbering::Own).count();
-        self.asked = Some(AwaitedBatch { id, batch, heard });
+    pub fn request_revisions(&mut self, id: BatchId, batch: ItemBatch<R>, max_seen_revision: i64) -> u32 {
+        let count = batch.items.iter().filter(|item| item.revision_source == RevisionSource::Own).count();
+        self.requested = Some(AwaitedBatch { id, batch, max_seen_revision });
         count as u32
     }
 
-    pub fn has_asked(&self, id: BatchId) -> bool {
-        self.asked.as_ref().is_some_and(|asked| asked.id == id)
+    pub fn has_requested(&self, id: BatchId) -> bool {
+        self.requested.as_ref().is_some_and(|asked| asked.id == id)
     }
 
-    pub fn take_asked(&mut self, id: BatchId) -> Option<Batch<R>> {
-        self.asked.take_if(|asked| asked.id == id).map(|asked| asked.batch)
+    pub fn take_requested(&mut self, id: BatchId) -> Option<ItemBatch<R>> {
+        self.requested.take_if(|asked| asked.id == id).map(|asked| asked.batch)
     }
 
     /// Takes out all items, in order. They will certainly not happen.
-    pub fn take_all(&mut self) -> impl Iterator<Item = Item<R>> + use<R> {
-        let Self { ready, asked, .. } = std::mem::replace(self, Self::new());
+    pub fn take_all(&mut self) -> impl Iterator<Item = EvaluatedItem<R>> + use<R> {
+        let Self { ready, requested: asked, .. } = std::mem::replace(self, Self::new());
         asked.map(|asked| asked.batch.items).unwrap_or_default().into_iter().chain(ready)
     }
 }

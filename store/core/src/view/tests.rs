@@ -10,7 +10,7 @@ use crate::placeholder::{OWN, pending};
 
 pub(crate) mod model;
 
-use model::Model;
+use model::ModelView;
 
 fn put(key: &str, supersedes: i64, value: &str) -> Change {
     let value = Bytes::copy_from_slice(value.as_bytes());
@@ -26,18 +26,18 @@ fn delete(key: &str, supersedes: i64) -> Change {
 }
 
 /// The base has a, b, c, d and e. In flight: b is deleted, c rewritten, bb and f created, x deleted (which the base never had).
-fn with_view(check: impl FnOnce(&View<'_>)) {
-    let mut base = Model::default();
+fn with_view(check: impl FnOnce(&OverlayView<'_>)) {
+    let mut base = ModelView::default();
     for (revision, key) in (2..).zip(["a", "b", "c", "d", "e"]) {
         base.apply(revision, &[applied(key, revision, "old")]);
     }
     let mut overlay = Overlay::default();
     overlay.push(1, 10, &[delete("b", 3), put("c", 4, "new")]);
     overlay.push(2, 10, &[put("bb", 0, "new"), put("f", 0, "new"), delete("x", 9)]);
-    check(&View { overlay: &overlay, base: &base });
+    check(&OverlayView { overlay: &overlay, base: &base });
 }
 
-fn scanned(view: &View<'_>, range: &KeyRange, most: usize) -> String {
+fn scanned(view: &OverlayView<'_>, range: &KeyRange, most: usize) -> String {
     let mut seen = Vec::new();
     view.scan(range, &mut |key, record| {
         seen.push(format!("{}={}", String::from_utf8_lossy(&key[1..]), String::from_utf8_lossy(&record.value)));
@@ -77,12 +77,12 @@ fn counts_and_gets_see_the_overlay() {
 }
 
 #[test]
-fn applied_and_not_yet_pruned_is_counted_once() {
-    let mut base = Model::default();
+fn applied_write_still_in_overlay_is_counted_once() {
+    let mut base = ModelView::default();
     let mut overlay = Overlay::default();
     overlay.push(1, 1, &[put("a", 0, "v"), put("b", 0, "v")]);
     base.apply(2, &[applied("a", 2, "v"), applied("b", 2, "v")]);
-    let view = View { overlay: &overlay, base: &base };
+    let view = OverlayView { overlay: &overlay, base: &base };
     assert_eq!(view.count(&KeyRange::user(b"a", b"c")), Ok(2));
     assert_eq!(scanned(&view, &KeyRange::user(b"a", b"c"), 9), "a=v b=v");
 }

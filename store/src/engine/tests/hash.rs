@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use braid_store_core::hash::RangeHash;
-use braid_store_core::record::{Head, put_varint};
+use braid_store_core::record::{RecordHead, put_varint};
 
 use super::*;
 
@@ -55,7 +55,7 @@ fn naive(history: &HistoryModel, range: &KeyRange, boundary: i64, revision: i64)
             let Some(record) = record else { continue };
             let shown = (boundary.max(1)..=revision).any(|at| history.at(key, at) == Some(record));
             if shown {
-                let head = Head {
+                let head = RecordHead {
                     create_revision: record.create_revision,
                     mod_revision: *made,
                     version: record.version,

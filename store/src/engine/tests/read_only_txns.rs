@@ -2,7 +2,7 @@
 
 use braid_proto::etcd::etcdserverpb::{RequestOp, TxnRequest, request_op, response_op};
 use braid_proto::pb::region_response;
-use braid_store_core::eval::Request;
+use braid_store_core::eval::EvalRequest;
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn read(
     revision: i64,
 ) -> Vec<braid_proto::etcd::etcdserverpb::RangeResponse> {
     let op = |range: &RangeRequest| RequestOp { request: Some(request_op::Request::RequestRange(range.clone())) };
-    let txn = Request::Txn(TxnRequest { success: ranges.iter().map(op).collect(), ..TxnRequest::default() });
+    let txn = EvalRequest::Txn(TxnRequest { success: ranges.iter().map(op).collect(), ..TxnRequest::default() });
     let Ok(region_response::Result::Txn(response)) =
         data.read_view(&|| true).txn(&txn, revision, 0, &DeletedRanges::default(), ALL)
     else {

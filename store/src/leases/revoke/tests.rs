@@ -538,7 +538,9 @@ async fn very_long_keys_are_locked_by_short_bounds() {
 async fn a_revocation_behind_a_wipe_leaves_its_turn_to_others() {
     let world = FakeRegions::new(&[], &[("a", LEASE)]);
     for _ in 0..40 {
-        world.on("lock", |_, _| Some(region_response::Result::Refusal(braid_store_core::pipeline::wiping())));
+        world.on("lock", |_, _| {
+            Some(region_response::Result::Refusal(braid_store_core::pipeline::delete_in_progress()))
+        });
     }
     let not_done = world.revoke_within(&[("a", "b")], WAIT_TIMEOUT).await.expect_err("it is retried later");
     assert_eq!(not_done.why.message(), LARGE_DELETE_RUNNING);

@@ -3,8 +3,8 @@
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::{Compare, TxnRequest};
 
-use super::script::{State, check, shown};
-use crate::eval::{Context, Request};
+use super::script::{ScriptState, check, shown};
+use crate::eval::{EvalContext, EvalRequest};
 
 /// a: created @2, modified @4, version 2, value x. b: created @3, lease 7, value y.
 const AB: &str = "put a w; put b y lease=7; put a x";
@@ -78,10 +78,10 @@ fn a_range_must_hold_for_each_of_its_keys() {
 
 #[test]
 fn what_etcd_does_not_know_compares_nothing_or_always_holds() {
-    let state = State::parse(AB);
+    let state = ScriptState::parse(AB);
     let run = |compare: Compare| {
-        let request = Request::Txn(TxnRequest { compare: vec![compare], ..TxnRequest::default() });
-        shown(&state.evaluate(&request, &Context::default()))
+        let request = EvalRequest::Txn(TxnRequest { compare: vec![compare], ..TxnRequest::default() });
+        shown(&state.evaluate(&request, &EvalContext::default()))
     };
     let compare = |result: i32, target: i32, union| Compare {
         result,

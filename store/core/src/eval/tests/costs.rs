@@ -9,14 +9,14 @@ use braid_proto::pb::{Change, region_response};
 use bytes::Bytes;
 
 use super::script::request;
-use crate::eval::{Context, Evaluated, ReadBudget, Request, deciding, evaluate};
+use crate::eval::{EvalContext, EvalOutcome, EvalRequest, ReadBudget, deciding_keys, evaluate};
 use crate::overlay::Overlay;
 use crate::record::Record;
-use crate::view::tests::model::Model;
-use crate::view::{BaseView, Damaged, Found, View, Visit};
+use crate::view::tests::model::ModelView;
+use crate::view::{BaseView, Damaged, FoundRecord, OverlayView, Visit};
 
 /// Counts the records that are read.
-struct CountingView<'a>(&'a Model, Cell<usize>);
+struct CountingView<'a>(&'a ModelView, Cell<usize>);
 
 impl CountingView<'_> {
     fn walk_counted(&self, visit: Visit<'_>, walk: &dyn Fn(Visit<'_>) -> Result<(), Damaged>) -> Result<(), Damaged> {
@@ -34,7 +34,7 @@ impl BaseView for CountingView<'_> {
     }
 
     /// Counts as one.
-    fn find_many(&self, keys: &[Bytes]) -> Result<Vec<Option<Found>>, Damaged> {
+    fn find_many(&self, keys: &[Bytes]) -> Result<Vec<Option<FoundRecord>>, Damaged> {
         self.1.set(self.1.get() + 1);
         keys.iter().map(|key| self.0.find(key)).collect()
     }
@@ -56,8 +56,8 @@ impl BaseView for CountingView<'_> {
     }
 }
 
-fn filled(keys: i64) -> Model {
-    let mut model = Model::default();
+fn filled(keys: i64) -> ModelView {
+    let mut model = ModelView::default();
     let key = |n| user_key(format!("k{n:06}").as_bytes());
     let change = |n| Change { key: key(n), create_revision: 2, version: 1 + n % 3, ..Change::default() };
     model.apply(2, &(0..keys).map(change).collect::<Vec<_>>());
@@ -69,9 +69,9 @@ fn limits_and_counts_read_the_same_of_many_keys_as_of_few() {
     let records_read = |text: &str, keys: i64| {
         let model = filled(keys);
         let base = CountingView(&model, Cell::new(0));
-        let context = Context { heard: 2, heard_is_fresh: true, ..Context::default() };
-        let done = evaluate(&request(text), &View { overlay: &Overlay::default(), base: &base }, &context);
-        assert!(matches!(done, Ok(Evaluated::Read { .. } | Evaluated::Write { .. })), "{text}: {done:?}");
+        let context = EvalContext { max_seen_revision: 2, max_seen_is_fresh: true, ..EvalContext::default() };
+        let done = evaluate(&request(text), &OverlayView { overlay: &Overlay::default(), base: &base }, &context);
+        assert!(matches!(done, Ok(EvalOutcome::Read { .. } | EvalOutcome::Write { .. })), "{text}: {done:?}");
         base.1.get()
     };
     for (text, most) in [
@@ -95,21 +95,25 @@ fn the_keys_that_a_transaction_changes_are_looked_up_together() {
         (0..128).map(|n| if n % 2 == 0 { format!("del k{n:06}") } else { format!("put k{n:06} 1") }).collect();
     let txn = request(&format!("txn {{ then del a..b ; {} }}", ops.join(" ; ")));
     let base = CountingView(&model, Cell::new(0));
-    let done = evaluate(&txn, &View { overlay: &overlay, base: &base }, &Context { heard: 2, ..Context::default() });
-    let Ok(Evaluated::Write { changes, rests_on, .. }) = done else { panic!("{done:?}") };
+    let done = evaluate(
+        &txn,
+        &OverlayView { overlay: &overlay, base: &base },
+        &EvalContext { max_seen_revision: 2, ..EvalContext::default() },
+    );
+    let Ok(EvalOutcome::Write { changes, depends_on, .. }) = done else { panic!("{done:?}") };
     let superseding = changes.iter().filter(|change| change.supersedes == 2).count();
-    assert_eq!((base.1.get(), changes.len(), superseding, rests_on), (1, 96, 63, Some(1)));
+    assert_eq!((base.1.get(), changes.len(), superseding, depends_on), (1, 96, 63, Some(1)));
 }
 
 #[test]
 fn a_few_keys_decide_a_compare_like_all_of_them() {
     let model = filled(30);
     let key = |n: i64| user_key(format!("k{n:06}").as_bytes());
-    let holds = |model: &Model, compare: &Compare| {
-        let txn = Request::Txn(TxnRequest { compare: vec![compare.clone()], ..TxnRequest::default() });
-        let view = View { overlay: &Overlay::default(), base: model };
-        let Ok(Evaluated::Read { response: region_response::Result::Txn(answer), .. }) =
-            evaluate(&txn, &view, &Context::default())
+    let holds = |model: &ModelView, compare: &Compare| {
+        let txn = EvalRequest::Txn(TxnRequest { compare: vec![compare.clone()], ..TxnRequest::default() });
+        let view = OverlayView { overlay: &Overlay::default(), base: model };
+        let Ok(EvalOutcome::Read { response: region_response::Result::Txn(answer), .. }) =
+            evaluate(&txn, &view, &EvalContext::default())
         else {
             panic!("{compare:?} is decided")
         };
@@ -127,11 +131,12 @@ fn a_few_keys_decide_a_compare_like_all_of_them() {
                     target_union: Some(TargetUnion::Version(version)),
                 };
                 // As if the range belonged to two regions.
-                let mut few = Model::default();
+                let mut few = ModelView::default();
                 for (start, end) in [(start, end.min(14)), (start.max(14), end)] {
                     let part = KeyRange { start: key(start), end: key(end) };
-                    let view = View { overlay: &Overlay::default(), base: &model };
-                    let found = deciding(&view, &compare, &part, &ReadBudget::new(40)).expect("readable").expect("few");
+                    let view = OverlayView { overlay: &Overlay::default(), base: &model };
+                    let found =
+                        deciding_keys(&view, &compare, &part, &ReadBudget::new(40)).expect("readable").expect("few");
                     assert!(found.len() <= 1, "{found:?}");
                     for kv in found {
                         let key = user_key(&kv.key);
@@ -155,11 +160,15 @@ fn budget_needed(writes: usize, each: &str) -> usize {
     let text =
         format!("txn {{ then {} ; {} put z 1 }}", puts.collect::<Vec<_>>().join(" ; "), reads.collect::<String>());
     let (request, model) = (request(&text), filled(10));
-    let view = View { overlay: &Overlay::default(), base: &model };
+    let view = OverlayView { overlay: &Overlay::default(), base: &model };
     let fits = |records_read_max: &usize| {
-        let context =
-            Context { heard: 2, heard_is_fresh: true, records_read_max: *records_read_max, ..Context::default() };
-        matches!(evaluate(&request, &view, &context), Ok(Evaluated::Write { .. }))
+        let context = EvalContext {
+            max_seen_revision: 2,
+            max_seen_is_fresh: true,
+            records_read_max: *records_read_max,
+            ..EvalContext::default()
+        };
+        matches!(evaluate(&request, &view, &context), Ok(EvalOutcome::Write { .. }))
     };
     (0..24).map(|power| 1 << power).find(fits).expect("one of them is enough")
 }
@@ -175,11 +184,12 @@ fn a_range_of_a_transaction_looks_at_what_was_written_there_and_not_elsewhere() 
 }
 
 #[test]
-fn what_has_to_look_at_more_than_others_can_wait_for_is_too_large() {
+fn evaluation_over_read_budget_is_too_large() {
     let model = filled(50);
     let outcome = |text: &str, records_read_max| {
-        let view = View { overlay: &Overlay::default(), base: &model };
-        let context = Context { heard: 2, heard_is_fresh: true, records_read_max, ..Context::default() };
+        let view = OverlayView { overlay: &Overlay::default(), base: &model };
+        let context =
+            EvalContext { max_seen_revision: 2, max_seen_is_fresh: true, records_read_max, ..EvalContext::default() };
         evaluate(&request(text), &view, &context).expect("readable")
     };
     for text in [
@@ -188,10 +198,10 @@ fn what_has_to_look_at_more_than_others_can_wait_for_is_too_large() {
         "txn { if ver(k..l)!=9 then put a 1 }",
         "txn { then put a 1 ; txn { then get k..l } }",
     ] {
-        assert_eq!(outcome(text, 49), Evaluated::TooLarge, "{text}");
-        assert!(matches!(outcome(text, 52), Evaluated::Write { .. }), "{text}");
+        assert_eq!(outcome(text, 49), EvalOutcome::TooLarge, "{text}");
+        assert!(matches!(outcome(text, 52), EvalOutcome::Write { .. }), "{text}");
     }
     // Nobody knows how much history has to be skipped.
-    assert_eq!(outcome("txn { then put a 1 ; get k..l rev=2 }", 1_000_000), Evaluated::TooLarge);
-    assert!(matches!(outcome("txn { then put a 1 ; get k000001 rev=2 }", 10), Evaluated::Write { .. }));
+    assert_eq!(outcome("txn { then put a 1 ; get k..l rev=2 }", 1_000_000), EvalOutcome::TooLarge);
+    assert!(matches!(outcome("txn { then put a 1 ; get k000001 rev=2 }", 10), EvalOutcome::Write { .. }));
 }

@@ -1,7 +1,7 @@
 //! Deletes, and the limits on what one request may change.
 
-use super::script::{State, check, check_in};
-use crate::eval::Context;
+use super::script::{ScriptState, check, check_in};
+use crate::eval::EvalContext;
 
 const ABC: &str = "put a 1; put b 2; put c 3";
 
@@ -36,25 +36,25 @@ fn prev_kvs_come_in_key_order() {
 }
 
 #[test]
-fn what_changes_too_much_is_refused_before_it_takes_a_number() {
-    let state = State::parse("put a 1; put b 2; put c 3; put d 4");
-    let keys = Context { heard: 5, effect_changes_max: 3, ..Context::default() };
-    let refused = "too large";
+fn oversized_write_is_rejected_before_taking_a_revision() {
+    let state = ScriptState::parse("put a 1; put b 2; put c 3; put d 4");
+    let keys = EvalContext { max_seen_revision: 5, effect_changes_max: 3, ..EvalContext::default() };
+    let rejected = "too large";
     check_in(&state, "del a..d", &keys, "write [-a over 2, -b over 3, -c over 4]: del own 3");
-    check_in(&state, "del ..", &keys, refused);
+    check_in(&state, "del ..", &keys, rejected);
     check_in(
         &state,
         "txn { then del a..c ; put x 1 }",
         &keys,
         "write [-a over 2, -b over 3, x=1 cown v1]: txn own then {del own 2; put own}",
     );
-    check_in(&state, "txn { then del a..c ; put x 1 ; put y 1 }", &keys, refused);
-    check_in(&state, "txn { then put x 1 ; del a..d }", &keys, refused);
+    check_in(&state, "txn { then del a..c ; put x 1 ; put y 1 }", &keys, rejected);
+    check_in(&state, "txn { then put x 1 ; del a..d }", &keys, rejected);
 
-    let bytes = Context { heard: 5, effect_bytes_max: 60, ..Context::default() };
+    let bytes = EvalContext { max_seen_revision: 5, effect_bytes_max: 60, ..EvalContext::default() };
     check_in(&state, "put x 0123456789", &bytes, "write [x=0123456789 cown v1]: put own");
-    check_in(&state, "put x 01234567890", &bytes, refused);
-    check_in(&state, "del a..c", &bytes, refused);
+    check_in(&state, "put x 01234567890", &bytes, rejected);
+    check_in(&state, "del a..c", &bytes, rejected);
     check_in(&state, "del a..b", &bytes, "write [-a over 2]: del own 1");
 }
 
@@ -66,10 +66,10 @@ fn a_delete_that_is_too_large_stops_reading() {
     use braid_proto::key::KeyRange;
 
     use super::script::request;
-    use crate::eval::{Evaluated, evaluate};
+    use crate::eval::{EvalOutcome, evaluate};
     use crate::overlay::Overlay;
     use crate::record::Record;
-    use crate::view::{BaseView, Damaged, View, Visit};
+    use crate::view::{BaseView, Damaged, OverlayView, Visit};
 
     struct Endless(Cell<u64>);
     impl BaseView for Endless {
@@ -95,8 +95,8 @@ fn a_delete_that_is_too_large_stops_reading() {
     }
 
     let base = Endless(Cell::new(0));
-    let context = Context { effect_changes_max: 1_000, ..Context::default() };
-    let outcome = evaluate(&request("del .."), &View { overlay: &Overlay::default(), base: &base }, &context);
-    assert_eq!(outcome, Ok(Evaluated::TooLarge));
+    let context = EvalContext { effect_changes_max: 1_000, ..EvalContext::default() };
+    let outcome = evaluate(&request("del .."), &OverlayView { overlay: &Overlay::default(), base: &base }, &context);
+    assert_eq!(outcome, Ok(EvalOutcome::TooLarge));
     assert_eq!(base.0.get(), 1_000);
 }

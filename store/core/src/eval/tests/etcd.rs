@@ -7,17 +7,17 @@ use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::key::user_key;
 use braid_proto::pb::{Change, region_response};
 
-use crate::eval::Request;
+use crate::eval::EvalRequest;
 
 /// The response to a request and its changes, or etcd's error.
 pub type Expected = Result<(region_response::Result, Vec<Change>), Refusal>;
 
 /// Runs `request`. If it changes anything, it takes the next revision.
-pub fn run(etcd: &mut Model, request: &Request) -> Expected {
+pub fn run(etcd: &mut Model, request: &EvalRequest) -> Expected {
     let request: braid_judges::Request = match request {
-        Request::Put(put) => put.clone().into(),
-        Request::DeleteRange(delete) => delete.clone().into(),
-        Request::Txn(txn) => txn.clone().into(),
+        EvalRequest::Put(put) => put.clone().into(),
+        EvalRequest::DeleteRange(delete) => delete.clone().into(),
+        EvalRequest::Txn(txn) => txn.clone().into(),
     };
     let own = etcd.revision() + 1;
     let reply = etcd.execute(&request)?;

@@ -1,7 +1,7 @@
 //! Later evaluations see writes in flight, with revisions that are not known yet (rules O4, O5).
 
-use super::script::{State, check, check_in, request};
-use crate::eval::{Context, Evaluated, fill, fill_changes};
+use super::script::{ScriptState, check, check_in, request};
+use crate::eval::{EvalContext, EvalOutcome, fill, fill_changes};
 use crate::placeholder::pending;
 
 #[test]
@@ -65,10 +65,10 @@ fn a_named_revision_may_be_that_of_any_write_that_a_compare_has_seen() {
 }
 
 #[test]
-fn what_was_heard_later_does_not_raise_the_floor() {
+fn later_seen_revision_does_not_raise_floor() {
     // The number may have been assigned before this process heard of 100. So it can be anything above 2.
-    let state = State::parse("put a 1 | put a 2");
-    let context = Context { heard: 100, heard_is_fresh: true, ..Context::default() };
+    let state = ScriptState::parse("put a 1 | put a 2");
+    let context = EvalContext { max_seen_revision: 100, max_seen_is_fresh: true, ..EvalContext::default() };
     check_in(&state, "txn { if mod(a)>50 }", &context, "wait for number 1");
     check_in(&state, "get a minmod=50", &context, "wait for number 1");
     check_in(&state, "get a minmod=2", &context, "read: txn before then {get before a=2[c2 m?1 v2] of 1} (rests on 1)");
@@ -100,7 +100,7 @@ fn filters_wait_where_the_number_decides() {
         "read: txn before then {get before a=1[c2 m2 v1] of 2 more} (rests on 1)",
     );
     check(state, "get .. minmod=9223372036854775807", "read: txn before then {get before of 2} (rests on 1)");
-    // If another filter certainly refuses the key, that decides.
+    // If another filter certainly rejects the key, that decides.
     check("put a 1 | put a 2", "get a maxcreate=1 maxmod=1", "read: txn before then {get before of 1} (rests on 1)");
 }
 
@@ -132,12 +132,12 @@ fn orders_by_revision_wait_only_against_what_was_heard_later() {
 
 #[test]
 fn filters_that_compare_with_the_own_number_are_applied_when_it_is_known() {
-    let state = State::parse("put a 1 | put b 2; put c 1; #1 @41; #2 @42");
-    let heard = Context { heard: 40, ..Context::default() };
+    let state = ScriptState::parse("put a 1 | put b 2; put c 1; #1 @41; #2 @42");
+    let max_seen_revision = EvalContext { max_seen_revision: 40, ..EvalContext::default() };
     let check = |range: &str, own: i64, expect: &str| {
         let text = format!("txn {{ then put a 2 ; get {range} ; put a 3 }}");
-        let outcome = state.evaluate(&request(&text), &heard);
-        let Evaluated::Write { mut response, .. } = outcome else { panic!("{outcome:?}") };
+        let outcome = state.evaluate(&request(&text), &max_seen_revision);
+        let EvalOutcome::Write { mut response, .. } = outcome else { panic!("{outcome:?}") };
         fill(&mut response, &|seq| 40 + seq as i64, Some(own), own - 1);
         let expect = format!("txn {own} then {{put {own}; get {own}{expect}; put {own}}}");
         assert_eq!(super::script::answer(&response), expect, "{range}");
@@ -153,26 +153,26 @@ fn filters_that_compare_with_the_own_number_are_applied_when_it_is_known() {
 
 #[test]
 fn explicit_revisions_wait_for_what_may_lie_below() {
-    let heard = Context { heard: 100, heard_is_fresh: true, ..Context::default() };
-    let state = State::parse("put a 1 | put a 2; put b 1; put c 1; #1 @50; #2 @60");
-    check_in(&state, "get a rev=49", &heard, "read: txn before then {get before a=1[c2 m2 v1] of 1}");
-    check_in(&state, "get a rev=50", &heard, "wait until 1 is applied");
-    check_in(&state, "get a..c rev=70", &heard, "wait until 2 is applied");
-    check_in(&state, "get a..c rev=55", &heard, "wait until 1 is applied");
-    check_in(&state, "get .. rev=2", &heard, "wait until 3 is applied");
-    check_in(&state, "get d.. rev=100", &heard, "read: txn before then {get before of 0}");
+    let max_seen_revision = EvalContext { max_seen_revision: 100, max_seen_is_fresh: true, ..EvalContext::default() };
+    let state = ScriptState::parse("put a 1 | put a 2; put b 1; put c 1; #1 @50; #2 @60");
+    check_in(&state, "get a rev=49", &max_seen_revision, "read: txn before then {get before a=1[c2 m2 v1] of 1}");
+    check_in(&state, "get a rev=50", &max_seen_revision, "wait until 1 is applied");
+    check_in(&state, "get a..c rev=70", &max_seen_revision, "wait until 2 is applied");
+    check_in(&state, "get a..c rev=55", &max_seen_revision, "wait until 1 is applied");
+    check_in(&state, "get .. rev=2", &max_seen_revision, "wait until 3 is applied");
+    check_in(&state, "get d.. rev=100", &max_seen_revision, "read: txn before then {get before of 0}");
 }
 
 #[test]
 fn filling_replaces_every_placeholder() {
-    let state = State::parse("put a 1 | put a 2; put b 1");
+    let state = ScriptState::parse("put a 1 | put a 2; put b 1");
     let text = "txn { then get .. ; del b prev ; put a 3 prev ; put n 1 ; txn { then get n.. } ; get x }";
-    let outcome = state.evaluate(&request(text), &Context { heard: 2, ..Context::default() });
-    let Evaluated::Write { mut changes, mut response, rests_on } = outcome else { panic!("{outcome:?}") };
+    let outcome = state.evaluate(&request(text), &EvalContext { max_seen_revision: 2, ..EvalContext::default() });
+    let EvalOutcome::Write { mut changes, mut response, depends_on } = outcome else { panic!("{outcome:?}") };
     let lookup = |seq| 10 * seq as i64;
     fill(&mut response, &lookup, Some(31), 30);
     fill_changes(&mut changes, &lookup, 31);
-    let filled = Evaluated::Write { changes, response, rests_on };
+    let filled = EvalOutcome::Write { changes, response, depends_on };
     assert_eq!(
         super::script::shown(&filled),
         "write [-b over 20, a=3 c2 v3 over 10, n=1 c31 v1]: txn 31 then {\
@@ -185,8 +185,8 @@ fn filling_replaces_every_placeholder() {
 #[test]
 #[should_panic(expected = "without a number wrote a record")]
 fn a_bound_never_fills_an_own_number() {
-    let state = State::parse("");
-    let Evaluated::Write { mut response, .. } = state.evaluate(&request("put a 1"), &Context::default()) else {
+    let state = ScriptState::parse("");
+    let EvalOutcome::Write { mut response, .. } = state.evaluate(&request("put a 1"), &EvalContext::default()) else {
         panic!("a put writes")
     };
     fill(&mut response, &|_| 0, None, 5);

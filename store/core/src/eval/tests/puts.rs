@@ -54,6 +54,6 @@ fn puts_are_found_in_any_branch() {
         ("txn { then get a else put c 1 }", true),
         ("txn { then txn { then txn { else put a 1 } } }", true),
     ] {
-        assert_eq!(request(text).puts(), puts, "{text}");
+        assert_eq!(request(text).has_puts(), puts, "{text}");
     }
 }

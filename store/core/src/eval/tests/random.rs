@@ -15,14 +15,14 @@ use braid_scripts::dice::Dice;
 use bytes::Bytes;
 
 use super::etcd::{self, Expected};
-use crate::eval::{Context, Evaluated, Leases, Request, WaitFor, evaluate, fill, fill_changes};
+use crate::eval::{EvalContext, EvalLeases, EvalOutcome, EvalRequest, WaitFor, evaluate, fill, fill_changes};
 use crate::overlay::Overlay;
-use crate::view::View;
-use crate::view::tests::model::Model;
+use crate::view::OverlayView;
+use crate::view::tests::model::ModelView;
 
 /// An evaluated request that waits for its number or bound.
-struct Waiting {
-    request: Request,
+struct PendingEval {
+    request: EvalRequest,
     outcome: Outcome,
     /// 0 if it changes nothing.
     seq: u64,
@@ -30,8 +30,8 @@ struct Waiting {
 }
 
 /// A number or bound that the sequencer has sent, and that has not arrived.
-struct Posted {
-    item: Waiting,
+struct SequencerReply {
+    item: PendingEval,
     before: i64,
     own: i64,
     expected: Expected,
@@ -44,18 +44,18 @@ enum Outcome {
 }
 
 /// A region's leader and its sequencer, and etcd to compare with.
-struct World {
+struct EvalHarness {
     random: Dice,
     etcd: Etcd,
-    base: Model,
+    base: ModelView,
     overlay: Overlay,
     /// The newest revision that the sequencer has assigned.
     counter: i64,
     heard: i64,
     seq: u64,
     numbers: Vec<i64>,
-    waiting: VecDeque<Waiting>,
-    posted: VecDeque<Posted>,
+    waiting: VecDeque<PendingEval>,
+    posted: VecDeque<SequencerReply>,
     /// Numbered, but not applied.
     proposed: VecDeque<(u64, i64, Vec<Change>)>,
     applied: u64,
@@ -65,12 +65,12 @@ struct World {
     failures: u64,
 }
 
-impl World {
+impl EvalHarness {
     fn new(seed: u64) -> Self {
         Self {
             random: Dice::new(seed),
             etcd: Etcd::new(Dialect::Etcd),
-            base: Model::default(),
+            base: ModelView::default(),
             overlay: Overlay::default(),
             counter: 1,
             heard: 1,
@@ -87,31 +87,31 @@ impl World {
         }
     }
 
-    fn submit(&mut self, request: Request) {
+    fn submit(&mut self, request: EvalRequest) {
         let mut heard_is_fresh = false;
         let mut missing = Vec::new();
         loop {
             if self.random.one_in(3) {
                 self.heard = self.counter - self.random.below((self.counter - self.heard + 1) as u64) as i64;
             }
-            let context = Context {
-                heard: self.heard,
-                heard_is_fresh,
+            let context = EvalContext {
+                max_seen_revision: self.heard,
+                max_seen_is_fresh: heard_is_fresh,
                 compacted: self.compacted(),
-                leases: Leases { attached: None, missing: &missing },
-                ..Context::default()
+                leases: EvalLeases { attached: None, missing: &missing },
+                ..EvalContext::default()
             };
-            let view = View { overlay: &self.overlay, base: &self.base };
-            let (outcome, rests_on) = match evaluate(&request, &view, &context).unwrap() {
-                Evaluated::TooLarge => panic!("{request:?} is small"),
-                Evaluated::Wait(WaitFor::Bound) => {
+            let view = OverlayView { overlay: &self.overlay, base: &self.base };
+            let (outcome, depends_on) = match evaluate(&request, &view, &context).unwrap() {
+                EvalOutcome::TooLarge => panic!("{request:?} is small"),
+                EvalOutcome::Wait(WaitFor::Bound) => {
                     assert!(!heard_is_fresh, "asked twice for a bound for {request:?}");
                     self.waits[0] += 1;
                     self.heard = self.counter;
                     heard_is_fresh = true;
                     continue;
                 }
-                Evaluated::Wait(WaitFor::Number(seq)) => {
+                EvalOutcome::Wait(WaitFor::Revision(seq)) => {
                     self.waits[1] += 1;
                     assert!(
                         self.numbers.len() as u64 <= seq && seq <= self.seq,
@@ -122,7 +122,7 @@ impl World {
                     }
                     continue;
                 }
-                Evaluated::Wait(WaitFor::Applied(seq)) => {
+                EvalOutcome::Wait(WaitFor::Applied(seq)) => {
                     self.waits[2] += 1;
                     assert!(self.pruned < seq && seq <= self.seq);
                     while self.applied < seq {
@@ -132,19 +132,19 @@ impl World {
                     continue;
                 }
                 // No lease exists here.
-                Evaluated::Wait(WaitFor::Lease(lease)) => {
+                EvalOutcome::Wait(WaitFor::Lease(lease)) => {
                     missing.push(lease);
                     continue;
                 }
-                Evaluated::Fail { error, rests_on } => (Outcome::Fail(error), rests_on),
-                Evaluated::Read { response, rests_on } => (Outcome::Read(response), rests_on),
-                Evaluated::Write { changes, response, rests_on } => (Outcome::Write(changes, response), rests_on),
+                EvalOutcome::Fail { error, depends_on } => (Outcome::Fail(error), depends_on),
+                EvalOutcome::Read { response, depends_on } => (Outcome::Read(response), depends_on),
+                EvalOutcome::Write { changes, response, depends_on } => (Outcome::Write(changes, response), depends_on),
             };
-            return self.enqueue(request, outcome, rests_on, heard_is_fresh);
+            return self.enqueue(request, outcome, depends_on, heard_is_fresh);
         }
     }
 
-    fn enqueue(&mut self, request: Request, outcome: Outcome, rests_on: Option<u64>, fresh: bool) {
+    fn enqueue(&mut self, request: EvalRequest, outcome: Outcome, depends_on: Option<u64>, fresh: bool) {
         let mut seq = 0;
         if let Outcome::Write(changes, _) = &outcome {
             self.seq += 1;
@@ -152,7 +152,7 @@ impl World {
             self.overlay.push(seq, self.heard, changes);
         }
         let at_once = fresh || matches!(outcome, Outcome::Fail(_));
-        self.waiting.push_back(Waiting { request, outcome, seq, rests_on });
+        self.waiting.push_back(PendingEval { request, outcome, seq, rests_on: depends_on });
         while at_once && !self.waiting.is_empty() {
             // A revision that is in the future now may not be so later.
             self.give_in_place();
@@ -181,12 +181,12 @@ impl World {
         self.etcd.advance_to(before);
         let expected = etcd::run(&mut self.etcd, &item.request);
         self.counter += i64::from(item.seq > 0);
-        self.posted.push_back(Posted { item, before, own, expected });
+        self.posted.push_back(SequencerReply { item, before, own, expected });
     }
 
     /// Delivers the oldest answer in transit. The result of its item must be the same as in etcd.
     fn deliver_next(&mut self) {
-        let Some(Posted { item, before, own, expected }) = self.posted.pop_front() else { return };
+        let Some(SequencerReply { item, before, own, expected }) = self.posted.pop_front() else { return };
         let numbers = &self.numbers;
         let lookup = |seq: u64| numbers[seq as usize];
         match (item.outcome, expected) {
@@ -265,11 +265,11 @@ impl World {
 
     // -------------------------------------------------------------------------------------------- requests
 
-    fn request(&mut self) -> Request {
+    fn request(&mut self) -> EvalRequest {
         match self.random.below(8) {
-            0..3 => Request::Put(self.put()),
-            3 => Request::DeleteRange(self.delete()),
-            _ => Request::Txn(self.txn(2)),
+            0..3 => EvalRequest::Put(self.put()),
+            3 => EvalRequest::DeleteRange(self.delete()),
+            _ => EvalRequest::Txn(self.txn(2)),
         }
     }
 
@@ -396,7 +396,7 @@ impl World {
 fn random_programs_end_as_in_etcd() {
     let (mut waits, mut writes, mut failures) = ([0; 3], 0, 0);
     for seed in 0..400 {
-        let mut world = World::new(seed);
+        let mut world = EvalHarness::new(seed);
         for _ in 0..60 {
             let request = world.request();
             world.submit(request);

@@ -1,7 +1,7 @@
 //! Ranges inside a transaction. Order, limit and filters have their own tests in `braid_proto::range`.
 
-use super::script::{State, check, check_in};
-use crate::eval::Context;
+use super::script::{ScriptState, check, check_in};
+use crate::eval::EvalContext;
 
 /// a @2 @5, b @3, c @4, d deleted @7.
 const STATE: &str = "put a 1; put b 2; put c 3; put a 4; put d 5; del d";
@@ -35,9 +35,9 @@ fn an_explicit_revision_shows_that_moment() {
 
 #[test]
 fn revisions_above_the_counter_are_the_future_once_it_was_asked_for() {
-    let state = State::parse(STATE);
-    let stale = Context { heard: 7, ..Context::default() };
-    let fresh = Context { heard_is_fresh: true, ..stale };
+    let state = ScriptState::parse(STATE);
+    let stale = EvalContext { max_seen_revision: 7, ..EvalContext::default() };
+    let fresh = EvalContext { max_seen_is_fresh: true, ..stale };
     check_in(&state, "get a rev=7", &stale, "wait for a bound");
     check_in(&state, "get a rev=7", &fresh, "read: txn before then {get before a=4[c2 m5 v2] of 1}");
     check_in(&state, "get a rev=8", &stale, "wait for a bound");
@@ -58,8 +58,9 @@ fn revisions_above_the_counter_are_the_future_once_it_was_asked_for() {
 
 #[test]
 fn revisions_below_the_boundary_are_compacted_negative_ones_too() {
-    let state = State::parse(STATE);
-    let context = |compacted| Context { heard: 7, heard_is_fresh: true, compacted, ..Context::default() };
+    let state = ScriptState::parse(STATE);
+    let context =
+        |compacted| EvalContext { max_seen_revision: 7, max_seen_is_fresh: true, compacted, ..EvalContext::default() };
     let compacted = "fail 11: etcdserver: mvcc: required revision has been compacted";
     check_in(&state, "get a rev=4", &context(5), compacted);
     check_in(&state, "get a rev=5", &context(5), "read: txn before then {get before a=4[c2 m5 v2] of 1}");
@@ -69,7 +70,7 @@ fn revisions_below_the_boundary_are_compacted_negative_ones_too() {
     check_in(&state, "get a rev=-1", &context(0), "read: txn before then {get before a=4[c2 m5 v2] of 1}");
     check_in(&state, "get a rev=-2", &context(0), compacted);
     // A compacted revision stays compacted. Whether a later one is compacted too, only a bound can tell.
-    let stale = Context { heard_is_fresh: false, ..context(5) };
+    let stale = EvalContext { max_seen_is_fresh: false, ..context(5) };
     check_in(&state, "get a rev=4", &stale, compacted);
     check_in(&state, "get a rev=5", &stale, "wait for a bound");
     check_in(&state, "get a rev=1", &context(0), "read: txn before then {get before of 0}");

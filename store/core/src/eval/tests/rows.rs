@@ -5,22 +5,22 @@ use std::ops::ControlFlow;
 use braid_proto::key::{KeyRange, user_key};
 use bytes::Bytes;
 
-use super::script::{State, request};
-use crate::eval::{Context, Evaluated, evaluate};
+use super::script::{ScriptState, request};
+use crate::eval::{EvalContext, EvalOutcome, evaluate};
 use crate::record::Record;
-use crate::view::tests::model::Model;
-use crate::view::{BaseView, Damaged, Found, View};
+use crate::view::tests::model::ModelView;
+use crate::view::{BaseView, Damaged, FoundRecord, OverlayView};
 
 /// Applied data, none of which is in memory. Each row has this many bytes.
-struct OnDisk<'a>(&'a Model, usize);
+struct OnDisk<'a>(&'a ModelView, usize);
 
 impl BaseView for OnDisk<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
         self.0.get(key)
     }
 
-    fn find(&self, key: &[u8]) -> Result<Option<Found>, Damaged> {
-        Ok(self.0.get(key)?.map(|record| Found { record, row: self.row(key) }))
+    fn find(&self, key: &[u8]) -> Result<Option<FoundRecord>, Damaged> {
+        Ok(self.0.get(key)?.map(|record| FoundRecord { record, row: self.row(key) }))
     }
 
     fn scan(&self, range: &KeyRange, visit: &mut dyn FnMut(&Bytes, &Record) -> ControlFlow<()>) -> Result<(), Damaged> {
@@ -53,11 +53,11 @@ impl OnDisk<'_> {
 
 /// The keys whose rows are sent along with the changes of `text`.
 fn sent(state: &str, text: &str, row_bytes: usize) -> Vec<Bytes> {
-    let state = State::parse(state);
+    let state = ScriptState::parse(state);
     let base = OnDisk(&state.base, row_bytes);
-    let context = Context { heard: state.applied, ..Context::default() };
-    let outcome = evaluate(&request(text), &View { overlay: &state.overlay, base: &base }, &context);
-    let Ok(Evaluated::Write { changes, .. }) = outcome else { panic!("{text}: {outcome:?}") };
+    let context = EvalContext { max_seen_revision: state.applied, ..EvalContext::default() };
+    let outcome = evaluate(&request(text), &OverlayView { overlay: &state.overlay, base: &base }, &context);
+    let Ok(EvalOutcome::Write { changes, .. }) = outcome else { panic!("{text}: {outcome:?}") };
     let sent = changes.into_iter().filter(|change| !change.superseded.is_empty());
     let checked = sent.map(|change| {
         assert_eq!(change.superseded, base.row(&change.key), "{:?}", change.key);

@@ -24,23 +24,23 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::{Change, region_response};
 use bytes::Bytes;
 
-use crate::eval::{Context, Evaluated, Leases, Request, WaitFor, evaluate, fill_changes};
+use crate::eval::{EvalContext, EvalLeases, EvalOutcome, EvalRequest, WaitFor, evaluate, fill_changes};
 use crate::overlay::Overlay;
 use crate::placeholder::{BEFORE, OWN, PENDING};
-use crate::view::View;
-use crate::view::tests::model::Model;
+use crate::view::OverlayView;
+use crate::view::tests::model::ModelView;
 
 /// A state: applied data, and writes in flight on top.
-pub struct State {
-    pub base: Model,
+pub struct ScriptState {
+    pub base: ModelView,
     pub overlay: Overlay,
     /// The revision of the newest applied write.
     pub applied: i64,
 }
 
-impl State {
+impl ScriptState {
     pub fn parse(text: &str) -> Self {
-        let mut state = Self { base: Model::default(), overlay: Overlay::default(), applied: 1 };
+        let mut state = Self { base: ModelView::default(), overlay: Overlay::default(), applied: 1 };
         let (applied, in_flight) = text.split_once('|').unwrap_or((text, ""));
         for step in steps(applied) {
             let revision = state.applied + 1;
@@ -67,11 +67,11 @@ impl State {
     fn changes(&self, step: &str) -> Vec<Change> {
         let mut request = request(step);
         let lease = match &mut request {
-            Request::Put(put) => std::mem::take(&mut put.lease),
+            EvalRequest::Put(put) => std::mem::take(&mut put.lease),
             _ => 0,
         };
-        match self.evaluate(&request, &Context { heard: self.applied, ..Context::default() }) {
-            Evaluated::Write { mut changes, .. } => {
+        match self.evaluate(&request, &EvalContext { max_seen_revision: self.applied, ..EvalContext::default() }) {
+            EvalOutcome::Write { mut changes, .. } => {
                 changes.iter_mut().for_each(|change| change.lease = lease);
                 changes
             }
@@ -79,8 +79,8 @@ impl State {
         }
     }
 
-    pub fn evaluate(&self, request: &Request, context: &Context) -> Evaluated {
-        evaluate(request, &View { overlay: &self.overlay, base: &self.base }, context)
+    pub fn evaluate(&self, request: &EvalRequest, context: &EvalContext) -> EvalOutcome {
+        evaluate(request, &OverlayView { overlay: &self.overlay, base: &self.base }, context)
             .expect("the model is never damaged")
     }
 }
@@ -93,31 +93,32 @@ fn steps(text: &str) -> impl Iterator<Item = &str> {
 /// not, and nothing is known about others.
 #[track_caller]
 pub fn check(state: &str, request: &str, expect: &str) {
-    let state = State::parse(state);
+    let state = ScriptState::parse(state);
     let attached = HashSet::from([1]);
-    let leases = Leases { attached: Some(&attached), missing: &[3, 5] };
-    let context = Context { heard: state.applied, heard_is_fresh: true, leases, ..Context::default() };
+    let leases = EvalLeases { attached: Some(&attached), missing: &[3, 5] };
+    let context =
+        EvalContext { max_seen_revision: state.applied, max_seen_is_fresh: true, leases, ..EvalContext::default() };
     check_in(&state, request, &context, expect);
 }
 
 #[track_caller]
-pub fn check_in(state: &State, text: &str, context: &Context, expect: &str) {
+pub fn check_in(state: &ScriptState, text: &str, context: &EvalContext, expect: &str) {
     assert_eq!(shown(&state.evaluate(&request(text), context)), expect, "{text}");
 }
 
 // ------------------------------------------------------------------------------------------------ reading
 
-pub fn request(text: &str) -> Request {
+pub fn request(text: &str) -> EvalRequest {
     let words: Vec<&str> = text.split_whitespace().collect();
     let mut words = &words[..];
     let op = op(&mut words);
     assert!(words.is_empty(), "left over: {words:?}");
     match op {
-        Op::RequestPut(put) => Request::Put(put),
-        Op::RequestDeleteRange(delete) => Request::DeleteRange(delete),
-        Op::RequestTxn(txn) => Request::Txn(txn),
+        Op::RequestPut(put) => EvalRequest::Put(put),
+        Op::RequestDeleteRange(delete) => EvalRequest::DeleteRange(delete),
+        Op::RequestTxn(txn) => EvalRequest::Txn(txn),
         range => {
-            Request::Txn(TxnRequest { success: vec![RequestOp { request: Some(range) }], ..TxnRequest::default() })
+            EvalRequest::Txn(TxnRequest { success: vec![RequestOp { request: Some(range) }], ..TxnRequest::default() })
         }
     }
 }
@@ -275,19 +276,21 @@ fn compare(text: &str) -> Compare {
 
 // ------------------------------------------------------------------------------------------------ showing
 
-pub fn shown(evaluated: &Evaluated) -> String {
-    let rests = |rests_on: &Option<u64>| rests_on.map_or(String::new(), |seq| format!(" (rests on {seq})"));
+pub fn shown(evaluated: &EvalOutcome) -> String {
+    let rests = |depends_on: &Option<u64>| depends_on.map_or(String::new(), |seq| format!(" (rests on {seq})"));
     match evaluated {
-        Evaluated::Wait(WaitFor::Number(seq)) => format!("wait for number {seq}"),
-        Evaluated::Wait(WaitFor::Applied(seq)) => format!("wait until {seq} is applied"),
-        Evaluated::Wait(WaitFor::Bound) => "wait for a bound".to_owned(),
-        Evaluated::Wait(WaitFor::Lease(lease)) => format!("wait for lease {lease}"),
-        Evaluated::TooLarge => "too large".to_owned(),
-        Evaluated::Fail { error, rests_on } => format!("fail {}: {}{}", error.code, error.message, rests(rests_on)),
-        Evaluated::Read { response, rests_on } => format!("read: {}{}", answer(response), rests(rests_on)),
-        Evaluated::Write { changes, response, rests_on } => {
+        EvalOutcome::Wait(WaitFor::Revision(seq)) => format!("wait for number {seq}"),
+        EvalOutcome::Wait(WaitFor::Applied(seq)) => format!("wait until {seq} is applied"),
+        EvalOutcome::Wait(WaitFor::Bound) => "wait for a bound".to_owned(),
+        EvalOutcome::Wait(WaitFor::Lease(lease)) => format!("wait for lease {lease}"),
+        EvalOutcome::TooLarge => "too large".to_owned(),
+        EvalOutcome::Fail { error, depends_on } => {
+            format!("fail {}: {}{}", error.code, error.message, rests(depends_on))
+        }
+        EvalOutcome::Read { response, depends_on } => format!("read: {}{}", answer(response), rests(depends_on)),
+        EvalOutcome::Write { changes, response, depends_on } => {
             let changes: Vec<String> = changes.iter().map(change).collect();
-            format!("write [{}]: {}{}", changes.join(", "), answer(response), rests(rests_on))
+            format!("write [{}]: {}{}", changes.join(", "), answer(response), rests(depends_on))
         }
     }
 }
@@ -354,14 +357,14 @@ fn delete_answer(response: &DeleteRangeResponse) -> String {
 }
 
 fn txn_answer(response: &TxnResponse) -> String {
-    let answers =
+    let responses =
         response.responses.iter().map(|op| match op.response.as_ref().expect("a response for each operation") {
             Done::ResponseRange(response) => range(response),
             Done::ResponsePut(response) => put_answer(response),
             Done::ResponseDeleteRange(response) => delete_answer(response),
             Done::ResponseTxn(response) => txn_answer(response),
         });
-    let answers: Vec<String> = answers.collect();
+    let responses: Vec<String> = responses.collect();
     let taken = if response.succeeded { "then" } else { "else" };
-    format!("txn {} {taken} {{{}}}", header(&response.header), answers.join("; "))
+    format!("txn {} {taken} {{{}}}", header(&response.header), responses.join("; "))
 }

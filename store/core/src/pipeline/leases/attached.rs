@@ -5,43 +5,43 @@ use std::collections::{BTreeMap, HashSet};
 
 use braid_world::sabotage;
 
-use crate::pipeline::queue::Queued;
+use crate::pipeline::queue::QueuedCommand;
 
 /// The maximum number of attached leases that a leader remembers. Beyond it, all are forgotten, and have to be asked for again.
 const ATTACHED_MAX: usize = 1 << 18;
 
 /// The answer to the question whether a lease can be attached, from the leader of the lease's region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Registered {
+pub enum RegisterOutcome {
     /// It exists, and its record contains the range.
     Found,
     /// It does not exist.
     Missing,
-    Unanswered,
+    NoResponse,
 }
 
 /// An open question about a lease, and the work that waits for the answer.
-struct Question<R> {
+struct PendingRegistration<R> {
     /// The answer must name this.
-    name: u64,
+    request_id: u64,
     /// Work that had arrived before the question was asked. If the lease is missing, it fails.
-    asked: Vec<Queued<R>>,
+    earlier: Vec<QueuedCommand<R>>,
     /// Work that came later. If the lease is missing, it asks again.
-    later: Vec<Queued<R>>,
+    later: Vec<QueuedCommand<R>>,
     /// The lease was closed meanwhile, so the answer is void (L2).
     is_void: bool,
 }
 
-pub struct Attached<R> {
+pub struct AttachedLeases<R> {
     known: HashSet<i64>,
-    questions: BTreeMap<i64, Question<R>>,
+    pending: BTreeMap<i64, PendingRegistration<R>>,
     /// The amount of work that waits for answers.
     queued: usize,
 }
 
-impl<R> Attached<R> {
+impl<R> AttachedLeases<R> {
     pub fn new() -> Self {
-        Self { known: HashSet::new(), questions: BTreeMap::new(), queued: 0 }
+        Self { known: HashSet::new(), pending: BTreeMap::new(), queued: 0 }
     }
 
     pub fn known(&self) -> &HashSet<i64> {
@@ -54,28 +54,33 @@ impl<R> Attached<R> {
     }
 
     /// `head` waits until it is known whether puts may name `id`. Returns whether that has to be asked, under `name`.
-    pub fn ask(&mut self, id: i64, head: Queued<R>, name: u64) -> bool {
+    pub fn await_registration(&mut self, id: i64, head: QueuedCommand<R>, name: u64) -> bool {
         self.queued += 1;
-        if let Some(question) = self.questions.get_mut(&id) {
+        if let Some(question) = self.pending.get_mut(&id) {
             question.later.push(head);
             return false;
         }
-        self.questions.insert(id, Question { name, asked: vec![head], later: Vec::new(), is_void: false });
+        self.pending.insert(
+            id,
+            PendingRegistration { request_id: name, earlier: vec![head], later: Vec::new(), is_void: false },
+        );
         true
     }
 
     /// The question `name` about `id` has been answered. Returns the work that has waited for it.
-    pub fn answered(&mut self, id: i64, name: u64, registered: Registered) -> Vec<Queued<R>> {
+    pub fn on_response(&mut self, id: i64, name: u64, registered: RegisterOutcome) -> Vec<QueuedCommand<R>> {
         // The answer to a question of an earlier reign does not know which leases were closed since.
-        if self.questions.get(&id).is_none_or(|question| question.name != name) {
+        if self.pending.get(&id).is_none_or(|question| question.request_id != name) {
             return Vec::new();
         }
-        let Some(Question { mut asked, later, is_void, .. }) = self.questions.remove(&id) else { return Vec::new() };
+        let Some(PendingRegistration { earlier: mut asked, later, is_void, .. }) = self.pending.remove(&id) else {
+            return Vec::new();
+        };
         sabotage!(L2, let is_void = false);
         match registered {
-            Registered::Found if !is_void => self.insert(id),
-            Registered::Found | Registered::Unanswered => {}
-            Registered::Missing => asked.iter_mut().for_each(|queued| queued.missing.push(id)),
+            RegisterOutcome::Found if !is_void => self.insert(id),
+            RegisterOutcome::Found | RegisterOutcome::NoResponse => {}
+            RegisterOutcome::Missing => asked.iter_mut().for_each(|queued| queued.missing.push(id)),
         }
         asked.extend(later);
         self.queued -= asked.len();
@@ -94,7 +99,7 @@ impl<R> Attached<R> {
     pub fn close(&mut self, id: i64) {
         sabotage!(L2, return);
         self.known.remove(&id);
-        if let Some(question) = self.questions.get_mut(&id) {
+        if let Some(question) = self.pending.get_mut(&id) {
             question.is_void = true;
         }
     }
@@ -102,14 +107,14 @@ impl<R> Attached<R> {
     /// The region's range has changed. The leases were registered for the previous one.
     pub fn close_all(&mut self) {
         self.known.clear();
-        self.questions.values_mut().for_each(|question| question.is_void = true);
+        self.pending.values_mut().for_each(|question| question.is_void = true);
     }
 
-    /// See [`crate::pipeline::Pipeline::forget_gone`].
-    pub fn forget_gone(&mut self, is_gone: &impl Fn(&R) -> bool) {
+    /// See [`crate::pipeline::Pipeline::drop_cancelled`].
+    pub fn drop_cancelled(&mut self, is_gone: &impl Fn(&R) -> bool) {
         self.queued = 0;
-        for question in self.questions.values_mut() {
-            for queue in [&mut question.asked, &mut question.later] {
+        for question in self.pending.values_mut() {
+            for queue in [&mut question.earlier, &mut question.later] {
                 queue.retain(|queued| !queued.to.as_ref().is_some_and(is_gone));
                 self.queued += queue.len();
             }
@@ -117,7 +122,7 @@ impl<R> Attached<R> {
     }
 
     /// The work that still waits for answers when the reign ends.
-    pub fn into_work(self) -> impl Iterator<Item = Queued<R>> {
-        self.questions.into_values().flat_map(|question| question.asked.into_iter().chain(question.later))
+    pub fn into_commands(self) -> impl Iterator<Item = QueuedCommand<R>> {
+        self.pending.into_values().flat_map(|question| question.earlier.into_iter().chain(question.later))
     }
 }

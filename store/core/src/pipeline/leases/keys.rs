@@ -16,19 +16,19 @@ use braid_proto::pb::{AttachedKeysResponse, Change, DetachLeaseResponse, ListedK
 use bytes::Bytes;
 
 use super::ranges::key_ranges;
-use crate::eval::{RECORDS_READ_MAX, records_at_once};
-use crate::pipeline::answers::too_large;
+use crate::eval::{RECORDS_READ_MAX, eval_records_max};
 use crate::pipeline::evaluate::Evaluator;
-use crate::pipeline::multi::{Lock, is_wipe_full, wipe_bytes, wiped_at_once};
-use crate::pipeline::queue::Queued;
-use crate::pipeline::unproposed::{Item, Numbering};
+use crate::pipeline::queue::QueuedCommand;
+use crate::pipeline::responses::too_large;
+use crate::pipeline::two_phase::{TxnLock, delete_chunk_keys, delete_cost_bytes, is_delete_chunk_full};
+use crate::pipeline::unproposed::{EvaluatedItem, RevisionSource};
 use crate::placeholder::{BEFORE, OWN};
 use crate::view::Damaged;
 
 /// The maximum number of a lease's keys that are deleted in one entry. If there are more, the protocol for several regions is used: its
 /// locks hide them while they are deleted a few at a time. Applying all at once would delay other writes.
-pub fn lease_keys_at_once() -> usize {
-    wiped_at_once()
+pub fn lease_keys_per_entry() -> usize {
+    delete_chunk_keys()
 }
 
 /// The maximum size of the keys in one response, in bytes. A page ends with the key that exceeds it.
@@ -36,7 +36,7 @@ const KEYS_BYTES_MAX: usize = 8 << 20;
 
 /// A list of a lease's keys that is being made.
 #[derive(Debug, Default)]
-pub struct Listing {
+pub struct LeaseKeyListing {
     found: AttachedKeysResponse,
     /// The size of all keys found so far, in bytes.
     bytes: usize,
@@ -44,7 +44,7 @@ pub struct Listing {
     skipped: KeySet,
 }
 
-impl Listing {
+impl LeaseKeyListing {
     /// An empty page that follows these keys.
     fn after(ListedKeys { count, first, last, skipped }: ListedKeys) -> Self {
         Self {
@@ -74,7 +74,7 @@ impl Listing {
 
 /// The deletes of a lease's keys in this region.
 #[derive(Default)]
-pub struct Deletes {
+pub struct LeaseKeyDeletes {
     pub changes: Vec<Change>,
     /// There are more keys than one entry may delete.
     pub too_large: bool,
@@ -83,31 +83,32 @@ pub struct Deletes {
 impl<R, W> Evaluator<'_, R, W> {
     pub fn keys(
         &mut self,
-        mut head: Queued<R>,
+        mut head: QueuedCommand<R>,
         id: i64,
         close: bool,
         after: Option<ListedKeys>,
     ) -> Result<(), Damaged> {
         // If it is parked, it starts again.
-        let mut listing = head.listing.take().unwrap_or_else(|| after.map(Listing::after).unwrap_or_default().into());
+        let mut listing =
+            head.listing.take().unwrap_or_else(|| after.map(LeaseKeyListing::after).unwrap_or_default().into());
         // Only these transactions can have been acknowledged before the request. Waiting for later ones too might never end.
-        let arrived = *head.arrived.get_or_insert(self.lasting.seq);
-        let may_be_earlier = |lock: &Lock| lock.made <= arrived && !(lock.is_record() && lock.is_undecided());
+        let arrived = *head.arrived.get_or_insert(self.cross_term.seq);
+        let may_be_earlier = |lock: &TxnLock| lock.created_seq <= arrived && !(lock.is_record() && lock.is_undecided());
         if close {
-            self.reign.attached.close(id);
+            self.leader_state.attached.close(id);
         }
-        if self.reign.locks.any(|lock| lock.attaches(id) && (close || may_be_earlier(lock))) {
+        if self.leader_state.locks.any(|lock| lock.attaches(id) && (close || may_be_earlier(lock))) {
             // The end of such a lock wakes all parked work.
             self.park(head, Vec::new());
             return Ok(());
         }
         // A client gets the keys of one moment, unless there are very many.
         let is_shared = listing.found.is_page && (close || listing.found.count > 0);
-        let most = if is_shared { self.reign.turns.share() } else { records_at_once() };
+        let most = if is_shared { self.leader_state.lease_scan_budget.share() } else { eval_records_max() };
         let listed = self.list_more(id, &mut listing, most);
         let more = !self.readable(&mut head.to, listed)?;
         if more && !listing.found.is_page {
-            self.interrupt(Queued { listing: Some(listing), ..head });
+            self.interrupt(QueuedCommand { listing: Some(listing), ..head });
             return Ok(());
         }
         let found = AttachedKeysResponse { revision: BEFORE, more, ..listing.found };
@@ -120,14 +121,14 @@ impl<R, W> Evaluator<'_, R, W> {
             self.park(head, accesses);
             return Ok(());
         }
-        let rests_on = self.reign.overlay.newest_write();
-        self.push_bound(head.to, region_response::Result::AttachedKeys(found), rests_on);
+        let depends_on = self.leader_state.overlay.newest_write();
+        self.push_bound(head.to, region_response::Result::AttachedKeys(found), depends_on);
         Ok(())
     }
 
     /// The reads of `keys`, if a lock that `counts` is in their way. Its transaction may be decided elsewhere, and have changed them.
-    fn locked_by(&self, keys: &[Bytes], counts: impl Fn(&Lock) -> bool) -> Option<Vec<(KeyRange, bool)>> {
-        let locks = &self.reign.locks;
+    fn locked_by(&self, keys: &[Bytes], counts: impl Fn(&TxnLock) -> bool) -> Option<Vec<(KeyRange, bool)>> {
+        let locks = &self.leader_state.locks;
         if !locks.any(&counts) {
             return None;
         }
@@ -137,8 +138,8 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// What a revocation would lock to delete the `found` keys, if an overdue lock is in the way there.
     fn stalled(&self, found: &AttachedKeysResponse) -> Option<Vec<(KeyRange, bool)>> {
-        let locks = &self.reign.locks;
-        if !locks.any(Lock::is_overdue) {
+        let locks = &self.leader_state.locks;
+        if !locks.any(TxnLock::is_overdue) {
             return None;
         }
         let are_named = found.is_page || found.keys.len() as i64 == found.count;
@@ -151,12 +152,12 @@ impl<R, W> Evaluator<'_, R, W> {
         locks.are_overdue_at(&accesses).then_some(accesses)
     }
 
-    pub fn detach(&mut self, mut head: Queued<R>, id: i64) -> Result<(), Damaged> {
-        self.reign.attached.close(id);
+    pub fn detach(&mut self, mut head: QueuedCommand<R>, id: i64) -> Result<(), Damaged> {
+        self.leader_state.attached.close(id);
         let found = self.find_attached(id);
         let found = self.readable(&mut head.to, found)?;
         if found.too_large {
-            self.refuse(head.to, too_large());
+            self.reject(head.to, too_large());
             return Ok(());
         }
         if let Some(accesses) = self.blocked_accesses(id, &found) {
@@ -165,42 +166,42 @@ impl<R, W> Evaluator<'_, R, W> {
         }
         let response = |revision| region_response::Result::DetachLease(DetachLeaseResponse { revision });
         if found.changes.is_empty() {
-            let rests_on = self.reign.overlay.newest_write();
-            self.push_bound(head.to, response(BEFORE), rests_on);
+            let depends_on = self.leader_state.overlay.newest_write();
+            self.push_bound(head.to, response(BEFORE), depends_on);
             return Ok(());
         }
-        let seq = self.lasting.next_seq();
-        self.reign.overlay.push(seq, self.heard, &found.changes);
-        let item = Item::new(head.to, response(OWN), seq);
-        self.reign.push(Item { numbering: Numbering::Own, changes: found.changes, ..item });
+        let seq = self.cross_term.next_seq();
+        self.leader_state.overlay.push(seq, self.max_seen_revision, &found.changes);
+        let item = EvaluatedItem::new(head.to, response(OWN), seq);
+        self.leader_state.push(EvaluatedItem { revision_source: RevisionSource::Own, changes: found.changes, ..item });
         Ok(())
     }
 
     /// The deletes of all keys that have the lease.
-    pub fn find_attached(&mut self, id: i64) -> Result<Deletes, Damaged> {
-        let (mut found, mut bytes) = (Deletes::default(), 0);
-        self.view().attached(id, &self.lasting.region.range(), &mut |key, record| {
-            found.too_large = is_wipe_full(found.changes.len(), bytes);
+    pub fn find_attached(&mut self, id: i64) -> Result<LeaseKeyDeletes, Damaged> {
+        let (mut found, mut bytes) = (LeaseKeyDeletes::default(), 0);
+        self.view().attached(id, &self.cross_term.region.range(), &mut |key, record| {
+            found.too_large = is_delete_chunk_full(found.changes.len(), bytes);
             if found.too_large {
                 return ControlFlow::Break(());
             }
-            bytes += wipe_bytes(key, &record.value);
+            bytes += delete_cost_bytes(key, &record.value);
             let supersedes = record.mod_revision;
             found.changes.push(Change { key: key.clone(), supersedes, delete: true, ..Change::default() });
             ControlFlow::Continue(())
         })?;
-        self.reign.turns.count(found.changes.len());
+        self.leader_state.lease_scan_budget.count(found.changes.len());
         Ok(found)
     }
 
     /// Adds the next keys to the list, `most` at most. Returns whether there are no more.
-    fn list_more(&mut self, id: i64, listing: &mut Listing, most: usize) -> Result<bool, Damaged> {
-        let mut range = self.lasting.region.range();
+    fn list_more(&mut self, id: i64, listing: &mut LeaseKeyListing, most: usize) -> Result<bool, Damaged> {
+        let mut range = self.cross_term.region.range();
         if listing.found.count > 0 {
             range.start = range.start.max(KeyRange::single(listing.found.last.clone()).end);
         }
         // A deleted key has left its lease, even if it is not wiped yet.
-        let deleted: Vec<&KeySet> = self.reign.locks.iter().filter_map(Lock::deleted_ranges).collect();
+        let deleted: Vec<&KeySet> = self.leader_state.locks.iter().filter_map(TxnLock::deleted_ranges).collect();
         let (mut left, mut is_whole) = (most, true);
         while !range.is_empty() {
             let mut next: Option<Bytes> = None;
@@ -215,17 +216,17 @@ impl<R, W> Evaluator<'_, R, W> {
                 ControlFlow::Continue(())
             })?;
             let Some(next) = next.filter(|next| !next.is_empty()) else { break };
-            self.reign.turns.count(1);
+            self.leader_state.lease_scan_budget.count(1);
             range.start = next;
         }
-        self.reign.turns.count(most - left);
+        self.leader_state.lease_scan_budget.count(most - left);
         Ok(is_whole)
     }
 
     /// What the `found` deletes have to wait for, if a transaction over several regions has locked their keys, or may still attach the
     /// lease here.
-    pub fn blocked_accesses(&self, id: i64, found: &Deletes) -> Option<Vec<(KeyRange, bool)>> {
-        let locks = &self.reign.locks;
+    pub fn blocked_accesses(&self, id: i64, found: &LeaseKeyDeletes) -> Option<Vec<(KeyRange, bool)>> {
+        let locks = &self.leader_state.locks;
         if locks.is_empty() {
             return None;
         }

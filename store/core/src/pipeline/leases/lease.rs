@@ -3,7 +3,7 @@
 use braid_proto::pb::StoredLease;
 
 #[derive(Clone, Debug)]
-pub struct Lease {
+pub struct TrackedLease {
     /// Its record, as it will be when everything in flight is applied.
     pub row: StoredLease,
     /// When it ends, in milliseconds of the leader's clock. Meaningless before the grant is applied.
@@ -17,30 +17,30 @@ pub struct Lease {
     /// Its stored remaining time was cleared, by an item that may still be in flight.
     pub cleared: bool,
     /// The progress of deleting its keys in other regions.
-    pub tries: Tries,
+    pub tries: RevokeAttempt,
     /// The number of milliseconds until the next attempt, if the current one fails.
     pub pause: u64,
     /// The time of its alarm for the next attempt, if that is set.
-    pub retry_alarm: Option<u64>,
+    pub retry_timer: Option<u64>,
     /// The time of its alarm for the deadline, if that is set.
-    pub end_alarm: Option<u64>,
+    pub expiry_timer: Option<u64>,
     /// The time of its alarm for storing the remaining time, if that is set.
-    pub rest_alarm: Option<u64>,
+    pub checkpoint_timer: Option<u64>,
 }
 
 /// The state of a revocation that has to delete keys in other regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Tries {
+pub enum RevokeAttempt {
     /// No attempt has failed.
     #[default]
     First,
     /// An attempt has failed, and it waits for the next one.
-    Waits,
+    BackingOff,
     /// A repeated attempt is in progress.
-    Again,
+    Retrying,
 }
 
-impl Lease {
+impl TrackedLease {
     /// A lease that has been granted and ends at `deadline`.
     pub fn new(row: StoredLease, deadline: u64) -> Self {
         Self {
@@ -50,11 +50,11 @@ impl Lease {
             due: false,
             removed: false,
             cleared: false,
-            tries: Tries::First,
+            tries: RevokeAttempt::First,
             pause: 0,
-            retry_alarm: None,
-            end_alarm: None,
-            rest_alarm: None,
+            retry_timer: None,
+            expiry_timer: None,
+            checkpoint_timer: None,
         }
     }
 
@@ -64,18 +64,18 @@ impl Lease {
     }
 
     /// How many seconds the next leader would give it.
-    pub fn known(&self) -> i64 {
+    pub fn stored_ttl(&self) -> i64 {
         if self.row.remaining > 0 { self.row.remaining } else { self.row.ttl }
     }
 
-    /// When it had all of the time that is [known](Self::known) to others.
+    /// When it had all of the time that is [known](Self::stored_ttl) to others.
     pub fn since(&self) -> u64 {
-        self.deadline.saturating_sub(end(0, self.known()))
+        self.deadline.saturating_sub(end(0, self.stored_ttl()))
     }
 
     /// The seconds that are left at `now`, if at least `lost_ms` of the known time have passed. A lease that is due has one, because
     /// its end may wait for a turn that this leader no longer gives.
-    pub fn rest(&self, now: u64, lost_ms: u64) -> Option<i64> {
+    pub fn ttl_to_checkpoint(&self, now: u64, lost_ms: u64) -> Option<i64> {
         let is_live = !self.new && !self.removed && !self.row.revoking;
         let rest = || (self.deadline.saturating_sub(now) / 1_000).max(1) as i64;
         (is_live && self.since().saturating_add(lost_ms) <= now).then(rest)
@@ -94,7 +94,7 @@ pub fn end(now: u64, seconds: i64) -> u64 {
 
 /// What has happened to a lease when an item is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Became {
+pub enum LeaseTransition {
     Granted,
     /// Its ranges or its stored remaining time have changed.
     Changed,
@@ -106,13 +106,13 @@ pub enum Became {
 
 /// The answer to a keep-alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Keep {
+pub enum RenewOutcome {
     /// It starts again, with this many seconds. Only valid while this peer leads, so check that last (rule L4).
     Alive(i64),
     /// There is no such lease.
     Gone,
     /// A remaining time is stored, which must first be cleared through the log.
-    Clear,
+    ClearCheckpoint,
     /// It is ending. Ask again when it is gone.
     Wait,
 }

@@ -8,129 +8,138 @@ use braid_proto::pb::{
 };
 use braid_world::sabotage;
 
-use super::keys::Deletes;
-use super::lease::Became;
+use super::keys::LeaseKeyDeletes;
+use super::lease::LeaseTransition;
 use super::ranges::{add_range, covers, key_ranges, outside};
 use super::table::checkpoint_ms;
 use crate::pipeline::evaluate::Evaluator;
-use crate::pipeline::queue::Queued;
-use crate::pipeline::reign::Reign;
-use crate::pipeline::unproposed::{Item, Numbering};
-use crate::pipeline::{Effect, Lasting};
+use crate::pipeline::leader_state::LeaderState;
+use crate::pipeline::queue::QueuedCommand;
+use crate::pipeline::unproposed::{EvaluatedItem, RevisionSource};
+use crate::pipeline::{CrossTermState, Effect};
 use crate::placeholder::{BEFORE, OWN};
 use crate::view::Damaged;
 
 impl<R, W> Evaluator<'_, R, W> {
     /// Grants a lease, which may already have keys in `ranges`.
     pub fn grant(&mut self, to: Option<R>, id: i64, ttl: i64, ranges: &[LeaseRange]) {
-        if self.reign.leases.get(id).is_some() {
+        if self.leader_state.leases.get(id).is_some() {
             let exists = region_response::Result::Error(error::LEASE_EXISTS.into());
-            return self.reign.answer(to, exists, self.reign.leases.rests_on(id), self.effects);
+            return self.leader_state.respond(to, exists, self.leader_state.leases.depends_on(id), self.effects);
         }
         let mut row = StoredLease { ttl, ..StoredLease::default() };
         key_ranges(ranges).for_each(|range| add_range(&mut row.ranges, &range));
-        add_range(&mut row.ranges, &self.lasting.region.range());
+        add_range(&mut row.ranges, &self.cross_term.region.range());
         let response = region_response::Result::GrantLease(GrantLeaseResponse { revision: BEFORE });
-        let item = self.lease_item(to, id, Some(row), Became::Granted, response);
-        self.reign.push(Item { numbering: Numbering::ResponseBound, ..item });
+        let item = self.lease_item(to, id, Some(row), LeaseTransition::Granted, response);
+        self.leader_state.push(EvaluatedItem { revision_source: RevisionSource::ResponseBound, ..item });
     }
 
     /// Adds a range to the record of a lease.
     pub fn register(&mut self, to: Option<R>, id: i64, range: &KeyRange) {
-        let answer = |found| region_response::Result::RegisterLease(RegisterLeaseResponse { found });
-        let Some(lease) = self.reign.leases.get(id) else { return self.judge(to, answer(false)) };
+        let response = |found| region_response::Result::RegisterLease(RegisterLeaseResponse { found });
+        let Some(lease) = self.leader_state.leases.get(id) else { return self.reply_if_leader(to, response(false)) };
         if covers(&lease.row, range) {
-            return self.reign.answer(to, answer(true), self.reign.leases.rests_on(id), self.effects);
+            return self.leader_state.respond(
+                to,
+                response(true),
+                self.leader_state.leases.depends_on(id),
+                self.effects,
+            );
         }
         let mut row = lease.row.clone();
         add_range(&mut row.ranges, range);
         sabotage!(L1, row = lease.row.clone());
-        self.write_lease(to, id, Some(row), Became::Changed, answer(true));
+        self.write_lease(to, id, Some(row), LeaseTransition::Changed, response(true));
     }
 
     /// Revokes a lease that exists and is not ending yet.
-    pub fn revoke(&mut self, mut head: Queued<R>, id: i64) -> Result<(), Damaged> {
-        let Some(mut row) = self.reign.leases.get(id).map(|lease| lease.row.clone()) else { return Ok(()) };
-        let elsewhere = outside(&row.ranges, &self.lasting.region.range());
-        let found = if row.ranges == elsewhere { Ok(Deletes::default()) } else { self.find_attached(id) };
+    pub fn revoke(&mut self, mut head: QueuedCommand<R>, id: i64) -> Result<(), Damaged> {
+        let Some(mut row) = self.leader_state.leases.get(id).map(|lease| lease.row.clone()) else { return Ok(()) };
+        let elsewhere = outside(&row.ranges, &self.cross_term.region.range());
+        let found = if row.ranges == elsewhere { Ok(LeaseKeyDeletes::default()) } else { self.find_attached(id) };
         let found = self.readable(&mut head.to, found)?;
         // It never waits for a lock without the mark: meanwhile, new transactions could use the lease without end.
         if elsewhere.is_empty() && !found.too_large && self.blocked_accesses(id, &found).is_none() {
-            self.reign.attached.close(id);
+            self.leader_state.attached.close(id);
             self.delete_lease(head.to, id, found.changes);
             return Ok(());
         }
         // The mark can be written at once, but deleting the keys may have to wait. All later leaders will find the mark and continue.
         row.revoking = true;
         // A transaction over several regions may still attach the lease here.
-        if found.changes.is_empty() && !found.too_large && !self.reign.locks.attaches(id) {
+        if found.changes.is_empty() && !found.too_large && !self.leader_state.locks.attaches(id) {
             row.ranges = elsewhere;
         }
-        self.reign.attached.close(id);
-        self.reign.until_gone.revoke(id, head.to);
-        self.write_lease(None, id, Some(row), Became::Revoking, written());
+        self.leader_state.attached.close(id);
+        self.leader_state.revoke_waiters.revoke(id, head.to);
+        self.write_lease(None, id, Some(row), LeaseTransition::Revoking, written());
         Ok(())
     }
 
     /// Revokes a lease whose time is over. If its keys cannot be read, that is tried again later.
-    pub fn expire(&mut self, head: Queued<R>, id: i64) -> Result<(), Damaged> {
+    pub fn expire(&mut self, head: QueuedCommand<R>, id: i64) -> Result<(), Damaged> {
         let revoked = self.revoke(head, id);
         if revoked.is_err() {
-            self.reign.put_off_end(id, self.lasting.now, self.effects);
+            self.leader_state.postpone_expiry(id, self.cross_term.now, self.effects);
         }
         revoked
     }
 
     /// Deletes a lease and all of its keys in one entry.
     fn delete_lease(&mut self, to: Option<R>, id: i64, changes: Vec<Change>) {
-        let (numbering, revision) =
-            if changes.is_empty() { (Numbering::ResponseBound, BEFORE) } else { (Numbering::Own, OWN) };
+        let (revision_source, revision) =
+            if changes.is_empty() { (RevisionSource::ResponseBound, BEFORE) } else { (RevisionSource::Own, OWN) };
         let response = region_response::Result::RevokeLease(RevokeLeaseResponse { revision });
-        let item = self.lease_item(to, id, None, Became::Gone(None), response);
+        let item = self.lease_item(to, id, None, LeaseTransition::Gone(None), response);
         if !changes.is_empty() {
-            self.reign.overlay.push(item.seq, self.heard, &changes);
+            self.leader_state.overlay.push(item.seq, self.max_seen_revision, &changes);
         }
-        self.reign.push(Item { numbering, changes, ..item });
+        self.leader_state.push(EvaluatedItem { revision_source, changes, ..item });
     }
 
     /// Deletes the record of a lease whose keys are gone in all regions. The last one was deleted at `revision`.
     pub fn remove(&mut self, id: i64, revision: i64) {
-        if self.reign.leases.get(id).is_some_and(|lease| lease.row.revoking) {
-            self.write_lease(None, id, None, Became::Gone(Some(revision)), written());
+        if self.leader_state.leases.get(id).is_some_and(|lease| lease.row.revoking) {
+            self.write_lease(None, id, None, LeaseTransition::Gone(Some(revision)), written());
         }
     }
 
     /// Stores the remaining time of a lease, unless it has been renewed since this was queued.
-    pub fn rest(&mut self, id: i64) {
-        let rest = self.reign.leases.get(id).and_then(|lease| lease.rest(self.lasting.now, checkpoint_ms()));
+    pub fn checkpoint(&mut self, id: i64) {
+        let rest = self
+            .leader_state
+            .leases
+            .get(id)
+            .and_then(|lease| lease.ttl_to_checkpoint(self.cross_term.now, checkpoint_ms()));
         if let Some(remaining) = rest {
-            self.reign.write_rest(id, remaining, None, self.lasting);
+            self.leader_state.write_checkpoint(id, remaining, None, self.cross_term);
         }
     }
 
     /// Clears the stored remaining time of a lease. Answered when that is applied, even if an earlier request has done it.
-    pub fn clear_rest(&mut self, to: Option<R>, id: i64) {
-        let lease = self.reign.leases.get(id).filter(|lease| !lease.new && !lease.is_ending());
+    pub fn clear_checkpoint(&mut self, to: Option<R>, id: i64) {
+        let lease = self.leader_state.leases.get(id).filter(|lease| !lease.new && !lease.is_ending());
         match lease.is_some_and(|lease| lease.row.remaining != 0) {
-            true => self.reign.write_rest(id, 0, to, self.lasting),
-            false => self.reign.answer(to, written(), self.reign.leases.rests_on(id), self.effects),
+            true => self.leader_state.write_checkpoint(id, 0, to, self.cross_term),
+            false => self.leader_state.respond(to, written(), self.leader_state.leases.depends_on(id), self.effects),
         }
     }
 
     /// Answers whether keys of this region can be put with the lease.
-    pub fn attach(&mut self, head: Queued<R>, id: i64) {
-        let found = self.reign.attached.known().contains(&id);
+    pub fn attach(&mut self, head: QueuedCommand<R>, id: i64) {
+        let found = self.leader_state.attached.known().contains(&id);
         match found || head.missing.contains(&id) {
-            true => self.judge(head.to, region_response::Result::AttachLease(AttachLeaseResponse { found })),
-            false => self.ask_for_lease(head, id),
+            true => self.reply_if_leader(head.to, region_response::Result::AttachLease(AttachLeaseResponse { found })),
+            false => self.request_registration(head, id),
         }
     }
 
     /// `head` has to know whether the lease `id` exists, and has this region's range in its record.
-    pub fn ask_for_lease(&mut self, head: Queued<R>, id: i64) {
-        let question = self.lasting.next_id();
-        if self.reign.attached.ask(id, head, question) {
-            self.effects.push(Effect::Register { question, lease: id, range: self.lasting.region.range() });
+    pub fn request_registration(&mut self, head: QueuedCommand<R>, id: i64) {
+        let question = self.cross_term.next_id();
+        if self.leader_state.attached.await_registration(id, head, question) {
+            self.effects.push(Effect::RegisterLease { question, lease: id, range: self.cross_term.region.range() });
         }
     }
 
@@ -140,11 +149,11 @@ impl<R, W> Evaluator<'_, R, W> {
         to: Option<R>,
         id: i64,
         row: Option<StoredLease>,
-        became: Became,
+        transition: LeaseTransition,
         response: region_response::Result,
     ) {
-        let item = self.lease_item(to, id, row, became, response);
-        self.reign.push(item);
+        let item = self.lease_item(to, id, row, transition, response);
+        self.leader_state.push(item);
     }
 
     /// The item that makes `row` the record of `id`, or deletes the record. It must then be pushed.
@@ -153,31 +162,31 @@ impl<R, W> Evaluator<'_, R, W> {
         to: Option<R>,
         id: i64,
         row: Option<StoredLease>,
-        became: Became,
+        transition: LeaseTransition,
         response: region_response::Result,
-    ) -> Item<R> {
-        let seq = self.lasting.next_seq();
-        let leases = vec![self.reign.leases.set(seq, id, row, became)];
-        Item { leases, ..Item::new(to, response, seq) }
+    ) -> EvaluatedItem<R> {
+        let seq = self.cross_term.next_seq();
+        let leases = vec![self.leader_state.leases.set(seq, id, row, transition)];
+        EvaluatedItem { leases, ..EvaluatedItem::new(to, response, seq) }
     }
 }
 
-impl<R, W> Reign<R, W> {
+impl<R, W> LeaderState<R, W> {
     /// Stores the remaining time of leases that nobody renews, before a planned change of leader. Otherwise they would start again with
     /// each leader, and never end if leaders change often.
-    pub fn write_rests(&mut self, lasting: &mut Lasting<R>) {
-        for (id, remaining) in self.leases.unrenewed(lasting.now) {
-            self.write_rest(id, remaining, None, lasting);
+    pub fn write_checkpoints(&mut self, cross_term: &mut CrossTermState<R>) {
+        for (id, remaining) in self.leases.unrenewed(cross_term.now) {
+            self.write_checkpoint(id, remaining, None, cross_term);
         }
     }
 
     /// Stores that the lease `id` has `remaining` seconds left for the next leader. 0: all of its time.
-    fn write_rest(&mut self, id: i64, remaining: i64, to: Option<R>, lasting: &mut Lasting<R>) {
+    fn write_checkpoint(&mut self, id: i64, remaining: i64, to: Option<R>, cross_term: &mut CrossTermState<R>) {
         let Some(lease) = self.leases.get(id) else { return };
         let row = StoredLease { remaining, ..lease.row.clone() };
-        let seq = lasting.next_seq();
-        let leases = vec![self.leases.set(seq, id, Some(row), Became::Changed)];
-        self.push(Item { leases, ..Item::new(to, written(), seq) });
+        let seq = cross_term.next_seq();
+        let leases = vec![self.leases.set(seq, id, Some(row), LeaseTransition::Changed)];
+        self.push(EvaluatedItem { leases, ..EvaluatedItem::new(to, written(), seq) });
     }
 }
 

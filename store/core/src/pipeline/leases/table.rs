@@ -23,23 +23,23 @@ use braid_proto::election_timing;
 use braid_proto::pb::{LeaseRange, LeaseRow, StoredLease};
 use braid_world::{sabotage, world};
 
-use super::lease::{Became, Keep, Lease, Tries, end};
-use alarms::Alarms;
+use super::lease::{LeaseTransition, RenewOutcome, RevokeAttempt, TrackedLease, end};
+use timers::LeaseTimers;
 
-mod alarms;
 mod retries;
 #[cfg(test)]
 mod tests;
+mod timers;
 
 /// The maximum number of expired leases that are being revoked at once. Others follow when these are gone, so that many expiries at once do
 /// not block other writes.
 pub const EXPIRING_MAX: usize = 128;
 /// The minimum number of milliseconds until a lease whose keys could not be read is due again.
-const PUT_OFF_MS_MIN: u64 = 1_000;
+const POSTPONE_MS_MIN: u64 = 1_000;
 /// The maximum.
-const PUT_OFF_MS_MAX: u64 = 60_000;
+const POSTPONE_MS_MAX: u64 = 60_000;
 /// The number of alarms that are always kept, even if their leases are gone.
-const ALARMS_MIN: usize = 1_024;
+const TIMERS_MIN: usize = 1_024;
 /// How many remaining times are stored at one tick.
 const CHECKPOINTS_MAX: usize = 256;
 /// How many leases are checked before a planned change of leader. That happens under the region's lock, and takes half a millisecond.
@@ -60,25 +60,25 @@ pub fn checkpoint_ms() -> u64 {
 }
 
 #[derive(Debug)]
-struct InFlight {
+struct InFlightLeaseChange {
     seq: u64,
     id: i64,
     /// Its record before the change.
     before: Option<StoredLease>,
-    became: Became,
+    transition: LeaseTransition,
 }
 
 #[derive(Debug, Default)]
 pub struct LeaseTable {
-    leases: HashMap<i64, Lease>,
-    ends: Alarms,
-    in_flight: VecDeque<InFlight>,
+    leases: HashMap<i64, TrackedLease>,
+    expiry_timers: LeaseTimers,
+    in_flight: VecDeque<InFlightLeaseChange>,
     /// The number of leases that are due, but not gone.
     expiring: usize,
     /// When to check whether the remaining time of a lease should be stored. Only for long leases.
-    rest_checks: Alarms,
+    checkpoint_timers: LeaseTimers,
     /// When to try again to delete the keys of leases.
-    stalled: Alarms,
+    stalled: LeaseTimers,
     /// The number of repeated attempts in progress.
     retries: usize,
 }
@@ -102,9 +102,9 @@ impl LeaseTable {
             if row.revoking {
                 revoking.push((id, row.ranges.clone()));
             }
-            let before = self.leases.insert(id, Lease::new(row, deadline));
+            let before = self.leases.insert(id, TrackedLease::new(row, deadline));
             debug_assert!(before.is_none(), "lease {id} has two records");
-            self.set_alarms(id);
+            self.set_timers(id);
         }
         revoking
     }
@@ -119,28 +119,28 @@ impl LeaseTable {
     }
 
     /// The lease `id`, even if it is still being granted, but not if it is being removed.
-    pub fn get(&self, id: i64) -> Option<&Lease> {
+    pub fn get(&self, id: i64) -> Option<&TrackedLease> {
         self.leases.get(&id).filter(|lease| !lease.removed)
     }
 
     /// All leases that [`Self::get`] can return.
-    pub fn iter(&self) -> impl Iterator<Item = (i64, &Lease)> {
+    pub fn iter(&self) -> impl Iterator<Item = (i64, &TrackedLease)> {
         self.leases.iter().filter(|(_, lease)| !lease.removed).map(|(id, lease)| (*id, lease))
     }
 
     /// The newest item in flight that changes `id`. Responses about the lease depend on it.
-    pub fn rests_on(&self, id: i64) -> Option<u64> {
+    pub fn depends_on(&self, id: i64) -> Option<u64> {
         // Starts with the newest change, because a lease's last one counts.
         self.in_flight.iter().rev().find(|change| change.id == id).map(|change| change.seq)
     }
 
     /// Whether questions about `id` have to wait until it is gone or certain to remain.
     pub fn is_ending(&self, id: i64) -> bool {
-        self.leases.get(&id).is_some_and(Lease::is_ending)
+        self.leases.get(&id).is_some_and(TrackedLease::is_ending)
     }
 
     /// Item `seq` makes `row` the record of lease `id`; `None` removes it. Returns the row for the log.
-    pub fn set(&mut self, seq: u64, id: i64, row: Option<StoredLease>, became: Became) -> LeaseRow {
+    pub fn set(&mut self, seq: u64, id: i64, row: Option<StoredLease>, transition: LeaseTransition) -> LeaseRow {
         let before = match (self.leases.get_mut(&id), row.clone()) {
             (Some(lease), Some(row)) => {
                 lease.cleared |= lease.row.remaining != 0 && row.remaining == 0;
@@ -151,46 +151,46 @@ impl LeaseTable {
                 Some(lease.row.clone())
             }
             (None, Some(row)) => {
-                self.leases.insert(id, Lease { new: true, ..Lease::new(row, u64::MAX) });
+                self.leases.insert(id, TrackedLease { new: true, ..TrackedLease::new(row, u64::MAX) });
                 None
             }
             (None, None) => None,
         };
-        self.in_flight.push_back(InFlight { seq, id, before, became });
+        self.in_flight.push_back(InFlightLeaseChange { seq, id, before, transition });
         LeaseRow { id, lease: row }
     }
 
     /// Everything up to `seq` is applied, at `now`. Returns what has happened to which lease, in order.
-    pub fn applied(&mut self, seq: u64, now: u64) -> Vec<(i64, Became)> {
-        let mut became = Vec::new();
+    pub fn applied(&mut self, seq: u64, now: u64) -> Vec<(i64, LeaseTransition)> {
+        let mut transition = Vec::new();
         while self.in_flight.front().is_some_and(|change| change.seq <= seq) {
             let Some(change) = self.in_flight.pop_front() else { break };
-            match change.became {
-                Became::Granted => {
+            match change.transition {
+                LeaseTransition::Granted => {
                     if let Some(lease) = self.leases.get_mut(&change.id) {
                         lease.new = false;
                         lease.deadline = end(now, lease.row.ttl);
                     }
-                    self.set_alarms(change.id);
+                    self.set_timers(change.id);
                 }
-                Became::Gone(_) => {
+                LeaseTransition::Gone(_) => {
                     let was_due = self.leases.remove(&change.id).is_some_and(|lease| lease.due);
                     self.expiring -= usize::from(was_due);
                 }
-                Became::Changed | Became::Revoking => {}
+                LeaseTransition::Changed | LeaseTransition::Revoking => {}
             }
-            became.push((change.id, change.became));
+            transition.push((change.id, change.transition));
         }
-        self.drop_alarms();
-        became
+        self.drop_stale_timers();
+        transition
     }
 
     /// Drops the alarms of leases that are gone, once there are more of these than of others. Otherwise they would remain until the leases
     /// would have ended, which may take years.
-    fn drop_alarms(&mut self) {
-        if self.ends.len() > ALARMS_MIN + 2 * self.leases.len() {
+    fn drop_stale_timers(&mut self) {
+        if self.expiry_timers.len() > TIMERS_MIN + 2 * self.leases.len() {
             let leases = &self.leases;
-            self.ends.retain(|at, id| leases.get(&id).is_some_and(|lease| lease.end_alarm == Some(at)));
+            self.expiry_timers.retain(|at, id| leases.get(&id).is_some_and(|lease| lease.expiry_timer == Some(at)));
         }
     }
 
@@ -199,7 +199,7 @@ impl LeaseTable {
     pub fn truncate(&mut self, first: u64) -> Vec<i64> {
         let mut live = Vec::new();
         while self.in_flight.back().is_some_and(|change| change.seq >= first) {
-            let Some(InFlight { id, before, .. }) = self.in_flight.pop_back() else { break };
+            let Some(InFlightLeaseChange { id, before, .. }) = self.in_flight.pop_back() else { break };
             let Some(before) = before else {
                 self.leases.remove(&id);
                 continue;
@@ -210,54 +210,58 @@ impl LeaseTable {
             }
             live.push(id);
         }
-        live.iter().for_each(|id| self.set_alarms(*id));
+        live.iter().for_each(|id| self.set_timers(*id));
         live
     }
 
     /// Renews `id` at `now`. While its grant is not applied, nobody has been told of the lease, so it counts as missing.
-    pub fn keep(&mut self, id: i64, now: u64) -> Keep {
-        let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.new) else { return Keep::Gone };
+    pub fn renew(&mut self, id: i64, now: u64) -> RenewOutcome {
+        let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.new) else { return RenewOutcome::Gone };
         if lease.is_ending() || lease.deadline <= now {
-            sabotage!(L3, return Keep::Alive(lease.row.ttl));
-            return Keep::Wait;
+            sabotage!(L3, return RenewOutcome::Alive(lease.row.ttl));
+            return RenewOutcome::Wait;
         }
         // Also if the answer has to wait for the log: the client has asked in time, so the lease must not end meanwhile.
         lease.deadline = end(now, lease.row.ttl);
         // If this leader fails before the item is applied, the next one finds the stored time.
         lease.cleared = lease.cleared && self.in_flight.iter().any(|change| change.id == id);
-        if lease.cleared || lease.row.remaining != 0 { Keep::Clear } else { Keep::Alive(lease.row.ttl) }
+        if lease.cleared || lease.row.remaining != 0 {
+            RenewOutcome::ClearCheckpoint
+        } else {
+            RenewOutcome::Alive(lease.row.ttl)
+        }
     }
 
     /// Leases whose time is over at `now`, as many as may be revoked at once. They are due from now on.
     pub fn take_due(&mut self, now: u64) -> Vec<i64> {
         let mut due = Vec::new();
         while self.expiring < EXPIRING_MAX {
-            let Some((at, id)) = self.ends.take(now) else { break };
-            let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.end_alarm == Some(at)) else { continue };
-            lease.end_alarm = None;
+            let Some((at, id)) = self.expiry_timers.take(now) else { break };
+            let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.expiry_timer == Some(at)) else { continue };
+            lease.expiry_timer = None;
             if lease.deadline <= now && !lease.is_ending() {
                 lease.due = true;
                 self.expiring += 1;
                 due.push(id);
             }
-            self.set_alarms(id);
+            self.set_timers(id);
         }
         due
     }
 
     /// Lease `id` is due, but cannot be revoked at `now`. It is due again after a pause, which is as long as its time has been over, so it
     /// doubles each time.
-    pub fn put_off(&mut self, id: i64, now: u64) {
+    pub fn postpone(&mut self, id: i64, now: u64) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         self.expiring -= usize::from(std::mem::take(&mut lease.due));
-        let pause = now.saturating_sub(lease.deadline).clamp(PUT_OFF_MS_MIN, PUT_OFF_MS_MAX);
-        self.ends.set(id, now.saturating_add(pause), &mut lease.end_alarm);
-        self.set_alarms(id);
+        let pause = now.saturating_sub(lease.deadline).clamp(POSTPONE_MS_MIN, POSTPONE_MS_MAX);
+        self.expiry_timers.set(id, now.saturating_add(pause), &mut lease.expiry_timer);
+        self.set_timers(id);
     }
 
     /// Whether [`Self::take_due`] has left some behind because enough were in progress.
     pub fn has_due(&self, now: u64) -> bool {
-        self.ends.is_due(now)
+        self.expiry_timers.is_due(now)
     }
 
     /// Leases whose remaining time should be stored at `now`: they have lost more than [`checkpoint_ms`] since it was stored last, or since
@@ -265,14 +269,16 @@ impl LeaseTable {
     pub fn checkpoints(&mut self, now: u64) -> Vec<i64> {
         let mut rests = Vec::new();
         while rests.len() < CHECKPOINTS_MAX {
-            let Some((at, id)) = self.rest_checks.take(now) else { break };
-            let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.rest_alarm == Some(at)) else { continue };
-            lease.rest_alarm = None;
-            if lease.rest(now, checkpoint_ms()).is_some() {
+            let Some((at, id)) = self.checkpoint_timers.take(now) else { break };
+            let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.checkpoint_timer == Some(at)) else {
+                continue;
+            };
+            lease.checkpoint_timer = None;
+            if lease.ttl_to_checkpoint(now, checkpoint_ms()).is_some() {
                 rests.push(id);
-                self.rest_checks.set(id, now + checkpoint_ms(), &mut lease.rest_alarm);
+                self.checkpoint_timers.set(id, now + checkpoint_ms(), &mut lease.checkpoint_timer);
             }
-            self.set_alarms(id);
+            self.set_timers(id);
         }
         rests
     }
@@ -280,29 +286,31 @@ impl LeaseTable {
     /// Leases that have lost a third of their time at `now`, after which most clients renew them, and the seconds that are left. If there
     /// are very many, only some are checked.
     pub fn unrenewed(&self, now: u64) -> Vec<(i64, i64)> {
-        let rest = |(id, lease): (i64, &Lease)| lease.rest(now, end(0, lease.known()) / 3).map(|rest| (id, rest));
+        let rest = |(id, lease): (i64, &TrackedLease)| {
+            lease.ttl_to_checkpoint(now, end(0, lease.stored_ttl()) / 3).map(|rest| (id, rest))
+        };
         self.iter().take(UNRENEWED_CHECKS_MAX).filter_map(rest).take(UNRENEWED_MAX).collect()
     }
 
     /// Removes the leases that are not `inside` a region that was split. Nothing is in flight then. Returns their ids.
-    pub fn cut(&mut self, inside: impl Fn(i64) -> bool) -> Vec<i64> {
+    pub fn remove_outside(&mut self, inside: impl Fn(i64) -> bool) -> Vec<i64> {
         let mut gone: Vec<i64> = self.leases.keys().copied().filter(|id| !inside(*id)).collect();
         gone.sort_unstable();
         for id in &gone {
             if let Some(lease) = self.leases.remove(id) {
                 self.expiring -= usize::from(lease.due);
-                self.retries -= usize::from(lease.tries == Tries::Again);
+                self.retries -= usize::from(lease.tries == RevokeAttempt::Retrying);
             }
         }
         gone
     }
 
     /// Sets the alarms of `id` that are missing, unless it is ending.
-    fn set_alarms(&mut self, id: i64) {
+    fn set_timers(&mut self, id: i64) {
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.new && !lease.is_ending()) else { return };
-        self.ends.set(id, lease.deadline, &mut lease.end_alarm);
+        self.expiry_timers.set(id, lease.deadline, &mut lease.expiry_timer);
         if end(0, lease.row.ttl) > checkpoint_ms() {
-            self.rest_checks.set(id, lease.since().saturating_add(checkpoint_ms()), &mut lease.rest_alarm);
+            self.checkpoint_timers.set(id, lease.since().saturating_add(checkpoint_ms()), &mut lease.checkpoint_timer);
         }
     }
 }

@@ -8,8 +8,10 @@ use braid_proto::pb::{
 
 use super::*;
 use crate::eval::RECORDS_READ_MAX;
-use crate::pipeline::leases::{EXPIRING_MAX, Keep, TURN_KEYS, checkpoint_ms, extension_ms, lease_keys_at_once};
-use crate::pipeline::{LeaseWork, Registered, Until};
+use crate::pipeline::leases::{
+    EXPIRING_MAX, RenewOutcome, TURN_KEYS, checkpoint_ms, extension_ms, lease_keys_per_entry,
+};
+use crate::pipeline::{BarrierCondition, LeaseCommand, RegisterOutcome};
 
 mod contended;
 mod large;
@@ -18,13 +20,13 @@ mod unreadable;
 
 const SECOND: u64 = 1_000;
 
-fn put(key: &str, lease: i64) -> Request {
+fn put(key: &str, lease: i64) -> EvalRequest {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    Request::Put(PutRequest { key, value: Bytes::from_static(b"v"), lease, ..Default::default() })
+    EvalRequest::Put(PutRequest { key, value: Bytes::from_static(b"v"), lease, ..Default::default() })
 }
 
-fn error_of(answer: &region_response::Result) -> &str {
-    match answer {
+fn error_of(response: &region_response::Result) -> &str {
+    match response {
         region_response::Result::Error(error) => &error.message,
         other => panic!("{other:?}"),
     }
@@ -34,11 +36,11 @@ fn user_range(start: &str, end: &str) -> KeyRange {
     KeyRange { start: user_key(start.as_bytes()), end: user_key(end.as_bytes()) }
 }
 
-impl Script {
+impl PipelineFixture {
     /// A region with lease 7, which has 10 seconds and was granted and applied at time 0.
     fn with_lease() -> Self {
         let mut script = Self::leading(10);
-        script.work(1, LeaseWork::Grant { id: 7, ttl: 10 }.into());
+        script.work(1, LeaseCommand::Grant { id: 7, ttl: 10 }.into());
         script.go_on(10);
         assert_eq!(script.answer(1), region_response::Result::GrantLease(GrantLeaseResponse { revision: 10 }));
         script
@@ -49,8 +51,8 @@ impl Script {
     fn go_on(&mut self, base: i64) -> i64 {
         let mut counter = base;
         loop {
-            if let Some(at) = self.effects.iter().position(|effect| matches!(effect, Effect::Number { .. })) {
-                let Effect::Number { batch, count } = self.effects.remove(at) else { unreachable!() };
+            if let Some(at) = self.effects.iter().position(|effect| matches!(effect, Effect::RequestRevisions { .. })) {
+                let Effect::RequestRevisions { batch, count } = self.effects.remove(at) else { unreachable!() };
                 self.numbered(batch, counter);
                 counter += i64::from(count);
             } else if self.effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })) {
@@ -67,37 +69,36 @@ impl Script {
     }
 
     fn answered(&mut self, id: u32) -> Option<region_response::Result> {
-        let position = self
-            .effects
-            .iter()
-            .position(|effect| matches!(effect, Effect::Judge { to, .. } | Effect::Reply { to, .. } if *to == id))?;
+        let position = self.effects.iter().position(
+            |effect| matches!(effect, Effect::CheckLease { to, .. } | Effect::Reply { to, .. } if *to == id),
+        )?;
         match self.effects.remove(position) {
-            Effect::Judge { answer, .. } | Effect::Reply { answer, .. } => answer.result,
+            Effect::CheckLease { answer: response, .. } | Effect::Reply { answer: response, .. } => response.result,
             _ => unreachable!(),
         }
     }
 
     fn asks_for(&mut self, lease: i64) {
         let wanted =
-            |effect: &Effect<u32, u32>| matches!(effect, Effect::Register { lease: asked, .. } if *asked == lease);
+            |effect: &Effect<u32, u32>| matches!(effect, Effect::RegisterLease { lease: asked, .. } if *asked == lease);
         let position = self.effects.iter().position(wanted).expect("a question");
-        if let Effect::Register { question, .. } = self.effects.remove(position) {
+        if let Effect::RegisterLease { question, .. } = self.effects.remove(position) {
             self.question = question;
         }
         assert!(!self.effects.iter().any(wanted), "asked once");
     }
 
     /// Answers the last question.
-    fn tell(&mut self, lease: i64, registered: Registered) {
-        if self.effects.iter().any(|effect| matches!(effect, Effect::Register { .. })) {
+    fn tell(&mut self, lease: i64, registered: RegisterOutcome) {
+        if self.effects.iter().any(|effect| matches!(effect, Effect::RegisterLease { .. })) {
             self.asks_for(lease);
         }
-        self.pipeline.registered(lease, self.question, registered, &mut self.effects);
+        self.pipeline.on_lease_registered(lease, self.question, registered, &mut self.effects);
         self.pump();
     }
 
     fn tick_at(&mut self, now: u64) {
-        self.pipeline.at(now);
+        self.pipeline.set_time(now);
         self.pipeline.tick(&mut self.effects);
         self.pump();
     }
@@ -116,8 +117,8 @@ impl Script {
 
 #[test]
 fn a_grant_takes_no_revision_and_its_id_is_taken_then() {
-    let mut script = Script::with_lease();
-    script.work(2, LeaseWork::Grant { id: 7, ttl: 99 }.into());
+    let mut script = PipelineFixture::with_lease();
+    script.work(2, LeaseCommand::Grant { id: 7, ttl: 99 }.into());
     assert_eq!(error_of(&script.answer(2)), error::LEASE_EXISTS.message);
     assert_eq!(script.pipeline.lease_state(7).expect("a lease").row.ttl, 10);
 }
@@ -125,34 +126,34 @@ fn a_grant_takes_no_revision_and_its_id_is_taken_then() {
 /// Otherwise keys would be attached to a lease that was never granted, or a client would be told that its id exists already.
 #[test]
 fn an_answer_about_a_grant_that_never_happens_is_not_given() {
-    for (ends, refused) in [("without a number", "timed out"), ("with its term", "not leader")] {
-        let mut script = Script::leading(10);
-        script.work(1, LeaseWork::Grant { id: 7, ttl: 10 }.into());
+    for (ends, rejected) in [("without a number", "timed out"), ("with its term", "not leader")] {
+        let mut script = PipelineFixture::leading(10);
+        script.work(1, LeaseCommand::Grant { id: 7, ttl: 10 }.into());
         let (batch, _) = script.asked();
-        script.work(2, LeaseWork::Grant { id: 7, ttl: 99 }.into());
-        script.work(3, LeaseWork::Register { id: 7, range: user_range("a", "b") }.into());
+        script.work(2, LeaseCommand::Grant { id: 7, ttl: 99 }.into());
+        script.work(3, LeaseCommand::Register { id: 7, range: user_range("a", "b") }.into());
         assert!(script.answers().is_empty(), "both depend on the grant");
         match ends {
             "with its term" => script.pipeline.on_follower(Term(6), None, &mut script.effects),
-            _ => script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects),
+            _ => script.pipeline.on_revisions_failed(batch, "no sequencer", &mut script.effects),
         }
         script.pump();
-        assert_eq!(script.answers(), [1, 2, 3].map(|id| format!("{id} {refused}")), "{ends}");
+        assert_eq!(script.answers(), [1, 2, 3].map(|id| format!("{id} {rejected}")), "{ends}");
     }
 }
 
 /// The keys of a lease are listed when the writes that were read are applied. Later writes do not matter, and may never happen.
 #[test]
 fn keys_are_named_although_a_later_write_was_taken_back() {
-    let mut script = Script::with_lease();
+    let mut script = PipelineFixture::with_lease();
     script.submit(2, put("a", 7));
     let (batch, _) = script.asked();
     script.numbered(batch, 10);
     let first = script.proposed();
     script.submit(3, put("b", 7));
     let (batch, _) = script.asked();
-    script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects);
-    script.work(4, LeaseWork::Keys { id: 7, close: false, after: None }.into());
+    script.pipeline.on_revisions_failed(batch, "no sequencer", &mut script.effects);
+    script.work(4, LeaseCommand::Keys { id: 7, close: false, after: None }.into());
     let (batch, _) = script.asked();
     script.numbered(batch, 11);
     assert_eq!(script.answered(4), None, "it depends on the first put");
@@ -161,8 +162,8 @@ fn keys_are_named_although_a_later_write_was_taken_back() {
 }
 
 /// A region in which lease 7 has more keys than are listed in one step. Returns these keys, too.
-fn with_many_keys() -> (Script, Vec<Bytes>) {
-    let mut script = Script::with_lease();
+fn with_many_keys() -> (PipelineFixture, Vec<Bytes>) {
+    let mut script = PipelineFixture::with_lease();
     let keys: Vec<Bytes> =
         (0..RECORDS_READ_MAX + 2).map(|number| user_key(format!("{number:05}").as_bytes())).collect();
     for key in &keys {
@@ -189,7 +190,7 @@ fn listed(keys: Vec<Bytes>, revision: i64) -> region_response::Result {
 #[test]
 fn others_are_served_while_the_keys_of_a_lease_are_listed() {
     let (mut script, keys) = with_many_keys();
-    script.work(2, LeaseWork::Keys { id: 7, close: true, after: None }.into());
+    script.work(2, LeaseCommand::Keys { id: 7, close: true, after: None }.into());
     script.submit(3, put("a", 0));
     assert_eq!(script.go_on(10), 11);
     assert!(matches!(script.answer(3), region_response::Result::Put(_)));
@@ -203,8 +204,8 @@ fn others_are_served_while_the_keys_of_a_lease_are_listed() {
 #[test]
 fn all_leases_share_what_may_be_read_in_one_turn() {
     let (mut script, _) = with_many_keys();
-    let in_one_turn = TURN_KEYS.div_ceil(lease_keys_at_once());
-    (2..).take(2 * in_one_turn + 1).for_each(|id| script.work(id, LeaseWork::Detach(7).into()));
+    let in_one_turn = TURN_KEYS.div_ceil(lease_keys_per_entry());
+    (2..).take(2 * in_one_turn + 1).for_each(|id| script.work(id, LeaseCommand::Detach(7).into()));
     for answered in [in_one_turn, in_one_turn] {
         let is_resume = |effect: &mut Effect<u32, u32>| matches!(effect, Effect::Resume { .. });
         let resumes: Vec<_> = script.effects.extract_if(.., is_resume).collect();
@@ -224,12 +225,12 @@ fn work_that_has_waited_for_a_lock_waits_for_no_turn() {
     let (primary, ranges) = (Bytes::from_static(b"\x01elsewhere"), vec![LockRange { start, end, exclusive: true }]);
     let request = LockRequest { primary, ranges, wait: true, ..LockRequest::default() };
     let [first, second] = [1, 2].map(|low| TxnId { high: 1, low });
-    script.work(2, Work::Lock(LockRequest { txn: Some(first), ..request.clone() }));
-    script.work(3, LeaseWork::Keys { id: 7, close: false, after: None }.into());
-    script.work(4, Work::Lock(LockRequest { txn: Some(second), ..request }));
+    script.work(2, Command::Lock(LockRequest { txn: Some(first), ..request.clone() }));
+    script.work(3, LeaseCommand::Keys { id: 7, close: false, after: None }.into());
+    script.work(4, Command::Lock(LockRequest { txn: Some(second), ..request }));
     script.go_on(10);
     assert_eq!(script.answered(3), None);
-    script.work(5, Work::Release(first));
+    script.work(5, Command::Release(first));
     script.go_on(10);
     assert_eq!(script.answer(3), listed(keys[..TURN_KEYS].to_vec(), 10));
 }
@@ -242,8 +243,8 @@ fn a_long_list_of_keys_lets_other_leases_go_first() {
         .applied
         .0
         .extend((0..RECORDS_READ_MAX).map(|number| (user_key(format!("x{number}").as_bytes()), record.clone())));
-    script.work(2, LeaseWork::Keys { id: 7, close: true, after: None }.into());
-    script.work(3, LeaseWork::Keys { id: 8, close: true, after: None }.into());
+    script.work(2, LeaseCommand::Keys { id: 7, close: true, after: None }.into());
+    script.work(3, LeaseCommand::Keys { id: 8, close: true, after: None }.into());
     script.resume();
     script.go_on(10);
     assert!(script.answered(3).is_some() && script.answered(2).is_none());
@@ -255,8 +256,8 @@ fn a_key_is_listed_although_a_step_saw_its_delete_before_that_was_taken_back() {
     let (mut script, keys) = with_many_keys();
     script.submit(2, delete("00000"));
     let (batch, _) = script.asked();
-    script.work(3, LeaseWork::Keys { id: 7, close: true, after: None }.into());
-    script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects);
+    script.work(3, LeaseCommand::Keys { id: 7, close: true, after: None }.into());
+    script.pipeline.on_revisions_failed(batch, "no sequencer", &mut script.effects);
     assert_eq!(script.answers(), ["2 timed out"]);
     script.resume();
     script.resume();
@@ -266,7 +267,7 @@ fn a_key_is_listed_although_a_step_saw_its_delete_before_that_was_taken_back() {
 
 #[test]
 fn a_put_with_a_lease_of_this_region_asks_nobody() {
-    let mut script = Script::with_lease();
+    let mut script = PipelineFixture::with_lease();
     script.submit(2, put("a", 7));
     assert_eq!(script.go_on(10), 11);
     assert!(matches!(script.answer(2), region_response::Result::Put(_)));
@@ -275,14 +276,14 @@ fn a_put_with_a_lease_of_this_region_asks_nobody() {
 
 #[test]
 fn puts_with_an_unknown_lease_wait_for_one_answer_and_others_pass() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.submit(1, put("a", 8));
     script.submit(2, put("b", 8));
     script.submit(3, put("c", 0));
     script.asks_for(8);
     assert_eq!(script.go_on(10), 11, "only the put without a lease takes a number");
     assert!(matches!(script.answer(3), region_response::Result::Put(_)));
-    script.tell(8, Registered::Found);
+    script.tell(8, RegisterOutcome::Found);
     assert_eq!(script.go_on(11), 13);
     assert!(script.live("a") && script.live("b"));
     script.submit(4, put("d", 8));
@@ -291,58 +292,58 @@ fn puts_with_an_unknown_lease_wait_for_one_answer_and_others_pass() {
 
 #[test]
 fn a_missing_lease_fails_those_who_were_there_and_is_asked_for_again_for_those_who_came_later() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.submit(1, put("a", 8));
     script.asks_for(8);
     script.submit(2, put("b", 8));
-    script.tell(8, Registered::Missing);
+    script.tell(8, RegisterOutcome::Missing);
     script.asks_for(8);
     script.go_on(10);
     assert_eq!(error_of(&script.answer(1)), error::LEASE_NOT_FOUND.message);
     assert_eq!(script.answered(2), None);
-    script.tell(8, Registered::Found);
+    script.tell(8, RegisterOutcome::Found);
     script.go_on(10);
     assert!(matches!(script.answer(2), region_response::Result::Put(_)));
     assert!(!script.live("a"));
 }
 
 #[test]
-fn an_answer_that_was_on_its_way_when_the_lease_was_closed_is_void() {
-    let mut script = Script::leading(10);
+fn closing_lease_invalidates_in_flight_registration() {
+    let mut script = PipelineFixture::leading(10);
     script.submit(1, put("a", 8));
     script.asks_for(8);
-    script.work(2, LeaseWork::Keys { id: 8, close: true, after: None }.into());
+    script.work(2, LeaseCommand::Keys { id: 8, close: true, after: None }.into());
     script.go_on(10);
     let none = AttachedKeysResponse { revision: 10, ..Default::default() };
     assert_eq!(script.answer(2), region_response::Result::AttachedKeys(none));
-    script.tell(8, Registered::Found);
+    script.tell(8, RegisterOutcome::Found);
     script.asks_for(8);
-    script.tell(8, Registered::Missing);
+    script.tell(8, RegisterOutcome::Missing);
     script.go_on(10);
     assert_eq!(error_of(&script.answer(1)), error::LEASE_NOT_FOUND.message);
 }
 
-/// Otherwise the entry would be too large, and refused in every term.
+/// Otherwise the entry would be too large, and rejected in every term.
 #[test]
 fn very_long_keys_of_a_lease_are_not_deleted_in_one_entry() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     for n in 0..3 {
         let key = user_key(format!("{}{n}", "k".repeat(600 << 10)).as_bytes());
         let record = Record { create_revision: 5, mod_revision: 5, version: 1, lease: 8, value: Bytes::new() };
         script.applied.0.insert(key, record);
     }
-    script.work(2, LeaseWork::Detach(8).into());
+    script.work(2, LeaseCommand::Detach(8).into());
     let region_response::Result::Refusal(why) = script.answer(2) else { panic!("they were deleted") };
     assert!(matches!(why.reason, Some(refusal::Reason::TooLarge(_))));
 }
 
 #[test]
 fn a_lease_that_is_closed_is_asked_for_again() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.submit(1, put("a", 8));
-    script.tell(8, Registered::Found);
+    script.tell(8, RegisterOutcome::Found);
     script.go_on(10);
-    script.work(2, LeaseWork::Detach(8).into());
+    script.work(2, LeaseCommand::Detach(8).into());
     script.go_on(11);
     assert_eq!(script.answer(2), region_response::Result::DetachLease(DetachLeaseResponse { revision: 12 }));
     assert!(!script.live("a"));
@@ -352,17 +353,17 @@ fn a_lease_that_is_closed_is_asked_for_again() {
 }
 
 #[test]
-fn another_range_or_another_term_knows_of_no_attached_lease() {
-    let mut script = Script::leading(10);
+fn range_or_term_change_clears_attached_leases() {
+    let mut script = PipelineFixture::leading(10);
     script.submit(1, put("a", 8));
-    script.tell(8, Registered::Found);
+    script.tell(8, RegisterOutcome::Found);
     script.go_on(10);
     script.effects.clear();
     let region = Region { id: 7, end: user_key(b"x"), epoch: Some(EPOCH), ..Default::default() };
     script.pipeline.on_region(region, &mut script.effects);
     script.submit(2, put("b", 8));
     script.asks_for(8);
-    script.tell(8, Registered::Found);
+    script.tell(8, RegisterOutcome::Found);
     script.go_on(11);
     script.effects.clear();
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
@@ -373,12 +374,12 @@ fn another_range_or_another_term_knows_of_no_attached_lease() {
 
 #[test]
 fn a_revoke_deletes_the_keys_and_the_record_in_one_entry() {
-    let mut script = Script::with_lease();
+    let mut script = PipelineFixture::with_lease();
     script.submit(2, put("a", 7));
     script.submit(3, put("b", 7));
     script.submit(4, put("c", 0));
     assert_eq!(script.go_on(10), 13);
-    script.work(5, LeaseWork::Revoke(7).into());
+    script.work(5, LeaseCommand::Revoke(7).into());
     let (batch, count) = script.asked();
     assert_eq!(count, 1);
     script.numbered(batch, 13);
@@ -389,16 +390,16 @@ fn a_revoke_deletes_the_keys_and_the_record_in_one_entry() {
     assert_eq!(script.answer(5), region_response::Result::RevokeLease(RevokeLeaseResponse { revision: 14 }));
     assert!(!script.live("a") && !script.live("b") && script.live("c"));
     assert!(script.pipeline.leases().is_empty());
-    script.work(6, LeaseWork::Revoke(7).into());
+    script.work(6, LeaseCommand::Revoke(7).into());
     assert_eq!(error_of(&script.answer(6)), error::LEASE_NOT_FOUND.message);
 }
 
 #[test]
 fn a_key_whose_lease_was_taken_off_stays() {
-    let mut script = Script::with_lease();
+    let mut script = PipelineFixture::with_lease();
     script.submit(2, put("a", 7));
     script.submit(3, put("a", 0));
-    script.work(4, LeaseWork::Revoke(7).into());
+    script.work(4, LeaseCommand::Revoke(7).into());
     assert_eq!(script.go_on(10), 12, "a revoke without keys takes no revision");
     assert_eq!(script.answer(4), region_response::Result::RevokeLease(RevokeLeaseResponse { revision: 12 }));
     assert!(script.live("a"));
@@ -406,44 +407,44 @@ fn a_key_whose_lease_was_taken_off_stays() {
 
 #[test]
 fn a_put_that_races_a_revoke_is_deleted_or_refused() {
-    let mut script = Script::with_lease();
+    let mut script = PipelineFixture::with_lease();
     script.submit(2, put("a", 7));
-    script.work(3, LeaseWork::Revoke(7).into());
+    script.work(3, LeaseCommand::Revoke(7).into());
     script.submit(4, put("b", 7));
     script.asks_for(7);
     script.go_on(10);
     assert!(!script.live("a"));
-    script.tell(7, Registered::Missing);
+    script.tell(7, RegisterOutcome::Missing);
     script.go_on(12);
     assert_eq!(error_of(&script.answer(4)), error::LEASE_NOT_FOUND.message);
 }
 
 #[test]
-fn a_lease_ends_by_itself_and_who_waits_for_that_is_told() {
-    let mut script = Script::with_lease();
+fn lease_expiry_wakes_waiters() {
+    let mut script = PipelineFixture::with_lease();
     script.submit(2, put("a", 7));
     script.go_on(10);
     script.tick_at(10 * SECOND - 1);
-    assert_eq!(script.pipeline.keep_lease(7), Keep::Alive(10));
+    assert_eq!(script.pipeline.renew_lease(7), RenewOutcome::Alive(10));
     script.tick_at(20 * SECOND - 2);
     assert!(script.asks_nothing());
     script.tick_at(20 * SECOND - 1);
-    assert_eq!(script.pipeline.keep_lease(7), Keep::Wait);
+    assert_eq!(script.pipeline.renew_lease(7), RenewOutcome::Wait);
     script.pipeline.wait_lease(7, 70, &mut script.effects);
     script.go_on(11);
-    assert!(script.effects.iter().any(|e| matches!(e, Effect::Wake { reader: 70, woken: Woken::Again })));
-    assert_eq!(script.pipeline.keep_lease(7), Keep::Gone);
+    assert!(script.effects.iter().any(|e| matches!(e, Effect::Wake { reader: 70, woken: WakeReason::Retry })));
+    assert_eq!(script.pipeline.renew_lease(7), RenewOutcome::Gone);
     assert!(!script.live("a"));
 }
 
 #[test]
 fn an_end_without_a_number_is_tried_again() {
-    let mut script = Script::with_lease();
+    let mut script = PipelineFixture::with_lease();
     script.submit(2, put("a", 7));
     script.go_on(10);
     script.tick_at(10 * SECOND);
     let (batch, _) = script.asked();
-    script.pipeline.not_numbered(batch, "nobody answers", &mut script.effects);
+    script.pipeline.on_revisions_failed(batch, "nobody answers", &mut script.effects);
     script.pump();
     assert!(script.live("a"));
     script.tick_at(10 * SECOND + 500);
@@ -451,14 +452,14 @@ fn an_end_without_a_number_is_tried_again() {
     assert!(!script.live("a"));
 }
 
-impl Script {
+impl PipelineFixture {
     /// A region that ends at m. Its lease 7, which has 10 seconds, also has keys behind m.
     fn with_spread_lease() -> Self {
         let mut script = Self::leading(10);
         let region = Region { id: 7, end: user_key(b"m"), epoch: Some(EPOCH), ..Default::default() };
         script.pipeline.on_region(region, &mut script.effects);
-        script.work(1, LeaseWork::Grant { id: 7, ttl: 10 }.into());
-        script.work(2, LeaseWork::Register { id: 7, range: user_range("m", "t") }.into());
+        script.work(1, LeaseCommand::Grant { id: 7, ttl: 10 }.into());
+        script.work(2, LeaseCommand::Register { id: 7, range: user_range("m", "t") }.into());
         script.go_on(10);
         script.effects.clear();
         script
@@ -466,7 +467,7 @@ impl Script {
 
     fn revokes(&mut self, id: i64) -> bool {
         let revoke =
-            self.effects.iter().position(|effect| matches!(effect, Effect::Revoke { lease, .. } if *lease == id));
+            self.effects.iter().position(|effect| matches!(effect, Effect::RevokeLease { lease, .. } if *lease == id));
         revoke.is_some_and(|at| {
             self.effects.remove(at);
             true
@@ -477,12 +478,12 @@ impl Script {
 /// The sequencer is not available, and a client that releases its lock gets an error. Others must get the lock nevertheless.
 #[test]
 fn a_lease_whose_revocation_was_taken_back_ends_when_its_time_is_over() {
-    let mut script = Script::with_spread_lease();
+    let mut script = PipelineFixture::with_spread_lease();
     script.submit(3, put("a", 0));
     let (batch, _) = script.asked();
-    script.work(4, LeaseWork::Revoke(7).into());
+    script.work(4, LeaseCommand::Revoke(7).into());
     script.tick_at(11 * SECOND);
-    script.pipeline.not_numbered(batch, "nobody answers", &mut script.effects);
+    script.pipeline.on_revisions_failed(batch, "nobody answers", &mut script.effects);
     script.pump();
     assert_eq!(script.answers(), ["3 timed out", "4 timed out"]);
     script.tick_at(12 * SECOND);
@@ -492,19 +493,19 @@ fn a_lease_whose_revocation_was_taken_back_ends_when_its_time_is_over() {
 
 #[test]
 fn who_has_revoked_a_lease_waits_on_when_only_the_end_of_its_record_is_taken_back() {
-    let mut script = Script::with_spread_lease();
-    script.work(3, LeaseWork::Revoke(7).into());
+    let mut script = PipelineFixture::with_spread_lease();
+    script.work(3, LeaseCommand::Revoke(7).into());
     script.go_on(10);
     assert!(script.revokes(7));
     script.submit(4, put("a", 0));
     let (batch, _) = script.asked();
-    script.pipeline.lease_keys_gone(7, 44, &mut script.effects);
+    script.pipeline.on_lease_keys_deleted(7, 44, &mut script.effects);
     script.pump();
-    script.pipeline.not_numbered(batch, "nobody answers", &mut script.effects);
+    script.pipeline.on_revisions_failed(batch, "nobody answers", &mut script.effects);
     script.pump();
     assert_eq!(script.answers(), ["4 timed out"]);
     assert!(script.revokes(7), "the keys are deleted again");
-    script.pipeline.lease_keys_gone(7, 44, &mut script.effects);
+    script.pipeline.on_lease_keys_deleted(7, 44, &mut script.effects);
     script.pump();
     script.go_on(10);
     assert_eq!(script.answer(3), region_response::Result::RevokeLease(RevokeLeaseResponse { revision: 44 }));
@@ -512,10 +513,10 @@ fn who_has_revoked_a_lease_waits_on_when_only_the_end_of_its_record_is_taken_bac
 
 #[test]
 fn a_grant_that_is_applied_while_its_revocation_is_in_flight_attaches_nothing() {
-    let mut script = Script::leading(10);
-    script.work(1, LeaseWork::Grant { id: 7, ttl: 10 }.into());
+    let mut script = PipelineFixture::leading(10);
+    script.work(1, LeaseCommand::Grant { id: 7, ttl: 10 }.into());
     let (batch, _) = script.asked();
-    script.work(2, LeaseWork::Revoke(7).into());
+    script.work(2, LeaseCommand::Revoke(7).into());
     script.numbered(batch, 10);
     let granted = script.proposed();
     script.apply(granted);
@@ -525,28 +526,28 @@ fn a_grant_that_is_applied_while_its_revocation_is_in_flight_attaches_nothing() 
 
 #[test]
 fn leases_end_while_a_barrier_waits_for_locks_to_go() {
-    let mut script = Script::with_lease();
+    let mut script = PipelineFixture::with_lease();
     let range = LockRange { start: user_key(b"a"), end: user_key(b"b"), exclusive: true };
     let txn = Some(TxnId { high: 1, low: 2 });
     let primary = Bytes::from_static(b"\x01elsewhere");
-    script.work(2, Work::Lock(LockRequest { txn, primary, ranges: vec![range], wait: true, ..Default::default() }));
+    script.work(2, Command::Lock(LockRequest { txn, primary, ranges: vec![range], wait: true, ..Default::default() }));
     script.go_on(10);
-    assert!(script.pipeline.begin_barrier(Until::Empty).is_some());
+    assert!(script.pipeline.begin_barrier(BarrierCondition::Empty).is_some());
     script.tick_at(10 * SECOND);
     script.go_on(10);
-    assert_eq!(script.pipeline.keep_lease(7), Keep::Gone);
+    assert_eq!(script.pipeline.renew_lease(7), RenewOutcome::Gone);
 }
 
 /// Otherwise a lease that was renewed while the queue was blocked would end too early under a new leader.
 #[test]
 fn the_rest_of_a_lease_is_what_is_left_when_it_is_written_down() {
-    let mut script = Script::leading(10);
-    script.work(1, LeaseWork::Grant { id: 7, ttl: 400 }.into());
+    let mut script = PipelineFixture::leading(10);
+    script.work(1, LeaseCommand::Grant { id: 7, ttl: 400 }.into());
     script.go_on(10);
-    let barrier = script.pipeline.begin_barrier(Until::Idle).expect("no other");
+    let barrier = script.pipeline.begin_barrier(BarrierCondition::Idle).expect("no other");
     script.pump();
     script.tick_at(checkpoint_ms());
-    assert_eq!(script.pipeline.keep_lease(7), Keep::Alive(400));
+    assert_eq!(script.pipeline.renew_lease(7), RenewOutcome::Alive(400));
     script.pipeline.end_barrier(barrier);
     script.pump();
     script.go_on(10);
@@ -559,76 +560,78 @@ fn the_rest_of_a_lease_is_what_is_left_when_it_is_written_down() {
 /// Otherwise a lease that nobody renews would start again with each leader.
 #[test]
 fn before_a_planned_change_of_leader_the_rests_of_leases_are_written_down() {
-    let mut script = Script::with_lease();
-    script.pipeline.at(5 * SECOND);
-    assert!(script.pipeline.begin_barrier(Until::Idle).is_some());
+    let mut script = PipelineFixture::with_lease();
+    script.pipeline.set_time(5 * SECOND);
+    assert!(script.pipeline.begin_barrier(BarrierCondition::Idle).is_some());
     script.pump();
-    let drained = |script: &Script| script.effects.iter().any(|effect| matches!(effect, Effect::Drained(_)));
+    let drained = |script: &PipelineFixture| script.effects.iter().any(|effect| matches!(effect, Effect::Drained(_)));
     assert!(!drained(&script));
     script.go_on(10);
     assert!(drained(&script));
     assert_eq!(script.pipeline.lease_state(7).expect("a lease").row.remaining, 5);
-    assert_eq!(script.pipeline.keep_lease(7), Keep::Clear);
+    assert_eq!(script.pipeline.renew_lease(7), RenewOutcome::ClearCheckpoint);
 }
 
 /// L4: otherwise a client would be told that its lease is renewed, and the next leader would give it only the stored time.
 #[test]
-fn no_lease_is_renewed_before_its_stored_time_is_cleared_in_the_log() {
-    let mut script = Script::with_lease();
-    script.pipeline.at(5 * SECOND);
-    let barrier = script.pipeline.begin_barrier(Until::Idle).expect("no other");
+fn lease_renewal_waits_for_checkpoint_clear() {
+    let mut script = PipelineFixture::with_lease();
+    script.pipeline.set_time(5 * SECOND);
+    let barrier = script.pipeline.begin_barrier(BarrierCondition::Idle).expect("no other");
     script.pump();
     script.go_on(10);
     script.pipeline.end_barrier(barrier);
-    assert_eq!(script.pipeline.keep_lease(7), Keep::Clear);
-    script.work(2, LeaseWork::ClearRest(7).into());
+    assert_eq!(script.pipeline.renew_lease(7), RenewOutcome::ClearCheckpoint);
+    script.work(2, LeaseCommand::ClearCheckpoint(7).into());
     let clears = script.proposed();
-    assert_eq!(script.pipeline.keep_lease(7), Keep::Clear, "it is not applied yet");
-    script.work(3, LeaseWork::ClearRest(7).into());
+    assert_eq!(script.pipeline.renew_lease(7), RenewOutcome::ClearCheckpoint, "it is not applied yet");
+    script.work(3, LeaseCommand::ClearCheckpoint(7).into());
     assert_eq!((script.answered(2), script.answered(3)), (None, None));
     script.apply(clears);
     assert!(script.answered(2).is_some() && script.answered(3).is_some());
-    assert_eq!(script.pipeline.keep_lease(7), Keep::Alive(10));
+    assert_eq!(script.pipeline.renew_lease(7), RenewOutcome::Alive(10));
 }
 
 /// Between the steps of a merge, the host has the new region already, but its leases are still missing.
 #[test]
 fn nothing_is_said_of_leases_that_a_merge_has_not_brought_yet() {
-    let mut script = Script::with_spread_lease();
+    let mut script = PipelineFixture::with_spread_lease();
     let merged = RegionEpoch { version: EPOCH.version + 1, ..EPOCH };
-    assert_eq!(script.pipeline.speaks_of_leases(&[7], EPOCH), Ok(Term(5)));
-    assert!(script.pipeline.speaks_of_leases(&[7], merged).is_err());
+    assert_eq!(script.pipeline.serving_term_for_leases(&[7], EPOCH), Ok(Term(5)));
+    assert!(script.pipeline.serving_term_for_leases(&[7], merged).is_err());
     let region = Region { id: 7, epoch: Some(merged), ..Default::default() };
     script.pipeline.absorb(region, vec![(8, StoredLease { ttl: 10, ..Default::default() })], &mut script.effects);
-    assert_eq!(script.pipeline.speaks_of_leases(&[7, 8], merged), Ok(Term(5)));
-    assert!(script.pipeline.speaks_of_leases(&[7], EPOCH).is_err());
+    assert_eq!(script.pipeline.serving_term_for_leases(&[7, 8], merged), Ok(Term(5)));
+    assert!(script.pipeline.serving_term_for_leases(&[7], EPOCH).is_err());
 }
 
 #[test]
 fn a_lease_with_keys_elsewhere_is_marked_and_goes_when_they_are_gone() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.pipeline.on_region(
         Region { id: 7, end: user_key(b"m"), epoch: Some(EPOCH), ..Default::default() },
         &mut script.effects,
     );
-    script.work(1, LeaseWork::Grant { id: 7, ttl: 10 }.into());
-    script.work(2, LeaseWork::Register { id: 7, range: user_range("m", "t") }.into());
+    script.work(1, LeaseCommand::Grant { id: 7, ttl: 10 }.into());
+    script.work(2, LeaseCommand::Register { id: 7, range: user_range("m", "t") }.into());
     script.go_on(10);
     assert_eq!(script.answer(2), region_response::Result::RegisterLease(RegisterLeaseResponse { found: true }));
-    script.work(3, LeaseWork::Register { id: 7, range: user_range("n", "o") }.into());
+    script.work(3, LeaseCommand::Register { id: 7, range: user_range("n", "o") }.into());
     assert!(script.asks_nothing() && !script.effects.iter().any(|e| matches!(e, Effect::Propose { .. })));
     script.effects.clear();
 
-    script.work(4, LeaseWork::Revoke(7).into());
+    script.work(4, LeaseCommand::Revoke(7).into());
     script.go_on(10);
     let elsewhere = vec![LeaseRange { start: user_key(b"m"), end: user_key(b"t") }];
-    assert!(script.effects.iter().any(|e| matches!(e, Effect::Revoke { lease: 7, ranges } if *ranges == elsewhere)));
+    assert!(
+        script.effects.iter().any(|e| matches!(e, Effect::RevokeLease { lease: 7, ranges } if *ranges == elsewhere))
+    );
     assert_eq!(script.answered(4), None, "its keys are still there");
-    script.work(5, LeaseWork::Register { id: 7, range: user_range("t", "u") }.into());
-    script.work(6, LeaseWork::Revoke(7).into());
-    assert_eq!(script.pipeline.keep_lease(7), Keep::Wait);
+    script.work(5, LeaseCommand::Register { id: 7, range: user_range("t", "u") }.into());
+    script.work(6, LeaseCommand::Revoke(7).into());
+    assert_eq!(script.pipeline.renew_lease(7), RenewOutcome::Wait);
 
-    script.work(7, LeaseWork::Remove(7, 44).into());
+    script.work(7, LeaseCommand::Remove(7, 44).into());
     script.go_on(10);
     assert_eq!(script.answer(4), region_response::Result::RevokeLease(RevokeLeaseResponse { revision: 44 }));
     assert_eq!(script.answer(5), region_response::Result::RegisterLease(RegisterLeaseResponse { found: false }));
@@ -637,47 +640,48 @@ fn a_lease_with_keys_elsewhere_is_marked_and_goes_when_they_are_gone() {
 
 #[test]
 fn a_revocation_that_fails_is_tried_again_and_its_slot_is_free() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let row = StoredLease { ttl: 10, revoking: true, ..Default::default() };
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     let rows = (0..500).map(|id| (id, row.clone())).collect();
     script.pipeline.on_leader(Term(7), Vec::new(), rows, &mut script.effects);
-    let revoked = |script: &mut Script| {
+    let revoked = |script: &mut PipelineFixture| {
         let effects = std::mem::take(&mut script.effects);
-        let lease =
-            |effect: &Effect<u32, u32>| if let Effect::Revoke { lease, .. } = effect { Some(*lease) } else { None };
+        let lease = |effect: &Effect<u32, u32>| {
+            if let Effect::RevokeLease { lease, .. } = effect { Some(*lease) } else { None }
+        };
         effects.iter().filter_map(lease).collect::<Vec<_>>()
     };
     let first = revoked(&mut script);
     assert_eq!(first.len(), EXPIRING_MAX, "not all at once");
-    script.pipeline.at(SECOND / 2);
-    script.pipeline.lease_keys_stay(first[0]);
+    script.pipeline.set_time(SECOND / 2);
+    script.pipeline.on_revocation_failed(first[0]);
     script.tick_at(SECOND);
     let again = revoked(&mut script);
     assert!(again.len() < first.len() && !again.iter().any(|lease| first.contains(lease)), "{again:?}");
-    script.pipeline.lease_keys_gone(again[0], 44, &mut script.effects);
+    script.pipeline.on_lease_keys_deleted(again[0], 44, &mut script.effects);
     assert_eq!(revoked(&mut script).len(), 1, "another one takes its place");
 }
 
 #[test]
 fn what_nobody_waits_for_any_more_is_forgotten() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let row = StoredLease { ttl: 10, revoking: true, ..Default::default() };
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     script.pipeline.on_leader(Term(7), Vec::new(), vec![(7, row)], &mut script.effects);
     // All of these wait until a lease is gone, or for an answer about one.
-    (1..=10).for_each(|id| script.work(id, LeaseWork::Revoke(7).into()));
+    (1..=10).for_each(|id| script.work(id, LeaseCommand::Revoke(7).into()));
     (11..=20).for_each(|id| script.submit(id, put("a", 8)));
     assert_eq!(script.pipeline.depth().0, 20);
-    script.pipeline.forget_gone(|asker| *asker != 3 && *asker != 12, |_| true);
+    script.pipeline.drop_cancelled(|asker| *asker != 3 && *asker != 12, |_| true);
     assert_eq!(script.pipeline.depth().0, 2);
-    script.pipeline.lease_keys_gone(7, 44, &mut script.effects);
+    script.pipeline.on_lease_keys_deleted(7, 44, &mut script.effects);
     script.pump();
     script.go_on(10);
     assert_eq!(error_of(&script.answer(3)), error::LEASE_NOT_FOUND.message);
     // The first answer is for requests that had arrived before the question was asked. Their clients are gone.
-    script.tell(8, Registered::Missing);
-    script.tell(8, Registered::Missing);
+    script.tell(8, RegisterOutcome::Missing);
+    script.tell(8, RegisterOutcome::Missing);
     script.go_on(10);
     assert_eq!(error_of(&script.answer(12)), error::LEASE_NOT_FOUND.message);
     assert!((1..=20).all(|id| script.answered(id).is_none()), "nobody else is answered");
@@ -685,54 +689,54 @@ fn what_nobody_waits_for_any_more_is_forgotten() {
 
 #[test]
 fn the_next_leader_goes_on_with_a_revocation() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let row = StoredLease { ttl: 10, revoking: true, ..Default::default() };
     let alive = StoredLease { ttl: 10, ..Default::default() };
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
-    script.pipeline.at(100 * SECOND);
+    script.pipeline.set_time(100 * SECOND);
     script.pipeline.on_leader(Term(7), Vec::new(), vec![(7, row), (8, alive)], &mut script.effects);
-    assert!(script.effects.iter().any(|e| matches!(e, Effect::Revoke { lease: 7, .. })));
+    assert!(script.effects.iter().any(|e| matches!(e, Effect::RevokeLease { lease: 7, .. })));
     script.tick_at(110 * SECOND + extension_ms() - 1);
     assert!(script.asks_nothing());
     script.tick_at(110 * SECOND + extension_ms());
     script.go_on(10);
-    assert_eq!(script.pipeline.keep_lease(8), Keep::Gone);
+    assert_eq!(script.pipeline.renew_lease(8), RenewOutcome::Gone);
 }
 
 #[test]
 fn an_answer_to_a_question_of_a_former_term_does_not_count() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.submit(1, put("a", 8));
     script.asks_for(8);
     let former = script.question;
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     script.pipeline.on_leader(Term(7), Vec::new(), Vec::new(), &mut script.effects);
-    script.work(2, LeaseWork::Keys { id: 8, close: true, after: None }.into());
+    script.work(2, LeaseCommand::Keys { id: 8, close: true, after: None }.into());
     script.submit(3, put("b", 8));
     script.asks_for(8);
-    script.pipeline.registered(8, former, Registered::Found, &mut script.effects);
+    script.pipeline.on_lease_registered(8, former, RegisterOutcome::Found, &mut script.effects);
     script.pump();
-    script.tell(8, Registered::Missing);
+    script.tell(8, RegisterOutcome::Missing);
     script.go_on(10);
     assert_eq!(error_of(&script.answer(3)), error::LEASE_NOT_FOUND.message);
 }
 
 #[test]
 fn a_lost_term_refuses_everybody_who_waits() {
-    let mut script = Script::with_lease();
+    let mut script = PipelineFixture::with_lease();
     script.submit(2, put("a", 8));
-    script.pipeline.at(10 * SECOND);
+    script.pipeline.set_time(10 * SECOND);
     script.pipeline.wait_lease(7, 70, &mut script.effects);
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     assert!(matches!(script.answer(2), region_response::Result::Refusal(_)));
-    assert!(script.effects.iter().any(|e| matches!(e, Effect::Wake { reader: 70, woken: Woken::Lost })));
+    assert!(script.effects.iter().any(|e| matches!(e, Effect::Wake { reader: 70, woken: WakeReason::Lost })));
 }
 
 #[test]
 fn a_lock_names_leases_that_are_attached_and_keeps_them_open() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let lock = |wait| {
-        Work::Lock(LockRequest {
+        Command::Lock(LockRequest {
             txn: Some(TxnId { high: 1, low: 2 }),
             primary: Bytes::from_static(b"\x01elsewhere"),
             ranges: vec![LockRange { start: user_key(b"a"), end: user_key(b"b"), exclusive: true }],
@@ -743,34 +747,34 @@ fn a_lock_names_leases_that_are_attached_and_keeps_them_open() {
     };
     script.work(1, lock(true));
     match script.answer(1) {
-        region_response::Result::Lock(answer) => assert_eq!((answer.unattached, answer.token), (vec![8], None)),
+        region_response::Result::Lock(response) => assert_eq!((response.unattached, response.token), (vec![8], None)),
         other => panic!("{other:?}"),
     }
-    script.work(2, LeaseWork::Attach(8).into());
-    script.tell(8, Registered::Found);
-    assert!(matches!(script.answer(2), region_response::Result::AttachLease(answer) if answer.found));
+    script.work(2, LeaseCommand::Attach(8).into());
+    script.tell(8, RegisterOutcome::Found);
+    assert!(matches!(script.answer(2), region_response::Result::AttachLease(response) if response.found));
     script.work(3, lock(true));
     script.go_on(10);
-    assert!(matches!(script.answer(3), region_response::Result::Lock(answer) if answer.token.is_some()));
+    assert!(matches!(script.answer(3), region_response::Result::Lock(response) if response.token.is_some()));
 
-    script.work(4, LeaseWork::Keys { id: 8, close: true, after: None }.into());
-    script.work(5, LeaseWork::Detach(8).into());
+    script.work(4, LeaseCommand::Keys { id: 8, close: true, after: None }.into());
+    script.work(5, LeaseCommand::Detach(8).into());
     assert_eq!((script.answered(4), script.answered(5)), (None, None), "the transaction may still attach it");
-    script.work(6, Work::Release(TxnId { high: 1, low: 2 }));
+    script.work(6, Command::Release(TxnId { high: 1, low: 2 }));
     script.go_on(10);
     assert!(matches!(script.answer(4), region_response::Result::AttachedKeys(_)));
     assert!(matches!(script.answer(5), region_response::Result::DetachLease(_)));
     script.effects.clear();
     script.work(7, lock(true));
-    assert!(matches!(script.answer(7), region_response::Result::Lock(answer) if answer.unattached == [8]));
+    assert!(matches!(script.answer(7), region_response::Result::Lock(response) if response.unattached == [8]));
 }
 
 /// A mark that is not applied may be lost with the term, and then the lease lives on.
 #[test]
 fn a_revocation_is_certain_to_continue_only_if_its_mark_is_applied() {
     for is_applied in [false, true] {
-        let mut script = Script::with_spread_lease();
-        script.work(3, LeaseWork::Revoke(7).into());
+        let mut script = PipelineFixture::with_spread_lease();
+        script.work(3, LeaseCommand::Revoke(7).into());
         if is_applied {
             script.go_on(10);
         }

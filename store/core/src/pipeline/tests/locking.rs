@@ -10,19 +10,19 @@ use braid_proto::queue_limits::{PARKED_MAX, QueueClass};
 
 use super::*;
 use crate::eval::RECORDS_READ_MAX;
-use crate::pipeline::multi::{OVERDUE_TICKS, WIPE_KEYS};
+use crate::pipeline::two_phase::{DELETE_CHUNK_KEYS, OVERDUE_TICKS};
 use crate::placeholder::OWN;
 
 mod barriers;
+mod batching;
 mod bounds;
-mod ends;
 mod last_agent;
 mod overdue;
+mod range_deletes;
 mod resolving;
-mod sharing;
 mod stalls;
+mod unpark;
 mod waiting;
-mod wipes;
 
 pub(super) const M: TxnId = TxnId { high: 1, low: 1 };
 const OTHER: TxnId = TxnId { high: 1, low: 2 };
@@ -38,7 +38,7 @@ fn exclusive(keys: &[&str]) -> Vec<LockRange> {
 }
 
 /// Locks and reads `keys` for `txn`, which has this `primary`.
-pub(super) fn lock(txn: TxnId, primary: &str, keys: &[&str], wait: bool) -> Work {
+pub(super) fn lock(txn: TxnId, primary: &str, keys: &[&str], wait: bool) -> Command {
     let ranges = exclusive(keys);
     let read = |range: &LockRange| LockRead {
         start: range.start.clone(),
@@ -47,7 +47,7 @@ pub(super) fn lock(txn: TxnId, primary: &str, keys: &[&str], wait: bool) -> Work
         ..LockRead::default()
     };
     let reads = ranges.iter().map(read).collect();
-    Work::Lock(LockRequest {
+    Command::Lock(LockRequest {
         txn: Some(txn),
         primary: key(primary),
         ranges,
@@ -67,17 +67,17 @@ pub(super) fn share(token: LockToken, k: &str, changes: Vec<Change>, subs: Vec<u
     Share { key: key(k), token: Some(token), changes, subs, wipes: Vec::new() }
 }
 
-pub(super) fn decide(shares: Vec<Share>) -> Work {
-    Work::Decide(DecideRequest { txn: Some(M), shares, last_agent: None })
+pub(super) fn decide(shares: Vec<Share>) -> Command {
+    Command::Decide(DecideRequest { txn: Some(M), shares, last_agent: None })
 }
 
-pub(super) fn commit(revision: i64, share: Share) -> Work {
-    Work::Commit(CommitRequest { txn: Some(M), revision, share: Some(share) })
+pub(super) fn commit(revision: i64, share: Share) -> Command {
+    Command::Commit(CommitRequest { txn: Some(M), revision, share: Some(share) })
 }
 
 const ELSEWHERE: LockToken = LockToken { region_id: 9, term: 3, seq: 77 };
 
-impl Script {
+impl PipelineFixture {
     /// Proposes, applies and answers everything that needs no number.
     fn settle(&mut self) {
         while self.effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })) {
@@ -87,20 +87,20 @@ impl Script {
     }
 
     /// Expects a lock to be granted at once. Returns its token and the data under it.
-    fn locked(&mut self, id: u32, work: Work) -> (LockToken, Vec<LockedData>) {
-        self.work(id, work);
+    fn locked(&mut self, id: u32, command: Command) -> (LockToken, Vec<LockedData>) {
+        self.work(id, command);
         assert!(self.asks_nothing(), "a lock takes no number");
         self.settle();
         match self.lock_answer(id) {
-            Some(answer) => (answer.token.expect("a token"), answer.data),
+            Some(response) => (response.token.expect("a token"), response.data),
             None => panic!("no answer for {id}: {:?}", self.effects),
         }
     }
 
     fn lock_answer(&mut self, id: u32) -> Option<braid_proto::pb::LockResponse> {
         let position = self.effects.iter().position(|effect| match effect {
-            Effect::Reply { to, answer } => {
-                *to == id && matches!(answer.result, Some(region_response::Result::Lock(_)))
+            Effect::Reply { to, answer: response } => {
+                *to == id && matches!(response.result, Some(region_response::Result::Lock(_)))
             }
             _ => false,
         })?;
@@ -132,7 +132,7 @@ impl Script {
         let mut found = Vec::new();
         for effect in std::mem::take(&mut self.effects) {
             match effect {
-                Effect::Deliver { token, revision, share, .. } => found.push((token, revision, share)),
+                Effect::DeliverShare { token, revision, share, .. } => found.push((token, revision, share)),
                 other => self.effects.push(other),
             }
         }
@@ -148,23 +148,23 @@ impl Script {
         let mut found = Vec::new();
         for effect in std::mem::take(&mut self.effects) {
             match effect {
-                Effect::Ask { token, primary, .. } => found.push((token, primary)),
+                Effect::CheckTxnStatus { token, primary, .. } => found.push((token, primary)),
                 other => self.effects.push(other),
             }
         }
         found
     }
 
-    fn blocker(&self, k: &str, revision: i64) -> Option<Blocker> {
-        let in_flight = self.pipeline.in_flight(&single(k), revision).map(Blocker::InFlight);
-        in_flight.or_else(|| self.pipeline.locked(&single(k), revision, false))
+    fn blocker(&self, k: &str, revision: i64) -> Option<ReadBlocker> {
+        let in_flight = self.pipeline.in_flight(&single(k), revision).map(ReadBlocker::InFlight);
+        in_flight.or_else(|| self.pipeline.read_blocker(&single(k), revision, false))
     }
 }
 
 /// M3, M4: the lock is the record, the decision takes the number, and the record is deleted when every share is done.
 #[test]
 fn a_primary_decides_delivers_and_forgets() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     let (token, data) = script.locked(1, lock(M, "a", &["a"], true));
     assert_eq!(data[0].kvs[0].mod_revision, 5);
     assert_eq!(script.rows().len(), 1);
@@ -179,13 +179,13 @@ fn a_primary_decides_delivers_and_forgets() {
     assert_eq!((*record, share.token), (token, Some(ELSEWHERE)));
     assert_eq!(share.changes[0].create_revision, 41, "the placeholder is filled in");
     assert_eq!(script.rows()[0].revision, 41, "the record stays until the share is done");
-    script.pipeline.delivered(token, ELSEWHERE);
+    script.pipeline.on_share_delivered(token, ELSEWHERE);
     script.tick();
     script.settle();
     assert_eq!(script.rows().len(), 1, "the record waits for the next entry");
-    assert!(script.pipeline.is_calm() && script.pipeline.has_ticks());
+    assert!(script.pipeline.is_quiescent() && script.pipeline.has_ticks());
     assert_eq!(script.pipeline.outcome(M), TxnOutcome::Over, "late copies of its locks do not wait for that");
-    script.pipeline.at(FINISHED_WAIT_MS);
+    script.pipeline.set_time(FINISHED_WAIT_MS);
     script.tick();
     script.settle();
     assert_eq!(script.rows().len(), 0);
@@ -195,12 +195,12 @@ fn a_primary_decides_delivers_and_forgets() {
 /// M3, if the primary is locked together with the others: once a participant was told that there is no record, none can be created any
 /// more. The same is true for a lock that was meant for another term or region.
 #[test]
-fn a_primary_that_was_denied_is_not_locked_any_more() {
+fn denied_txn_cannot_lock_primary() {
     let beside = |txn, region, term| match lock(txn, "a", &["a"], false) {
-        Work::Lock(request) => Work::Lock(LockRequest { primary_region: region, primary_term: term, ..request }),
+        Command::Lock(request) => Command::Lock(LockRequest { primary_region: region, primary_term: term, ..request }),
         _ => unreachable!(),
     };
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     assert_eq!(script.pipeline.outcome(M), TxnOutcome::Over);
     script.work(1, beside(M, 7, 5));
     assert!(script.lock_answer(1).expect("an answer").conflict);
@@ -209,13 +209,13 @@ fn a_primary_that_was_denied_is_not_locked_any_more() {
     script.work(3, beside(OTHER, 8, 5));
     assert!(script.lock_answer(3).expect("an answer").conflict, "so may the leader of that region");
     script.locked(4, beside(OTHER, 7, 5));
-    assert_eq!(script.pipeline.outcome(OTHER), TxnOutcome::Later);
+    assert_eq!(script.pipeline.outcome(OTHER), TxnOutcome::Undecided);
 }
 
 /// M2: requests that read or write a locked key wait before they ask for a number. Others pass.
 #[test]
-fn evaluations_wait_for_locks_in_order_of_arrival() {
-    let mut script = Script::leading(10).with_key("a", "old", 5).with_key("b", "old", 6);
+fn lock_waiters_run_in_arrival_order() {
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5).with_key("b", "old", 6);
     let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
     script.submit(2, guarded_put("a", compare::CompareResult::Equal, 5));
     script.submit(3, put("a", "third"));
@@ -236,18 +236,18 @@ fn evaluations_wait_for_locks_in_order_of_arrival() {
 
 #[test]
 fn work_that_waits_for_a_lock_leaves_room_for_its_owner() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let (token, _) = script.locked(1, lock(M, "a", &["k"], true));
     for _ in 0..PARKED_MAX {
-        script.pipeline.submit(2, Work::Evaluate(put("k", "waits")), EPOCH, true, &mut script.effects);
+        script.pipeline.submit(2, Command::Evaluate(put("k", "waits")), EPOCH, true, &mut script.effects);
     }
     for _ in PARKED_MAX..QueueClass::Normal.limit() {
         script.pipeline.submit(2, lock(OTHER, "a", &["k"], true), EPOCH, true, &mut script.effects);
     }
     script.pump();
     script.work(3, lock(OTHER, "x", &["x"], true));
-    let refused = script.answers();
-    assert!(matches!(&refused[..], [only] if only.starts_with("3 ") && only.contains("usy")), "{refused:?}");
+    let rejected = script.answers();
+    assert!(matches!(&rejected[..], [only] if only.starts_with("3 ") && only.contains("usy")), "{rejected:?}");
     script.locked(4, lock(M, "a", &["y"], true));
     script.work(5, commit(30, share(token, "k", vec![change("k", "by M", 0)], vec![0])));
     script.settle();
@@ -256,11 +256,14 @@ fn work_that_waits_for_a_lock_leaves_room_for_its_owner() {
 
 #[test]
 fn work_that_waits_for_a_lock_leaves_room_for_other_keys() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.locked(1, lock(M, "a", &["k"], true));
     (0..QueueClass::Normal.limit()).for_each(|_| script.submit(2, put("k", "waits")));
-    let refused = script.answers();
-    assert_eq!(refused.iter().filter(|answer| answer.contains("usy")).count(), QueueClass::Normal.limit() - PARKED_MAX);
+    let rejected = script.answers();
+    assert_eq!(
+        rejected.iter().filter(|response| response.contains("usy")).count(),
+        QueueClass::Normal.limit() - PARKED_MAX
+    );
     script.submit(3, put("other", "passes"));
     script.number(10);
     assert_eq!(script.answers(), ["3 put @11"]);
@@ -268,24 +271,24 @@ fn work_that_waits_for_a_lock_leaves_room_for_other_keys() {
 
 /// M2: a lock does not overtake what was evaluated before it.
 #[test]
-fn a_lock_is_proposed_behind_everything_that_came_before_it() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+fn lock_is_proposed_after_earlier_writes() {
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     script.submit(1, put("a", "first"));
     let (batch, _) = script.asked();
     script.work(2, lock(M, "a", &["a"], true));
     assert!(!script.effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })));
     script.numbered(batch, 50);
     script.settle();
-    let answer = script.lock_answer(2).expect("locked");
-    assert_eq!(answer.data[0].kvs[0].mod_revision, 51, "its answer shows the put, with its number");
+    let response = script.lock_answer(2).expect("locked");
+    assert_eq!(response.data[0].kvs[0].mod_revision, 51, "its answer shows the put, with its number");
 }
 
 /// M5: a late copy of a lock request creates another lock, and a decision about the first one does not affect it.
 #[test]
-fn decisions_obey_tokens() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+fn two_phase_decision_checks_lock_tokens() {
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     let (first, _) = script.locked(1, lock(M, "a", &["a"], true));
-    script.work(2, Work::Release(M));
+    script.work(2, Command::Release(M));
     script.settle();
     let (second, _) = script.locked(3, lock(M, "a", &["a"], true));
     assert_ne!(first, second);
@@ -307,7 +310,7 @@ fn decisions_obey_tokens() {
 /// M6: only a current leader can say that a share is done already. One that was deposed does not know about newer locks.
 #[test]
 fn a_share_without_its_lock_is_answered_by_a_leader_in_office() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     script.work(1, commit(60, share(ELSEWHERE, "a", vec![change("a", "new", 5)], vec![0])));
     assert_eq!(script.answers(), ["1 judged Commit(CommitResponse)"]);
     assert_eq!(script.value("a"), Some(("old".to_owned(), 5)));
@@ -315,8 +318,8 @@ fn a_share_without_its_lock_is_answered_by_a_leader_in_office() {
 
 /// M6: the record remains until every share is done, no matter how often one of them is reported.
 #[test]
-fn every_share_counts_once() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+fn two_phase_share_counts_once() {
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
     let elsewhere_too = LockToken { seq: 78, ..ELSEWHERE };
     let other = share(ELSEWHERE, "y", vec![change("y", "new", 0)], vec![0]);
@@ -324,12 +327,12 @@ fn every_share_counts_once() {
     script.work(2, decide(vec![share(token, "a", vec![change("a", "new", 5)], vec![1]), other, third]));
     script.number(40);
     for _ in 0..3 {
-        script.pipeline.delivered(token, ELSEWHERE);
+        script.pipeline.on_share_delivered(token, ELSEWHERE);
         script.pump();
         script.settle();
         assert_eq!(script.rows().len(), 1, "one of two is done");
     }
-    script.pipeline.delivered(token, elsewhere_too);
+    script.pipeline.on_share_delivered(token, elsewhere_too);
     script.tick();
     script.settle();
     assert!(!script.pipeline.has_locks());
@@ -338,8 +341,8 @@ fn every_share_counts_once() {
 /// M5: a late copy of the primary's lock does not change what is reported about the transaction, no matter in which order a new leader
 /// finds the rows.
 #[test]
-fn the_oldest_record_knows() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+fn oldest_txn_record_determines_outcome() {
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
     let other = share(ELSEWHERE, "z", vec![change("z", "new", 0)], vec![0]);
     script.work(2, decide(vec![share(token, "a", vec![change("a", "new", 5)], vec![1]), other]));
@@ -358,8 +361,8 @@ fn the_oldest_record_knows() {
 
 /// M4: a late copy of a decision takes no second number, and gets the first one as long as the record exists.
 #[test]
-fn a_decision_that_comes_twice_is_told_what_it_was() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+fn duplicate_decision_returns_original_outcome() {
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
     let shares = || {
         let own = share(token, "a", vec![change("a", "new", 5)], vec![1]);
@@ -367,8 +370,11 @@ fn a_decision_that_comes_twice_is_told_what_it_was() {
     };
     script.work(2, decide(shares()));
     script.work(3, decide(shares()));
-    let answers = script.answers();
-    assert!(answers.len() == 1 && answers[0].contains("being decided"), "the first one has no number yet: {answers:?}");
+    let responses = script.answers();
+    assert!(
+        responses.len() == 1 && responses[0].contains("being decided"),
+        "the first one has no number yet: {responses:?}"
+    );
     script.number(40);
     assert_eq!(script.answers(), ["2 Decide(DecideResponse { over: false, revision: 41 })"]);
     script.work(4, decide(shares()));
@@ -379,10 +385,10 @@ fn a_decision_that_comes_twice_is_told_what_it_was() {
 
 /// M3: after the record is gone, a decision finds nothing.
 #[test]
-fn a_decision_after_the_abort_does_nothing() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+fn decision_after_abort_has_no_effect() {
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
-    for _ in 0..=SILENT_TICKS_MAX {
+    for _ in 0..=UNRESPONSIVE_TICKS_MAX {
         script.tick();
     }
     script.settle();
@@ -396,52 +402,52 @@ fn a_decision_after_the_abort_does_nothing() {
 
 /// M4: a transaction is not given up while its coordinator gives signs of life.
 #[test]
-fn a_slow_coordinator_keeps_its_locks() {
-    let mut script = Script::leading(10);
+fn slow_coordinator_keeps_locks() {
+    let mut script = PipelineFixture::leading(10);
     script.locked(1, lock(M, "a", &["a"], true));
-    for _ in 0..10 * SILENT_TICKS_MAX {
-        assert!(script.pipeline.hold(M));
+    for _ in 0..10 * UNRESPONSIVE_TICKS_MAX {
+        assert!(script.pipeline.on_txn_heartbeat(M));
         script.tick();
     }
     assert!(script.pipeline.has_locks());
-    assert!(!script.pipeline.hold(OTHER), "the other transaction is unknown");
+    assert!(!script.pipeline.on_txn_heartbeat(OTHER), "the other transaction is unknown");
 }
 
 /// M4: leadership is not handed over meanwhile.
 #[test]
 fn a_new_leader_awaits_signs_of_life_for_a_limited_time() {
-    for (primary, ticks) in [("k", SILENT_TICKS_MAX + 1), ("a", OVERDUE_TICKS)] {
+    for (primary, ticks) in [("k", UNRESPONSIVE_TICKS_MAX + 1), ("a", OVERDUE_TICKS)] {
         for is_heard in [true, false] {
-            let mut script = Script::leading(10);
+            let mut script = PipelineFixture::leading(10);
             let (token, _) = script.locked(1, lock(M, primary, &["k"], true));
-            assert!(!script.pipeline.awaits_sign_of_life(), "it has granted the lock itself");
+            assert!(!script.pipeline.awaits_txn_heartbeat(), "it has granted the lock itself");
             script.pipeline.on_follower(Term(6), None, &mut script.effects);
             let rows = script.rows().into_iter().cloned().collect();
             script.pipeline.on_leader(Term(7), rows, Vec::new(), &mut script.effects);
             for _ in 1..ticks {
                 script.tick();
-                assert!(script.pipeline.awaits_sign_of_life());
+                assert!(script.pipeline.awaits_txn_heartbeat());
             }
             match (is_heard, primary) {
-                (true, "k") => assert!(script.pipeline.hold(M)),
-                (true, _) => script.pipeline.on_outcome(token, TxnOutcome::Later, 0),
+                (true, "k") => assert!(script.pipeline.on_txn_heartbeat(M)),
+                (true, _) => script.pipeline.on_outcome(token, TxnOutcome::Undecided, 0),
                 (false, _) => script.tick(),
             }
-            assert!(!script.pipeline.awaits_sign_of_life(), "primary {primary}, heard: {is_heard}");
+            assert!(!script.pipeline.awaits_txn_heartbeat(), "primary {primary}, heard: {is_heard}");
         }
     }
 }
 
 /// M3, M4: a participant does not abort anything by itself. It asks the primary, and acts on the answer.
 #[test]
-fn a_participant_asks_the_primary() {
-    let mut script = Script::leading(10).with_key("z", "old", 5);
+fn participant_checks_txn_status_at_primary() {
+    let mut script = PipelineFixture::leading(10).with_key("z", "old", 5);
     let (token, _) = script.locked(1, lock(M, "a", &["z"], true));
-    for _ in 0..ASK_TICKS {
+    for _ in 0..STATUS_CHECK_TICKS {
         script.tick();
     }
     assert_eq!(script.asks(), [(token, key("a"))]);
-    script.pipeline.on_outcome(token, TxnOutcome::Later, 15);
+    script.pipeline.on_outcome(token, TxnOutcome::Undecided, 15);
     script.pump();
     assert!(script.pipeline.has_locks());
     script.pipeline.on_outcome(token, TxnOutcome::Over, 0);
@@ -453,14 +459,14 @@ fn a_participant_asks_the_primary() {
 
 /// M7: reads pass at or below the floor. Above it, they pass as far as the primary's answer allows.
 #[test]
-fn reads_pass_below_the_floor_and_by_the_primarys_word() {
-    let mut script = Script::leading(10).with_key("z", "old", 5);
+fn reads_bypass_lock_below_floor_or_after_status_check() {
+    let mut script = PipelineFixture::leading(10).with_key("z", "old", 5);
     let (token, _) = script.locked(1, lock(M, "a", &["z"], true));
     assert_eq!(script.blocker("z", 10), None);
-    assert!(matches!(script.blocker("z", 11), Some(Blocker::Lock { .. })));
+    assert!(matches!(script.blocker("z", 11), Some(ReadBlocker::Lock { .. })));
     assert_eq!(script.blocker("y", 1000), None, "other keys can be read");
     assert_eq!(script.pipeline.frontier(1000), 10);
-    script.pipeline.on_outcome(token, TxnOutcome::Later, 20);
+    script.pipeline.on_outcome(token, TxnOutcome::Undecided, 20);
     assert_eq!(script.blocker("z", 20), None);
     assert!(script.blocker("z", 21).is_some());
     assert_eq!(script.pipeline.frontier(1000), 20);
@@ -471,7 +477,7 @@ fn reads_pass_below_the_floor_and_by_the_primarys_word() {
     script.pipeline.wait_unlocked(token, 8, &mut script.effects);
     script.work(2, commit(30, share(token, "z", vec![change("z", "new", 5)], vec![3])));
     assert_eq!(script.answers(), ["wake 8 again"]);
-    assert!(matches!(script.blocker("z", 30), Some(Blocker::InFlight(_))), "decided, but not applied yet");
+    assert!(matches!(script.blocker("z", 30), Some(ReadBlocker::InFlight(_))), "decided, but not applied yet");
     assert_eq!(script.pipeline.frontier(1000), 29);
     script.settle();
     assert_eq!(script.blocker("z", 30), None);
@@ -481,12 +487,12 @@ fn reads_pass_below_the_floor_and_by_the_primarys_word() {
 /// M7: at the primary, a read passes until the number is requested, and waits from then on.
 #[test]
 fn reads_at_the_primary_wait_only_for_a_number_on_its_way() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
     assert_eq!(script.blocker("a", 500), None);
-    assert_eq!(script.pipeline.outcome(M), TxnOutcome::Later);
+    assert_eq!(script.pipeline.outcome(M), TxnOutcome::Undecided);
     script.work(2, decide(vec![share(token, "a", vec![change("a", "new", 5)], vec![0])]));
-    assert!(matches!(script.blocker("a", 500), Some(Blocker::InFlight(_))));
+    assert!(matches!(script.blocker("a", 500), Some(ReadBlocker::InFlight(_))));
     assert!(matches!(script.pipeline.outcome(M), TxnOutcome::Wait(_)));
     script.number(40);
     assert_eq!(script.blocker("a", 500), None);
@@ -496,16 +502,16 @@ fn reads_at_the_primary_wait_only_for_a_number_on_its_way() {
 /// N6, M4: a decision that got no number has not happened. The transaction can still be decided or aborted.
 #[test]
 fn a_decision_without_a_number_is_taken_back() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
     let own = || share(token, "a", vec![change("a", "new", 5)], vec![0]);
     script.work(2, decide(vec![own(), share(ELSEWHERE, "z", Vec::new(), Vec::new())]));
     let (batch, _) = script.asked();
     script.submit(3, put("a", "waits again"));
-    script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects);
+    script.pipeline.on_revisions_failed(batch, "no sequencer", &mut script.effects);
     script.pump();
     assert_eq!(script.answers(), ["2 timed out", "3 timed out"]);
-    assert_eq!(script.pipeline.outcome(M), TxnOutcome::Later);
+    assert_eq!(script.pipeline.outcome(M), TxnOutcome::Undecided);
     script.submit(4, put("a", "behind the lock"));
     assert!(script.asks_nothing());
     script.work(5, decide(vec![own()]));
@@ -516,14 +522,14 @@ fn a_decision_without_a_number_is_taken_back() {
 /// N6, M2: a lock is cancelled because something before it got no number. It then blocks nobody.
 #[test]
 fn whoever_has_met_a_lock_that_is_taken_back_goes_on() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.submit(1, put("b", "in front"));
     let (batch, _) = script.asked();
     script.work(2, lock(M, "elsewhere", &["a"], true));
     script.submit(3, put("a", "waits"));
-    let Some(Blocker::Lock { token, .. }) = script.blocker("a", 1000) else { panic!("no lock") };
+    let Some(ReadBlocker::Lock { token, .. }) = script.blocker("a", 1000) else { panic!("no lock") };
     script.pipeline.wait_unlocked(token, 9, &mut script.effects);
-    script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects);
+    script.pipeline.on_revisions_failed(batch, "no sequencer", &mut script.effects);
     script.pump();
     assert_eq!(script.answers(), ["1 timed out", "2 timed out", "wake 9 again"]);
     script.number(20);
@@ -532,8 +538,8 @@ fn whoever_has_met_a_lock_that_is_taken_back_goes_on() {
 
 /// O1, O2: a new leader finds the locks in the applied rows, and continues what was decided.
 #[test]
-fn a_new_leader_goes_on_from_the_rows() {
-    let mut script = Script::leading(10).with_key("a", "old", 5).with_key("z", "old", 6);
+fn new_leader_resumes_two_phase_commit_from_lock_rows() {
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5).with_key("z", "old", 6);
     let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
     script.locked(2, lock(OTHER, "b", &["z"], true));
     let own = share(token, "a", vec![change("a", "new", 5)], vec![0]);
@@ -558,7 +564,7 @@ fn a_new_leader_goes_on_from_the_rows() {
 /// A try does not wait, and nobody overtakes older waiters.
 #[test]
 fn tries_answer_conflicts_and_locks_queue_behind_older_waiters() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
     script.work(2, lock(OTHER, "a", &["a", "b"], false));
     assert!(script.lock_answer(2).expect("an answer").conflict);
@@ -570,14 +576,14 @@ fn tries_answer_conflicts_and_locks_queue_behind_older_waiters() {
     script.settle();
     assert!(script.lock_answer(3).is_some(), "the older request comes first");
     assert!(script.lock_answer(4).is_none());
-    script.work(6, Work::Release(OTHER));
+    script.work(6, Command::Release(OTHER));
     script.settle();
     assert!(script.lock_answer(4).is_some());
 }
 
 #[test]
 fn a_region_with_all_the_locks_it_may_have_takes_more_of_those_who_hold_them() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let txn = |low| TxnId { high: 2, low };
     for number in 0..LOCKS_MAX as u64 {
         let k = format!("{number:04}");
@@ -598,11 +604,11 @@ fn a_region_with_all_the_locks_it_may_have_takes_more_of_those_who_hold_them() {
 /// Shared locks: several transactions may read, and nobody may write.
 #[test]
 fn what_is_only_read_is_shared() {
-    let mut script = Script::leading(10).with_key("a", "old", 5);
+    let mut script = PipelineFixture::leading(10).with_key("a", "old", 5);
     let shared = |txn| match lock(txn, "a", &["a"], false) {
-        Work::Lock(mut request) => {
+        Command::Lock(mut request) => {
             request.ranges[0].exclusive = false;
-            Work::Lock(request)
+            Command::Lock(request)
         }
         _ => unreachable!(),
     };
@@ -611,10 +617,10 @@ fn what_is_only_read_is_shared() {
     assert_eq!(script.blocker("a", 1000), None, "nobody is going to write here");
     script.submit(3, put("a", "waits"));
     assert!(script.asks_nothing());
-    script.work(4, Work::Release(M));
+    script.work(4, Command::Release(M));
     script.settle();
     assert!(script.asks_nothing());
-    script.work(5, Work::Release(OTHER));
+    script.work(5, Command::Release(OTHER));
     script.settle();
     script.number(50);
     assert_eq!(script.value("a"), Some(("waits".to_owned(), 51)));
@@ -622,7 +628,8 @@ fn what_is_only_read_is_shared() {
 
 #[test]
 fn a_lock_answers_no_more_than_it_is_asked() {
-    let mut script = Script::leading(10).with_key("a", "one", 5).with_key("b", "two", 6).with_key("c", "three", 7);
+    let mut script =
+        PipelineFixture::leading(10).with_key("a", "one", 5).with_key("b", "two", 6).with_key("c", "three", 7);
     let range = LockRange { start: key("a"), end: key("d"), exclusive: true };
     let read = LockRead { start: range.start.clone(), end: range.end.clone(), ..LockRead::default() };
     let older_than = |revision| Compare {
@@ -639,7 +646,7 @@ fn a_lock_answers_no_more_than_it_is_asked() {
     ];
     let request =
         LockRequest { txn: Some(M), primary: key("a"), ranges: vec![range], reads, wait: true, ..Default::default() };
-    let (_, data) = script.locked(1, Work::Lock(request));
+    let (_, data) = script.locked(1, Command::Lock(request));
     let shown = |data: &LockedData| -> Vec<(Bytes, Bytes)> {
         data.kvs.iter().map(|kv| (kv.key.clone(), kv.value.clone())).collect()
     };
@@ -650,8 +657,8 @@ fn a_lock_answers_no_more_than_it_is_asked() {
 
 /// What would delay others for too long is left to the coordinator, if it supports that.
 #[test]
-fn a_lock_leaves_to_its_coordinator_what_takes_too_long_to_read() {
-    let mut script = Script::leading(10).with_key("a", "one", 5);
+fn lock_defers_large_reads_to_coordinator() {
+    let mut script = PipelineFixture::leading(10).with_key("a", "one", 5);
     for n in 0..=RECORDS_READ_MAX {
         script = script.with_key(&format!("k{n:06}"), "old", 5);
     }
@@ -668,7 +675,7 @@ fn a_lock_leaves_to_its_coordinator_what_takes_too_long_to_read() {
     ];
     let request =
         LockRequest { txn: Some(M), primary: key("a"), ranges: vec![all], reads, wait: true, ..Default::default() };
-    let (_, data) = script.locked(1, Work::Lock(request));
+    let (_, data) = script.locked(1, Command::Lock(request));
     let shown: Vec<_> = data.iter().map(|data| (data.left, data.kvs.len())).collect();
     assert_eq!(shown, [(true, 0), (true, 0), (false, 1), (false, RECORDS_READ_MAX + 1)]);
 }
@@ -677,18 +684,18 @@ fn a_lock_leaves_to_its_coordinator_what_takes_too_long_to_read() {
 #[test]
 fn values_that_do_not_fit_into_the_response_of_a_lock_are_left_to_its_coordinator() {
     let (keys, value) = (["a", "b", "c", "d"], &*"v".repeat(12 << 20).leak());
-    let mut script = keys.iter().fold(Script::leading(10), |script, key| script.with_key(key, value, 5));
-    let Work::Lock(mut request) = lock(M, "a", &keys, true) else { unreachable!("it is a lock") };
+    let mut script = keys.iter().fold(PipelineFixture::leading(10), |script, key| script.with_key(key, value, 5));
+    let Command::Lock(mut request) = lock(M, "a", &keys, true) else { unreachable!("it is a lock") };
     request.reads.iter_mut().for_each(|read| read.may_be_left = true);
-    let (_, data) = script.locked(1, Work::Lock(request));
+    let (_, data) = script.locked(1, Command::Lock(request));
     let shown: Vec<_> = data.iter().map(|data| (data.left, data.kvs.len())).collect();
     assert_eq!(shown, [(false, 1), (false, 1), (true, 0), (true, 0)]);
 }
 
-/// Otherwise the entry would be too large, and refused in every term.
+/// Otherwise the entry would be too large, and rejected in every term.
 #[test]
 fn a_chunk_of_a_wipe_has_few_very_long_keys() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let long = "k".repeat(600 << 10);
     for n in 0..3 {
         script = script.with_key(&format!("{long}{n}"), "old", 5);
@@ -696,9 +703,9 @@ fn a_chunk_of_a_wipe_has_few_very_long_keys() {
     let range = KeyRange { start: key("k"), end: key("l") };
     let ranges = vec![LockRange { start: range.start.clone(), end: range.end.clone(), exclusive: true }];
     let request = LockRequest { txn: Some(M), primary: key("a"), ranges, wait: true, ..Default::default() };
-    let (token, _) = script.locked(1, Work::Lock(request));
-    let wipe = Wipe { start: range.start.clone(), end: range.end, first_sub: 0, lease: 0 };
-    let part = Share { key: range.start, token: Some(token), wipes: vec![wipe], ..Default::default() };
+    let (token, _) = script.locked(1, Command::Lock(request));
+    let range_delete = Wipe { start: range.start.clone(), end: range.end, first_sub: 0, lease: 0 };
+    let part = Share { key: range.start, token: Some(token), wipes: vec![range_delete], ..Default::default() };
     script.work(2, commit(30, part));
     let row = script.proposed();
     script.apply(row);
@@ -713,12 +720,13 @@ fn a_chunk_of_a_wipe_has_few_very_long_keys() {
 #[test]
 fn a_wipe_of_large_values_waits_for_disk_space_between_small_chunks() {
     let large: &str = "v".repeat(2 << 20).leak();
-    let mut script = ["k1", "k2", "k3"].iter().fold(Script::leading(10), |script, k| script.with_key(k, large, 5));
+    let mut script =
+        ["k1", "k2", "k3"].iter().fold(PipelineFixture::leading(10), |script, k| script.with_key(k, large, 5));
     let ranges = vec![LockRange { start: key("k"), end: key("l"), exclusive: true }];
     let request = LockRequest { txn: Some(M), primary: key("a"), ranges, wait: true, ..Default::default() };
-    let (token, _) = script.locked(1, Work::Lock(request));
-    let wipes = vec![Wipe { start: key("k"), end: key("l"), ..Default::default() }];
-    script.work(2, commit(30, Share { key: key("k"), token: Some(token), wipes, ..Default::default() }));
+    let (token, _) = script.locked(1, Command::Lock(request));
+    let range_deletes = vec![Wipe { start: key("k"), end: key("l"), ..Default::default() }];
+    script.work(2, commit(30, Share { key: key("k"), token: Some(token), wipes: range_deletes, ..Default::default() }));
     let mut entry = script.proposed();
     for deleted in [2, 1] {
         script.pipeline.set_lacks_space(true);
@@ -732,16 +740,16 @@ fn a_wipe_of_large_values_waits_for_disk_space_between_small_chunks() {
     }
 }
 
-/// Otherwise the entry would be too large, and refused in every term.
+/// Otherwise the entry would be too large, and rejected in every term.
 #[test]
 fn locks_of_very_long_keys_do_not_end_in_one_entry() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let long = "k".repeat(1 << 20);
     for n in 0..8 {
         let k = format!("{long}{n}");
         script.locked(n, lock(M, &k, &[&k], true));
     }
-    script.work(9, Work::Release(M));
+    script.work(9, Command::Release(M));
     while script.effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })) {
         let entry = script.proposed();
         assert!(entry.1.len() <= BATCH_BYTES_MAX, "{} bytes", entry.1.len());
@@ -753,14 +761,14 @@ fn locks_of_very_long_keys_do_not_end_in_one_entry() {
 
 #[test]
 fn small_budget_makes_entries_smaller() {
-    let mut script = Script::leading(10);
-    script.pipeline.lasting.budget = MemoryBudget::new(64 << 20);
+    let mut script = PipelineFixture::leading(10);
+    script.pipeline.cross_term.budget = MemoryBudget::new(64 << 20);
     let long = "k".repeat(100 << 10);
     for n in 0..8 {
         let k = format!("{long}{n}");
         script.locked(n, lock(M, &k, &[&k], true));
     }
-    script.work(9, Work::Release(M));
+    script.work(9, Command::Release(M));
     while script.effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })) {
         let entry = script.proposed();
         assert!(entry.1.len() <= 1 << 20, "{} bytes", entry.1.len());
@@ -771,7 +779,7 @@ fn small_budget_makes_entries_smaller() {
 
 #[test]
 fn a_lock_whose_row_would_be_too_large_is_refused() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let long = "k".repeat(crate::eval::EFFECT_BYTES_MAX / 6);
     let keys = ["1", "2", "3"].map(|n| format!("{long}{n}"));
     script.work(1, lock(M, &keys[0], &keys.each_ref().map(String::as_str), true));
@@ -781,9 +789,9 @@ fn a_lock_whose_row_would_be_too_large_is_refused() {
 
 /// M8: a large share is done in chunks under the lock, continues after a leader change, and unlocks at its end.
 #[test]
-fn a_wipe_goes_in_chunks_and_survives_its_leader() {
-    let mut script = Script::leading(10);
-    let keys = 5 * WIPE_KEYS / 2;
+fn chunked_delete_range_survives_leader_change() {
+    let mut script = PipelineFixture::leading(10);
+    let keys = 5 * DELETE_CHUNK_KEYS / 2;
     for n in 0..keys {
         script = script.with_key(&format!("k{n:06}"), "old", 5);
     }
@@ -792,22 +800,23 @@ fn a_wipe_goes_in_chunks_and_survives_its_leader() {
     let read = LockRead { start: range.start.clone(), end: range.end.clone(), count_only: true, ..LockRead::default() };
     let request =
         LockRequest { txn: Some(M), primary: key("a"), ranges, reads: vec![read], wait: true, ..Default::default() };
-    let (token, data) = script.locked(1, Work::Lock(request));
+    let (token, data) = script.locked(1, Command::Lock(request));
     assert_eq!((data[0].count, data[0].kvs.len()), (keys as i64, 0));
-    let wipe = Wipe { start: range.start.clone(), end: range.end.clone(), first_sub: 100, lease: 0 };
-    let part = Share { key: range.start.clone(), token: Some(token), wipes: vec![wipe], ..Default::default() };
+    let range_delete = Wipe { start: range.start.clone(), end: range.end.clone(), first_sub: 100, lease: 0 };
+    let part = Share { key: range.start.clone(), token: Some(token), wipes: vec![range_delete], ..Default::default() };
     script.work(2, commit(30, part.clone()));
     let row = script.proposed();
     script.apply(row);
     let first = script.proposed();
     let entry = RegionEntry::decode(first.1.clone()).expect("an entry");
-    assert_eq!(entry.txns[0].changes.len(), WIPE_KEYS);
+    assert_eq!(entry.txns[0].changes.len(), DELETE_CHUNK_KEYS);
     assert_eq!((entry.txns[0].revision, entry.txns[0].subs[0]), (30, 100));
     script.apply(first);
-    assert_eq!(script.blocker("k000300", 30), Some(Blocker::Share(token)), "nobody sees what is half done");
+    assert_eq!(script.blocker("k000300", 30), Some(ReadBlocker::Share(token)), "nobody sees what is half done");
     let all = KeyRange { start: key("a"), end: key("z") };
-    assert_eq!(script.pipeline.locked(&all, 30, true), None, "a reader that leaves out deleted keys may pass");
-    let wiped = |at| script.pipeline.wiped(std::slice::from_ref(&all), at, &script.applied).expect("no wait");
+    assert_eq!(script.pipeline.read_blocker(&all, 30, true), None, "a reader that leaves out deleted keys may pass");
+    let wiped =
+        |at| script.pipeline.pending_range_deletes(std::slice::from_ref(&all), at, &script.applied).expect("no wait");
     assert_eq!(wiped(29), []);
     let [left] = &wiped(30)[..] else { panic!("one range is left") };
     assert!(left.contains(&key(&format!("k{:06}", keys - 1))) && left.end == key("l"));
@@ -817,18 +826,18 @@ fn a_wipe_goes_in_chunks_and_survives_its_leader() {
     let rows = script.rows().into_iter().cloned().collect();
     script.pipeline.on_leader(Term(7), rows, Vec::new(), &mut script.effects);
     script.pump();
-    let next = format!("k{:06}", 2 * WIPE_KEYS);
+    let next = format!("k{:06}", 2 * DELETE_CHUNK_KEYS);
     script.submit(3, put(&next, "after"));
     script.work(4, commit(30, part));
     let second = script.proposed();
     let entry = RegionEntry::decode(second.1.clone()).expect("an entry");
-    assert_eq!(entry.txns[0].subs[0], 100 + WIPE_KEYS as u32, "it continues where the old leader stopped");
+    assert_eq!(entry.txns[0].subs[0], 100 + DELETE_CHUNK_KEYS as u32, "it continues where the old leader stopped");
     script.apply(second);
     let third = script.proposed();
     let entry = RegionEntry::decode(third.1.clone()).expect("an entry");
-    assert_eq!(entry.txns[0].changes.len(), keys - 2 * WIPE_KEYS);
+    assert_eq!(entry.txns[0].changes.len(), keys - 2 * DELETE_CHUNK_KEYS);
     let last = format!("k{:06}", keys - 1);
-    assert!(matches!(script.blocker(&last, 30), Some(Blocker::InFlight(_))));
+    assert!(matches!(script.blocker(&last, 30), Some(ReadBlocker::InFlight(_))));
     script.apply(third);
     script.number(30);
     assert_eq!(script.value(&next), Some(("after".to_owned(), 31)));
@@ -839,16 +848,19 @@ fn a_wipe_goes_in_chunks_and_survives_its_leader() {
 /// M7: participants and their readers do not wait for the primary's own share.
 #[test]
 fn the_outcome_is_known_while_the_primary_wipes() {
-    let mut script = Script::leading(10);
-    for n in 0..=WIPE_KEYS {
+    let mut script = PipelineFixture::leading(10);
+    for n in 0..=DELETE_CHUNK_KEYS {
         script = script.with_key(&format!("k{n:06}"), "old", 5);
     }
     let (start, end) = (key("k"), key("l"));
     let ranges = vec![LockRange { start: start.clone(), end: end.clone(), exclusive: true }];
     let request = LockRequest { txn: Some(M), primary: start.clone(), ranges, wait: true, ..Default::default() };
-    let (token, _) = script.locked(1, Work::Lock(request));
-    let wipe = Wipe { start: start.clone(), end, first_sub: 0, lease: 0 };
-    script.work(2, decide(vec![Share { key: start, token: Some(token), wipes: vec![wipe], ..Default::default() }]));
+    let (token, _) = script.locked(1, Command::Lock(request));
+    let range_delete = Wipe { start: start.clone(), end, first_sub: 0, lease: 0 };
+    script.work(
+        2,
+        decide(vec![Share { key: start, token: Some(token), wipes: vec![range_delete], ..Default::default() }]),
+    );
     let (batch, _) = script.asked();
     script.numbered(batch, 40);
     let decision = script.proposed();

@@ -3,14 +3,14 @@
 use braid_proto::pb::{CommitRequest, LeaseRange, LockRange, LockRequest, LockToken, Share, StoredLease, TxnId};
 
 use super::*;
-use crate::pipeline::leases::{Keep, extension_ms};
-use crate::pipeline::{LeaseWork, Until};
+use crate::pipeline::leases::{RenewOutcome, extension_ms};
+use crate::pipeline::{BarrierCondition, LeaseCommand};
 
 const BUSY: &str = "is being merged";
 
-fn lock(txn: u64, term: u64, k: &str) -> Work {
+fn lock(txn: u64, term: u64, k: &str) -> Command {
     let KeyRange { start, end } = KeyRange::single(user_key(k.as_bytes()));
-    Work::Lock(LockRequest {
+    Command::Lock(LockRequest {
         txn: Some(TxnId { high: 1, low: txn }),
         primary: start.clone(),
         ranges: vec![LockRange { start, end, exclusive: true }],
@@ -30,7 +30,7 @@ fn lease_row(ttl: i64, revoking: bool) -> StoredLease {
     StoredLease { ttl, revoking, ranges, ..Default::default() }
 }
 
-impl Script {
+impl PipelineFixture {
     fn drained(&self) -> bool {
         self.effects.iter().any(|effect| matches!(effect, Effect::Drained(_)))
     }
@@ -42,8 +42,8 @@ impl Script {
             let proposed = self.proposed();
             self.apply(proposed);
         }
-        let answer = self.effects.iter().position(|effect| matches!(effect, Effect::Reply { to, .. } if *to == id));
-        match self.effects.remove(answer.expect("an answer")) {
+        let response = self.effects.iter().position(|effect| matches!(effect, Effect::Reply { to, .. } if *to == id));
+        match self.effects.remove(response.expect("an answer")) {
             Effect::Reply {
                 answer: RegionResponse { result: Some(region_response::Result::Lock(lock)), .. }, ..
             } => lock.token.is_some() && !lock.conflict,
@@ -52,11 +52,11 @@ impl Script {
     }
 }
 
-/// All waiting requests are refused for now, nothing is served, and proposed work is not forgotten.
+/// All waiting requests are rejected for now, nothing is served, and proposed work is not forgotten.
 #[test]
 fn a_frozen_region_refuses_everything_as_busy_whoever_leads() {
-    let mut script = Script::leading(1);
-    assert!(script.pipeline.begin_barrier(Until::Empty).is_some());
+    let mut script = PipelineFixture::leading(1);
+    assert!(script.pipeline.begin_barrier(BarrierCondition::Empty).is_some());
     script.pump();
     assert!(script.drained());
     script.submit(1, put("a", "1"));
@@ -64,10 +64,10 @@ fn a_frozen_region_refuses_everything_as_busy_whoever_leads() {
     assert_eq!(script.pipeline.leading(), None);
     assert_eq!(script.pipeline.frozen_term(), Some(Term(5)), "its leader completes the merge");
     script.submit(2, put("b", "2"));
-    let answers = script.answers();
-    assert!(answers.len() == 2 && answers.iter().all(|answer| answer.contains(BUSY)), "{answers:?}");
+    let responses = script.answers();
+    assert!(responses.len() == 2 && responses.iter().all(|response| response.contains(BUSY)), "{responses:?}");
     assert!(matches!(script.pipeline.not_leader().reason, Some(refusal::Reason::Busy(_))));
-    assert!(!script.pipeline.is_calm() && script.pipeline.begin_barrier(Until::Idle).is_none());
+    assert!(!script.pipeline.is_quiescent() && script.pipeline.begin_barrier(BarrierCondition::Idle).is_none());
     assert!(!script.takes(9, 3, 5, "a"), "a transaction does not wait here while it holds other locks");
     // Now another peer leads, in another term.
     script.pipeline.on_follower(Term(6), Some(Peer::voter(72, 2)), &mut script.effects);
@@ -88,13 +88,13 @@ fn a_frozen_region_refuses_everything_as_busy_whoever_leads() {
 
 /// The region that will absorb this one may have locks or records that wait for an answer from here.
 #[test]
-fn the_leader_of_a_frozen_region_says_that_shares_are_done_and_transactions_over() {
-    let mut script = Script::leading(1);
+fn frozen_leader_reports_shares_and_txns_finished() {
+    let mut script = PipelineFixture::leading(1);
     script.pipeline.freeze(&mut script.effects);
     let commit = |region_id| {
         let token = Some(LockToken { region_id, ..LockToken::default() });
         let share = Share { key: user_key(b"a"), token, ..Share::default() };
-        Work::Commit(CommitRequest { share: Some(share), ..CommitRequest::default() })
+        Command::Commit(CommitRequest { share: Some(share), ..CommitRequest::default() })
     };
     script.work(1, commit(7));
     assert!(script.answers()[0].starts_with("1 judged Commit"));
@@ -111,10 +111,10 @@ fn the_leader_of_a_frozen_region_says_that_shares_are_done_and_transactions_over
 /// A split took some keys away from the frozen region. Requests for them get its new range, because the merge may wait for them.
 #[test]
 fn a_frozen_region_says_how_it_is_cut_to_whoever_knows_it_otherwise() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.pipeline.freeze(&mut script.effects);
     let before = RegionEpoch { version: EPOCH.version - 1, ..EPOCH };
-    script.pipeline.submit(1, Work::Evaluate(put("a", "1")), before, true, &mut script.effects);
+    script.pipeline.submit(1, Command::Evaluate(put("a", "1")), before, true, &mut script.effects);
     script.pipeline.submit(2, lock(1, 5, "a"), before, true, &mut script.effects);
     assert_eq!(script.answers(), ["1 epoch mismatch", "2 epoch mismatch"]);
     let cut = |refusal: Refusal| matches!(refusal.reason, Some(refusal::Reason::EpochMismatch(_)));
@@ -124,24 +124,28 @@ fn a_frozen_region_says_how_it_is_cut_to_whoever_knows_it_otherwise() {
 
 #[test]
 fn a_thawed_region_goes_on_in_its_term_and_keeps_what_it_has_said_in_it() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     assert!(matches!(script.pipeline.outcome(TxnId { high: 1, low: 1 }), TxnOutcome::Over));
-    let reign = script.pipeline.reign();
+    let leader_state = script.pipeline.leader_state_id();
     script.pipeline.freeze(&mut script.effects);
-    assert_eq!(script.pipeline.reign(), None);
+    assert_eq!(script.pipeline.leader_state_id(), None);
     let leases = vec![(8, lease_row(10, false)), (9, lease_row(10, true))];
-    script.pipeline.at(50_000);
+    script.pipeline.set_time(50_000);
     script.pipeline.thaw(Vec::new(), leases, &mut script.effects);
     assert_eq!(script.pipeline.leading(), Some(Term(5)));
-    assert_ne!(script.pipeline.reign(), reign, "work for the old reign must not continue in the new one");
-    assert!(matches!(&script.effects[..], [Effect::Revoke { lease: 9, .. }]), "{:?}", script.effects);
+    assert_ne!(
+        script.pipeline.leader_state_id(),
+        leader_state,
+        "work for the old reign must not continue in the new one"
+    );
+    assert!(matches!(&script.effects[..], [Effect::RevokeLease { lease: 9, .. }]), "{:?}", script.effects);
     script.effects.clear();
     assert!(!script.takes(1, 1, 5, "a"), "somebody was told that it is over");
     assert!(script.takes(2, 2, 5, "b"));
     // Its leases start again, as under a new leader.
     let left = script.pipeline.lease_state(8).expect("a lease").left_ms;
     assert_eq!(left, 10_000 + extension_ms() as i64);
-    assert_eq!(script.pipeline.keep_lease(8), Keep::Alive(10));
+    assert_eq!(script.pipeline.renew_lease(8), RenewOutcome::Alive(10));
     script.submit(3, put("c", "3"));
     let (batch, _) = script.asked();
     script.numbered(batch, 20);
@@ -152,7 +156,7 @@ fn a_thawed_region_goes_on_in_its_term_and_keeps_what_it_has_said_in_it() {
 
 #[test]
 fn a_follower_that_is_thawed_follows_on() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     script.pipeline.freeze(&mut script.effects);
     script.pipeline.thaw(Vec::new(), Vec::new(), &mut script.effects);
@@ -163,7 +167,7 @@ fn a_follower_that_is_thawed_follows_on() {
 /// The peer of an absorbed region tells everybody where the keys are.
 #[test]
 fn a_destroyed_source_refuses_with_what_it_went_into() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.pipeline.freeze(&mut script.effects);
     let reason = refusal::Reason::EpochMismatch(pb::EpochMismatch { current: vec![merged(9, "")] });
     script.pipeline.on_destroyed(Refusal { reason: Some(reason.clone()) }, &mut script.effects);
@@ -176,10 +180,10 @@ fn a_destroyed_source_refuses_with_what_it_went_into() {
 
 /// S4: a merge also waits for records. Meanwhile everything except new locks continues.
 #[test]
-fn a_barrier_for_a_merge_waits_for_locks_and_records() {
-    let mut script = Script::leading(10);
+fn merge_barrier_waits_for_locks_and_txn_records() {
+    let mut script = PipelineFixture::leading(10);
     assert!(script.takes(1, 1, 5, "a"));
-    assert!(script.pipeline.begin_barrier(Until::Empty).is_some());
+    assert!(script.pipeline.begin_barrier(BarrierCondition::Empty).is_some());
     script.pump();
     script.submit(2, put("b", "goes on"));
     let (batch, _) = script.asked();
@@ -187,8 +191,8 @@ fn a_barrier_for_a_merge_waits_for_locks_and_records() {
     let entry = script.proposed();
     script.apply(entry);
     assert!(!script.drained());
-    // Its coordinator is silent now, so the record is removed after a while.
-    for _ in 0..=SILENT_TICKS_MAX {
+    // Its coordinator is unresponsive now, so the record is removed after a while.
+    for _ in 0..=UNRESPONSIVE_TICKS_MAX {
         script.pipeline.tick(&mut script.effects);
         script.pump();
     }
@@ -202,57 +206,57 @@ fn a_barrier_for_a_merge_waits_for_locks_and_records() {
 
 #[test]
 fn a_region_takes_in_its_neighbours_leases_within_its_term() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.pipeline.on_region(merged(1, "m"), &mut script.effects);
-    script.work(1, LeaseWork::Grant { id: 5, ttl: 10 }.into());
+    script.work(1, LeaseCommand::Grant { id: 5, ttl: 10 }.into());
     let (batch, _) = script.asked();
     script.numbered(batch, 10);
     let entry = script.proposed();
     script.apply(entry);
     script.effects.clear();
-    let barrier = script.pipeline.begin_barrier(Until::Empty).expect("no other");
+    let barrier = script.pipeline.begin_barrier(BarrierCondition::Empty).expect("no other");
     script.pump();
     assert!(script.drained());
     script.effects.clear();
-    script.pipeline.at(4_000);
-    let reign = script.pipeline.reign();
+    script.pipeline.set_time(4_000);
+    let leader_state = script.pipeline.leader_state_id();
     let theirs = vec![(8, lease_row(20, false)), (9, lease_row(20, true))];
     script.pipeline.absorb(merged(2, ""), theirs, &mut script.effects);
     script.pipeline.end_barrier(barrier);
-    assert_eq!(script.pipeline.reign(), reign, "the term and its work continue");
+    assert_eq!(script.pipeline.leader_state_id(), leader_state, "the term and its work continue");
     let revoked =
-        |effect: &Effect<u32, u32>| matches!(effect, Effect::Revoke { lease: 9, ranges } if ranges.len() == 1);
+        |effect: &Effect<u32, u32>| matches!(effect, Effect::RevokeLease { lease: 9, ranges } if ranges.len() == 1);
     assert_eq!(script.effects.iter().filter(|effect| revoked(effect)).count(), 1);
     assert_eq!(script.pipeline.lease_state(5).expect("its own").left_ms, 6_000);
     assert_eq!(script.pipeline.lease_state(8).expect("its neighbour's").left_ms, 20_000 + extension_ms() as i64);
     script.effects.clear();
     // The lease was registered for the region's old range.
     let request = PutRequest { lease: 5, ..put_request("z", "v") };
-    script.submit(3, Request::Put(request));
+    script.submit(3, EvalRequest::Put(request));
     assert!(script.answers().contains(&"3 epoch mismatch".to_owned()), "the request names the region before the merge");
-    assert!(script.pipeline.is_calm());
+    assert!(script.pipeline.is_quiescent());
 }
 
 /// M3: a lock that was requested before its key was split off may arrive after the key has come back. Meanwhile another leader may have
 /// answered that there is no record, and locks in other regions may have been released because of that.
 #[test]
 fn a_primary_is_not_locked_that_was_tried_before_its_keys_came_back() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.pipeline.on_region(merged(EPOCH.version, "m"), &mut script.effects);
     assert!(script.takes(1, 1, 5, "n"));
-    script.work(2, Work::Release(TxnId { high: 1, low: 1 }));
+    script.work(2, Command::Release(TxnId { high: 1, low: 1 }));
     let released = script.proposed();
     script.apply(released);
     script.pipeline.absorb(merged(EPOCH.version, ""), Vec::new(), &mut script.effects);
     assert!(!script.takes(3, 2, 5, "a"));
-    let Work::Lock(late) = lock(3, 5, "a") else { unreachable!() };
-    script.work(4, Work::Lock(LockRequest { primary_seq: u64::MAX, ..late }));
+    let Command::Lock(late) = lock(3, 5, "a") else { unreachable!() };
+    script.work(4, Command::Lock(LockRequest { primary_seq: u64::MAX, ..late }));
     assert!(script.pipeline.has_locks(), "its coordinator had requested no lock before");
 }
 
 #[test]
 fn a_replica_that_does_not_lead_takes_in_the_range_only() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     script.pipeline.absorb(merged(2, ""), Vec::new(), &mut script.effects);
     assert_eq!(script.pipeline.region().region_epoch().version, 2);
@@ -262,7 +266,7 @@ fn a_replica_that_does_not_lead_takes_in_the_range_only() {
 #[test]
 #[should_panic(expected = "in the middle of its own work")]
 fn a_region_with_locks_takes_nobody_in() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     assert!(script.takes(1, 1, 5, "a"));
     script.pipeline.absorb(merged(2, ""), Vec::new(), &mut script.effects);
 }

@@ -3,9 +3,9 @@
 use super::*;
 
 /// Data that panics whenever it is read.
-struct Torn;
+struct PanickingView;
 
-impl BaseView for Torn {
+impl BaseView for PanickingView {
     fn get(&self, _: &[u8]) -> Result<Option<Record>, Damaged> {
         panic!("a test of panics")
     }
@@ -35,18 +35,18 @@ impl BaseView for Torn {
 /// Otherwise everybody would wait for a number that was never requested.
 #[test]
 fn a_panic_ends_the_reign_and_loses_nothing_that_was_proposed() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("a", "1"));
     let (batch, _) = script.asked();
     script.numbered(batch, 1);
     let proposed = script.proposed();
     script.submit(2, put("b", "2"));
     for (id, key) in [(3, "c"), (4, "d")] {
-        script.pipeline.submit(id, Work::Evaluate(put(key, "3")), EPOCH, true, &mut script.effects);
+        script.pipeline.submit(id, Command::Evaluate(put(key, "3")), EPOCH, true, &mut script.effects);
     }
-    assert_eq!(script.pipeline.pump(&Torn, 2, &mut script.effects), Ok(()));
+    assert_eq!(script.pipeline.drive(&PanickingView, 2, &mut script.effects), Ok(()));
     assert_eq!(script.pipeline.leading(), None);
-    let broken = |effect: &Effect<u32, u32>| matches!(effect, Effect::Broken { term: Term(5), why } if why == "a test of panics");
+    let broken = |effect: &Effect<u32, u32>| matches!(effect, Effect::Panicked { term: Term(5), why } if why == "a test of panics");
     assert!(script.effects.iter().any(broken), "{:?}", script.effects);
     assert_eq!(script.answers(), ["2 not leader", "4 not leader"], "the third was being evaluated, and gets no answer");
     script.apply(proposed);

@@ -9,7 +9,7 @@ fn with_peers(conf_ver: u64, version: u64, stores: &[u64]) -> Region {
 
 #[test]
 fn other_peers_hold_up_nothing_and_requests_with_the_older_ones_are_served() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("a", "1"));
     let (first, _) = script.asked();
     script.submit(2, put("b", "2"));
@@ -32,7 +32,7 @@ fn other_peers_hold_up_nothing_and_requests_with_the_older_ones_are_served() {
 
 #[test]
 fn a_cut_between_sending_and_evaluation_is_refused_whatever_the_peers() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.pipeline.on_region(with_peers(1, 2, &[1, 2, 3]), &mut script.effects);
     script.submit(1, put("a", "1"));
     assert_eq!(script.answers(), ["1 epoch mismatch"]);
@@ -40,7 +40,7 @@ fn a_cut_between_sending_and_evaluation_is_refused_whatever_the_peers() {
 
 #[test]
 fn a_term_that_is_abandoned_serves_nothing_more() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("a", "1"));
     assert_eq!(script.pipeline.abandon_term(&mut script.effects), Some(Term(5)));
     script.submit(2, put("b", "2"));
@@ -53,7 +53,7 @@ fn a_term_that_is_abandoned_serves_nothing_more() {
 /// Proposed requests may have happened. The others certainly never will, and the store does not have the region any more.
 #[test]
 fn a_destroyed_peer_refuses_what_waits_and_what_comes_as_unknown_here() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.submit(1, put("a", "1"));
     let (first, _) = script.asked();
     script.numbered(first, 10);
@@ -72,8 +72,8 @@ fn a_destroyed_peer_refuses_what_waits_and_what_comes_as_unknown_here() {
     // A late report from the raft worker.
     script.pipeline.on_leader(Term(9), Vec::new(), Vec::new(), &mut script.effects);
     script.submit(5, put("e", "5"));
-    script.end(entry, EntryEnd::Unknown);
+    script.end(entry, EntryOutcome::Unknown);
     assert_eq!(script.answers(), [format!("4 {not_here}"), format!("5 {not_here}"), "1 unknown".to_owned()]);
     assert_eq!(script.pipeline.depth(), (0, 0));
-    assert!(script.pipeline.begin_barrier(Until::Idle).is_none());
+    assert!(script.pipeline.begin_barrier(BarrierCondition::Idle).is_none());
 }

@@ -14,10 +14,10 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::EPOCH;
-use crate::eval::Request;
+use crate::eval::EvalRequest;
 use crate::eval::tests::etcd;
 use crate::pipeline::*;
-use crate::view::tests::model::Model;
+use crate::view::tests::model::ModelView;
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -32,13 +32,13 @@ fn some_end(random: &mut Dice) -> Bytes {
 
 // ---------------------------------------------------------------- programs
 
-fn request(random: &mut Dice, near: i64) -> Request {
+fn request(random: &mut Dice, near: i64) -> EvalRequest {
     match random.below(6) {
-        0 | 1 => Request::Put(put(random)),
-        2 => Request::DeleteRange(delete(random)),
+        0 | 1 => EvalRequest::Put(put(random)),
+        2 => EvalRequest::DeleteRange(delete(random)),
         _ => {
             let compare = (0..random.below(3)).map(|_| compare(random, near)).collect();
-            Request::Txn(TxnRequest { compare, success: branch(random), failure: branch(random) })
+            EvalRequest::Txn(TxnRequest { compare, success: branch(random), failure: branch(random) })
         }
     }
 }
@@ -106,9 +106,9 @@ fn compare(random: &mut Dice, near: i64) -> Compare {
 // ---------------------------------------------------------------- the run
 
 /// A sequencer, raft and RocksDB that respond at random times.
-struct World {
+struct PipelineHarness {
     pipeline: Pipeline<usize, ()>,
-    applied: Model,
+    applied: ModelView,
     counter: i64,
     heard: i64,
     asked: Option<(BatchId, u32)>,
@@ -116,17 +116,17 @@ struct World {
     answers: BTreeMap<usize, region_response::Result>,
 }
 
-impl World {
+impl PipelineHarness {
     fn act(&mut self, event: impl FnOnce(&mut Pipeline<usize, ()>, &mut Vec<Effect<usize, ()>>)) {
         let mut effects = Vec::new();
         event(&mut self.pipeline, &mut effects);
-        self.pipeline.pump(&self.applied, self.heard, &mut effects).expect("readable");
+        self.pipeline.drive(&self.applied, self.heard, &mut effects).expect("readable");
         for effect in effects {
             match effect {
-                Effect::Number { batch, count } => assert!(self.asked.replace((batch, count)).is_none()),
+                Effect::RequestRevisions { batch, count } => assert!(self.asked.replace((batch, count)).is_none()),
                 Effect::Propose { entry, data, .. } => self.proposed.push_back((entry, data)),
-                Effect::Judge { to, answer, .. } | Effect::Reply { to, answer } => {
-                    assert!(self.answers.insert(to, answer.result.expect("a result")).is_none());
+                Effect::CheckLease { to, answer: response, .. } | Effect::Reply { to, answer: response } => {
+                    assert!(self.answers.insert(to, response.result.expect("a result")).is_none());
                 }
                 other => unreachable!("{other:?}"),
             }
@@ -138,7 +138,9 @@ impl World {
         let base = self.counter;
         self.counter += i64::from(count);
         self.heard = self.counter;
-        self.act(|pipeline, effects| assert!(pipeline.numbered(batch, Block { base, compacted: 0 }, effects)));
+        self.act(|pipeline, effects| {
+            assert!(pipeline.on_revisions(batch, AssignedRevisions { base, compacted: 0 }, effects))
+        });
     }
 
     fn apply(&mut self) {
@@ -146,7 +148,7 @@ impl World {
         for txn in RegionEntry::decode(data).expect("an entry").txns {
             self.applied.apply(txn.revision, &txn.changes);
         }
-        self.act(|pipeline, effects| pipeline.entry_ended(entry, EntryEnd::Applied, effects));
+        self.act(|pipeline, effects| pipeline.on_entry_outcome(entry, EntryOutcome::Applied, effects));
     }
 }
 
@@ -156,9 +158,9 @@ fn any_program_answers_as_one_etcd_would() {
         let mut random = Dice::new(seed);
         let mut pipeline = Pipeline::new(Region { id: 7, epoch: Some(EPOCH), ..Default::default() });
         pipeline.on_leader(Term(5), Vec::new(), Vec::new(), &mut Vec::new());
-        let mut world = World {
+        let mut world = PipelineHarness {
             pipeline,
-            applied: Model::default(),
+            applied: ModelView::default(),
             counter: 1,
             heard: 1,
             asked: None,
@@ -169,7 +171,7 @@ fn any_program_answers_as_one_etcd_would() {
         for id in 0..60 {
             let request = request(&mut random, world.counter);
             program.push(request.clone());
-            world.act(|pipeline, effects| pipeline.submit(id, Work::Evaluate(request), EPOCH, true, effects));
+            world.act(|pipeline, effects| pipeline.submit(id, Command::Evaluate(request), EPOCH, true, effects));
             // Numbers and applied entries usually lag behind, so that writes pile up.
             for _ in 0..random.below(3) {
                 match random.below(2) {

@@ -1,4 +1,4 @@
-//! A region of an empty cluster accepts what has happened in another one, and refuses what cannot have happened.
+//! A region of an empty cluster accepts what has happened in another one, and rejects what cannot have happened.
 
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::{LoadedFile, LoadedRows, RestoreRequest, RestoredChange, RestoredTxn};
@@ -15,21 +15,21 @@ fn delete(key: &str) -> RestoredChange {
     RestoredChange { deleted: true, ..put(key, 0, 0) }
 }
 
-fn restore(txns: Vec<(i64, Vec<RestoredChange>)>) -> Work {
+fn restore(txns: Vec<(i64, Vec<RestoredChange>)>) -> Command {
     restore_as(txns, false)
 }
 
-fn restore_as(txns: Vec<(i64, Vec<RestoredChange>)>, again: bool) -> Work {
+fn restore_as(txns: Vec<(i64, Vec<RestoredChange>)>, again: bool) -> Command {
     let txn = |(revision, mut changes): (i64, Vec<RestoredChange>)| {
         (0..).zip(&mut changes).for_each(|(sub, change)| change.sub = sub);
         RestoredTxn { revision, changes }
     };
-    Work::Restore(RestoreRequest { txns: txns.into_iter().map(txn).collect(), again, ..RestoreRequest::default() })
+    Command::Restore(RestoreRequest { txns: txns.into_iter().map(txn).collect(), again, ..RestoreRequest::default() })
 }
 
 #[test]
 fn transactions_become_one_entry_at_their_own_revisions() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.work(1, restore(vec![(5, vec![put("a", 3, 2), delete("b")]), (9, vec![put("a", 3, 3), put("c", 9, 1)])]));
     let data = script.effects.iter().find_map(|effect| match effect {
         Effect::Propose { data, .. } => Some(data.clone()),
@@ -52,7 +52,7 @@ fn transactions_become_one_entry_at_their_own_revisions() {
 
 #[test]
 fn a_transaction_may_have_changed_a_key_twice() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     let txns = vec![
         (2, vec![put("a", 2, 1)]),
         (5, vec![put("a", 2, 2), delete("a"), put("b", 5, 1)]),
@@ -68,13 +68,13 @@ fn a_transaction_may_have_changed_a_key_twice() {
     // Restored once more, the put at 5 would supersede nothing, and its event would say that it has created the key.
     script.work(2, restore_as(txns, true));
     assert!(!script.effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })));
-    let answers = script.answers();
-    assert!(answers.len() == 1 && !answers[0].contains("not restored"), "{answers:?}");
+    let responses = script.answers();
+    assert!(responses.len() == 1 && !responses[0].contains("not restored"), "{responses:?}");
 }
 
 #[test]
 fn a_large_transaction_may_put_what_an_earlier_part_of_it_has_deleted() {
-    let mut script = Script::leading(1).with_key("a", "old", 2);
+    let mut script = PipelineFixture::leading(1).with_key("a", "old", 2);
     // The delete of `b` is passed over. It gives the put its position behind the delete of `a`.
     for changes in [vec![delete("a")], vec![delete("b"), put("a", 5, 1)]] {
         script.work(1, restore_as(vec![(5, changes)], true));
@@ -88,7 +88,7 @@ fn a_large_transaction_may_put_what_an_earlier_part_of_it_has_deleted() {
 #[test]
 fn a_large_transaction_may_delete_what_an_earlier_part_of_it_has_put() {
     for again in [false, true] {
-        let mut script = Script::leading(1);
+        let mut script = PipelineFixture::leading(1);
         for changes in [vec![put("a", 5, 1)], vec![delete("b"), delete("a")]] {
             script.work(1, restore_as(vec![(5, changes)], again));
             let proposed = script.proposed();
@@ -101,7 +101,7 @@ fn a_large_transaction_may_delete_what_an_earlier_part_of_it_has_put() {
 
 #[test]
 fn what_cannot_have_happened_is_refused_and_not_proposed() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     script.work(1, restore(vec![(5, vec![put("a", 5, 1)])]));
     let proposed = script.proposed();
     script.apply(proposed);
@@ -116,14 +116,14 @@ fn what_cannot_have_happened_is_refused_and_not_proposed() {
     for (id, txns) in (2..).zip(wrong) {
         script.work(id, restore(txns));
         assert!(!script.effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })));
-        let answers = script.answers();
-        assert!(answers[0].contains("not restored"), "{answers:?}");
+        let responses = script.answers();
+        assert!(responses[0].contains("not restored"), "{responses:?}");
     }
 }
 
 #[test]
 fn what_was_taken_is_passed_over_where_it_may_come_again() {
-    let mut script = Script::leading(1);
+    let mut script = PipelineFixture::leading(1);
     let first = vec![(5, vec![put("a", 5, 1), put("b", 5, 1)]), (6, vec![put("a", 5, 2)]), (7, vec![delete("b")])];
     script.work(1, restore(first.clone()));
     let proposed = script.proposed();
@@ -148,15 +148,15 @@ fn what_was_taken_is_passed_over_where_it_may_come_again() {
     assert_eq!(entry.txns.iter().map(|txn| txn.revision).collect::<Vec<_>>(), [8]);
 }
 
-fn rows(first: &str, last: &str) -> Work {
+fn rows(first: &str, last: &str) -> Command {
     let file = LoadedFile { family: "latest".into(), file: "rows".into() };
     let [first, last] = [first, last].map(|key| user_key(key.as_bytes()));
-    Work::Load(LoadedRows { oldest: 5, newest: 900, first, last, files: vec![file], ..LoadedRows::default() })
+    Command::Load(LoadedRows { oldest: 5, newest: 900, first, last, files: vec![file], ..LoadedRows::default() })
 }
 
 #[test]
 fn rows_are_taken_where_no_key_is_and_everything_else_waits_for_them() {
-    let mut script = Script::leading(1).with_key("m", "there", 4);
+    let mut script = PipelineFixture::leading(1).with_key("m", "there", 4);
     for (id, (first, last)) in (1..).zip([("a", "z"), ("m", "m"), ("a", "m")]) {
         script.work(id, rows(first, last));
         assert!(script.answers()[0].contains("there are, or were, keys"));
@@ -170,7 +170,7 @@ fn rows_are_taken_where_no_key_is_and_everything_else_waits_for_them() {
     // If it were evaluated now, it would not see the key that is being restored.
     script.submit(6, super::put("b", "new"));
     assert!(script.asks_nothing());
-    script.end(entry, EntryEnd::Applied);
+    script.end(entry, EntryOutcome::Applied);
     assert_eq!(script.answers().len(), 1);
     assert_eq!(script.asked().1, 1);
 }

@@ -30,16 +30,16 @@ use crate::eval::tests::script::request;
 
 #[test]
 fn the_scripts_say_what_happens() {
-    braid_scripts::check("src/pipeline/tests/scripts", World::new, World::step);
+    braid_scripts::check("src/pipeline/tests/scripts", ScriptedRegions::new, ScriptedRegions::step);
 }
 
 /// The leaders of both regions.
-struct World([Leader; 2]);
+struct ScriptedRegions([ScriptedLeader; 2]);
 
 /// The leader of a region, and what it has asked others to do.
-struct Leader {
+struct ScriptedLeader {
     name: &'static str,
-    script: Script,
+    script: PipelineFixture,
     /// The senders of requests. The pipeline knows them by their positions.
     askers: Vec<String>,
     /// Numbering requests without an answer.
@@ -47,7 +47,7 @@ struct Leader {
     /// Entries in flight.
     entries: VecDeque<(EntryId, Bytes)>,
     /// Shares for other regions.
-    shares: VecDeque<Work>,
+    shares: VecDeque<Command>,
     /// An open question about a lease: the lease, and the name of the question.
     question: Option<(i64, u64)>,
     barrier: Option<BarrierId>,
@@ -59,12 +59,12 @@ struct Leader {
     said: Vec<String>,
 }
 
-impl World {
+impl ScriptedRegions {
     fn new() -> Self {
         let middle = user_key(b"m");
         let left = Region { id: 1, end: middle.clone(), epoch: Some(EPOCH), ..Region::default() };
         let right = Region { id: 2, start: middle, epoch: Some(EPOCH), ..Region::default() };
-        Self([Leader::new("r1", left), Leader::new("r2", right)])
+        Self([ScriptedLeader::new("r1", left), ScriptedLeader::new("r2", right)])
     }
 
     /// Delivers a message, and returns what the region says then.
@@ -90,7 +90,7 @@ impl World {
         self.leader(to).said()
     }
 
-    fn leader(&mut self, name: &str) -> &mut Leader {
+    fn leader(&mut self, name: &str) -> &mut ScriptedLeader {
         self.0.iter_mut().find(|leader| leader.name == name).unwrap_or_else(|| panic!("there is no region {name}"))
     }
 
@@ -102,11 +102,11 @@ impl World {
     }
 }
 
-impl Leader {
+impl ScriptedLeader {
     fn new(name: &'static str, region: Region) -> Self {
         Self {
             name,
-            script: Script::leading_region(region, 10),
+            script: PipelineFixture::leading_region(region, 10),
             askers: Vec::new(),
             numberings: VecDeque::new(),
             entries: VecDeque::new(),
@@ -126,7 +126,7 @@ impl Leader {
             ["applied"] => self.applied(),
             ["dropped"] => {
                 let (entry, _) = self.entries.pop_front().expect("an entry in flight");
-                self.script.end(entry, EntryEnd::Dropped);
+                self.script.end(entry, EntryOutcome::Dropped);
             }
             ["follow", "in", term] => {
                 self.script.pipeline.on_follower(Term(number(term)), None, &mut self.script.effects);
@@ -138,7 +138,8 @@ impl Leader {
                 self.script.pump();
             }
             ["split", "at", key] if from == "placement" => {
-                self.barrier = self.script.pipeline.begin_barrier(Until::Uncut(user_key(key.as_bytes())));
+                self.barrier =
+                    self.script.pipeline.begin_barrier(BarrierCondition::NoLockAcross(user_key(key.as_bytes())));
                 self.script.pump();
             }
             ["split", "at", key] => self.split(key),
@@ -148,27 +149,27 @@ impl Leader {
             ["missing"] => {
                 let (lease, question) = self.question.take().expect("a question about a lease");
                 let effects = &mut self.script.effects;
-                self.script.pipeline.registered(lease, question, Registered::Missing, effects);
+                self.script.pipeline.on_lease_registered(lease, question, RegisterOutcome::Missing, effects);
                 self.script.pump();
             }
             [seconds, "s", "later"] => {
                 self.now += 1_000 * number::<u64>(seconds);
-                self.script.pipeline.at(self.now);
+                self.script.pipeline.set_time(self.now);
                 self.script.pipeline.tick(&mut self.script.effects);
                 self.script.pump();
             }
             ["grant", "lease", id, "for", ttl, "s"] => {
-                self.ask(from, LeaseWork::Grant { id: number(id), ttl: number(ttl) }.into());
+                self.ask(from, LeaseCommand::Grant { id: number(id), ttl: number(ttl) }.into());
             }
             ["get", key, revision] if revision.starts_with('@') => self.get(from, key, number(revision)),
-            _ => self.ask(from, Work::Evaluate(request(message))),
+            _ => self.ask(from, Command::Evaluate(request(message))),
         }
     }
 
     /// Takes work that was routed by the current epoch.
-    fn ask(&mut self, from: &str, work: Work) {
+    fn ask(&mut self, from: &str, command: Command) {
         let (asker, epoch) = (self.asker(from), self.script.pipeline.region().region_epoch());
-        self.script.pipeline.submit(asker, work, epoch, true, &mut self.script.effects);
+        self.script.pipeline.submit(asker, command, epoch, true, &mut self.script.effects);
         self.script.pump();
     }
 
@@ -200,7 +201,7 @@ impl Leader {
     /// Another region has done its share.
     fn delivered(&mut self, share: LockToken) {
         let record = self.token.expect("a record");
-        self.script.pipeline.delivered(record, share);
+        self.script.pipeline.on_share_delivered(record, share);
         self.script.pump();
     }
 
@@ -216,15 +217,15 @@ impl Leader {
     /// Reads `key` at `revision`, unless something has to happen first.
     fn get(&mut self, from: &str, key: &str, revision: i64) {
         let (range, reader) = (single(key), self.asker(from));
-        let Script { pipeline, applied, effects, .. } = &mut self.script;
-        let in_flight = pipeline.in_flight(&range, revision).map(Blocker::InFlight);
-        let blocker = in_flight.or_else(|| pipeline.locked(&range, revision, false));
+        let PipelineFixture { pipeline, applied, effects, .. } = &mut self.script;
+        let in_flight = pipeline.in_flight(&range, revision).map(ReadBlocker::InFlight);
+        let blocker = in_flight.or_else(|| pipeline.read_blocker(&range, revision, false));
         let said = match blocker {
-            Some(Blocker::InFlight(seq)) => {
+            Some(ReadBlocker::InFlight(seq)) => {
                 pipeline.wait_applied(seq, reader, effects);
                 "wait for a write in flight".to_owned()
             }
-            Some(Blocker::Share(token) | Blocker::Lock { token, .. }) => {
+            Some(ReadBlocker::Share(token) | ReadBlocker::Lock { token, .. }) => {
                 pipeline.wait_unlocked(token, reader, effects);
                 "wait for a lock".to_owned()
             }
@@ -255,7 +256,7 @@ impl Leader {
     /// The recipient of an effect, and the message.
     fn describe(&mut self, effect: Effect<u32, u32>) -> (String, String) {
         match effect {
-            Effect::Number { batch, count } => {
+            Effect::RequestRevisions { batch, count } => {
                 self.numberings.push_back(batch);
                 let asked = match count {
                     0 => "a bound".to_owned(),
@@ -269,26 +270,26 @@ impl Leader {
                 self.entries.push_back((entry, data));
                 ("log".to_owned(), written)
             }
-            Effect::Judge { to, answer, .. } => {
-                (self.askers[to as usize].clone(), format!("{}, if I still lead", self.answer(answer)))
+            Effect::CheckLease { to, answer: response, .. } => {
+                (self.askers[to as usize].clone(), format!("{}, if I still lead", self.answer(response)))
             }
-            Effect::Reply { to, answer } => (self.askers[to as usize].clone(), self.answer(answer)),
+            Effect::Reply { to, answer: response } => (self.askers[to as usize].clone(), self.answer(response)),
             Effect::Wake { reader, woken } => {
                 let woken = match woken {
-                    Woken::Applied => "it is applied",
-                    Woken::Again => "ask again",
-                    Woken::Lost => "ask elsewhere",
+                    WakeReason::Applied => "it is applied",
+                    WakeReason::Retry => "ask again",
+                    WakeReason::Lost => "ask elsewhere",
                 };
                 (self.askers[reader as usize].clone(), woken.to_owned())
             }
             Effect::Drained(_) => ("placement".to_owned(), "nothing is in flight".to_owned()),
-            Effect::Deliver { txn, revision, share, .. } => {
+            Effect::DeliverShare { txn, revision, share, .. } => {
                 let to = format!("r{}", share.token.unwrap_or_default().region_id);
                 let message = format!("commit @{revision} {}", changed(&share.changes));
-                self.shares.push_back(Work::Commit(CommitRequest { txn: Some(txn), revision, share: Some(share) }));
+                self.shares.push_back(Command::Commit(CommitRequest { txn: Some(txn), revision, share: Some(share) }));
                 (to, message)
             }
-            Effect::Register { question, lease, .. } => {
+            Effect::RegisterLease { question, lease, .. } => {
                 self.question = Some((lease, question));
                 (format!("region of lease {lease}"), "does it exist?".to_owned())
             }
@@ -296,8 +297,8 @@ impl Leader {
         }
     }
 
-    fn answer(&mut self, answer: RegionResponse) -> String {
-        match &answer.result {
+    fn answer(&mut self, response: RegionResponse) -> String {
+        match &response.result {
             Some(region_response::Result::Lock(lock)) if lock.token.is_some() => {
                 self.token = lock.token;
                 "locked".to_owned()
@@ -306,7 +307,7 @@ impl Leader {
             Some(region_response::Result::Commit(_)) => "done".to_owned(),
             Some(region_response::Result::GrantLease(_)) => "granted".to_owned(),
             Some(region_response::Result::Error(error)) => error.message.clone(),
-            _ => describe_answer(answer),
+            _ => describe_answer(response),
         }
     }
 }

@@ -8,15 +8,15 @@ use braid_proto::pb::Change;
 use bytes::Bytes;
 
 use crate::record::Record;
-use crate::view::{BaseView, Damaged, Found, Visit};
+use crate::view::{BaseView, Damaged, FoundRecord, Visit};
 
 /// The versions of each key, each with the revision that created it, oldest first. `None`: deleted.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Model {
+pub(crate) struct ModelView {
     pub keys: BTreeMap<Bytes, Vec<(i64, Option<Record>)>>,
 }
 
-impl Model {
+impl ModelView {
     /// Applies changes with known revisions, and checks that each supersedes the current version.
     pub fn apply(&mut self, revision: i64, changes: &[Change]) {
         for change in changes {
@@ -50,13 +50,13 @@ impl Model {
     }
 }
 
-impl BaseView for Model {
+impl BaseView for ModelView {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
         Ok(self.at(key, i64::MAX).cloned())
     }
 
     /// Leaves out the last key, so that evaluations find keys in both ways.
-    fn find_many(&self, keys: &[Bytes]) -> Result<Vec<Option<Found>>, Damaged> {
+    fn find_many(&self, keys: &[Bytes]) -> Result<Vec<Option<FoundRecord>>, Damaged> {
         keys[..keys.len() - 1].iter().map(|key| self.find(key)).collect()
     }
 

@@ -4,7 +4,7 @@
 use braid_proto::pb::LeaseRange;
 
 use super::LeaseTable;
-use crate::pipeline::leases::lease::Tries;
+use crate::pipeline::leases::lease::RevokeAttempt;
 
 /// How many failed revocations are repeated at once. Others follow when these succeed, or at the next tick.
 pub const RETRIES_MAX: usize = 16;
@@ -20,30 +20,30 @@ impl LeaseTable {
             return;
         };
         self.expiring -= usize::from(std::mem::take(&mut lease.due));
-        match std::mem::replace(&mut lease.tries, Tries::Waits) {
-            Tries::Waits => return,
-            Tries::Again => self.retries -= 1,
-            Tries::First => {}
+        match std::mem::replace(&mut lease.tries, RevokeAttempt::BackingOff) {
+            RevokeAttempt::BackingOff => return,
+            RevokeAttempt::Retrying => self.retries -= 1,
+            RevokeAttempt::First => {}
         }
-        self.stalled.set(id, now.saturating_add(lease.pause), &mut lease.retry_alarm);
+        self.stalled.set(id, now.saturating_add(lease.pause), &mut lease.retry_timer);
         lease.pause = (2 * lease.pause).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX);
     }
 
     /// The keys of `id` are gone. Returns whether that took more than one attempt. If so, other failed revocations can be repeated too.
     pub fn unstall(&mut self, id: i64) -> bool {
         let tries = self.leases.get_mut(&id).map(|lease| std::mem::take(&mut lease.tries));
-        self.retries -= usize::from(tries == Some(Tries::Again));
-        tries == Some(Tries::Again)
+        self.retries -= usize::from(tries == Some(RevokeAttempt::Retrying));
+        tries == Some(RevokeAttempt::Retrying)
     }
 
     /// The next lease whose keys should be deleted in another attempt, and its ranges, if an attempt can be made at `now`.
     pub fn retry(&mut self, now: u64) -> Option<(i64, Vec<LeaseRange>)> {
         while self.retries < RETRIES_MAX {
             let (at, id) = self.stalled.take(now)?;
-            let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.retry_alarm == Some(at)) else { continue };
-            lease.retry_alarm = None;
-            if lease.tries == Tries::Waits {
-                lease.tries = Tries::Again;
+            let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.retry_timer == Some(at)) else { continue };
+            lease.retry_timer = None;
+            if lease.tries == RevokeAttempt::BackingOff {
+                lease.tries = RevokeAttempt::Retrying;
                 self.retries += 1;
                 return Some((id, lease.row.ranges.clone()));
             }

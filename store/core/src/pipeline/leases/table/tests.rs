@@ -13,8 +13,8 @@ fn row(ttl: i64) -> StoredLease {
 /// A table with lease `id`, which has `ttl` seconds and was granted by item 1, applied at `now`.
 fn granted(id: i64, ttl: i64, now: u64) -> LeaseTable {
     let mut table = LeaseTable::default();
-    table.set(1, id, Some(row(ttl)), Became::Granted);
-    assert_eq!(table.applied(1, now), [(id, Became::Granted)]);
+    table.set(1, id, Some(row(ttl)), LeaseTransition::Granted);
+    assert_eq!(table.applied(1, now), [(id, LeaseTransition::Granted)]);
     table
 }
 
@@ -24,23 +24,27 @@ fn a_lease_ends_when_its_time_is_over_and_no_moment_earlier() {
     assert_eq!(table.take_due(1_000 + 5 * SECOND - 1), NOBODY);
     assert_eq!(table.take_due(1_000 + 5 * SECOND), [7]);
     assert_eq!(table.take_due(1_000 + 5 * SECOND), NOBODY, "each lease is returned once");
-    assert_eq!(table.keep(7, 1_000 + 5 * SECOND), Keep::Wait);
+    assert_eq!(table.renew(7, 1_000 + 5 * SECOND), RenewOutcome::Wait);
 }
 
 #[test]
 fn a_keep_alive_begins_its_time_anew() {
     let mut table = granted(7, 5, 0);
-    assert_eq!(table.keep(7, 4 * SECOND), Keep::Alive(5));
+    assert_eq!(table.renew(7, 4 * SECOND), RenewOutcome::Alive(5));
     assert_eq!(table.take_due(9 * SECOND - 1), NOBODY);
-    assert_eq!(table.keep(7, 9 * SECOND), Keep::Wait, "it is too late, although the revocation has not started");
+    assert_eq!(
+        table.renew(7, 9 * SECOND),
+        RenewOutcome::Wait,
+        "it is too late, although the revocation has not started"
+    );
     assert_eq!(table.take_due(9 * SECOND), [7]);
 }
 
 #[test]
 fn a_grant_that_is_not_applied_promises_nothing_and_never_ends() {
     let mut table = LeaseTable::default();
-    table.set(1, 7, Some(row(2)), Became::Granted);
-    assert_eq!(table.keep(7, 0), Keep::Gone);
+    table.set(1, 7, Some(row(2)), LeaseTransition::Granted);
+    assert_eq!(table.renew(7, 0), RenewOutcome::Gone);
     assert_eq!(table.take_due(u64::MAX), NOBODY);
     table.truncate(1);
     assert!(table.is_empty());
@@ -50,22 +54,22 @@ fn a_grant_that_is_not_applied_promises_nothing_and_never_ends() {
 fn an_end_that_is_taken_back_comes_again() {
     let mut table = granted(7, 5, 0);
     assert_eq!(table.take_due(5 * SECOND), [7]);
-    table.set(2, 7, None, Became::Gone(None));
-    assert_eq!(table.keep(7, 5 * SECOND), Keep::Wait, "the outcome is not known yet");
+    table.set(2, 7, None, LeaseTransition::Gone(None));
+    assert_eq!(table.renew(7, 5 * SECOND), RenewOutcome::Wait, "the outcome is not known yet");
     assert_eq!(table.truncate(2), [7]);
     assert_eq!(table.take_due(5 * SECOND), [7]);
-    table.set(3, 7, None, Became::Gone(None));
-    assert_eq!(table.applied(3, 6 * SECOND), [(7, Became::Gone(None))]);
-    assert_eq!(table.keep(7, 6 * SECOND), Keep::Gone);
+    table.set(3, 7, None, LeaseTransition::Gone(None));
+    assert_eq!(table.applied(3, 6 * SECOND), [(7, LeaseTransition::Gone(None))]);
+    assert_eq!(table.renew(7, 6 * SECOND), RenewOutcome::Gone);
 }
 
 #[test]
 fn a_revocation_that_is_taken_back_leaves_the_lease_its_time() {
     let mut table = granted(7, 60, 0);
-    table.set(2, 7, None, Became::Gone(None));
+    table.set(2, 7, None, LeaseTransition::Gone(None));
     assert_eq!(table.truncate(2), [7]);
     assert_eq!(table.take_due(60 * SECOND - 1), NOBODY);
-    assert_eq!(table.keep(7, 59 * SECOND), Keep::Alive(60));
+    assert_eq!(table.renew(7, 59 * SECOND), RenewOutcome::Alive(60));
 }
 
 /// Otherwise the lease would never be checked again, and requests that wait until its keys are gone would wait forever.
@@ -73,11 +77,11 @@ fn a_revocation_that_is_taken_back_leaves_the_lease_its_time() {
 fn a_lease_whose_time_ran_out_while_it_was_marked_ends_once_that_is_taken_back() {
     for marked in [Some(StoredLease { revoking: true, ..row(5) }), None] {
         let mut table = granted(7, 5, 0);
-        let became = if marked.is_some() { Became::Revoking } else { Became::Gone(None) };
-        table.set(2, 7, marked, became);
+        let transition = if marked.is_some() { LeaseTransition::Revoking } else { LeaseTransition::Gone(None) };
+        table.set(2, 7, marked, transition);
         assert_eq!(table.take_due(6 * SECOND), NOBODY, "it is ending already");
         assert_eq!(table.truncate(2), [7]);
-        assert_eq!(table.take_due(6 * SECOND), [7], "{became:?}");
+        assert_eq!(table.take_due(6 * SECOND), [7], "{transition:?}");
         assert_eq!(table.take_due(u64::MAX), NOBODY);
     }
 }
@@ -85,7 +89,7 @@ fn a_lease_whose_time_ran_out_while_it_was_marked_ends_once_that_is_taken_back()
 #[test]
 fn the_rest_of_a_lease_is_written_down_also_after_a_revocation_that_was_taken_back() {
     let mut table = granted(7, 3_600, 0);
-    table.set(2, 7, Some(StoredLease { revoking: true, ..row(3_600) }), Became::Revoking);
+    table.set(2, 7, Some(StoredLease { revoking: true, ..row(3_600) }), LeaseTransition::Revoking);
     assert!(table.checkpoints(checkpoint_ms()).is_empty());
     table.truncate(2);
     assert_eq!(table.checkpoints(checkpoint_ms()), [7]);
@@ -96,13 +100,18 @@ fn the_rest_of_a_lease_is_written_down_also_after_a_revocation_that_was_taken_ba
 fn a_lease_that_was_granted_while_its_revocation_was_in_flight_lives_once_that_is_taken_back() {
     for removed in [false, true] {
         let mut table = LeaseTable::default();
-        table.set(1, 7, Some(row(5)), Became::Granted);
+        table.set(1, 7, Some(row(5)), LeaseTransition::Granted);
         let marked = StoredLease { revoking: true, ..row(5) };
-        table.set(2, 7, Some(marked).filter(|_| !removed), if removed { Became::Gone(None) } else { Became::Revoking });
+        table.set(
+            2,
+            7,
+            Some(marked).filter(|_| !removed),
+            if removed { LeaseTransition::Gone(None) } else { LeaseTransition::Revoking },
+        );
         table.applied(1, 0);
-        assert_eq!(table.keep(7, 0), Keep::Wait);
+        assert_eq!(table.renew(7, 0), RenewOutcome::Wait);
         table.truncate(2);
-        assert_eq!(table.keep(7, SECOND), Keep::Alive(5), "removed: {removed}");
+        assert_eq!(table.renew(7, SECOND), RenewOutcome::Alive(5), "removed: {removed}");
         assert_eq!(table.take_due(6 * SECOND), [7]);
     }
 }
@@ -111,12 +120,12 @@ fn a_lease_that_was_granted_while_its_revocation_was_in_flight_lives_once_that_i
 fn a_lease_has_one_alarm_however_often_its_end_is_taken_back() {
     let mut table = granted(7, 5, 0);
     for seq in 2..100 {
-        table.set(seq, 7, None, Became::Gone(None));
+        table.set(seq, 7, None, LeaseTransition::Gone(None));
         table.truncate(seq);
-        assert_eq!(table.keep(7, seq * SECOND), Keep::Alive(5));
+        assert_eq!(table.renew(7, seq * SECOND), RenewOutcome::Alive(5));
         assert_eq!(table.take_due(seq * SECOND), NOBODY);
     }
-    assert_eq!(table.ends.len(), 1);
+    assert_eq!(table.expiry_timers.len(), 1);
 }
 
 #[test]
@@ -124,12 +133,12 @@ fn alarms_of_leases_that_are_gone_do_not_add_up() {
     let mut table = granted(7, 1 << 30, 0);
     for seq in 1..5_000 {
         let (id, seq) = (100 + seq, 2 * seq as u64);
-        table.set(seq, id, Some(row(1 << 30)), Became::Granted);
+        table.set(seq, id, Some(row(1 << 30)), LeaseTransition::Granted);
         table.applied(seq, 0);
-        table.set(seq + 1, id, None, Became::Gone(None));
+        table.set(seq + 1, id, None, LeaseTransition::Gone(None));
         table.applied(seq + 1, 0);
     }
-    assert!(table.ends.len() <= ALARMS_MIN + 4, "{} alarms for one lease", table.ends.len());
+    assert!(table.expiry_timers.len() <= TIMERS_MIN + 4, "{} alarms for one lease", table.expiry_timers.len());
     assert_eq!(table.take_due(u64::MAX), [7]);
 }
 
@@ -143,9 +152,9 @@ fn the_next_leader_knows_of_leases_that_nobody_has_renewed_for_a_third_of_their_
     assert_eq!(next.unrenewed(8 * SECOND), [(7, 2)]);
     assert_eq!(next.take_due(9 * SECOND + extension_ms()), [7]);
     assert_eq!(next.unrenewed(10 * SECOND), [(7, 1)], "its end is not in the log yet");
-    next.set(1, 7, Some(StoredLease { revoking: true, ..row(9) }), Became::Revoking);
+    next.set(1, 7, Some(StoredLease { revoking: true, ..row(9) }), LeaseTransition::Revoking);
     assert_eq!(next.unrenewed(10 * SECOND), [], "it is ending");
-    table.keep(7, 5 * SECOND);
+    table.renew(7, 5 * SECOND);
     assert_eq!(table.unrenewed(6 * SECOND), []);
 }
 
@@ -154,7 +163,7 @@ fn no_more_ends_are_under_way_at_once_than_allowed() {
     let mut table = LeaseTable::default();
     let many = EXPIRING_MAX as i64 + 10;
     for id in 1..=many {
-        table.set(id as u64, id, Some(row(2)), Became::Granted);
+        table.set(id as u64, id, Some(row(2)), LeaseTransition::Granted);
     }
     table.applied(many as u64, 0);
     let first = table.take_due(2 * SECOND);
@@ -164,7 +173,7 @@ fn no_more_ends_are_under_way_at_once_than_allowed() {
     let mut seq = many as u64;
     for id in &first {
         seq += 1;
-        table.set(seq, *id, None, Became::Gone(None));
+        table.set(seq, *id, None, LeaseTransition::Gone(None));
     }
     assert_eq!(table.take_due(2 * SECOND), NOBODY, "they are evaluated, but not applied");
     table.applied(seq, 2 * SECOND);
@@ -176,18 +185,18 @@ fn a_lease_that_is_put_off_makes_room_for_another() {
     let mut table = LeaseTable::default();
     let many = EXPIRING_MAX as i64 + 1;
     for id in 1..=many {
-        table.set(id as u64, id, Some(row(2)), Became::Granted);
+        table.set(id as u64, id, Some(row(2)), LeaseTransition::Granted);
     }
     table.applied(many as u64, 0);
     let due = table.take_due(2 * SECOND);
     assert_eq!(due.len(), EXPIRING_MAX);
-    table.put_off(due[0], 2 * SECOND);
+    table.postpone(due[0], 2 * SECOND);
     assert_eq!(table.take_due(2 * SECOND).len(), 1);
     assert_eq!(table.take_due(9 * SECOND), NOBODY, "as many as allowed are in progress again");
 }
 
 #[test]
-fn a_new_leader_gives_the_whole_time_or_the_rest_and_an_election_more() {
+fn new_leader_extends_lease_by_election_timeout() {
     let rest = StoredLease { remaining: 10, ..row(100) };
     let mut table = LeaseTable::load(vec![(1, row(100)), (2, rest)], 5_000);
     assert_eq!(table.take_due(15_000 + extension_ms() - 1), NOBODY);
@@ -200,31 +209,31 @@ fn a_new_leader_gives_the_whole_time_or_the_rest_and_an_election_more() {
 fn a_revocation_under_way_is_not_taken_up_again() {
     let mut table = LeaseTable::load(vec![(1, StoredLease { revoking: true, ..row(2) })], 0);
     assert_eq!(table.take_due(u64::MAX), NOBODY);
-    assert_eq!(table.keep(1, 0), Keep::Wait);
+    assert_eq!(table.renew(1, 0), RenewOutcome::Wait);
 }
 
 #[test]
-fn the_rest_of_a_long_lease_is_written_down_and_cleared_before_it_is_renewed() {
+fn lease_checkpoint_is_written_and_cleared_before_renewal() {
     let hour = 3_600;
     let mut table = granted(7, hour, 0);
     assert!(table.checkpoints(checkpoint_ms() - 1).is_empty());
     let now = 2 * checkpoint_ms();
     let rest = hour - (now / 1_000) as i64;
     assert_eq!(table.checkpoints(now), [7]);
-    assert_eq!(table.get(7).and_then(|lease| lease.rest(now, checkpoint_ms())), Some(rest));
-    table.set(2, 7, Some(StoredLease { remaining: rest, ..row(hour) }), Became::Changed);
+    assert_eq!(table.get(7).and_then(|lease| lease.ttl_to_checkpoint(now, checkpoint_ms())), Some(rest));
+    table.set(2, 7, Some(StoredLease { remaining: rest, ..row(hour) }), LeaseTransition::Changed);
     table.applied(2, now);
-    assert_eq!(table.keep(7, now), Keep::Clear);
-    table.set(3, 7, Some(row(hour)), Became::Changed);
+    assert_eq!(table.renew(7, now), RenewOutcome::ClearCheckpoint);
+    table.set(3, 7, Some(row(hour)), LeaseTransition::Changed);
     table.applied(3, now);
-    assert_eq!(table.keep(7, now), Keep::Alive(hour));
+    assert_eq!(table.renew(7, now), RenewOutcome::Alive(hour));
 }
 
 /// The log may be slow, or stopped for a transfer.
 #[test]
 fn a_lease_that_is_renewed_in_time_does_not_end_while_its_stored_time_is_cleared() {
     let mut table = LeaseTable::load(vec![(7, StoredLease { remaining: 2, ..row(9) })], 0);
-    assert_eq!(table.keep(7, SECOND), Keep::Clear);
+    assert_eq!(table.renew(7, SECOND), RenewOutcome::ClearCheckpoint);
     assert_eq!(table.take_due(10 * SECOND - 1), NOBODY);
     assert_eq!(table.take_due(10 * SECOND), [7]);
 }
@@ -234,16 +243,16 @@ fn leases_that_cannot_go_hold_up_no_others() {
     let (most, others) = (EXPIRING_MAX as i64, 50);
     let mut table = LeaseTable::default();
     let mut seq = 0;
-    let mut set = |table: &mut LeaseTable, id: i64, row: StoredLease, became: Became| {
+    let mut set = |table: &mut LeaseTable, id: i64, row: StoredLease, transition: LeaseTransition| {
         seq += 1;
-        table.set(seq, id, Some(row), became);
+        table.set(seq, id, Some(row), transition);
         table.applied(seq, 0);
     };
-    (0..most + others).for_each(|id| set(&mut table, id, row(5), Became::Granted));
+    (0..most + others).for_each(|id| set(&mut table, id, row(5), LeaseTransition::Granted));
     let first = table.take_due(5 * SECOND);
     assert_eq!((first.len() as i64, table.take_due(5 * SECOND).len()), (most, 0));
     for id in &first {
-        set(&mut table, *id, StoredLease { revoking: true, ..row(5) }, Became::Revoking);
+        set(&mut table, *id, StoredLease { revoking: true, ..row(5) }, LeaseTransition::Revoking);
     }
     // A region with keys of all these leases does not respond.
     first.iter().for_each(|id| table.stall(*id, 5 * SECOND));

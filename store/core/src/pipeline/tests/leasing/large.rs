@@ -5,11 +5,11 @@ use braid_proto::pb::{Change, ListedKeys, Share, Wipe};
 use super::super::locking::{M, change, commit, share};
 use super::*;
 
-fn first_page(close: bool) -> Work {
-    LeaseWork::Keys { id: 7, close, after: Some(ListedKeys::default()) }.into()
+fn first_page(close: bool) -> Command {
+    LeaseCommand::Keys { id: 7, close, after: Some(ListedKeys::default()) }.into()
 }
 
-impl Script {
+impl PipelineFixture {
     /// The page for request `id`, and how many turns it has waited.
     fn page(&mut self, id: u32) -> (AttachedKeysResponse, usize) {
         let mut turns = 0;
@@ -31,7 +31,7 @@ fn pages_add_up_to_all_keys() {
         let (mut script, keys) = with_many_keys();
         let (mut found, mut after) = (Vec::new(), ListedKeys::default());
         for number in 1..=pages {
-            script.work(2, LeaseWork::Keys { id: 7, close, after: Some(after) }.into());
+            script.work(2, LeaseCommand::Keys { id: 7, close, after: Some(after) }.into());
             let (page, _) = script.page(2);
             assert_eq!((page.is_page, page.more), (true, number < pages));
             found.extend(page.keys);
@@ -60,8 +60,8 @@ fn a_revocation_gets_its_page_soon_behind_many_others() {
 #[test]
 fn keys_are_not_listed_for_a_caller_that_has_left() {
     let (mut script, _) = with_many_keys();
-    script.work(2, LeaseWork::Keys { id: 7, close: true, after: None }.into());
-    script.pipeline = script.pipeline.with_gone(|_| true);
+    script.work(2, LeaseCommand::Keys { id: 7, close: true, after: None }.into());
+    script.pipeline = script.pipeline.with_cancel_check(|_| true);
     script.resume();
     assert!(script.effects.is_empty() && script.pipeline.depth() == (0, 0), "{:?}", script.effects);
 }
@@ -72,30 +72,30 @@ fn reads_of_few_keys_pass_while_a_lease_is_wiped() {
     let mut script = script.with_key("03000/other", "v", 5);
     let KeyRange { start, end } = user_range("0", "1");
     let ranges = vec![LockRange { start: start.clone(), end: end.clone(), exclusive: true }];
-    script.work(2, Work::Lock(LockRequest { txn: Some(M), primary: user_key(b"!"), ranges, ..Default::default() }));
+    script.work(2, Command::Lock(LockRequest { txn: Some(M), primary: user_key(b"!"), ranges, ..Default::default() }));
     script.go_on(10);
     let region_response::Result::Lock(lock) = script.answer(2) else { panic!("not locked") };
-    let (token, wipes) = (lock.token.expect("granted"), vec![Wipe { start, end, first_sub: 0, lease: 7 }]);
-    script.work(3, commit(11, Share { wipes, ..share(token, "0", Vec::new(), Vec::new()) }));
+    let (token, range_deletes) = (lock.token.expect("granted"), vec![Wipe { start, end, first_sub: 0, lease: 7 }]);
+    script.work(3, commit(11, Share { wipes: range_deletes, ..share(token, "0", Vec::new(), Vec::new()) }));
     let decided = script.proposed();
     script.apply(decided);
 
     let read = |start, end, revision| {
         let span = user_range(start, end);
-        assert_eq!(script.pipeline.locked(&span, revision, true), None);
-        script.pipeline.wiped(&[span], revision, &script.applied)
+        assert_eq!(script.pipeline.read_blocker(&span, revision, true), None);
+        script.pipeline.pending_range_deletes(&[span], revision, &script.applied)
     };
     assert_eq!(read("03000/other", "03000/other\0", 11), Ok(Vec::new()));
     assert_eq!(read("03000", "03001", 11), Ok(vec![KeyRange::single(keys[3_000].clone())]));
     assert_eq!(read("03000", "03001", 10), Ok(Vec::new()));
-    assert!(matches!(read("00000", "00001", 11), Err(Blocker::InFlight(_))));
-    assert_eq!(read("0", "1", 11), Err(Blocker::Share(token)));
+    assert!(matches!(read("00000", "00001", 11), Err(ReadBlocker::InFlight(_))));
+    assert_eq!(read("0", "1", 11), Err(ReadBlocker::Share(token)));
 
     script.submit(4, put("03000", 0));
     let first = script.proposed();
     script.apply(first);
-    let being_wiped = script.pipeline.wiped(&[user_range("03000", "03001")], 11, &script.applied);
-    assert!(matches!(being_wiped, Err(Blocker::InFlight(_))));
+    let being_wiped = script.pipeline.pending_range_deletes(&[user_range("03000", "03001")], 11, &script.applied);
+    assert!(matches!(being_wiped, Err(ReadBlocker::InFlight(_))));
     let second = script.proposed();
     script.apply(second);
     assert!(!script.asks_nothing(), "a put waits only for the chunk with its key");
@@ -110,27 +110,27 @@ fn skipped_ranges_are_not_listed() {
     let range = |start: usize, end: usize| LeaseRange { start: keys[start].clone(), end: keys[end].clone() };
     let last = keys.len() - 1;
     let after = Some(ListedKeys { skipped: vec![range(1, 9), range(10, last)], ..ListedKeys::default() });
-    script.work(2, LeaseWork::Keys { id: 7, close: false, after }.into());
+    script.work(2, LeaseCommand::Keys { id: 7, close: false, after }.into());
     let (page, _) = script.page(2);
     assert_eq!((page.keys, page.more), ([0, 9, last].map(|at| keys[at].clone()).to_vec(), false));
 }
 
 #[test]
-fn a_list_waits_for_the_puts_of_a_transaction_but_not_for_its_wipe() {
+fn lease_key_listing_waits_for_puts_but_not_delete_range() {
     let (mut script, _) = with_many_keys();
     let KeyRange { start, end } = user_range("0", "1");
     let ranges = vec![LockRange { start: start.clone(), end: user_key(b"z"), exclusive: true }];
     let request =
         LockRequest { txn: Some(M), primary: user_key(b"!"), ranges, attaches: vec![7], ..Default::default() };
-    script.work(2, Work::Lock(request));
+    script.work(2, Command::Lock(request));
     script.go_on(10);
     let region_response::Result::Lock(lock) = script.answer(2) else { panic!("not locked") };
     script.work(3, first_page(false));
     // Pauses the wipe.
     script.pipeline.set_lacks_space(true);
-    let (token, wipes) = (lock.token.expect("granted"), vec![Wipe { start, end, first_sub: 1, lease: 0 }]);
+    let (token, range_deletes) = (lock.token.expect("granted"), vec![Wipe { start, end, first_sub: 1, lease: 0 }]);
     let put = Change { lease: 7, create_revision: 11, ..change("note", "v", 0) };
-    script.work(4, commit(11, Share { wipes, ..share(token, "0", vec![put], vec![0]) }));
+    script.work(4, commit(11, Share { wipes: range_deletes, ..share(token, "0", vec![put], vec![0]) }));
     script.go_on(11);
     let region_response::Result::AttachedKeys(page) = script.answer(3) else { panic!("not listed") };
     assert_eq!(page.keys, [user_key(b"note")]);

@@ -1,29 +1,29 @@
 //! Locks and barriers: what waits for what, and what is known before a barrier begins (rules S3, S4).
 
 use super::*;
-use crate::pipeline::{Elsewhere, LONG_TICKS, Obstacle, Since, Until};
+use crate::pipeline::{BarrierCondition, BlockingAge, BlockingTxn, LONG_TICKS, TxnDependency};
 
 const THIRD: TxnId = TxnId { high: 1, low: 3 };
 const FOURTH: TxnId = TxnId { high: 1, low: 4 };
 
-impl Script {
+impl PipelineFixture {
     fn standing(&self) -> Option<BarrierId> {
         self.effects.iter().find_map(|effect| if let Effect::Drained(id) = effect { Some(*id) } else { None })
     }
 
     /// Whether a read of `k` has to wait for a lock.
     fn is_locked(&self, k: &str) -> bool {
-        self.pipeline.locked(&single(k), 1_000, false).is_some()
+        self.pipeline.read_blocker(&single(k), 1_000, false).is_some()
     }
 }
 
 /// S3: a split only waits for locks with keys on both sides. Other locks go to the half with their keys.
 #[test]
-fn a_barrier_for_a_split_waits_for_locks_that_it_would_cut() {
-    let mut script = Script::leading(10).with_key("b", "old", 5);
+fn split_barrier_waits_for_straddling_locks() {
+    let mut script = PipelineFixture::leading(10).with_key("b", "old", 5);
     let (across, _) = script.locked(1, lock(M, "a", &["b", "x"], true));
     let (right, _) = script.locked(2, lock(OTHER, "a", &["y"], true));
-    let barrier = script.pipeline.begin_barrier(Until::Uncut(key("m"))).expect("no other");
+    let barrier = script.pipeline.begin_barrier(BarrierCondition::NoLockAcross(key("m"))).expect("no other");
     script.pump();
     script.submit(3, put("c", "goes on"));
     script.number(20);
@@ -46,7 +46,7 @@ fn a_barrier_for_a_split_waits_for_locks_that_it_would_cut() {
     assert!(script.is_locked("d") && !script.is_locked("y"));
     assert_eq!(script.answers(), ["wake 7 false", "5 epoch mismatch"], "both have to go to the other half");
     let rows = script.rows().into_iter().cloned().collect();
-    let mut other = Script::leading(10);
+    let mut other = PipelineFixture::leading(10);
     other.pipeline.on_leader(Term(9), rows, Vec::new(), &mut other.effects);
     assert!(other.is_locked("y"), "its leader loads the row");
 }
@@ -55,13 +55,13 @@ fn a_barrier_for_a_split_waits_for_locks_that_it_would_cut() {
 /// barrier would wait for each other.
 #[test]
 fn a_transaction_that_a_barrier_waits_for_gets_its_other_locks() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.locked(1, lock(M, "a", &["a"], true));
-    script.pipeline.begin_barrier(Until::Empty).expect("no other");
+    script.pipeline.begin_barrier(BarrierCondition::Empty).expect("no other");
     script.work(2, lock(OTHER, "b", &["b"], true));
     assert!(script.lock_answer(2).is_none(), "new transactions wait");
     script.locked(3, lock(M, "a", &["c"], true));
-    script.work(4, Work::Release(M));
+    script.work(4, Command::Release(M));
     script.settle();
     assert!(script.standing().is_some() && script.lock_answer(2).is_none());
 }
@@ -70,12 +70,12 @@ fn a_transaction_that_a_barrier_waits_for_gets_its_other_locks() {
 /// three would wait forever.
 #[test]
 fn a_request_that_a_barrier_keeps_out_does_not_delay_one_that_it_lets_through() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.locked(1, lock(M, "a", &["a"], true));
-    script.pipeline.begin_barrier(Until::Empty).expect("no other");
+    script.pipeline.begin_barrier(BarrierCondition::Empty).expect("no other");
     script.work(2, lock(OTHER, "c", &["c"], true));
     script.locked(3, lock(M, "a", &["c"], true));
-    script.work(4, Work::Release(M));
+    script.work(4, Command::Release(M));
     script.settle();
     assert!(script.standing().is_some() && script.lock_answer(2).is_none());
 }
@@ -83,9 +83,9 @@ fn a_request_that_a_barrier_keeps_out_does_not_delay_one_that_it_lets_through() 
 /// The one waits for the split, the other does not have to.
 #[test]
 fn a_lock_that_a_split_would_cut_does_not_delay_one_that_it_would_not() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.locked(1, lock(M, "a", &["b", "x"], true));
-    script.pipeline.begin_barrier(Until::Uncut(key("m"))).expect("no other");
+    script.pipeline.begin_barrier(BarrierCondition::NoLockAcross(key("m"))).expect("no other");
     script.work(2, lock(OTHER, "a", &["c", "y"], true));
     script.locked(3, lock(THIRD, "a", &["c"], true));
     assert!(script.lock_answer(2).is_none());
@@ -93,42 +93,42 @@ fn a_lock_that_a_split_would_cut_does_not_delay_one_that_it_would_not() {
 
 #[test]
 fn what_would_keep_a_barrier_waiting_for_long_is_known_before_it_begins() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.locked(1, lock(M, "a", &["b", "x"], true));
-    let obstacle = |script: &Script, until| script.pipeline.obstacle(&until);
-    let hangs_on_a = |since| Some(Obstacle { elsewhere: Elsewhere::Primary(key("a")), since });
+    let obstacle = |script: &PipelineFixture, until| script.pipeline.blocking_txn(&until);
+    let hangs_on_a = |since| Some(BlockingTxn { depends_on: TxnDependency::Primary(key("a")), since });
     for _ in 1..LONG_TICKS {
         script.pipeline.tick(&mut script.effects);
     }
-    assert_eq!(obstacle(&script, Until::Empty), hangs_on_a(Since::Lately));
+    assert_eq!(obstacle(&script, BarrierCondition::Empty), hangs_on_a(BlockingAge::Recent));
     script.pipeline.tick(&mut script.effects);
-    assert_eq!(obstacle(&script, Until::Empty), hangs_on_a(Since::Long));
-    assert_eq!(obstacle(&script, Until::Uncut(key("m"))), hangs_on_a(Since::Long));
-    assert_eq!(obstacle(&script, Until::Uncut(key("y"))), None, "all its keys are on one side");
-    assert_eq!(obstacle(&script, Until::Idle), None);
+    assert_eq!(obstacle(&script, BarrierCondition::Empty), hangs_on_a(BlockingAge::Long));
+    assert_eq!(obstacle(&script, BarrierCondition::NoLockAcross(key("m"))), hangs_on_a(BlockingAge::Long));
+    assert_eq!(obstacle(&script, BarrierCondition::NoLockAcross(key("y"))), None, "all its keys are on one side");
+    assert_eq!(obstacle(&script, BarrierCondition::Idle), None);
     // A new leader does not know how old the lock is.
     let rows = script.rows().into_iter().cloned().collect();
     script.pipeline.on_leader(Term(9), rows, Vec::new(), &mut script.effects);
-    assert_eq!(obstacle(&script, Until::Empty), hangs_on_a(Since::Before));
+    assert_eq!(obstacle(&script, BarrierCondition::Empty), hangs_on_a(BlockingAge::EarlierTerm));
 }
 
 /// A coordinator that is still at work may keep a barrier waiting just as long as one that is gone.
 #[test]
 fn a_lock_is_in_the_way_however_often_its_coordinator_gives_signs_of_life() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.locked(1, lock(M, "a", &["a"], true));
     for _ in 0..LONG_TICKS {
-        assert!(script.pipeline.hold(M));
+        assert!(script.pipeline.on_txn_heartbeat(M));
         script.tick();
     }
-    let working = Obstacle { elsewhere: Elsewhere::Nowhere, since: Since::Long };
-    assert_eq!(script.pipeline.obstacle(&Until::Empty), Some(working));
+    let working = BlockingTxn { depends_on: TxnDependency::Nowhere, since: BlockingAge::Long };
+    assert_eq!(script.pipeline.blocking_txn(&BarrierCondition::Empty), Some(working));
 }
 
 /// A record remains until every region has done its share.
 #[test]
 fn a_record_names_the_region_that_it_waits_for() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let (token, _) = script.locked(1, lock(M, "a", &["a"], true));
     let there = share(ELSEWHERE, "z", vec![change("z", "1", 0)], vec![1]);
     script.work(2, decide(vec![share(token, "a", vec![change("a", "1", 0)], vec![0]), there]));
@@ -137,21 +137,28 @@ fn a_record_names_the_region_that_it_waits_for() {
         script.pipeline.tick(&mut script.effects);
         script.pump();
     }
-    let elsewhere = Elsewhere::Share(braid_proto::id::RegionId(ELSEWHERE.region_id));
-    assert_eq!(script.pipeline.obstacle(&Until::Empty), Some(Obstacle { elsewhere, since: Since::Long }));
-    assert_eq!(script.pipeline.obstacle(&Until::Uncut(key("a"))), None, "it goes to the half with its key");
+    let elsewhere = TxnDependency::Share(braid_proto::id::RegionId(ELSEWHERE.region_id));
+    assert_eq!(
+        script.pipeline.blocking_txn(&BarrierCondition::Empty),
+        Some(BlockingTxn { depends_on: elsewhere, since: BlockingAge::Long })
+    );
+    assert_eq!(
+        script.pipeline.blocking_txn(&BarrierCondition::NoLockAcross(key("a"))),
+        None,
+        "it goes to the half with its key"
+    );
 }
 
 /// The message that a barrier is drained may arrive late. It must not count for the next barrier.
 #[test]
 fn a_barrier_is_known_by_its_name() {
-    let mut script = Script::leading(10);
-    let first = script.pipeline.begin_barrier(Until::Idle).expect("no other");
+    let mut script = PipelineFixture::leading(10);
+    let first = script.pipeline.begin_barrier(BarrierCondition::Idle).expect("no other");
     script.pump();
     assert!(script.standing() == Some(first) && script.pipeline.is_drained(first));
     script.pipeline.end_barrier(first);
     script.submit(1, put("a", "1"));
-    let next = script.pipeline.begin_barrier(Until::Idle).expect("no other");
+    let next = script.pipeline.begin_barrier(BarrierCondition::Idle).expect("no other");
     script.pump();
     assert!(!script.pipeline.is_drained(first) && !script.pipeline.is_drained(next));
 }

@@ -7,7 +7,7 @@ use super::*;
 const OVER: &str = "Decide(DecideResponse { over: true, revision: 0 })";
 
 /// Puts "z", which is locked elsewhere, and "hot".
-fn create(script: &Script) -> LastAgent {
+fn create(script: &PipelineFixture) -> LastAgent {
     let put = |key| RequestOp { request: Some(request_op::Request::RequestPut(put_request(key, "new"))) };
     LastAgent {
         txn: Some(TxnRequest { success: vec![put("z"), put("hot")], ..TxnRequest::default() }),
@@ -18,21 +18,21 @@ fn create(script: &Script) -> LastAgent {
     }
 }
 
-fn decision(txn: TxnId, sent: LastAgent) -> Work {
-    Work::LastAgent(Box::new(Decision::new(txn, sent)))
+fn decision(txn: TxnId, sent: LastAgent) -> Command {
+    Command::LastAgent(Box::new(LastAgentTxn::new(txn, sent)))
 }
 
-fn resolve(script: &mut Script, read_at: i64, expects_decision: bool) -> TxnOutcome {
+fn resolve(script: &mut PipelineFixture, read_at: i64, expects_decision: bool) -> TxnOutcome {
     let question = OutcomeRequest { txn: Some(M), read_at, expects_decision, ..OutcomeRequest::default() };
     script.pipeline.resolve(&question, &mut script.effects)
 }
 
 #[test]
-fn decisions_on_a_hot_key_share_one_entry() {
-    let mut script = Script::leading(10);
+fn last_agent_commits_on_hot_key_share_one_entry() {
+    let mut script = PipelineFixture::leading(10);
     for id in 1..=3 {
-        let work = decision(TxnId { high: 1, low: id.into() }, create(&script));
-        script.pipeline.submit(id, work, EPOCH, true, &mut script.effects);
+        let command = decision(TxnId { high: 1, low: id.into() }, create(&script));
+        script.pipeline.submit(id, command, EPOCH, true, &mut script.effects);
     }
     script.pump();
     assert!(matches!(resolve(&mut script, 10, true), TxnOutcome::Wait(_)));
@@ -55,7 +55,7 @@ fn decisions_on_a_hot_key_share_one_entry() {
 #[test]
 fn decisions_on_a_hot_key_have_four_entries_in_flight() {
     for (deferrable, depth) in [(false, (1, 4)), (true, (3, 2))] {
-        let mut script = Script::leading(10);
+        let mut script = PipelineFixture::leading(10);
         for id in 1..=5 {
             let sent = LastAgent { deferrable, ..create(&script) };
             script.work(id, decision(TxnId { high: 1, low: id.into() }, sent));
@@ -73,24 +73,24 @@ fn only_urgent_locks_for_a_last_agent_are_eager() {
     for (last_agent, deferrable, wants) in
         [(true, false, (1, true)), (true, true, (0, false)), (false, false, (1, false))]
     {
-        let mut script = Script::leading(10);
-        script.pipeline.hold_back();
-        let Work::Lock(request) = lock(M, "hot", &["z"], false) else { unreachable!() };
-        script.work(1, Work::Lock(LockRequest { last_agent, deferrable, ..request }));
-        let held = script.pipeline.held(false);
+        let mut script = PipelineFixture::leading(10);
+        script.pipeline.wait_for_commit_group();
+        let Command::Lock(request) = lock(M, "hot", &["z"], false) else { unreachable!() };
+        script.work(1, Command::Lock(LockRequest { last_agent, deferrable, ..request }));
+        let held = script.pipeline.waiting_for_group(false);
         assert_eq!((held.urgent, held.is_eager), wants);
     }
 }
 
 #[test]
-fn last_agent_never_decides_what_may_have_been_declared_over() {
-    let aborts: [fn(&mut Script); 3] = [
+fn last_agent_never_commits_possibly_denied_txn() {
+    let aborts: [fn(&mut PipelineFixture); 3] = [
         |script| assert_eq!([false, true].map(|expects| resolve(script, 0, expects)), [TxnOutcome::Over; 2]),
         |script| script.pipeline.on_leader(Term(6), Vec::new(), Vec::new(), &mut script.effects),
         |script| script.pipeline.freeze(&mut script.effects),
     ];
     for abort in aborts {
-        let mut script = Script::leading(10);
+        let mut script = PipelineFixture::leading(10);
         let sent = create(&script);
         abort(&mut script);
         script.work(1, decision(M, sent));
@@ -101,10 +101,10 @@ fn last_agent_never_decides_what_may_have_been_declared_over() {
 
 /// Runs `events` on a last agent and a participant, then lets them finish. Returns whether each has its write.
 fn run_in_order(events: &[&str]) -> [bool; 2] {
-    let (mut agent, mut other) = (Script::leading(10), Script::leading(10));
+    let (mut agent, mut other) = (PipelineFixture::leading(10), PipelineFixture::leading(10));
     let mut sent = create(&agent);
-    let Work::Lock(request) = lock(M, "hot", &["z"], false) else { unreachable!() };
-    let (token, _) = other.locked(1, Work::Lock(LockRequest { last_agent: true, connection: 1, ..request }));
+    let Command::Lock(request) = lock(M, "hot", &["z"], false) else { unreachable!() };
+    let (token, _) = other.locked(1, Command::Lock(LockRequest { last_agent: true, connection: 1, ..request }));
     sent.participants[0].token = Some(token);
     for event in events.iter().chain(&["commit", "ask", "deliver"]) {
         match *event {
@@ -120,7 +120,7 @@ fn run_in_order(events: &[&str]) -> [bool; 2] {
                 agent.effects.clear();
                 agent.pipeline.on_leader(Term(6), rows, Vec::new(), &mut agent.effects);
             }
-            "merge" if agent.pipeline.is_calm() => {
+            "merge" if agent.pipeline.is_quiescent() => {
                 agent.pipeline.absorb(agent.pipeline.region().clone(), Vec::new(), &mut agent.effects);
             }
             "deliver" => agent.delivered().into_iter().for_each(|(_, at, share)| other.work(3, commit(at, share))),
@@ -152,19 +152,19 @@ fn last_agent_commit_is_atomic_in_every_order_of_events() {
 
 #[test]
 fn expected_decision_survives_questions() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     let sent = create(&script);
-    assert_eq!([10, 0].map(|read_at| resolve(&mut script, read_at, true)), [TxnOutcome::Later; 2]);
+    assert_eq!([10, 0].map(|read_at| resolve(&mut script, read_at, true)), [TxnOutcome::Undecided; 2]);
     script.work(1, decision(M, sent));
     script.number(40);
     assert_eq!(script.answers(), ["1 txn true @41"]);
 }
 
 #[test]
-fn failed_compare_counts_only_if_the_locks_last_until_its_bound() {
+fn failed_compare_requires_locks_until_its_bound() {
     for is_aborted in [false, true] {
-        let mut script = Script::leading(10);
-        let Request::Txn(txn) = guarded_put("z", CompareResult::Equal, 7) else { unreachable!() };
+        let mut script = PipelineFixture::leading(10);
+        let EvalRequest::Txn(txn) = guarded_put("z", CompareResult::Equal, 7) else { unreachable!() };
         script.work(1, decision(M, LastAgent { txn: Some(txn), ..create(&script) }));
         resolve(&mut script, 0, !is_aborted);
         script.number(40);
@@ -174,10 +174,10 @@ fn failed_compare_counts_only_if_the_locks_last_until_its_bound() {
 
 #[test]
 fn parked_decision_yields_to_writers_of_its_locked_keys() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.locked(1, lock(OTHER, "hot", &["hot"], true));
     script.work(2, decision(M, create(&script)));
-    assert_eq!(resolve(&mut script, 10, true), TxnOutcome::Later, "a read does not abort it");
+    assert_eq!(resolve(&mut script, 10, true), TxnOutcome::Undecided, "a read does not abort it");
     assert!(script.answers().is_empty());
     assert_eq!(resolve(&mut script, 0, true), TxnOutcome::Over);
     assert_eq!(script.answers(), [format!("2 {OVER}")]);
@@ -185,11 +185,11 @@ fn parked_decision_yields_to_writers_of_its_locked_keys() {
 
 #[test]
 fn parked_decision_goes_before_lock_requests() {
-    let mut script = Script::leading(10);
+    let mut script = PipelineFixture::leading(10);
     script.locked(1, lock(OTHER, "hot", &["hot"], true));
     script.work(2, lock(TxnId { high: 1, low: 3 }, "hot", &["hot"], true));
     script.work(3, decision(M, create(&script)));
-    script.work(4, Work::Release(OTHER));
+    script.work(4, Command::Release(OTHER));
     script.settle();
     script.number(40);
     assert_eq!(script.lock_answer(2).expect("granted").data[0].kvs[0].mod_revision, 41);

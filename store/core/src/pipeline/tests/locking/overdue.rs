@@ -1,18 +1,18 @@
 //! A lock whose primary is lost delays only requests that need its keys.
 
 use super::*;
-use crate::pipeline::multi::OVERDUE_TICKS;
+use crate::pipeline::two_phase::OVERDUE_TICKS;
 
 const THIRD: TxnId = TxnId { high: 1, low: 3 };
 
 /// A region in which `k` is locked for a primary that never answers.
-fn with_lock() -> (Script, LockToken) {
-    let mut script = Script::leading(10);
+fn with_lock() -> (PipelineFixture, LockToken) {
+    let mut script = PipelineFixture::leading(10);
     let (token, _) = script.locked(1, lock(M, "lost", &["k"], true));
     (script, token)
 }
 
-impl Script {
+impl PipelineFixture {
     /// Lets the lock become overdue. Request `id` has no answer before that.
     fn wait_until_overdue(&mut self, id: u32) {
         for _ in 0..OVERDUE_TICKS {
@@ -27,7 +27,7 @@ impl Script {
 #[test]
 fn a_transaction_with_other_locks_does_not_wait_for_an_overdue_one() {
     let behind = |decided| match lock(OTHER, "a", &["k"], false) {
-        Work::Lock(request) => Work::Lock(LockRequest { decided, ..request }),
+        Command::Lock(request) => Command::Lock(LockRequest { decided, ..request }),
         other => other,
     };
     for request in [lock(OTHER, "a", &["k"], true), behind(vec![M])] {
@@ -45,10 +45,10 @@ fn the_first_lock_of_a_transaction_waits_for_an_overdue_one_and_delays_nobody() 
     script.work(3, lock(THIRD, "j", &["j"], true));
     script.wait_until_overdue(3);
     assert!(script.lock_answer(3).expect("answered").token.is_some());
-    script.work(4, Work::Release(THIRD));
+    script.work(4, Command::Release(THIRD));
     script.settle();
     assert_eq!(script.lock_answer(2), None);
-    script.work(5, Work::GiveBack(token));
+    script.work(5, Command::ReleaseLock(token));
     script.settle();
     assert!(script.lock_answer(2).expect("answered").token.is_some());
 }
@@ -60,9 +60,9 @@ fn a_lock_whose_primary_answers_is_not_overdue() {
     script.work(2, lock(OTHER, "a", &["k"], true));
     for _ in 0..3 * OVERDUE_TICKS {
         script.tick();
-        script.pipeline.on_outcome(token, TxnOutcome::Later, 0);
+        script.pipeline.on_outcome(token, TxnOutcome::Undecided, 0);
     }
-    script.work(3, Work::GiveBack(token));
+    script.work(3, Command::ReleaseLock(token));
     script.settle();
     assert!(script.lock_answer(2).expect("answered").token.is_some());
 }

@@ -1,0 +1,94 @@
+//! All work that reads the keys of leases shares one budget for each turn. Between two turns, other work is evaluated and the process
+//! serves its connections. With a budget for each lease, a hundred leases that expire together would silence a store for seconds.
+//!
+//! A revocation takes a region for lost if a page does not come in time. So pages get smaller while many wait, and revocations and the
+//! queries of clients go first in alternate turns.
+
+use braid_world::world;
+
+use crate::pipeline::evaluate::Evaluator;
+use crate::pipeline::leader_state::LeaderState;
+use crate::pipeline::queue::QueuedCommand;
+use crate::pipeline::{Command, Effect, LeaseCommand};
+
+/// No more work starts in a turn in which so many keys were read. If they are not cached, that takes some 30 ms.
+pub const TURN_KEYS: usize = 1_024;
+/// A turn is divided among this many pages at most. Smaller ones would not be worth their requests.
+const SHARES_MAX: usize = 16;
+
+fn turn_keys() -> usize {
+    world::limit(TURN_KEYS)
+}
+
+#[derive(Debug, Default)]
+pub struct LeaseScanBudget {
+    /// The keys that were read in this turn.
+    read: usize,
+    /// The id of the [`Effect::Resume`] that starts the next turn, if one is requested.
+    next: Option<u64>,
+    /// The ids of the work that is set aside until then, in order of arrival.
+    waiting: Vec<u64>,
+    /// Work that has had its turn, and is not done. It continues after the others.
+    interrupted: Vec<u64>,
+    /// How much work has waited for this turn.
+    sharers: usize,
+    /// Whether queries go before revocations in this turn.
+    queries_first: bool,
+}
+
+impl LeaseScanBudget {
+    /// So many more keys were read.
+    pub fn count(&mut self, keys: usize) {
+        self.read += keys;
+    }
+
+    /// How many keys a page may have in this turn.
+    pub fn share(&self) -> usize {
+        turn_keys().div_ceil(self.sharers.clamp(1, SHARES_MAX))
+    }
+
+    /// Whether no more keys may be read in this turn.
+    pub fn is_over(&self) -> bool {
+        self.next.is_some() || self.read >= turn_keys()
+    }
+}
+
+impl<R, W> Evaluator<'_, R, W> {
+    /// `head` has not started to read, and waits for the next turn.
+    pub fn await_turn(&mut self, head: QueuedCommand<R>) {
+        let id = self.set_aside_for_turn(head);
+        self.leader_state.lease_scan_budget.waiting.push(id);
+    }
+
+    /// `head` has read as much as one turn allows, and continues in the next.
+    pub fn interrupt(&mut self, head: QueuedCommand<R>) {
+        let id = self.set_aside_for_turn(head);
+        self.leader_state.lease_scan_budget.interrupted.push(id);
+    }
+
+    fn set_aside_for_turn(&mut self, head: QueuedCommand<R>) -> u64 {
+        let id = self.cross_term.next_id();
+        self.leader_state.queue.suspend(QueuedCommand { was_parked: false, ..head }, id);
+        if self.leader_state.lease_scan_budget.next.is_none() {
+            self.leader_state.lease_scan_budget.next = Some(id);
+            self.effects.push(Effect::Resume { work: id });
+        }
+        id
+    }
+}
+
+impl<R, W> LeaderState<R, W> {
+    /// Starts the next turn, if this reign has requested it with the id `work`.
+    pub fn next_turn(&mut self, work: u64) {
+        if self.lease_scan_budget.next == Some(work) {
+            let LeaseScanBudget { waiting, interrupted, queries_first, .. } =
+                std::mem::take(&mut self.lease_scan_budget);
+            let mut again: Vec<_> =
+                waiting.into_iter().chain(interrupted).filter_map(|id| self.queue.take_suspended(id)).collect();
+            let is_query = |work: &Command| matches!(work, Command::Lease(LeaseCommand::Keys { close: false, .. }));
+            again.sort_by_key(|queued| is_query(&queued.command) == queries_first);
+            (self.lease_scan_budget.sharers, self.lease_scan_budget.queries_first) = (again.len(), !queries_first);
+            self.queue.put_first(again);
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Responses to requests of a region.
+
+use braid_proto::error::EtcdStatus;
+use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
+use braid_proto::id::Term;
+use braid_proto::pb::{self, Refusal, RegionResponse, refusal, region_response};
+
+use super::effects::Effect;
+
+/// A response that needs the lease of `term`, which is checked afterwards.
+pub fn reply_if_leader<R, W>(to: R, term: Term, response: region_response::Result) -> Effect<R, W> {
+    Effect::CheckLease { to, term, answer: RegionResponse { result: Some(response), phases: None } }
+}
+
+pub fn reply<R, W>(to: R, result: region_response::Result) -> Effect<R, W> {
+    Effect::Reply { to, answer: RegionResponse { result: Some(result), phases: None } }
+}
+
+pub fn reject<R, W>(to: R, refusal: Refusal) -> Effect<R, W> {
+    Effect::Reply {
+        to,
+        answer: RegionResponse { result: Some(region_response::Result::Refusal(refusal)), phases: None },
+    }
+}
+
+pub fn error<R, W>(to: R, error: EtcdStatus) -> Effect<R, W> {
+    Effect::Reply {
+        to,
+        answer: RegionResponse { result: Some(region_response::Result::Error(error.into())), phases: None },
+    }
+}
+
+/// Refusal: the request has to use the protocol for transactions over several regions.
+pub fn too_large() -> Refusal {
+    Refusal { reason: Some(refusal::Reason::TooLarge(pb::TooLarge {})) }
+}
+
+/// Refusal: try again after a short pause.
+pub fn busy(what: &str) -> Refusal {
+    Refusal { reason: Some(refusal::Reason::Busy(pb::Busy { what: what.to_owned(), retry_after_ms: 20 })) }
+}
+
+/// Refusal: try again, with a new timeout.
+pub fn delete_in_progress() -> Refusal {
+    busy(LARGE_DELETE_RUNNING)
+}
+
+/// Refusal: nothing was proposed before the deadline.
+pub fn timed_out(what: &str) -> Refusal {
+    Refusal { reason: Some(refusal::Reason::TimedOut(pb::TimedOut { what: what.to_owned() })) }
+}
+
+/// Refusal: the request may have happened.
+pub fn unknown(why: &str) -> Refusal {
+    Refusal { reason: Some(refusal::Reason::Unknown(pb::Unknown { why: why.to_owned() })) }
+}
+
+pub fn not_found() -> Refusal {
+    Refusal { reason: Some(refusal::Reason::RegionNotFound(pb::RegionNotFound {})) }
+}
