@@ -270,7 +270,7 @@ impl Shared {
     pub fn hears_leader(&self) -> bool {
         let Some(host) = self.host.get().and_then(Weak::upgrade) else { return false };
         let leader = host.handle(REGION).and_then(|handle| handle.leader());
-        leader.is_some_and(|leader| leader.store_id == self.member || host.hears(leader.store_id))
+        leader.is_some_and(|leader| leader.store_id == self.member || host.is_responsive(leader.store_id))
     }
 
     /// What this member tells other members about itself.
@@ -279,7 +279,7 @@ impl Shared {
         let has_leader = self.peer().is_some_and(|handle| !handle.peer().learner) && self.hears_leader();
         let host = self.host.get().and_then(Weak::upgrade);
         let takes_part = host.as_ref().is_some_and(|host| self.taking_part(host).is_some());
-        let log = host.and_then(|host| host.held(Duration::MAX).pop()).unwrap_or_default();
+        let log = host.and_then(|host| host.all_replicas(Duration::MAX).pop()).unwrap_or_default();
         MemberResponse {
             peer_id,
             knows_users: true,

@@ -183,7 +183,7 @@ impl LocalSequencer {
         }
         loop {
             let (sender, receiver) = oneshot::channel();
-            handle.hand_over(term, heir, cause, Box::new(|ended| _ = sender.send(ended)));
+            handle.transfer_leader_with_cause(term, heir, cause, Box::new(|ended| _ = sender.send(ended)));
             let why = match receiver.await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(why)) => why,

@@ -7,7 +7,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_host::{
-    ChangeRefused, DataRange, Entry, Outcome, PeerChange, PeerHandle, RegionMachine, StateMachine, end_damaged,
+    ChangeRejected, DataEntry, DataRange, PeerChange, PeerHandle, ProposalOutcome, RegionMachine, StateMachine,
+    restart_if_corrupt,
 };
 use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::placement_command::Op;
@@ -151,9 +152,9 @@ impl Replica {
         let replica = Arc::clone(self);
         let done = Box::new(move |outcome| match outcome {
             // `apply` reports the result.
-            Outcome::Applied => {}
-            Outcome::Dropped => replica.tell(number, Err(ProposeError::NotLeader)),
-            Outcome::Unknown => replica.tell(number, Err(ProposeError::Unknown)),
+            ProposalOutcome::Applied => {}
+            ProposalOutcome::Dropped => replica.tell(number, Err(ProposeError::NotLeader)),
+            ProposalOutcome::Unknown => replica.tell(number, Err(ProposeError::Unknown)),
         });
         handle.propose(term, command.encode_to_vec().into(), done);
     }
@@ -232,7 +233,7 @@ struct Member {
 }
 
 impl RegionMachine for Member {
-    fn apply(&self, entries: &[Entry], mut batch: WriteBatch) {
+    fn apply(&self, entries: &[DataEntry], mut batch: WriteBatch) {
         let cf = self.db.cf_handle(CF_PLACEMENT).expect("the column family is opened with the database");
         let mut results = Vec::with_capacity(entries.len());
         let mut has_roll = false;
@@ -258,7 +259,7 @@ impl RegionMachine for Member {
             }
         }
         if let Err(error) = self.db.write(batch) {
-            end_damaged(self.db.path(), error.as_ref());
+            restart_if_corrupt(self.db.path(), error.as_ref());
             panic!("the placement data in {} cannot be written: {error}", self.db.path().display());
         }
         if has_roll {
@@ -290,10 +291,10 @@ pub async fn propose_change(
     term: Term,
     group: &Region,
     change: PeerChange,
-) -> Result<(), ChangeRefused> {
+) -> Result<(), ChangeRejected> {
     let (sender, receiver) = oneshot::channel();
     handle.propose_change(term, group.region_epoch(), change, Box::new(move |ended| _ = sender.send(ended)));
-    receiver.await.unwrap_or(Err(ChangeRefused::Unknown))
+    receiver.await.unwrap_or(Err(ChangeRejected::Unknown))
 }
 
 /// Distinguishes this start of the process from all others.
@@ -301,7 +302,7 @@ pub fn drawn_life() -> u64 {
     world::random_u64().max(1)
 }
 
-fn decode(entry: &Entry) -> PlacementCommand {
+fn decode(entry: &DataEntry) -> PlacementCommand {
     PlacementCommand::decode(entry.data.clone())
         .unwrap_or_else(|error| panic!("placement index {}: a committed entry cannot be decoded: {error}", entry.index))
 }

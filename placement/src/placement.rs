@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::generation::GenerationTracker;
-use braid_host::config::{HostConfig, Timing};
+use braid_host::config::{HostConfig, HostTiming};
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, Transport};
 use braid_planner::REPLICAS_MAX;
@@ -96,7 +96,7 @@ pub struct PlacementConfig {
 /// Values that tests change in order to run faster.
 #[derive(Clone, Copy, Debug)]
 struct Tuning {
-    timing: Timing,
+    timing: HostTiming,
     /// How many log entries are kept for members that lag behind: on an idle cluster, the windows of some hours.
     log_keep_entries: u64,
     /// Changes the initial configuration of the schedulers.
@@ -105,7 +105,7 @@ struct Tuning {
 
 impl Default for Tuning {
     fn default() -> Self {
-        Self { timing: Timing::default(), log_keep_entries: 20_000, setup: |_| {} }
+        Self { timing: HostTiming::default(), log_keep_entries: 20_000, setup: |_| {} }
     }
 }
 
@@ -345,7 +345,7 @@ impl Placement {
             region.peers.iter().filter(|peer| peer.store_id != self.shared.member && !silent.contains(&peer.id));
         for other in others {
             let (sender, receiver) = oneshot::channel();
-            handle.hand_over(
+            handle.transfer_leader_with_cause(
                 term,
                 PeerId(other.id),
                 LeaderCause::Stopping,

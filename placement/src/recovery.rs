@@ -17,7 +17,7 @@
 //!
 //! Placement's own group is recovered first, without a decision by placement: [`crate::alone`].
 
-use braid_host::LEAP;
+use braid_host::RECOVERY_JUMP;
 use braid_proto::id::Term;
 
 pub mod census;
@@ -29,5 +29,5 @@ mod tests;
 /// Whether placement's group has continued from one member's copy ([`crate::alone`]) at some time before `term`, so that later changes may be
 /// lost. No group has as many elections.
 pub fn has_lost_changes(term: Term) -> bool {
-    term.0 > LEAP
+    term.0 > RECOVERY_JUMP
 }

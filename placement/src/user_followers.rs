@@ -85,7 +85,7 @@ impl Followers {
 
 #[cfg(test)]
 mod tests {
-    use braid_host::LEAP;
+    use braid_host::RECOVERY_JUMP;
 
     use super::*;
 
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn a_proxy_that_knows_what_force_new_cluster_has_lost_is_told_everything() {
         let begun = Instant::now();
-        let (mut followers, now) = (Followers::new(Term(5 + LEAP), begun), begun + WAIT);
+        let (mut followers, now) = (Followers::new(Term(5 + RECOVERY_JUMP), begun), begun + WAIT);
         assert_eq!(followers.heard(&asks(1, Some(5)), 9, now), None, "there may have been another version 5");
         assert_eq!(followers.behind(5, now), Some(now + WAIT));
         assert_eq!(followers.heard(&asks(1, Some(9)), 9, now), Some(9));

@@ -81,7 +81,7 @@ impl Process {
         security.begin();
         let stop = stop::on_signals().context("cannot install signal handlers")?;
         // The flags, the environment and the data folder have everything that a restart needs.
-        braid_host::let_start_again();
+        braid_host::allow_restart();
         let describe = description::describer(&args.effective, metrics.clone(), log);
         Ok(Self {
             metrics,

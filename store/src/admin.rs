@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::{ChangeRefused, Host, PeerChange};
+use braid_host::{ChangeRejected, Host, PeerChange};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::{
@@ -88,11 +88,11 @@ impl AdminExecutor {
                 let region = Some((*region.handle().region()).clone());
                 ChangePeersResponse { region, ..Default::default() }
             }
-            Ok(Ok(Err(ChangeRefused::NotLeader))) => rejected(region.not_leader()),
-            Ok(Ok(Err(ChangeRefused::Epoch))) => rejected(region.epoch_mismatch()),
-            Ok(Ok(Err(ChangeRefused::NotNow(why)))) => rejected(busy(&why)),
-            Ok(Ok(Err(ChangeRefused::Invalid(failed)))) => ChangePeersResponse { failed, ..Default::default() },
-            Ok(Ok(Err(ChangeRefused::Unknown)) | Err(_)) | Err(_) => {
+            Ok(Ok(Err(ChangeRejected::NotLeader))) => rejected(region.not_leader()),
+            Ok(Ok(Err(ChangeRejected::Epoch))) => rejected(region.epoch_mismatch()),
+            Ok(Ok(Err(ChangeRejected::NotNow(why)))) => rejected(busy(&why)),
+            Ok(Ok(Err(ChangeRejected::Invalid(failed)))) => ChangePeersResponse { failed, ..Default::default() },
+            Ok(Ok(Err(ChangeRejected::Unknown)) | Err(_)) | Err(_) => {
                 rejected(unknown("the change was proposed, and may still commit"))
             }
         }
@@ -133,7 +133,7 @@ impl AdminExecutor {
         // Before the barrier, so that writes go on meanwhile. The barrier rejects an order that is outdated.
         if let Some((term, successor_wait)) = leading.filter(|_| request.epoch == current.epoch).zip(successor_wait) {
             let (sender, receiver) = oneshot::channel();
-            region.handle().await_heir(term, to, Box::new(move |ended| _ = sender.send(ended)));
+            region.handle().await_successor(term, to, Box::new(move |ended| _ = sender.send(ended)));
             let late = || Err("the target did not catch up in time; the leader is unchanged".to_owned());
             let ready = timeout(successor_wait, receiver).await.ok().and_then(Result::ok).unwrap_or_else(late);
             if let Some(failed) = ready.err().filter(|_| region.handle().is_leader(term)) {
@@ -145,7 +145,7 @@ impl AdminExecutor {
             Err(why) => return TransferLeaderResponse { refusal: Some(why.into_refusal()), ..Default::default() },
         };
         let (sender, receiver) = oneshot::channel();
-        region.handle().hand_over(term, to, cause, Box::new(move |ended| _ = sender.send(ended)));
+        region.handle().transfer_leader_with_cause(term, to, cause, Box::new(move |ended| _ = sender.send(ended)));
         let failed = match region.outcome(barrier, receiver, STEP_TIMEOUT).await {
             Some(Ok(())) => String::new(),
             Some(Err(why)) => why,

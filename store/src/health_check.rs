@@ -1,4 +1,4 @@
-//! A store's part of [`braid_host::fitness`]: it tells its host whether the sequencer answers, and turns callers away while its log hangs.
+//! A store's part of [`braid_host::liveness::stall_detector`]: it tells its host whether the sequencer answers, and turns callers away while its log hangs.
 //!
 //! A raft worker that hangs never learns that its leaders were replaced. So requests and watches are sent away from here (rule V2).
 
@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::Host;
-use braid_host::fitness::Part;
+use braid_host::liveness::stall_detector::HostComponent;
 use braid_placement_client::PlacementClient;
 use braid_world::clocks::MonotonicTime;
 use braid_world::sabotage;
@@ -27,15 +27,15 @@ pub async fn run(
     mut stop: watch::Receiver<bool>,
 ) {
     let (mut contact, mut complaint) = (SequencerContact::default(), None);
-    host.vitals().note(Part::Sequencer, MonotonicTime::monotonic());
+    host.stall_detector().record_progress(HostComponent::Sequencer, MonotonicTime::monotonic());
     while timeout(CHECK_EVERY, stop.changed()).await.is_err() {
         let (now, (numbers, waits)) = (MonotonicTime::monotonic(), context.sequencer.progress());
         match contact.check(numbers, placement.answers(), waits) {
-            SequencerHealth::Healthy => host.vitals().note(Part::Sequencer, now),
+            SequencerHealth::Healthy => host.stall_detector().record_progress(HostComponent::Sequencer, now),
             SequencerHealth::Probe => context.sequencer.request(0, Box::new(drop)),
             SequencerHealth::Waiting => {}
         }
-        let before = std::mem::replace(&mut complaint, host.vitals().complaint(now));
+        let before = std::mem::replace(&mut complaint, host.stall_detector().stall_reason(now));
         match complaint {
             _ if complaint == before => {}
             Some(why) => {
@@ -43,7 +43,7 @@ pub async fn run(
             }
             None => tracing::info!("this store can finish requests again"),
         }
-        let hangs = matches!(host.vitals().stalled(now), Some(Part::Log(_)));
+        let hangs = matches!(host.stall_detector().stalled(now), Some(HostComponent::Log(_)));
         sabotage!(V2, let hangs = false);
         context.log_hangs.store(hangs, Ordering::Relaxed);
         if hangs {

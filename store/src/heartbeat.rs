@@ -252,11 +252,11 @@ impl HeartbeatWorker {
             newest_revision: all.iter().map(|region| region.data().ceiling()).max().unwrap_or_default(),
             full: self.context.space.full().into(),
             disk_free_bytes: self.disk_free(),
-            damaged_replicas: (damaged + self.host.missed().len()) as u32,
+            damaged_replicas: (damaged + self.host.lost_peers().len()) as u32,
             refuses_leaders: !self.context.space.admission().leaders,
             thin_ops_per_second: self.reports.unreported_load().ops(),
             thin_written_per_second: self.reports.unreported_load().bytes(),
-            is_stopping: self.host.vitals().is_draining(),
+            is_stopping: self.host.stall_detector().is_draining(),
         }
     }
 
@@ -272,7 +272,7 @@ impl HeartbeatWorker {
 
     /// Peers that may have been removed while they were down.
     fn maybe_stale_peers(&self) -> Vec<LonelyPeer> {
-        let lonely = self.host.lonely(world::limit(STALE_PEERS_MAX)).into_iter();
+        let lonely = self.host.peers_missing_leader(world::limit(STALE_PEERS_MAX)).into_iter();
         let message = |(region, peer, epoch): (RegionId, PeerId, RegionEpoch)| LonelyPeer {
             region_id: region.0,
             peer_id: peer.0,
@@ -289,7 +289,8 @@ impl HeartbeatWorker {
         let wants_census = self.leaderless.wants_replica_list;
         // This reads the end of each replica's log.
         let search = self.leaderless.search.insert(world::off_thread(move || {
-            let mut unled = host.unled(election_timing::plus_elections(LEADERLESS_AFTER), after, LEADERLESS_MAX);
+            let mut unled =
+                host.leaderless_replicas(election_timing::plus_elections(LEADERLESS_AFTER), after, LEADERLESS_MAX);
             for replica in &mut unled {
                 let id = replica.region.as_ref().map(Region::region_id).unwrap_or_default();
                 replica.bytes = regions.get(id).map_or(0, |region| region.data().approximate_size().0);
@@ -330,7 +331,7 @@ impl HeartbeatWorker {
                 tracing::warn!(%region, peer = %id, "keeping the replica: the placement driver named no replica that confirms its removal");
                 continue;
             }
-            self.host.keep_if_outdone(region, id, peer.now.as_ref().map_or(0, |now| now.region_epoch().conf_ver));
+            self.host.keep_if_superseded(region, id, peer.now.as_ref().map_or(0, |now| now.region_epoch().conf_ver));
             if self.host.destroy_peer(region, id, peer.epoch.unwrap_or_default()) {
                 let now = peer.now.as_ref().map(|now| now.region_epoch().to_string());
                 let into = (peer.taken_in_by != 0).then(|| RegionId(peer.taken_in_by).to_string());
@@ -360,7 +361,7 @@ impl HeartbeatWorker {
 fn missed(host: &Host) -> Vec<UnledReplica> {
     let named =
         |(region, peer): (Region, PeerId)| UnledReplica { region: Some(region), peer_id: peer.0, ..Default::default() };
-    let mut missed = host.missed().into_iter().map(named).collect();
+    let mut missed = host.lost_peers().into_iter().map(named).collect();
     shorten(&mut missed);
     missed
 }

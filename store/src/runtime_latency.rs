@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::Host;
-use braid_host::support::MonotonicTime;
+use braid_host::liveness::store_liveness::MonotonicTime;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -17,7 +17,7 @@ const PAUSES_MS: [u64; 7] = [23, 97, 41, 109, 59, 31, 79];
 const IDLE_PAUSE_MS: u64 = 250;
 
 pub async fn run(host: Arc<Host>, context: Arc<StoreContext>, mut stop: watch::Receiver<bool>) {
-    let waits = host.waits();
+    let waits = host.queue_delays();
     for pause in PAUSES_MS.into_iter().cycle() {
         let due = Instant::now() + Duration::from_millis(waits.of_request().map_or(IDLE_PAUSE_MS, |_| pause));
         if timeout_at(due, stop.changed()).await.is_ok() {
@@ -25,7 +25,7 @@ pub async fn run(host: Arc<Host>, context: Arc<StoreContext>, mut stop: watch::R
         }
         let now = MonotonicTime::monotonic();
         if context.has_requests.swap(false, Ordering::Relaxed) {
-            waits.note_work(now);
+            waits.record_work(now);
         }
         host.note_wake(due.elapsed(), now);
         context.commit_groups.note_cpu_wait(waits.of_request().unwrap_or_default());

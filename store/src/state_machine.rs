@@ -105,7 +105,7 @@ impl StateMachine for KvStateMachine {
         crate::recovery::set_aside::save_keys(db, region, own)
     }
 
-    fn carve(&self, db: &DB, from: &Region, piece: &Region, batch: &mut WriteBatch) {
+    fn recover_range(&self, db: &DB, from: &Region, piece: &Region, batch: &mut WriteBatch) {
         if let Some(peer) = self.regions.get(from.region_id()) {
             engine::mark_recovered_region(db, piece, peer.data().ceiling(), batch);
         }

@@ -289,7 +289,7 @@ impl Store {
                 capacity_bytes: space.sizes().0,
                 damaged_regions: all.iter().filter(|region| region.is_damaged()).count(),
                 leaderless_regions: all.iter().filter(|region| region.handle().leader().is_none()).count(),
-                unfit: host.vitals().complaint(MonotonicTime::monotonic()),
+                unfit: host.stall_detector().stall_reason(MonotonicTime::monotonic()),
             }
         }
     }
@@ -318,7 +318,7 @@ impl Store {
 
     /// Whether the store `other` has answered this one just now.
     pub fn is_in_contact_with(&self, other: StoreId) -> bool {
-        self.host.hears(other.0)
+        self.host.is_responsive(other.0)
     }
 
     /// Transfers all leaders to other stores, within three seconds, and accepts no new ones. `sequencer` is the peer address of the

@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_common::generation::Generation;
-use braid_host::{Host, LEAP, PeerHandle};
+use braid_host::{Host, PeerHandle, RECOVERY_JUMP};
 use braid_proto::alarm;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
@@ -233,10 +233,10 @@ fn objection(me: &MemberResponse, voters: &BTreeSet<u64>, answers: &[(MemberResp
 
 async fn go_on(shared: &Shared, handle: &PeerHandle) -> Result<(), String> {
     while !is_alone(handle) {
-        let conf_ver = handle.region().region_epoch().conf_ver + LEAP;
+        let conf_ver = handle.region().region_epoch().conf_ver + RECOVERY_JUMP;
         let (sender, receiver) = oneshot::channel();
         let epoch = RegionEpoch { conf_ver, version: 0 };
-        handle.force(epoch, Box::new(move |ended| _ = sender.send(ended)));
+        handle.unsafe_recover(epoch, Box::new(move |ended| _ = sender.send(ended)));
         match receiver.await {
             Ok(Ok(())) => break,
             ended => tracing::info!(?ended, "--force-new-cluster is pending: the group still has other members"),
@@ -414,7 +414,7 @@ mod tests {
         let admit = Op::AdmitStore(AdmitStore { name: "n1".to_owned(), ..AdmitStore::default() });
         state.apply(admit.clone());
         let before = state.window().end;
-        for op in after_the_lost(&state, LEAP) {
+        for op in after_the_lost(&state, RECOVERY_JUMP) {
             let (applied, _) = state.apply(op);
             assert!(!matches!(applied, Applied::Refused(_)), "{applied:?}");
         }

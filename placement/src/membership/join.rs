@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use braid_common::generation::Generation;
-use braid_host::{ChangeRefused, PeerChange};
+use braid_host::{ChangeRejected, PeerChange};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{JoinRequest, JoinResponse, Peer, Region, RollMember};
 use tokio::time::Instant;
@@ -114,7 +114,7 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
                     added = peer.id;
                 }
             }
-            Err(ChangeRefused::NotLeader) => return waits("the placement leader has changed".to_owned()),
+            Err(ChangeRejected::NotLeader) => return waits("the placement leader has changed".to_owned()),
             Err(why) if Instant::now() >= deadline => return waits(why.to_string()),
             Err(_) => tokio::time::sleep(PAUSE).await,
         }

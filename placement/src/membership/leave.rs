@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_host::{ChangeRefused, PeerChange};
+use braid_host::{ChangeRejected, PeerChange};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{RemoveStore, RollMember};
@@ -150,7 +150,7 @@ async fn end_peer(shared: &Shared, term: Term, member: &RollMember) -> Result<()
         };
         match propose_change(&handle, term, &group, change).await {
             // The group has changed, so the next step is derived from its new state.
-            Ok(()) | Err(ChangeRefused::Epoch) => {}
+            Ok(()) | Err(ChangeRejected::Epoch) => {}
             Err(why) => return Err(why.to_string()),
         }
     }

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_common::generation::Generation;
-use braid_host::{Host, has_leapt};
+use braid_host::{Host, spans_recovery};
 use braid_proto::election_timing::{plus_elections, plus_round_trips};
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::{MemberResponse, Store};
@@ -132,7 +132,7 @@ pub(super) async fn give_way(shared: &Shared, host: &Host, gate: &Gate) {
                     answered = Instant::now();
                 }
                 // Otherwise this copy has been through a recovery that the other has not, and is ahead of it in terms and peer ids.
-                Some(answer) if has_leapt(epoch.conf_ver, answer.conf_ver) => {
+                Some(answer) if spans_recovery(epoch.conf_ver, answer.conf_ver) => {
                     host.destroy_peer(REGION, PeerId(handle.peer().id), epoch);
                 }
                 _ if knows_nobody || answered.elapsed() > plus_elections(FIND_LEADER_TIMEOUT) => {

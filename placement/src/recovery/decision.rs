@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use braid_host::{LEAP, has_leapt};
+use braid_host::{RECOVERY_JUMP, spans_recovery};
 use braid_planner::{RegionMap, RegionView, StoreView};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::KeyRange;
@@ -25,7 +25,7 @@ pub enum Stage {
 /// An epoch beyond all that are `known`, and beyond all that lost stores may have reached since.
 pub fn epoch_after(known: impl Iterator<Item = RegionEpoch>) -> RegionEpoch {
     let (conf_ver, version) = known.fold((0, 0), |max, epoch| (epoch.conf_ver.max(max.0), epoch.version.max(max.1)));
-    RegionEpoch { conf_ver: conf_ver + LEAP, version: version + LEAP }
+    RegionEpoch { conf_ver: conf_ver + RECOVERY_JUMP, version: version + RECOVERY_JUMP }
 }
 
 /// The record of a choice. New regions and their peers take their ids from `next_id`.
@@ -116,7 +116,7 @@ pub fn superseded(recovery: &Recovery, map: &RegionMap, replica: &UnledReplica) 
     let heirs: Vec<&Region> = heirs.filter(|heir| heir.region_epoch().version > version).collect();
     let served = KeyRange { start: heirs.first()?.start.clone(), end: heirs.last()?.end.clone() };
     let is_served = served.contains_range(&keys) && heirs.windows(2).all(|pair| pair[0].end == pair[1].start);
-    let is_recovered = heirs.iter().any(|heir| has_leapt(version, heir.region_epoch().version));
+    let is_recovered = heirs.iter().any(|heir| spans_recovery(version, heir.region_epoch().version));
     let peer = LonelyPeer { region_id: region.id, peer_id: replica.peer_id, epoch: region.epoch, ..Default::default() };
     (has_left && is_served && is_recovered).then_some(peer)
 }

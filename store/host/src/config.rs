@@ -9,7 +9,7 @@ use braid_proto::pb::Domain;
 use braid_rows::BufferOptions;
 use braid_world::world;
 
-use crate::support::SupportConfig;
+use crate::liveness::store_liveness::SupportConfig;
 
 /// Limit for sending raft snapshots, and for receiving them, until placement has sent `move-bytes-per-second`.
 pub const SNAPSHOT_BYTES_PER_SECOND: u64 = 100 << 20;
@@ -26,7 +26,7 @@ pub const THREADS_MAX: usize = 16;
 pub const TICK: Duration = Duration::from_millis(100);
 /// How long a store promises to support another one after it has received the request (rule O8). Leader leases are safe because this is the
 /// same for all servers and versions, so it is not a setting: whoever may have to respect an unknown promise waits for a quarter longer
-/// ([`Timing::quiet`]). The margin of two ticks below the shortest election timeout covers tick granularity and clock rates.
+/// ([`HostTiming::vote_delay`]). The margin of two ticks below the shortest election timeout covers tick granularity and clock rates.
 pub const SUPPORT: Duration = Duration::from_millis(800);
 /// How often support is asked for. Three requests fit into one support period, so one lost message costs nothing.
 pub const SUPPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -78,20 +78,20 @@ impl RaftQueues {
 
 #[derive(Clone, Debug)]
 pub struct HostConfig {
-    /// Folder of this host; `log/` (raft-engine), `kv/` (RocksDB) and `snap/` are created in it.
+    /// Directory of this host; `log/` (raft-engine), `kv/` (RocksDB) and `snap/` are created in it.
     pub dir: PathBuf,
     /// Kind of host; part of every frame.
     pub domain: Domain,
-    /// Cluster it belongs to; frames of another cluster are refused.
+    /// Cluster it belongs to; frames of another cluster are rejected.
     pub cluster_id: ClusterId,
     /// Store id, or member id of a placement member: `Peer::store_id` of its peers.
     pub host_id: u64,
     /// Lowest incarnation of this start, at least 1; each start increases it by one. Others ignore a host whose incarnation is lower than
-    /// before. So a host that may get another folder and keep its id must start above the last incarnation of the old folder.
+    /// before. So a host that may get another directory and keep its id must start above the last incarnation of the old directory.
     pub first_incarnation: u64,
     /// Raft workers. Each region belongs to one.
     pub workers: usize,
-    /// Apply threads. Each region belongs to one. Nothing in the folder depends on either number.
+    /// Apply threads. Each region belongs to one. Nothing in the directory depends on either number.
     pub appliers: usize,
     /// Bytes of the block cache for the host's own column family, at most 8 MiB. The machine's column families have their own options.
     pub block_cache_bytes: usize,
@@ -138,7 +138,7 @@ impl HostConfig {
 
 /// Intervals and timeouts of a host. Elections follow the settings of the process ([`election_timing`]); tests shorten the ticks.
 #[derive(Clone, Copy, Debug)]
-pub struct Timing {
+pub struct HostTiming {
     pub tick: Duration,
     /// Ticks between a leader's heartbeats: about a round trip. Candidates take turns at such distances.
     pub heartbeat_ticks: usize,
@@ -151,18 +151,18 @@ pub struct Timing {
     /// Silence after which a peer is reported as down.
     pub peer_down: Duration,
     /// Time without a leader after which a peer doubts that it is still a member of its region.
-    pub lonely: Duration,
+    pub leader_missing: Duration,
     /// How long hosts support each other, and how often they ask.
     pub support: SupportConfig,
 }
 
-impl Default for Timing {
+impl Default for HostTiming {
     fn default() -> Self {
         Self::of(election_timing::current())
     }
 }
 
-impl Timing {
+impl HostTiming {
     pub fn of(elections: ElectionTiming) -> Self {
         let ticks = |time: Duration| time.as_millis() / TICK.as_millis();
         Self {
@@ -173,7 +173,7 @@ impl Timing {
             log_gc: Duration::from_secs(5),
             purge: Duration::from_secs(10),
             peer_down: Duration::from_secs(10),
-            lonely: world::span(Duration::from_secs(60)),
+            leader_missing: world::span(Duration::from_secs(60)),
             support: SupportConfig {
                 grace: elections.timeout() - election_timing::TIMEOUT,
                 ..SupportConfig::default()
@@ -189,7 +189,7 @@ impl Timing {
     /// How long a peer stays passive where a promise made elsewhere or before a restart may still hold: after a process start (no votes, no
     /// campaign) and after a split (no campaign). Longer than any promise, by a quarter for clocks. It does not depend on the election
     /// timeout, because the promise may have been made by a server with another one.
-    pub fn quiet(&self) -> Duration {
+    pub fn vote_delay(&self) -> Duration {
         self.support.period * 5 / 4
     }
 }
@@ -210,29 +210,29 @@ mod tests {
     }
 
     #[test]
-    fn no_setting_changes_how_long_a_promise_can_last_or_shortens_a_wait_for_one() {
-        let usual = Timing::of(ElectionTiming::default());
+    fn support_period_is_independent_of_election_settings() {
+        let usual = HostTiming::of(ElectionTiming::default());
         assert_eq!((usual.heartbeat_ticks, usual.election_ticks, usual.support.grace), (1, 10, Duration::ZERO));
         for elections in all() {
-            let timing = Timing::of(elections);
+            let timing = HostTiming::of(elections);
             assert_eq!(
                 (timing.tick, timing.support.period, timing.support.interval),
                 (TICK, SUPPORT, SUPPORT_INTERVAL)
             );
-            assert_eq!(timing.quiet(), usual.quiet());
-            assert!(timing.quiet() > SUPPORT && timing.election() > SUPPORT, "{elections:?}");
+            assert_eq!(timing.vote_delay(), usual.vote_delay());
+            assert!(timing.vote_delay() > SUPPORT && timing.election() > SUPPORT, "{elections:?}");
         }
     }
 
     #[test]
     fn a_follower_misses_several_heartbeats_before_it_campaigns() {
         for elections in all() {
-            let timing = Timing::of(elections);
+            let timing = HostTiming::of(elections);
             assert!(timing.heartbeat_ticks >= 1, "{elections:?}");
             assert!(timing.election_ticks >= 5 * timing.heartbeat_ticks, "{elections:?}");
             assert!(timing.election() >= elections.timeout(), "{elections:?}");
             assert!(timing.election() < elections.timeout() + TICK, "{elections:?}");
-            // It stays with a silent leader until just before its own timeout, and never longer.
+            // It stays with an unresponsive leader until just before its own timeout, and never longer.
             let stays = timing.support.period + timing.support.grace;
             assert!(stays + 2 * TICK <= timing.election(), "{elections:?}");
         }

@@ -10,11 +10,11 @@ use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, Env};
 
 use crate::StateMachine;
 use crate::config::HostConfig;
-use crate::damage::{may_start_again, start_again};
 use crate::error::{OpenError, fatal};
 use crate::low_priority::blocking_at_low_priority;
-use crate::memory::MemoryDisk;
+use crate::memory_disk::MemoryDisk;
 use crate::meta::{CF_HOST, IDENT};
+use crate::recovery::corruption::{may_restart, restart_process};
 
 /// Bytes of a file of RocksDB's messages (`LOG`), after which the next one begins.
 const MESSAGES_BYTES_MAX: usize = 16 << 20;
@@ -49,8 +49,8 @@ fn reset_if_half_created(dir: &Path) -> io::Result<()> {
 
 fn restart(dir: &Path) -> ! {
     tracing::error!(dir = %dir.display(), "the disk has space again, but RocksDB accepts no writes until a restart");
-    if may_start_again() {
-        start_again();
+    if may_restart() {
+        restart_process();
     }
     fatal(format_args!("{} cannot be written: restart the process", dir.display()))
 }
@@ -59,7 +59,7 @@ fn open_rocksdb(config: &HostConfig, dir: &Path, machine: &dyn StateMachine) -> 
     // With fallocate, each new file takes its full size from the disk at once, which no measurement of the free space foresees.
     let settings = format!(
         "allow_fallocate=false;avoid_flush_during_recovery={};track_and_verify_wals=true",
-        lacks_room_to_flush(dir)
+        lacks_space_to_flush(dir)
     );
     let mut options = Options::default().get_options_from_string(settings).expect("RocksDB has these options");
     options.create_if_missing(true);
@@ -92,8 +92,8 @@ fn open_rocksdb(config: &HostConfig, dir: &Path, machine: &dyn StateMachine) -> 
 }
 
 /// Whether the write-ahead logs in `dir` would take most of the free space if they were written to files. They stay in memory then.
-fn lacks_room_to_flush(dir: &Path) -> bool {
-    // If the folder cannot be read, opening it says why.
+fn lacks_space_to_flush(dir: &Path) -> bool {
+    // If the directory cannot be read, opening it says why.
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     let logs = files.filter(|file| file.path().extension().is_some_and(|kind| kind == "log"));
     let bytes: u64 = logs.filter_map(|log| Some(log.metadata().ok()?.len())).sum();

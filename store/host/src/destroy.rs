@@ -27,52 +27,62 @@ use braid_proto::pb::{Peer, Region};
 use braid_rows::{DB, WriteBatch, WriteOptions};
 use prost::Message as _;
 
-use crate::by_region::RegionMap;
-use crate::data_loss;
+use crate::StateMachine;
+use crate::context::HostContext;
 use crate::error::fatal;
-use crate::force::has_leapt;
-use crate::lease::LeaseBasis;
-use crate::mail::Note;
-use crate::meta::{CF_HOST, Key, PeerState, RegionState};
-use crate::shared::Core;
+use crate::liveness::leader_lease::LeaseBasis;
+use crate::mailbox::TaskResult;
+use crate::meta::{CF_HOST, HostKey, PeerState, RegionState};
+use crate::recovery::corruption;
+use crate::recovery::data_loss;
+use crate::recovery::unsafe_recovery::spans_recovery;
+use crate::region_map::RegionMap;
+use crate::region_table::RangeReservation;
 use crate::snapshot::clear;
-use crate::table::Holder;
-use crate::tasks::Delegate;
-use crate::{StateMachine, damage};
+use crate::tasks::ApplyDelegate;
 
 /// Longer than an ordinary read takes.
 const READERS_GRACE: Duration = Duration::from_millis(100);
 
 /// Step 1, for a peer that the worker has given up. False: it stays, because it was frozen, or because its region is being created or
 /// installed, or because another region is about to replace its data.
-pub(crate) fn bury(core: &Arc<Core>, regions: &mut RegionMap<Delegate>, region: u64, own: Peer) -> bool {
+pub(crate) fn tombstone_peer(
+    core: &Arc<HostContext>,
+    regions: &mut RegionMap<ApplyDelegate>,
+    region: u64,
+    own: Peer,
+) -> bool {
     // If the worker has given up a blank peer, the region may have been created with another one since. That one stays.
     if let Some(delegate) = regions.get(&region).filter(|delegate| delegate.handle.0.peer.id == own.id) {
         // It may have been frozen after the worker's check.
-        let buried = !core.is_kept(&delegate.handle) && delegate.bury(core);
-        match buried {
+        let tombstoned = !core.is_needed_for_merge(&delegate.handle) && delegate.write_tombstone(core);
+        match tombstoned {
             true => _ = regions.remove(&region),
-            false => core.note(region, Note::Buried { region, peer: own.id, buried: false, data: None }),
+            false => {
+                core.notify_worker(region, TaskResult::Tombstoned { region, peer: own.id, buried: false, data: None })
+            }
         }
-        return buried;
+        return tombstoned;
     }
     // Held during the write, so that the region is not created while its tombstone is being written.
     let table = core.table.lock();
     let blank = table.get(region).is_none() && !table.is_reserved(region);
     // If the peer has ended in another way meanwhile, its tombstone says more than this one.
-    if blank && core.buried(region).is_none_or(|buried| buried < own.id) {
+    if blank && core.last_destroyed_peer(region).is_none_or(|tombstoned| tombstoned < own.id) {
         let state = RegionState::tombstone(Region { id: region, ..Region::default() }, own, false);
-        write(&core.db, false, |batch, cf| batch.put_cf(cf, Key::RegionState(region).encode(), state.encode_to_vec()));
+        write(&core.db, false, |batch, cf| {
+            batch.put_cf(cf, HostKey::RegionState(region).encode(), state.encode_to_vec())
+        });
     }
     drop(table);
-    core.note_after_sync(region, Note::Buried { region, peer: own.id, buried: blank, data: None });
+    core.notify_worker_after_sync(region, TaskResult::Tombstoned { region, peer: own.id, buried: blank, data: None });
     blank
 }
 
-impl Delegate {
+impl ApplyDelegate {
     /// Step 1, for a peer that holds data. False: a raft snapshot of another region is about to replace the data, which ends the peer. If
-    /// that snapshot is refused after all, the peer stays until it is told again that it was removed.
-    pub fn bury(&self, core: &Arc<Core>) -> bool {
+    /// that snapshot is rejected after all, the peer stays until it is told again that it was removed.
+    pub fn write_tombstone(&self, core: &Arc<HostContext>) -> bool {
         let (region, shared) = (self.handle.region(), &self.handle.0);
         {
             // Locked until the write is done: raft snapshots end peers under this lock, too.
@@ -81,8 +91,8 @@ impl Delegate {
                 return false;
             }
             shared.gone.store(true, Ordering::Release);
-            shared.basis.store(Arc::new(LeaseBasis::default()));
-            let aside = shared.is_outdone.load(Ordering::Acquire) || core.env.is_fenced(&self.handle);
+            shared.lease_basis.store(Arc::new(LeaseBasis::default()));
+            let aside = shared.is_superseded.load(Ordering::Acquire) || core.env.is_fenced(&self.handle);
             write(&core.db, false, |batch, cf| add_tombstone(batch, cf, &region, shared.peer, aside));
             // CRASH: the tombstone may be there, log and data are too. Safe: the start-up removes both before it opens anything.
             table.remove(region.id);
@@ -93,7 +103,10 @@ impl Delegate {
         metrics::counter!("braid_raft_peers_destroyed_total").increment(1);
         self.machine.on_destroyed();
         let data = Some(Box::new((*region).clone()));
-        core.note_after_sync(region.id, Note::Buried { region: region.id, peer: shared.peer.id, buried: true, data });
+        core.notify_worker_after_sync(
+            region.id,
+            TaskResult::Tombstoned { region: region.id, peer: shared.peer.id, buried: true, data },
+        );
         true
     }
 }
@@ -107,9 +120,9 @@ pub(crate) fn add_tombstone(
     aside: bool,
 ) {
     let state = RegionState { aside, ..RegionState::tombstone(region.clone(), own, true) };
-    batch.put_cf(cf, Key::RegionState(region.id).encode(), state.encode_to_vec());
-    batch.delete_cf(cf, Key::ApplyState(region.id).encode());
-    batch.delete_cf(cf, Key::SnapshotRaftState(region.id).encode());
+    batch.put_cf(cf, HostKey::RegionState(region.id).encode(), state.encode_to_vec());
+    batch.delete_cf(cf, HostKey::ApplyState(region.id).encode());
+    batch.delete_cf(cf, HostKey::SnapshotRaftState(region.id).encode());
 }
 
 /// Step 1 alone.
@@ -119,7 +132,7 @@ pub(crate) fn put_tombstone(db: &DB, region: &Region, own: Peer) {
 }
 
 /// Steps 3 and 4 while the host is running. Afterwards the region's range is free.
-pub(crate) fn clear_away(core: &Core, region: &Region) {
+pub(crate) fn clear_destroyed_peer(core: &HostContext, region: &Region) {
     if let Some(RegionState { aside: true, own: Some(own), .. }) = core.tombstone_state(region.id)
         && let Err(why) = core.machine.set_aside(&core.db, region, own)
     {
@@ -133,16 +146,16 @@ pub(crate) fn clear_away(core: &Core, region: &Region) {
     let live = core.table.lock().ranges_in(&region.range());
     if let Err(why) = clear_data(&core.db, &*core.machine, region, &live) {
         let what = format_args!("the data of r{}, whose peer is destroyed, cannot be deleted", region.id);
-        damage::fatal_for_data(core.db.path(), what, &why);
+        corruption::fatal_for_data(core.db.path(), what, &why);
     }
     // CRASH: the data is gone, the tombstone still says that it must be deleted. Safe: no other region has the range yet.
     let Some(grave) = core.tombstone_state(region.id) else {
         fatal(format_args!("the data of r{} is deleted, but the tombstone that said so is missing", region.id));
     };
     put_cleared(&core.db, region.id, &grave);
-    core.table.lock().release(region.id, Holder::Remains);
+    core.table.lock().release(region.id, RangeReservation::DestroyedData);
     core.table_changed.notify_all();
-    core.note(region.id, Note::Cleared { region: region.id });
+    core.notify_worker(region.id, TaskResult::Cleared { region: region.id });
 }
 
 /// Step 3: deletes the data of `region`, except what is in `live` ranges. Can be repeated. The peer may have been destroyed because its
@@ -186,14 +199,18 @@ fn await_readers(db: &DB) -> bool {
 /// the peer's own, and proves to a region that is frozen for this one that it can be thawed.
 pub(crate) fn put_cleared(db: &DB, region: u64, grave: &RegionState) {
     let state = RegionState { replaced: None, ..grave.clone() };
-    write(db, true, |batch, cf| batch.put_cf(cf, Key::RegionState(region).encode(), state.encode_to_vec()));
+    write(db, true, |batch, cf| batch.put_cf(cf, HostKey::RegionState(region).encode(), state.encode_to_vec()));
 }
 
 fn write(db: &DB, sync: bool, fill: impl FnOnce(&mut WriteBatch, braid_rows::Family<'_>)) {
     let mut batch = WriteBatch::new();
     fill(&mut batch, db.cf_handle(CF_HOST).expect("opened with the database"));
     if let Err(error) = db.write_opt(batch, &WriteOptions { sync }) {
-        damage::fatal_for_data(db.path(), format_args!("{} cannot be written", db.path().display()), error.as_ref());
+        corruption::fatal_for_data(
+            db.path(),
+            format_args!("{} cannot be written", db.path().display()),
+            error.as_ref(),
+        );
     }
 }
 
@@ -218,28 +235,30 @@ pub(crate) fn uncovered(range: &KeyRange, live: &[KeyRange]) -> Vec<KeyRange> {
     pieces
 }
 
-impl Core {
+impl HostContext {
     /// The region has the configuration `conf_ver` without `peer`. If a recovery has led there, the peer's data will be set aside.
-    pub fn keep_if_outdone(&self, region: u64, peer: u64, conf_ver: u64) {
+    pub fn keep_if_superseded(&self, region: u64, peer: u64, conf_ver: u64) {
         let handle = self.table.lock().get(region).filter(|handle| handle.0.peer.id == peer).cloned();
-        if let Some(handle) = handle.filter(|handle| has_leapt(handle.region().region_epoch().conf_ver, conf_ver)) {
-            handle.0.is_outdone.store(true, Ordering::Release);
+        if let Some(handle) = handle.filter(|handle| spans_recovery(handle.region().region_epoch().conf_ver, conf_ver))
+        {
+            handle.0.is_superseded.store(true, Ordering::Release);
         }
     }
 
-    /// The same for a peer that was given up with its folder.
-    pub fn keep_missed_if_outdone(&self, region: u64, conf_ver: u64) {
-        let known = self.missed.lock().get(&region).map(|(region, _)| region.region_epoch().conf_ver);
-        if let Some(dir) = self.snap_dir.parent().filter(|_| known.is_some_and(|known| has_leapt(known, conf_ver))) {
+    /// The same for a peer that was given up with its directory.
+    pub fn keep_lost_if_superseded(&self, region: u64, conf_ver: u64) {
+        let known = self.lost_peers.lock().get(&region).map(|(region, _)| region.region_epoch().conf_ver);
+        if let Some(dir) = self.snap_dir.parent().filter(|_| known.is_some_and(|known| spans_recovery(known, conf_ver)))
+        {
             data_loss::keep(dir);
         }
     }
 
     /// `region` no longer counts on the peer that this host has given up. After the last one, what was set aside is deleted. The flag in
     /// the tombstone stays: a raft snapshot of a later peer may be overwriting it, and after a restart placement says the same again.
-    pub fn miss_no_more(&self, region: u64) {
+    pub fn forget_lost_peer(&self, region: u64) {
         let was_last = {
-            let mut missed = self.missed.lock();
+            let mut missed = self.lost_peers.lock();
             missed.remove(&region).is_some() && missed.is_empty()
         };
         if let Some(dir) = self.snap_dir.parent().filter(|_| was_last) {
@@ -248,22 +267,22 @@ impl Core {
     }
 
     /// The id of the newest peer of `region` that was destroyed on this host.
-    pub fn buried(&self, region: u64) -> Option<u64> {
+    pub fn last_destroyed_peer(&self, region: u64) -> Option<u64> {
         self.tombstone_state(region).map(|state| state.own.map_or(u64::MAX, |own| own.id))
     }
 
     /// The highest peer id of `region` that a message cannot create. Peers up to this one were destroyed. If the data of this host is
-    /// damaged, no peer can be created before the folder has been replaced, and no other region needs what was set aside.
+    /// damaged, no peer can be created before the directory has been replaced, and no other region needs what was set aside.
     pub fn tombstone(&self, region: u64) -> Option<u64> {
-        let is_missed = self.missed.lock().keys().any(|other| *other != region);
-        let waits = |dir| data_loss::is_noted(dir) || (is_missed && data_loss::is_set_aside(dir));
+        let is_missed = self.lost_peers.lock().keys().any(|other| *other != region);
+        let waits = |dir| data_loss::has_recorded_corruption(dir) || (is_missed && data_loss::is_set_aside(dir));
         let damaged = self.snap_dir.parent().is_some_and(waits);
-        if damaged { Some(u64::MAX) } else { self.buried(region) }
+        if damaged { Some(u64::MAX) } else { self.last_destroyed_peer(region) }
     }
 
     /// The state of the newest peer of `region` that was destroyed.
     pub fn tombstone_state(&self, region: u64) -> Option<RegionState> {
-        match self.db.get_cf(self.cf_host(), Key::RegionState(region).encode()) {
+        match self.db.get_cf(self.cf_host(), HostKey::RegionState(region).encode()) {
             Ok(None) => None,
             Ok(Some(bytes)) => match RegionState::decode(&*bytes) {
                 Ok(state) => (state.state() == PeerState::Tombstone).then_some(state),
@@ -271,7 +290,7 @@ impl Core {
             },
             Err(error) => {
                 let what = format_args!("the state of r{region} cannot be read");
-                damage::fatal_for_data(self.db.path(), what, error.as_ref())
+                corruption::fatal_for_data(self.db.path(), what, error.as_ref())
             }
         }
     }

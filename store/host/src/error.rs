@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// Why a host's folder cannot be used. Nothing was changed in it.
+/// Why a host's directory cannot be used. Nothing was changed in it.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// The folder was made by another cluster, or by another store or member of it.
+    /// The directory was made by another cluster, or by another store or member of it.
     #[error(
         "{dir} belongs to {found}, not to {wanted}: point the process at its own data directory, or at an empty one"
     )]
@@ -35,7 +35,7 @@ pub enum OpenError {
     Lost {
         dir: PathBuf,
         what: String,
-        /// Why the host does not start over with a new folder by itself.
+        /// Why the host does not start over with a new directory by itself.
         why: String,
     },
     /// Written by a newer version of the program.
@@ -62,7 +62,7 @@ pub enum OpenError {
     /// The configuration is inconsistent.
     #[error("{0}")]
     Config(String),
-    /// The folder cannot be read or written.
+    /// The directory cannot be read or written.
     #[error("cannot use {path}: {error}")]
     Io {
         path: PathBuf,

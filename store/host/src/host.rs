@@ -1,4 +1,4 @@
-//! A host: opens its folder, and starts and stops its threads.
+//! A host: opens its directory, and starts and stops its threads.
 //!
 //! | thread          | work                                                                            |
 //! |-----------------|---------------------------------------------------------------------------------|
@@ -27,38 +27,38 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use crate::apply::Applier;
-use crate::config::{HostConfig, SNAPSHOT_BYTES_PER_SECOND, THREADS_MAX, Timing, lower_rate};
-use crate::dice::Dice;
+use crate::buffer_spill::{AfterSync, Spiller};
+use crate::config::{HostConfig, HostTiming, SNAPSHOT_BYTES_PER_SECOND, THREADS_MAX, lower_rate};
+use crate::context::HostContext;
 use crate::error::{AbortOnPanic, OpenError};
-use crate::fitness::Vitals;
-use crate::garbage::Garbage;
-use crate::gc::Keep;
-use crate::handle::{PeerHandle, Post};
-use crate::inbound::Inbox;
-use crate::mail::{Birth, MailBox, Note, Origin};
-use crate::meta::{ApplyState, Found, Key, RegionState};
-use crate::peer::{Env, raft_logger};
-use crate::recover::{self, Opened};
-use crate::shared::Core;
+use crate::inbound::HostInbound;
+use crate::liveness::stall_detector::StallDetector;
+use crate::liveness::store_liveness::{MonotonicTime, SupportTable};
+use crate::log::retention::LogRetention;
+use crate::log_purge::LogPurger;
+use crate::mailbox::{NewPeer, PeerOrigin, TaskResult, WorkerMailbox};
+use crate::meta::{ApplyState, HostKey, RegionState, StoredRegion};
+use crate::open::{self, OpenedHostDir};
+use crate::peer::{PeerContext, raft_logger};
+use crate::peer_handle::{PeerHandle, WorkerSenders};
+use crate::queue_delay::QueueDelays;
+use crate::region_table::RegionTable;
+use crate::rng::Rng;
+use crate::sim_executor::{self, SimExecutor};
 use crate::snapshot::{self};
-use crate::spill::{AfterSync, Spiller};
-use crate::steps::{self, Steps};
-use crate::stream::Outflow;
-use crate::support::{MonotonicTime, SupportTable};
-use crate::table::RegionTable;
-use crate::tasks::{ApplyQueues, ApplyTask, Delegate, HelperTask, Truncated};
-use crate::waits::Waits;
+use crate::snapshot_stream::SnapshotSendContext;
+use crate::tasks::{ApplyDelegate, ApplyQueues, ApplyTask, HelperTask, LogPurgeTask};
 use crate::wakeup::{self, Wakeup};
-use crate::worker::Worker;
-use crate::{Inbound, StateMachine, Transport, meters};
+use crate::worker::RaftWorker;
+use crate::{Inbound, StateMachine, Transport, metrics};
 
-mod carve;
-mod unled;
+mod leaderless;
+mod recover_ranges;
 
 /// How many pieces of mail may wait for one worker.
-const MAIL_MAX: usize = 16 << 10;
+const MAILBOX_CAPACITY: usize = 16 << 10;
 /// The same in a simulation, which opens many hosts and has few clients.
-const MAIL_MAX_SIMULATED: usize = 256;
+const MAILBOX_CAPACITY_SIMULATED: usize = 256;
 /// How long creating a region waits for a raft snapshot of that region that has arrived first.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Threads that install raft snapshots, and start those that create them.
@@ -68,16 +68,16 @@ const HELPERS: usize = 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SupportHeld(Vec<(u64, u64, MonotonicTime)>);
 
-/// Runs the raft groups of one process in one folder.
+/// Runs the raft groups of one process in one directory.
 pub struct Host {
-    core: Arc<Core>,
-    inbound: Arc<Inbox>,
-    executor: Mutex<Option<Executor>>,
+    core: Arc<HostContext>,
+    inbound: Arc<HostInbound>,
+    executor: Mutex<Option<HostExecutor>>,
     stopped: Arc<AtomicBool>,
 }
 
 /// What does the work of a host.
-enum Executor {
+enum HostExecutor {
     Threads {
         workers: Vec<JoinHandle<()>>,
         apply: Vec<JoinHandle<()>>,
@@ -86,33 +86,33 @@ enum Executor {
         spill: (JoinHandle<()>, Arc<Wakeup>),
     },
     /// One task, in a simulation.
-    Task(Arc<Mutex<Steps>>, tokio::task::JoinHandle<()>),
+    Task(Arc<Mutex<SimExecutor>>, tokio::task::JoinHandle<()>),
 }
 
 /// The receiving ends of a host's queues, and the wakeups of the threads that apply and spill.
-struct Queues {
-    notes: NoteReceivers,
+struct HostReceivers {
+    task_results: TaskResultReceivers,
     apply: (Vec<Receiver<ApplyTask>>, Vec<Arc<Wakeup>>),
     helpers: Receiver<HelperTask>,
-    gc: Receiver<Truncated>,
+    gc: Receiver<LogPurgeTask>,
     spill: (Receiver<AfterSync>, Arc<Wakeup>),
 }
 
 impl Host {
-    /// Opens the folder, repairs what a crash left unfinished, and starts all regions in it. Blocks, so do not call it on a worker thread
+    /// Opens the directory, repairs what a crash left unfinished, and starts all regions in it. Blocks, so do not call it on a worker thread
     /// of an async runtime.
     pub fn open(
         config: HostConfig,
         machine: Arc<dyn StateMachine>,
         transport: Arc<dyn Transport>,
     ) -> Result<Host, OpenError> {
-        Self::open_with(config, Timing::default(), machine, transport)
+        Self::open_with(config, HostTiming::default(), machine, transport)
     }
 
     /// The same, with other timing.
     pub fn open_with(
         config: HostConfig,
-        timing: Timing,
+        timing: HostTiming,
         machine: Arc<dyn StateMachine>,
         transport: Arc<dyn Transport>,
     ) -> Result<Host, OpenError> {
@@ -122,8 +122,8 @@ impl Host {
             let why = format!("a raft host needs 1 to {THREADS_MAX} threads of each kind, and an id other than 0");
             return Err(OpenError::Config(why));
         }
-        let Opened { lock, db, log, snap_dir, incarnation, regions, missed, fences } =
-            recover::open(&config, &*machine)?;
+        let OpenedHostDir { lock, db, log, snap_dir, incarnation, regions, lost_peers: missed, fences } =
+            open::open(&config, &*machine)?;
         // In a simulation one task does all the work, and all queues share its wakeup.
         let one = world::is_simulated().then(|| Arc::new(Wakeup::of_task()));
         let wakeup = || one.clone().unwrap_or_default();
@@ -136,28 +136,39 @@ impl Host {
         let spill_wakeup = wakeup();
         let (after_sync, unsynced) = wakeup::queue(Arc::clone(&spill_wakeup));
         let spill = (unsynced, spill_wakeup);
-        let queues = Queues { notes, apply: (apply_tasks, apply_wakeups), helpers: helper_tasks, gc: gc_tasks, spill };
-        let keep = Keep { entries: config.log_keep_entries, bytes: config.log_keep_bytes };
+        let queues = HostReceivers {
+            task_results: notes,
+            apply: (apply_tasks, apply_wakeups),
+            helpers: helper_tasks,
+            gc: gc_tasks,
+            spill,
+        };
+        let keep = LogRetention { entries: config.log_keep_entries, bytes: config.log_keep_bytes };
         let support = Arc::new(SupportTable::new(config.host_id, incarnation, timing.support).of(config.domain));
-        let room = Arc::clone(support.room());
-        meters::begin();
+        let room = Arc::clone(support.disk_space());
+        metrics::begin();
         let pace = || ByteRateLimiter::new(lower_rate(config.snapshot_bytes_per_second, SNAPSHOT_BYTES_PER_SECOND));
         let snapshot_pace = Arc::new(pace());
-        let outflow = Outflow { pace: pace(), dir: snap_dir.clone(), room: Arc::clone(&room), ..Outflow::default() };
-        let core = Arc::new(Core {
+        let send_context = SnapshotSendContext {
+            pace: pace(),
+            dir: snap_dir.clone(),
+            disk_space: Arc::clone(&room),
+            ..SnapshotSendContext::default()
+        };
+        let core = Arc::new(HostContext {
             cluster_id: config.cluster_id,
             domain: config.domain,
             incarnation,
-            env: Env {
+            env: PeerContext {
                 host_id: config.host_id,
                 timing,
-                keep,
+                log_retention: keep,
                 queues: config.queues,
                 support,
-                dice: Dice::fair(),
+                rng: Rng::from_entropy(),
                 logger: raft_logger(),
                 fences,
-                outflow: Arc::new(outflow),
+                snapshot_sends: Arc::new(send_context),
                 kv: db.path().to_owned(),
             },
             db,
@@ -165,22 +176,22 @@ impl Host {
             machine,
             transport,
             table: Mutex::default(),
-            blanks: Mutex::default(),
+            uninitialised_peers: Mutex::default(),
             table_changed: Condvar::new(),
-            missed: Mutex::new(missed.into_iter().map(|(region, own)| (region.id, (region, own))).collect()),
-            posts,
+            lost_peers: Mutex::new(missed.into_iter().map(|(region, own)| (region.id, (region, own))).collect()),
+            worker_senders: posts,
             snap_dir: snap_dir.clone(),
             snapshot_rate_max: config.snapshot_bytes_per_second,
             snapshot_pace: Arc::clone(&snapshot_pace),
             ticked: AtomicU64::new(0),
-            room,
-            still_until: MonotonicTime::monotonic().plus(timing.quiet()),
+            disk_space: room,
+            no_votes_until: MonotonicTime::monotonic().plus(timing.vote_delay()),
             neighbours: ArcSwap::default(),
             apply,
             helpers,
             gc,
             after_sync,
-            waits: Waits::default(),
+            queue_delays: QueueDelays::default(),
             _lock: lock,
         });
         for found in regions {
@@ -194,7 +205,7 @@ impl Host {
                 start_threads(&core, queues, Arc::clone(&stopped)).map_err(|error| OpenError::io(&config.dir, error))?
             }
         };
-        let inbound = Arc::new(Inbox { core: Arc::downgrade(&core), snap_dir, snapshot_pace });
+        let inbound = Arc::new(HostInbound { core: Arc::downgrade(&core), snap_dir, snapshot_pace });
         let host = crate::transport::name(config.domain, config.host_id);
         tracing::info!(host, incarnation, dir = %config.dir.display(), "opened raft host");
         Ok(Host { core, inbound, executor: Mutex::new(Some(executor)), stopped })
@@ -217,27 +228,27 @@ impl Host {
     }
 
     /// How long work waits for the threads that serve requests.
-    pub fn waits(&self) -> &Waits {
-        &self.core.waits
+    pub fn queue_delays(&self) -> &QueueDelays {
+        &self.core.queue_delays
     }
 
     /// Limits the bytes of raft snapshots that this host sends, and those that it receives; 0: no limit but the host's own.
     pub fn set_move_rate(&self, bytes_per_second: u64) {
         let rate = lower_rate(self.core.snapshot_rate_max, bytes_per_second);
         self.core.snapshot_pace.reset(rate);
-        self.core.env.outflow.pace.reset(rate);
+        self.core.env.snapshot_sends.pace.reset(rate);
     }
 
     /// Whether this host can do the work of a leader.
-    pub fn vitals(&self) -> &Vitals {
-        self.core.env.support.vitals()
+    pub fn stall_detector(&self) -> &StallDetector {
+        self.core.env.support.stall_detector()
     }
 
     /// Tells the other hosts to transfer no more leaders here, because this one is about to shut down. Transfers that have already begun
     /// still succeed: ignoring them would block their regions for an election timeout.
     pub fn begin_drain(&self) {
         self.core.env.support.begin_drain();
-        self.core.ask_support(MonotonicTime::monotonic());
+        self.core.request_support(MonotonicTime::monotonic());
     }
 
     /// Whether the host `other` responds, and is neither stalled nor draining. False for this host.
@@ -254,22 +265,22 @@ impl Host {
 
     /// A timer of the workers, which serve connections, has fired `late`.
     pub fn note_wake(&self, late: Duration, now: MonotonicTime) {
-        self.core.waits.note(crate::waits::Queue::Runtime, late, now);
-        self.core.env.support.tempo().woke(late, now);
-        self.vitals().note_wake(now);
+        self.core.queue_delays.record(crate::queue_delay::ThreadQueue::Runtime, late, now);
+        self.core.env.support.latency().woke(late, now);
+        self.stall_detector().note_wake(now);
     }
 
     /// How quickly this host has done its own work recently.
     pub fn pace(&self) -> braid_proto::pb::StorePace {
-        let wait_ms = self.core.waits.of_request().map_or(0, |wait| wait.as_millis() as u32);
+        let wait_ms = self.core.queue_delays.of_request().map_or(0, |wait| wait.as_millis() as u32);
         let now = MonotonicTime::monotonic();
         let apply_lag_ms = self.core.apply.lag(now).as_millis().try_into().unwrap_or(u32::MAX);
-        braid_proto::pb::StorePace { wait_ms, apply_lag_ms, ..self.core.env.support.tempo().pace(now) }
+        braid_proto::pb::StorePace { wait_ms, apply_lag_ms, ..self.core.env.support.latency().pace(now) }
     }
 
     /// The same in more detail, since the last call; and the round trips to other hosts, the slowest first.
     pub fn take_timings(&self) -> (braid_proto::pb::StoreFigures, Vec<braid_proto::pb::RoundTrip>) {
-        self.core.env.support.tempo().take_timings(MonotonicTime::monotonic())
+        self.core.env.support.latency().take_timings(MonotonicTime::monotonic())
     }
 
     /// The longest election timeout of this host and of those that it has heard since it was opened.
@@ -279,7 +290,7 @@ impl Host {
     }
 
     /// Whether the host `other` has answered this one just now.
-    pub fn hears(&self, other: u64) -> bool {
+    pub fn is_responsive(&self, other: u64) -> bool {
         self.core.env.support.holds(other, MonotonicTime::monotonic())
     }
 
@@ -317,15 +328,16 @@ impl Host {
         for region in &new {
             let cf = self.core.cf_host();
             let state = RegionState::normal(region.clone(), &[]).encode_to_vec();
-            batch.put_cf(cf, Key::RegionState(region.id).encode(), state);
-            batch.put_cf(cf, Key::ApplyState(region.id).encode(), ApplyState::INITIAL.encode());
+            batch.put_cf(cf, HostKey::RegionState(region.id).encode(), state);
+            batch.put_cf(cf, HostKey::ApplyState(region.id).encode(), ApplyState::INITIAL.encode());
         }
         self.core.write_host(batch, true);
         // CRASH: the regions are durable, but nothing of their logs is. Safe: the next start treats them as regions without any writes.
-        let handles: Vec<PeerHandle> = new.iter().map(|region| self.core.enter(&mut table, region, None)).collect();
+        let handles: Vec<PeerHandle> =
+            new.iter().map(|region| self.core.insert_region(&mut table, region, None)).collect();
         drop(table);
         for handle in handles {
-            self.core.give_birth(handle, ApplyState::INITIAL, Origin::Created);
+            self.core.register_peer(handle, ApplyState::INITIAL, PeerOrigin::Created);
         }
         self.core.refresh_neighbours();
         Ok(())
@@ -344,16 +356,19 @@ impl Host {
         self.core.table.lock().at(key).cloned()
     }
 
-    /// At most `limit` peers that have not known a leader for a long time ([`Timing::lonely`]), with the epoch that they have applied (0.0
+    /// At most `limit` peers that have not known a leader for a long time ([`HostTiming::leader_missing`]), with the epoch that they have applied (0.0
     /// if they have no region state). They may have been removed while this host was away. Frozen peers are not included while they wait
-    /// for their target. Peers that this host has given up ([`Self::missed`]) come first.
-    pub fn lonely(&self, limit: usize) -> Vec<(RegionId, PeerId, RegionEpoch)> {
+    /// for their target. Peers that this host has given up ([`Self::lost_peers`]) come first.
+    pub fn peers_missing_leader(&self, limit: usize) -> Vec<(RegionId, PeerId, RegionEpoch)> {
         let now = MonotonicTime::monotonic();
-        let blanks: Vec<PeerHandle> = self.core.blanks.lock().values().cloned().collect();
-        let lonely = |handle: &PeerHandle| handle.0.is_lonely(now, &self.core.env.timing) && !self.core.is_kept(handle);
+        let blanks: Vec<PeerHandle> = self.core.uninitialised_peers.lock().values().cloned().collect();
+        let lonely = |handle: &PeerHandle| {
+            handle.0.is_leader_missing(now, &self.core.env.timing) && !self.core.is_needed_for_merge(handle)
+        };
         let entry =
             |handle: PeerHandle| (RegionId(handle.id()), PeerId(handle.0.peer.id), handle.region().region_epoch());
-        let missed = self.missed().into_iter().map(|(region, own)| (region.region_id(), own, region.region_epoch()));
+        let missed =
+            self.lost_peers().into_iter().map(|(region, own)| (region.region_id(), own, region.region_epoch()));
         let lonely = self.handles().into_iter().chain(blanks).filter(lonely).map(entry);
         missed.chain(lonely).take(limit).collect()
     }
@@ -361,13 +376,13 @@ impl Host {
     /// Regions that may still count on a peer that this host has given up, because its log had lost entries or votes, or its data was
     /// damaged. Returns each region as it was then, and that peer. The regions must be asked to continue without it; after that, this host
     /// can get a new one.
-    pub fn missed(&self) -> Vec<(Region, PeerId)> {
+    pub fn lost_peers(&self) -> Vec<(Region, PeerId)> {
         let mut missed = self.fenced();
-        missed.extend(self.core.missed.lock().values().map(|(region, own)| (region.clone(), PeerId(own.id))));
+        missed.extend(self.core.lost_peers.lock().values().map(|(region, own)| (region.clone(), PeerId(own.id))));
         missed
     }
 
-    /// Those of [`Self::missed`] that are here as copies, because a person has accepted their loss.
+    /// Those of [`Self::lost_peers`] that are here as copies, because a person has accepted their loss.
     pub fn fenced(&self) -> Vec<(Region, PeerId)> {
         let env = &self.core.env;
         let here = env.fences.regions.keys().filter_map(|id| self.handle(RegionId(*id)));
@@ -375,9 +390,9 @@ impl Host {
     }
 
     /// Call this before [`Self::destroy_peer`], with a configuration that lacks `peer`. If a recovery has led there, its data is set aside.
-    pub fn keep_if_outdone(&self, region: RegionId, peer: PeerId, conf_ver: u64) {
-        self.core.keep_if_outdone(region.0, peer.0, conf_ver);
-        self.core.keep_missed_if_outdone(region.0, conf_ver);
+    pub fn keep_if_superseded(&self, region: RegionId, peer: PeerId, conf_ver: u64) {
+        self.core.keep_if_superseded(region.0, peer.0, conf_ver);
+        self.core.keep_lost_if_superseded(region.0, conf_ver);
     }
 
     /// Called when placement has found that `peer` was removed from `region` in a configuration after `known`. Returns whether the peer is
@@ -386,18 +401,18 @@ impl Host {
     pub fn destroy_peer(&self, region: RegionId, peer: PeerId, known: RegionEpoch) -> bool {
         let given_up =
             |(region, own): &(Region, Peer)| own.id == peer.0 && region.region_epoch().conf_ver <= known.conf_ver;
-        if self.core.missed.lock().get(&region.0).is_some_and(given_up) {
-            self.core.help(HelperTask::Forget { region: region.0 });
+        if self.core.lost_peers.lock().get(&region.0).is_some_and(given_up) {
+            self.core.schedule_helper(HelperTask::ForgetLostPeer { region: region.0 });
             return true;
         }
-        let handle = self.handle(region).or_else(|| self.core.blanks.lock().get(&region.0).cloned());
+        let handle = self.handle(region).or_else(|| self.core.uninitialised_peers.lock().get(&region.0).cloned());
         let Some(handle) = handle.filter(|handle| handle.0.peer.id == peer.0) else { return false };
         let newer = handle.region().region_epoch().conf_ver > known.conf_ver;
-        if newer || handle.0.view.load().leading || self.core.is_kept(&handle) {
+        if newer || handle.0.view.load().leading || self.core.is_needed_for_merge(&handle) {
             return false;
         }
-        let note = Note::Destroy { region: region.0, peer: peer.0, conf_ver: known.conf_ver };
-        self.core.note(region.0, note);
+        let note = TaskResult::Destroy { region: region.0, peer: peer.0, conf_ver: known.conf_ver };
+        self.core.notify_worker(region.0, note);
         true
     }
 
@@ -413,7 +428,7 @@ impl Host {
 
     /// What its threads share.
     #[cfg(test)]
-    pub(crate) fn core(&self) -> &Core {
+    pub(crate) fn core(&self) -> &HostContext {
         &self.core
     }
 
@@ -438,28 +453,28 @@ impl Host {
     }
 
     /// Stops all threads. Outstanding requests are answered with `Unknown`, or with `Dropped` where that is certain. Leadership is not
-    /// transferred. The folder can be opened again once this host and everything opened from it are dropped.
+    /// transferred. The directory can be opened again once this host and everything opened from it are dropped.
     pub fn shutdown(&self) {
         self.stopped.store(true, Ordering::Release);
         let Some(executor) = self.executor.lock().take() else { return };
-        for post in &self.core.posts {
-            post.notes.send(Note::Stop);
+        for post in &self.core.worker_senders {
+            post.task_results.send(TaskResult::Stop);
         }
         match executor {
-            Executor::Threads { workers, apply, helpers, gc, spill: (spill, spill_wakeup) } => {
+            HostExecutor::Threads { workers, apply, helpers, gc, spill: (spill, spill_wakeup) } => {
                 workers.into_iter().for_each(join);
                 for _ in 0..HELPERS {
-                    self.core.help(HelperTask::Stop);
+                    self.core.schedule_helper(HelperTask::Stop);
                 }
                 helpers.into_iter().for_each(join);
-                self.core.apply_later(ApplyTask::Stop);
+                self.core.schedule_apply(ApplyTask::Stop);
                 apply.into_iter().for_each(join);
-                self.core.gc.send(Truncated::Stop);
+                self.core.gc.send(LogPurgeTask::Stop);
                 join(gc);
                 spill_wakeup.notify();
                 join(spill);
             }
-            Executor::Task(steps, task) => {
+            HostExecutor::Task(steps, task) => {
                 task.abort();
                 steps.lock().finish();
             }
@@ -515,20 +530,24 @@ fn overlap(regions: &[Region]) -> Option<(RegionId, RegionId)> {
     found.map(|(one, other)| (one.region_id(), other.region_id()))
 }
 
-type NoteReceivers = Vec<Receiver<Note>>;
+type TaskResultReceivers = Vec<Receiver<TaskResult>>;
 
-fn worker_queues(workers: usize, wakeup: &dyn Fn() -> Arc<Wakeup>, apply: &ApplyQueues) -> (NoteReceivers, Vec<Post>) {
+fn worker_queues(
+    workers: usize,
+    wakeup: &dyn Fn() -> Arc<Wakeup>,
+    apply: &ApplyQueues,
+) -> (TaskResultReceivers, Vec<WorkerSenders>) {
     let posted_bytes = Arc::new(AtomicUsize::new(0));
     let post = |_| {
         let wakeup = wakeup();
-        let room = if world::is_simulated() { MAIL_MAX_SIMULATED } else { MAIL_MAX };
-        let mail = Arc::new(MailBox::new(room, Arc::clone(&wakeup)));
+        let room = if world::is_simulated() { MAILBOX_CAPACITY_SIMULATED } else { MAILBOX_CAPACITY };
+        let mail = Arc::new(WorkerMailbox::new(room, Arc::clone(&wakeup)));
         let (notes, noted) = wakeup::queue(wakeup);
         (
             noted,
-            Post {
-                mail,
-                notes,
+            WorkerSenders {
+                mailbox: mail,
+                task_results: notes,
                 apply: apply.clone(),
                 posted_bytes: Arc::clone(&posted_bytes),
                 slow_log_us: Arc::default(),
@@ -538,7 +557,7 @@ fn worker_queues(workers: usize, wakeup: &dyn Fn() -> Arc<Wakeup>, apply: &Apply
     (0..workers).map(post).unzip()
 }
 
-impl Core {
+impl HostContext {
     /// Those of `regions` that have no peer here and never had this one. Fails if one of them cannot be created.
     fn yet_to_create(&self, table: &RegionTable, regions: Vec<Region>) -> Result<Vec<Region>, String> {
         let mut new: Vec<Region> = Vec::new();
@@ -548,13 +567,13 @@ impl Core {
                 continue;
             }
             let own = region.peer_on(StoreId(self.env.host_id)).expect("checked").id;
-            if self.missed.lock().get(&region.id).is_some_and(|(_, lost)| lost.id >= own) {
+            if self.lost_peers.lock().get(&region.id).is_some_and(|(_, lost)| lost.id >= own) {
                 let id = region.region_id();
                 return Err(format!(
                     "the local replica of {id} lost data and was permanently removed; it cannot rejoin"
                 ));
             }
-            if self.buried(region.id).is_some_and(|buried| buried >= own) {
+            if self.last_destroyed_peer(region.id).is_some_and(|tombstoned| tombstoned >= own) {
                 tracing::info!(
                     region = %region.region_id(),
                     peer = %PeerId(own),
@@ -574,57 +593,61 @@ impl Core {
     }
 
     /// Adds a region to the table.
-    fn enter(&self, table: &mut RegionTable, region: &Region, apply: Option<ApplyState>) -> PeerHandle {
+    fn insert_region(&self, table: &mut RegionTable, region: &Region, apply: Option<ApplyState>) -> PeerHandle {
         let own = *region.peer_on(StoreId(self.env.host_id)).expect("checked: the region has a peer here");
         let apply = Some(apply.unwrap_or(ApplyState::INITIAL));
-        let handle = PeerHandle::new(region.clone(), own, apply, self.post(region.id).clone());
+        let handle = PeerHandle::new(region.clone(), own, apply, self.senders_of(region.id).clone());
         table.put(region.clone(), handle.clone());
         handle
     }
 
-    fn start(&self, found: Found) -> Result<(), OpenError> {
-        let Found { region, apply, frozen, absorbed } = found;
+    fn start(&self, found: StoredRegion) -> Result<(), OpenError> {
+        let StoredRegion { region, apply, frozen, absorbed } = found;
         if region.peer_on(StoreId(self.env.host_id)).is_none() {
             let what = format!("{} has no peer on this host", region.region_id());
             return Err(OpenError::damaged(&self.snap_dir, what));
         }
-        let handle = self.enter(&mut self.table.lock(), &region, Some(apply));
+        let handle = self.insert_region(&mut self.table.lock(), &region, Some(apply));
         handle.0.frozen.store(frozen.map(Arc::new));
         handle.0.set_absorbed(absorbed);
-        self.give_birth(handle, apply, Origin::Restarted);
+        self.register_peer(handle, apply, PeerOrigin::Restarted);
         Ok(())
     }
 
     /// Opens the state machine and announces the peer to the threads.
-    fn give_birth(&self, handle: PeerHandle, apply: ApplyState, origin: Origin) {
+    fn register_peer(&self, handle: PeerHandle, apply: ApplyState, origin: PeerOrigin) {
         let id = handle.id();
         let machine = self.machine.open_region(Arc::clone(&self.db), handle.clone());
-        let delegate = Delegate { handle: handle.clone(), machine: Arc::clone(&machine), state: apply };
-        self.apply_later(ApplyTask::Register(Box::new(delegate)));
-        self.note(id, Note::Create(Box::new(Birth { handle, machine, apply, origin })));
+        let delegate = ApplyDelegate { handle: handle.clone(), machine: Arc::clone(&machine), state: apply };
+        self.schedule_apply(ApplyTask::Register(Box::new(delegate)));
+        self.notify_worker(id, TaskResult::Create(Box::new(NewPeer { handle, machine, apply, origin })));
     }
 }
 
-fn workers_of(core: &Arc<Core>, notes: NoteReceivers) -> impl Iterator<Item = Worker> {
-    notes.into_iter().enumerate().map(|(index, notes)| Worker::new(index, Arc::clone(core), notes))
+fn workers_of(core: &Arc<HostContext>, notes: TaskResultReceivers) -> impl Iterator<Item = RaftWorker> {
+    notes.into_iter().enumerate().map(|(index, notes)| RaftWorker::new(index, Arc::clone(core), notes))
 }
 
-fn start_task(core: &Arc<Core>, queues: Queues, wakeup: Arc<Wakeup>) -> Executor {
-    let steps = Arc::new(Mutex::new(Steps {
+fn start_task(core: &Arc<HostContext>, queues: HostReceivers, wakeup: Arc<Wakeup>) -> HostExecutor {
+    let steps = Arc::new(Mutex::new(SimExecutor {
         core: Arc::clone(core),
-        workers: workers_of(core, queues.notes).collect(),
+        workers: workers_of(core, queues.task_results).collect(),
         appliers: Applier::all(core, queues.apply.0)
             .into_iter()
             .map(|applier| (applier, MonotonicTime::default()))
             .collect(),
         helpers: queues.helpers,
-        garbage: Garbage::new(Arc::clone(core), queues.gc),
+        log_purger: LogPurger::new(Arc::clone(core), queues.gc),
         spiller: Spiller::new(&core.db, queues.spill.0, &wakeup),
     }));
-    Executor::Task(Arc::clone(&steps), tokio::spawn(steps::run(steps, wakeup)))
+    HostExecutor::Task(Arc::clone(&steps), tokio::spawn(sim_executor::run(steps, wakeup)))
 }
 
-fn start_threads(core: &Arc<Core>, queues: Queues, stopped: Arc<AtomicBool>) -> std::io::Result<Executor> {
+fn start_threads(
+    core: &Arc<HostContext>,
+    queues: HostReceivers,
+    stopped: Arc<AtomicBool>,
+) -> std::io::Result<HostExecutor> {
     let mut apply = Vec::new();
     for (index, (applier, wakeup)) in Applier::all(core, queues.apply.0).into_iter().zip(queues.apply.1).enumerate() {
         apply.push(spawn(format!("apply-{index}"), "apply", move || {
@@ -633,7 +656,7 @@ fn start_threads(core: &Arc<Core>, queues: Queues, stopped: Arc<AtomicBool>) -> 
         })?);
     }
     let mut workers = Vec::new();
-    for (index, worker) in workers_of(core, queues.notes).enumerate() {
+    for (index, worker) in workers_of(core, queues.task_results).enumerate() {
         workers.push(spawn(format!("raft-{index}"), "raft worker", move || {
             braid_world::cpu_saturation::register_thread();
             worker.run();
@@ -644,12 +667,12 @@ fn start_threads(core: &Arc<Core>, queues: Queues, stopped: Arc<AtomicBool>) -> 
         let (core, tasks) = (Arc::clone(core), queues.helpers.clone());
         helpers.push(spawn(format!("raft-helper-{index}"), "raft helper", move || snapshot::run(&core, &tasks))?);
     }
-    let garbage = Garbage::new(Arc::clone(core), queues.gc);
-    let gc = spawn("log-gc".to_owned(), "log gc", move || garbage.run())?;
+    let log_purger = LogPurger::new(Arc::clone(core), queues.gc);
+    let gc = spawn("log-gc".to_owned(), "log gc", move || log_purger.run())?;
     let (unsynced, wakeup) = queues.spill;
     let (spiller, heard) = (Spiller::new(&core.db, unsynced, &wakeup), Arc::clone(&wakeup));
     let spill = spawn("spill".to_owned(), "spill", move || spiller.run(&heard, &stopped))?;
-    Ok(Executor::Threads { workers, apply, helpers, gc, spill: (spill, wakeup) })
+    Ok(HostExecutor::Threads { workers, apply, helpers, gc, spill: (spill, wakeup) })
 }
 
 #[allow(clippy::disallowed_methods, reason = "a simulation has `start_task`")]

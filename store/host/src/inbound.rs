@@ -1,6 +1,6 @@
 //! Where a host receives frames and raft snapshots from the transport.
 //!
-//! Frames from another cluster, or for another kind of host or another host, are refused here. Requests for support are answered here, on
+//! Frames from another cluster, or for another kind of host or another host, are rejected here. Requests for support are answered here, on
 //! the transport's thread: a promise does not need a raft worker. Asking for support does, so that a host with a stuck worker loses its
 //! leases. Messages are also decoded here, to save the worker's time.
 
@@ -13,22 +13,22 @@ use braid_world::rate_limiter::ByteRateLimiter;
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-use crate::mail::{InboundMessage, IncomingSnapshot, Mail, SnapshotDir};
-use crate::shared::Core;
-use crate::support::MonotonicTime;
+use crate::context::HostContext;
+use crate::liveness::store_liveness::MonotonicTime;
+use crate::mailbox::{InboundMessage, IncomingSnapshot, SnapshotDir, WorkerMsg};
 use crate::transport::name;
-use crate::{Claim, Inbound, parse};
+use crate::{Inbound, SpaceReservation, parse};
 
 /// The receiver for a host's transport. It can outlive the host, and then drops everything.
-pub(crate) struct Inbox {
-    pub core: Weak<Core>,
+pub(crate) struct HostInbound {
+    pub core: Weak<HostContext>,
     pub snap_dir: PathBuf,
     pub snapshot_pace: Arc<ByteRateLimiter>,
 }
 
-impl Inbox {
+impl HostInbound {
     /// The host, if the frame is meant for it.
-    fn admit(&self, frame: &RaftFrame) -> Option<Arc<Core>> {
+    fn admit(&self, frame: &RaftFrame) -> Option<Arc<HostContext>> {
         let core = self.core.upgrade()?;
         let wrong = if frame.cluster_id != core.cluster_id.0 {
             "another cluster"
@@ -49,7 +49,7 @@ impl Inbox {
     }
 }
 
-impl Inbound for Inbox {
+impl Inbound for HostInbound {
     fn receive(&self, frame: RaftFrame) {
         let Some(core) = self.admit(&frame) else { return };
         let (host, incarnation) = (frame.from_host, frame.from_incarnation);
@@ -58,50 +58,61 @@ impl Inbound for Inbox {
         {
             core.transport.send(RaftFrame { support: Some(grant), ..core.frame(host) });
         }
-        let takes_entries = core.room.allowance().takes_entries;
-        let mut letters: Vec<Vec<InboundMessage>> = Vec::new();
-        letters.resize_with(core.posts.len(), || Vec::with_capacity(frame.messages.len() / core.posts.len()));
+        let takes_entries = core.disk_space.allowance().takes_entries;
+        let mut inbound_messages: Vec<Vec<InboundMessage>> = Vec::new();
+        inbound_messages.resize_with(core.worker_senders.len(), || {
+            Vec::with_capacity(frame.messages.len() / core.worker_senders.len())
+        });
         for message in frame.messages {
-            if let Some(letter) = open(message) {
-                let lost = match letter.message.get_msg_type() {
+            if let Some(inbound_message) = open(message) {
+                let lost = match inbound_message.message.get_msg_type() {
                     // Raft snapshots have files, and arrive separately.
                     MessageType::MsgSnapshot => true,
                     // As if the message were lost: the leader sends it again.
-                    MessageType::MsgAppend => !takes_entries && !letter.message.get_entries().is_empty(),
+                    MessageType::MsgAppend => !takes_entries && !inbound_message.message.get_entries().is_empty(),
                     _ => false,
                 };
                 if !lost {
-                    letters[core.worker_of(letter.region)].push(letter);
+                    inbound_messages[core.worker_of(inbound_message.region)].push(inbound_message);
                 }
             }
         }
-        for (post, letters) in core.posts.iter().zip(letters).filter(|(_, letters)| !letters.is_empty()) {
+        for (post, inbound_messages) in core
+            .worker_senders
+            .iter()
+            .zip(inbound_messages)
+            .filter(|(_, inbound_messages)| !inbound_messages.is_empty())
+        {
             // If the mailbox is full, messages are lost, and raft repeats them.
-            _ = post.mail.post(Mail::Messages { host, incarnation, letters });
+            _ = post.mailbox.post(WorkerMsg::Messages { host, incarnation, letters: inbound_messages });
         }
     }
 
-    fn room_for_snapshot(&self, bytes: u64) -> Result<Claim, String> {
-        self.core.upgrade().map_or_else(|| Err("the host has stopped".to_owned()), |core| core.room.claim(bytes))
+    fn reserve_snapshot_space(&self, bytes: u64) -> Result<SpaceReservation, String> {
+        self.core
+            .upgrade()
+            .map_or_else(|| Err("the host has stopped".to_owned()), |core| core.disk_space.reserve(bytes))
     }
 
     fn receive_snapshot(&self, frame: RaftFrame, dir: PathBuf) {
         let dir = SnapshotDir::received(dir);
         let Some(core) = self.admit(&frame) else { return };
         let (host, incarnation) = (frame.from_host, frame.from_incarnation);
-        let letter = frame.messages.into_iter().next().and_then(open);
-        let Some(letter) = letter.filter(|letter| letter.message.get_msg_type() == MessageType::MsgSnapshot) else {
+        let inbound_message = frame.messages.into_iter().next().and_then(open);
+        let Some(inbound_message) = inbound_message
+            .filter(|inbound_message| inbound_message.message.get_msg_type() == MessageType::MsgSnapshot)
+        else {
             tracing::warn!(from = name(core.domain, host), "rejected a raft snapshot without a raft message");
             return;
         };
-        let data: bytes::Bytes = letter.message.get_snapshot().data.clone();
+        let data: bytes::Bytes = inbound_message.message.get_snapshot().data.clone();
         let Ok(manifest) = SnapshotManifest::decode(data) else {
             tracing::warn!(from = name(core.domain, host), "rejected a raft snapshot with an unreadable manifest");
             return;
         };
-        let parcel = IncomingSnapshot { host, incarnation, letter, manifest, dir };
+        let parcel = IncomingSnapshot { host, incarnation, inbound: inbound_message, manifest, dir };
         // If the mailbox is full, the snapshot counts as lost: its files are removed, and raft sends another one.
-        _ = core.post(parcel.letter.region).mail.post(Mail::Snapshot(Box::new(parcel)));
+        _ = core.senders_of(parcel.inbound.region).mailbox.post(WorkerMsg::Snapshot(Box::new(parcel)));
     }
 
     fn snapshot_dir(&self) -> &Path {

@@ -13,7 +13,7 @@
 //!     └── apply, on_leader, on_region, done ◄──  apply thread  ── RocksDB (data + apply state in one batch)
 //! ```
 //!
-//! Deliberately absent: clocks, threads or I/O in the pure parts ([`support`], `peer`); retries on behalf of clients; any knowledge of keys
+//! Deliberately absent: clocks, threads or I/O in the pure parts ([`liveness::store_liveness`], `peer`); retries on behalf of clients; any knowledge of keys
 //! beyond their order.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
@@ -27,78 +27,69 @@ use braid_rows::{ColumnFamilyDescriptor, DB, Options, ReadOptions, WriteBatch};
 use bytes::Bytes;
 use rocksdb::DBCompressionType;
 
-mod absorb;
+mod admin;
 mod applied;
 mod apply;
-mod by_region;
-mod change;
+mod buffer_spill;
 pub mod config;
-mod damage;
-mod data_loss;
+mod context;
 mod database;
 mod destroy;
-mod dice;
+mod disk_space;
 mod error;
-pub mod fitness;
-mod force;
-mod garbage;
-mod gc;
-mod generate;
-mod guard;
-mod handle;
 mod host;
 mod inbound;
 mod leader_cause;
-mod lease;
+pub mod liveness;
 mod log;
+mod log_purge;
 mod low_priority;
-mod mail;
-pub mod memory;
-mod merge;
+mod mailbox;
+pub mod memory_disk;
+mod merge_source;
 mod meta;
-mod meters;
+mod metrics;
+mod open;
 mod parse;
 mod peer;
-mod proposals;
-mod reads;
-mod recover;
-mod room;
+mod peer_handle;
+pub mod queue_delay;
+mod read_index;
+mod recovery;
+mod region_map;
+mod region_table;
+mod rng;
 mod seqlock;
-mod shared;
+mod sim_executor;
 mod snapshot;
-mod spill;
-mod split;
-mod steps;
-mod storage;
-mod stream;
-pub mod support;
+mod snapshot_stream;
 mod sync;
-mod table;
 mod tasks;
 #[cfg(test)]
 mod tests;
 pub mod transport;
-pub mod waits;
 mod wakeup;
 mod worker;
 
+pub use admin::conf_change::{AdminCallback, ChangeRejected, PeerChange, votes_new, votes_old};
+pub use admin::merge::Frozen;
+pub use admin::split::SplitSpec;
 pub use braid_rows::writes_wait_for_space;
 pub use braid_world::rate_limiter::ByteRateLimiter;
-pub use change::{ChangeRefused, Changed, PeerChange, votes_new, votes_old};
-pub use damage::{end_damaged, is_damage, let_start_again, may_start_again, note_damage, start_again};
-pub use data_loss::{ASIDE, LOST, goes_on_without};
+pub use disk_space::{DiskAllowance, DiskSpace, SpaceReservation, request_reserve, take_reserve_request};
 pub use error::OpenError;
-pub use force::{LEAP, has_leapt};
-pub use handle::{Burst, PROPOSAL_BYTES_MAX, PeerHandle, Transferred};
 pub use host::{Host, SupportHeld};
 pub use leader_cause::explain_leader;
 pub use low_priority::{at_low_priority, blocking_at_low_priority, lower_priority};
-pub use merge::Frozen;
-pub use reads::Confirmed;
-pub use recover::{StoppedFolder, begin_use, is_used, owner};
-pub use room::{Allowance, Claim, Room, ask_for_reserve, take_reserve_request};
-pub use split::SplitSpec;
-pub use stream::SnapshotStream;
+pub use open::{OfflineHostDir, begin_use, is_used, owner};
+pub use peer_handle::{PROPOSAL_BYTES_MAX, PeerHandle, ProposalBurst, TransferCallback};
+pub use read_index::ReadIndexCallback;
+pub use recovery::corruption::{
+    allow_restart, is_corruption, may_restart, record_corruption, restart_if_corrupt, restart_process,
+};
+pub use recovery::data_loss::{ASIDE, LOST, has_quorum_without};
+pub use recovery::unsafe_recovery::{RECOVERY_JUMP, spans_recovery};
+pub use snapshot_stream::SnapshotStream;
 
 /// The meaning of the entries of a host's regions. One value serves all regions of a host.
 pub trait StateMachine: Send + Sync + 'static {
@@ -124,7 +115,7 @@ pub trait StateMachine: Send + Sync + 'static {
         options
     }
 
-    /// Called once at start, before anything is read or replaced. An error says why the folder cannot be used.
+    /// Called once at start, before anything is read or replaced. An error says why the directory cannot be used.
     ///
     /// # Errors
     /// The machine's own rows cannot be read.
@@ -201,7 +192,7 @@ pub trait StateMachine: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The peer `own` has lost a recovery, and its data is about to be deleted. Keeps what people may want of it in the folder [`ASIDE`],
+    /// The peer `own` has lost a recovery, and its data is about to be deleted. Keeps what people may want of it in the directory [`ASIDE`],
     /// durably. May be called again after it has succeeded, when a part of the data is already deleted.
     ///
     /// # Errors
@@ -212,7 +203,7 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// The new region `piece` continues with some of the data of `from`, which ends. Adds to `batch` what else it needs.
-    fn carve(&self, db: &DB, from: &Region, piece: &Region, batch: &mut WriteBatch) {
+    fn recover_range(&self, db: &DB, from: &Region, piece: &Region, batch: &mut WriteBatch) {
         _ = (db, from, piece, batch);
     }
 
@@ -258,7 +249,7 @@ impl DataRange {
 
 /// A committed data entry.
 #[derive(Clone, Debug)]
-pub struct Entry {
+pub struct DataEntry {
     pub index: u64,
     pub term: Term,
     pub data: Bytes,
@@ -268,8 +259,8 @@ pub struct Entry {
 ///
 /// A host can have several apply threads. Their calls for one region never overlap, but those for different regions do.
 pub trait RegionMachine: Send + Sync + 'static {
-    /// Whether the entry with this data adds to what is stored. A host that runs short of space refuses such entries first.
-    fn adds(&self, data: &Bytes) -> bool {
+    /// Whether the entry with this data adds to what is stored. A host that runs short of space rejects such entries first.
+    fn grows_data(&self, data: &Bytes) -> bool {
         _ = data;
         true
     }
@@ -277,7 +268,7 @@ pub trait RegionMachine: Send + Sync + 'static {
     /// Applies `entries` in index order. `batch` already contains the matching apply state; the machine adds its changes and writes the
     /// batch exactly once (with the RocksDB WAL, not synced). Must be deterministic: equal entries result in equal data on every replica. A
     /// write error is fatal for the process.
-    fn apply(&self, entries: &[Entry], batch: WriteBatch);
+    fn apply(&self, entries: &[DataEntry], batch: WriteBatch);
 
     /// This peer leads in `term`, and the first entry of the term is applied: evaluation may start (rule O2). Called on the apply thread,
     /// after everything before that entry is applied.
@@ -288,7 +279,7 @@ pub trait RegionMachine: Send + Sync + 'static {
     fn on_follower(&self, term: Term, leader: Option<Peer>);
 
     /// Called instead of [`Self::on_follower`] if this peer has stepped down in a transfer, and its successor is not elected yet.
-    fn on_handed_over(&self, term: Term, _successor: Peer) {
+    fn on_leader_transferred(&self, term: Term, _successor: Peer) {
         self.on_follower(term, None);
     }
 
@@ -308,14 +299,14 @@ pub trait RegionMachine: Send + Sync + 'static {
     }
 
     /// Whether an entry with this data must be applied alone: everything before it is written first, everything after it later.
-    fn stands_alone(&self, data: &[u8]) -> bool {
+    fn needs_own_batch(&self, data: &[u8]) -> bool {
         _ = data;
         false
     }
 
     /// The host could not read data of the region while making a raft snapshot; `why` is the error. If this returns false, the machine does
-    /// nothing about it, and the host replaces its folder at its next start. Called on the apply thread.
-    fn on_damage(&self, why: &str) -> bool {
+    /// nothing about it, and the host replaces its directory at its next start. Called on the apply thread.
+    fn on_corruption(&self, why: &str) -> bool {
         _ = why;
         false
     }
@@ -334,7 +325,7 @@ pub trait RegionMachine: Send + Sync + 'static {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ProposalOutcome {
     /// Committed and applied here.
     Applied,
     /// It will certainly never happen: no log that can still win contains it.
@@ -344,7 +335,7 @@ pub enum Outcome {
 }
 
 /// Called exactly once. `Applied` is reported on the apply thread, in log order, after [`RegionMachine::apply`] has returned.
-pub type Done = Box<dyn FnOnce(Outcome) + Send + 'static>;
+pub type ProposalCallback = Box<dyn FnOnce(ProposalOutcome) + Send + 'static>;
 
 /// Delivers frames between hosts. Its queues are bounded and may drop frames; raft repeats what is lost.
 pub trait Transport: Send + Sync + 'static {
@@ -372,16 +363,16 @@ pub trait Inbound: Send + Sync + 'static {
     ///
     /// # Errors
     /// There is not enough space. The sender tries again later.
-    fn room_for_snapshot(&self, bytes: u64) -> Result<Claim, String> {
+    fn reserve_snapshot_space(&self, bytes: u64) -> Result<SpaceReservation, String> {
         _ = bytes;
-        Ok(Claim::default())
+        Ok(SpaceReservation::default())
     }
 
     /// Receives a complete snapshot. Its files are in `dir`, named `0.sst`, `1.sst`, ... in the order of the manifest, synced and checked
-    /// against the manifest's sizes and checksums. From now on the folder belongs to the host, which removes it.
+    /// against the manifest's sizes and checksums. From now on the directory belongs to the host, which removes it.
     fn receive_snapshot(&self, frame: RaftFrame, dir: PathBuf);
 
-    /// Folder for incoming snapshots. It is on the same disk as the data, so that files can be moved.
+    /// Directory for incoming snapshots. It is on the same disk as the data, so that files can be moved.
     fn snapshot_dir(&self) -> &Path;
 
     /// Limits the write rate in [`Self::snapshot_dir`].

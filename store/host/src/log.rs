@@ -3,7 +3,7 @@
 //! A [`LogWrite`] contains the writes of many regions. It becomes one record and, if requested, one fsync. The engine imposes these rules,
 //! and this module follows them: a batch that failed is discarded; an append never leaves a hole; entries after a snapshot follow a
 //! [`LogOp::Clean`] in the same batch; single keys are never deleted; `Engine::sync` does nothing and is never called; an empty write with
-//! sync would do nothing either, and is refused. [`disk`] handles what the disk may do to the log.
+//! sync would do nothing either, and is rejected. [`file_system`] handles what the disk may do to the log.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -16,15 +16,17 @@ use raft::eraftpb::Entry;
 use raft_engine::{Command, Config, Engine, Error as EngineError, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 use thiserror::Error;
 
-use crate::damage::is_damage;
 use crate::error::OpenError;
 use crate::meta::{NOTE_KEY, RAFT_STATE_KEY, RaftState};
+use crate::recovery::corruption::is_corruption;
 
-mod disk;
-mod marks;
+mod file_system;
 pub mod memory;
+pub(crate) mod peer_storage;
+pub(crate) mod retention;
+mod sync_marks;
 
-use disk::Disk;
+use file_system::LogFileSystem;
 
 /// One step of a batch.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,8 +37,8 @@ pub enum LogOp {
     Append(Vec<Entry>),
     /// Replaces the raft state.
     State(RaftState),
-    /// Replaces the note about the region, see [`crate::data_loss::notes`].
-    Note(Vec<u8>),
+    /// Replaces the note about the region, see [`crate::recovery::data_loss::peer_records`].
+    PeerRecord(Vec<u8>),
     /// Removes entries below this index.
     Compact(u64),
 }
@@ -74,7 +76,7 @@ pub trait LogStore: Send + Sync + 'static {
     /// Raft state of the region, if it ever had one.
     fn raft_state(&self, region: u64) -> Result<Option<RaftState>, LogError>;
 
-    fn note(&self, region: u64) -> Option<Vec<u8>>;
+    fn peer_record(&self, region: u64) -> Option<Vec<u8>>;
 
     /// Lowest and highest index in the log; `None` if it has no entries.
     fn span(&self, region: u64) -> Option<(u64, u64)>;
@@ -97,23 +99,23 @@ pub trait LogStore: Send + Sync + 'static {
     }
 
     /// Makes the marks of what was synced survive a power failure. Called from time to time, on a thread that nothing waits for.
-    fn keep_marks(&self) -> Result<(), LogError> {
+    fn sync_marks(&self) -> Result<(), LogError> {
         Ok(())
     }
 }
 
 /// Why a log or a database was not opened.
 #[derive(Debug)]
-pub enum Unopened {
+pub enum EngineOpenError {
     /// Something acknowledged is missing or cannot be read. Nothing was changed.
     Lost(String),
     Failed(OpenError),
 }
 
-impl From<OpenError> for Unopened {
+impl From<OpenError> for EngineOpenError {
     fn from(error: OpenError) -> Self {
         match error {
-            OpenError::Damaged { what, .. } if is_damage(&what) => Self::Lost(what),
+            OpenError::Damaged { what, .. } if is_corruption(&what) => Self::Lost(what),
             error => Self::Failed(error),
         }
     }
@@ -121,8 +123,8 @@ impl From<OpenError> for Unopened {
 
 /// [`LogStore`] over raft-engine.
 pub struct EngineLog {
-    engine: Engine<Disk>,
-    disk: Disk,
+    engine: Engine<LogFileSystem>,
+    disk: LogFileSystem,
     /// Distinguishes the logs that this process has opened.
     opening: u64,
     purge_bytes: u64,
@@ -167,12 +169,12 @@ pub fn each_after(
 impl EngineLog {
     /// Opens or creates the log in `dir` for inspection: nothing is written before [`LogStore::trust`]. A record at the very end that was
     /// torn and never acknowledged is ignored. With `lenient`, everything at the end that cannot be read is ignored.
-    pub fn open(dir: &Path, purge_bytes: u64, lenient: bool) -> Result<Arc<Self>, Unopened> {
-        let io = |error| Unopened::Failed(OpenError::io(dir, error));
+    pub fn open(dir: &Path, purge_bytes: u64, lenient: bool) -> Result<Arc<Self>, EngineOpenError> {
+        let io = |error| EngineOpenError::Failed(OpenError::io(dir, error));
         durable::create_dir(dir).map_err(io)?;
-        let disk = Disk::new(dir, lenient).map_err(io)?;
+        let disk = LogFileSystem::new(dir, lenient).map_err(io)?;
         if let Some(what) = disk.shortened().map_err(io)? {
-            return Err(Unopened::Lost(what));
+            return Err(EngineOpenError::Lost(what));
         }
         let target_file_size = (purge_bytes / 8).clamp(1 << 20, 64 << 20);
         let purge_bytes = purge_bytes.max(target_file_size);
@@ -189,15 +191,15 @@ impl EngineLog {
             ..Config::default()
         };
         let engine = Engine::open_with_file_system(config, Arc::new(disk.clone()));
-        let engine = engine.map_err(|error| match (disk.met(), error) {
-            (Some(what), _) => Unopened::Lost(what),
+        let engine = engine.map_err(|error| match (disk.detected_loss(), error) {
+            (Some(what), _) => EngineOpenError::Lost(what),
             (None, error @ (EngineError::Corruption(_) | EngineError::Codec(_) | EngineError::Protobuf(_))) => {
-                Unopened::Lost(error.to_string())
+                EngineOpenError::Lost(error.to_string())
             }
-            (None, error) => Unopened::Failed(OpenError::engine(dir, error)),
+            (None, error) => EngineOpenError::Failed(OpenError::engine(dir, error)),
         })?;
         if let Some(what) = disk.missing() {
-            return Err(Unopened::Lost(what));
+            return Err(EngineOpenError::Lost(what));
         }
         static OPENINGS: AtomicU64 = AtomicU64::new(1);
         Ok(Arc::new(Self { engine, disk, opening: OPENINGS.fetch_add(1, Ordering::Relaxed), purge_bytes }))
@@ -244,7 +246,7 @@ impl LogStore for EngineLog {
                 LogOp::State(state) => {
                     batch.put(region, RAFT_STATE_KEY.to_vec(), state.encode().to_vec()).map_err(refuse)?;
                 }
-                LogOp::Note(note) => batch.put(region, NOTE_KEY.to_vec(), note).map_err(refuse)?,
+                LogOp::PeerRecord(note) => batch.put(region, NOTE_KEY.to_vec(), note).map_err(refuse)?,
                 LogOp::Compact(index) => batch.add_command(region, Command::Compact { index }),
             }
         }
@@ -275,7 +277,7 @@ impl LogStore for EngineLog {
         Ok(Some(state))
     }
 
-    fn note(&self, region: u64) -> Option<Vec<u8>> {
+    fn peer_record(&self, region: u64) -> Option<Vec<u8>> {
         self.engine.get(region, NOTE_KEY)
     }
 
@@ -303,8 +305,8 @@ impl LogStore for EngineLog {
         self.disk.trust()
     }
 
-    fn keep_marks(&self) -> Result<(), LogError> {
-        self.disk.keep_marks().map_err(|error| LogError(format!("cannot record the synced offset: {error}")))
+    fn sync_marks(&self) -> Result<(), LogError> {
+        self.disk.sync_marks().map_err(|error| LogError(format!("cannot record the synced offset: {error}")))
     }
 }
 

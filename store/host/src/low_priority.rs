@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 const NICER: i32 = 4;
 
 /// For a thread that works in bursts, and has to keep up with requests. At their priority, each burst would halve their rate.
-pub(crate) fn share_less() {
+pub(crate) fn reduce_cpu_share() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::nice(NICER) {
         tracing::debug!(%error, "cannot lower the priority of a thread");

@@ -10,10 +10,10 @@
 //! | `10` region id (u64 BE) `02` | [`ApplyState`], fixed 33 bytes                                                    |
 //! | `10` region id (u64 BE) `03` | [`RaftState`] from a raft snapshot, fixed 33 bytes; only while it is installed    |
 //!
-//! Formats grow by adding fields, which older folders lack: a region whose state has no `frozen` is not frozen.
+//! Formats grow by adding fields, which older directories lack: a region whose state has no `frozen` is not frozen.
 //!
 //! raft-engine, group = region id: the entries, and two keys. `s` has the [`RaftState`]. `r` has a copy of what the database says about the
-//! peer, as far as a host needs it that has lost its database ([`crate::data_loss::notes`]). Group 0 has such a note about the host itself.
+//! peer, as far as a host needs it that has lost its database ([`crate::recovery::data_loss::peer_records`]). Group 0 has such a note about the host itself.
 //! Single keys are never deleted there, because a deleted key may come back after a purge; groups are only cleaned as a whole.
 
 use braid_proto::id::RegionId;
@@ -22,11 +22,11 @@ use bytes::Bytes;
 use prost::Message;
 use raft::eraftpb::HardState;
 
-use crate::merge::Frozen;
+use crate::admin::merge::Frozen;
 
 /// Column family of the keys above.
 pub const CF_HOST: &str = "host";
-/// Format of the folder: of everything above, and of what the program's state machines store in it. Increased with every change that is
+/// Format of the directory: of everything above, and of what the program's state machines store in it. Increased with every change that is
 /// incompatible with older data or older programs.
 ///
 /// | format | what is new                                                                                            |
@@ -44,7 +44,7 @@ pub const NOTE_KEY: &[u8] = b"r";
 
 /// A key of column family `host`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Key {
+pub enum HostKey {
     /// `01`, not used any more.
     Ident,
     /// `02`
@@ -59,14 +59,14 @@ pub enum Key {
 
 const REGION: u8 = 0x10;
 
-impl Key {
+impl HostKey {
     pub fn encode(self) -> Vec<u8> {
         let (region, kind) = match self {
-            Key::Ident => return vec![0x01],
-            Key::Incarnation => return vec![0x02],
-            Key::RegionState(region) => (region, 1),
-            Key::ApplyState(region) => (region, 2),
-            Key::SnapshotRaftState(region) => (region, 3),
+            HostKey::Ident => return vec![0x01],
+            HostKey::Incarnation => return vec![0x02],
+            HostKey::RegionState(region) => (region, 1),
+            HostKey::ApplyState(region) => (region, 2),
+            HostKey::SnapshotRaftState(region) => (region, 3),
         };
         let mut key = Vec::with_capacity(10);
         key.push(REGION);
@@ -77,14 +77,14 @@ impl Key {
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes {
-            [0x01] => Some(Key::Ident),
-            [0x02] => Some(Key::Incarnation),
+            [0x01] => Some(HostKey::Ident),
+            [0x02] => Some(HostKey::Incarnation),
             [REGION, id @ .., kind] => {
                 let region = u64::from_be_bytes(id.try_into().ok()?);
                 match kind {
-                    1 => Some(Key::RegionState(region)),
-                    2 => Some(Key::ApplyState(region)),
-                    3 => Some(Key::SnapshotRaftState(region)),
+                    1 => Some(HostKey::RegionState(region)),
+                    2 => Some(HostKey::ApplyState(region)),
+                    3 => Some(HostKey::SnapshotRaftState(region)),
                     _ => None,
                 }
             }
@@ -101,7 +101,7 @@ impl Key {
 /// The file that holds [`Ident`]. Written at the first start, before any region is created.
 pub(crate) const IDENT: &str = "IDENT";
 
-/// The owner of a folder. Written once, to the file `IDENT`, when the folder is new.
+/// The owner of a directory. Written once, to the file `IDENT`, when the directory is new.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Ident {
     /// [`FORMAT`].
@@ -136,10 +136,10 @@ pub struct RegionState {
     /// Whether its data is complete.
     #[prost(enumeration = "PeerState", tag = "2")]
     pub state: i32,
-    /// While `Applying`: the folder of the snapshot's files, below the host's `snap/`.
+    /// While `Applying`: the directory of the snapshot's files, below the host's `snap/`.
     #[prost(string, tag = "3")]
     pub snapshot_dir: String,
-    /// While `Applying`: the contents of that folder.
+    /// While `Applying`: the contents of that directory.
     #[prost(message, optional, tag = "4")]
     pub manifest: Option<SnapshotManifest>,
     /// While `Applying`: the region as it was before, whose data has to be deleted. `None` if the peer had nothing. For a `Tombstone`: the
@@ -152,11 +152,11 @@ pub struct RegionState {
     /// If `Normal`: what the region is frozen for. `None` if it is not frozen.
     #[prost(message, optional, tag = "7")]
     pub frozen: Option<FrozenFor>,
-    /// Ids of the regions that this one has absorbed, and of those that they had absorbed; see [`crate::merge::absorbed`]. If a host has a
+    /// Ids of the regions that this one has absorbed, and of those that they had absorbed; see [`crate::admin::merge::absorbed`]. If a host has a
     /// peer of one of them, it is left over, no matter what ranges the regions have now.
     #[prost(uint64, repeated, tag = "8")]
     pub absorbed: Vec<u64>,
-    /// For a `Tombstone`: the peer was given up together with its folder ([`crate::data_loss`]), and its region may still count on it.
+    /// For a `Tombstone`: the peer was given up together with its directory ([`crate::recovery::data_loss`]), and its region may still count on it.
     #[prost(bool, tag = "9")]
     pub missed: bool,
     /// For a `Tombstone`: the peer has lost a recovery, so its data is set aside before it is deleted.
@@ -238,11 +238,11 @@ impl ApplyState {
 
     /// `01`, then the four fields, u64 little endian.
     pub fn encode(&self) -> [u8; 33] {
-        fixed([self.applied_index, self.applied_term, self.truncated_index, self.truncated_term])
+        encode_fixed([self.applied_index, self.applied_term, self.truncated_index, self.truncated_term])
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let [applied_index, applied_term, truncated_index, truncated_term] = unfixed(bytes)?;
+        let [applied_index, applied_term, truncated_index, truncated_term] = decode_fixed(bytes)?;
         Some(Self { applied_index, applied_term, truncated_index, truncated_term })
     }
 }
@@ -263,11 +263,11 @@ pub struct RaftState {
 impl RaftState {
     /// `01`, then the four fields, u64 little endian.
     pub fn encode(&self) -> [u8; 33] {
-        fixed([self.peer_id, self.term, self.vote, self.commit])
+        encode_fixed([self.peer_id, self.term, self.vote, self.commit])
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let [peer_id, term, vote, commit] = unfixed(bytes)?;
+        let [peer_id, term, vote, commit] = decode_fixed(bytes)?;
         Some(Self { peer_id, term, vote, commit })
     }
 
@@ -278,7 +278,7 @@ impl RaftState {
 
 const FIXED: u8 = 1;
 
-fn fixed(fields: [u64; 4]) -> [u8; 33] {
+fn encode_fixed(fields: [u64; 4]) -> [u8; 33] {
     let mut bytes = [0; 33];
     bytes[0] = FIXED;
     for (slot, field) in bytes[1..].chunks_exact_mut(8).zip(fields) {
@@ -287,7 +287,7 @@ fn fixed(fields: [u64; 4]) -> [u8; 33] {
     bytes
 }
 
-fn unfixed(bytes: &[u8]) -> Option<[u64; 4]> {
+fn decode_fixed(bytes: &[u8]) -> Option<[u64; 4]> {
     let rest = bytes.strip_prefix(&[FIXED])?;
     if rest.len() != 32 {
         return None;
@@ -302,27 +302,27 @@ fn unfixed(bytes: &[u8]) -> Option<[u64; 4]> {
 /// An entry that the host itself applies. The first byte of the raft entry's context says which one it is. Entries without a context belong
 /// to the state machine.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Admin {
+pub enum AdminEntry {
     /// Truncate the log.
     Compact(Compact),
     Split(Split),
-    /// Change the peers. This entry has raft's own type for such changes, see [`crate::change`].
+    /// Change the peers. This entry has raft's own type for such changes, see [`crate::admin::conf_change`].
     Change(Change),
-    /// Freeze the region until its neighbour absorbs it. For this one and the next three, see [`crate::merge`].
+    /// Freeze the region until its neighbour absorbs it. For this one and the next three, see [`crate::admin::merge`].
     Freeze(Freeze),
     /// End the freeze.
     Thaw(Thaw),
     /// Absorb the neighbour.
     Merge(Merge),
     Bump(Bump),
-    /// Continue with a single peer, see [`crate::force`].
+    /// Continue with a single peer, see [`crate::recovery::unsafe_recovery`].
     Force(Force),
 }
 
 /// The region is frozen for `target`.
 #[derive(Clone, PartialEq, Message)]
 pub struct Freeze {
-    /// The region's epoch when this was proposed. If it is different when this is applied, the entry is refused.
+    /// The region's epoch when this was proposed. If it is different when this is applied, the entry is rejected.
     #[prost(uint64, tag = "1")]
     pub conf_ver: u64,
     /// See `conf_ver`.
@@ -344,7 +344,7 @@ pub struct Thaw {
 /// The region absorbs `source`.
 #[derive(Clone, PartialEq, Message)]
 pub struct Merge {
-    /// The region's epoch for which the source is frozen. If it is different when this is applied, the entry is refused.
+    /// The region's epoch for which the source is frozen. If it is different when this is applied, the entry is rejected.
     #[prost(message, optional, tag = "1")]
     pub epoch: Option<RegionEpoch>,
     /// The source, as it was frozen.
@@ -355,7 +355,7 @@ pub struct Merge {
 /// Increases the region's version by one.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Bump {
-    /// The epoch that the region is to leave. If it is different when this is applied, the entry is refused.
+    /// The epoch that the region is to leave. If it is different when this is applied, the entry is rejected.
     #[prost(message, optional, tag = "1")]
     pub epoch: Option<RegionEpoch>,
 }
@@ -365,7 +365,7 @@ pub struct Bump {
 pub struct Force {
     #[prost(uint64, tag = "1")]
     pub peer: u64,
-    /// The lowest epoch that the region has afterwards. If its configuration is already that new, the entry is refused.
+    /// The lowest epoch that the region has afterwards. If its configuration is already that new, the entry is rejected.
     #[prost(message, optional, tag = "2")]
     pub epoch: Option<RegionEpoch>,
     /// If there are any, the region ends here, and these continue with its data.
@@ -395,7 +395,7 @@ pub struct Split {
     /// The child's peers, in the order of the parent's.
     #[prost(uint64, repeated, tag = "3")]
     pub child_peer_ids: Vec<u64>,
-    /// The parent's version when this was proposed. If it is different when this is applied, the entry is refused.
+    /// The parent's version when this was proposed. If it is different when this is applied, the entry is rejected.
     #[prost(uint64, tag = "4")]
     pub version: u64,
 }
@@ -403,7 +403,7 @@ pub struct Split {
 /// Exactly one of: add, remove, change of voters, leave.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Change {
-    /// The region's epoch when this was proposed. If it is different when this is applied, the entry is refused.
+    /// The region's epoch when this was proposed. If it is different when this is applied, the entry is rejected.
     #[prost(uint64, tag = "1")]
     pub conf_ver: u64,
     /// See `conf_ver`.
@@ -426,18 +426,18 @@ pub struct Change {
     pub leave: bool,
 }
 
-impl Admin {
+impl AdminEntry {
     /// The context and the data of the raft entry.
     pub fn encode(&self) -> (Bytes, Bytes) {
         match self {
-            Admin::Compact(compact) => (Bytes::from_static(&[1]), compact.encode_to_vec().into()),
-            Admin::Split(split) => (Bytes::from_static(&[2]), split.encode_to_vec().into()),
-            Admin::Change(change) => (Bytes::from_static(&[3]), change.encode_to_vec().into()),
-            Admin::Freeze(freeze) => (Bytes::from_static(&[4]), freeze.encode_to_vec().into()),
-            Admin::Thaw(thaw) => (Bytes::from_static(&[5]), thaw.encode_to_vec().into()),
-            Admin::Merge(merge) => (Bytes::from_static(&[6]), merge.encode_to_vec().into()),
-            Admin::Bump(bump) => (Bytes::from_static(&[7]), bump.encode_to_vec().into()),
-            Admin::Force(force) => (Bytes::from_static(&[8]), force.encode_to_vec().into()),
+            AdminEntry::Compact(compact) => (Bytes::from_static(&[1]), compact.encode_to_vec().into()),
+            AdminEntry::Split(split) => (Bytes::from_static(&[2]), split.encode_to_vec().into()),
+            AdminEntry::Change(change) => (Bytes::from_static(&[3]), change.encode_to_vec().into()),
+            AdminEntry::Freeze(freeze) => (Bytes::from_static(&[4]), freeze.encode_to_vec().into()),
+            AdminEntry::Thaw(thaw) => (Bytes::from_static(&[5]), thaw.encode_to_vec().into()),
+            AdminEntry::Merge(merge) => (Bytes::from_static(&[6]), merge.encode_to_vec().into()),
+            AdminEntry::Bump(bump) => (Bytes::from_static(&[7]), bump.encode_to_vec().into()),
+            AdminEntry::Force(force) => (Bytes::from_static(&[8]), force.encode_to_vec().into()),
         }
     }
 
@@ -446,24 +446,24 @@ impl Admin {
         let wrong = |error: prost::DecodeError| format!("host entry: {error}");
         match context {
             [] => Ok(None),
-            [1] => Ok(Some(Admin::Compact(Compact::decode(data.clone()).map_err(wrong)?))),
-            [2] => Ok(Some(Admin::Split(Split::decode(data.clone()).map_err(wrong)?))),
-            [3] => Ok(Some(Admin::Change(Change::decode(data.clone()).map_err(wrong)?))),
-            [4] => Ok(Some(Admin::Freeze(Freeze::decode(data.clone()).map_err(wrong)?))),
-            [5] => Ok(Some(Admin::Thaw(Thaw::decode(data.clone()).map_err(wrong)?))),
-            [6] => Ok(Some(Admin::Merge(Merge::decode(data.clone()).map_err(wrong)?))),
-            [7] => Ok(Some(Admin::Bump(Bump::decode(data.clone()).map_err(wrong)?))),
-            [8] => Ok(Some(Admin::Force(Force::decode(data.clone()).map_err(wrong)?))),
+            [1] => Ok(Some(AdminEntry::Compact(Compact::decode(data.clone()).map_err(wrong)?))),
+            [2] => Ok(Some(AdminEntry::Split(Split::decode(data.clone()).map_err(wrong)?))),
+            [3] => Ok(Some(AdminEntry::Change(Change::decode(data.clone()).map_err(wrong)?))),
+            [4] => Ok(Some(AdminEntry::Freeze(Freeze::decode(data.clone()).map_err(wrong)?))),
+            [5] => Ok(Some(AdminEntry::Thaw(Thaw::decode(data.clone()).map_err(wrong)?))),
+            [6] => Ok(Some(AdminEntry::Merge(Merge::decode(data.clone()).map_err(wrong)?))),
+            [7] => Ok(Some(AdminEntry::Bump(Bump::decode(data.clone()).map_err(wrong)?))),
+            [8] => Ok(Some(AdminEntry::Force(Force::decode(data.clone()).map_err(wrong)?))),
             other => Err(format!("host entry of unknown kind {other:?}")),
         }
     }
 }
 
-/// How far the incarnation jumps when an older folder is used again: others ignore a host whose incarnation is lower than before.
-pub(crate) const INCARNATION_LEAP: u64 = 1 << 20;
+/// How far the incarnation jumps when an older directory is used again: others ignore a host whose incarnation is lower than before.
+pub(crate) const INCARNATION_JUMP: u64 = 1 << 20;
 
-/// A region of the folder, with its validated apply state.
-pub(crate) struct Found {
+/// A region of the directory, with its validated apply state.
+pub(crate) struct StoredRegion {
     pub region: Region,
     pub apply: ApplyState,
     pub frozen: Option<Frozen>,
@@ -477,16 +477,16 @@ mod tests {
     #[test]
     fn keys_and_values_read_back() {
         for key in [
-            Key::Ident,
-            Key::Incarnation,
-            Key::RegionState(7),
-            Key::ApplyState(u64::MAX),
-            Key::SnapshotRaftState(1 << 40),
+            HostKey::Ident,
+            HostKey::Incarnation,
+            HostKey::RegionState(7),
+            HostKey::ApplyState(u64::MAX),
+            HostKey::SnapshotRaftState(1 << 40),
         ] {
-            assert_eq!(Key::decode(&key.encode()), Some(key));
+            assert_eq!(HostKey::decode(&key.encode()), Some(key));
         }
-        assert_eq!(Key::RegionState(258).encode(), [0x10, 0, 0, 0, 0, 0, 0, 1, 2, 1]);
-        assert_eq!(Key::decode(&[0x10, 1, 2]), None);
+        assert_eq!(HostKey::RegionState(258).encode(), [0x10, 0, 0, 0, 0, 0, 0, 1, 2, 1]);
+        assert_eq!(HostKey::decode(&[0x10, 1, 2]), None);
         let apply = ApplyState { applied_index: 9, applied_term: 7, truncated_index: 6, truncated_term: 5 };
         assert_eq!(ApplyState::decode(&apply.encode()), Some(apply));
         assert_eq!(ApplyState::decode(&apply.encode()[..32]), None);
@@ -496,23 +496,23 @@ mod tests {
 
     #[test]
     fn host_entries_read_back_and_unknown_ones_are_refused() {
-        let split = Admin::Split(Split { key: "k".into(), child_id: 3, child_peer_ids: vec![4, 5], version: 2 });
+        let split = AdminEntry::Split(Split { key: "k".into(), child_id: 3, child_peer_ids: vec![4, 5], version: 2 });
         let (context, data) = split.encode();
-        assert_eq!(Admin::decode(&context, &data), Ok(Some(split)));
+        assert_eq!(AdminEntry::decode(&context, &data), Ok(Some(split)));
         let epoch = Some(RegionEpoch { conf_ver: 3, version: 4 });
         let region = Some(Region { id: 8, epoch, ..Region::default() });
         for admin in [
-            Admin::Freeze(Freeze { conf_ver: 1, version: 2, target: region.clone() }),
-            Admin::Thaw(Thaw { proof: region.clone() }),
-            Admin::Merge(Merge { epoch, source: region }),
-            Admin::Bump(Bump { epoch }),
-            Admin::Force(Force { peer: 3, epoch, pieces: Vec::new() }),
+            AdminEntry::Freeze(Freeze { conf_ver: 1, version: 2, target: region.clone() }),
+            AdminEntry::Thaw(Thaw { proof: region.clone() }),
+            AdminEntry::Merge(Merge { epoch, source: region }),
+            AdminEntry::Bump(Bump { epoch }),
+            AdminEntry::Force(Force { peer: 3, epoch, pieces: Vec::new() }),
         ] {
             let (context, data) = admin.encode();
-            assert_eq!(Admin::decode(&context, &data), Ok(Some(admin)));
+            assert_eq!(AdminEntry::decode(&context, &data), Ok(Some(admin)));
         }
-        assert_eq!(Admin::decode(&[], &data), Ok(None));
-        assert!(Admin::decode(&[9], &data).is_err());
-        assert!(Admin::decode(&[2], &Bytes::from_static(&[0xff])).is_err());
+        assert_eq!(AdminEntry::decode(&[], &data), Ok(None));
+        assert!(AdminEntry::decode(&[9], &data).is_err());
+        assert!(AdminEntry::decode(&[2], &Bytes::from_static(&[0xff])).is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! One member of a raft group: events go in, [`Effects`] come out. It has no threads and no sockets, and from disk it only reads its log
-//! through [`PeerStorage`]. The time is passed in as `now`, and randomness comes from the dice in [`Env`].
+//! One member of a raft group: events go in, [`PeerEffects`] come out. It has no threads and no sockets, and from disk it only reads its log
+//! through [`PeerStorage`]. The time is passed in as `now`, and randomness comes from the dice in [`PeerContext`].
 //!
 //! ```text
 //!  in                                         out (Effects)
@@ -17,12 +17,12 @@
 //! |------------|------------------------------------------------------------------------------------------------------------|
 //! | `raw`      | raft's own state; its [`PeerStorage`] has the log, the last written state, and snapshots for other peers   |
 //! | `members`  | the peers of the region, other senders, and whether this peer still belongs to the region                  |
-//! | `reign`    | everything that a peer has only while it leads, for one term                                               |
-//! | `transfer` | a handover and its requester; it outlasts the term, until another peer leads                               |
-//! | `arrival`  | an incoming raft snapshot                                                                                  |
+//! | `leader_state`    | everything that a peer has only while it leads, for one term                                               |
+//! | `transfer_leader` | a handover and its requester; it outlasts the term, until another peer leads                               |
+//! | `snapshot_install`  | an incoming raft snapshot                                                                                  |
 //! | `guard`    | the leader for which this peer has promised not to elect another one                                       |
 //! | `election` | when the peer requests votes                                                                               |
-//! | `clock`    | how long the peer has been awake, and quiet                                                                |
+//! | `tick`    | how long the peer has been awake, and quiet                                                                |
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,126 +33,127 @@ use braid_world::world;
 use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 
 use crate::RegionMachine;
-use crate::change::{conf_state, votes};
-use crate::config::{RaftQueues, Timing};
-use crate::data_loss::fences::Fences;
-use crate::data_loss::notes;
-use crate::dice::Dice;
+use crate::admin::conf_change::{conf_state, votes};
+use crate::config::{HostTiming, RaftQueues};
 use crate::error::fatal;
-use crate::gc::Keep;
-use crate::guard::VoteGuard;
-use crate::handle::{PeerHandle, View};
+use crate::liveness::store_liveness::{MonotonicTime, SupportTable};
+use crate::liveness::vote_guard::VoteGuard;
 use crate::log::LogStore;
-use crate::mail::Applied;
+use crate::log::peer_storage::PeerStorage;
+use crate::log::retention::LogRetention;
+use crate::mailbox::ApplyEffects;
 use crate::meta::{ApplyState, RaftState};
-use crate::proposals::Proposals;
-use crate::storage::PeerStorage;
-use crate::stream::Outflow;
-use crate::support::{MonotonicTime, SupportTable};
+use crate::peer::proposals::ProposalQueue;
+use crate::peer_handle::{PeerHandle, RoleView};
+use crate::recovery::data_loss::fences::Fences;
+use crate::recovery::data_loss::peer_records;
+use crate::rng::Rng;
+use crate::snapshot_stream::SnapshotSendContext;
 
-mod attempts;
 mod catch_up;
-mod change;
-mod clock;
 mod command;
+mod commit_notify;
+mod conf_change;
+mod demoted_leader;
+mod disk_full;
 mod election;
-mod force;
+mod evict_leader;
+mod hibernate;
+mod leader_state;
 mod logger;
 mod members;
 mod merge;
-mod post;
+mod proposals;
 mod propose;
 mod ready;
-mod reign;
-mod renounce;
 mod reports;
 mod role;
-mod shortage;
-mod sleep;
+mod send;
 mod snapshot;
+mod snapshot_backoff;
 mod step;
-mod tell;
 #[cfg(test)]
 mod tests;
-mod transfer;
-mod truncate;
-mod unfit;
+mod tick;
+mod transfer_leader;
+mod truncate_log;
+mod unsafe_recovery;
 
-use clock::Clock;
-use election::Election;
+use election::ElectionTimer;
+use leader_state::RaftLeaderState;
 pub(crate) use logger::raft_logger;
-use members::Members;
-pub(crate) use ready::{Effects, OutgoingSnapshot};
-use reign::Reign;
-use role::Role;
-use snapshot::Arrival;
-use transfer::Transfer;
+use members::PeerMembership;
+pub(crate) use ready::{OutgoingSnapshot, PeerEffects};
+use role::RaftRole;
+use snapshot::SnapshotInstall;
+use tick::TickState;
+use transfer_leader::PendingLeaderTransfer;
 
 /// What all peers of a host share.
-pub(crate) struct Env {
+pub(crate) struct PeerContext {
     pub host_id: u64,
-    pub timing: Timing,
-    pub keep: Keep,
+    pub timing: HostTiming,
+    pub log_retention: LogRetention,
     pub queues: RaftQueues,
     pub support: Arc<SupportTable>,
     /// Random numbers for election timeouts.
-    pub dice: Dice,
+    pub rng: Rng,
     pub logger: slog::Logger,
     pub fences: Fences,
-    pub outflow: Arc<Outflow>,
-    /// The folder of the database, beside which a loss of data is recorded.
+    pub snapshot_sends: Arc<SnapshotSendContext>,
+    /// The directory of the database, beside which a loss of data is recorded.
     pub kv: std::path::PathBuf,
 }
 
-impl Env {
+impl PeerContext {
     /// See [`Fences`].
     pub fn is_fenced(&self, handle: &PeerHandle) -> bool {
-        !self.fences.regions.is_empty() && self.fences.holds(&handle.region(), StoreId(self.host_id))
+        !self.fences.regions.is_empty() && self.fences.is_fenced(&handle.region(), StoreId(self.host_id))
     }
 }
 
 /// For how many election timeouts a peer without region state does not answer entries. Its host will most likely soon hear of the region,
 /// or apply the split that creates it. An answer would make the leader send a raft snapshot.
-const BLANK_ELECTIONS: u32 = 3;
-/// Bytes of entries that a leader has in its log and are not committed; beyond it raft refuses more.
+const UNINITIALISED_ELECTIONS: u32 = 3;
+/// Bytes of entries that a leader has in its log and are not committed; beyond it raft rejects more.
 pub(crate) const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
 
-pub(crate) struct Peer {
+pub(crate) struct RaftPeer {
     pub handle: PeerHandle,
     raw: RawNode<PeerStorage>,
-    holds: Holds,
+    init_state: InitState,
     /// As last published.
-    role: Role,
-    reign: Option<Box<Reign>>,
-    transfer: Option<Box<Transfer>>,
+    role: RaftRole,
+    leader_state: Option<Box<RaftLeaderState>>,
+    transfer: Option<Box<PendingLeaderTransfer>>,
     /// The last term for which this peer has campaigned because a leader told it to, and why that did.
-    summoned: (u64, LeaderCause),
-    members: Members,
+    requested_campaign: (u64, LeaderCause),
+    members: PeerMembership,
     guard: VoteGuard,
-    election: Election,
-    clock: Clock,
-    proposals: Proposals,
+    election: ElectionTimer,
+    clock: TickState,
+    proposals: ProposalQueue,
     /// Bytes of entries that the apply thread has not confirmed yet; 0 if it has applied everything it was given.
     apply_bytes: usize,
-    arrival: Option<Arrival>,
+    snapshot_install: Option<SnapshotInstall>,
     /// Epoch of the region in the note that the log has about it.
-    noted: RegionEpoch,
+    recorded_epoch: RegionEpoch,
     /// The commit index that the log has.
     logged_commit: u64,
 }
 
 /// What a peer has of its region.
-enum Holds {
+enum InitState {
     /// Nothing. Until this time it does not tell a leader so.
-    Nothing { silent_until: MonotonicTime },
+    Uninitialised { silent_until: MonotonicTime },
     /// Everything, through this state machine.
-    Region(Arc<dyn RegionMachine>),
+    Initialised(Arc<dyn RegionMachine>),
 }
 
-impl Peer {
+impl RaftPeer {
     /// Creates a peer with region state. `raft_state` is what the log contains for it.
     pub fn new(
-        env: &Env,
+        env: &PeerContext,
         handle: PeerHandle,
         machine: Arc<dyn RegionMachine>,
         log: Arc<dyn LogStore>,
@@ -161,12 +162,12 @@ impl Peer {
         guard: VoteGuard,
     ) -> Self {
         let raft_state = initial_raft_state(handle.peer().id, raft_state, apply);
-        Self::build(env, handle, Holds::Region(machine), log, raft_state, Some(apply), guard)
+        Self::build(env, handle, InitState::Initialised(machine), log, raft_state, Some(apply), guard)
     }
 
     /// Creates a peer because of a message. It may vote and install a raft snapshot, but nothing else.
     pub fn uninitialised(
-        env: &Env,
+        env: &PeerContext,
         handle: PeerHandle,
         log: Arc<dyn LogStore>,
         raft_state: Option<RaftState>,
@@ -175,16 +176,16 @@ impl Peer {
     ) -> Self {
         let raft_state = raft_state.unwrap_or(RaftState { peer_id: handle.peer().id, ..RaftState::default() });
         // A new learner has nothing to wait for, because its host only hears of it through these messages.
-        let silent_elections = if handle.0.peer.learner { 0 } else { BLANK_ELECTIONS };
+        let silent_elections = if handle.0.peer.learner { 0 } else { UNINITIALISED_ELECTIONS };
         // A host with a longer election timeout hears of a region as soon as others.
-        let silent_until = now.plus(env.timing.election().min(env.timing.quiet()) * silent_elections);
-        Self::build(env, handle, Holds::Nothing { silent_until }, log, raft_state, None, guard)
+        let silent_until = now.plus(env.timing.election().min(env.timing.vote_delay()) * silent_elections);
+        Self::build(env, handle, InitState::Uninitialised { silent_until }, log, raft_state, None, guard)
     }
 
     fn build(
-        env: &Env,
+        env: &PeerContext,
         handle: PeerHandle,
-        holds: Holds,
+        holds: InitState,
         log: Arc<dyn LogStore>,
         raft_state: RaftState,
         apply: Option<ApplyState>,
@@ -192,9 +193,10 @@ impl Peer {
     ) -> Self {
         let region = handle.region();
         let peers = if apply.is_some() { region.peers.clone() } else { Vec::new() };
-        let noted = notes::read(&*log, handle.id()).and_then(|note| note.region).unwrap_or_default().region_epoch();
+        let noted =
+            peer_records::read(&*log, handle.id()).and_then(|note| note.region).unwrap_or_default().region_epoch();
         let storage = PeerStorage::new(handle.id(), log, conf_state(&peers), raft_state, apply);
-        // A simulation may have so little room that raft refuses entries (rule O3).
+        // A simulation may have so little room that raft rejects entries (rule O3).
         let uncommitted = world::limit(UNCOMMITTED_BYTES_MAX) as u64;
         let config = Config {
             id: handle.peer().id,
@@ -207,7 +209,7 @@ impl Peer {
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,
             batch_append: true,
-            // Followers learn it from the next entries, or through `tell`.
+            // Followers learn it from the next entries, or through `notify_commit`.
             skip_bcast_commit: true,
             max_uncommitted_size: uncommitted,
             max_committed_size_per_ready: 4 << 20,
@@ -217,24 +219,24 @@ impl Peer {
             Ok(raw) => raw,
             Err(error) => fatal(format_args!("raft group {handle:?} cannot start: {error}")),
         };
-        let role = Role::of(&raw.raft);
-        handle.0.view.store(Arc::new(View { term: role.term, ..View::default() }));
+        let role = RaftRole::of(&raw.raft);
+        handle.0.view.store(Arc::new(RoleView { term: role.term, ..RoleView::default() }));
         Self {
             handle,
             raw,
-            holds,
+            init_state: holds,
             role,
-            reign: None,
+            leader_state: None,
             transfer: None,
-            summoned: (0, LeaderCause::Unknown),
-            members: Members::new(peers, region.region_epoch().conf_ver),
+            requested_campaign: (0, LeaderCause::Unknown),
+            members: PeerMembership::new(peers, region.region_epoch().conf_ver),
             guard,
-            election: Election::new(env),
-            clock: Clock::default(),
-            proposals: Proposals::default(),
+            election: ElectionTimer::new(env),
+            clock: TickState::default(),
+            proposals: ProposalQueue::default(),
             apply_bytes: 0,
-            arrival: None,
-            noted,
+            snapshot_install: None,
+            recorded_epoch: noted,
             logged_commit: raft_state.commit,
         }
     }
@@ -257,13 +259,13 @@ impl Peer {
 
     /// Whether raft has something to do that `collect` would return.
     pub fn is_busy(&self) -> bool {
-        !self.members.is_condemned() && (self.raw.has_ready() || self.members.has_dismissals())
+        !self.members.is_destroying() && (self.raw.has_ready() || self.members.has_removal_notices())
     }
 
     fn machine(&self) -> Option<&dyn RegionMachine> {
-        match &self.holds {
-            Holds::Nothing { .. } => None,
-            Holds::Region(machine) => Some(&**machine),
+        match &self.init_state {
+            InitState::Uninitialised { .. } => None,
+            InitState::Initialised(machine) => Some(&**machine),
         }
     }
 
@@ -287,7 +289,7 @@ impl Peer {
     }
 
     /// Whether this leader has applied the first entry of its own term.
-    fn settled(&self) -> bool {
+    fn has_applied_own_term(&self) -> bool {
         self.handle.0.applied_term.load(Ordering::Acquire) == self.raw.raft.term
     }
 
@@ -299,18 +301,24 @@ impl Peer {
     }
 
     /// Whether this is the peer that campaigns at once when all peers of its region have just been created.
-    pub fn goes_first(&self) -> bool {
+    pub fn campaigns_first(&self) -> bool {
         let region = self.handle.region();
         region.peers.iter().find(|peer| !peer.learner).is_some_and(|peer| peer.id == self.peer_id())
     }
 
     /// The apply thread has applied everything up to `index`.
-    pub fn on_applied(&mut self, (index, bytes): (u64, usize), effect: &Applied, now: MonotonicTime, env: &Env) {
-        let Applied { truncated, reshaped, ref changes } = *effect;
+    pub fn on_applied(
+        &mut self,
+        (index, bytes): (u64, usize),
+        effect: &ApplyEffects,
+        now: MonotonicTime,
+        env: &PeerContext,
+    ) {
+        let ApplyEffects { truncated, reshaped, ref changes } = *effect;
         self.apply_bytes -= bytes;
         // If raft has accepted a snapshot meanwhile, it already uses the snapshot's configuration, which is newer than these changes.
         if !changes.is_empty() && self.raw.snap().is_none() {
-            self.take_over(changes, now, env);
+            self.apply_conf_changes(changes, now, env);
         }
         if index > self.applied() {
             self.raw.advance_apply_to(index);
@@ -318,9 +326,9 @@ impl Peer {
         if let Some((index, term)) = truncated {
             self.raw.mut_store().truncate(index, term);
         }
-        if let Some(reign) = &mut self.reign {
-            reign.reads.applied(index);
-            if reshaped && reign.reshaped(index) {
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.reads.applied(index);
+            if reshaped && leader_state.end_range_change(index) {
                 self.publish_lease();
             }
         }
@@ -333,9 +341,9 @@ impl Peer {
 
     /// The process stops, or the peer is replaced or destroyed: ends everything that waits for it.
     pub fn abandon(&mut self) {
-        let view = View { term: self.raw.raft.term, ..View::default() };
+        let view = RoleView { term: self.raw.raft.term, ..RoleView::default() };
         self.handle.0.view.store(Arc::new(view));
-        self.resign();
+        self.end_leadership();
         self.proposals.abandon();
         if let Some(transfer) = self.transfer.take() {
             (transfer.done)(Err("this peer is being stopped or removed".to_owned()));

@@ -10,6 +10,8 @@
 //! | [`replace_data`]      | "applying"; the data, and still the files    | steps 3 and 4                      |
 //! | [`write_normal`]      | "normal"                                     | the files are removed              |
 
+mod build;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,17 +23,17 @@ use braid_rows::{DB, WriteBatch, WriteOptions, until_it_fits};
 use crossbeam_channel::Receiver;
 use prost::Message as _;
 
-use crate::absorb::Absorbed;
-use crate::damage::{fatal_for_data, is_damage};
+use crate::admin::merge::raised;
+use crate::context::HostContext;
 use crate::error::AbortOnPanic;
-use crate::generate::generate;
 use crate::low_priority::lower_priority;
-use crate::mail::Note;
-use crate::merge::raised;
-use crate::meta::{ApplyState, CF_HOST, Key, PeerState, RegionState};
-use crate::shared::Core;
-use crate::table::Holder;
-use crate::tasks::{ApplyTask, Delegate, Generate, HelperTask, Install};
+use crate::mailbox::TaskResult;
+use crate::merge_source::AbsorbedPeer;
+use crate::meta::{ApplyState, CF_HOST, HostKey, PeerState, RegionState};
+use crate::recovery::corruption::{fatal_for_data, is_corruption};
+use crate::region_table::RangeReservation;
+use crate::snapshot::build::generate;
+use crate::tasks::{ApplyDelegate, ApplyTask, BuildSnapshotTask, HelperTask, InstallSnapshotTask};
 use crate::{DataRange, PeerHandle, RegionMachine, StateMachine};
 
 /// Chunks that a snapshot's thread may be ahead of the transport.
@@ -39,11 +41,11 @@ const CHUNKS_AHEAD: usize = 16;
 
 /// A helper thread's body. Each outgoing raft snapshot gets a thread of its own, with low priority; permits limit their number. The other
 /// tasks keep the normal priority, because all writes of the store wait while RocksDB adds files.
-pub(crate) fn run(core: &Arc<Core>, tasks: &Receiver<HelperTask>) {
+pub(crate) fn run(core: &Arc<HostContext>, tasks: &Receiver<HelperTask>) {
     thread::scope(|scope| {
         for task in tasks.iter().take_while(|task| !matches!(task, HelperTask::Stop)) {
-            let HelperTask::Generate(task @ Generate { region, peer, to, .. }) = task else {
-                carry_out(core, task);
+            let HelperTask::Generate(task @ BuildSnapshotTask { region, peer, to, .. }) = task else {
+                run_task(core, task);
                 continue;
             };
             let begun = thread::Builder::new().name("raft-snapshot".to_owned()).spawn_scoped(scope, move || {
@@ -53,26 +55,26 @@ pub(crate) fn run(core: &Arc<Core>, tasks: &Receiver<HelperTask>) {
             });
             if let Err(error) = begun {
                 let result = Err(format!("cannot start a thread: {error}"));
-                core.note(region, Note::Generated { region, peer, to, result });
+                core.notify_worker(region, TaskResult::Generated { region, peer, to, result });
             }
         }
     });
 }
 
-pub(crate) fn carry_out(core: &Arc<Core>, task: HelperTask) {
+pub(crate) fn run_task(core: &Arc<HostContext>, task: HelperTask) {
     match task {
         HelperTask::Stop => {}
         // A simulation has one thread, which cannot wait for the transport.
         HelperTask::Generate(task) => generate(core, task, tokio::sync::Semaphore::MAX_PERMITS),
-        HelperTask::Intend(install) => write_intent(core, install),
-        HelperTask::Install(install) => take_in(core, *install),
-        HelperTask::Clear { region } => crate::destroy::clear_away(core, &region),
-        HelperTask::Forget { region } => core.miss_no_more(region),
+        HelperTask::WriteIntent(install) => write_intent(core, install),
+        HelperTask::Install(install) => install_snapshot(core, *install),
+        HelperTask::Clear { region } => crate::destroy::clear_destroyed_peer(core, &region),
+        HelperTask::ForgetLostPeer { region } => core.forget_lost_peer(region),
     }
 }
 
 /// Step 1: makes the decision to replace the region's data durable. This also ends the peers of regions that it has absorbed.
-fn write_intent(core: &Core, mut install: Box<Install>) {
+fn write_intent(core: &HostContext, mut install: Box<InstallSnapshotTask>) {
     let ended = core.end_absorbed(&install.region, &install.manifest);
     // Before the decision can be durable: if the host ends right after it, its next start needs the files.
     install.dir.keep();
@@ -84,14 +86,19 @@ fn write_intent(core: &Core, mut install: Box<Install>) {
         fatal_for_data(core.db.path(), format_args!("a raft snapshot cannot be installed"), &why);
     }
     // CRASH: the absorbed regions have tombstones, but their logs still exist. Safe: the next start removes them.
-    for Absorbed { region, own, rest } in ended {
-        core.apply_later(ApplyTask::Absorbed { region: region.id, own, rest: rest.map(Box::new) });
+    for AbsorbedPeer { region, own, rest } in ended {
+        core.schedule_apply(ApplyTask::Absorbed { region: region.id, own, rest: rest.map(Box::new) });
     }
-    core.note(install.region.id, Note::Intended(install));
+    core.notify_worker(install.region.id, TaskResult::IntentWritten(install));
 }
 
-/// Writes the intent; `name` is the folder below `snap/`.
-pub(crate) fn put_intent(db: &DB, install: &Install, name: &str, ended: &[Absorbed]) -> Result<(), braid_rows::Error> {
+/// Writes the intent; `name` is the directory below `snap/`.
+pub(crate) fn put_intent(
+    db: &DB,
+    install: &InstallSnapshotTask,
+    name: &str,
+    ended: &[AbsorbedPeer],
+) -> Result<(), braid_rows::Error> {
     let id = install.region.id;
     let cf = db.cf_handle(CF_HOST).expect("opened with the database");
     let state = RegionState {
@@ -103,21 +110,21 @@ pub(crate) fn put_intent(db: &DB, install: &Install, name: &str, ended: &[Absorb
         ..RegionState::default()
     };
     let mut batch = WriteBatch::new();
-    for Absorbed { region, own, rest } in ended {
+    for AbsorbedPeer { region, own, rest } in ended {
         let mut tombstone = RegionState::tombstone(raised(region), *own, false);
         tombstone.replaced.clone_from(rest);
-        batch.put_cf(cf, Key::RegionState(region.id).encode(), tombstone.encode_to_vec());
-        batch.delete_cf(cf, Key::ApplyState(region.id).encode());
+        batch.put_cf(cf, HostKey::RegionState(region.id).encode(), tombstone.encode_to_vec());
+        batch.delete_cf(cf, HostKey::ApplyState(region.id).encode());
     }
-    batch.put_cf(cf, Key::RegionState(id).encode(), state.encode_to_vec());
-    batch.put_cf(cf, Key::ApplyState(id).encode(), install.apply.encode());
-    batch.put_cf(cf, Key::SnapshotRaftState(id).encode(), install.raft_state.encode());
+    batch.put_cf(cf, HostKey::RegionState(id).encode(), state.encode_to_vec());
+    batch.put_cf(cf, HostKey::ApplyState(id).encode(), install.apply.encode());
+    batch.put_cf(cf, HostKey::SnapshotRaftState(id).encode(), install.raft_state.encode());
     db.write_opt(batch, &WriteOptions { sync: true })
 }
 
 /// Steps 3 and 4; then the peer continues.
-fn take_in(core: &Arc<Core>, install: Install) {
-    let Install { handle, region, replaced, manifest, dir, apply, .. } = install;
+fn install_snapshot(core: &Arc<HostContext>, install: InstallSnapshotTask) {
+    let InstallSnapshotTask { handle, region, replaced, manifest, dir, apply, .. } = install;
     let dir = dir.path();
     let id = region.id;
     handle.0.replacements.fetch_add(1, Ordering::SeqCst);
@@ -134,11 +141,11 @@ fn take_in(core: &Arc<Core>, install: Install) {
     if let Err(error) = fs::remove_dir_all(dir) {
         tracing::warn!(dir = %dir.display(), %error, "cannot remove an installed snapshot; will retry at the next start");
     }
-    core.keep_missed_if_outdone(id, region.region_epoch().conf_ver);
+    core.keep_lost_if_superseded(id, region.region_epoch().conf_ver);
     let machine = reopen(core, &handle, region, manifest.absorbed, apply);
-    core.miss_no_more(id);
+    core.forget_lost_peer(id);
     handle.0.replacements.fetch_add(1, Ordering::SeqCst);
-    core.note(id, Note::Installed { region: id, peer: handle.peer().id, machine, apply });
+    core.notify_worker(id, TaskResult::Installed { region: id, peer: handle.peer().id, machine, apply });
 }
 
 /// Step 3: deletes the data in the region's old and new range, adds the files to the database, and has the machine derive its other data
@@ -170,7 +177,7 @@ pub(crate) fn replace_data(
         for number in numbers {
             // The engine moves the files that it adds. The originals stay for a repetition.
             let link = links.join(format!("{number}.sst"));
-            lend(&dir.join(format!("{number}.sst")), &link).map_err(named)?;
+            link_or_copy(&dir.join(format!("{number}.sst")), &link).map_err(named)?;
             paths.push(link);
         }
         db.ingest_new_cf(handle, paths)?;
@@ -181,7 +188,7 @@ pub(crate) fn replace_data(
 }
 
 /// Gives a file a second name, or copies it if the file system has no hard links.
-fn lend(file: &Path, to: &Path) -> std::io::Result<()> {
+fn link_or_copy(file: &Path, to: &Path) -> std::io::Result<()> {
     fs::hard_link(file, to).or_else(|_| fs::copy(file, to).map(drop))
 }
 
@@ -203,7 +210,7 @@ pub(crate) fn clear(db: &DB, range: &DataRange) -> Result<(), String> {
     let mut rows = db.raw_iterator_cf_opt(cf, range.read_options());
     rows.seek_to_last();
     let end = match (rows.status(), rows.key()) {
-        (Err(error), _) if !is_damage(error.as_ref()) => return Err(error.to_string()),
+        (Err(error), _) if !is_corruption(error.as_ref()) => return Err(error.to_string()),
         (Err(_), _) => range.upper_bound().to_vec(),
         (Ok(()), None) => return Ok(()),
         (Ok(()), Some(last)) => [last, &[0]].concat(),
@@ -218,15 +225,15 @@ pub(crate) fn write_normal(db: &DB, region: &Region, absorbed: &[u64]) -> Result
     let cf = db.cf_handle(CF_HOST).expect("opened with the database");
     let mut batch = WriteBatch::new();
     let state = RegionState::normal(region.clone(), absorbed);
-    batch.put_cf(cf, Key::RegionState(region.id).encode(), state.encode_to_vec());
-    batch.delete_cf(cf, Key::SnapshotRaftState(region.id).encode());
+    batch.put_cf(cf, HostKey::RegionState(region.id).encode(), state.encode_to_vec());
+    batch.delete_cf(cf, HostKey::SnapshotRaftState(region.id).encode());
     db.write_opt(batch, &WriteOptions { sync: true })
 }
 
 /// Opens the machine on the installed data. The apply thread is told before the worker, and so before the worker hands over any entry of
 /// the region.
 fn reopen(
-    core: &Core,
+    core: &HostContext,
     handle: &PeerHandle,
     region: Region,
     absorbed: Vec<u64>,
@@ -241,14 +248,14 @@ fn reopen(
         shared.set_absorbed(absorbed);
         let id = region.id;
         table.put(region, handle.clone());
-        table.release(id, Holder::Snapshot);
+        table.release(id, RangeReservation::Snapshot);
     }
     core.table_changed.notify_all();
     shared.applied_index.set(apply.applied_index);
     shared.applied_term.store(apply.applied_term, Ordering::Release);
     core.refresh_neighbours();
     let machine = core.machine.open_region(Arc::clone(&core.db), handle.clone());
-    let delegate = Delegate { handle: handle.clone(), machine: Arc::clone(&machine), state: apply };
-    core.apply_later(ApplyTask::Register(Box::new(delegate)));
+    let delegate = ApplyDelegate { handle: handle.clone(), machine: Arc::clone(&machine), state: apply };
+    core.schedule_apply(ApplyTask::Register(Box::new(delegate)));
     machine
 }

@@ -1,31 +1,31 @@
-//! The work that the threads of a host pass to each other. What raft workers receive is in [`crate::mail`].
+//! The work that the threads of a host pass to each other. What raft workers receive is in [`crate::mailbox`].
 
 use std::sync::Arc;
 
 use braid_proto::pb::{Peer, Region, SnapshotManifest};
 use raft::eraftpb::Entry;
 
-use crate::handle::PeerHandle;
-use crate::mail::SnapshotDir;
+use crate::liveness::store_liveness::MonotonicTime;
+use crate::mailbox::SnapshotDir;
 use crate::meta::{ApplyState, RaftState};
-use crate::stream::Permit;
-use crate::support::MonotonicTime;
-use crate::{Done, RegionMachine};
+use crate::peer_handle::PeerHandle;
+use crate::snapshot_stream::SnapshotSendPermit;
+use crate::{ProposalCallback, RegionMachine};
 
-mod queues;
+mod apply_queues;
 
-pub(crate) use queues::ApplyQueues;
+pub(crate) use apply_queues::ApplyQueues;
 
 /// Work for the apply thread. The queue is unbounded, but workers pass on no more entries while those on their way exceed a limit in bytes.
 pub(crate) enum ApplyTask {
     /// A new peer. It replaces everything known about its region.
-    Register(Box<Delegate>),
+    Register(Box<ApplyDelegate>),
     /// The entries of one pass of a worker, and when it handed them on.
-    Committed(Vec<Committed>, MonotonicTime),
+    Committed(Vec<CommittedEntries>, MonotonicTime),
     /// A reader waits for entries of this region.
     Wanted(u64),
     /// The worker has given up this peer, and sends no more of its entries.
-    Bury {
+    Tombstone {
         region: u64,
         own: Peer,
     },
@@ -49,7 +49,7 @@ impl ApplyTask {
             Self::Committed(..) | Self::Stop => None,
             Self::Register(ref delegate) => Some(delegate.handle.id()),
             Self::Wanted(region)
-            | Self::Bury { region, .. }
+            | Self::Tombstone { region, .. }
             | Self::Absorbed { region, .. }
             | Self::Damaged { region, .. } => Some(region),
         }
@@ -57,19 +57,19 @@ impl ApplyTask {
 }
 
 /// A region's state on the apply thread.
-pub(crate) struct Delegate {
+pub(crate) struct ApplyDelegate {
     pub handle: PeerHandle,
     pub machine: Arc<dyn RegionMachine>,
     pub state: ApplyState,
 }
 
 /// Committed entries of one region, for the apply thread.
-pub(crate) struct Committed {
+pub(crate) struct CommittedEntries {
     pub region: u64,
     pub peer: u64,
     pub entries: Vec<Entry>,
     /// Callbacks of the proposers, by index.
-    pub done: Vec<(u64, Done)>,
+    pub done: Vec<(u64, ProposalCallback)>,
     /// The term, if this peer leads it and the term's first entry is among the entries.
     pub lead: Option<u64>,
     pub bytes: usize,
@@ -77,7 +77,7 @@ pub(crate) struct Committed {
     pub can_wait: bool,
 }
 
-impl Committed {
+impl CommittedEntries {
     /// Adds the next entries of the same peer.
     pub fn append(&mut self, next: Self) {
         assert_eq!((self.region, self.peer), (next.region, next.peer), "entries of another peer");
@@ -90,32 +90,32 @@ impl Committed {
 }
 
 pub(crate) enum HelperTask {
-    Generate(Generate),
+    Generate(BuildSnapshotTask),
     /// Writes the intent to install a raft snapshot.
-    Intend(Box<Install>),
-    Install(Box<Install>),
+    WriteIntent(Box<InstallSnapshotTask>),
+    Install(Box<InstallSnapshotTask>),
     /// Deletes the data of a destroyed peer.
     Clear {
         region: Box<Region>,
     },
     /// The region no longer counts on the peer that was given up here.
-    Forget {
+    ForgetLostPeer {
         region: u64,
     },
     Stop,
 }
 
 /// The leader `peer` needs a raft snapshot for the peer `to`.
-pub(crate) struct Generate {
+pub(crate) struct BuildSnapshotTask {
     pub region: u64,
     pub peer: u64,
     pub to: u64,
     pub is_repair: bool,
-    pub permit: Permit,
+    pub permit: SnapshotSendPermit,
 }
 
 /// A raft snapshot that is to replace a region's data here.
-pub(crate) struct Install {
+pub(crate) struct InstallSnapshotTask {
     pub handle: PeerHandle,
     pub region: Region,
     /// The region before; `None` if the peer had nothing.
@@ -127,7 +127,7 @@ pub(crate) struct Install {
 }
 
 /// An applied entry has truncated a region's log. The bytes can be deleted once the database is durable.
-pub(crate) enum Truncated {
+pub(crate) enum LogPurgeTask {
     Region { region: u64, peer: u64, index: u64 },
     Stop,
 }

@@ -13,20 +13,20 @@
 //!    sender is told. Raft repeats what is lost. Lanes reconnect by themselves, after pauses that grow to half a second.
 //! 3. A receiver accepts a frame only if cluster, domain and host are its own, because addresses are reused.
 //! 4. Snapshots have their own connections, so that they never delay heartbeats.
-//! 5. For each host that frames are sent to, it is recorded whether it is reached and heard (`links`). So both sides notice if the
+//! 5. For each host that frames are sent to, it is recorded whether it is reached and heard (`reachability`). So both sides notice if the
 //!    connection between two hosts is broken.
 //!
 //! Deliberately absent: retries of frames, knowledge of raft beyond "the data of a snapshot message is a manifest".
 
 mod address_book;
 mod client;
-mod files;
-mod lane;
-mod links;
+mod connection;
 mod local;
-mod receive;
-mod send;
+mod reachability;
+mod receive_snapshot;
+mod send_snapshot;
 mod service;
+mod snapshot_files;
 #[cfg(test)]
 mod tests;
 
@@ -34,8 +34,8 @@ use braid_proto::pb::Domain;
 
 pub use address_book::AddressBook;
 pub use client::GrpcTransport;
-pub use links::Contact;
 pub use local::LocalRegistry;
+pub use reachability::HostContact;
 pub use service::RaftService;
 
 /// Largest gRPC message sent or accepted. An entry is at most a few MiB; one message of many entries stays far below this limit.

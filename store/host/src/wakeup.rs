@@ -14,18 +14,18 @@ use tokio::sync::Notify;
 use crate::sync::{Arc, Condvar, Mutex};
 
 #[derive(Default)]
-struct State {
+struct WakeupState {
     /// Notified since the thread last waited.
     notified: bool,
     /// The thread sleeps with a time limit.
-    dozes: bool,
+    in_timed_wait: bool,
 }
 
 /// The wakeup of one thread. Put something into one of the thread's queues before notifying it.
 #[derive(Default)]
 pub(crate) struct Wakeup {
-    state: Mutex<State>,
-    heard: Condvar,
+    state: Mutex<WakeupState>,
+    condvar: Condvar,
     /// For a task that listens instead of a thread.
     task: Option<Notify>,
 }
@@ -52,13 +52,13 @@ impl Wakeup {
         if !state.notified {
             state.notified = true;
             drop(state);
-            self.heard.notify_one();
+            self.condvar.notify_one();
         }
     }
 
     /// Like [`Self::notify`], but does not wake a thread that sleeps with a time limit.
-    pub fn nudge(&self) {
-        if self.task.is_some() || !self.state.lock().dozes {
+    pub fn notify_lazily(&self) {
+        if self.task.is_some() || !self.state.lock().in_timed_wait {
             self.notify();
         }
     }
@@ -69,20 +69,20 @@ impl Wakeup {
         self.sleep(rest, true);
     }
 
-    /// Like [`Self::wait`]. Without `may_doze`, [`Self::nudge`] wakes it even if there is a time limit.
+    /// Like [`Self::wait`]. Without `may_doze`, [`Self::notify_lazily`] wakes it even if there is a time limit.
     #[allow(clippy::disallowed_methods, reason = "only real threads wait here")]
     pub fn sleep(&self, rest: Option<Duration>, may_doze: bool) {
         let until = rest.map(|rest| Instant::now() + rest);
         let mut state = self.state.lock();
-        state.dozes = may_doze && until.is_some();
+        state.in_timed_wait = may_doze && until.is_some();
         while !state.notified {
             match until {
-                Some(until) if self.heard.wait_until(&mut state, until).timed_out() => break,
+                Some(until) if self.condvar.wait_until(&mut state, until).timed_out() => break,
                 Some(_) => {}
-                None => self.heard.wait(&mut state),
+                None => self.condvar.wait(&mut state),
             }
         }
-        *state = State::default();
+        *state = WakeupState::default();
     }
 }
 
@@ -112,14 +112,14 @@ impl<T> WakingSender<T> {
     }
 
     /// Like [`Self::send`], for an item that may wait until the thread wakes by itself, if it will.
-    pub fn leave(&self, item: T) {
-        self.leave_all(std::iter::once(item));
+    pub fn send_lazily(&self, item: T) {
+        self.send_all_lazily(std::iter::once(item));
     }
 
-    /// Like [`Self::leave`], for several items.
-    pub fn leave_all(&self, items: impl Iterator<Item = T>) {
+    /// Like [`Self::send_lazily`], for several items.
+    pub fn send_all_lazily(&self, items: impl Iterator<Item = T>) {
         if items.filter_map(|item| self.sender.send(item).ok()).count() > 0 {
-            self.wakeup.nudge();
+            self.wakeup.notify_lazily();
         }
     }
 }

@@ -19,55 +19,55 @@ use braid_proto::pb::Domain;
 use crossbeam_channel::Receiver;
 use raft::Ready;
 
-use crate::absorb::Leftovers;
-use crate::by_region::{RegionMap, RegionSet, take_in_order};
+use crate::context::HostContext;
 use crate::error::fatal;
-use crate::gc::Need;
-use crate::guard::{VoteGuard, asks_for_vote};
-use crate::handle::PeerHandle;
+use crate::liveness::store_liveness::{MonotonicTime, SupportStatus};
+use crate::liveness::vote_guard::{VoteGuard, is_vote_request};
 use crate::log::LogOp;
-use crate::mail::{Birth, InboundMessage, IncomingSnapshot, Mail, MailBox, Note, Origin};
+use crate::log::retention::TruncateReason;
+use crate::mailbox::{InboundMessage, IncomingSnapshot, NewPeer, PeerOrigin, TaskResult, WorkerMailbox, WorkerMsg};
+use crate::merge_source::LeftoverSources;
 use crate::meta::RaftState;
-use crate::meters;
-use crate::peer::{Effects, Peer};
-use crate::shared::Core;
-use crate::stream::Permit;
-use crate::support::{MonotonicTime, Standing};
-use crate::table::Holder;
-use crate::tasks::{ApplyTask, Generate, HelperTask};
-use crate::waits::Queue;
+use crate::metrics;
+use crate::peer::{PeerEffects, RaftPeer};
+use crate::peer_handle::PeerHandle;
+use crate::queue_delay::ThreadQueue;
+use crate::region_map::{RegionMap, RegionSet, take_in_order};
+use crate::region_table::RangeReservation;
+use crate::snapshot_stream::SnapshotSendPermit;
+use crate::tasks::{ApplyTask, BuildSnapshotTask, HelperTask};
 
-mod births;
-mod deaths;
+mod create_peer;
+mod destroy_peer;
 mod election_clocks;
+mod evict_leaders;
 mod outbox;
 mod ticks;
-mod unfit;
 
-use births::EarlyVotes;
+use create_peer::EarlyVotes;
 use election_clocks::ElectionClocks;
 use ticks::keep_awake;
 
 /// How many notes, and how many pieces of mail, are taken before raft processes them.
 const DRAIN_MAX: usize = 1024;
 /// The limit for raft messages, which are counted separately because one piece of mail may contain all those of a frame.
-const LETTERS_MAX: usize = 4096;
+const RAFT_MESSAGES_MAX: usize = 4096;
 /// Shorter writes of the log explain no slow request. A busy worker is in one of them nearly all the time.
 const SLOW_WRITE: Duration = Duration::from_millis(5);
 
-pub(crate) struct Worker {
+pub(crate) struct RaftWorker {
     index: usize,
-    core: Arc<Core>,
-    mail: Arc<MailBox>,
-    notes: Receiver<Note>,
+    core: Arc<HostContext>,
+    mailbox: Arc<WorkerMailbox>,
+    task_results: Receiver<TaskResult>,
     /// Boxed, because many slots of the table are empty.
-    peers: RegionMap<Box<Peer>>,
+    peers: RegionMap<Box<RaftPeer>>,
     /// Peers for which raft may have something to do.
     dirty: RegionSet,
     /// Peers that are ticked. All others sleep.
     awake: RegionSet,
     /// How this store and the others stood to each other at the last tick. Sleeping peers rely on it.
-    standings: Vec<Standing>,
+    support_statuses: Vec<SupportStatus>,
     /// The hosts that accepted no connection, as of the last tick.
     unreachable: Vec<u64>,
     election_clocks: ElectionClocks,
@@ -83,7 +83,7 @@ pub(crate) struct Worker {
     last_write: (MonotonicTime, MonotonicTime),
     early_votes: EarlyVotes,
     /// Regions whose peer here is destroyed, but whose data is not deleted yet.
-    dying: BTreeSet<u64>,
+    destroying: BTreeSet<u64>,
     /// Since the last tick, a peer has waited for its entries to be applied. Otherwise applied data does not wake the worker.
     awaits_apply: bool,
     /// Entries were committed since the last tick.
@@ -94,21 +94,21 @@ pub(crate) struct Worker {
     stopping: bool,
 }
 
-impl Worker {
-    pub fn new(index: usize, core: Arc<Core>, notes: Receiver<Note>) -> Self {
-        let mail = Arc::clone(&core.posts[index].mail);
+impl RaftWorker {
+    pub fn new(index: usize, core: Arc<HostContext>, notes: Receiver<TaskResult>) -> Self {
+        let mail = Arc::clone(&core.worker_senders[index].mailbox);
         let now = MonotonicTime::monotonic();
         let next_gc = now.plus(core.env.timing.log_gc);
         let label = format!("{}-{index}", core.domain.as_str_name().to_lowercase());
         Self {
             index,
             core,
-            mail,
-            notes,
+            mailbox: mail,
+            task_results: notes,
             peers: RegionMap::default(),
             dirty: RegionSet::default(),
             awake: RegionSet::default(),
-            standings: Vec::new(),
+            support_statuses: Vec::new(),
             unreachable: Vec::new(),
             election_clocks: ElectionClocks::new(),
             ticks: 0,
@@ -118,7 +118,7 @@ impl Worker {
             next_tick: now,
             last_write: (now, now),
             early_votes: EarlyVotes::default(),
-            dying: BTreeSet::new(),
+            destroying: BTreeSet::new(),
             awaits_apply: false,
             has_committed: false,
             compactions: Vec::new(),
@@ -128,32 +128,36 @@ impl Worker {
     }
 
     pub fn run(mut self) {
-        while let Some(rest) = self.turn() {
+        while let Some(rest) = self.run_once() {
             if !rest.is_zero() && !self.drain() {
-                self.mail.wakeup().sleep(Some(rest), !self.awaits_apply);
+                self.mailbox.wakeup().sleep(Some(rest), !self.awaits_apply);
             }
         }
     }
 
     /// One step: takes waiting notes and mail, ticks if a tick is due, and does what raft wants. Returns how long the worker can wait if
     /// nothing arrives, or `None` after the last step.
-    pub fn turn(&mut self) -> Option<Duration> {
+    pub fn run_once(&mut self) -> Option<Duration> {
         self.drain();
         let now = MonotonicTime::monotonic();
         if now >= self.next_tick {
             // One worker stands for all, or a single pause would count several times.
             if self.index == 0 {
-                self.core.env.support.tempo().ticked(now.since(self.next_tick), now);
+                self.core.env.support.latency().ticked(now.since(self.next_tick), now);
             }
             // Time in a write of the log is the disk's.
             let on_disk = self.last_write.1.since(self.last_write.0.max(self.next_tick));
-            self.core.waits.note(Queue::Raft(self.index), now.since(self.next_tick).saturating_sub(on_disk), now);
+            self.core.queue_delays.record(
+                ThreadQueue::Raft(self.index),
+                now.since(self.next_tick).saturating_sub(on_disk),
+                now,
+            );
             // After a stall there is one tick, not many: time that this worker has missed must not start elections.
             self.next_tick = now.plus(self.core.env.timing.tick);
             self.awaits_apply = false;
             self.tick(now);
         }
-        self.work();
+        self.handle_ready();
         if self.stopping {
             self.close();
             return None;
@@ -165,19 +169,19 @@ impl Worker {
 
     /// Takes waiting notes and mail. Returns false if there were none.
     fn drain(&mut self) -> bool {
-        self.mail.await_burst();
+        self.mailbox.await_burst();
         let mut any = false;
         for _ in 0..DRAIN_MAX {
-            let Ok(note) = self.notes.try_recv() else { break };
-            self.on_note(note);
+            let Ok(note) = self.task_results.try_recv() else { break };
+            self.on_task_result(note);
             any = true;
         }
-        let mut letters = 0;
+        let mut inbound_messages = 0;
         for _ in 0..DRAIN_MAX {
-            let Ok(mail) = self.mail.receiver().try_recv() else { break };
-            letters += self.on_mail(mail.open());
+            let Ok(mail) = self.mailbox.receiver().try_recv() else { break };
+            inbound_messages += self.on_worker_msg(mail.open());
             any = true;
-            if letters >= LETTERS_MAX {
+            if inbound_messages >= RAFT_MESSAGES_MAX {
                 break;
             }
         }
@@ -185,96 +189,106 @@ impl Worker {
     }
 
     /// Returns how many raft messages the mail contained.
-    fn on_mail(&mut self, mail: Mail) -> usize {
+    fn on_worker_msg(&mut self, mail: WorkerMsg) -> usize {
         let now = MonotonicTime::monotonic();
         let mut count = 0;
         match mail {
-            Mail::Messages { host, incarnation, letters } => {
-                count = letters.len();
-                for letter in letters.into_iter().filter(|letter| letter.from.store_id == host) {
-                    self.on_letter(letter, incarnation, now);
+            WorkerMsg::Messages { host, incarnation, letters: inbound_messages } => {
+                count = inbound_messages.len();
+                for inbound_message in
+                    inbound_messages.into_iter().filter(|inbound_message| inbound_message.from.store_id == host)
+                {
+                    self.on_raft_message(inbound_message, incarnation, now);
                 }
             }
-            Mail::Snapshot(parcel) => {
-                if parcel.letter.from.store_id == parcel.host {
+            WorkerMsg::Snapshot(parcel) => {
+                if parcel.inbound.from.store_id == parcel.host {
                     self.on_snapshot(*parcel, now);
                 }
             }
-            Mail::Propose { region, term, data, done } => {
-                self.core.posts[self.index].posted_bytes.fetch_sub(data.len(), Ordering::AcqRel);
+            WorkerMsg::Propose { region, term, data, done } => {
+                self.core.worker_senders[self.index].posted_bytes.fetch_sub(data.len(), Ordering::AcqRel);
                 match self.peers.get_mut(&region) {
                     Some(peer) => {
                         peer.propose(term, data, done);
-                        self.touch(region);
+                        self.mark_dirty(region);
                     }
-                    None => done(crate::Outcome::Dropped),
+                    None => done(crate::ProposalOutcome::Dropped),
                 }
             }
-            Mail::Command { region, command } => {
-                let Some(command) = self.core.judge_merge(region, command) else { return count };
+            WorkerMsg::Command { region, command } => {
+                let Some(command) = self.core.check_merge_command(region, command) else { return count };
                 match self.peers.get_mut(&region) {
                     Some(peer) => {
                         peer.command(command, now, &self.core.env);
-                        self.touch(region);
+                        self.mark_dirty(region);
                     }
-                    None => command.refuse("the region is not open here"),
+                    None => command.reject("the region is not open here"),
                 }
             }
         }
         count
     }
 
-    fn on_letter(&mut self, letter: InboundMessage, incarnation: u64, now: MonotonicTime) {
-        if letter.to.store_id != self.core.env.host_id {
+    fn on_raft_message(&mut self, inbound_message: InboundMessage, incarnation: u64, now: MonotonicTime) {
+        if inbound_message.to.store_id != self.core.env.host_id {
             return;
         }
-        let region = letter.region;
+        let region = inbound_message.region;
         let peer = match self.peers.get_mut(&region) {
-            Some(peer) if peer.peer_id() == letter.to.id && !letter.gone => peer,
-            Some(_) => return self.condemn_if_removed(&letter),
-            None if letter.gone => return,
+            Some(peer) if peer.peer_id() == inbound_message.to.id && !inbound_message.gone => peer,
+            Some(_) => return self.destroy_if_removed(&inbound_message),
+            None if inbound_message.gone => return,
             None => {
-                if !self.conceive(&letter) {
-                    return self.keep_early(letter, incarnation);
+                if !self.maybe_create_uninitialised(&inbound_message) {
+                    return self.keep_early_vote(inbound_message, incarnation);
                 }
                 self.peers.get_mut(&region).expect("just created")
             }
         };
-        if asks_for_vote(&letter.message) {
+        if is_vote_request(&inbound_message.message) {
             // The candidate's tick may come before this worker's.
             peer.maybe_expire_election_timeout(&self.unreachable, now, &self.core.env);
         }
-        peer.step((letter.from, letter.conf_ver()), incarnation, letter.message, now, &self.core.env);
+        peer.step(
+            (inbound_message.from, inbound_message.conf_ver()),
+            incarnation,
+            inbound_message.message,
+            now,
+            &self.core.env,
+        );
         keep_awake(&mut self.awake, region, peer);
         self.dirty.insert(region);
     }
 
     fn on_snapshot(&mut self, parcel: IncomingSnapshot, now: MonotonicTime) {
-        let (letter, manifest) = (&parcel.letter, &parcel.manifest);
-        let id = letter.region;
+        let (inbound_message, manifest) = (&parcel.inbound, &parcel.manifest);
+        let id = inbound_message.region;
         let Some(region) = manifest.region.as_ref().filter(|region| region.id == id) else { return };
-        if letter.to.store_id != self.core.env.host_id || region.peer_on(StoreId(self.core.env.host_id)).is_none() {
+        if inbound_message.to.store_id != self.core.env.host_id
+            || region.peer_on(StoreId(self.core.env.host_id)).is_none()
+        {
             return;
         }
         let ending = match self.core.leftovers(id, manifest) {
-            Leftovers::Frozen(ending) => ending,
-            Leftovers::Stale(stale) => {
+            LeftoverSources::Frozen(ending) => ending,
+            LeftoverSources::Stale(stale) => {
                 tracing::info!(
                     region = %RegionId(id),
                     left = stale.len(),
                     "rejected a raft snapshot: replicas of merged regions still exist on this host"
                 );
                 for (region, peer) in stale {
-                    self.core.note(region, Note::Destroy { region, peer, conf_ver: u64::MAX });
+                    self.core.notify_worker(region, TaskResult::Destroy { region, peer, conf_ver: u64::MAX });
                 }
                 return;
             }
         };
-        if !self.peers.contains_key(&id) && !self.conceive(letter) {
+        if !self.peers.contains_key(&id) && !self.maybe_create_uninitialised(inbound_message) {
             return;
         }
-        let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.peer_id() == letter.to.id) else { return };
-        metrics::counter!("braid_raft_snapshots_received_total").increment(1);
+        let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.peer_id() == inbound_message.to.id) else { return };
+        ::metrics::counter!("braid_raft_snapshots_received_total").increment(1);
         {
             let mut table = self.core.table.lock();
             // The region is in the table, but this peer has no region state: it is about to be replaced by the peer that was created.
@@ -285,16 +299,16 @@ impl Worker {
             }
         }
         if !peer.step_snapshot(parcel, now, &self.core.env) {
-            self.core.table.lock().release(id, Holder::Snapshot);
+            self.core.table.lock().release(id, RangeReservation::Snapshot);
             self.core.table_changed.notify_all();
         }
-        self.touch(id);
+        self.mark_dirty(id);
     }
 
-    fn on_note(&mut self, note: Note) {
+    fn on_task_result(&mut self, note: TaskResult) {
         match note {
-            Note::Create(birth) => self.create(*birth),
-            Note::Applied { region, peer, index, bytes, effect } => {
+            TaskResult::Create(new_peer) => self.create(*new_peer),
+            TaskResult::Applied { region, peer, index, bytes, effect } => {
                 let core = Arc::clone(&self.core);
                 let Some(live) = self.live(region, peer) else { return };
                 live.on_applied((index, bytes), &effect, MonotonicTime::monotonic(), &core.env);
@@ -302,63 +316,65 @@ impl Worker {
                     self.core.truncated(region, peer, index);
                 }
             }
-            Note::Intended(install) => {
+            TaskResult::IntentWritten(install) => {
                 if let Some(live) = self.live(install.region.id, install.handle.0.peer.id) {
-                    live.on_intended(install);
+                    live.on_intent_written(install);
                 }
             }
-            Note::Installed { region, peer, machine, apply } => {
+            TaskResult::Installed { region, peer, machine, apply } => {
                 if let Some(live) = self.live(region, peer) {
                     live.on_installed(machine, apply);
-                    let doom = live.doom();
-                    self.condemn(region, peer, doom);
-                    self.core.blanks.lock().remove(&region);
+                    let doom = live.take_deferred_removal();
+                    self.maybe_destroy(region, peer, doom);
+                    self.core.uninitialised_peers.lock().remove(&region);
                 }
             }
-            Note::Generated { region, peer, to, result } => {
+            TaskResult::Generated { region, peer, to, result } => {
                 let core = Arc::clone(&self.core);
                 if let Some(live) = self.live(region, peer) {
                     live.on_generated(to, result, MonotonicTime::monotonic(), &core.env);
                 }
             }
-            Note::Sent { region, peer, to, result } => {
+            TaskResult::Sent { region, peer, to, result } => {
                 let core = Arc::clone(&self.core);
                 if let Some(live) = self.live(region, peer) {
                     live.on_sent(to, &result, MonotonicTime::monotonic(), &core.env);
                 }
             }
-            Note::Unreachable { region, peer, to } => {
+            TaskResult::Unreachable { region, peer, to } => {
                 if let Some(live) = self.live(region, peer) {
                     live.on_unreachable(to);
                 }
             }
-            Note::Destroy { region, peer, conf_ver } => self.condemn_by_placement(region, peer, conf_ver),
-            Note::Buried { region, peer, buried, data } => self.on_buried(region, peer, buried, data),
-            Note::Cleared { region } => _ = self.dying.remove(&region),
-            Note::GiveUp { region, term } => {
+            TaskResult::Destroy { region, peer, conf_ver } => self.maybe_destroy_by_placement(region, peer, conf_ver),
+            TaskResult::Tombstoned { region, peer, buried: tombstoned, data } => {
+                self.on_tombstoned(region, peer, tombstoned, data)
+            }
+            TaskResult::Cleared { region } => _ = self.destroying.remove(&region),
+            TaskResult::StepDown { region, term } => {
                 if let Some(peer) = self.peers.get_mut(&region) {
-                    peer.give_up(term);
-                    self.touch(region);
+                    peer.step_down(term);
+                    self.mark_dirty(region);
                 }
             }
-            Note::Compact { region, peer, index } => {
+            TaskResult::Compact { region, peer, index } => {
                 if self.live(region, peer).is_some() {
                     self.compactions.push((region, index));
                 }
             }
-            Note::ForceCompact { region } => {
-                let need = if self.core.keeps_log() { Need::Files } else { Need::Room };
+            TaskResult::ForceCompact { region } => {
+                let need = if self.core.keeps_log() { TruncateReason::PinnedFiles } else { TruncateReason::LowSpace };
                 if let Some(peer) = self.peers.get_mut(&region) {
-                    peer.consider_gc(MonotonicTime::monotonic(), &self.core.env, need);
-                    self.touch(region);
+                    peer.maybe_truncate_log(MonotonicTime::monotonic(), &self.core.env, need);
+                    self.mark_dirty(region);
                 }
             }
-            Note::Stop => self.stopping = true,
+            TaskResult::Stop => self.stopping = true,
         }
     }
 
     /// The peer, if it is still the one that the note is about.
-    fn live(&mut self, region: u64, peer: u64) -> Option<&mut Peer> {
+    fn live(&mut self, region: u64, peer: u64) -> Option<&mut RaftPeer> {
         let live = self.peers.get_mut(&region).filter(|live| live.peer_id() == peer)?.as_mut();
         keep_awake(&mut self.awake, region, live);
         self.dirty.insert(region);
@@ -367,14 +383,14 @@ impl Worker {
 
     /// Does what raft wants until nothing is left or a tick is due. Under constant load there is always something left, but support must be
     /// requested nevertheless.
-    fn work(&mut self) {
+    fn handle_ready(&mut self) {
         loop {
             let now = MonotonicTime::monotonic();
             if self.dirty.is_empty() && self.compactions.is_empty() {
                 return;
             }
             let dirty = take_in_order(&mut self.dirty);
-            let mut effects = Effects::default();
+            let mut effects = PeerEffects::default();
             let room = self.core.apply.bytes() < self.core.env.queues.apply_bytes_max;
             let mut taken: Vec<(u64, Ready)> = Vec::with_capacity(dirty.len());
             for region in dirty {
@@ -395,7 +411,7 @@ impl Worker {
                 peer.finish(ready, now, &self.core.env, &mut effects);
                 // Placement commits rarely, and its followers act on their own state.
                 if self.core.domain == Domain::Placement {
-                    peer.tell();
+                    peer.notify_commit();
                 }
                 if peer.is_busy() {
                     self.dirty.insert(region);
@@ -404,7 +420,7 @@ impl Worker {
             self.send(&mut effects);
             // Only if the first write has committed a change of peers.
             self.write(&mut effects);
-            self.hand_over(effects);
+            self.dispatch_tasks(effects);
             if MonotonicTime::monotonic() >= self.next_tick {
                 return;
             }
@@ -416,7 +432,7 @@ impl Worker {
     }
 
     /// Writes the log once for all regions of the pass.
-    fn write(&mut self, effects: &mut Effects) {
+    fn write(&mut self, effects: &mut PeerEffects) {
         for (region, index) in self.compactions.drain(..) {
             effects.log.push(region, LogOp::Compact(index + 1));
         }
@@ -424,49 +440,51 @@ impl Worker {
         if log.is_empty() {
             return;
         }
-        let tempo = self.core.env.support.tempo();
+        let latency = self.core.env.support.latency();
         let start = MonotonicTime::monotonic();
-        let is_measured = effects.sync && tempo.write_begins(start);
+        let is_measured = effects.sync && latency.write_begins(start);
         if let Err(error) = self.core.log.write(log, effects.sync) {
             fatal(format_args!("the raft log cannot be written: {error}"));
         }
         let end = MonotonicTime::monotonic();
         self.last_write = (start, end);
         if end.since(start) >= SLOW_WRITE {
-            self.core.posts[self.index].slow_log_us.fetch_add(end.since(start).as_micros() as u64, Ordering::Relaxed);
+            self.core.worker_senders[self.index]
+                .slow_log_us
+                .fetch_add(end.since(start).as_micros() as u64, Ordering::Relaxed);
         }
         if is_measured {
-            tempo.write_ends(end);
+            latency.write_ends(end);
         }
-        meters::logged(std::mem::take(&mut effects.appended), effects.sync, end.since(start));
+        metrics::logged(std::mem::take(&mut effects.appended), effects.sync, end.since(start));
     }
 
-    fn apply(&mut self, effects: &mut Effects) {
+    fn apply(&mut self, effects: &mut PeerEffects) {
         let committed = std::mem::take(&mut effects.committed);
         if !committed.is_empty() {
             self.has_committed = true;
-            meters::committed(committed.iter().map(|committed| committed.entries.len()).sum());
-            self.core.apply_later(ApplyTask::Committed(committed, MonotonicTime::monotonic()));
+            metrics::committed(committed.iter().map(|committed| committed.entries.len()).sum());
+            self.core.schedule_apply(ApplyTask::Committed(committed, MonotonicTime::monotonic()));
         }
     }
 
     /// Passes on everything that other threads do.
-    fn hand_over(&mut self, mut effects: Effects) {
+    fn dispatch_tasks(&mut self, mut effects: PeerEffects) {
         self.apply(&mut effects);
-        effects.installs.into_iter().for_each(|task| self.core.help(task));
+        effects.installs.into_iter().for_each(|task| self.core.schedule_helper(task));
         for (region, peer, to, is_repair) in effects.generate {
             // Only a few snapshots are made or sent at once. The others remain wanted, and are tried again.
-            let Some(permit) = Permit::take(&self.core.env.outflow, is_repair) else { continue };
+            let Some(permit) = SnapshotSendPermit::take(&self.core.env.snapshot_sends, is_repair) else { continue };
             if let Some(live) = self.peers.get_mut(&region) {
                 live.on_generating(MonotonicTime::monotonic(), &self.core.env);
             }
-            self.core.help(HelperTask::Generate(Generate { region, peer, to, is_repair, permit }));
+            self.core.schedule_helper(HelperTask::Generate(BuildSnapshotTask { region, peer, to, is_repair, permit }));
         }
     }
 
-    /// Ends the worker: refuses all mail, and abandons its peers.
+    /// Ends the worker: rejects all mail, and abandons its peers.
     fn close(&mut self) {
-        self.mail.close();
+        self.mailbox.close();
         for peer in self.peers.values_mut() {
             peer.abandon();
         }

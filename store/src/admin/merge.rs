@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::ChangeRefused;
+use braid_host::ChangeRejected;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{MergeRegionRequest, MergeRegionResponse, Refusal, Region};
 use braid_store_core::pipeline::{BarrierCondition, busy, unknown};
@@ -80,11 +80,11 @@ impl AdminExecutor {
         match region.outcome(barrier, receiver, STEP_TIMEOUT).await {
             // Freezing has ended the barrier.
             Some(Ok(())) => self.wait_merged(&region, &target).await,
-            Some(Err(ChangeRefused::NotLeader)) => rejected(region.not_leader()),
-            Some(Err(ChangeRefused::Epoch)) => rejected(region.epoch_mismatch()),
-            Some(Err(ChangeRefused::NotNow(why))) => rejected(busy(&why)),
-            Some(Err(ChangeRefused::Invalid(why))) => failed(why),
-            Some(Err(ChangeRefused::Unknown)) | None => {
+            Some(Err(ChangeRejected::NotLeader)) => rejected(region.not_leader()),
+            Some(Err(ChangeRejected::Epoch)) => rejected(region.epoch_mismatch()),
+            Some(Err(ChangeRejected::NotNow(why))) => rejected(busy(&why)),
+            Some(Err(ChangeRejected::Invalid(why))) => failed(why),
+            Some(Err(ChangeRejected::Unknown)) | None => {
                 rejected(unknown("the merge has started, and may still commit"))
             }
         }
@@ -94,7 +94,7 @@ impl AdminExecutor {
     /// the merge is cancelled. Its peer counts as down only after seconds in one term, and every split begins new terms.
     fn unresponsive_store(&self, region: &Region) -> Option<Refusal> {
         let mut stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
-        let silent = stores.find(|store| *store != self.store_id && !self.host.hears(store.0))?;
+        let silent = stores.find(|store| *store != self.store_id && !self.host.is_responsive(store.0))?;
         Some(busy(&format!("{silent} has a peer of {}, and is unresponsive", region.region_id())))
     }
 

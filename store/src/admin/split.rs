@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use braid_host::{Outcome, SplitSpec};
+use braid_host::{ProposalOutcome, SplitSpec};
 use braid_proto::id::RegionId;
 use braid_proto::key::{TAG_USER, lease_of};
 use braid_proto::pb::split_region_request::By;
@@ -48,16 +48,16 @@ impl AdminExecutor {
         let spec = SplitSpec { key: request.split_key, child_id, child_peer_ids: request.child_peer_ids };
         region.handle().propose_split(term, spec, Box::new(move |outcome| _ = sender.send(outcome)));
         match region.outcome(barrier, receiver, STEP_TIMEOUT).await {
-            Some(Outcome::Applied) => {
+            Some(ProposalOutcome::Applied) => {
                 let left = Some((*region.handle().region()).clone());
                 let right = self.regions.get(child_id).map(|child| (*child.handle().region()).clone());
                 SplitRegionResponse { left, right, ..Default::default() }
             }
-            Some(Outcome::Dropped) => {
+            Some(ProposalOutcome::Dropped) => {
                 let refusal = Some(region.not_leader());
                 SplitRegionResponse { refusal, ..Default::default() }
             }
-            Some(Outcome::Unknown) | None => {
+            Some(ProposalOutcome::Unknown) | None => {
                 let refusal = Some(timed_out("the split was proposed, and may still commit"));
                 SplitRegionResponse { refusal, ..Default::default() }
             }

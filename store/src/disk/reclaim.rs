@@ -203,7 +203,7 @@ impl Reclaimer {
         }
         let has_ended = self.passes.find_work(&self.db, &self.boundary, need, is_retry)?;
         if self.is_delete_stuck(need.pressure, regions, now) {
-            braid_host::ask_for_reserve();
+            braid_host::request_reserve();
         }
         Ok(has_ended)
     }
@@ -256,7 +256,7 @@ impl Reclaimer {
                     );
                 }
                 if want == SpacePressure::Stuck {
-                    braid_host::ask_for_reserve();
+                    braid_host::request_reserve();
                 }
             }
             FileRewriteOutcome::NoSpace | FileRewriteOutcome::Taken => {}

@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use braid_common::free_space::{self, Thresholds};
-use braid_host::support::{MonotonicTime, SupportTable};
-use braid_host::{Allowance, Host, PeerHandle};
+use braid_host::liveness::store_liveness::{MonotonicTime, SupportTable};
+use braid_host::{DiskAllowance, Host, PeerHandle};
 use braid_proto::etcd::EMPTY_BYTES;
 use braid_proto::pb::Shortage;
 use braid_proto::pb::store_stats::Full;
@@ -150,7 +150,7 @@ impl SpaceMonitor {
     /// What the region of `peer` has no room for while it is led here. Takes no lock while all stores have room.
     pub fn shortage(&self, peer: &PeerHandle) -> Shortage {
         let own = if self.takes_puts() { Shortage::None } else { self.admission().host.shortage };
-        let support = self.support.get().filter(|support| support.hears_of_shortage());
+        let support = self.support.get().filter(|support| support.any_other_shortage());
         let majority =
             support.and_then(|support| support.majority_shortage(&peer.region().peers, MonotonicTime::monotonic()));
         own.max(majority.unwrap_or_default())
@@ -209,7 +209,7 @@ impl SpaceMonitor {
         self.applying.set_free(disk.available.saturating_sub(size.memory));
         let before = std::mem::replace(&mut *current, admission);
         if let Some(support) = self.support.get() {
-            support.room().set(admission.host);
+            support.disk_space().set(admission.host);
         }
         if admission.host.shortage == Shortage::Deletes && before.host.shortage != Shortage::Deletes {
             tracing::warn!(
@@ -254,12 +254,12 @@ pub struct SpaceAdmission {
     /// Compactions that RocksDB starts by itself.
     pub compactions: bool,
     /// Entries, raft snapshots and raft log.
-    pub host: Allowance,
+    pub host: DiskAllowance,
 }
 
 impl Default for SpaceAdmission {
     fn default() -> Self {
-        Self { full: Full::NotFull, leaders: true, compactions: true, host: Allowance::default() }
+        Self { full: Full::NotFull, leaders: true, compactions: true, host: DiskAllowance::default() }
     }
 }
 
@@ -289,7 +289,7 @@ impl SpaceLimits {
             full,
             leaders: full == Full::NotFull && self.has_space_to_lead(size, free, before.leaders),
             compactions: free >= enough + size.headroom,
-            host: Allowance {
+            host: DiskAllowance {
                 shortage,
                 snapshot_bytes: free.saturating_sub(needs.deletes),
                 // What is in memory can stay there. Without entries, a region could not even elect a leader to serve reads.

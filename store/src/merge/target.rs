@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::ChangeRefused;
+use braid_host::ChangeRejected;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::{
     AbsorbRequest, AbsorbResponse, FrozenRequest, Region, RegionEpoch, RegionResponse, refusal as refused,
@@ -76,11 +76,11 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
             metrics::counter!("braid_merges_total", "outcome" => "merged").increment(1);
             response()
         }
-        Some(Err(ChangeRefused::Epoch)) => response(),
-        Some(Err(ChangeRefused::NotLeader)) => region.reject_not_leader(),
-        Some(Err(ChangeRefused::NotNow(why))) => refusal(busy(&why)),
-        Some(Err(ChangeRefused::Invalid(why))) => abort_merge(&region, &source, (term, epoch), &why, response).await,
-        Some(Err(ChangeRefused::Unknown)) | None => refusal(unknown("the merge was proposed, and may still commit")),
+        Some(Err(ChangeRejected::Epoch)) => response(),
+        Some(Err(ChangeRejected::NotLeader)) => region.reject_not_leader(),
+        Some(Err(ChangeRejected::NotNow(why))) => refusal(busy(&why)),
+        Some(Err(ChangeRejected::Invalid(why))) => abort_merge(&region, &source, (term, epoch), &why, response).await,
+        Some(Err(ChangeRejected::Unknown)) | None => refusal(unknown("the merge was proposed, and may still commit")),
     }
 }
 
@@ -111,10 +111,10 @@ async fn abort_merge(
     let (sender, receiver) = oneshot::channel();
     region.handle().propose_bump(term, epoch, Box::new(move |ended| _ = sender.send(ended)));
     match timeout(PROPOSAL_TIMEOUT, receiver).await {
-        Ok(Ok(Ok(()) | Err(ChangeRefused::Epoch))) => response(),
-        Ok(Ok(Err(ChangeRefused::NotLeader))) => region.reject_not_leader(),
-        Ok(Ok(Err(ChangeRefused::NotNow(why) | ChangeRefused::Invalid(why)))) => refusal(busy(&why)),
-        Ok(Ok(Err(ChangeRefused::Unknown)) | Err(_)) | Err(_) => {
+        Ok(Ok(Ok(()) | Err(ChangeRejected::Epoch))) => response(),
+        Ok(Ok(Err(ChangeRejected::NotLeader))) => region.reject_not_leader(),
+        Ok(Ok(Err(ChangeRejected::NotNow(why) | ChangeRejected::Invalid(why)))) => refusal(busy(&why)),
+        Ok(Ok(Err(ChangeRejected::Unknown)) | Err(_)) | Err(_) => {
             refusal(unknown("the merge is being cancelled, but the outcome is not known yet"))
         }
     }

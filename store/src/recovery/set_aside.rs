@@ -13,7 +13,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_common::free_space;
-use braid_host::{ASIDE, LOST, StoppedFolder, is_damage};
+use braid_host::{ASIDE, LOST, OfflineHostDir, is_corruption};
 use braid_proto::key::TAG_USER;
 use braid_proto::pb::{Change, CopyRevision, Peer, Region, RegionEntry};
 use braid_rows::DB;
@@ -73,7 +73,7 @@ fn write(db: &DB, region: &Region, path: &Path) -> io::Result<i64> {
     });
     written?;
     if let Err(damage) = read {
-        if damage.0.contains("IO error") && !is_damage(&damage.0) {
+        if damage.0.contains("IO error") && !is_corruption(&damage.0) {
             return Err(io::Error::other(damage.0));
         }
         tracing::error!(region = %region.region_id(), why = damage.0, "a corrupt replica was only partially quarantined");
@@ -111,7 +111,7 @@ pub fn export(dir: &Path, out: &mut dyn Write) -> Result<(), String> {
     let is_store = |dir: &PathBuf| ["kv", "log", LOST, ASIDE].iter().any(|part| dir.join(part).is_dir());
     let dir = [dir.join("store"), dir.to_owned()].into_iter().find(is_store);
     let dir = dir.ok_or("this is not a store's data directory")?;
-    let _lock = StoppedFolder::lock(&dir).map_err(|error| error.to_string())?;
+    let _lock = OfflineHostDir::lock(&dir).map_err(|error| error.to_string())?;
     let (mut copies, mut missing) = (Vec::new(), Vec::new());
     let listed = fs::read_dir(dir.join(ASIDE))
         .and_then(|mut aside| aside.try_for_each(|copy| copy.map(|copy| copies.push(copy.path()))));
@@ -139,7 +139,7 @@ pub fn export(dir: &Path, out: &mut dyn Write) -> Result<(), String> {
 
 /// Writes the keys in a database, with the changes that are only in the raft log beside it.
 fn export_dir(dir: &Path, out: &mut dyn Write) -> Result<(), String> {
-    let folder = StoppedFolder::open(dir, LATEST)?;
+    let folder = OfflineHostDir::open(dir, LATEST)?;
     let (mut logged, mut decoded) = (BTreeMap::<Bytes, Option<Record>>::new(), Ok(()));
     let log = folder.unapplied(|entry| match RegionEntry::decode(entry.data.clone()) {
         _ if has_loaded(&entry.data) => {

@@ -14,7 +14,7 @@ pub use leases::LeaseCheck;
 
 /// All replicas of this store. They count as unled after `leaderless_after`. Reads the ends of their logs.
 pub fn list_replicas(host: &Host, regions: &RegionRegistry, leaderless_after: Duration) -> CensusPart {
-    let mut replicas = host.held(leaderless_after);
+    let mut replicas = host.all_replicas(leaderless_after);
     for held in &mut replicas {
         let Some(peer) = held.region.as_ref().and_then(|region| regions.get(region.region_id())) else { continue };
         held.revision = peer.data().ceiling();
@@ -30,7 +30,7 @@ pub fn list_replicas(host: &Host, regions: &RegionRegistry, leaderless_after: Du
 pub fn retire(host: &Host, superseded: &[LonelyPeer]) {
     for peer in superseded {
         let (region, id) = (RegionId(peer.region_id), PeerId(peer.peer_id));
-        host.keep_if_outdone(region, id, u64::MAX);
+        host.keep_if_superseded(region, id, u64::MAX);
         host.destroy_peer(region, id, peer.epoch.unwrap_or_default());
     }
 }
@@ -45,8 +45,8 @@ pub fn execute_plan(host: &Host, decided: &[ForcedReplica]) {
         };
         match leads {
             true => handle.campaign(),
-            false if !pieces.is_empty() => handle.carve(epoch.unwrap_or_default(), pieces.clone()),
-            false => handle.force(epoch.unwrap_or_default(), Box::new(|_| {})),
+            false if !pieces.is_empty() => handle.unsafe_recover_ranges(epoch.unwrap_or_default(), pieces.clone()),
+            false => handle.unsafe_recover(epoch.unwrap_or_default(), Box::new(|_| {})),
         }
     }
 }

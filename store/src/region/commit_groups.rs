@@ -178,7 +178,7 @@ fn run(context: &Arc<StoreContext>, (id, regions): (CommitGroupId, Vec<WaitingRe
         needs_sequencer: asks,
     });
     // Entries that wait for no numbers are proposed now, the others by callbacks. The last of these drops `later`.
-    let (mut now, later) = (braid_host::Burst::default(), Arc::default());
+    let (mut now, later) = (braid_host::ProposalBurst::default(), Arc::default());
     let mut requests = Vec::with_capacity(regions.len());
     for region in regions.iter().filter_map(upgrade) {
         now.include(region.handle());

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use braid_host::{is_damage, note_damage};
+use braid_host::{is_corruption, record_corruption};
 use braid_proto::error;
 use braid_proto::id::Term;
 use braid_proto::pb::{NotLeader, Refusal, RegionResponse, refusal as refused};
@@ -34,7 +34,7 @@ impl CorruptionRemedy {
     fn of(why: &str, has_others: bool) -> Self {
         match has_others {
             false => Self::Missing,
-            true if is_damage(why) => Self::Replace,
+            true if is_corruption(why) => Self::Replace,
             true => Self::HandOver,
         }
     }
@@ -89,7 +89,7 @@ impl RegionPeer {
             tracing::debug!(region = %self.id(), why, "a read raced with the deletion of its data");
             return;
         }
-        if why.contains("IO error") && !is_damage(why) {
+        if why.contains("IO error") && !is_corruption(why) {
             tracing::warn!(region = %self.id(), why, "region data is temporarily unreadable");
             return;
         }
@@ -102,7 +102,7 @@ impl RegionPeer {
         match CorruptionRemedy::of(why, self.has_others()) {
             CorruptionRemedy::Replace => {
                 tracing::error!(%region, why, "region data is corrupt on this disk; the replica steps down and will be replaced");
-                note_damage(self.data.dir(), why);
+                record_corruption(self.data.dir(), why);
                 self.context.runtime.spawn(replace_peer::replace(self.weak(), self.handle.term()));
             }
             CorruptionRemedy::HandOver => {
@@ -125,7 +125,7 @@ impl RegionPeer {
         self.context.runtime.spawn(async move {
             sleep(step_down_delay(before)).await;
             if let Some(region) = me.upgrade() {
-                region.handle.give_up(term);
+                region.handle.step_down(term);
             }
         });
     }

@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use braid_host::{Burst, Outcome, PROPOSAL_BYTES_MAX};
+use braid_host::{PROPOSAL_BYTES_MAX, ProposalBurst, ProposalOutcome};
 use braid_placement_client::{Done, NumberError, holes};
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
@@ -67,7 +67,7 @@ impl RegionPeer {
     pub(super) fn begin_batch(
         &self,
         group: &Arc<CommitGroup>,
-        burst: &Arc<Mutex<Burst>>,
+        burst: &Arc<Mutex<ProposalBurst>>,
         requests: &mut Vec<(u32, Done)>,
     ) {
         let begin = |pipeline: &mut Pipeline<Requester, WakeSender>, _: &mut Effects| {
@@ -94,21 +94,21 @@ impl RegionPeer {
 
     fn propose(&self, entry: EntryId, term: Term, data: Bytes, sequencer: u64, group: Option<Arc<CommitGroup>>) {
         let me = self.weak();
-        let done = Box::new(move |outcome: Outcome| {
+        let done = Box::new(move |outcome: ProposalOutcome| {
             group.inspect(|group| group.end());
             match outcome {
-                Outcome::Applied => {}
-                Outcome::Dropped => count_holes(sequencer),
+                ProposalOutcome::Applied => {}
+                ProposalOutcome::Dropped => count_holes(sequencer),
                 // No other replica knows of these numbers if the entry is lost.
-                Outcome::Unknown => holes::count("outcome_unknown", sequencer),
+                ProposalOutcome::Unknown => holes::count("outcome_unknown", sequencer),
             }
             let Some(region) = me.upgrade() else { return };
             match outcome {
                 // On the apply thread, which holds no lock of this region.
-                Outcome::Applied => region.on_entry_outcome(entry, EntryOutcome::Applied),
+                ProposalOutcome::Applied => region.on_entry_outcome(entry, EntryOutcome::Applied),
                 // Maybe from within `propose`, under the pipeline's lock.
-                Outcome::Dropped => region.end_elsewhere(entry, EntryOutcome::Dropped),
-                Outcome::Unknown => region.end_elsewhere(entry, EntryOutcome::Unknown),
+                ProposalOutcome::Dropped => region.end_elsewhere(entry, EntryOutcome::Dropped),
+                ProposalOutcome::Unknown => region.end_elsewhere(entry, EntryOutcome::Unknown),
             }
         });
         self.handle.propose(term, data, done);
@@ -186,7 +186,7 @@ impl RegionPeer {
         self.context.sequencer.request(count, self.revisions_callback(batch, None));
     }
 
-    fn revisions_callback(&self, batch: BatchId, with: Option<(Arc<CommitGroup>, Arc<Mutex<Burst>>)>) -> Done {
+    fn revisions_callback(&self, batch: BatchId, with: Option<(Arc<CommitGroup>, Arc<Mutex<ProposalBurst>>)>) -> Done {
         let me = self.weak();
         Box::new(move |response: Result<braid_placement_client::Block, NumberError>| {
             let Some(region) = me.upgrade() else {

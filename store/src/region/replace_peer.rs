@@ -12,7 +12,7 @@
 //!
 //! A damaged block is in a file with rows of many regions, and RocksDB stops writing when it has to compact that file. So the whole
 //! database is replaced. Once the store has no peers left, it begins with an empty database at its next start. Where it may, the process
-//! restarts itself for that ([`braid_host::start_again`]).
+//! restarts itself for that ([`braid_host::restart_process`]).
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_common::pool;
-use braid_host::{Host, PeerHandle, goes_on_without, may_start_again, start_again};
+use braid_host::{Host, PeerHandle, has_quorum_without, may_restart, restart_process};
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::region_store_client::RegionStoreClient;
@@ -55,19 +55,19 @@ pub async fn replace(me: Weak<RegionPeer>, term: Term) {
     static BEGUN: AtomicBool = AtomicBool::new(false);
     hand_over(me.clone(), term, 0).await;
     let Some(store) = me.upgrade().and_then(|region| region.peers.upgrade()) else { return };
-    if !may_start_again() || BEGUN.swap(true, Ordering::AcqRel) {
+    if !may_restart() || BEGUN.swap(true, Ordering::AcqRel) {
         return;
     }
     for round in 0.. {
         let mut all: Vec<Arc<RegionPeer>> = store.iter().map(|peer| Arc::clone(&peer)).collect();
         all.sort_unstable_by_key(|region| region.id());
         if all.is_empty() {
-            return start_again();
+            return restart_process();
         }
         // The last replicas of a region stay where they are. If there are any, removing others would not help.
         let is_spare = |region: &Arc<RegionPeer>| {
             let handle = region.handle();
-            goes_on_without(&handle.region().peers, StoreId(handle.peer().store_id))
+            has_quorum_without(&handle.region().peers, StoreId(handle.peer().store_id))
         };
         let spare = all.iter().all(is_spare);
         for region in all.into_iter().filter(|_| spare) {
@@ -113,7 +113,12 @@ async fn offer_leadership(handle: &PeerHandle, term: Term, turn: u32) -> bool {
             continue;
         }
         let (sender, receiver) = oneshot::channel();
-        handle.hand_over(term, PeerId(other.id), LeaderCause::Damaged, Box::new(move |ended| _ = sender.send(ended)));
+        handle.transfer_leader_with_cause(
+            term,
+            PeerId(other.id),
+            LeaderCause::Damaged,
+            Box::new(move |ended| _ = sender.send(ended)),
+        );
         match timeout(CHANGE_TIMEOUT, receiver).await {
             Ok(Ok(Ok(()))) => return true,
             ended => {
@@ -140,7 +145,7 @@ fn successors(peers: &[Peer], own: u64, turn: u32) -> Vec<&Peer> {
 pub async fn remove_lost_peers(host: Weak<Host>, context: Arc<StoreContext>, mut stop: watch::Receiver<bool>) {
     let mut removed: HashSet<RegionId> = HashSet::new();
     loop {
-        let missed = host.upgrade().map_or_else(Vec::new, |host| host.missed());
+        let missed = host.upgrade().map_or_else(Vec::new, |host| host.lost_peers());
         if missed.is_empty() {
             return;
         }
@@ -189,7 +194,7 @@ impl UnusablePeer {
             return Ok(Some(Change::RemoveStore(self.store.0)));
         }
         // The epoch in the request makes sure that nobody else takes another vote away meanwhile.
-        if !goes_on_without(peers, self.store) {
+        if !has_quorum_without(peers, self.store) {
             return Err("it cannot be rebuilt from other replicas".to_owned());
         }
         Ok(Some(Change::Voters(ChangeVoters { promote: Vec::new(), demote: vec![self.store.0] })))

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use braid_host::{Entry, Frozen, RegionMachine, end_damaged};
+use braid_host::{DataEntry, Frozen, RegionMachine, restart_if_corrupt};
 use braid_proto::id::Term;
 use braid_proto::pb::{LoadedRows, Peer, Region};
 use braid_rows::WriteBatch;
@@ -20,7 +20,7 @@ thread_local! {
 }
 
 impl RegionMachine for RegionPeer {
-    fn apply(&self, entries: &[Entry], mut batch: WriteBatch) {
+    fn apply(&self, entries: &[DataEntry], mut batch: WriteBatch) {
         let space = &self.context().space;
         space.wait_for_space(&self.data().database());
         let (logged, written_before) =
@@ -84,11 +84,11 @@ impl RegionMachine for RegionPeer {
         }
     }
 
-    fn adds(&self, data: &Bytes) -> bool {
+    fn grows_data(&self, data: &Bytes) -> bool {
         entry::has_loaded(data) || entry::has_change(data, |change| !change.delete)
     }
 
-    fn stands_alone(&self, data: &[u8]) -> bool {
+    fn needs_own_batch(&self, data: &[u8]) -> bool {
         // A follower that catches up gets thousands of small entries at once, each of which may copy megabytes to the history.
         entry::has_loaded(data) || self.context().space.is_tight() && entry::has_change(data, |change| change.delete)
     }
@@ -132,12 +132,12 @@ impl RegionMachine for RegionPeer {
         }
     }
 
-    fn on_handed_over(&self, term: Term, successor: Peer) {
+    fn on_leader_transferred(&self, term: Term, successor: Peer) {
         // The successor holds the requests that are sent there until it serves.
         self.on_follower(term, Some(successor));
     }
 
-    fn on_damage(&self, why: &str) -> bool {
+    fn on_corruption(&self, why: &str) -> bool {
         self.poison(why);
         true
     }
@@ -211,12 +211,12 @@ impl RegionPeer {
     }
 
     fn cannot_apply(&self, index: u64, damage: &Damaged) -> ! {
-        end_damaged(self.data().dir(), &damage.0);
+        restart_if_corrupt(self.data().dir(), &damage.0);
         panic!("{}: entries up to index {index} cannot be applied: {damage}", self.id())
     }
 }
 
-fn newest(entries: &[Entry]) -> u64 {
+fn newest(entries: &[DataEntry]) -> u64 {
     entries.last().map_or(0, |entry| entry.index)
 }
 
@@ -270,7 +270,7 @@ mod tests {
         let change = Change { key: user_key(b"a"), create_revision: 5, version: 1, ..Change::default() };
         let txns = vec![TxnEffect { revision: 5, changes: vec![change], subs: Vec::new() }];
         let restored = RegionEntry { term: 1, txns, restored: true, ..RegionEntry::default() };
-        let entry = Entry { index: 1_000, term: Term(1), data: entry::encode(&restored) };
+        let entry = DataEntry { index: 1_000, term: Term(1), data: entry::encode(&restored) };
         region.apply(&[entry], WriteBatch::new());
         assert!(!region.subscriptions().any());
         drop(region);

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::memory::{rows_read, unmount_all};
+use braid_host::memory_disk::{rows_read, unmount_all};
 use braid_judges::{Random, Request};
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::panic;
 use std::sync::Arc;
 
-use braid_host::memory::{self, MemoryDisk};
+use braid_host::memory_disk::{self, MemoryDisk};
 use braid_judges::Random;
 use braid_store::engine::{EVENTS, StoredKey};
 
@@ -151,7 +151,7 @@ fn written(computer: Address, disk: usize, synced: bool) {
     if let Some(Armed { folder, last }) = ends {
         let mut kept = |unsynced| (unsynced as u64 * last.kept).div_ceil(1_000) as usize;
         end(computer, &folder, (last.kept < 1_000).then_some(&mut kept));
-        memory::eject(&folder.dir);
+        memory_disk::eject(&folder.dir);
         net::silence(computer);
         ENDED.with_borrow_mut(|ended| ended.push(computer));
         // This is not a failure, so the panic hook is skipped.

@@ -10,7 +10,7 @@ use std::panic::Location;
 use std::rc::Rc;
 use std::time::Duration;
 
-use braid_host::memory::MemoryDisk;
+use braid_host::memory_disk::MemoryDisk;
 use braid_judges::Random;
 use braid_proto::service::BoxFuture;
 use braid_world::rules::Rule;

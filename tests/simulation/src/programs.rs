@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use std::{fmt, panic, thread};
 
-use braid_host::memory;
+use braid_host::memory_disk;
 use braid_judges::differential::{self, Agreement, Limits, Plan, Session, Target};
 use braid_judges::model::Dialect;
 use braid_judges::programs::{Shape, universe};
@@ -128,7 +128,7 @@ fn run_here(setup: Setup) -> Report {
         }
     };
     drop(computers);
-    memory::unmount_all();
+    memory_disk::unmount_all();
     let found = Rc::into_inner(found).expect("all clients have gone").into_inner();
     let panics = panics::messages();
     let trouble = ended.err().or_else(|| (!panics.is_empty()).then(|| panics.join("\n")));

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use braid_host::memory::unmount_all;
+use braid_host::memory_disk::unmount_all;
 use braid_judges::{Random, Violation};
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::etcd::authpb::UserAddOptions;

@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use std::{fmt, panic, thread};
 
-use braid_host::memory::unmount_all;
+use braid_host::memory_disk::unmount_all;
 use braid_judges::serializability::Keys;
 use braid_judges::{Recorder, Violation};
 use braid_proto::key::user_key;

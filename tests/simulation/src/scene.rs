@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use braid_host::memory::{MemoryDisk, Replica};
+use braid_host::memory_disk::{DiskReplica, MemoryDisk};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Region, StoredLock};
 use braid_store::engine::LOCKS;
@@ -277,7 +277,7 @@ impl Scene {
     }
 
     /// The replicas that are or were on the stores' disks.
-    pub fn replicas(&self) -> Vec<Replica> {
+    pub fn replicas(&self) -> Vec<DiskReplica> {
         self.machines.borrow().iter().flat_map(|machine| machine.folder.lock().disks[1].replicas()).collect()
     }
 

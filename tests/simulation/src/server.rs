@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use braid_common::pool::PoolPeer;
-use braid_host::memory::MemoryDisk;
+use braid_host::memory_disk::MemoryDisk;
 use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
 use braid_member::folder::identity::{Claim, IDENTITY_FILE, Role, TEMPORARY_FILE};

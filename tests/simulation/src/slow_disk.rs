@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::{ByteRateLimiter, Claim, Inbound};
+use braid_host::{ByteRateLimiter, Inbound, SpaceReservation};
 use braid_proto::pb::{RaftFrame, RaftMessage};
 use braid_world::world;
 use bytes::Bytes;
@@ -52,8 +52,8 @@ impl Inbound for SlowDisk {
         self.host.receive(frame);
     }
 
-    fn room_for_snapshot(&self, bytes: u64) -> Result<Claim, String> {
-        self.host.room_for_snapshot(bytes)
+    fn reserve_snapshot_space(&self, bytes: u64) -> Result<SpaceReservation, String> {
+        self.host.reserve_snapshot_space(bytes)
     }
 
     fn receive_snapshot(&self, frame: RaftFrame, dir: PathBuf) {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_host::memory::Replica;
+use braid_host::memory_disk::DiskReplica;
 use braid_host::{votes_new, votes_old};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::Region;
@@ -21,8 +21,8 @@ pub struct Truth {
 
 impl Truth {
     /// Adds what these replicas know.
-    pub fn learn(&mut self, replicas: Vec<Replica>) {
-        for Replica { region, is_gone, destroyed, absorbed } in replicas {
+    pub fn learn(&mut self, replicas: Vec<DiskReplica>) {
+        for DiskReplica { region, is_gone, destroyed, absorbed } in replicas {
             self.ended.extend(absorbed);
             if let Some(peer) = destroyed {
                 self.destroyed.insert(peer.id, region);
@@ -65,8 +65,8 @@ impl Truth {
     }
 }
 
-impl From<Vec<Replica>> for Truth {
-    fn from(replicas: Vec<Replica>) -> Self {
+impl From<Vec<DiskReplica>> for Truth {
+    fn from(replicas: Vec<DiskReplica>) -> Self {
         let mut truth = Self::default();
         truth.learn(replicas);
         truth
@@ -84,15 +84,15 @@ mod tests {
 
     use super::*;
 
-    fn replica(id: u64, conf_ver: u64, stores: &[u64]) -> Replica {
+    fn replica(id: u64, conf_ver: u64, stores: &[u64]) -> DiskReplica {
         let peers = stores.iter().map(|store| Peer::voter(id * 10 + store, *store)).collect();
         let epoch = Some(RegionEpoch { conf_ver, version: 1 });
         let region = Region { id, epoch, peers, ..Region::default() };
-        Replica { region, is_gone: false, destroyed: None, absorbed: Vec::new() }
+        DiskReplica { region, is_gone: false, destroyed: None, absorbed: Vec::new() }
     }
 
-    fn destroyed(of: Replica, peer: u64) -> Replica {
-        Replica { is_gone: true, destroyed: Some(Peer::voter(peer, peer % 10)), ..of }
+    fn destroyed(of: DiskReplica, peer: u64) -> DiskReplica {
+        DiskReplica { is_gone: true, destroyed: Some(Peer::voter(peer, peer % 10)), ..of }
     }
 
     #[test]
@@ -109,7 +109,7 @@ mod tests {
     }
 
     /// Region 7 on four stores, of which the third has a learner, or a voter that is `changing` into one.
-    fn with_learner(conf_ver: u64, changing: bool) -> Replica {
+    fn with_learner(conf_ver: u64, changing: bool) -> DiskReplica {
         let mut replica = replica(7, conf_ver, &[1, 2, 3, 4]);
         replica.region.peers[2] = Peer { changing, ..Peer::learner(73, 3) };
         replica.region.peers[3].changing = changing;
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_region_that_another_one_has_taken_in_counts_on_nobody() {
-        let into = Replica { absorbed: vec![7], ..replica(8, 2, &[1, 2, 3]) };
+        let into = DiskReplica { absorbed: vec![7], ..replica(8, 2, &[1, 2, 3]) };
         let truth = Truth::from(vec![into, replica(7, 1, &[1, 2, 3]), destroyed(replica(7, 1, &[1, 2, 3]), 71)]);
         assert_eq!(truth.regions.keys().collect::<Vec<_>>(), [&8]);
         assert_eq!(truth.wrongly_destroyed(), Vec::<String>::new());

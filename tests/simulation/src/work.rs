@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_host::memory::rows_read;
+use braid_host::memory_disk::rows_read;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::id::RegionId;
 use braid_proto::pb::region_request::Op;

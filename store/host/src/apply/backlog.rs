@@ -4,25 +4,25 @@ use std::collections::{BTreeMap, VecDeque};
 
 use braid_world::world;
 
-use crate::storage::entry_bytes;
-use crate::tasks::Committed;
+use crate::log::peer_storage::entry_bytes;
+use crate::tasks::CommittedEntries;
 
 /// About 10 ms of small updates.
 const PIECE_BYTES: usize = 128 << 10;
 
 #[derive(Default)]
-pub(super) struct Backlog {
+pub(super) struct ApplyBacklog {
     /// No queue is empty.
-    regions: BTreeMap<u64, VecDeque<Committed>>,
+    regions: BTreeMap<u64, VecDeque<CommittedEntries>>,
     /// The region of the last piece.
     last: u64,
     /// Tasks of the apply thread that go before the next piece: those that were queued when the last one ended.
     pub tasks_ahead: usize,
 }
 
-impl Backlog {
+impl ApplyBacklog {
     /// Returns the entries if they should be applied now. Otherwise they are queued behind those of their region.
-    pub fn admit(&mut self, mut committed: Committed) -> Option<Committed> {
+    pub fn admit(&mut self, mut committed: CommittedEntries) -> Option<CommittedEntries> {
         let piece_bytes = world::limit(PIECE_BYTES);
         let is_bulk = committed.bytes > piece_bytes && committed.done.is_empty() && committed.lead.is_none();
         if !is_bulk && !self.regions.contains_key(&committed.region) {
@@ -35,7 +35,7 @@ impl Backlog {
         }
         let mut entries = std::mem::take(&mut committed.entries).into_iter().peekable();
         while entries.peek().is_some() {
-            let mut piece = Committed { entries: Vec::new(), done: Vec::new(), bytes: 0, ..committed };
+            let mut piece = CommittedEntries { entries: Vec::new(), done: Vec::new(), bytes: 0, ..committed };
             while let Some(entry) = entries.next_if(|_| piece.bytes <= piece_bytes) {
                 piece.bytes += entry_bytes(&entry);
                 piece.entries.push(entry);
@@ -46,7 +46,7 @@ impl Backlog {
     }
 
     /// The next piece. Regions take turns.
-    pub fn take_piece(&mut self) -> Option<Committed> {
+    pub fn take_piece(&mut self) -> Option<CommittedEntries> {
         self.last = *self.regions.range(self.last + 1..).chain(&self.regions).next()?.0;
         let mut queue = self.regions.remove(&self.last)?;
         let mut piece = queue.pop_front()?;
@@ -61,7 +61,7 @@ impl Backlog {
     }
 
     /// All pieces of `region`, or of all regions.
-    pub fn take_all(&mut self, region: Option<u64>) -> VecDeque<Committed> {
+    pub fn take_all(&mut self, region: Option<u64>) -> VecDeque<CommittedEntries> {
         match region {
             Some(region) => self.regions.remove(&region).unwrap_or_default(),
             None => std::mem::take(&mut self.regions).into_values().flatten().collect(),
@@ -77,16 +77,16 @@ mod tests {
 
     use super::*;
 
-    fn committed(region: u64, indexes: Range<u64>) -> Committed {
+    fn committed(region: u64, indexes: Range<u64>) -> CommittedEntries {
         let entry = |index| Entry { index, data: vec![0; PIECE_BYTES / 2].into(), ..Entry::default() };
         let entries: Vec<_> = indexes.map(entry).collect();
         let bytes = entries.iter().map(entry_bytes).sum();
-        Committed { region, peer: 1, entries, done: Vec::new(), lead: None, bytes, can_wait: true }
+        CommittedEntries { region, peer: 1, entries, done: Vec::new(), lead: None, bytes, can_wait: true }
     }
 
     #[test]
     fn other_regions_pass_a_backlog_and_its_own_entries_do_not() {
-        let mut backlog = Backlog::default();
+        let mut backlog = ApplyBacklog::default();
         let groups = [committed(7, 0..4), committed(8, 0..1), committed(7, 4..5), committed(9, 0..3)];
         assert_eq!(groups.map(|group| backlog.admit(group).is_some()), [false, true, false, false]);
         let pieces = std::iter::from_fn(|| backlog.take_piece());

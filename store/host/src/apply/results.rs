@@ -1,20 +1,20 @@
 //! Results of applied entries that are not reported yet. They are reported for all regions of a pass at once, so that the threads that
 //! get them wake once, and their answers share frames.
 
-use crate::mail::Note;
-use crate::shared::Core;
-use crate::support::MonotonicTime;
-use crate::{Done, Outcome, meters};
+use crate::context::HostContext;
+use crate::liveness::store_liveness::MonotonicTime;
+use crate::mailbox::TaskResult;
+use crate::{ProposalCallback, ProposalOutcome, metrics};
 
 /// When so many bytes have been applied, their results are reported before more is.
 pub(super) const BYTES_MAX: usize = 256 << 10;
 
 #[derive(Default)]
-pub(super) struct Results {
+pub(super) struct ApplyResults {
     /// Proposers whose entries were applied, in order.
-    pub proposers: Vec<Done>,
+    pub proposers: Vec<ProposalCallback>,
     /// For the workers of these regions.
-    pub notes: Vec<(u64, Note)>,
+    pub task_results: Vec<(u64, TaskResult)>,
     /// More than data has changed, so the notes wake the workers.
     pub is_urgent: bool,
     pub entries: u64,
@@ -23,17 +23,17 @@ pub(super) struct Results {
     pub since: Option<MonotonicTime>,
 }
 
-impl Results {
+impl ApplyResults {
     /// Tells the proposers, and then the workers.
-    pub fn report(&mut self, core: &Core) {
+    pub fn report(&mut self, core: &HostContext) {
         let Some(since) = self.since.take() else { return };
-        meters::applied(self.entries, MonotonicTime::monotonic().since(since));
+        metrics::applied(self.entries, MonotonicTime::monotonic().since(since));
         (self.entries, self.bytes) = (0, 0);
-        self.proposers.drain(..).for_each(|done| done(Outcome::Applied));
-        for (worker, post) in core.posts.iter().enumerate() {
+        self.proposers.drain(..).for_each(|done| done(ProposalOutcome::Applied));
+        for (worker, post) in core.worker_senders.iter().enumerate() {
             let notes =
-                self.notes.extract_if(.., |(region, _)| core.worker_of(*region) == worker).map(|(_, note)| note);
-            if self.is_urgent { post.notes.send_all(notes) } else { post.notes.leave_all(notes) }
+                self.task_results.extract_if(.., |(region, _)| core.worker_of(*region) == worker).map(|(_, note)| note);
+            if self.is_urgent { post.task_results.send_all(notes) } else { post.task_results.send_all_lazily(notes) }
         }
         self.is_urgent = false;
     }

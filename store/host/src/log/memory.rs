@@ -13,26 +13,26 @@ use crate::meta::RaftState;
 /// [`LogStore`] without a disk. Clones refer to the same log.
 #[derive(Clone, Default)]
 pub struct MemoryLog {
-    content: Arc<Mutex<Content>>,
+    content: Arc<Mutex<MemoryLogState>>,
     /// Number of the opening that this value belongs to. Only the latest one can write.
     opening: u64,
 }
 
 #[derive(Default)]
-struct Content {
+struct MemoryLogState {
     witness: Option<Witness>,
-    regions: Groups,
+    regions: MemoryRegionLogs,
     /// What is certain to survive a power failure.
-    synced: Groups,
+    synced: MemoryRegionLogs,
     /// Writes that were not synced, oldest first.
     unsynced: Vec<LogWrite>,
     openings: u64,
 }
 
-type Groups = BTreeMap<u64, Group>;
+type MemoryRegionLogs = BTreeMap<u64, MemoryRegionLog>;
 
 #[derive(Clone, Debug, Default)]
-struct Group {
+struct MemoryRegionLog {
     state: Option<RaftState>,
     note: Option<Vec<u8>>,
     entries: BTreeMap<u64, Entry>,
@@ -50,7 +50,7 @@ impl MemoryLog {
     #[must_use]
     pub fn copy(&self) -> Self {
         let regions = self.content.lock().regions.clone();
-        let content = Content { synced: regions.clone(), regions, ..Content::default() };
+        let content = MemoryLogState { synced: regions.clone(), regions, ..MemoryLogState::default() };
         Self { content: Arc::new(Mutex::new(content)), opening: 0 }
     }
 
@@ -75,13 +75,13 @@ impl MemoryLog {
     }
 }
 
-fn change(regions: &mut Groups, write: LogWrite) {
+fn change(regions: &mut MemoryRegionLogs, write: LogWrite) {
     for (region, op) in write.ops {
         let group = regions.entry(region).or_default();
         match op {
-            LogOp::Clean => *group = Group::default(),
+            LogOp::Clean => *group = MemoryRegionLog::default(),
             LogOp::State(state) => group.state = Some(state),
-            LogOp::Note(note) => group.note = Some(note),
+            LogOp::PeerRecord(note) => group.note = Some(note),
             LogOp::Compact(index) => group.entries = group.entries.split_off(&index),
             LogOp::Append(entries) => {
                 let first = entries[0].index;
@@ -137,7 +137,7 @@ impl LogStore for MemoryLog {
         Ok(self.content.lock().regions.get(&region).and_then(|group| group.state))
     }
 
-    fn note(&self, region: u64) -> Option<Vec<u8>> {
+    fn peer_record(&self, region: u64) -> Option<Vec<u8>> {
         self.content.lock().regions.get(&region)?.note.clone()
     }
 
@@ -149,8 +149,9 @@ impl LogStore for MemoryLog {
 
     fn regions(&self) -> Vec<u64> {
         let content = self.content.lock();
-        let anything =
-            |(_, group): &(&u64, &Group)| group.state.is_some() || group.note.is_some() || !group.entries.is_empty();
+        let anything = |(_, group): &(&u64, &MemoryRegionLog)| {
+            group.state.is_some() || group.note.is_some() || !group.entries.is_empty()
+        };
         content.regions.iter().filter(anything).map(|(region, _)| *region).collect()
     }
 

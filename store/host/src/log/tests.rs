@@ -82,6 +82,6 @@ fn a_full_file_that_is_cut_between_two_records_is_a_loss() {
     drop(log);
     std::fs::write(first, one_record).unwrap();
     for lenient in [false, true] {
-        assert!(matches!(EngineLog::open(dir.path(), 1 << 20, lenient), Err(Unopened::Lost(_))));
+        assert!(matches!(EngineLog::open(dir.path(), 1 << 20, lenient), Err(EngineOpenError::Lost(_))));
     }
 }

@@ -4,7 +4,7 @@
 use raft::ProgressState;
 use raft::eraftpb::Message;
 
-use super::Peer;
+use super::RaftPeer;
 use crate::meta::INITIAL_INDEX;
 
 /// Entries that a peer may be behind.
@@ -32,7 +32,7 @@ impl ApplyProgress {
     }
 }
 
-impl Peer {
+impl RaftPeer {
     /// The applied index for this peer's heartbeat responses.
     pub(super) fn reported_applied(&self) -> u64 {
         self.handle.applied_index().max(NOTHING_APPLIED)
@@ -40,13 +40,15 @@ impl Peer {
 
     /// Whether this peer leads, and knows that peer `id` has caught up.
     pub(super) fn is_caught_up(&self, id: u64) -> bool {
-        let (Some(reign), Some(progress)) = (self.reign(), self.raw.raft.prs().get(id)) else { return false };
+        let (Some(leader_state), Some(progress)) = (self.leader_state(), self.raw.raft.prs().get(id)) else {
+            return false;
+        };
         let has_applied = |applied: ApplyProgress| {
-            applied.lag <= LAG_MAX && applied.index >= reign.attempts.last_index(id).max(INITIAL_INDEX)
+            applied.lag <= LAG_MAX && applied.index >= leader_state.snapshot_backoff.last_index(id).max(INITIAL_INDEX)
         };
         // Probing does not count against it: after a snapshot that included the last entry, raft probes until there is another one.
         let has_log = progress.matched > 0 && progress.state != ProgressState::Snapshot && !self.lacks_log(id);
-        id == self.peer_id() || has_log && reign.heard(id).applied.is_some_and(has_applied)
+        id == self.peer_id() || has_log && leader_state.last_contact(id).applied.is_some_and(has_applied)
     }
 
     pub(super) fn lacks_log(&self, id: u64) -> bool {

@@ -11,33 +11,33 @@
 use braid_proto::pb::Peer as PeerMeta;
 use raft::{INVALID_ID, StateRole};
 
-use super::{Env, Peer, Role};
-use crate::change::votes;
-use crate::support::MonotonicTime;
+use super::{PeerContext, RaftPeer, RaftRole};
+use crate::admin::conf_change::votes;
+use crate::liveness::store_liveness::MonotonicTime;
 
 /// Heartbeat intervals between the shortest election timeout and the first turn. A peer that has heard the leader within that timeout does
 /// not answer, and the others may have started counting later.
-const FIRST: usize = 2;
+const FIRST_TURN_HEARTBEATS: usize = 2;
 /// Heartbeat intervals between two turns. An election takes less, two round trips, unless disks are slow.
-const APART: usize = 3;
+const TURN_GAP_HEARTBEATS: usize = 3;
 /// How many times faster the clock of a candidate runs, up to the shortest election timeout.
-const HASTE: usize = 3;
+const SPLIT_VOTE_SPEEDUP: usize = 3;
 
 /// When a peer requests votes. raft counts the ticks that have passed.
-pub(super) struct Election {
+pub(super) struct ElectionTimer {
     /// Ticks without a leader after which the peer campaigns if it has no turn. Between the shortest election timeout and twice that.
     timeout: usize,
     /// Ticks for which it has campaigned without success.
-    asking_ticks: usize,
+    campaign_ticks: usize,
 }
 
-impl Election {
-    pub fn new(env: &Env) -> Self {
-        Self { timeout: draw_timeout(env), asking_ticks: 0 }
+impl ElectionTimer {
+    pub fn new(env: &PeerContext) -> Self {
+        Self { timeout: draw_timeout(env), campaign_ticks: 0 }
     }
 
     /// The role has changed. A new term or role begins a new timeout, but asking for pre-votes does not.
-    pub fn observe(&mut self, before: Role, role: Role, env: &Env) {
+    pub fn observe(&mut self, before: RaftRole, role: RaftRole, env: &PeerContext) {
         let begins = (before.term, before.state) != (role.term, role.state);
         if begins && role.state != StateRole::PreCandidate {
             self.timeout = draw_timeout(env);
@@ -45,15 +45,15 @@ impl Election {
     }
 }
 
-fn draw_timeout(env: &Env) -> usize {
+fn draw_timeout(env: &PeerContext) -> usize {
     let shortest = env.timing.election_ticks;
-    env.dice.throw(shortest..2 * shortest)
+    env.rng.in_range(shortest..2 * shortest)
 }
 
-impl Peer {
+impl RaftPeer {
     /// Skips the rest of the election timeout if the leader's host is among `unreachable` and the promise to it has ended. A refused
     /// connection alone proves nothing: behind a firewall, the leader may still serve under its lease (rule O8).
-    pub fn maybe_expire_election_timeout(&mut self, unreachable: &[u64], now: MonotonicTime, env: &Env) {
+    pub fn maybe_expire_election_timeout(&mut self, unreachable: &[u64], now: MonotonicTime, env: &PeerContext) {
         let Some(leader) = self.guard.followed().filter(|leader| unreachable.contains(&leader.host)) else { return };
         let raft = &mut self.raw.raft;
         if raft.leader_id == leader.peer && !env.support.promised(leader.host, leader.incarnation, now) {
@@ -62,9 +62,9 @@ impl Peer {
     }
 
     /// A tick for a peer that does not lead. It requests votes if its time has come.
-    pub(super) fn tick_election(&mut self, env: &Env) {
-        self.make_haste(env);
-        let turn = self.turn(env);
+    pub(super) fn tick_election(&mut self, env: &PeerContext) {
+        self.accelerate_election(env);
+        let turn = self.staggered_timeout(env);
         let timeout = self.election.timeout;
         let raft = &mut self.raw.raft;
         if let Some(turn) = turn {
@@ -81,32 +81,32 @@ impl Peer {
 
     /// Ticks without a leader after which this peer requests votes. `None` if the random timeout applies, because the peer has not lost a
     /// leader that it knows, or only recently, or has no vote.
-    fn turn(&self, env: &Env) -> Option<usize> {
+    fn staggered_timeout(&self, env: &PeerContext) -> Option<usize> {
         let (raft, ticks) = (&self.raw.raft, env.timing.election_ticks);
         if raft.state != StateRole::Follower || raft.leader_id == INVALID_ID || raft.election_elapsed + 1 < ticks {
             return None;
         }
         let rank = rank(&self.handle.region().peers, raft.leader_id, self.peer_id(), self.region_id())?;
-        Some((ticks + (FIRST + rank * APART) * env.timing.heartbeat_ticks).min(2 * ticks))
+        Some((ticks + (FIRST_TURN_HEARTBEATS + rank * TURN_GAP_HEARTBEATS) * env.timing.heartbeat_ticks).min(2 * ticks))
     }
 
     /// A candidate without a majority has most likely campaigned at the same time as another one, or too early. So it campaigns again
     /// before a whole timeout has passed. If that has not helped for two timeouts, a majority cannot be reached.
-    fn make_haste(&mut self, env: &Env) {
-        let (raft, asking_ticks) = (&mut self.raw.raft, &mut self.election.asking_ticks);
+    fn accelerate_election(&mut self, env: &PeerContext) {
+        let (raft, asking_ticks) = (&mut self.raw.raft, &mut self.election.campaign_ticks);
         if !matches!(raft.state, StateRole::Candidate | StateRole::PreCandidate) {
             *asking_ticks = 0;
         } else if *asking_ticks < 2 * env.timing.election_ticks {
             *asking_ticks += 1;
-            raft.election_elapsed = hastened(raft.election_elapsed, env.timing.election_ticks);
+            raft.election_elapsed = accelerated_ticks(raft.election_elapsed, env.timing.election_ticks);
         }
     }
 }
 
 /// The clock of a candidate before its next tick. It never skips the last tick before the timeout, in which promises are checked that may
 /// forbid a campaign.
-fn hastened(elapsed: usize, election_ticks: usize) -> usize {
-    elapsed.max((elapsed + HASTE - 1).min(election_ticks.saturating_sub(2)))
+fn accelerated_ticks(elapsed: usize, election_ticks: usize) -> usize {
+    elapsed.max((elapsed + SPLIT_VOTE_SPEEDUP - 1).min(election_ticks.saturating_sub(2)))
 }
 
 /// The position of `own` among the remaining voters after `lost` is gone. `None` if it has no vote.
@@ -139,7 +139,7 @@ mod tests {
         let mut elapsed = 0;
         let mut seen = Vec::new();
         for _ in 0..6 {
-            elapsed = hastened(elapsed, 10) + 1;
+            elapsed = accelerated_ticks(elapsed, 10) + 1;
             seen.push(elapsed);
         }
         assert_eq!(seen, [3, 6, 9, 10, 11, 12]);

@@ -2,12 +2,12 @@
 
 /// Passes raft's warnings to our log. Everything else, such as every vote of every region, is dropped.
 pub(crate) fn raft_logger() -> slog::Logger {
-    slog::Logger::root(Warnings, slog::o!())
+    slog::Logger::root(RaftWarningDrain, slog::o!())
 }
 
-struct Warnings;
+struct RaftWarningDrain;
 
-impl slog::Drain for Warnings {
+impl slog::Drain for RaftWarningDrain {
     type Ok = ();
     type Err = slog::Never;
 

@@ -1,78 +1,84 @@
-//! The steps of a merge, as requested from a leader (see [`crate::merge`]). The worker has already checked what they require of other peers
+//! The steps of a merge, as requested from a leader (see [`crate::admin::merge`]). The worker has already checked what they require of other peers
 //! on this host (`absorb`).
 
 use braid_proto::id::RegionId;
 
-use super::Peer;
-use super::change::answer_to;
-use crate::Outcome;
-use crate::change::{ChangeRefused, Changed};
-use crate::mail::Reshape;
-use crate::merge::{bumped, frozen, merged, thawed};
-use crate::meta::{Admin, Bump, Freeze, Merge, Thaw};
-use crate::support::MonotonicTime;
+use super::RaftPeer;
+use super::conf_change::proposal_callback;
+use crate::ProposalOutcome;
+use crate::admin::conf_change::{AdminCallback, ChangeRejected};
+use crate::admin::merge::{bumped, frozen, merged, thawed};
+use crate::liveness::store_liveness::MonotonicTime;
+use crate::mailbox::MergeCommand;
+use crate::meta::{AdminEntry, Bump, Freeze, Merge, Thaw};
 
-impl Peer {
-    pub(super) fn propose_reshape(&mut self, term: u64, reshape: &Reshape, done: Changed, now: MonotonicTime) {
-        let entry = match self.judge_reshape(term, reshape) {
+impl RaftPeer {
+    pub(super) fn propose_merge_step(
+        &mut self,
+        term: u64,
+        reshape: &MergeCommand,
+        done: AdminCallback,
+        now: MonotonicTime,
+    ) {
+        let entry = match self.check_merge_step(term, reshape) {
             Ok(entry) => entry,
             Err(refused) => {
                 tracing::info!(region = %RegionId(self.region_id()), %refused, "rejected a merge step");
                 return done(Err(refused));
             }
         };
-        let answer = answer_to(done);
+        let answer = proposal_callback(done);
         if !self.append_admin(&entry) {
-            return answer(Outcome::Dropped);
+            return answer(ProposalOutcome::Dropped);
         }
-        self.answer_last(answer);
-        if matches!(entry, Admin::Freeze(_)) {
+        self.track_last_proposal(answer);
+        if matches!(entry, AdminEntry::Freeze(_)) {
             // The lease ends with the freeze.
-            self.begin_reshaping(true, |lease_ends| lease_ends.min(now));
+            self.begin_range_change(true, |lease_ends| lease_ends.min(now));
         }
     }
 
     /// The entry for a step, or why it is not proposed.
-    fn judge_reshape(&self, term: u64, reshape: &Reshape) -> Result<Admin, ChangeRefused> {
+    fn check_merge_step(&self, term: u64, reshape: &MergeCommand) -> Result<AdminEntry, ChangeRejected> {
         if !self.leads(term) {
-            return Err(ChangeRefused::NotLeader);
+            return Err(ChangeRejected::NotLeader);
         }
-        let not_now = |why: String| ChangeRefused::NotNow(why);
-        if !self.settled() {
+        let not_now = |why: String| ChangeRejected::NotNow(why);
+        if !self.has_applied_own_term() {
             return Err(not_now("the first entry of the term is not applied yet".to_owned()));
         }
         let (region, state) = (self.handle.region(), self.handle.frozen());
         let epoch = region.region_epoch();
         let changes = self.raw.raft.has_pending_conf() || region.is_joint();
-        let busy = self.is_engaged() || self.transfer.is_some() || changes;
-        let begins = matches!(reshape, Reshape::Freeze(_) | Reshape::Merge(_));
+        let busy = self.has_blocking_proposals() || self.transfer.is_some() || changes;
+        let begins = matches!(reshape, MergeCommand::Freeze(_) | MergeCommand::Merge(_));
         if begins && busy {
             return Err(not_now(
                 "a split, configuration change or leader transfer is in progress, or proposals are pending".to_owned(),
             ));
         }
         match reshape {
-            Reshape::Freeze(target) => {
+            MergeCommand::Freeze(target) => {
                 let (conf_ver, version) = (epoch.conf_ver, epoch.version);
                 let entry = Freeze { conf_ver, version, target: Some(target.clone()) };
-                frozen(&region, state, &entry).map_err(ChangeRefused::Invalid)?;
-                Ok(Admin::Freeze(entry))
+                frozen(&region, state, &entry).map_err(ChangeRejected::Invalid)?;
+                Ok(AdminEntry::Freeze(entry))
             }
-            Reshape::Thaw(proof) => {
+            MergeCommand::Thaw(proof) => {
                 let entry = Thaw { proof: proof.clone() };
                 thawed(&region, state, &entry).map_err(not_now)?;
-                Ok(Admin::Thaw(entry))
+                Ok(AdminEntry::Thaw(entry))
             }
-            Reshape::Merge(source) => {
+            MergeCommand::Merge(source) => {
                 let entry = Merge { epoch: Some(epoch), source: Some(source.clone()) };
-                merged(&region, state, &entry).map_err(ChangeRefused::Invalid)?;
-                Ok(Admin::Merge(entry))
+                merged(&region, state, &entry).map_err(ChangeRejected::Invalid)?;
+                Ok(AdminEntry::Merge(entry))
             }
-            Reshape::Bump(at) if *at != epoch => Err(ChangeRefused::Epoch),
-            Reshape::Bump(at) => {
+            MergeCommand::Bump(at) if *at != epoch => Err(ChangeRejected::Epoch),
+            MergeCommand::Bump(at) => {
                 let entry = Bump { epoch: Some(*at) };
                 bumped(&region, state, &entry).map_err(not_now)?;
-                Ok(Admin::Bump(entry))
+                Ok(AdminEntry::Bump(entry))
             }
         }
     }

@@ -5,26 +5,26 @@ use braid_world::sabotage;
 use raft::Ready;
 use raft::eraftpb::{Entry, EntryType};
 
-use super::snapshot::Arrival;
-use super::{Env, Peer};
-use crate::data_loss::notes;
+use super::snapshot::SnapshotInstall;
+use super::{PeerContext, RaftPeer};
+use crate::liveness::store_liveness::MonotonicTime;
+use crate::log::peer_storage::entry_bytes;
 use crate::log::{LogOp, LogWrite};
 use crate::meta::RaftState;
-use crate::storage::entry_bytes;
-use crate::stream::SnapshotStream;
-use crate::support::MonotonicTime;
-use crate::tasks::{Committed, HelperTask};
+use crate::recovery::data_loss::peer_records;
+use crate::snapshot_stream::SnapshotStream;
+use crate::tasks::{CommittedEntries, HelperTask};
 
 /// Everything that the peers of a worker want done in one pass.
 #[derive(Default)]
-pub(crate) struct Effects {
+pub(crate) struct PeerEffects {
     /// Messages, each with the host it is sent to.
     pub messages: Vec<(u64, RaftMessage)>,
     pub log: LogWrite,
     pub sync: bool,
     /// Steps in the installation of raft snapshots, which begin after `log` is written.
     pub installs: Vec<HelperTask>,
-    pub committed: Vec<Committed>,
+    pub committed: Vec<CommittedEntries>,
     /// `committed` has entries other than data, and is applied only after `log` is written.
     pub has_admin: bool,
     /// A peer has reads or further entries that wait for the apply thread.
@@ -45,38 +45,47 @@ pub(crate) struct OutgoingSnapshot {
     pub stream: SnapshotStream,
 }
 
-impl Peer {
+impl RaftPeer {
     /// Collects what raft wants done. `room` says whether the apply thread can take more. The result must be passed to `finish`.
-    pub fn collect(&mut self, now: MonotonicTime, env: &Env, room: bool, effects: &mut Effects) -> Option<Ready> {
-        if self.members.is_condemned() {
+    pub fn collect(
+        &mut self,
+        now: MonotonicTime,
+        env: &PeerContext,
+        room: bool,
+        effects: &mut PeerEffects,
+    ) -> Option<Ready> {
+        if self.members.is_destroying() {
             return None;
         }
         self.observe_role(now, env);
-        self.post_dismissals(effects);
+        self.send_removal_notices(effects);
         self.want_snapshot(now, env, effects);
-        self.note_region(effects);
+        self.write_peer_record(effects);
         let is_held = (!room && self.apply_bytes > 0)
             || (self.apply_bytes >= env.queues.backlog_bytes_max() && !self.is_leader());
-        effects.awaits_apply |= is_held || self.reign().is_some_and(|reign| !reign.reads.is_empty());
+        effects.awaits_apply |=
+            is_held || self.leader_state().is_some_and(|leader_state| !leader_state.reads.is_empty());
         if is_held || self.awaits_data() {
             return None;
         }
-        if let Some(Arrival::Installed(withheld)) = self.arrival.take_if(|it| matches!(it, Arrival::Installed(_))) {
-            self.hand(withheld, effects);
+        if let Some(SnapshotInstall::Installed(withheld)) =
+            self.snapshot_install.take_if(|it| matches!(it, SnapshotInstall::Installed(_)))
+        {
+            self.schedule_apply(withheld, effects);
         }
         if self.awaits_intent(effects) {
             return None;
         }
-        self.ask_quorum(now);
+        self.request_read_index(now);
         if !self.raw.has_ready() {
             return None;
         }
         let mut ready = self.raw.ready();
-        if let Some(reign) = &mut self.reign {
+        if let Some(leader_state) = &mut self.leader_state {
             for state in ready.take_read_states() {
-                reign.reads.answered(&state.request_ctx, state.index);
+                leader_state.reads.on_response(&state.request_ctx, state.index);
             }
-            reign.reads.applied(self.handle.applied_index());
+            leader_state.reads.applied(self.handle.applied_index());
         }
         let messages = ready.take_messages();
         self.send(messages, now, effects);
@@ -87,8 +96,8 @@ impl Peer {
         if !ready.snapshot().is_empty() {
             effects.log.push(region, LogOp::Clean);
             let install = self.begin_install(ready.snapshot());
-            effects.log.push(region, notes::of_region(&install.region));
-            self.noted = install.region.region_epoch();
+            effects.log.push(region, peer_records::of_region(&install.region));
+            self.recorded_epoch = install.region.region_epoch();
             effects.installs.push(HelperTask::Install(install));
         }
         if !ready.entries().is_empty() {
@@ -102,12 +111,12 @@ impl Peer {
             effects.sync = true;
         }
         let committed = ready.take_committed_entries();
-        self.hand(committed, effects);
+        self.schedule_apply(committed, effects);
         Some(ready)
     }
 
     /// The log write that `collect` requested is done.
-    pub fn finish(&mut self, mut ready: Ready, now: MonotonicTime, env: &Env, effects: &mut Effects) {
+    pub fn finish(&mut self, mut ready: Ready, now: MonotonicTime, env: &PeerContext, effects: &mut PeerEffects) {
         let store = self.raw.mut_store();
         if !ready.snapshot().is_empty() {
             let meta = ready.snapshot().get_metadata();
@@ -123,12 +132,12 @@ impl Peer {
         let messages = light.take_messages();
         self.send(messages, now, effects);
         let committed = light.take_committed_entries();
-        match &mut self.arrival {
+        match &mut self.snapshot_install {
             // These entries follow the raft snapshot and came in the same pass.
-            Some(Arrival::Installing(withheld)) => *withheld = committed,
-            _ => self.hand(committed, effects),
+            Some(SnapshotInstall::Installing(withheld)) => *withheld = committed,
+            _ => self.schedule_apply(committed, effects),
         }
-        self.tell_if_urgent();
+        self.notify_commit_if_urgent();
         self.report_failed_snapshot();
         let retries = true;
         sabotage!(O3, let retries = false);
@@ -139,18 +148,18 @@ impl Peer {
     }
 
     /// Notes in the log which region this is and where its other peers are, if that has changed. Nothing waits for this write.
-    fn note_region(&mut self, effects: &mut Effects) {
+    fn write_peer_record(&mut self, effects: &mut PeerEffects) {
         let region = self.handle.0.region.load();
-        if region.region_epoch() != self.noted && self.is_initialised() && !self.awaits_data() {
-            self.noted = region.region_epoch();
-            effects.log.push(region.id, notes::of_region(&region));
+        if region.region_epoch() != self.recorded_epoch && self.is_initialised() && !self.awaits_data() {
+            self.recorded_epoch = region.region_epoch();
+            effects.log.push(region.id, peer_records::of_region(&region));
         }
     }
 
     /// Writes the last raft state again. Returns false if there is none, or if this peer's log is about to be replaced or removed.
-    pub fn repeat_state(&self, effects: &mut Effects) -> bool {
+    pub fn rewrite_raft_state(&self, effects: &mut PeerEffects) -> bool {
         let state = self.raw.store().state;
-        let stays = self.is_initialised() && !self.awaits_data() && !self.members.is_condemned();
+        let stays = self.is_initialised() && !self.awaits_data() && !self.members.is_destroying();
         let settled = stays && state.term > 0;
         if settled {
             effects.log.push(self.region_id(), LogOp::State(state));
@@ -159,16 +168,16 @@ impl Peer {
     }
 
     /// Writes the commit index if it has moved. A killed process loses its write buffer, and can apply only that far again without a leader.
-    pub fn log_commit(&mut self, effects: &mut Effects) {
+    pub fn log_commit(&mut self, effects: &mut PeerEffects) {
         let commit = self.raw.store().state.commit;
-        if commit > self.logged_commit && self.repeat_state(effects) {
+        if commit > self.logged_commit && self.rewrite_raft_state(effects) {
             self.logged_commit = commit;
         }
     }
 
     /// If a caller has asked whether this peer leads, asks the other voters.
-    fn ask_quorum(&mut self, now: MonotonicTime) {
-        let is_asked = self.reign().is_some_and(|reign| !reign.reads.is_empty());
+    fn request_read_index(&mut self, now: MonotonicTime) {
+        let is_asked = self.leader_state().is_some_and(|leader_state| !leader_state.reads.is_empty());
         if !is_asked || !self.raw.raft.commit_to_current_term() {
             return;
         }
@@ -176,13 +185,13 @@ impl Peer {
         if self.raw.raft.prs().is_singleton() && !self.raw.raft.promotable() {
             return;
         }
-        if let Some(context) = self.reign_mut().and_then(|reign| reign.reads.next_context(now.0)) {
+        if let Some(context) = self.leader_state_mut().and_then(|leader_state| leader_state.reads.next_context(now.0)) {
             self.raw.read_index(context);
         }
     }
 
     /// Passes committed entries to the apply thread.
-    fn hand(&mut self, entries: Vec<Entry>, effects: &mut Effects) {
+    fn schedule_apply(&mut self, entries: Vec<Entry>, effects: &mut PeerEffects) {
         if entries.is_empty() {
             return;
         }
@@ -193,17 +202,17 @@ impl Peer {
             effects.sync = true;
         }
         let done = self.proposals.committed(&entries);
-        let lead = self.reign.as_mut().and_then(|reign| reign.announce(&entries));
+        let lead = self.leader_state.as_mut().and_then(|leader_state| leader_state.announce(&entries));
         let bytes = entries.iter().map(entry_bytes).sum();
         self.apply_bytes += bytes;
         let (region, peer) = (self.region_id(), self.peer_id());
         let is_data =
             entries.iter().all(|entry| entry.context.is_empty() && entry.get_entry_type() == EntryType::EntryNormal);
-        if let Some(reign) = &mut self.reign {
-            reign.told.is_urgent |= !is_data || lead.is_some();
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.notified_commit.is_urgent |= !is_data || lead.is_some();
         }
         effects.has_admin |= !is_data;
         let can_wait = !self.is_leader() && done.is_empty() && is_data;
-        effects.committed.push(Committed { region, peer, entries, done, lead, bytes, can_wait });
+        effects.committed.push(CommittedEntries { region, peer, entries, done, lead, bytes, can_wait });
     }
 }

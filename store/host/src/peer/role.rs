@@ -7,73 +7,73 @@ use braid_proto::pb::{LeaderCause, Peer as PeerMeta};
 use braid_world::sabotage;
 use raft::{Raft, StateRole};
 
-use super::{Env, Peer, Reign};
-use crate::handle::{View, listed, no_lease};
+use super::{PeerContext, RaftLeaderState, RaftPeer};
 use crate::leader_cause::explain_leader;
-use crate::lease::{LeaseBasis, Voter};
+use crate::liveness::leader_lease::{LeaseBasis, LeaseVoter};
+use crate::liveness::store_liveness::MonotonicTime;
+use crate::log::peer_storage::PeerStorage;
 use crate::meta::INITIAL_INDEX;
-use crate::storage::PeerStorage;
-use crate::support::MonotonicTime;
+use crate::peer_handle::{RoleView, listed, no_lease};
 
 /// The role in a raft group.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Role {
+pub(super) struct RaftRole {
     pub term: u64,
     pub state: StateRole,
     /// The peer that leads; 0 if none is known.
     pub leader: u64,
 }
 
-impl Role {
+impl RaftRole {
     pub fn of(raft: &Raft<PeerStorage>) -> Self {
         Self { term: raft.term, state: raft.state, leader: raft.leader_id }
     }
 }
 
-impl Peer {
+impl RaftPeer {
     /// Publishes term, role and leader if they have changed, with all consequences. Must be called before anything is sent.
-    pub(super) fn observe_role(&mut self, now: MonotonicTime, env: &Env) {
-        let role = Role::of(&self.raw.raft);
+    pub(super) fn observe_role(&mut self, now: MonotonicTime, env: &PeerContext) {
+        let role = RaftRole::of(&self.raw.raft);
         if role == self.role {
             return;
         }
         self.election.observe(self.role, role, env);
         self.role = role;
         let leads = role.state == StateRole::Leader;
-        if self.reign.as_ref().is_some_and(|reign| !leads || reign.term != role.term) {
-            self.resign();
+        if self.leader_state.as_ref().is_some_and(|leader_state| !leads || leader_state.term != role.term) {
+            self.end_leadership();
         }
         let leader = self.members.peers.iter().find(|peer| peer.id == role.leader).copied();
-        let cause = match self.summoned {
+        let cause = match self.requested_campaign {
             (term, cause) if term == role.term => cause,
             _ if self.raw.raft.raft_log.last_index() == INITIAL_INDEX + 1 => LeaderCause::First,
             _ => LeaderCause::Elected,
         };
         let campaigning = matches!(role.state, StateRole::Candidate | StateRole::PreCandidate);
-        self.handle.0.view.store(Arc::new(View { term: role.term, leading: leads, campaigning, leader, cause }));
-        if leads && self.reign.is_none() {
+        self.handle.0.view.store(Arc::new(RoleView { term: role.term, leading: leads, campaigning, leader, cause }));
+        if leads && self.leader_state.is_none() {
             tracing::info!(region = %RegionId(self.region_id()), term = %Term(role.term), why = explain_leader(cause), "became leader");
-            self.inaugurate(now, env);
+            self.on_become_leader(now, env);
         } else if matches!(role.state, StateRole::Follower | StateRole::PreCandidate)
             && let Some(machine) = self.machine()
         {
             // A candidate may still become the leader of its term. In all other roles that is no longer possible.
             match self.pending_successor() {
-                Some(successor) => machine.on_handed_over(Term(role.term), successor),
+                Some(successor) => machine.on_leader_transferred(Term(role.term), successor),
                 None => machine.on_follower(Term(role.term), leader),
             }
         }
         self.watch_transfer(false);
     }
 
-    fn inaugurate(&mut self, now: MonotonicTime, env: &Env) {
+    fn on_become_leader(&mut self, now: MonotonicTime, env: &PeerContext) {
         metrics::counter!("braid_raft_leader_changes_total").increment(1);
-        self.guard.leads();
-        let (others, own) = self.electorate(env);
+        self.guard.on_lead();
+        let (others, own) = self.lease_voters(env);
         let lease = LeaseBasis { term: self.role.term, others, own, cap: None };
         let peers = self.members.peers.iter().map(|peer| peer.id);
         // The first entry of the term is about to be sent.
-        self.reign = Some(Box::new(Reign::new(lease, peers, self.raw.raft.raft_log.committed, now)));
+        self.leader_state = Some(Box::new(RaftLeaderState::new(lease, peers, self.raw.raft.raft_log.committed, now)));
         self.publish_lease();
         self.report_catching_up(now, env);
         // Sends heartbeats at once, so that the lease does not have to wait for the first tick.
@@ -81,11 +81,11 @@ impl Peer {
     }
 
     /// Ends the term that this peer has led, if there is one.
-    pub(super) fn resign(&mut self) {
-        let Some(reign) = self.reign.take() else { return };
+    pub(super) fn end_leadership(&mut self) {
+        let Some(leader_state) = self.leader_state.take() else { return };
         // When the end of the term is announced, its lease must be gone already.
         self.publish_lease();
-        drop(reign);
+        drop(leader_state);
         let shared = &self.handle.0;
         shared.down_peers.store(listed(Vec::new()));
         shared.catching_up.store(listed(Vec::new()));
@@ -95,40 +95,41 @@ impl Peer {
     }
 
     /// Ends the lease for the rest of this term (rule O7).
-    pub(super) fn void_lease(&mut self) {
+    pub(super) fn invalidate_lease(&mut self) {
         sabotage!(O7, return);
-        if let Some(reign) = self.reign.as_mut() {
-            reign.lease = LeaseBasis::default();
+        if let Some(leader_state) = self.leader_state.as_mut() {
+            leader_state.lease = LeaseBasis::default();
             self.publish_lease();
         }
     }
 
     /// Publishes the basis of the lease, which may end it sooner.
     pub(super) fn publish_lease(&self) {
-        self.share_lease();
+        self.publish_lease_extension();
         if let Some(machine) = self.machine() {
             machine.on_lease();
         }
     }
 
     /// The same, for changes that can only extend the lease.
-    pub(super) fn share_lease(&self) {
-        let lease = self.reign.as_ref().map(|reign| &reign.lease).filter(|lease| lease.term != 0);
-        self.handle.0.basis.store(lease.map_or_else(no_lease, |lease| Arc::new(lease.clone())));
+    pub(super) fn publish_lease_extension(&self) {
+        let lease = self.leader_state.as_ref().map(|leader_state| &leader_state.lease).filter(|lease| lease.term != 0);
+        self.handle.0.lease_basis.store(lease.map_or_else(no_lease, |lease| Arc::new(lease.clone())));
     }
 
     /// All other peers, as the lease counts them by raft's current configuration, with when they were last seen in this term; and whether
     /// the leader itself votes in the new and in the old set. Learners do not count. But it is recorded when they were seen, because that
     /// counts once they vote: they keep the same promises.
-    pub(super) fn electorate(&self, env: &Env) -> (Vec<Voter>, (bool, bool)) {
+    pub(super) fn lease_voters(&self, env: &PeerContext) -> (Vec<LeaseVoter>, (bool, bool)) {
         let conf = self.raw.raft.prs().conf().to_conf_state();
         let outgoing = if conf.voters_outgoing.is_empty() { &conf.voters } else { &conf.voters_outgoing };
         let votes = |id: u64| (conf.voters.contains(&id), outgoing.contains(&id));
-        let known = self.reign.as_ref().map(|reign| reign.lease.others.as_slice()).unwrap_or_default();
+        let known =
+            self.leader_state.as_ref().map(|leader_state| leader_state.lease.others.as_slice()).unwrap_or_default();
         let voter = |peer: &PeerMeta| {
             let (new, old) = votes(peer.id);
             let seen = known.iter().find(|known| known.peer == peer.id).and_then(|known| known.seen);
-            Voter { peer: peer.id, cell: env.support.cell(peer.store_id), seen, new, old }
+            LeaseVoter { peer: peer.id, cell: env.support.cell(peer.store_id), seen, new, old }
         };
         (self.members.others(self.peer_id()).map(voter).collect(), votes(self.peer_id()))
     }

@@ -14,25 +14,25 @@ use braid_proto::pb::SnapshotManifest;
 use raft::SnapshotStatus;
 use raft::eraftpb::{Entry, Message, Snapshot};
 
-use super::{Effects, Env, Holds, OutgoingSnapshot, Peer};
+use super::{InitState, OutgoingSnapshot, PeerContext, PeerEffects, RaftPeer};
 use crate::RegionMachine;
-use crate::change::votes;
-use crate::mail::{InboundMessage, IncomingSnapshot, SnapshotDir};
+use crate::admin::conf_change::votes;
+use crate::liveness::store_liveness::MonotonicTime;
+use crate::log::peer_storage::{ReadySnapshot, SnapshotSlot};
+use crate::mailbox::{InboundMessage, IncomingSnapshot, SnapshotDir};
 use crate::meta::{ApplyState, RaftState};
-use crate::storage::{ReadySnapshot, SnapshotSlot};
-use crate::support::MonotonicTime;
-use crate::tasks::{HelperTask, Install};
+use crate::tasks::{HelperTask, InstallSnapshotTask};
 
 /// A region with fewer working voters cannot lose another one.
 const SAFE_VOTERS: usize = 3;
 
-pub(super) enum Arrival {
+pub(super) enum SnapshotInstall {
     /// raft has accepted it. These are its files; the next pass has its intent written.
     Accepted(Box<(SnapshotManifest, SnapshotDir)>),
     /// A helper is writing its intent.
-    Intending,
+    WritingIntent,
     /// Its intent is durable. The next pass cleans the log.
-    Intended(Box<Install>),
+    IntentWritten(Box<InstallSnapshotTask>),
     /// Its data is being installed. These entries after it are already committed, and have to wait.
     Installing(Vec<Entry>),
     /// Its data is installed. The next pass hands these entries to the apply thread.
@@ -40,11 +40,12 @@ pub(super) enum Arrival {
 }
 
 /// The leader's side.
-impl Peer {
-    pub(super) fn want_snapshot(&mut self, now: MonotonicTime, env: &Env, effects: &mut Effects) {
+impl RaftPeer {
+    pub(super) fn want_snapshot(&mut self, now: MonotonicTime, env: &PeerContext, effects: &mut PeerEffects) {
         let SnapshotSlot::Wanted(to) = *self.raw.store().snapshots.borrow() else { return };
         let matched = self.matched(to).unwrap_or(0);
-        let may_begin = self.reign().is_some_and(|reign| reign.attempts.may_begin(to, matched, now));
+        let may_begin =
+            self.leader_state().is_some_and(|leader_state| leader_state.snapshot_backoff.may_begin(to, matched, now));
         // A frozen region is not sent, because it would not be frozen on the receiving side.
         if !may_begin || self.handle.frozen().is_some() {
             // raft will ask again.
@@ -52,18 +53,18 @@ impl Peer {
             return;
         }
         let voters = || self.members.peers.iter().filter(|peer| votes(peer));
-        let is_repair =
-            voters().count() < SAFE_VOTERS || voters().any(|peer| peer.id == to || self.is_away(peer.id, now, env));
+        let is_repair = voters().count() < SAFE_VOTERS
+            || voters().any(|peer| peer.id == to || self.is_down_and_unresponsive(peer.id, now, env));
         effects.generate.push((self.region_id(), self.peer_id(), to, is_repair));
     }
 
     /// The requested snapshot is now being generated.
-    pub fn on_generating(&mut self, now: MonotonicTime, env: &Env) {
+    pub fn on_generating(&mut self, now: MonotonicTime, env: &PeerContext) {
         let SnapshotSlot::Wanted(to) = *self.raw.store().snapshots.borrow() else { return };
         self.raw.store().snapshots.replace(SnapshotSlot::Generating);
         let matched = self.matched(to).unwrap_or(0);
-        if let Some(reign) = self.reign_mut() {
-            reign.attempts.begin(to, matched, now, env.timing.tick);
+        if let Some(leader_state) = self.leader_state_mut() {
+            leader_state.snapshot_backoff.begin(to, matched, now, env.timing.tick);
         }
     }
 
@@ -75,8 +76,8 @@ impl Peer {
     /// The raft snapshot for `to` could not be made, or did not arrive.
     fn on_failed_snapshot(&mut self, to: u64, why: &str) {
         metrics::counter!("braid_raft_snapshots_failed_total").increment(1);
-        let Some(reign) = self.reign_mut() else { return };
-        let is_news = reign.attempts.fail(to, why);
+        let Some(leader_state) = self.leader_state_mut() else { return };
+        let is_news = leader_state.snapshot_backoff.fail(to, why);
         let (region, to) = (RegionId(self.region_id()), PeerId(to));
         match is_news {
             true => tracing::warn!(%region, %to, why, "a raft snapshot failed; retrying with backoff"),
@@ -87,7 +88,10 @@ impl Peer {
 
     /// Publishes which peers wait for another raft snapshot after one has failed.
     pub(super) fn publish_failed_snapshots(&self) {
-        let failed = self.reign().map(|reign| reign.attempts.failed(|peer| self.matched(peer))).unwrap_or_default();
+        let failed = self
+            .leader_state()
+            .map(|leader_state| leader_state.snapshot_backoff.failed(|peer| self.matched(peer)))
+            .unwrap_or_default();
         let shown = &self.handle.0.failed_snapshots;
         if shown.load().as_deref().map_or(&[][..], Vec::as_slice) != failed {
             shown.store((!failed.is_empty()).then(|| Arc::new(failed)));
@@ -95,7 +99,13 @@ impl Peer {
     }
 
     /// A snapshot for `to` was made, or could not be made.
-    pub fn on_generated(&mut self, to: u64, result: Result<Box<ReadySnapshot>, String>, now: MonotonicTime, env: &Env) {
+    pub fn on_generated(
+        &mut self,
+        to: u64,
+        result: Result<Box<ReadySnapshot>, String>,
+        now: MonotonicTime,
+        env: &PeerContext,
+    ) {
         let leads = self.is_leader();
         let slot = match result {
             Ok(ready) if leads => SnapshotSlot::Ready(ready),
@@ -115,7 +125,7 @@ impl Peer {
     }
 
     /// Sends the snapshot that raft has taken, with its files.
-    pub(super) fn send_snapshot(&mut self, message: Message, effects: &mut Effects) {
+    pub(super) fn send_snapshot(&mut self, message: Message, effects: &mut PeerEffects) {
         let (to, index) = (message.to, message.get_snapshot().get_metadata().index);
         let slot = self.raw.store().snapshots.take();
         match (slot, self.envelope(message)) {
@@ -123,8 +133,8 @@ impl Peer {
                 self.raw.store().snapshots.replace(SnapshotSlot::Sending(to, Some(ready.guard)));
                 let (region, peer, stream) = (self.region_id(), self.peer_id(), ready.stream);
                 effects.snapshots.push(OutgoingSnapshot { region, peer, to, host, message, stream });
-                if let Some(reign) = self.reign_mut() {
-                    reign.attempts.send(to, index);
+                if let Some(leader_state) = self.leader_state_mut() {
+                    leader_state.snapshot_backoff.send(to, index);
                 }
             }
             // The peer has lost its role meanwhile, and with it the files. This is treated like a failure of the transport.
@@ -140,7 +150,7 @@ impl Peer {
     }
 
     /// A snapshot has reached `to`, or could not be sent.
-    pub fn on_sent(&mut self, to: u64, result: &Result<(), String>, now: MonotonicTime, env: &Env) {
+    pub fn on_sent(&mut self, to: u64, result: &Result<(), String>, now: MonotonicTime, env: &PeerContext) {
         self.end_attempt(to, now, env);
         let is_cancelled = matches!(*self.raw.store().snapshots.borrow(), SnapshotSlot::Sending(_, None));
         if let Err(why) = result
@@ -155,52 +165,53 @@ impl Peer {
         self.raw.report_snapshot(to, status);
     }
 
-    fn end_attempt(&mut self, to: u64, now: MonotonicTime, env: &Env) {
-        if let Some(reign) = self.reign_mut() {
-            reign.attempts.end(to, now, env.timing.tick);
+    fn end_attempt(&mut self, to: u64, now: MonotonicTime, env: &PeerContext) {
+        if let Some(leader_state) = self.leader_state_mut() {
+            leader_state.snapshot_backoff.end(to, now, env.timing.tick);
         }
     }
 
-    /// The transport has refused a message to `to`.
+    /// The transport has rejected a message to `to`.
     pub fn on_unreachable(&mut self, to: u64) {
         self.raw.report_unreachable(to);
     }
 }
 
 /// The follower's side.
-impl Peer {
+impl RaftPeer {
     pub fn is_installing(&self) -> bool {
-        !matches!(self.arrival, None | Some(Arrival::Installed(_)))
+        !matches!(self.snapshot_install, None | Some(SnapshotInstall::Installed(_)))
     }
 
     /// Whether a helper is writing the intent of a raft snapshot, or its data. Until that is done, nothing else happens to the peer.
     pub(super) fn awaits_data(&self) -> bool {
-        matches!(self.arrival, Some(Arrival::Intending | Arrival::Installing(_)))
+        matches!(self.snapshot_install, Some(SnapshotInstall::WritingIntent | SnapshotInstall::Installing(_)))
     }
 
     /// A raft snapshot has arrived, and its range is reserved. Returns whether raft accepts it; its files are then used.
-    pub fn step_snapshot(&mut self, parcel: IncomingSnapshot, now: MonotonicTime, env: &Env) -> bool {
-        let IncomingSnapshot { incarnation, letter, manifest, dir, .. } = parcel;
-        let conf_ver = letter.conf_ver();
-        let InboundMessage { from, message, .. } = letter;
+    pub fn step_snapshot(&mut self, parcel: IncomingSnapshot, now: MonotonicTime, env: &PeerContext) -> bool {
+        let IncomingSnapshot { incarnation, inbound: inbound_message, manifest, dir, .. } = parcel;
+        let conf_ver = inbound_message.conf_ver();
+        let InboundMessage { from, message, .. } = inbound_message;
         let listed = manifest.region.as_ref().and_then(|region| region.peer(PeerId(self.peer_id()))).is_some();
-        if self.members.is_condemned() || self.arrival.is_some() || !listed {
+        if self.members.is_destroying() || self.snapshot_install.is_some() || !listed {
             return false;
         }
         let index = message.get_snapshot().get_metadata().index;
         self.step((from, conf_ver), incarnation, message, now, env);
         let taken = self.raw.snap().is_some_and(|snapshot| snapshot.get_metadata().index == index);
         if taken {
-            self.arrival = Some(Arrival::Accepted(Box::new((manifest, dir))));
+            self.snapshot_install = Some(SnapshotInstall::Accepted(Box::new((manifest, dir))));
         }
         taken
     }
 
     /// Whether raft has accepted a snapshot whose intent is not durable yet. That is written once all earlier entries are applied.
-    pub(super) fn awaits_intent(&mut self, effects: &mut Effects) -> bool {
+    pub(super) fn awaits_intent(&mut self, effects: &mut PeerEffects) -> bool {
         let Some(snapshot) = self.raw.snap() else { return false };
-        let is_due = |arrival: &mut Arrival| matches!(arrival, Arrival::Accepted(_)) && self.apply_bytes == 0;
-        if let Some(Arrival::Accepted(files)) = self.arrival.take_if(is_due) {
+        let is_due =
+            |arrival: &mut SnapshotInstall| matches!(arrival, SnapshotInstall::Accepted(_)) && self.apply_bytes == 0;
+        if let Some(SnapshotInstall::Accepted(files)) = self.snapshot_install.take_if(is_due) {
             let ((manifest, dir), meta, raft) = (*files, snapshot.get_metadata(), &self.raw.raft);
             let region = manifest.region.clone().expect("checked when it was stepped");
             let replaced = self.is_initialised().then(|| (*self.handle.region()).clone());
@@ -208,39 +219,44 @@ impl Peer {
             // raft's commit index may cover entries that have arrived since, and those become durable only after the intent.
             let raft_state =
                 RaftState { peer_id: self.peer_id(), term: raft.term, vote: raft.vote, commit: meta.index };
-            let install = Install { handle: self.handle.clone(), region, replaced, manifest, dir, apply, raft_state };
-            effects.installs.push(HelperTask::Intend(Box::new(install)));
-            self.arrival = Some(Arrival::Intending);
+            let install =
+                InstallSnapshotTask { handle: self.handle.clone(), region, replaced, manifest, dir, apply, raft_state };
+            effects.installs.push(HelperTask::WriteIntent(Box::new(install)));
+            self.snapshot_install = Some(SnapshotInstall::WritingIntent);
         }
-        !matches!(self.arrival, Some(Arrival::Intended(_)))
+        !matches!(self.snapshot_install, Some(SnapshotInstall::IntentWritten(_)))
     }
 
     /// The intent of `install` is durable.
-    pub fn on_intended(&mut self, install: Box<Install>) {
-        self.arrival = Some(Arrival::Intended(install));
+    pub fn on_intent_written(&mut self, install: Box<InstallSnapshotTask>) {
+        self.snapshot_install = Some(SnapshotInstall::IntentWritten(install));
     }
 
     /// raft returns the snapshot that it has accepted.
-    pub(super) fn begin_install(&mut self, snapshot: &Snapshot) -> Box<Install> {
-        let Some(Arrival::Intended(install)) = self.arrival.replace(Arrival::Installing(Vec::new())) else {
+    pub(super) fn begin_install(&mut self, snapshot: &Snapshot) -> Box<InstallSnapshotTask> {
+        let Some(SnapshotInstall::IntentWritten(install)) =
+            self.snapshot_install.replace(SnapshotInstall::Installing(Vec::new()))
+        else {
             panic!("r{}: raft has a snapshot without an intent", self.region_id());
         };
         let meta = snapshot.get_metadata();
-        self.proposals.jumped(meta.index, meta.term);
+        self.proposals.on_snapshot(meta.index, meta.term);
         install
     }
 
     /// The data of the snapshot is installed and durable, and `machine` is opened on it.
     pub fn on_installed(&mut self, machine: Arc<dyn RegionMachine>, apply: ApplyState) {
-        self.arrival = match self.arrival.take() {
-            Some(Arrival::Installing(withheld)) if !withheld.is_empty() => Some(Arrival::Installed(withheld)),
+        self.snapshot_install = match self.snapshot_install.take() {
+            Some(SnapshotInstall::Installing(withheld)) if !withheld.is_empty() => {
+                Some(SnapshotInstall::Installed(withheld))
+            }
             _ => None,
         };
         let region = self.handle.region();
         self.members.peers.clone_from(&region.peers);
         self.members.conf_ver = region.region_epoch().conf_ver;
         self.raw.advance_apply_to(apply.applied_index);
-        self.holds = Holds::Region(machine);
+        self.init_state = InitState::Initialised(machine);
         // The previous state machine was told the role; this makes the peer tell the new one too.
         self.role.term = 0;
     }

@@ -5,16 +5,16 @@ use braid_proto::pb::Peer as PeerMeta;
 use raft::eraftpb::{Message, MessageType};
 
 use super::catch_up::ApplyProgress;
-use super::post::without_stray_entries;
-use super::reign::Heard;
-use super::transfer::cause_in;
-use super::{Env, Holds, Peer};
-use crate::damage::fatal_for_data;
-use crate::guard::{Followed, asks_for_vote, from_leader};
-use crate::lease::Seen;
-use crate::support::MonotonicTime;
+use super::leader_state::FollowerContact;
+use super::send::without_stray_entries;
+use super::transfer_leader::cause_in;
+use super::{InitState, PeerContext, RaftPeer};
+use crate::liveness::leader_lease::VoterAck;
+use crate::liveness::store_liveness::MonotonicTime;
+use crate::liveness::vote_guard::{FollowedLeader, from_leader, is_vote_request};
+use crate::recovery::corruption::fatal_for_data;
 
-impl Peer {
+impl RaftPeer {
     /// Handles a message from another host. `incarnation` is that of its frames, `conf_ver` that of the sender.
     pub fn step(
         &mut self,
@@ -22,7 +22,7 @@ impl Peer {
         incarnation: u64,
         message: Message,
         now: MonotonicTime,
-        env: &Env,
+        env: &PeerContext,
     ) {
         match message.get_msg_type() {
             // Forwarded proposals and questions. They have no index and no term by which they could be answered, and no peer sends them.
@@ -39,18 +39,18 @@ impl Peer {
             // To campaign, raft reads the entries that are not applied yet, which is impossible while a snapshot is being installed.
             // The leader repeats this message with every tick.
             MessageType::MsgTimeoutNow if self.awaits_data() || self.has_unwritten() => return,
-            MessageType::MsgAppend if self.keeps_silent(now) => return,
+            MessageType::MsgAppend if self.ignores_appends(now) => return,
             _ => {}
         }
         if message.from != from.id || message.to != self.peer_id() {
             return;
         }
-        if self.members.is_condemned() || env.is_fenced(&self.handle) || !self.knows(from, conf_ver) {
+        if self.members.is_destroying() || env.is_fenced(&self.handle) || !self.accepts_sender(from, conf_ver) {
             return;
         }
         self.members.confirmed_in(conf_ver);
-        if asks_for_vote(&message) && env.support.hears_another(from.store_id, incarnation) {
-            // A copy of a leader's folder has the same peer id as the leader, and would end the promises made to the leader.
+        if is_vote_request(&message) && env.support.has_other_incarnation(from.store_id, incarnation) {
+            // A copy of a leader's directory has the same peer id as the leader, and would end the promises made to the leader.
             metrics::counter!("braid_raft_votes_withheld_total").increment(1);
             return;
         }
@@ -59,18 +59,18 @@ impl Peer {
             metrics::counter!("braid_raft_votes_withheld_total").increment(1);
             return;
         }
-        if asks_for_vote(&message) {
+        if is_vote_request(&message) {
             // A peer that requests a leader's vote has not heard of that leader, so send heartbeats soon. The request does not count as an
             // answer, because messages do not seem to reach the peer.
-            self.greet();
+            self.schedule_heartbeat();
         } else {
-            self.hear((from, conf_ver), &message, incarnation, now, env);
+            self.record_contact((from, conf_ver), &message, incarnation, now, env);
         }
         self.must_have_acknowledged(&message, env);
         let (term, leading) = (message.term, from_leader(&message));
         let summons = cause_in(&message).filter(|_| self.raw.raft.term <= term);
         // Servers of version 0.1.0 may send such entries.
-        let Some(message) = self.within_room(without_stray_entries(message), now, env) else { return };
+        let Some(message) = self.limit_to_disk_space(without_stray_entries(message), now, env) else { return };
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(region = %RegionId(self.region_id()), %error, "raft rejected a message");
         }
@@ -81,17 +81,17 @@ impl Peer {
         self.await_target(env);
         let raft = &self.raw.raft;
         if let Some(cause) = summons.filter(|_| raft.term > term) {
-            self.summoned = (raft.term, cause);
+            self.requested_campaign = (raft.term, cause);
         }
         if leading && raft.term == term && raft.leader_id == from.id {
-            self.guard.follows(Followed { peer: from.id, term, host: from.store_id, incarnation });
-            self.handle.0.hear_leader(now);
+            self.guard.on_follow(FollowedLeader { peer: from.id, term, host: from.store_id, incarnation });
+            self.handle.0.on_leader_message(now);
         }
     }
 
     /// Ends the process if a heartbeat proves that the disk has fallen back to an earlier state: a leader commits by heartbeat only what this
-    /// peer has acknowledged. The next start rebuilds the folder's replicas.
-    fn must_have_acknowledged(&self, message: &Message, env: &Env) {
+    /// peer has acknowledged. The next start rebuilds the directory's replicas.
+    fn must_have_acknowledged(&self, message: &Message, env: &PeerContext) {
         let raft = &self.raw.raft;
         let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= raft.term;
         if is_heartbeat && message.commit > raft.raft_log.last_index() {
@@ -102,34 +102,35 @@ impl Peer {
     }
 
     /// Whether entries are not answered for now.
-    fn keeps_silent(&self, now: MonotonicTime) -> bool {
-        !self.is_initialised() && matches!(self.holds, Holds::Nothing { silent_until } if now < silent_until)
+    fn ignores_appends(&self, now: MonotonicTime) -> bool {
+        !self.is_initialised()
+            && matches!(self.init_state, InitState::Uninitialised { silent_until } if now < silent_until)
     }
 
     /// If this peer leads, records senders, and answers to its heartbeats, on which its lease relies.
-    fn hear(
+    fn record_contact(
         &mut self,
         (sender, conf_ver): (PeerMeta, u64),
         message: &Message,
         incarnation: u64,
         now: MonotonicTime,
-        env: &Env,
+        env: &PeerContext,
     ) {
         let from = sender.id;
         let (term, committed) = (self.raw.raft.term, self.raw.raft.raft_log.committed);
-        let Some(reign) = self.reign_mut() else { return };
+        let Some(leader_state) = self.leader_state_mut() else { return };
         let answers = message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.term == term;
-        let applied = answers.then(|| match env.support.hears_another(sender.store_id, incarnation) {
+        let applied = answers.then(|| match env.support.has_other_incarnation(sender.store_id, incarnation) {
             // Its store has just restarted. Until voters accept the new incarnation, a transfer would leave the region without a leader.
             true => ApplyProgress::default(),
             false => ApplyProgress::of(message, committed),
         });
-        reign.hear(from, Heard { at: now, conf_ver, applied });
+        leader_state.record_contact(from, FollowerContact { at: now, conf_ver, applied });
         let Some(sent) = message.context.first_chunk::<8>().filter(|_| answers) else { return };
-        let seen = Seen { sent: MonotonicTime(u64::from_be_bytes(*sent)), incarnation };
-        if seen.sent <= now && reign.lease.saw(from, seen) {
+        let seen = VoterAck { sent: MonotonicTime(u64::from_be_bytes(*sent)), incarnation };
+        if seen.sent <= now && leader_state.lease.record_ack(from, seen) {
             // This can only extend the lease.
-            self.share_lease();
+            self.publish_lease_extension();
         }
     }
 }

@@ -8,16 +8,16 @@ use braid_proto::pb::{Peer as PeerMeta, Region, RegionEpoch, SnapshotManifest};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::*;
+use crate::liveness::store_liveness::SupportConfig;
 use crate::log::memory::MemoryLog;
-use crate::mail::{Command, InboundMessage, IncomingSnapshot, SnapshotDir};
+use crate::mailbox::{InboundMessage, IncomingSnapshot, PeerCommand, SnapshotDir};
 use crate::meta::Change;
-use crate::support::SupportConfig;
 use crate::tasks::HelperTask;
 
 struct Machine;
 
 impl crate::RegionMachine for Machine {
-    fn apply(&self, _: &[crate::Entry], _: braid_rows::WriteBatch) {}
+    fn apply(&self, _: &[crate::DataEntry], _: braid_rows::WriteBatch) {}
     fn on_leader(&self, _: Term) {}
     fn on_follower(&self, _: Term, _: Option<PeerMeta>) {}
     fn on_region(&self, _: &Region) {}
@@ -29,27 +29,27 @@ impl crate::RegionMachine for Machine {
 const LEADER: PeerMeta = PeerMeta { id: 11, store_id: 1, learner: false, changing: false };
 
 /// What the peers of host 3 share.
-fn env(seed: u64) -> Env {
+fn env(seed: u64) -> PeerContext {
     let support = Arc::new(SupportTable::new(3, 1, SupportConfig::default()));
-    let keep = Keep { entries: 100, bytes: 1 << 20 };
-    Env {
+    let keep = LogRetention { entries: 100, bytes: 1 << 20 };
+    PeerContext {
         host_id: 3,
-        timing: Timing::default(),
-        keep,
+        timing: HostTiming::default(),
+        log_retention: keep,
         queues: RaftQueues::default(),
         support,
-        dice: Dice::loaded(seed),
+        rng: Rng::from_seed(seed),
         logger: raft_logger(),
         fences: Default::default(),
-        outflow: Arc::default(),
+        snapshot_sends: Arc::default(),
         kv: "kv".into(),
     }
 }
 
 /// The same with an election timeout of so many seconds, and a tenth of that between heartbeats.
-fn env_far_away(seconds: u64) -> Env {
+fn env_far_away(seconds: u64) -> PeerContext {
     let timeout = Duration::from_secs(seconds);
-    Env { timing: Timing::of(ElectionTiming::new(timeout / 10, timeout)), ..env(1) }
+    PeerContext { timing: HostTiming::of(ElectionTiming::new(timeout / 10, timeout)), ..env(1) }
 }
 
 /// Region 1, on hosts 1 to 3.
@@ -63,15 +63,15 @@ fn region() -> Region {
 }
 
 /// One pass of a worker. Returns the indexes that are passed to the apply thread.
-fn pass(peer: &mut Peer, log: &MemoryLog, at: MonotonicTime, env: &Env) -> Vec<u64> {
-    let mut effects = Effects::default();
+fn pass(peer: &mut RaftPeer, log: &MemoryLog, at: MonotonicTime, env: &PeerContext) -> Vec<u64> {
+    let mut effects = PeerEffects::default();
     if let Some(ready) = peer.collect(at, env, true, &mut effects) {
         log.write(std::mem::take(&mut effects.log), effects.sync).unwrap();
         peer.finish(ready, at, env, &mut effects);
     }
-    if let Some(HelperTask::Intend(install)) = effects.installs.pop() {
+    if let Some(HelperTask::WriteIntent(install)) = effects.installs.pop() {
         assert!(peer.collect(at, env, true, &mut effects).is_none(), "the intent comes first");
-        peer.on_intended(install);
+        peer.on_intent_written(install);
         return pass(peer, log, at, env);
     }
     effects.committed.iter().flat_map(|committed| &committed.entries).map(|entry| entry.index).collect()
@@ -79,8 +79,8 @@ fn pass(peer: &mut Peer, log: &MemoryLog, at: MonotonicTime, env: &Env) -> Vec<u
 
 /// Peer 13 of region 1 on host 3, created by a message from another host.
 struct Follower {
-    env: Env,
-    peer: Peer,
+    env: PeerContext,
+    peer: RaftPeer,
     log: Arc<MemoryLog>,
     region: Region,
 }
@@ -92,11 +92,11 @@ impl Follower {
         Self::with(env(1))
     }
 
-    fn with(env: Env) -> Self {
+    fn with(env: PeerContext) -> Self {
         let region = region();
         let log = Arc::new(MemoryLog::default());
         let store: Arc<dyn LogStore> = Arc::clone(&log) as _;
-        let peer = Peer::uninitialised(
+        let peer = RaftPeer::uninitialised(
             &env,
             PeerHandle::detached(&region),
             store,
@@ -119,7 +119,7 @@ impl Follower {
         let meta = message.mut_snapshot().mut_metadata();
         (meta.index, meta.term) = (index, Self::TERM);
         meta.set_conf_state(conf_state(&self.region.peers));
-        let letter = InboundMessage {
+        let inbound_message = InboundMessage {
             region: 1,
             to: self.peer.handle.peer(),
             from: LEADER,
@@ -127,7 +127,13 @@ impl Follower {
             gone: false,
             message,
         };
-        let parcel = IncomingSnapshot { host: 1, incarnation: 1, letter, manifest, dir: SnapshotDir::default() };
+        let parcel = IncomingSnapshot {
+            host: 1,
+            incarnation: 1,
+            inbound: inbound_message,
+            manifest,
+            dir: SnapshotDir::default(),
+        };
         assert!(self.peer.step_snapshot(parcel, at, &self.env), "raft accepts the snapshot");
     }
 
@@ -172,14 +178,14 @@ fn changes_of_peers_from_before_a_snapshot_do_not_change_its_configuration() {
     // Arrives while the apply thread is still busy with entry 501, which adds a peer that does not exist any more.
     follower.snapshot(600, at);
     let add = Change { conf_ver: 1, version: 1, add: Some(PeerMeta::learner(14, 4)), ..Change::default() };
-    let effect = Applied { changes: vec![add], ..Applied::default() };
+    let effect = ApplyEffects { changes: vec![add], ..ApplyEffects::default() };
     let bytes = follower.peer.apply_bytes;
     follower.peer.on_applied((501, bytes), &effect, at, &follower.env);
     assert!(follower.peer.raw.raft.prs().get(14).is_none());
 }
 
 #[test]
-fn a_change_of_peers_is_applied_only_when_the_log_knows_durably_that_it_is_committed() {
+fn conf_change_applies_only_after_commit_index_is_durable() {
     let mut follower = Follower::new();
     let at = MonotonicTime(0).plus(follower.env.timing.election() * 10);
     follower.snapshot(500, at);
@@ -200,8 +206,8 @@ fn a_change_of_peers_is_applied_only_when_the_log_knows_durably_that_it_is_commi
 
 /// Peer 13, which leads a region with configuration 2, and has committed its first entry together with peer 11.
 struct Leader {
-    env: Env,
-    peer: Peer,
+    env: PeerContext,
+    peer: RaftPeer,
     log: Arc<MemoryLog>,
 }
 
@@ -212,11 +218,11 @@ impl Leader {
         Self::with(env(1))
     }
 
-    fn with(env: Env) -> Self {
+    fn with(env: PeerContext) -> Self {
         let log = Arc::new(MemoryLog::default());
         let region = Region { epoch: Some(RegionEpoch { conf_ver: 2, version: 1 }), ..region() };
         let (handle, store, guard) = (PeerHandle::detached(&region), Arc::clone(&log) as _, VoteGuard::new(0, 0));
-        let mut peer = Peer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
+        let mut peer = RaftPeer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
         peer.campaign(MonotonicTime(1), &env);
         let mut leader = Self { env, peer, log };
         leader.hear(MessageType::MsgRequestPreVoteResponse, 1, 0);
@@ -238,7 +244,7 @@ impl Leader {
     fn transfer(&mut self, cause: Option<LeaderCause>) -> std::sync::mpsc::Receiver<Result<(), String>> {
         let (sender, receiver) = std::sync::mpsc::channel();
         let (term, done) = (self.peer.raw.raft.term, Box::new(move |ended| _ = sender.send(ended)));
-        self.peer.command(Command::Transfer { term, to: LEADER.id, cause, done }, MonotonicTime(1), &self.env);
+        self.peer.command(PeerCommand::Transfer { term, to: LEADER.id, cause, done }, MonotonicTime(1), &self.env);
         receiver
     }
 
@@ -310,7 +316,7 @@ fn a_leader_that_has_to_greet_sends_heartbeats_with_the_next_tick_however_long_t
     let region = Region { peers: vec![PeerMeta::voter(13, 3), PeerMeta::learner(12, 2)], ..region() };
     let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
     let handle = PeerHandle::detached(&region);
-    let mut peer = Peer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
+    let mut peer = RaftPeer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(MonotonicTime(1), &env);
     pass(&mut peer, &log, MonotonicTime(1), &env);
     assert!(peer.is_leader());
@@ -324,7 +330,7 @@ fn a_leader_that_has_to_greet_sends_heartbeats_with_the_next_tick_however_long_t
         );
     }
     for tick in 0..40 {
-        peer.greet();
+        peer.schedule_heartbeat();
         peer.tick(MonotonicTime(1), &env, true);
         let sent = &peer.raw.raft.msgs;
         let heartbeats = sent.iter().filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat);
@@ -333,7 +339,7 @@ fn a_leader_that_has_to_greet_sends_heartbeats_with_the_next_tick_however_long_t
     }
 }
 
-/// A copy of the leader's folder runs beside the leader, as the same peer, and requests votes.
+/// A copy of the leader's directory runs beside the leader, as the same peer, and requests votes.
 #[test]
 fn a_copy_of_a_leaders_folder_does_not_end_what_the_leader_was_promised() {
     let mut follower = Follower::new();
@@ -361,22 +367,22 @@ fn who_counts_on_a_leader_hears_of_the_end_of_its_term() {
     let (env, log) = (env(1), Arc::new(MemoryLog::default()));
     let handle = PeerHandle::detached(&Region { peers: vec![PeerMeta::voter(13, 3)], ..region() });
     let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
-    let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
+    let mut peer = RaftPeer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(MonotonicTime(1), &env);
     pass(&mut peer, &log, MonotonicTime(1), &env);
     let term = handle.term();
     assert!(handle.is_leader(term));
-    assert_eq!(handle.0.basis.load().term, term.0);
+    assert_eq!(handle.0.lease_basis.load().term, term.0);
     let (sender, receiver) = std::sync::mpsc::channel();
     let done = Box::new(move |leads| sender.send(leads).unwrap());
-    peer.command(Command::Confirm { term: term.0, done }, MonotonicTime(1), &env);
+    peer.command(PeerCommand::Confirm { term: term.0, done }, MonotonicTime(1), &env);
     pass(&mut peer, &log, MonotonicTime(1), &env);
     assert!(receiver.try_recv().is_err(), "nothing of the term is applied yet");
-    peer.give_up(term.0);
+    peer.step_down(term.0);
     pass(&mut peer, &log, MonotonicTime(1), &env);
     assert_eq!(receiver.try_recv(), Ok(false));
     assert!(!handle.is_leader(term));
-    assert_eq!(handle.0.basis.load().term, 0);
+    assert_eq!(handle.0.lease_basis.load().term, 0);
 }
 
 #[test]
@@ -384,14 +390,14 @@ fn a_sole_voter_does_not_lead_again_before_its_log_is_written() {
     let (env, log) = (env(1), Arc::new(MemoryLog::default()));
     let handle = PeerHandle::detached(&Region { peers: vec![PeerMeta::voter(13, 3)], ..region() });
     let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
-    let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
+    let mut peer = RaftPeer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(MonotonicTime(1), &env);
     pass(&mut peer, &log, MonotonicTime(1), &env);
     let term = handle.term().0;
     peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ()));
     // The first entry of the term is not applied yet, and the apply thread takes no more.
-    assert!(peer.collect(MonotonicTime(1), &env, false, &mut Effects::default()).is_none());
-    peer.give_up(term);
+    assert!(peer.collect(MonotonicTime(1), &env, false, &mut PeerEffects::default()).is_none());
+    peer.step_down(term);
     peer.campaign(MonotonicTime(1), &env);
     let ticks = 3 * env.timing.election_ticks;
     (0..ticks).for_each(|_| peer.tick(MonotonicTime(1), &env, true));
@@ -408,7 +414,8 @@ fn a_sole_voter_does_not_lead_again_before_its_log_is_written() {
 fn timeouts(seed: u64, terms: u64) -> Vec<usize> {
     let (env, region, log) = (env(seed), region(), Arc::new(MemoryLog::default()));
     let (handle, store) = (PeerHandle::detached(&region), Arc::clone(&log) as _);
-    let mut peer = Peer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, VoteGuard::new(0, 0));
+    let mut peer =
+        RaftPeer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, VoteGuard::new(0, 0));
     let wait = |term| {
         let mut answer = Message { from: 11, to: 13, term: 100 + term, ..Message::default() };
         answer.set_msg_type(MessageType::MsgAppendResponse);
@@ -430,7 +437,7 @@ fn equal_dice_make_equal_election_timeouts_of_one_to_two_times_the_shortest() {
     let seen = timeouts(7, 100);
     assert_eq!(seen, timeouts(7, 100));
     assert_ne!(seen, timeouts(8, 100));
-    let shortest = Timing::default().election_ticks;
+    let shortest = HostTiming::default().election_ticks;
     let mut different = seen;
     different.sort_unstable();
     different.dedup();
@@ -442,7 +449,7 @@ fn a_learner_has_caught_up_only_when_it_says_that_it_has_applied_nearly_everythi
     let (env, log, learner) = (env(1), Arc::new(MemoryLog::default()), PeerMeta::learner(12, 2));
     let handle = PeerHandle::detached(&Region { peers: vec![PeerMeta::voter(13, 3), learner], ..region() });
     let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
-    let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
+    let mut peer = RaftPeer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(MonotonicTime(1), &env);
     pass(&mut peer, &log, MonotonicTime(1), &env);
     let term = handle.term().0;
@@ -476,9 +483,13 @@ fn an_idle_leader_sends_few_heartbeats_to_stores_without_support() {
 #[test]
 fn applied_data_wakes_the_worker_only_if_reads_or_entries_wait_for_it() {
     let awaits_apply = |room, is_read| {
-        let (Leader { env, mut peer, .. }, mut effects) = (Leader::new(), Effects::default());
+        let (Leader { env, mut peer, .. }, mut effects) = (Leader::new(), PeerEffects::default());
         if is_read {
-            peer.command(Command::Confirm { term: peer.raw.raft.term, done: Box::new(drop) }, MonotonicTime(1), &env);
+            peer.command(
+                PeerCommand::Confirm { term: peer.raw.raft.term, done: Box::new(drop) },
+                MonotonicTime(1),
+                &env,
+            );
         }
         peer.apply_bytes = 1;
         peer.collect(MonotonicTime(1), &env, room, &mut effects);
@@ -489,7 +500,7 @@ fn applied_data_wakes_the_worker_only_if_reads_or_entries_wait_for_it() {
 
 #[test]
 fn small_host_limits_unacknowledged_appends_to_a_slow_follower() {
-    let Leader { env, mut peer, log } = Leader::with(Env { queues: RaftQueues::within(32 << 20), ..env(1) });
+    let Leader { env, mut peer, log } = Leader::with(PeerContext { queues: RaftQueues::within(32 << 20), ..env(1) });
     let term = peer.raw.raft.term;
     for _ in 0..20 {
         peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ()));
@@ -507,7 +518,7 @@ fn first_heartbeat_response_resumes_replication_after_a_window_of_lost_appends()
         peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ()));
         pass(&mut peer, &log, MonotonicTime(1), &env);
     }
-    let progress = |peer: &Peer| peer.raw.raft.prs().get(LEADER.id).unwrap().clone();
+    let progress = |peer: &RaftPeer| peer.raw.raft.prs().get(LEADER.id).unwrap().clone();
     assert_eq!(progress(&peer).ins.count(), env.queues.appends_max);
     peer.limit_inflight();
     assert!(progress(&peer).is_paused(), "a follower that is only slow gets nothing more");
@@ -544,7 +555,7 @@ fn election_starts_early_only_if_the_leader_is_unreachable_and_its_promise_has_e
         // In region 2, this peer has the first turn.
         let handle = PeerHandle::detached(&Region { id: 2, ..region() });
         let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
-        let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
+        let mut peer = RaftPeer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
         let request = braid_proto::pb::Support { request_seq: 1, ..Default::default() };
         env.support.on_frame(LEADER.store_id, 1, &request, MonotonicTime(1));
         peer.step((LEADER, 1), 1, Follower::message(MessageType::MsgHeartbeat), MonotonicTime(1), &env);

@@ -11,7 +11,7 @@ async fn is_over(mut wait: Pin<&mut impl Future<Output = ()>>) -> bool {
     poll_fn(|context| Poll::Ready(wait.as_mut().poll(context).is_ready())).await
 }
 
-/// Entries that nothing waits for are delayed for a moment (`apply::later`), so a new waiter must call for them.
+/// Entries that nothing waits for are delayed for a moment (`apply::deferred`), so a new waiter must call for them.
 #[tokio::test]
 async fn it_is_told_once_somebody_waits() {
     let applied = AppliedIndex::new(5);

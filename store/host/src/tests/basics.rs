@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use raft::eraftpb::MessageType;
 
 use super::cluster::{Cluster, eventually, mpsc, propose, region};
-use crate::Outcome;
+use crate::ProposalOutcome;
 
 #[test]
 fn three_hosts_elect_a_leader_and_replicate() {
@@ -24,9 +24,9 @@ fn three_hosts_elect_a_leader_and_replicate() {
         let follower = cluster.handle(host, 1).unwrap();
         assert!(follower.report().is_none() && !follower.lease(term));
         assert_eq!(follower.leader(), Some(handle.peer()));
-        assert_eq!(propose(&follower, term, "x", "y").recv().unwrap(), Outcome::Dropped);
+        assert_eq!(propose(&follower, term, "x", "y").recv().unwrap(), ProposalOutcome::Dropped);
     }
-    assert_eq!(propose(&handle, term, "x", "y").recv().unwrap(), Outcome::Applied);
+    assert_eq!(propose(&handle, term, "x", "y").recv().unwrap(), ProposalOutcome::Applied);
 }
 
 #[test]

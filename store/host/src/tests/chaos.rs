@@ -6,33 +6,33 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::{Peer, Region};
 use braid_scripts::dice::Dice;
 
-use super::changes::voters;
 use super::cluster::{Cluster, clock, eventually, mpsc, propose, region};
+use super::conf_change::voters;
 use super::kv::assert_indexed;
-use crate::{ChangeRefused, Outcome, PeerChange};
+use crate::{ChangeRejected, PeerChange, ProposalOutcome};
 
 #[test]
 fn outcomes_tell_the_truth_whatever_happens_to_the_leaders() {
     clock::use_threads();
     let mut cluster = Cluster::three();
-    let mut dice = Dice(0x9E37_79B9_7F4A_7C15);
-    let mut asked: Vec<(String, mpsc::Receiver<Outcome>)> = Vec::new();
+    let mut rng = Dice(0x9E37_79B9_7F4A_7C15);
+    let mut asked: Vec<(String, mpsc::Receiver<ProposalOutcome>)> = Vec::new();
     for round in 0..25 {
         // Propose on every host, because a leader that is cut off still believes that it leads.
         for host in 1..=3 {
             let handle = cluster.handle(host, 1).unwrap();
             let term = handle.term();
-            for n in 0..1 + dice.below(20) {
+            for n in 0..1 + rng.below(20) {
                 let key = format!("r{round}h{host}n{n}");
                 let told = propose(&handle, term, &key, "v");
                 asked.push((key, told));
             }
         }
-        match dice.below(5) {
-            0 => cluster.net.isolate(1 + dice.below(3)),
-            1 => cluster.net.cut_from(1 + dice.below(3)),
+        match rng.below(5) {
+            0 => cluster.net.isolate(1 + rng.below(3)),
+            1 => cluster.net.cut_from(1 + rng.below(3)),
             2 => {
-                let host = 1 + dice.below(3);
+                let host = 1 + rng.below(3);
                 cluster.stop(host);
                 cluster.start(host);
             }
@@ -53,9 +53,9 @@ fn outcomes_tell_the_truth_whatever_happens_to_the_leaders() {
         for host in 1..=3 {
             let there = cluster.get(host, &key).is_some();
             match outcome {
-                Outcome::Applied => assert!(there, "{key} was applied, host {host} lacks it"),
-                Outcome::Dropped => assert!(!there, "{key} was dropped, host {host} has it"),
-                Outcome::Unknown => {}
+                ProposalOutcome::Applied => assert!(there, "{key} was applied, host {host} lacks it"),
+                ProposalOutcome::Dropped => assert!(!there, "{key} was dropped, host {host} has it"),
+                ProposalOutcome::Unknown => {}
             }
         }
         counts[outcome as usize] += 1;
@@ -78,9 +78,9 @@ fn every_proposal_and_question_is_answered_when_a_host_stops() {
                 handle.confirm_leadership(term, Box::new(move |yes| _ = sender.send(yes)));
             }
             let all = outcomes.into_iter().map(|outcome| outcome.recv().expect("every proposal is answered"));
-            let all: Vec<Outcome> = all.collect();
+            let all: Vec<ProposalOutcome> = all.collect();
             // The previous round reached a worker that was about to end, this one a worker that has ended.
-            if all.iter().all(|outcome| *outcome == Outcome::Dropped) {
+            if all.iter().all(|outcome| *outcome == ProposalOutcome::Dropped) {
                 break;
             }
         }
@@ -93,7 +93,7 @@ fn every_proposal_and_question_is_answered_when_a_host_stops() {
 }
 
 #[test]
-fn too_many_proposals_end_the_term_instead_of_leaving_a_gap() {
+fn proposal_overflow_ends_term_without_gap() {
     clock::use_threads();
     let cluster = Cluster::three();
     let (leader, handle, term) = cluster.leader(1);
@@ -109,22 +109,22 @@ fn too_many_proposals_end_the_term_instead_of_leaving_a_gap() {
     for (n, told) in told {
         let outcome = eventually("an outcome", || told.try_recv().ok());
         // Once one is lost, none after it is applied.
-        assert!(!(refused && outcome == Outcome::Applied), "{n} was applied behind a gap");
-        refused |= outcome == Outcome::Dropped;
-        assert_eq!(cluster.get(1, &format!("k{n:02}")).is_some(), outcome == Outcome::Applied);
+        assert!(!(refused && outcome == ProposalOutcome::Applied), "{n} was applied behind a gap");
+        refused |= outcome == ProposalOutcome::Dropped;
+        assert_eq!(cluster.get(1, &format!("k{n:02}")).is_some(), outcome == ProposalOutcome::Applied);
     }
     assert!(refused);
 }
 
 /// A random change of `region` that may be valid.
-fn some_change(region: &Region, dice: &mut Dice, next_id: u64) -> PeerChange {
-    let host = 1 + dice.below(5);
+fn some_change(region: &Region, rng: &mut Dice, next_id: u64) -> PeerChange {
+    let host = 1 + rng.below(5);
     match region.peer_on(StoreId(host)) {
         None => PeerChange::AddLearner(Peer::learner(next_id, host)),
-        Some(peer) if peer.learner && dice.below(3) == 0 => PeerChange::Remove(StoreId(host)),
+        Some(peer) if peer.learner && rng.below(3) == 0 => PeerChange::Remove(StoreId(host)),
         Some(peer) => {
             let other = region.peers.iter().filter(|other| other.learner != peer.learner);
-            let other = other.filter(|_| dice.below(3) > 0).last().map(|other| other.store_id);
+            let other = other.filter(|_| rng.below(3) > 0).last().map(|other| other.store_id);
             let (mine, other) = (vec![host], other.into_iter().collect::<Vec<_>>());
             if peer.learner { voters(&mine, &other) } else { voters(&other, &mine) }
         }
@@ -144,35 +144,35 @@ fn outcomes_tell_the_truth_while_peers_come_and_go() {
 fn peers_come_and_go(seed: u64) -> (usize, usize) {
     clock::use_threads();
     let mut cluster = Cluster::new(0);
-    cluster.timing.lonely = Duration::from_secs(2);
+    cluster.timing.leader_missing = Duration::from_secs(2);
     (1..=5).for_each(|host| cluster.start(host));
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
-    let mut dice = Dice(seed);
-    let mut asked: Vec<(String, mpsc::Receiver<Outcome>)> = Vec::new();
-    let mut changes: Vec<mpsc::Receiver<Result<(), ChangeRefused>>> = Vec::new();
+    let mut rng = Dice(seed);
+    let mut asked: Vec<(String, mpsc::Receiver<ProposalOutcome>)> = Vec::new();
+    let mut changes: Vec<mpsc::Receiver<Result<(), ChangeRejected>>> = Vec::new();
     let mut next_id = 100;
     for round in 0..40 {
         for host in 1..=5 {
             let Some(handle) = cluster.handle(host, 1) else { continue };
             let term = handle.term();
-            for n in 0..1 + dice.below(10) {
+            for n in 0..1 + rng.below(10) {
                 let key = format!("r{round}h{host}n{n}");
                 let receiver = propose(&handle, term, &key, "v");
                 asked.push((key, receiver));
             }
             let region = handle.region();
-            let change = some_change(&region, &mut dice, next_id);
+            let change = some_change(&region, &mut rng, next_id);
             next_id += 1;
             let (sender, receiver) = mpsc::channel();
             let done = Box::new(move |ended| _ = sender.send(ended));
             handle.propose_change(term, region.region_epoch(), change, done);
             changes.push(receiver);
         }
-        match dice.below(6) {
-            0 => cluster.net.isolate(1 + dice.below(5)),
-            1 => cluster.net.cut_from(1 + dice.below(5)),
+        match rng.below(6) {
+            0 => cluster.net.isolate(1 + rng.below(5)),
+            1 => cluster.net.cut_from(1 + rng.below(5)),
             2 => {
-                let host = 1 + dice.below(5);
+                let host = 1 + rng.below(5);
                 cluster.stop(host);
                 cluster.start(host);
             }
@@ -195,7 +195,7 @@ fn peers_come_and_go(seed: u64) -> (usize, usize) {
         let all = region.peers.iter().all(|peer| same(peer).is_some());
         // What placement would do for peers that have missed their removal.
         for node in cluster.nodes.values() {
-            for (id, peer, _) in node.host.lonely(9) {
+            for (id, peer, _) in node.host.peers_missing_leader(9) {
                 if region.peer(peer).is_none() {
                     node.host.destroy_peer(id, peer, region.region_epoch());
                 }
@@ -214,12 +214,12 @@ fn peers_come_and_go(seed: u64) -> (usize, usize) {
         for peer in &region.peers {
             let there = cluster.get(peer.store_id, &key).is_some();
             match outcome {
-                Outcome::Applied => assert!(there, "{key} was applied, host {} lacks it", peer.store_id),
-                Outcome::Dropped => assert!(!there, "{key} was dropped, host {} has it", peer.store_id),
-                Outcome::Unknown => {}
+                ProposalOutcome::Applied => assert!(there, "{key} was applied, host {} lacks it", peer.store_id),
+                ProposalOutcome::Dropped => assert!(!there, "{key} was dropped, host {} has it", peer.store_id),
+                ProposalOutcome::Unknown => {}
             }
         }
-        applied += usize::from(outcome == Outcome::Applied);
+        applied += usize::from(outcome == ProposalOutcome::Applied);
     }
     let ended = changes.into_iter().map(|receiver| eventually("an answer to a change", || receiver.try_recv().ok()));
     let changed = ended.filter(Result::is_ok).count();

@@ -1,4 +1,4 @@
-//! Clusters of hosts in temporary folders, and helpers for tests.
+//! Clusters of hosts in temporary directories, and helpers for tests.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,9 +13,9 @@ use tokio::time::Instant;
 
 use super::kv::{CF, Kv};
 use super::net::{Net, Port};
-use crate::config::{HostConfig, Timing};
-use crate::support::SupportConfig;
-use crate::{Host, OpenError, Outcome, PeerHandle};
+use crate::config::{HostConfig, HostTiming};
+use crate::liveness::store_liveness::SupportConfig;
+use crate::{Host, OpenError, PeerHandle, ProposalOutcome};
 
 pub mod clock;
 pub mod mpsc;
@@ -32,7 +32,7 @@ pub struct Node {
 pub struct Cluster {
     pub net: Arc<Net>,
     pub nodes: BTreeMap<u64, Node>,
-    pub timing: Timing,
+    pub timing: HostTiming,
     pub keep_entries: u64,
     /// Raft workers and apply threads, for hosts started from now on.
     pub threads: (usize, usize),
@@ -40,8 +40,8 @@ pub struct Cluster {
 }
 
 /// Short ticks, and support in proportion.
-pub fn timing() -> Timing {
-    Timing {
+pub fn timing() -> HostTiming {
+    HostTiming {
         tick: Duration::from_millis(25),
         election_ticks: 20,
         log_gc: Duration::from_millis(50),
@@ -52,7 +52,7 @@ pub fn timing() -> Timing {
             interval: Duration::from_millis(80),
             grace: Duration::ZERO,
         },
-        ..Timing::default()
+        ..HostTiming::default()
     }
 }
 
@@ -213,7 +213,7 @@ impl Cluster {
     pub fn put_among(&self, region: u64, key: &str, value: &str, hosts: &[u64]) {
         eventually(&format!("put {key}"), || {
             let (_, handle, term) = self.leader_among(region, hosts);
-            (propose(&handle, term, key, value).recv().unwrap() == Outcome::Applied).then_some(())
+            (propose(&handle, term, key, value).recv().unwrap() == ProposalOutcome::Applied).then_some(())
         });
     }
 
@@ -243,7 +243,7 @@ pub fn get(db: &DB, key: &str) -> Option<String> {
 }
 
 /// Proposes a put, and returns the receiver for its outcome.
-pub fn propose(handle: &PeerHandle, term: Term, key: &str, value: &str) -> mpsc::Receiver<Outcome> {
+pub fn propose(handle: &PeerHandle, term: Term, key: &str, value: &str) -> mpsc::Receiver<ProposalOutcome> {
     let (sender, receiver) = mpsc::channel();
     handle.propose(term, format!("{key}={value}").into(), Box::new(move |outcome| _ = sender.send(outcome)));
     receiver

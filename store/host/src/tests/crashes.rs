@@ -24,14 +24,14 @@ use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::changes::voters;
 use super::cluster::{Node, get, region, timing};
+use super::conf_change::voters;
 use super::kv::{Event, Kv, assert_indexed};
 use super::net::is;
 use crate::config::HostConfig;
-use crate::memory::{MemoryDisk, unmount_all};
-use crate::meta::{ApplyState, Key};
-use crate::{Host, Inbound, Outcome, PeerChange, PeerHandle, SnapshotStream, SplitSpec, Transport};
+use crate::memory_disk::{MemoryDisk, unmount_all};
+use crate::meta::{ApplyState, HostKey};
+use crate::{Host, Inbound, PeerChange, PeerHandle, ProposalOutcome, SnapshotStream, SplitSpec, Transport};
 
 /// The host that crashes.
 const STRUCK: u64 = 3;
@@ -137,7 +137,7 @@ impl Transport for Port {
 
 /// A kind of crash: which of the writes that were not synced survive.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum End {
+enum CrashKind {
     /// The process was killed: all of them.
     Killed,
     /// The power failed: none of them. Only synced writes are counted, because a crash after any other write has the same effect.
@@ -149,7 +149,7 @@ struct Run {
     dir: TempDir,
     nodes: BTreeMap<u64, Node>,
     disks: BTreeMap<u64, MemoryDisk>,
-    end: End,
+    end: CrashKind,
     /// After how many writes the struck host crashes.
     last: u64,
     writes: Arc<AtomicU64>,
@@ -165,9 +165,9 @@ async fn ask<T: Send + 'static>(question: impl FnOnce(Box<dyn FnOnce(T) + Send>)
 }
 
 impl Run {
-    fn new(end: End, last: u64) -> Self {
+    fn new(end: CrashKind, last: u64) -> Self {
         let disks: BTreeMap<u64, MemoryDisk> = (1..=3).map(|host| (host, MemoryDisk::default())).collect();
-        let writes = disks[&STRUCK].end_after(last, end == End::PowerFailed);
+        let writes = disks[&STRUCK].end_after(last, end == CrashKind::PowerFailed);
         let (dir, is_over) = (tempfile::tempdir().expect("a folder"), false);
         let (wire, nodes, acknowledged) = Default::default();
         let mut run = Self { wire, dir, nodes, disks, end, last, writes, is_over, acknowledged };
@@ -193,7 +193,7 @@ impl Run {
     }
 
     fn start(&mut self, host: u64) {
-        let folder = self.dir.path().join(host.to_string());
+        let directory = self.dir.path().join(host.to_string());
         // So small that there are spills between the synced writes.
         let buffer = braid_rows::BufferOptions { bytes: 128, kept: None };
         let config = HostConfig {
@@ -201,7 +201,7 @@ impl Run {
             workers: 2,
             appliers: 2,
             log_keep_entries: 20,
-            ..HostConfig::new(folder, Domain::Store, ClusterId(7), host)
+            ..HostConfig::new(directory, Domain::Store, ClusterId(7), host)
         };
         let open = |run: &mut Self| {
             let kv = Arc::new(Kv::default());
@@ -224,7 +224,7 @@ impl Run {
         self.is_over = true;
         self.wire.hosts.lock().remove(&STRUCK);
         let end = self.end;
-        self.disks[&STRUCK].end(&mut |unsynced| if end == End::Killed { unsynced } else { 0 });
+        self.disks[&STRUCK].end(&mut |unsynced| if end == CrashKind::Killed { unsynced } else { 0 });
         let node = self.nodes.remove(&STRUCK);
         if let Some(node) = node.filter(|_| works) {
             self.wire.away.store(STRUCK, Ordering::SeqCst);
@@ -249,7 +249,7 @@ impl Run {
         if self.is_struck() {
             self.end(false);
         }
-        // Meanwhile the task of an ended process is dropped, and with it the lock of its folder.
+        // Meanwhile the task of an ended process is dropped, and with it the lock of its directory.
         sleep(Duration::from_millis(3)).await;
         if !self.nodes.contains_key(&STRUCK) {
             self.start(STRUCK);
@@ -292,7 +292,7 @@ impl Run {
             let asked: Vec<_> = left.drain(..).map(propose).collect();
             for (key, receiver) in asked {
                 match timeout(ANSWER, receiver).await {
-                    Ok(Ok(Outcome::Applied)) => _ = self.acknowledged.insert(key),
+                    Ok(Ok(ProposalOutcome::Applied)) => _ = self.acknowledged.insert(key),
                     _ => {
                         left.push(key);
                         self.rest().await;
@@ -332,7 +332,8 @@ impl Run {
             let known = self.handle(STRUCK, *region).map_or(0, |handle| handle.applied_index());
             let truncated = |run: &Self| {
                 let rows = run.nodes[&run.leads(*region)?.0].host.db();
-                let state = rows.get_cf(rows.cf_handle("host")?, Key::ApplyState(*region).encode()).expect("readable");
+                let state =
+                    rows.get_cf(rows.cf_handle("host")?, HostKey::ApplyState(*region).encode()).expect("readable");
                 ApplyState::decode(&state?).map(|state| state.truncated_index)
             };
             while truncated(self).is_none_or(|index| index <= known + 20) {
@@ -428,7 +429,7 @@ impl Run {
                 self.rest().await;
             }
             let node = &self.nodes[&host];
-            assert_eq!(node.host.missed(), [], "host {host} has given up peers");
+            assert_eq!(node.host.lost_peers(), [], "host {host} has given up peers");
             assert!(!self.dir.path().join(host.to_string()).join("lost").exists());
             assert_indexed(&node.host);
         }
@@ -437,7 +438,7 @@ impl Run {
 
 /// Does one run, with a crash after write `last` of the struck host. Returns how many writes there were, and how many raft snapshots
 /// arrived together with entries.
-fn run(end: End, last: u64) -> (u64, usize) {
+fn run(end: CrashKind, last: u64) -> (u64, usize) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.expect("a runtime");
     let done = runtime.block_on(async {
@@ -458,7 +459,7 @@ fn run(end: End, last: u64) -> (u64, usize) {
 }
 
 /// Does one run for each write.
-fn strike_after_each(end: End) {
+fn strike_after_each(end: CrashKind) {
     let (writes, accompanied) = run(end, u64::MAX);
     assert!(accompanied > 0, "no raft snapshot has come together with entries");
     for last in 1..=writes {
@@ -471,10 +472,10 @@ fn strike_after_each(end: End) {
 
 #[test]
 fn whatever_was_written_is_true_if_the_process_ends_there() {
-    strike_after_each(End::Killed);
+    strike_after_each(CrashKind::Killed);
 }
 
 #[test]
-fn whatever_was_synced_is_true_if_the_power_fails_there() {
-    strike_after_each(End::PowerFailed);
+fn synced_state_survives_power_failure() {
+    strike_after_each(CrashKind::PowerFailed);
 }

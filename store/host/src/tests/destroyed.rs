@@ -11,18 +11,18 @@ use braid_proto::pb::{Peer, RegionEpoch};
 use prost::Message as _;
 use raft::eraftpb::MessageType;
 
-use super::changes::voters;
 use super::cluster::{Cluster, eventually, mpsc, propose, region};
+use super::conf_change::voters;
 use super::kv::{Event, Kv, assert_indexed};
 use super::net::{dismisses, is};
 use super::splits::{spec, split};
-use crate::destroy::{clear_away, clear_data, put_cleared, put_tombstone};
+use crate::admin::merge::raised;
+use crate::destroy::{clear_data, clear_destroyed_peer, put_cleared, put_tombstone};
 use crate::log::{LogOp, LogWrite};
-use crate::merge::raised;
-use crate::meta::{Key, RaftState, RegionState};
-use crate::table::Holder;
+use crate::meta::{HostKey, RaftState, RegionState};
+use crate::region_table::RangeReservation;
 use crate::tasks::ApplyTask;
-use crate::{Outcome, PeerChange, recover};
+use crate::{PeerChange, ProposalOutcome, open};
 
 /// A region with voters 1, 2, 3 and an up-to-date learner on host 4.
 fn with_learner(lonely: Duration) -> Cluster {
@@ -30,7 +30,7 @@ fn with_learner(lonely: Duration) -> Cluster {
 }
 
 fn with_learner_in(mut cluster: Cluster, lonely: Duration) -> Cluster {
-    cluster.timing.lonely = lonely;
+    cluster.timing.leader_missing = lonely;
     (1..=4).for_each(|host| cluster.start(host));
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
     cluster.put(1, "k", "v");
@@ -66,10 +66,10 @@ fn a_peer_that_applies_its_own_removal_is_destroyed() {
     let last = cluster.handle(4, 1).unwrap();
     assert_destroyed(&cluster, 4);
     assert!(!last.lease(term) && last.report().is_none());
-    assert_eq!(propose(&last, term, "late", "v").recv().unwrap(), Outcome::Dropped);
+    assert_eq!(propose(&last, term, "late", "v").recv().unwrap(), ProposalOutcome::Dropped);
     assert!(handle.region().peer(PeerId(24)).is_some(), "the leader has not applied it yet");
     drop(gate);
-    assert_eq!(blocked.recv().unwrap(), Outcome::Applied);
+    assert_eq!(blocked.recv().unwrap(), ProposalOutcome::Applied);
     assert_eq!(receiver.recv().unwrap(), Ok(()));
     cluster.put(1, "after", "v");
 }
@@ -93,7 +93,7 @@ fn members_tell_a_voter_that_was_away_while_it_was_removed() {
     cluster.change(1, &PeerChange::Remove(StoreId(3)));
     // The leader has stopped telling it.
     eventually("the region sleeps", || {
-        [1, 2, 4].iter().all(|host| cluster.handle(*host, 1).unwrap().asleep()).then_some(())
+        [1, 2, 4].iter().all(|host| cluster.handle(*host, 1).unwrap().is_hibernating()).then_some(())
     });
     cluster.start(3);
     assert!(cluster.handle(3, 1).is_some(), "it does not know of its removal yet");
@@ -110,12 +110,14 @@ fn a_peer_that_is_in_the_way_of_a_newer_region_is_lonely_soon() {
     cluster.stop(4);
     cluster.change(1, &PeerChange::Remove(StoreId(4)));
     cluster.net.filter(Box::new(|_, _, message| !dismisses(message)));
-    eventually("the region is split", || (split(&cluster.leader(1).1, spec("m", 2)) == Outcome::Applied).then_some(()));
+    eventually("the region is split", || {
+        (split(&cluster.leader(1).1, spec("m", 2)) == ProposalOutcome::Applied).then_some(())
+    });
     cluster.put(2, "x", "v");
     cluster.change(2, &PeerChange::AddLearner(Peer::learner(34, 4)));
     cluster.start(4);
     let host = &cluster.nodes[&4].host;
-    let lonely = eventually("it is lonely", || Some(host.lonely(9)).filter(|lonely| !lonely.is_empty()));
+    let lonely = eventually("it is lonely", || Some(host.peers_missing_leader(9)).filter(|lonely| !lonely.is_empty()));
     assert_eq!(lonely, [(RegionId(1), PeerId(24), known)]);
     assert!(host.destroy_peer(RegionId(1), PeerId(24), known));
     cluster.await_value(4, "x", "v");
@@ -131,11 +133,11 @@ fn placement_has_a_lonely_peer_destroyed() {
     cluster.net.isolate(4);
     cluster.start(4);
     let host = &cluster.nodes[&4].host;
-    assert!(host.lonely(9).is_empty());
-    let lonely = eventually("it is lonely", || Some(host.lonely(9)).filter(|lonely| !lonely.is_empty()));
+    assert!(host.peers_missing_leader(9).is_empty());
+    let lonely = eventually("it is lonely", || Some(host.peers_missing_leader(9)).filter(|lonely| !lonely.is_empty()));
     assert_eq!(lonely, [(RegionId(1), PeerId(24), known)]);
-    assert!(host.lonely(0).is_empty());
-    assert!((1..=3).all(|other| cluster.nodes[&other].host.lonely(9).is_empty()));
+    assert!(host.peers_missing_leader(0).is_empty());
+    assert!((1..=3).all(|other| cluster.nodes[&other].host.peers_missing_leader(9).is_empty()));
     // Requests with an older epoch, or for another peer or region, have no effect.
     let older = RegionEpoch { conf_ver: known.conf_ver - 1, ..known };
     assert!(!host.destroy_peer(RegionId(1), PeerId(24), older));
@@ -143,13 +145,13 @@ fn placement_has_a_lonely_peer_destroyed() {
     assert!(!host.destroy_peer(RegionId(2), PeerId(24), now));
     assert!(host.destroy_peer(RegionId(1), PeerId(24), now));
     assert_destroyed(&cluster, 4);
-    assert!(cluster.nodes[&4].host.lonely(9).is_empty());
+    assert!(cluster.nodes[&4].host.peers_missing_leader(9).is_empty());
 }
 
 #[test]
 fn a_blank_peer_that_was_destroyed_never_comes_back() {
     let mut cluster = Cluster::new(0);
-    cluster.timing.lonely = Duration::from_millis(700);
+    cluster.timing.leader_missing = Duration::from_millis(700);
     (1..=4).for_each(|host| cluster.start(host));
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
     cluster.put(1, "k", "v");
@@ -166,10 +168,10 @@ fn a_blank_peer_that_was_destroyed_never_comes_back() {
     eventually("it is there", || (met.load(Ordering::Acquire) > 3).then_some(()));
     cluster.net.isolate(4);
     let host = &cluster.nodes[&4].host;
-    let lonely = eventually("it is lonely", || Some(host.lonely(9)).filter(|lonely| !lonely.is_empty()));
+    let lonely = eventually("it is lonely", || Some(host.peers_missing_leader(9)).filter(|lonely| !lonely.is_empty()));
     assert_eq!(lonely, [(RegionId(1), PeerId(24), RegionEpoch::default())]);
     assert!(host.destroy_peer(RegionId(1), PeerId(24), RegionEpoch::default()));
-    eventually("it is gone", || host.lonely(9).is_empty().then_some(()));
+    eventually("it is gone", || host.peers_missing_leader(9).is_empty().then_some(()));
     cluster.net.heal();
     cluster.net.snapshots_to_fail.store(0, Ordering::Release);
     // Nothing brings it back, not even a restart.
@@ -213,7 +215,7 @@ fn the_end_of_a_blank_peer_does_not_touch_the_one_that_took_its_place() {
     cluster.put(1, "k", "old");
     // As if the worker had given up a blank peer just before it was told that the region was created.
     let blank = Peer::voter(9, 1);
-    cluster.nodes[&1].host.core().apply_later(ApplyTask::Bury { region: 1, own: blank });
+    cluster.nodes[&1].host.core().schedule_apply(ApplyTask::Tombstone { region: 1, own: blank });
     cluster.put(1, "k", "new");
     assert_eq!(cluster.get(1, "k").as_deref(), Some("new"));
 }
@@ -227,11 +229,11 @@ fn a_removed_peer_whose_data_a_raft_snapshot_is_about_to_replace_waits_for_that(
     let core = cluster.nodes[&1].host.core();
     // A raft snapshot of the left region has arrived, which has absorbed the right one.
     assert!(core.table.lock().reserve_over(1, KeyRange { start: "".into(), end: "".into() }, &[2]));
-    let bury = || core.apply_later(ApplyTask::Bury { region: 2, own: right.peers[0] });
+    let bury = || core.schedule_apply(ApplyTask::Tombstone { region: 2, own: right.peers[0] });
     bury();
     cluster.put(2, "y", "v");
-    // The snapshot was refused, and the peer is told again.
-    core.table.lock().release(1, Holder::Snapshot);
+    // The snapshot was rejected, and the peer is told again.
+    core.table.lock().release(1, RangeReservation::Snapshot);
     bury();
     eventually("its data is deleted", || cluster.get(1, "y").is_none().then_some(()));
     let cleared =
@@ -252,9 +254,9 @@ fn the_tombstone_of_an_absorbed_region_keeps_its_epoch_when_the_rest_of_its_data
     let (source, rest) = (region(2, "m", "", &[1]), region(2, "p", "", &[1]));
     let cleared = RegionState::tombstone(raised(&source), source.peers[0], false);
     let grave = RegionState { replaced: Some(rest.clone()), ..cleared.clone() };
-    core.db.put_cf(core.cf_host(), Key::RegionState(2).encode(), grave.encode_to_vec()).unwrap();
+    core.db.put_cf(core.cf_host(), HostKey::RegionState(2).encode(), grave.encode_to_vec()).unwrap();
     assert!(core.table.lock().reserve(2, rest.range()));
-    clear_away(core, &rest);
+    clear_destroyed_peer(core, &rest);
     assert_eq!(core.tombstone_state(2), Some(cleared));
 }
 
@@ -278,7 +280,7 @@ fn a_destruction_is_finished_after_a_crash_at_any_step() {
         cluster.stop(1);
         {
             let kv = Kv::default();
-            let opened = recover::open(&cluster.config(1), &kv).unwrap();
+            let opened = open::open(&cluster.config(1), &kv).unwrap();
             let own = left.peers[0];
             put_tombstone(&opened.db, &left, own);
             if crash >= Crash::Log {
@@ -326,7 +328,7 @@ fn votes_of_a_later_blank_peer_outlive_the_tombstone() {
     cluster.stop(1);
     let state = RaftState { peer_id: 91, term: 70, vote: 92, commit: 0 };
     {
-        let opened = recover::open(&cluster.config(1), &Kv::default()).unwrap();
+        let opened = open::open(&cluster.config(1), &Kv::default()).unwrap();
         let mut write = LogWrite::default();
         write.push(1, LogOp::Clean);
         write.push(1, LogOp::State(state));
@@ -334,7 +336,7 @@ fn votes_of_a_later_blank_peer_outlive_the_tombstone() {
         put_cleared(&opened.db, 1, &RegionState::tombstone(old.clone(), old.peers[0], true));
         opened.log.write(write, true).unwrap();
     }
-    let opened = recover::open(&cluster.config(1), &Kv::default()).unwrap();
+    let opened = open::open(&cluster.config(1), &Kv::default()).unwrap();
     assert_eq!(opened.log.raft_state(1).unwrap(), Some(state));
     assert!(opened.regions.is_empty());
     assert!(fs::exists(cluster.folder(1)).unwrap());

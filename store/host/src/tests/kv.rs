@@ -13,7 +13,7 @@ use dashmap::DashMap;
 use parking_lot::Mutex;
 
 use super::cluster::{eventually, get};
-use crate::{DataRange, Entry, Frozen, Host, PeerHandle, RegionMachine, StateMachine, is_damage};
+use crate::{DataEntry, DataRange, Frozen, Host, PeerHandle, RegionMachine, StateMachine, is_corruption};
 
 pub const CF: &str = "data";
 /// Rows `value=key` with empty values, one for every key.
@@ -158,7 +158,7 @@ impl StateMachine for Kv {
 }
 
 impl RegionMachine for KvRegion {
-    fn apply(&self, entries: &[Entry], mut batch: WriteBatch) {
+    fn apply(&self, entries: &[DataEntry], mut batch: WriteBatch) {
         let _gate = self.gate.lock();
         let (data, index) = (self.db.cf_handle(CF).unwrap(), self.db.cf_handle(INDEX).unwrap());
         let mut written: HashMap<&str, &str> = HashMap::new();
@@ -199,8 +199,8 @@ impl RegionMachine for KvRegion {
         self.events.lock().push(Event::Merged(source.id));
     }
 
-    fn on_damage(&self, why: &str) -> bool {
-        assert!(is_damage(why), "{why}");
+    fn on_corruption(&self, why: &str) -> bool {
+        assert!(is_corruption(why), "{why}");
         self.events.lock().push(Event::Damaged);
         true
     }

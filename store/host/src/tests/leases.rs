@@ -9,12 +9,12 @@ use raft::eraftpb::MessageType;
 
 use super::cluster::{Cluster, eventually, mpsc, propose, region, timing, transfer};
 use super::net::is;
-use crate::Outcome;
-use crate::config::Timing;
-use crate::support::{MonotonicTime, SupportConfig};
+use crate::ProposalOutcome;
+use crate::config::HostTiming;
+use crate::liveness::store_liveness::{MonotonicTime, SupportConfig};
 
 #[test]
-fn an_idle_leader_keeps_its_lease_and_hardly_speaks() {
+fn idle_leader_keeps_lease_with_few_messages() {
     let cluster = Cluster::three();
     cluster.put(1, "k", "v");
     let (_, handle, term) = cluster.leader(1);
@@ -42,7 +42,7 @@ fn an_idle_leader_keeps_its_lease_and_hardly_speaks() {
 }
 
 #[test]
-fn no_lease_of_an_old_leader_overlaps_with_a_new_leader() {
+fn old_leader_lease_never_overlaps_new_leader() {
     let mut cluster = Cluster::three();
     for round in 0..12 {
         replace_leader(&mut cluster, round, |_, _| {});
@@ -77,10 +77,10 @@ fn replace_leader(cluster: &mut Cluster, round: usize, meanwhile: impl FnOnce(&m
 }
 
 /// The timing of a host whose election timeout is `times` the usual one of these tests.
-fn patient(times: u32) -> Timing {
+fn patient(times: u32) -> HostTiming {
     let usual = timing();
     let grace = usual.election() * (times - 1);
-    Timing {
+    HostTiming {
         election_ticks: usual.election_ticks * times as usize,
         support: SupportConfig { grace, ..usual.support },
         ..usual
@@ -90,7 +90,7 @@ fn patient(times: u32) -> Timing {
 /// As during a rolling restart with another `--election-timeout`: each host that restarts forgets its promises, and waits for another time
 /// than before.
 #[test]
-fn hosts_with_different_election_timeouts_never_have_two_leases() {
+fn leader_leases_never_overlap_with_mixed_election_timeouts() {
     let mut cluster = Cluster::new(0);
     for host in 1..=3 {
         cluster.timing = patient(host as u32);
@@ -124,7 +124,7 @@ fn no_transfer_begins_to_a_host_that_has_fallen_silent_beside_a_resting_leader()
 }
 
 #[test]
-fn a_failed_transfer_ends_the_lease_of_the_term_and_the_leader_begins_a_new_one() {
+fn failed_leader_transfer_ends_lease_and_starts_new_term() {
     let cluster = Cluster::three();
     cluster.put(1, "k", "v");
     let (leader, handle, term) = cluster.leader(1);
@@ -158,7 +158,7 @@ fn a_failed_transfer_ends_the_lease_of_the_term_and_the_leader_begins_a_new_one(
 }
 
 #[test]
-fn a_target_that_hears_late_of_its_transfer_breaks_no_lease() {
+fn delayed_leader_transfer_breaks_no_lease() {
     let cluster = Cluster::three();
     cluster.put(1, "k", "v");
     let (leader, handle, term) = cluster.leader(1);
@@ -202,7 +202,7 @@ fn support_alone_makes_no_lease_without_the_voters_having_been_seen() {
     assert!(!handle.lease(term));
     cluster.net.heal();
     cluster.put(1, "k", "v");
-    assert_ne!(outcome.recv().unwrap(), Outcome::Unknown);
+    assert_ne!(outcome.recv().unwrap(), ProposalOutcome::Unknown);
     let (_, handle, term) = cluster.leader(1);
     eventually("a lease again", || handle.lease(term).then_some(()));
 }
@@ -259,7 +259,7 @@ fn a_peer_that_voted_before_a_restart_keeps_still_even_if_its_region_is_created_
         follower.campaign();
         asked.load(Ordering::Acquire).then_some(())
     });
-    assert!(MonotonicTime::monotonic().since(start) >= cluster.timing.quiet(), "a promise may still have held");
+    assert!(MonotonicTime::monotonic().since(start) >= cluster.timing.vote_delay(), "a promise may still have held");
 }
 
 #[test]
@@ -277,6 +277,6 @@ fn answers_that_are_late_cost_no_leadership_while_the_stores_support_it() {
     let pause = cluster.timing.election() * 5 / 2;
     eventually("more than two election timeouts", || (MonotonicTime::monotonic().since(start) > pause).then_some(()));
     cluster.net.heal();
-    assert_eq!(outcome.recv().unwrap(), Outcome::Applied);
+    assert_eq!(outcome.recv().unwrap(), ProposalOutcome::Applied);
     assert_eq!(handle.term(), term);
 }

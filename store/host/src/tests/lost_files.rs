@@ -12,7 +12,7 @@ use crate::database::open_db;
 use crate::error::OpenError;
 use crate::meta::CF_HOST;
 use crate::meta::IDENT;
-use crate::recover::{self};
+use crate::open::{self};
 
 /// All files below `dir`, in order.
 fn files(dir: &Path) -> Vec<PathBuf> {
@@ -53,8 +53,8 @@ fn put(db: &DB, family: &str, key: &str) {
 
 #[test]
 fn a_host_has_everything_or_sets_its_directory_aside_whichever_file_is_lost() {
-    let (mut cluster, mut dice) = (Cluster::three(), Dice::new(1));
-    let rows: Vec<(String, String)> = (0..60).map(|n| (format!("k{n}"), dice.text(40_000))).collect();
+    let (mut cluster, mut rng) = (Cluster::three(), Dice::new(1));
+    let rows: Vec<(String, String)> = (0..60).map(|n| (format!("k{n}"), rng.text(40_000))).collect();
     // Some rows end in a table, and the others in three write-ahead logs.
     for (rows, flushed) in rows.chunks(15).zip([&[CF, CF_HOST][..], &[CF_HOST], &[CF_HOST], &[]]) {
         for (key, value) in rows {
@@ -69,19 +69,19 @@ fn a_host_has_everything_or_sets_its_directory_aside_whichever_file_is_lost() {
     let dir = cluster.folder(3);
     assert!(["log", "raftlog", "sst"].iter().all(|kind| of_kind(&dir, kind).len() > 1), "{:?}", files(&dir));
     let whole = contents(&dir);
-    let open = || recover::open(&cluster.config(3), &Kv::default());
+    let open = || open::open(&cluster.config(3), &Kv::default());
     let state =
-        |it: &recover::Opened| (it.log.span(1).map(|span| span.1), it.log.raft_state(1).unwrap(), it.incarnation);
+        |it: &open::OpenedHostDir| (it.log.span(1).map(|span| span.1), it.log.raft_state(1).unwrap(), it.incarnation);
     let expected = state(&open().unwrap());
     for (path, bytes) in &whole {
-        for left in [None, Some(0), Some(dice.below(bytes.len().max(1) as u64))] {
+        for left in [None, Some(0), Some(rng.below(bytes.len().max(1) as u64))] {
             let case = format!("{left:?} bytes of {}", path.display());
             put_back(&dir, &whole);
             left.map_or_else(|| fs::remove_file(path).unwrap(), |bytes| cut(path, bytes));
             match open() {
                 // Without it, the directory could be that of another host.
                 Err(error) => assert!(path.ends_with(IDENT), "{case}: {error}"),
-                Ok(opened) if opened.regions.is_empty() => assert_eq!(opened.missed.len(), 1, "{case}"),
+                Ok(opened) if opened.regions.is_empty() => assert_eq!(opened.lost_peers.len(), 1, "{case}"),
                 Ok(opened) => {
                     assert_eq!(state(&opened), expected, "{case}");
                     assert!(rows.iter().all(|(key, value)| get(&opened.db, key).as_ref() == Some(value)), "{case}");

@@ -7,21 +7,21 @@ use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 use raft::eraftpb::{Entry, MessageType};
 
-use super::changes::ask;
 use super::cluster::{Cluster, eventually, mpsc, propose, region, timing};
+use super::conf_change::ask;
 use super::kv::{Event, Kv, assert_indexed, merge_row};
 use super::net::is;
 use crate::log::{LogOp, LogWrite};
 use crate::meta::RaftState;
-use crate::{ChangeRefused, Frozen, Outcome, PeerChange, PeerHandle, SplitSpec, recover};
+use crate::{ChangeRejected, Frozen, PeerChange, PeerHandle, ProposalOutcome, SplitSpec, open};
 
 mod chaos;
 mod lagging;
-mod unled;
+mod leaderless;
 
-type Answer = Result<(), ChangeRefused>;
+type Answer = Result<(), ChangeRejected>;
 
-fn wait(step: impl FnOnce(crate::Changed)) -> Answer {
+fn wait(step: impl FnOnce(crate::AdminCallback)) -> Answer {
     let (sender, receiver) = mpsc::channel();
     step(Box::new(move |ended| _ = sender.send(ended)));
     receiver.recv().unwrap()
@@ -71,7 +71,7 @@ impl Cluster {
             let target = self.leader(target).1.region();
             match freeze(&handle, term, &target) {
                 Ok(()) => Some((handle, target)),
-                Err(ChangeRefused::Invalid(why)) => panic!("{why}"),
+                Err(ChangeRejected::Invalid(why)) => panic!("{why}"),
                 Err(_) => None,
             }
         });
@@ -118,7 +118,7 @@ impl Cluster {
 
 /// Whether a stopped host still has a log of `region`.
 fn log_of(cluster: &Cluster, host: u64, region: u64) -> bool {
-    let opened = recover::open(&cluster.config(host), &Kv::default()).unwrap();
+    let opened = open::open(&cluster.config(host), &Kv::default()).unwrap();
     opened.log.span(region).is_some() || opened.log.raft_state(region).unwrap().is_some()
 }
 
@@ -131,7 +131,7 @@ fn either_neighbour_takes_in_the_other_one() {
         let last = cluster.handle(1, source).unwrap();
         cluster.merge(source, target, &[1, 2, 3]);
         assert!(before.1.lease(before.2), "the target's lease continues");
-        assert_eq!(propose(&last, last.term(), "late", "v").recv().unwrap(), Outcome::Dropped);
+        assert_eq!(propose(&last, last.term(), "late", "v").recv().unwrap(), ProposalOutcome::Dropped);
         for host in 1..=3 {
             cluster.await_merged(source, target, host);
             let whole = cluster.handle(host, target).unwrap().region();
@@ -181,7 +181,7 @@ fn either_neighbour_takes_in_the_other_one() {
 #[test]
 fn a_frozen_region_does_nothing_and_stays() {
     let mut cluster = Cluster::new(0);
-    cluster.timing.lonely = Duration::from_millis(300);
+    cluster.timing.leader_missing = Duration::from_millis(300);
     (1..=4).for_each(|host| cluster.start(host));
     fill(&cluster);
     let (leader, handle, term) = cluster.leader(2);
@@ -191,9 +191,9 @@ fn a_frozen_region_does_nothing_and_stays() {
         Region { end: "k".into(), ..(*target).clone() },
         Region { peers: target.peers[..2].to_vec(), ..(*target).clone() },
     ] {
-        assert!(matches!(freeze(&handle, term, &wrong), Err(ChangeRefused::Invalid(_))));
+        assert!(matches!(freeze(&handle, term, &wrong), Err(ChangeRejected::Invalid(_))));
     }
-    assert_eq!(freeze(&handle, Term(term.0 + 1), &target), Err(ChangeRefused::NotLeader));
+    assert_eq!(freeze(&handle, Term(term.0 + 1), &target), Err(ChangeRejected::NotLeader));
     eventually("a refusal costs no lease", || handle.lease(term).then_some(()));
 
     let frozen = cluster.freeze(2, 1);
@@ -204,29 +204,31 @@ fn a_frozen_region_does_nothing_and_stays() {
     let (sender, receiver) = mpsc::channel();
     let spec = SplitSpec { key: "p".into(), child_id: RegionId(3), child_peer_ids };
     handle.propose_split(term, spec, Box::new(move |outcome| _ = sender.send(outcome)));
-    assert_eq!(receiver.recv().unwrap(), Outcome::Dropped);
+    assert_eq!(receiver.recv().unwrap(), ProposalOutcome::Dropped);
     let refused = ask(&handle, term, PeerChange::AddLearner(Peer::learner(24, 4)));
-    assert!(matches!(refused, Err(ChangeRefused::NotNow(_))));
+    assert!(matches!(refused, Err(ChangeRejected::NotNow(_))));
     // It is not thawed without proof, and only absorbed in the state in which it was frozen.
-    assert!(matches!(thaw(&handle, term), Err(ChangeRefused::NotNow(_))));
+    assert!(matches!(thaw(&handle, term), Err(ChangeRejected::NotNow(_))));
     cluster.await_frozen(2, frozen, &[1, 2, 3]);
     let (_, into, into_term) = cluster.leader(1);
     let other = Region { end: "z".into(), ..(*handle.region()).clone() };
-    assert!(matches!(merge(&into, into_term, &other), Err(ChangeRefused::NotNow(_))));
+    assert!(matches!(merge(&into, into_term, &other), Err(ChangeRejected::NotNow(_))));
 
     // A frozen peer that is cut off is not reported as lonely, and placement cannot destroy it.
     let follower = leader % 3 + 1;
     cluster.net.isolate(follower);
     let host = &cluster.nodes[&follower].host;
-    eventually("the target's peer is lonely", || (host.lonely(9).first()?.0 == RegionId(1)).then_some(()));
-    assert_eq!(host.lonely(9).len(), 1);
+    eventually("the target's peer is lonely", || {
+        (host.peers_missing_leader(9).first()?.0 == RegionId(1)).then_some(())
+    });
+    assert_eq!(host.peers_missing_leader(9).len(), 1);
     let known = RegionEpoch { conf_ver: 9, version: 9 };
     assert!(!host.destroy_peer(RegionId(2), PeerId(20 + follower), known));
     cluster.net.heal();
 
     // Proposing data ends the term, and the data is never applied.
     let (_, handle, term) = cluster.leader(2);
-    assert_eq!(propose(&handle, term, "y", "never").recv().unwrap(), Outcome::Dropped);
+    assert_eq!(propose(&handle, term, "y", "never").recv().unwrap(), ProposalOutcome::Dropped);
     eventually("the leader gives up", || (handle.term() > term).then_some(()));
 
     // All of this still holds after a restart, and the state machine is told.
@@ -274,7 +276,7 @@ fn a_freeze_that_is_refused_or_has_ended_leaves_the_term_whole() {
             eventually("the worker has taken the freeze", || (!asking.lease(term) || is_refused()).then_some(()));
         });
         handle.propose(term, "x=v".into(), both);
-        assert_eq!(receiver.recv().unwrap(), Outcome::Applied);
+        assert_eq!(receiver.recv().unwrap(), ProposalOutcome::Applied);
         eventually("the worker has heard of it", || handle.lease(term).then_some(()));
     }
     let frozen = eventually("it is frozen", || {
@@ -284,7 +286,7 @@ fn a_freeze_that_is_refused_or_has_ended_leaves_the_term_whole() {
     let (_, into, into_term) = cluster.leader(1);
     assert_eq!(bump(&into, into_term, frozen.epoch), Ok(()));
     eventually("it is thawed", || thaw(&handle, term).ok());
-    assert_eq!(propose(&handle, term, "y", "v").recv().unwrap(), Outcome::Applied);
+    assert_eq!(propose(&handle, term, "y", "v").recv().unwrap(), ProposalOutcome::Applied);
 }
 
 #[test]
@@ -296,14 +298,14 @@ fn the_next_leader_thaws_what_a_dead_one_froze() {
     cluster.stop(dead);
     let left: Vec<u64> = (1..=3).filter(|host| *host != dead).collect();
     let (_, into, into_term) = cluster.leader_among(1, &left);
-    assert_eq!(bump(&into, into_term, RegionEpoch { version: 7, ..frozen.epoch }), Err(ChangeRefused::Epoch));
+    assert_eq!(bump(&into, into_term, RegionEpoch { version: 7, ..frozen.epoch }), Err(ChangeRejected::Epoch));
     assert_eq!(bump(&into, into_term, frozen.epoch), Ok(()));
-    assert_eq!(bump(&into, into_term, frozen.epoch), Err(ChangeRefused::Epoch));
+    assert_eq!(bump(&into, into_term, frozen.epoch), Err(ChangeRejected::Epoch));
     let handle = eventually("it is thawed", || {
         let (_, handle, term) = cluster.leader_among(2, &left);
         match thaw(&handle, term) {
             Ok(()) => Some(handle),
-            Err(ChangeRefused::NotNow(_)) => None,
+            Err(ChangeRejected::NotNow(_)) => None,
             Err(other) => panic!("{other}"),
         }
     });
@@ -335,7 +337,7 @@ fn a_region_goes_on_once_what_it_was_to_go_into_is_part_of_another() {
     let middle = cluster.freeze(2, 3);
     let first = cluster.freeze(1, 2);
     let (_, handle, term) = cluster.leader(1);
-    assert!(matches!(thaw(&handle, term), Err(ChangeRefused::NotNow(_))), "the middle region may still be thawed");
+    assert!(matches!(thaw(&handle, term), Err(ChangeRejected::NotNow(_))), "the middle region may still be thawed");
     cluster.await_frozen(2, middle, &[1, 2, 3]);
     cluster.await_frozen(1, first, &[1, 2, 3]);
     let source = cluster.leader(2).1.region();
@@ -356,7 +358,7 @@ fn a_region_goes_on_once_what_it_was_to_go_into_is_part_of_another() {
 }
 
 #[test]
-fn of_merge_and_bump_exactly_one_wins_everywhere() {
+fn merge_and_epoch_bump_race_has_one_winner() {
     let mut wins = [0, 0];
     for round in 0..6 {
         let cluster = steady_two();
@@ -382,7 +384,7 @@ fn of_merge_and_bump_exactly_one_wins_everywhere() {
             into.propose_bump(term, frozen.epoch, done(1));
         }
         drop(gate);
-        assert_eq!(blocked.recv().unwrap(), Outcome::Applied);
+        assert_eq!(blocked.recv().unwrap(), ProposalOutcome::Applied);
         let answers = [receiver.recv().unwrap(), receiver.recv().unwrap()];
         let won: Vec<usize> = answers.iter().filter(|(_, ended)| ended.is_ok()).map(|(which, _)| *which).collect();
         assert_eq!(won.len(), 1, "{answers:?}");
@@ -408,7 +410,7 @@ fn a_merge_is_finished_after_a_crash_at_any_step() {
     cluster.await_merged(2, 1, 1);
     cluster.stop(1);
     {
-        let opened = recover::open(&cluster.config(1), &Kv::default()).unwrap();
+        let opened = open::open(&cluster.config(1), &Kv::default()).unwrap();
         let mut write = LogWrite::default();
         let entry = |index| Entry { index, term: 6, ..Entry::default() };
         write.push(2, LogOp::Append((6..9).map(entry).collect()));
@@ -424,7 +426,7 @@ fn a_merge_is_finished_after_a_crash_at_any_step() {
         cluster.put(1, "y", "v");
         cluster.stop(1);
     }
-    let opened = recover::open(&cluster.config(1), &Kv::default()).unwrap();
+    let opened = open::open(&cluster.config(1), &Kv::default()).unwrap();
     assert_eq!(opened.regions.len(), 1);
     assert_eq!(opened.regions[0].absorbed, [2]);
 }
@@ -444,7 +446,7 @@ fn entries_of_a_merge_reach_everybody_while_hosts_come_and_go() {
             let (sender, receiver) = mpsc::channel();
             let spec = SplitSpec { key: "m".into(), child_id: RegionId(3), child_peer_ids: vec![31, 32, 33] };
             handle.propose_split(term, spec, Box::new(move |outcome| _ = sender.send(outcome)));
-            assert_eq!(receiver.recv().unwrap(), Outcome::Applied);
+            assert_eq!(receiver.recv().unwrap(), ProposalOutcome::Applied);
         }
         cluster.put(source, key, "v");
         let frozen = cluster.freeze(source, target);

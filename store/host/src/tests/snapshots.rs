@@ -15,11 +15,11 @@ use rocksdb::{Options, SstFileWriter};
 use super::cluster::{Cluster, clock, eventually, get, region};
 use super::kv::{CF, Event, INDEX, Kv, assert_indexed, niceness};
 use crate::log::{LogOp, LogWrite};
-use crate::mail::SnapshotDir;
+use crate::mailbox::SnapshotDir;
 use crate::meta::{ApplyState, RaftState};
-use crate::recover;
+use crate::open;
 use crate::snapshot::{put_intent, replace_data, write_normal};
-use crate::tasks::Install;
+use crate::tasks::InstallSnapshotTask;
 use crate::{PeerChange, StateMachine};
 
 /// Stops host 3, and writes until the others have truncated entries that it needs.
@@ -46,7 +46,7 @@ fn fall_behind(cluster: &mut Cluster) {
 /// The index up to which the log of region 1 is truncated.
 pub(super) fn truncated(cluster: &Cluster, host: u64) -> u64 {
     let db = cluster.nodes[&host].host.db();
-    let state = db.get_cf(db.cf_handle("host").unwrap(), crate::meta::Key::ApplyState(1).encode()).unwrap();
+    let state = db.get_cf(db.cf_handle("host").unwrap(), crate::meta::HostKey::ApplyState(1).encode()).unwrap();
     ApplyState::decode(&state.unwrap()).unwrap().truncated_index
 }
 
@@ -179,10 +179,10 @@ fn a_raft_snapshot_that_has_arrived_does_not_wait_behind_those_that_are_made() {
     cluster.start(1);
     cluster.create(&[region(1, "", "h", &[1]), region(2, "h", "p", &[1]), region(3, "p", "", &[2])]);
     let mut random = Dice::new(1);
-    let mut letter = || char::from(b' ' + random.below(64) as u8);
+    let mut inbound_message = || char::from(b' ' + random.below(64) as u8);
     for n in 0..100 {
         for (region, prefix) in [(1, "a"), (2, "i"), (3, "q")] {
-            let value: String = (0..if region == 3 { 1 } else { 40 << 10 }).map(|_| letter()).collect();
+            let value: String = (0..if region == 3 { 1 } else { 40 << 10 }).map(|_| inbound_message()).collect();
             cluster.put(region, &format!("{prefix}{n}"), &value.replace('=', "-"));
         }
     }
@@ -257,11 +257,11 @@ fn finish_installations(ahead: u64) {
         let (index, term) = (5000, 50);
         {
             let kv = Kv::default();
-            let opened = recover::open(&cluster.config(1), &kv).unwrap();
+            let opened = open::open(&cluster.config(1), &kv).unwrap();
             let dir = opened.snap_dir.join("in-1");
             let manifest = received(&dir, &old);
             let raft_state = RaftState { peer_id: 11, term, vote: 0, commit: index + ahead };
-            let install = Install {
+            let install = InstallSnapshotTask {
                 handle: crate::PeerHandle::detached(&old),
                 region: old.clone(),
                 replaced: Some(old.clone()),
@@ -314,8 +314,8 @@ fn a_newer_vote_outlives_an_interrupted_installation() {
     cluster.stop(1);
     {
         let kv = Kv::default();
-        let opened = recover::open(&cluster.config(1), &kv).unwrap();
-        let install = Install {
+        let opened = open::open(&cluster.config(1), &kv).unwrap();
+        let install = InstallSnapshotTask {
             handle: crate::PeerHandle::detached(&old),
             region: old.clone(),
             replaced: Some(old.clone()),
@@ -329,7 +329,7 @@ fn a_newer_vote_outlives_an_interrupted_installation() {
         opened.log.write(write, true).unwrap();
         put_intent(&opened.db, &install, "in-1", &[]).unwrap();
     }
-    let opened = recover::open(&cluster.config(1), &Kv::default()).unwrap();
+    let opened = open::open(&cluster.config(1), &Kv::default()).unwrap();
     let state = opened.log.raft_state(1).unwrap();
     assert_eq!(state, Some(RaftState { peer_id: 11, term: 60, vote: 12, commit: 5000 }));
     assert_eq!(get(&opened.db, "new").as_deref(), Some("from snapshot"));
@@ -343,9 +343,9 @@ fn a_snapshot_whose_files_are_lost_is_refused_until_somebody_accepts_the_loss() 
     cluster.put(1, "k", "old");
     cluster.stop(1);
     {
-        let opened = recover::open(&cluster.config(1), &Kv::default()).unwrap();
+        let opened = open::open(&cluster.config(1), &Kv::default()).unwrap();
         let dir = opened.snap_dir.join("in-1");
-        let install = Install {
+        let install = InstallSnapshotTask {
             handle: crate::PeerHandle::detached(&old),
             region: old.clone(),
             replaced: Some(old.clone()),

@@ -10,14 +10,14 @@ use super::cluster::{Cluster, clock, eventually, mpsc, region, transfer};
 use super::kv::{Event, assert_indexed};
 use super::net::is;
 use super::snapshots::truncated;
-use crate::{Outcome, PeerHandle, SplitSpec};
+use crate::{PeerHandle, ProposalOutcome, SplitSpec};
 
 pub fn spec(key: &'static str, child: u64) -> SplitSpec {
     let child_peer_ids = (1..=3).map(|host| child * 10 + host).collect();
     SplitSpec { key: key.into(), child_id: RegionId(child), child_peer_ids }
 }
 
-pub fn split(handle: &PeerHandle, spec: SplitSpec) -> Outcome {
+pub fn split(handle: &PeerHandle, spec: SplitSpec) -> ProposalOutcome {
     let (sender, receiver) = mpsc::channel();
     handle.propose_split(handle.term(), spec, Box::new(move |outcome| _ = sender.send(outcome)));
     receiver.recv().unwrap()
@@ -47,7 +47,7 @@ fn both_halves_go_on_while_proposals_keep_coming() {
             })
             .collect();
         cluster.await_value(leader, "a20", "v");
-        assert_eq!(split(&handle, spec("m", 2)), Outcome::Applied);
+        assert_eq!(split(&handle, spec("m", 2)), ProposalOutcome::Applied);
         let child = cluster.leader(2).1;
         let from = child.applied_index();
         eventually("the child takes writes", || (child.applied_index() > from + 10).then_some(()));
@@ -76,16 +76,16 @@ fn wrong_splits_are_refused_and_cost_no_lease() {
     let cluster = Cluster::three();
     let (_, handle, term) = cluster.leader(1);
     eventually("the lease", || handle.lease(term).then_some(()));
-    assert_eq!(split(&handle, SplitSpec { child_peer_ids: vec![1], ..spec("m", 2) }), Outcome::Dropped);
-    assert_eq!(split(&handle, spec("", 2)), Outcome::Dropped);
+    assert_eq!(split(&handle, SplitSpec { child_peer_ids: vec![1], ..spec("m", 2) }), ProposalOutcome::Dropped);
+    assert_eq!(split(&handle, spec("", 2)), ProposalOutcome::Dropped);
     assert!(handle.lease(term));
-    assert_eq!(split(&handle, spec("m", 2)), Outcome::Applied);
-    assert_eq!(split(&handle, spec("x", 3)), Outcome::Dropped);
+    assert_eq!(split(&handle, spec("m", 2)), ProposalOutcome::Applied);
+    assert_eq!(split(&handle, spec("x", 3)), ProposalOutcome::Dropped);
     eventually("the lease comes back after the split", || handle.lease(term).then_some(()));
 }
 
 #[test]
-fn the_lease_is_not_renewed_while_a_split_is_under_way() {
+fn leader_lease_is_not_renewed_during_split() {
     let mut cluster = Cluster::steady(0);
     // The lease must expire before the blocked thread makes the host unfit to lead.
     cluster.timing.support = super::cluster::timing().support;
@@ -108,7 +108,7 @@ fn the_lease_is_not_renewed_while_a_split_is_under_way() {
         eventually("the lease runs out while it still leads", || (!handle.lease(term)).then_some(()));
         assert!(handle.is_leader(term) && handle.applied_index() == last);
     }
-    assert_eq!(receiver.recv().unwrap(), Outcome::Applied);
+    assert_eq!(receiver.recv().unwrap(), ProposalOutcome::Applied);
     let term = cluster.leader(1).2;
     eventually("the lease comes back", || cluster.leader(1).1.lease(term).then_some(()));
 }
@@ -119,7 +119,7 @@ fn a_host_that_missed_the_split_applies_it_from_the_log() {
     cluster.put(1, "a", "1");
     cluster.stop(3);
     let (_, handle, _) = cluster.leader(1);
-    assert_eq!(split(&handle, spec("m", 2)), Outcome::Applied);
+    assert_eq!(split(&handle, spec("m", 2)), ProposalOutcome::Applied);
     cluster.put(1, "b", "1");
     cluster.put(2, "x", "1");
     cluster.start(3);
@@ -144,7 +144,7 @@ fn a_host_that_missed_the_split_and_its_log_takes_two_snapshots() {
     cluster.await_value(3, "z", "0");
     cluster.stop(3);
     let (_, handle, _) = cluster.leader(1);
-    assert_eq!(split(&handle, spec("m", 2)), Outcome::Applied);
+    assert_eq!(split(&handle, spec("m", 2)), ProposalOutcome::Applied);
     // The split is at this index or before it.
     let split_at = handle.applied_index();
     for n in 0..200 {
@@ -195,7 +195,7 @@ fn a_vote_request_that_is_faster_than_the_split_is_not_lost() {
         }
     }));
     handle.propose(term, "a=b".into(), Box::new(|_| ()));
-    assert_eq!(split(&handle, spec("m", 2)), Outcome::Applied);
+    assert_eq!(split(&handle, spec("m", 2)), ProposalOutcome::Applied);
     let child = cluster.handle(leader, 2).unwrap();
     asked.recv().unwrap();
     assert!(!child.is_leader(child.term()) && cluster.handle(others[1], 2).is_none());

@@ -9,11 +9,11 @@ use raft::eraftpb::MessageType;
 
 use super::cluster::{Cluster, eventually, mpsc, propose, region};
 use super::net::is;
-use crate::memory::MemoryDisk;
-use crate::{Outcome, PeerChange, SplitSpec};
+use crate::memory_disk::MemoryDisk;
+use crate::{PeerChange, ProposalOutcome, SplitSpec};
 
 #[test]
-fn no_region_waits_for_the_sync_of_another() {
+fn slow_database_sync_does_not_block_other_regions() {
     let mut cluster = Cluster::steady(0);
     cluster.threads = (1, 1);
     let disks = [1, 2].map(|host| {
@@ -47,7 +47,7 @@ fn no_region_waits_for_the_sync_of_another() {
     let ((_, parent, term), (sender, ended)) = (cluster.leader(2), mpsc::channel());
     let spec = SplitSpec { key: "e".into(), child_id: RegionId(6), child_peer_ids: vec![61] };
     parent.propose_split(term, spec, Box::new(move |outcome| _ = sender.send(outcome)));
-    assert_eq!(eventually("the split is applied", || ended.try_recv().ok()), Outcome::Applied);
+    assert_eq!(eventually("the split is applied", || ended.try_recv().ok()), ProposalOutcome::Applied);
     cluster.put(2, "c", "the parent goes on too");
     assert_eq!(host.log().raft_state(6).unwrap(), None, "a power failure could undo the split");
 

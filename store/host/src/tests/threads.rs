@@ -6,10 +6,10 @@ use std::time::Duration;
 use braid_proto::id::RegionId;
 
 use super::cluster::{Cluster, clock, eventually, mpsc, propose, region, transfer};
-use crate::Outcome;
-use crate::fitness::Part;
-use crate::mail::Mail;
-use crate::support::MonotonicTime;
+use crate::ProposalOutcome;
+use crate::liveness::stall_detector::HostComponent;
+use crate::liveness::store_liveness::MonotonicTime;
+use crate::mailbox::WorkerMsg;
 
 #[test]
 fn regions_are_spread_evenly_whatever_the_distance_between_their_ids() {
@@ -31,10 +31,10 @@ fn an_apply_thread_that_hangs_stops_no_other_and_is_noticed() {
     let held = propose(&handle, term, "a", "v");
     eventually("the host is unfit", || {
         cluster.put(2, "x", "v");
-        (node.host.vitals().stalled(MonotonicTime::monotonic()) == Some(Part::Apply(1))).then_some(())
+        (node.host.stall_detector().stalled(MonotonicTime::monotonic()) == Some(HostComponent::Apply(1))).then_some(())
     });
     drop(gate);
-    assert_eq!(held.recv(), Ok(Outcome::Applied));
+    assert_eq!(held.recv(), Ok(ProposalOutcome::Applied));
 }
 
 #[test]
@@ -45,10 +45,11 @@ fn the_leaders_of_any_worker_that_hangs_are_replaced() {
         cluster.create(&[region(id, "", "", &[1, 2, 3])]);
         cluster.put(id, "a", "before");
         let (host, ..) = cluster.leader(id);
-        // The worker itself refuses a proposal for an unknown region.
+        // The worker itself rejects a proposal for an unknown region.
         let (_release, held) = mpsc::channel::<()>();
-        let mail = Mail::Propose { region: 99, term: 0, data: "".into(), done: Box::new(move |_| _ = held.recv()) };
-        assert!(cluster.nodes[&host].host.core().post(id).mail.post(mail).is_ok());
+        let mail =
+            WorkerMsg::Propose { region: 99, term: 0, data: "".into(), done: Box::new(move |_| _ = held.recv()) };
+        assert!(cluster.nodes[&host].host.core().senders_of(id).mailbox.post(mail).is_ok());
         let others: Vec<u64> = (1..=3).filter(|other| *other != host).collect();
         cluster.put_among(id, "a", "after", &others);
     }

@@ -6,14 +6,14 @@ use std::sync::{Arc, OnceLock};
 use braid_proto::pb::Domain;
 use tokio::sync::watch;
 
-use super::links::{Contact, Links};
+use super::reachability::{HostContact, HostLinks};
 
 /// `host:port` of every known host. Clones share everything. Grows with the cluster, because hosts are never removed.
 #[derive(Clone, Debug, Default)]
 pub struct AddressBook {
     entries: watch::Sender<Entries>,
     /// The links of the transport that uses this book.
-    links: Arc<OnceLock<Links>>,
+    links: Arc<OnceLock<HostLinks>>,
 }
 
 type Entries = BTreeMap<(Domain, u64), Arc<str>>;
@@ -42,12 +42,12 @@ impl AddressBook {
 
     /// The hosts that `host`, which is in this process, wants to be in touch with, and whether it is, ordered by id. Empty if no transport
     /// uses this book.
-    pub fn contacts(&self, domain: Domain, host: u64) -> Vec<Contact> {
+    pub fn contacts(&self, domain: Domain, host: u64) -> Vec<HostContact> {
         self.links.get().map_or_else(Vec::new, |links| links.contacts(domain, host))
     }
 
     /// Connects the book to the links of the transport that uses it. The first call counts.
-    pub(super) fn follow(&self, links: &Links) {
+    pub(super) fn follow(&self, links: &HostLinks) {
         _ = self.links.set(links.clone());
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use braid_proto::pb::Domain;
 use parking_lot::RwLock;
 
-use super::links::Links;
+use super::reachability::HostLinks;
 use crate::Inbound;
 
 type Hosts = HashMap<(Domain, u64), Arc<dyn Inbound>>;
@@ -16,7 +16,7 @@ type Hosts = HashMap<(Domain, u64), Arc<dyn Inbound>>;
 #[derive(Clone, Default)]
 pub struct LocalRegistry {
     hosts: Arc<RwLock<Hosts>>,
-    links: Links,
+    links: HostLinks,
 }
 
 impl LocalRegistry {
@@ -25,7 +25,7 @@ impl LocalRegistry {
         self.hosts.write().insert((domain, host), inbound);
     }
 
-    /// Removes a host that is closed. Whatever arrives for it is refused.
+    /// Removes a host that is closed. Whatever arrives for it is rejected.
     pub fn unregister(&self, domain: Domain, host: u64) {
         self.hosts.write().remove(&(domain, host));
     }
@@ -36,7 +36,7 @@ impl LocalRegistry {
     }
 
     /// The links to hosts of other processes.
-    pub(super) fn links(&self) -> &Links {
+    pub(super) fn links(&self) -> &HostLinks {
         &self.links
     }
 }

@@ -3,20 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ::metrics::Counter;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_server::{Raft, RaftServer};
 use braid_proto::pb::{Domain, RaftDone, RaftFrame, SnapshotChunk};
-use metrics::Counter;
 use prost::Message as _;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::receive::{Intake, PLACE_TIMEOUT};
+use super::receive_snapshot::{PERMIT_TIMEOUT, RaftSnapshotReceiver};
 use super::{LocalRegistry, MESSAGE_BYTES_MAX, SNAPSHOTS_AT_ONCE, name};
-use crate::{Inbound, meters};
+use crate::{Inbound, metrics};
 
-/// A sender that is silent for this long in the middle of a snapshot counts as gone. It may have to skip many deleted rows.
+/// A sender that is unresponsive for this long in the middle of a snapshot counts as gone. It may have to skip many deleted rows.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The gRPC service `braid.Raft`. Cheap to clone; clones share everything.
@@ -24,7 +24,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
 pub struct RaftService {
     cluster: ClusterId,
     hosts: LocalRegistry,
-    places: Arc<Semaphore>,
+    snapshot_permits: Arc<Semaphore>,
     stopping: Arc<watch::Sender<bool>>,
 }
 
@@ -34,7 +34,7 @@ impl RaftService {
         RaftService {
             cluster,
             hosts,
-            places: Arc::new(Semaphore::new(SNAPSHOTS_AT_ONCE)),
+            snapshot_permits: Arc::new(Semaphore::new(SNAPSHOTS_AT_ONCE)),
             stopping: Arc::new(watch::Sender::new(false)),
         }
     }
@@ -43,7 +43,7 @@ impl RaftService {
         RaftServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Ends all calls and refuses new ones. Without this, a graceful stop of the server would wait forever, because streams of frames never
+    /// Ends all calls and rejects new ones. Without this, a graceful stop of the server would wait forever, because streams of frames never
     /// end.
     pub fn stop(&self) {
         self.stopping.send_replace(true);
@@ -76,7 +76,7 @@ impl RaftService {
             let host = self.host(&frame)?;
             let received = received.get_or_insert_with(|| received_from(&frame));
             received.increment(frame.encoded_len() as u64);
-            self.hosts.links().hear(&frame);
+            self.hosts.links().record_received(&frame);
             host.receive(frame);
         }
         Ok(Response::new(RaftDone {}))
@@ -87,16 +87,16 @@ impl RaftService {
         let head = head.ok_or_else(|| Status::invalid_argument("a snapshot must begin with its frame"))?;
         let inbound = self.host(&head)?;
         let received = received_from(&head);
-        let place = timeout(PLACE_TIMEOUT, self.places.acquire()).await;
+        let place = timeout(PERMIT_TIMEOUT, self.snapshot_permits.acquire()).await;
         let _place = place
             .map_err(|_| Status::resource_exhausted(format!("already receiving {SNAPSHOTS_AT_ONCE} snapshots")))?;
-        let mut intake = Intake::start(head, inbound)?;
+        let mut intake = RaftSnapshotReceiver::start(head, inbound)?;
         while let Some(chunk) = next(&mut chunks).await? {
             if chunk.head.is_some() {
                 return Err(Status::invalid_argument("a snapshot must have exactly one frame"));
             }
             received.increment(chunk.data.len() as u64);
-            if !intake.take(chunk).await {
+            if !intake.push_chunk(chunk).await {
                 break;
             }
         }
@@ -106,7 +106,7 @@ impl RaftService {
 }
 
 fn received_from(frame: &RaftFrame) -> Counter {
-    meters::received_from(frame.domain(), frame.from_host)
+    metrics::received_from(frame.domain(), frame.from_host)
 }
 
 async fn next(chunks: &mut Streaming<SnapshotChunk>) -> Result<Option<SnapshotChunk>, Status> {

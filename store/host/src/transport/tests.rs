@@ -20,24 +20,24 @@ use tonic::transport::{Channel, Server};
 
 use super::*;
 use crate::config::SNAPSHOT_BYTES_PER_SECOND;
-use crate::room::Room;
-use crate::{Claim, Inbound, Transport};
+use crate::disk_space::DiskSpace;
+use crate::{Inbound, SpaceReservation, Transport};
 
 const CLUSTER: ClusterId = ClusterId(0xC1);
 /// Nothing here takes longer. A test that does has failed.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Passes everything that arrives to the test.
-struct Mirror {
+struct RecordingInbound {
     frames: mpsc::UnboundedSender<RaftFrame>,
     snapshots: mpsc::UnboundedSender<(RaftFrame, PathBuf)>,
     folder: tempfile::TempDir,
     pace: Arc<ByteRateLimiter>,
-    room: Arc<Room>,
+    room: Arc<DiskSpace>,
 }
 
 struct Received {
-    mirror: Arc<Mirror>,
+    mirror: Arc<RecordingInbound>,
     frames: mpsc::UnboundedReceiver<RaftFrame>,
     snapshots: mpsc::UnboundedReceiver<(RaftFrame, PathBuf)>,
 }
@@ -46,11 +46,11 @@ impl Received {
     fn new() -> Self {
         let (frames, frames_in) = mpsc::unbounded_channel();
         let (snapshots, snapshots_in) = mpsc::unbounded_channel();
-        let folder = tempfile::tempdir().unwrap();
-        let mirror = Mirror {
+        let directory = tempfile::tempdir().unwrap();
+        let mirror = RecordingInbound {
             frames,
             snapshots,
-            folder,
+            folder: directory,
             pace: Arc::new(ByteRateLimiter::new(SNAPSHOT_BYTES_PER_SECOND)),
             room: Arc::default(),
         };
@@ -65,20 +65,20 @@ impl Received {
         tokio::time::timeout(WAIT_TIMEOUT, self.snapshots.recv()).await.expect("a snapshot in time").unwrap()
     }
 
-    /// Folders in the snapshot folder.
+    /// Directories in the snapshot directory.
     fn folders(&self) -> usize {
         std::fs::read_dir(self.mirror.folder.path()).unwrap().count()
     }
 }
 
-impl Inbound for Mirror {
+impl Inbound for RecordingInbound {
     fn receive(&self, frame: RaftFrame) {
         // The test may have ended.
         let _ = self.frames.send(frame);
     }
 
-    fn room_for_snapshot(&self, bytes: u64) -> Result<Claim, String> {
-        self.room.claim(bytes)
+    fn reserve_snapshot_space(&self, bytes: u64) -> Result<SpaceReservation, String> {
+        self.room.reserve(bytes)
     }
 
     fn receive_snapshot(&self, frame: RaftFrame, dir: PathBuf) {

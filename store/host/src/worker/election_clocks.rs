@@ -1,6 +1,6 @@
-//! Decides when time counts against silent leaders. Pure.
+//! Decides when time counts against unresponsive leaders. Pure.
 //!
-//! A follower starts an election because its leader's store is silent. But silence proves nothing while this store itself could not
+//! A follower starts an election because its leader's store is unresponsive. But silence proves nothing while this store itself could not
 //! receive: its worker or its network side may have stalled (a burst of other work, a slow disk, a suspended machine), and the leader's
 //! messages may still be waiting to be read. So election clocks pause after a time without ticks, and after a time in which no other store
 //! was heard at all, until every store has had time to send something.
@@ -10,8 +10,8 @@
 //! 3. A store that stalls repeatedly must not leave a region without a leader, so there is at least one election timeout between two pauses
 //!    for this reason.
 
-use crate::config::Timing;
-use crate::support::MonotonicTime;
+use crate::config::HostTiming;
+use crate::liveness::store_liveness::MonotonicTime;
 
 /// Number of ticks that may be missed before it counts as a stall.
 const MISSED_TICKS: u32 = 3;
@@ -30,7 +30,7 @@ impl ElectionClocks {
     }
 
     /// Whether election clocks run in the tick at `now`. `heard` is when any other store was last heard.
-    pub fn runs(&mut self, now: MonotonicTime, heard: MonotonicTime, timing: &Timing) -> bool {
+    pub fn runs(&mut self, now: MonotonicTime, heard: MonotonicTime, timing: &HostTiming) -> bool {
         // Each store sends something once per interval. Twice that long covers ticks and one lost frame.
         let pause = timing.support.interval * 2;
         let deaf = now.since(heard) > pause + timing.tick;
@@ -55,7 +55,7 @@ mod tests {
 
     /// Ticks every 100 ms from `from` (inclusive) to `to`. Returns the ticks in which the clocks ran.
     fn ticks(clocks: &mut ElectionClocks, from: u64, to: u64, heard: impl Fn(u64) -> u64) -> Vec<u64> {
-        let timing = Timing::default();
+        let timing = HostTiming::default();
         let at = (from..to).step_by(100);
         at.filter(|ms| clocks.runs(MonotonicTime(ms * MS), MonotonicTime(heard(*ms) * MS), &timing)).collect()
     }
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn stalls_without_end_leave_room_for_elections() {
         let mut clocks = ElectionClocks::new();
-        let timing = Timing::default();
+        let timing = HostTiming::default();
         let mut ran = 0;
         for round in 0..100 {
             ran += u32::from(clocks.runs(

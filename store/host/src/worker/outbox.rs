@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 
 use braid_proto::pb::{RaftFrame, RaftMessage};
 
-use super::{Effects, Note, Worker};
-use crate::meters;
+use super::{PeerEffects, RaftWorker, TaskResult};
+use crate::metrics;
 use crate::peer::OutgoingSnapshot;
 use crate::wakeup::WakingSender;
 
 /// Bytes of raft messages in one frame. Only a single larger message may exceed it.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-impl Worker {
+impl RaftWorker {
     /// Sends what the pass has collected so far.
-    pub(super) fn send(&mut self, effects: &mut Effects) {
+    pub(super) fn send(&mut self, effects: &mut PeerEffects) {
         if !effects.messages.is_empty() {
-            meters::sent(effects.messages.len());
+            metrics::sent(effects.messages.len());
         }
         let mut frames: BTreeMap<u64, Vec<RaftMessage>> = BTreeMap::new();
         let count = effects.messages.len();
@@ -54,10 +54,10 @@ impl Worker {
         if self.core.transport.send(frame) {
             return;
         }
-        metrics::counter!("braid_raft_frames_refused_total").increment(1);
+        ::metrics::counter!("braid_raft_frames_refused_total").increment(1);
         lost.dedup();
         for (region, peer, to) in lost {
-            self.core.note(region, Note::Unreachable { region, peer, to });
+            self.core.notify_worker(region, TaskResult::Unreachable { region, peer, to });
         }
     }
 
@@ -65,11 +65,17 @@ impl Worker {
         let OutgoingSnapshot { region, peer, to, host, message, stream } = snapshot;
         let frame = RaftFrame { messages: vec![message], ..self.core.frame(host) };
         let forgotten = Err("dropped by the transport".to_owned());
-        let sent = SnapshotReport { notes: self.core.post(region).notes.clone(), region, peer, to, result: forgotten };
+        let sent = SnapshotReport {
+            task_results: self.core.senders_of(region).task_results.clone(),
+            region,
+            peer,
+            to,
+            result: forgotten,
+        };
         let done = move |result: Result<(), String>| {
             let mut sent = sent;
             if result.is_ok() {
-                metrics::counter!("braid_raft_snapshots_sent_total").increment(1);
+                ::metrics::counter!("braid_raft_snapshots_sent_total").increment(1);
             }
             sent.result = result;
             drop(sent);
@@ -81,7 +87,7 @@ impl Worker {
 /// Reports to raft how sending a snapshot ended, even if the transport forgets the snapshot. Without a report, the follower would stay
 /// paused for ever.
 struct SnapshotReport {
-    notes: WakingSender<Note>,
+    task_results: WakingSender<TaskResult>,
     region: u64,
     peer: u64,
     to: u64,
@@ -92,6 +98,6 @@ impl Drop for SnapshotReport {
     fn drop(&mut self) {
         // If the worker has ended, no report is needed.
         let result = std::mem::replace(&mut self.result, Ok(()));
-        self.notes.send(Note::Sent { region: self.region, peer: self.peer, to: self.to, result });
+        self.task_results.send(TaskResult::Sent { region: self.region, peer: self.peer, to: self.to, result });
     }
 }

@@ -1,21 +1,21 @@
 //! Which peers are ticked, and what wakes the others.
 //!
-//! All loops cover only peers that are awake. A peer is woken by everything that happens to it (`Worker::touch`), by a change between this
+//! All loops cover only peers that are awake. A peer is woken by everything that happens to it (`RaftWorker::mark_dirty`), by a change between this
 //! store and another one that it depends on (`check_other_stores`), and by the patrol.
 
-use super::{Effects, MonotonicTime, Peer, Worker};
-use crate::by_region::{RegionSet, in_order};
+use super::{MonotonicTime, PeerEffects, RaftPeer, RaftWorker};
 use crate::config::PATROL_TICKS;
-use crate::gc::Need;
-use crate::support::Standing;
+use crate::liveness::store_liveness::SupportStatus;
+use crate::log::retention::TruncateReason;
+use crate::region_map::{RegionSet, in_order};
 
 /// Ticks between two patrols. Sleeping peers are woken in groups, so that their messages share frames.
 const PATROL_EVERY: u64 = 60;
 
-impl Worker {
+impl RaftWorker {
     /// Something has happened to the peer of `region`, or is about to. Raft is asked what it wants, and the peer is ticked until it has
     /// been quiet for a while.
-    pub(super) fn touch(&mut self, region: u64) {
+    pub(super) fn mark_dirty(&mut self, region: u64) {
         self.dirty.insert(region);
         if let Some(peer) = self.peers.get_mut(&region) {
             keep_awake(&mut self.awake, region, peer);
@@ -23,25 +23,25 @@ impl Worker {
     }
 
     pub(super) fn tick(&mut self, now: MonotonicTime) {
-        self.note_vitals(now);
+        self.record_progress(now);
         // A worker that hangs cannot hand its leaders over, so the whole host has to lose its support.
-        if !self.is_choked(now) && self.core.count_tick(self.index) {
-            self.core.ask_support(now);
+        if !self.is_blocked_by_apply(now) && self.core.count_tick(self.index) {
+            self.core.request_support(now);
         }
-        self.step_aside(now);
+        self.evict_leaders(now);
         let env = &self.core.env;
-        let elections = self.election_clocks.runs(now, env.support.heard(), &env.timing);
+        let elections = self.election_clocks.runs(now, env.support.last_contact(), &env.timing);
         self.unreachable = self.core.transport.unreachable(self.core.domain, env.host_id);
         self.check_other_stores(now);
         self.patrol(now);
-        self.prove_disk(now);
+        self.probe_disk(now);
         let gc = now >= self.next_gc;
         if gc {
             self.next_gc = now.plus(self.core.env.timing.log_gc);
         }
         let is_quiet = !std::mem::take(&mut self.has_committed);
-        let Self { core, peers, awake, dirty, standings, unreachable, .. } = self;
-        let mut commits = Effects::default();
+        let Self { core, peers, awake, dirty, support_statuses, unreachable, .. } = self;
+        let mut commits = PeerEffects::default();
         awake.retain(|region| {
             let Some(peer) = peers.get_mut(region) else { return false };
             peer.log_commit(&mut commits);
@@ -50,14 +50,14 @@ impl Worker {
             }
             peer.tick(now, &core.env, elections);
             if is_quiet {
-                peer.tell();
+                peer.notify_commit();
             }
             if gc {
-                peer.consider_gc(now, &core.env, Need::Usual);
+                peer.maybe_truncate_log(now, &core.env, TruncateReason::Periodic);
             }
-            let sleeps = !dirty.contains(region) && peer.may_sleep(now, &core.env, standings);
+            let sleeps = !dirty.contains(region) && peer.may_hibernate(now, &core.env, support_statuses);
             if sleeps {
-                peer.sleep(&core.env);
+                peer.hibernate(&core.env);
             }
             if peer.is_busy() {
                 dirty.insert(*region);
@@ -70,35 +70,35 @@ impl Worker {
 
     /// Wakes peers that depend on something that has changed between this store and others since the last tick.
     fn check_other_stores(&mut self, now: MonotonicTime) {
-        let standings = self.core.env.support.standings(now);
-        for standing in &standings {
-            let before = self.standings.iter().find(|before| before.host == standing.host);
+        let support_statuses = self.core.env.support.statuses(now);
+        for standing in &support_statuses {
+            let before = self.support_statuses.iter().find(|before| before.host == standing.host);
             let (held, promised) = changes(before, standing);
             if !held && !promised {
                 continue;
             }
             for (region, peer) in &mut self.peers {
-                if !peer.leans_on(standing.host, held, promised) {
+                if !peer.depends_on_support(standing.host, held, promised) {
                     continue;
                 }
                 if self.awake.insert(*region) {
                     peer.wake(now);
                 }
-                peer.stir();
-                peer.greet();
+                peer.mark_active();
+                peer.schedule_heartbeat();
             }
         }
-        self.standings = standings;
+        self.support_statuses = support_statuses;
     }
 
     /// If a disk was slow and has been idle since, writes something to it that the log already contains. Only this can show that the disk
     /// is fast again.
-    fn prove_disk(&mut self, now: MonotonicTime) {
-        if !self.core.env.support.tempo().wants_proof(now) {
+    fn probe_disk(&mut self, now: MonotonicTime) {
+        if !self.core.env.support.latency().needs_disk_probe(now) {
             return;
         }
-        let mut effects = Effects { sync: true, ..Effects::default() };
-        if self.peers.values().any(|peer| peer.repeat_state(&mut effects)) {
+        let mut effects = PeerEffects { sync: true, ..PeerEffects::default() };
+        if self.peers.values().any(|peer| peer.rewrite_raft_state(&mut effects)) {
             self.write(&mut effects);
         }
     }
@@ -122,8 +122,8 @@ impl Worker {
             if self.awake.insert(region) {
                 let peer = self.peers.get_mut(&region).expect("just seen");
                 peer.wake(now);
-                peer.stir();
-                peer.greet();
+                peer.mark_active();
+                peer.schedule_heartbeat();
             }
             self.patrolled = Some(region);
         }
@@ -131,15 +131,15 @@ impl Worker {
 }
 
 /// Has `peer` ticked until it has been quiet for a while.
-pub(super) fn keep_awake(awake: &mut RegionSet, region: u64, peer: &mut Peer) {
+pub(super) fn keep_awake(awake: &mut RegionSet, region: u64, peer: &mut RaftPeer) {
     if awake.insert(region) {
         peer.wake(MonotonicTime::monotonic());
     }
-    peer.stir();
+    peer.mark_active();
 }
 
 /// Whether the support held has changed, and whether a promise given has ended.
-fn changes(before: Option<&Standing>, now: &Standing) -> (bool, bool) {
+fn changes(before: Option<&SupportStatus>, now: &SupportStatus) -> (bool, bool) {
     let (held, promised) = before.map_or((None, None), |before| (before.held, before.promised));
     (held != now.held, promised.is_some() && promised != now.promised)
 }

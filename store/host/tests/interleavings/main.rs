@@ -55,7 +55,7 @@ fn a_nudge_wakes_who_sleeps_for_ever() {
             let (wakeup, queue) = (Arc::clone(&wakeup), Arc::clone(&queue));
             loom::thread::spawn(move || {
                 *queue.lock() = Some(1);
-                wakeup.nudge();
+                wakeup.notify_lazily();
             })
         };
         while queue.lock().take().is_none() {

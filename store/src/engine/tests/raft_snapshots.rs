@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use braid_host::config::{HostConfig, Timing};
+use braid_host::config::{HostConfig, HostTiming};
 use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry};
-use braid_host::{DataRange, Entry, Host, Outcome, PeerHandle, RegionMachine, SplitSpec, StateMachine};
+use braid_host::{DataEntry, DataRange, Host, PeerHandle, ProposalOutcome, RegionMachine, SplitSpec, StateMachine};
 use braid_proto::id::{ClusterId, RegionId, Term};
 use braid_proto::pb::{Domain, LeaseRow, Peer, RegionEntry, StoredLease};
 use braid_rows::ColumnFamilyDescriptor;
@@ -63,7 +63,7 @@ impl StateMachine for EngineMachine {
 }
 
 impl RegionMachine for Replica {
-    fn apply(&self, entries: &[Entry], batch: WriteBatch) {
+    fn apply(&self, entries: &[DataEntry], batch: WriteBatch) {
         let decoded = entries.iter().map(|entry| RegionEntry::decode(entry.data.clone()).expect("an entry"));
         let (mut txns, mut leases) = (Vec::new(), Vec::new());
         for entry in decoded {
@@ -114,13 +114,13 @@ impl Hosts {
             log_purge_bytes: 8 << 20,
             ..HostConfig::new(self.dir.path().join(id.to_string()), Domain::Store, CLUSTER, id)
         };
-        let timing = Timing {
+        let timing = HostTiming {
             tick: Duration::from_millis(25),
             // A leader must not lose its quorum because the machine is busy with other tests.
             election_ticks: 20,
             log_gc: Duration::from_millis(20),
             purge: Duration::from_millis(20),
-            ..Timing::default()
+            ..HostTiming::default()
         };
         let machine = Arc::new(EngineMachine::default());
         let runtime = self.runtime.handle().clone();
@@ -138,7 +138,7 @@ impl Hosts {
     }
 
     /// Asks the leader of `region` until the request is done.
-    fn lead(&self, region: u64, ask: &dyn Fn(&PeerHandle, Term, mpsc::Sender<Outcome>)) {
+    fn lead(&self, region: u64, ask: &dyn Fn(&PeerHandle, Term, mpsc::Sender<ProposalOutcome>)) {
         eventually("a leader does it", || {
             let handles = self.open.values().filter_map(|(host, _)| host.handle(RegionId(region)));
             let (handle, term) =
@@ -146,9 +146,9 @@ impl Hosts {
             let (sender, receiver) = mpsc::channel();
             ask(&handle, term, sender);
             match receiver.recv().expect("an outcome") {
-                Outcome::Applied => Some(()),
-                Outcome::Dropped => None,
-                Outcome::Unknown => panic!("no peer is destroyed here"),
+                ProposalOutcome::Applied => Some(()),
+                ProposalOutcome::Dropped => None,
+                ProposalOutcome::Unknown => panic!("no peer is destroyed here"),
             }
         });
     }

@@ -82,7 +82,7 @@ async fn a_peer_that_has_not_known_a_leader_holds_nothing() {
 async fn a_former_leader_names_its_successor_before_that_is_elected() {
     let (store, peer) = leader().await;
     let successor = Peer::voter(2, 2);
-    peer.on_handed_over(peer.handle().term(), successor);
+    peer.on_leader_transferred(peer.handle().term(), successor);
     assert!(matches!(peer.not_leader().reason, Some(Reason::NotLeader(not)) if not.leader == Some(successor)));
     drop(peer);
     store.close().await;

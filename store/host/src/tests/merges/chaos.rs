@@ -31,11 +31,11 @@ fn leaders(cluster: &Cluster) -> BTreeMap<u64, (u64, PeerHandle, Term)> {
     leaders
 }
 
-fn soon(step: impl FnOnce(crate::Changed)) -> Answer {
+fn soon(step: impl FnOnce(crate::AdminCallback)) -> Answer {
     let (sender, receiver) = mpsc::channel();
     step(Box::new(move |ended| _ = sender.send(ended)));
     // A leader that cannot commit answers later, or not in this round at all.
-    receiver.recv_timeout(STEP_TIMEOUT).unwrap_or(Err(ChangeRefused::Unknown))
+    receiver.recv_timeout(STEP_TIMEOUT).unwrap_or(Err(ChangeRejected::Unknown))
 }
 
 /// What the leader of a frozen source does, once for each such region: it goes as far as it can.
@@ -69,7 +69,7 @@ fn drive(cluster: &Cluster, counts: &mut Counts, give_up: bool) {
 fn bury_the_lonely(cluster: &Cluster) {
     let leaders = leaders(cluster);
     for node in cluster.nodes.values() {
-        for (id, peer, epoch) in node.host.lonely(99) {
+        for (id, peer, epoch) in node.host.peers_missing_leader(99) {
             match leaders.get(&id.0) {
                 Some((_, handle, _)) if handle.region().peer(peer).is_some() => {}
                 Some((_, handle, _)) => _ = node.host.destroy_peer(id, peer, handle.region().region_epoch()),
@@ -128,8 +128,8 @@ fn step_towards(handle: &PeerHandle, term: Term, stores: &[u64], new_peer: u64) 
     soon(|done| handle.propose_change(term, region.region_epoch(), change, done)).is_ok()
 }
 
-fn key(dice: &mut Dice, n: usize) -> String {
-    format!("{}{n}", (b'a' + dice.below(26) as u8) as char)
+fn key(rng: &mut Dice, n: usize) -> String {
+    format!("{}{n}", (b'a' + rng.below(26) as u8) as char)
 }
 
 #[test]
@@ -150,13 +150,13 @@ fn every_key_stays_in_one_place_while_regions_split_merge_and_move() {
 fn run(seed: u64) -> Counts {
     clock::use_threads();
     let mut cluster = Cluster::new(0);
-    cluster.timing.lonely = Duration::from_secs(2);
+    cluster.timing.leader_missing = Duration::from_secs(2);
     cluster.keep_entries = 30;
     (1..=4).for_each(|host| cluster.start(host));
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
-    let mut dice = Dice(seed);
+    let mut rng = Dice(seed);
     let mut counts = Counts::default();
-    let mut asked: Vec<(String, mpsc::Receiver<Outcome>)> = Vec::new();
+    let mut asked: Vec<(String, mpsc::Receiver<ProposalOutcome>)> = Vec::new();
     let mut next_id = 100;
     for round in 0..100 {
         for (_, handle, term) in leaders(&cluster).values() {
@@ -164,7 +164,7 @@ fn run(seed: u64) -> Counts {
                 continue;
             }
             for _ in 0..4 {
-                let name = key(&mut dice, asked.len());
+                let name = key(&mut rng, asked.len());
                 if handle.region().range().contains(name.as_bytes()) {
                     let receiver = propose(handle, *term, &name, "v");
                     asked.push((name, receiver));
@@ -173,23 +173,23 @@ fn run(seed: u64) -> Counts {
         }
         let now = leaders(&cluster);
         let regions: Vec<u64> = now.keys().copied().collect();
-        let picked = (!regions.is_empty()).then(|| &now[&regions[dice.roll(regions.len())]]);
+        let picked = (!regions.is_empty()).then(|| &now[&regions[rng.roll(regions.len())]]);
         if let Some((_, handle, term)) = picked {
             let region = handle.region();
-            match dice.below(8) {
+            match rng.below(8) {
                 0 | 1 if regions.len() < 6 => {
-                    let at = key(&mut dice, 0);
+                    let at = key(&mut rng, 0);
                     next_id += 1 + region.peers.len() as u64;
                     let child_peer_ids = (0..region.peers.len() as u64).map(|n| next_id - 1 - n).collect();
                     let spec = SplitSpec { key: at.into(), child_id: RegionId(next_id), child_peer_ids };
                     let (sender, receiver) = mpsc::channel();
                     handle.propose_split(*term, spec, Box::new(move |outcome| _ = sender.send(outcome)));
-                    let split = receiver.recv_timeout(STEP_TIMEOUT) == Ok(Outcome::Applied);
+                    let split = receiver.recv_timeout(STEP_TIMEOUT) == Ok(ProposalOutcome::Applied);
                     counts.splits += usize::from(split);
                 }
                 2 => {
                     next_id += 1;
-                    let stores: Vec<u64> = (1..=4).filter(|store| *store != 1 + dice.below(4)).collect();
+                    let stores: Vec<u64> = (1..=4).filter(|store| *store != 1 + rng.below(4)).collect();
                     counts.moves += usize::from(step_towards(handle, *term, &stores, next_id));
                 }
                 _ => {
@@ -220,12 +220,12 @@ fn run(seed: u64) -> Counts {
                 }
             }
         }
-        drive(&cluster, &mut counts, dice.below(4) == 0);
-        match dice.below(7) {
-            0 => cluster.net.isolate(1 + dice.below(4)),
-            1 => cluster.net.cut_from(1 + dice.below(4)),
+        drive(&cluster, &mut counts, rng.below(4) == 0);
+        match rng.below(7) {
+            0 => cluster.net.isolate(1 + rng.below(4)),
+            1 => cluster.net.cut_from(1 + rng.below(4)),
             2 => {
-                let host = 1 + dice.below(4);
+                let host = 1 + rng.below(4);
                 cluster.stop(host);
                 cluster.start(host);
             }
@@ -247,9 +247,9 @@ fn run(seed: u64) -> Counts {
         for host in cluster.nodes.keys().filter(|host| here(host)) {
             let there = cluster.get(*host, &name).is_some();
             match outcome {
-                Outcome::Applied => assert!(there, "{name} was applied, host {host} lacks it"),
-                Outcome::Dropped => assert!(!there, "{name} was dropped, host {host} has it"),
-                Outcome::Unknown => {}
+                ProposalOutcome::Applied => assert!(there, "{name} was applied, host {host} lacks it"),
+                ProposalOutcome::Dropped => assert!(!there, "{name} was dropped, host {host} has it"),
+                ProposalOutcome::Unknown => {}
             }
         }
     }
@@ -298,7 +298,7 @@ fn settle(cluster: &Cluster, counts: &mut Counts) {
                 }
                 let name = format!("{}!end", std::str::from_utf8(&region.start).unwrap());
                 let put = propose(handle, *term, &name, "v").recv_timeout(Duration::from_secs(1));
-                if put != Ok(Outcome::Applied) {
+                if put != Ok(ProposalOutcome::Applied) {
                     lacks = format!("a put to region {} in term {term:?} ends as {put:?}", region.id);
                     return None;
                 }

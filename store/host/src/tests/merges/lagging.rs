@@ -1,13 +1,13 @@
 //! A replica of the target that lags behind the merge: it applies the merge late, or a raft snapshot replaces it.
 
 use super::*;
-use crate::absorb::Absorbed;
+use crate::admin::merge::raised;
 use crate::destroy::clear_data;
-use crate::mail::SnapshotDir;
-use crate::merge::raised;
+use crate::mailbox::SnapshotDir;
+use crate::merge_source::AbsorbedPeer;
 use crate::meta::ApplyState;
 use crate::snapshot::{put_intent, replace_data, write_normal};
-use crate::tasks::Install;
+use crate::tasks::InstallSnapshotTask;
 use crate::tests::snapshots::{received, truncated};
 
 /// Like [`two`], with logs that are truncated early.
@@ -111,7 +111,7 @@ fn a_snapshot_of_a_target_that_has_split_again_ends_the_source_as_well() {
         let (sender, receiver) = mpsc::channel();
         let spec = SplitSpec { key: border.into(), child_id: RegionId(3), child_peer_ids: vec![31, 32, 33] };
         handle.propose_split(term, spec, Box::new(move |outcome| _ = sender.send(outcome)));
-        assert_eq!(receiver.recv().unwrap(), Outcome::Applied);
+        assert_eq!(receiver.recv().unwrap(), ProposalOutcome::Applied);
         let last = cluster.handle(behind, 2).unwrap();
         assert!(thaw(&last, last.term()).is_err());
         others.iter().for_each(|host| cluster.await_merged(2, 1, *host));
@@ -178,7 +178,7 @@ fn a_target_that_a_host_never_heard_of_ends_the_source_with_its_first_snapshot()
     let (sender, receiver) = mpsc::channel();
     let spec = SplitSpec { key: "k".into(), child_id: RegionId(2), child_peer_ids: vec![21, 22, 23] };
     handle.propose_split(term, spec, Box::new(move |outcome| _ = sender.send(outcome)));
-    assert_eq!(receiver.recv().unwrap(), Outcome::Applied);
+    assert_eq!(receiver.recv().unwrap(), ProposalOutcome::Applied);
     let frozen = cluster.freeze(5, 2);
     cluster.await_frozen(5, frozen, &[1, 2, 3]);
     // The target was never here, but may still come. So the source stays.
@@ -232,7 +232,7 @@ fn a_source_that_a_snapshot_ends_is_ended_after_a_crash_at_any_step() {
         cluster.stop(1);
         {
             let kv = Kv::default();
-            let opened = recover::open(&cluster.config(1), &kv).unwrap();
+            let opened = open::open(&cluster.config(1), &kv).unwrap();
             assert!(opened.regions.iter().any(|found| found.region == *source && found.frozen.is_some()));
             let dir = opened.snap_dir.join("in-1");
             // The target has absorbed the source, and was then split inside its range.
@@ -242,7 +242,7 @@ fn a_source_that_a_snapshot_ends_is_ended_after_a_crash_at_any_step() {
             manifest.absorbed = vec![2];
             let (index, term) = (5000, 50);
             let raft_state = RaftState { peer_id: 11, term, vote: 0, commit: index };
-            let install = Install {
+            let install = InstallSnapshotTask {
                 handle: PeerHandle::detached(&now),
                 region: now.clone(),
                 replaced: Some((*target).clone()),
@@ -252,7 +252,7 @@ fn a_source_that_a_snapshot_ends_is_ended_after_a_crash_at_any_step() {
                 raft_state,
             };
             let rest = Region { start: "p".into(), ..(*source).clone() };
-            let ended = Absorbed { region: source.clone(), own: source.peers[0], rest: Some(rest.clone()) };
+            let ended = AbsorbedPeer { region: source.clone(), own: source.peers[0], rest: Some(rest.clone()) };
             put_intent(&opened.db, &install, "in-1", &[ended]).unwrap();
             let clean = |id: u64, state: Option<RaftState>| {
                 let mut write = LogWrite::default();

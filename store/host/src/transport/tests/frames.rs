@@ -108,7 +108,7 @@ async fn a_restarted_host_is_found_again_and_while_it_is_down_frames_are_dropped
     process.stop().await;
     until("the lane notices", || !transport.send(frame(2, 0))).await;
     // Several attempts, all of which fail. Frames are taken while one is made.
-    let missed = |contact: &Contact| contact.not_reached > Duration::from_secs(1);
+    let missed = |contact: &HostContact| contact.not_reached > Duration::from_secs(1);
     until("it stays down", || !transport.send(frame(2, 0)) && book.contacts(Domain::Store, 1).iter().any(missed)).await;
 
     let process = Process::start_at(&address).await;
@@ -200,7 +200,7 @@ async fn a_receiver_that_stalls_fills_a_bounded_queue_and_what_was_taken_arrives
         }
         assert!(taken < 100, "the queue is bounded");
     }
-    assert!(taken as usize >= super::super::lane::QUEUE_BYTES >> 21);
+    assert!(taken as usize >= super::super::connection::QUEUE_BYTES >> 21);
     open.send_replace(true);
     let mut next = 0;
     while next < taken {

@@ -11,13 +11,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::*;
-use crate::Allowance;
-use crate::stream::{CHUNK_BYTES, CancelGuard, Outflow, Permit, SnapshotStream, channel};
+use crate::DiskAllowance;
+use crate::snapshot_stream::{
+    CHUNK_BYTES, SnapshotCancelGuard, SnapshotSendContext, SnapshotSendPermit, SnapshotStream, channel,
+};
 
 /// Files of a snapshot.
 struct Files {
     contents: Vec<Vec<u8>>,
-    guards: parking_lot::Mutex<Vec<CancelGuard>>,
+    guards: parking_lot::Mutex<Vec<SnapshotCancelGuard>>,
     /// The sender's directory.
     dir: tempfile::TempDir,
 }
@@ -35,8 +37,9 @@ impl Files {
     }
 
     fn ending(&self, end: Result<SnapshotManifest, String>) -> SnapshotStream {
-        let outflow = Arc::new(Outflow { dir: self.dir.path().to_owned(), ..Outflow::default() });
-        let (mut sink, stream, guard) = channel(Permit::take(&outflow, false).unwrap(), 1_000);
+        let send_context =
+            Arc::new(SnapshotSendContext { dir: self.dir.path().to_owned(), ..SnapshotSendContext::default() });
+        let (mut sink, stream, guard) = channel(SnapshotSendPermit::take(&send_context, false).unwrap(), 1_000);
         for (file, content) in (0..).zip(&self.contents) {
             for data in content.chunks(CHUNK_BYTES) {
                 sink.send(Ok(SnapshotChunk { file, data: data.to_vec().into(), ..Default::default() })).unwrap();
@@ -82,11 +85,11 @@ async fn send(transport: &GrpcTransport, frame: RaftFrame, files: SnapshotStream
     tokio::time::timeout(WAIT_TIMEOUT, ended).await.expect("a verdict in time").expect("a verdict")
 }
 
-fn assert_intact(files: &Files, folder: &Path) {
+fn assert_intact(files: &Files, directory: &Path) {
     for (index, content) in files.contents.iter().enumerate() {
-        assert!(fs::read(folder.join(format!("{index}.sst"))).unwrap() == *content, "file {index} is intact");
+        assert!(fs::read(directory.join(format!("{index}.sst"))).unwrap() == *content, "file {index} is intact");
     }
-    assert_eq!(fs::read_dir(folder).unwrap().count(), files.contents.len());
+    assert_eq!(fs::read_dir(directory).unwrap().count(), files.contents.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,10 +102,10 @@ async fn files_arrive_intact_over_the_network() {
     let frame = snapshot_frame(2, &files.manifest());
     let begun = tokio::time::Instant::now();
     assert_eq!(send(&transport, estimate(), files.stream()).await, Ok(()));
-    let (arrived, folder) = received.snapshot().await;
+    let (arrived, directory) = received.snapshot().await;
     assert_eq!(arrived, frame);
-    assert_eq!(folder.parent(), Some(received.mirror.folder.path()));
-    assert_intact(&files, &folder);
+    assert_eq!(directory.parent(), Some(received.mirror.folder.path()));
+    assert_intact(&files, &directory);
     let bytes: usize = files.contents.iter().map(Vec::len).sum();
     let paid =
         received.mirror.pace.reserve(0, begun, Duration::MAX).expect("no limit to the wait").expect("a turn later");
@@ -114,7 +117,7 @@ async fn files_arrive_intact_over_the_network() {
 
     let other = send(&transport, frame, files.stream()).await;
     assert_eq!(other, Ok(()));
-    assert_ne!(received.snapshot().await.1, folder, "each snapshot has its own folder");
+    assert_ne!(received.snapshot().await.1, directory, "each snapshot has its own folder");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,7 +166,7 @@ async fn what_does_not_match_the_manifest_is_refused_and_removed() {
 async fn a_snapshot_that_does_not_fit_is_refused_before_its_first_byte() {
     let process = Process::start().await;
     let mut received = process.open(2);
-    received.mirror.room.set(Allowance { snapshot_bytes: 3 << 20, ..Allowance::default() });
+    received.mirror.room.set(DiskAllowance { snapshot_bytes: 3 << 20, ..DiskAllowance::default() });
     let transport = transport(&book(2, &process.address));
     let local = LocalRegistry::default();
     local.register(Domain::Store, 2, received.mirror.clone());
@@ -178,7 +181,7 @@ async fn a_snapshot_that_does_not_fit_is_refused_before_its_first_byte() {
     }
     let why = send(&transport, estimate(), files.stream()).await.unwrap_err();
     assert!(why.contains("insufficient disk space: 0 MiB available"), "beyond its estimate: {why}");
-    received.mirror.room.set(Allowance { snapshot_bytes: 4 << 20, ..Allowance::default() });
+    received.mirror.room.set(DiskAllowance { snapshot_bytes: 4 << 20, ..DiskAllowance::default() });
     assert_eq!(send(&transport, snapshot_frame(2, &files.manifest()), files.stream()).await, Ok(()));
     assert_intact(&files, &received.snapshot().await.1);
 }

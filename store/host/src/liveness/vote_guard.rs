@@ -1,0 +1,213 @@
+//! When a peer may vote and campaign. Leader leases between stores depend on this (rule O8). Pure.
+//!
+//! A store that supports another one promises that its peers elect nobody against the leaders there. A peer keeps this promise for the
+//! leader that it follows:
+//!
+//! 1. With every message from the leader it remembers the leader's peer, term, host, and the incarnation of that host.
+//! 2. While the promise to that host and incarnation holds, it drops vote requests from other peers and does not campaign.
+//! 3. The promise ends for this region alone when the leader itself shows that it no longer leads in that term, or when another peer leads
+//!    in a later term (a quorum must have elected it after the promise no longer counted).
+//! 4. A leader that hands over has given up its lease for the term before it says so. So the vote requests of its successor are accepted.
+//!
+//! A restarted process has forgotten its promises, so it stays passive for longer than any of them could last.
+
+use raft::CAMPAIGN_TRANSFER;
+use raft::eraftpb::{Message, MessageType};
+
+/// The leader that a peer follows, or followed last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FollowedLeader {
+    pub peer: u64,
+    /// The term it leads.
+    pub term: u64,
+    pub host: u64,
+    /// The incarnation of that host in which it leads. Support for another one proves nothing.
+    pub incarnation: u64,
+}
+
+/// The guard of one peer. Times are nanoseconds of the host's monotonic clock.
+#[derive(Debug)]
+pub struct VoteGuard {
+    followed: Option<FollowedLeader>,
+    /// Whether the peer has led.
+    led: bool,
+    /// No votes before this time: a promise from before the last restart may still hold.
+    votes_from: u64,
+    /// No campaigns before this time.
+    campaigns_from: u64,
+}
+
+pub fn from_leader(message: &Message) -> bool {
+    matches!(
+        message.get_msg_type(),
+        MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot | MessageType::MsgTimeoutNow
+    )
+}
+
+pub fn is_vote_request(message: &Message) -> bool {
+    matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
+}
+
+impl VoteGuard {
+    /// A peer that has not followed any leader yet.
+    pub fn new(votes_from: u64, campaigns_from: u64) -> Self {
+        Self { followed: None, led: false, votes_from, campaigns_from }
+    }
+
+    /// Whether `message` may be passed to raft. `promised` tells whether this store supports (host, incarnation) now.
+    pub fn admits(&mut self, message: &Message, now: u64, promised: impl Fn(u64, u64) -> bool) -> bool {
+        let Some(followed) = self.followed else {
+            return !is_vote_request(message) || is_transfer(message) || now >= self.votes_from;
+        };
+        if message.from == followed.peer && message.term > followed.term && !from_leader(message) {
+            // It asks for votes itself, or responds in a later term: it no longer leads.
+            self.followed = None;
+            return !is_vote_request(message) || is_transfer(message) || now >= self.votes_from;
+        }
+        if !is_vote_request(message) || is_transfer(message) {
+            return true;
+        }
+        now >= self.votes_from && !promised(followed.host, followed.incarnation)
+    }
+
+    /// The peer follows this leader, after it has processed one of its messages.
+    pub fn on_follow(&mut self, followed: FollowedLeader) {
+        if self.followed.is_none_or(|known| known.term <= followed.term) {
+            self.followed = Some(followed);
+        }
+    }
+
+    /// Takes over the promises of an earlier object for the same peer, also those from before the last restart.
+    pub fn inherit(&mut self, earlier: &VoteGuard) {
+        self.followed = earlier.followed;
+        self.votes_from = self.votes_from.max(earlier.votes_from);
+        self.campaigns_from = self.campaigns_from.max(earlier.campaigns_from);
+    }
+
+    /// The peer leads. It follows no leader, and its earlier promises belong to an older term.
+    pub fn on_lead(&mut self) {
+        self.followed = None;
+        self.led = true;
+    }
+
+    /// Whether the peer has led and has not followed a leader since. Others may still be bound to it.
+    pub fn led_last(&self) -> bool {
+        self.led && self.followed.is_none()
+    }
+
+    /// The leader that the peer follows, or followed last.
+    pub fn followed(&self) -> Option<FollowedLeader> {
+        self.followed
+    }
+
+    /// Whether the promise to this leader holds.
+    pub fn is_bound(&self, promised: impl Fn(u64, u64) -> bool) -> bool {
+        self.followed.is_some_and(|followed| promised(followed.host, followed.incarnation))
+    }
+
+    /// The peer continues alone and campaigns by itself from `campaigns_from` on. There is no other peer to which a promise could hold.
+    pub fn on_unsafe_recovery(&mut self, campaigns_from: u64) {
+        (self.followed, self.led, self.campaigns_from) = (None, false, campaigns_from);
+    }
+
+    /// Whether the election timeout may run.
+    pub fn may_campaign(&self, now: u64) -> bool {
+        now >= self.campaigns_from
+    }
+}
+
+/// A vote request that follows the leader's own MsgTimeoutNow.
+fn is_transfer(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgRequestVote && message.context == CAMPAIGN_TRANSFER
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEADER: FollowedLeader = FollowedLeader { peer: 1, term: 7, host: 11, incarnation: 3 };
+
+    fn message(kind: MessageType, from: u64, term: u64) -> Message {
+        Message { msg_type: kind, from, term, ..Default::default() }
+    }
+
+    fn bound() -> VoteGuard {
+        let mut guard = VoteGuard::new(100, 100);
+        guard.on_follow(LEADER);
+        guard
+    }
+
+    fn promised(host: u64, incarnation: u64) -> bool {
+        (host, incarnation) == (11, 3)
+    }
+
+    #[test]
+    fn nobody_else_gets_a_vote_while_the_promise_stands() {
+        let mut guard = bound();
+        for kind in [MessageType::MsgRequestVote, MessageType::MsgRequestPreVote] {
+            assert!(!guard.admits(&message(kind, 2, 8), 200, promised));
+            assert!(guard.admits(&message(kind, 2, 8), 200, |_, _| false));
+        }
+        assert!(guard.is_bound(promised));
+        // A higher term from a third peer moves raft's term but not the promise.
+        assert!(guard.admits(&message(MessageType::MsgAppendResponse, 2, 9), 200, promised));
+        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 10), 200, promised));
+    }
+
+    #[test]
+    fn the_promise_is_for_one_start_of_the_leaders_host() {
+        let mut guard = bound();
+        assert!(guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 200, |host, i| (host, i) == (11, 4)));
+    }
+
+    #[test]
+    fn a_leader_that_asks_for_votes_ends_its_own_promise() {
+        let mut guard = bound();
+        assert!(guard.admits(&message(MessageType::MsgRequestPreVote, 1, 8), 200, promised));
+        assert!(guard.admits(&message(MessageType::MsgRequestVote, 2, 9), 200, promised));
+        let mut guard = bound();
+        assert!(guard.admits(&message(MessageType::MsgAppendResponse, 1, 9), 200, promised));
+        assert!(!guard.is_bound(promised));
+    }
+
+    #[test]
+    fn a_handover_passes() {
+        let mut guard = bound();
+        let mut vote = message(MessageType::MsgRequestVote, 2, 8);
+        vote.context = CAMPAIGN_TRANSFER.into();
+        assert!(guard.admits(&vote, 0, promised));
+        assert!(guard.admits(&message(MessageType::MsgTimeoutNow, 1, 7), 0, promised));
+    }
+
+    #[test]
+    fn a_restarted_process_keeps_still() {
+        let mut guard = VoteGuard::new(100, 100);
+        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 99, |_, _| false));
+        assert!(!guard.may_campaign(99));
+        assert!(guard.admits(&message(MessageType::MsgAppend, 2, 8), 99, |_, _| false));
+        guard.on_follow(LEADER);
+        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 99, |_, _| false));
+        assert!(guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 100, |_, _| false));
+        assert!(guard.may_campaign(100));
+    }
+
+    #[test]
+    fn a_peer_that_is_replaced_keeps_its_promise() {
+        let mut guard = VoteGuard::new(0, 0);
+        guard.inherit(&bound());
+        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 200, promised));
+        let mut guard = VoteGuard::new(0, 0);
+        guard.inherit(&VoteGuard::new(100, 100));
+        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 99, |_, _| false));
+        assert!(!guard.may_campaign(99) && guard.may_campaign(100));
+    }
+
+    #[test]
+    fn a_late_message_of_an_older_leader_does_not_replace_a_newer_one() {
+        let mut guard = bound();
+        guard.on_follow(FollowedLeader { peer: 2, term: 6, host: 12, incarnation: 1 });
+        assert!(guard.is_bound(promised));
+        guard.on_follow(FollowedLeader { peer: 2, term: 8, host: 12, incarnation: 1 });
+        assert!(!guard.is_bound(promised));
+    }
+}

@@ -1,0 +1,87 @@
+//! What is kept in the log for a host that is away, or gets a copy.
+
+use std::sync::atomic::Ordering;
+
+use braid_proto::id::RegionId;
+use braid_proto::pb::Peer;
+use braid_scripts::dice::Dice;
+
+use super::cluster::{Cluster, eventually, region};
+use crate::{DiskAllowance, PeerChange};
+
+/// Together several times the log size from which on purges free space.
+const VALUES: usize = 480;
+const VALUE_BYTES: usize = 64 << 10;
+
+/// Text that the log cannot compress.
+fn noise() -> String {
+    Dice::new(1).bytes(VALUE_BYTES).into_iter().map(|byte| char::from(b'?' + byte % 64)).collect()
+}
+
+#[test]
+fn a_host_that_was_away_gets_the_log_for_as_long_as_its_region_may_keep_it() {
+    let mut cluster = Cluster::three();
+    cluster.put(1, "before", "v");
+    cluster.await_value(3, "before", "v");
+    // A leader elected before all hosts knew of the region may have sent a snapshot to the last host.
+    let sent = cluster.net.snapshots_sent.load(Ordering::Acquire);
+    cluster.stop(3);
+    let value = noise();
+    (0..VALUES).for_each(|n| cluster.put(1, &format!("k{n}"), &value));
+    let log = |host| cluster.nodes[&host].host.log();
+    let written = (VALUES * VALUE_BYTES) as u64;
+    eventually("files without entries that must be kept are deleted", || {
+        (log(1).used_bytes().max(log(2).used_bytes()) < written * 3 / 2).then_some(())
+    });
+    cluster.start(3);
+    cluster.await_value(3, &format!("k{}", VALUES - 1), &value);
+    assert_eq!(cluster.net.snapshots_sent.load(Ordering::Acquire), sent, "the log has everything");
+    for host in 1..=3 {
+        let log = cluster.nodes[&host].host.log();
+        eventually("entries that all hosts have are removed", || (log.used_bytes() < written / 2).then_some(()));
+    }
+}
+
+#[test]
+fn a_disk_without_room_keeps_no_log_for_a_host_that_is_away() {
+    let mut cluster = Cluster::three();
+    cluster.put(1, "before", "v");
+    cluster.await_value(3, "before", "v");
+    cluster.stop(3);
+    let value = noise();
+    (0..VALUES).for_each(|n| cluster.put(1, &format!("k{n}"), &value));
+    for host in [1, 2] {
+        cluster.nodes[&host]
+            .host
+            .support()
+            .disk_space()
+            .set(DiskAllowance { keeps_log: false, ..DiskAllowance::default() });
+    }
+    for host in [1, 2] {
+        let log = cluster.nodes[&host].host.log();
+        eventually("the log is truncated", || (log.used_bytes() < (VALUES * VALUE_BYTES / 2) as u64).then_some(()));
+    }
+    cluster.start(3);
+    cluster.await_value(3, &format!("k{}", VALUES - 1), &value);
+}
+
+#[test]
+fn the_log_after_a_slow_copy_is_kept_until_its_receiver_has_caught_up() {
+    let mut cluster = Cluster::steady(0);
+    cluster.keep_entries = 20;
+    (1..=2).for_each(|host| cluster.start(host));
+    cluster.create(&[region(1, "", "m", &[1]), region(2, "m", "", &[1])]);
+    let is_truncated = |id| cluster.nodes[&1].host.log_span(RegionId(id)).is_some_and(|(first, _)| first > 50);
+    // Stops the installation.
+    let held = cluster.nodes[&2].kv.marks_taken.lock();
+    cluster.change(1, &PeerChange::AddLearner(Peer::learner(12, 2)));
+    eventually("the raft snapshot has arrived", || *cluster.nodes[&2].kv.installed_at.lock());
+    for (id, prefix) in [(1, "a"), (2, "x")] {
+        (0..100).for_each(|n| cluster.put(id, &format!("{prefix}{n}"), "v"));
+    }
+    eventually("the log of the other region is truncated", || is_truncated(2).then_some(()));
+    assert!(!is_truncated(1));
+    drop(held);
+    cluster.await_value(2, "a99", "v");
+    eventually("the log is not needed any more", || is_truncated(1).then_some(()));
+}
