@@ -307,7 +307,7 @@ fn decode(entry: &DataEntry) -> PlacementCommand {
         .unwrap_or_else(|error| panic!("placement index {}: a committed entry cannot be decoded: {error}", entry.index))
 }
 
-fn put(batch: &mut WriteBatch, cf: braid_rows::Family<'_>, row: Row, state: &State) {
+fn put(batch: &mut WriteBatch, cf: braid_rows::CfHandle<'_>, row: Row, state: &State) {
     match state.has(&row) {
         true => batch.put_cf(cf, row.key(), state.value(&row)),
         false => batch.delete_cf(cf, row.key()),

@@ -589,7 +589,7 @@ impl HostContext {
         }
     }
 
-    pub fn cf_host(&self) -> braid_rows::Family<'_> {
+    pub fn cf_host(&self) -> braid_rows::CfHandle<'_> {
         self.db.cf_handle(CF_HOST).expect("opened with the database")
     }
 }

@@ -84,8 +84,8 @@ mod tests {
 
     #[test]
     fn a_buffer_is_spilled_when_it_is_old_quiet_or_full() {
-        let disk = memory::Disk::default();
-        let db = Arc::new(DB::open_memory(&disk, "rows").with_buffer(BufferOptions { bytes: 1_000, kept: None }));
+        let disk = memory::MemoryRowDisk::default();
+        let db = Arc::new(DB::open_memory(&disk, "rows").with_buffer(BufferOptions { bytes: 1_000, row_cache: None }));
         let put = |bytes| db.put_cf(db.cf_handle("one").unwrap(), "key", vec![0; bytes]).unwrap();
         let mut spiller = Spiller::new(&db, crossbeam_channel::never(), &Arc::default());
         let mut spills_at = |check| {

@@ -5,7 +5,7 @@ use std::sync::Once;
 use std::time::Duration;
 use std::{fs, io};
 
-use braid_rows::{ColumnFamilyDescriptor, DB, Error, Lengths, Options};
+use braid_rows::{ColumnFamilyDescriptor, DB, Error, Options, SyncedLengths};
 use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, Env};
 
 use crate::StateMachine;
@@ -41,7 +41,7 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
 /// An interrupted first start may leave a database without a log or a table, which RocksDB would not open.
 fn reset_if_half_created(dir: &Path) -> io::Result<()> {
     let (current, has_rows) = (dir.join("CURRENT"), |name: &str| name.ends_with(".log") || name.ends_with(".sst"));
-    if current.exists() && Lengths::measure(dir, has_rows)?.0.is_empty() {
+    if current.exists() && SyncedLengths::measure(dir, has_rows)?.0.is_empty() {
         fs::remove_file(current)?;
     }
     Ok(())

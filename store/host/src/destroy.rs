@@ -114,7 +114,7 @@ impl ApplyDelegate {
 /// The tombstone of a peer whose data is still there.
 pub(crate) fn add_tombstone(
     batch: &mut WriteBatch,
-    cf: braid_rows::Family<'_>,
+    cf: braid_rows::CfHandle<'_>,
     region: &Region,
     own: Peer,
     aside: bool,
@@ -202,7 +202,7 @@ pub(crate) fn put_cleared(db: &DB, region: u64, grave: &RegionState) {
     write(db, true, |batch, cf| batch.put_cf(cf, HostKey::RegionState(region).encode(), state.encode_to_vec()));
 }
 
-fn write(db: &DB, sync: bool, fill: impl FnOnce(&mut WriteBatch, braid_rows::Family<'_>)) {
+fn write(db: &DB, sync: bool, fill: impl FnOnce(&mut WriteBatch, braid_rows::CfHandle<'_>)) {
     let mut batch = WriteBatch::new();
     fill(&mut batch, db.cf_handle(CF_HOST).expect("opened with the database"));
     if let Err(error) = db.write_opt(batch, &WriteOptions { sync }) {

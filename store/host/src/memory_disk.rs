@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use braid_proto::pb::{Peer, Region};
-use braid_rows::memory::Witness;
+use braid_rows::memory::WriteObserver;
 pub use braid_rows::memory::rows_read;
 use braid_rows::{DB, IteratorMode, Row};
 use parking_lot::Mutex;
@@ -34,7 +34,7 @@ pub struct DiskReplica {
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
     pub(crate) log: MemoryLog,
-    pub(crate) rows: braid_rows::memory::Disk,
+    pub(crate) rows: braid_rows::memory::MemoryRowDisk,
     user: Arc<Mutex<DiskOwner>>,
 }
 
@@ -82,7 +82,7 @@ impl MemoryDisk {
     }
 
     /// From now on `witness` is called for each write to log and rows, after the write is done and before its caller continues.
-    pub fn watch(&self, witness: Witness) {
+    pub fn watch(&self, witness: WriteObserver) {
         self.log.watch(Arc::clone(&witness));
         self.rows.watch(witness);
     }

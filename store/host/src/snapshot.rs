@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use std::thread;
 
 use braid_proto::pb::{Region, SnapshotManifest};
-use braid_rows::{DB, WriteBatch, WriteOptions, until_it_fits};
+use braid_rows::{DB, WriteBatch, WriteOptions, retry_while_disk_full};
 use crossbeam_channel::Receiver;
 use prost::Message as _;
 
@@ -129,7 +129,7 @@ fn install_snapshot(core: &Arc<HostContext>, install: InstallSnapshotTask) {
     let id = region.id;
     handle.0.replacements.fetch_add(1, Ordering::SeqCst);
     if let Err(why) =
-        until_it_fits(|| replace_data(&core.db, &*core.machine, replaced.as_ref(), &region, &manifest, dir))
+        retry_while_disk_full(|| replace_data(&core.db, &*core.machine, replaced.as_ref(), &region, &manifest, dir))
     {
         fatal_for_data(core.db.path(), format_args!("the raft snapshot of r{id} cannot be installed"), &why);
     }

@@ -3,53 +3,53 @@
 //!
 //! ```text
 //!   engine, raft host ──► [`DB`] ──► write buffer ──┬─► RocksDB            files, caches, compactions: reached through [`DB::disk`]
-//!                                                   └─► [`memory::Disk`]   loses what was not synced, when it is told to
+//!                                                   └─► [`memory::MemoryRowDisk`]   loses what was not synced, when it is told to
 //! ```
 //!
 //! Names and meanings are those of RocksDB, as far as braid uses it. Sizes of levels, caches and compactions exist only for files. The few
 //! callers that need them use RocksDB itself.
 
-mod base;
-mod batch;
-mod buffer;
-mod files;
-mod hits;
-mod lengths;
-mod many;
-pub mod memory;
-mod merged;
-mod no_space;
+mod backend;
+mod cache_hits;
+mod disk_full;
+mod disk_waits;
 #[cfg(target_os = "linux")]
-mod pages;
+mod huge_pages;
+mod ingest;
+pub mod memory;
+mod merge_iterator;
+mod multi_get;
 mod read;
 mod salvage;
-mod scratch;
+mod scratch_buffer;
+mod synced_lengths;
 #[cfg(test)]
 mod tests;
-mod waits;
 mod wal;
+mod write_batch;
+mod write_buffer;
 
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use base::{Base, Files};
-pub use batch::{WriteBatch, WriteOptions};
-use buffer::Buffer;
-pub use buffer::{BufferOptions, Buffered};
-use files::PASSING;
-pub use files::TableWriter;
-pub use hits::CacheHits;
-use hits::HitSampler;
-pub use lengths::Lengths;
-pub use many::WARM_KEYS_MAX;
-pub use merged::{IteratorMode, RawRows};
-pub use no_space::{is_no_space, until_it_fits, writes_wait_for_space};
+use backend::{DbBackend, RocksBackend};
+pub use cache_hits::CacheHits;
+use cache_hits::HitSampler;
+pub use disk_full::{is_no_space, retry_while_disk_full, writes_wait_for_space};
+pub use disk_waits::{DiskWaits, WouldBlockReason, from_caches, try_nonblocking};
+use ingest::TEMP_SST_DIR;
+pub use ingest::TableWriter;
+pub use merge_iterator::{IteratorMode, RawRowIterator};
+pub use multi_get::WARM_KEYS_MAX;
 use read::PinnedKind;
-pub use read::{OwnedSnapshot, Pinned, ReadOptions, Snapshot};
+pub use read::{DbSnapshot, OwnedSnapshot, PinnedValue, ReadOptions};
 pub use rocksdb::{ColumnFamilyDescriptor, Error, LiveFile, Options};
-pub use scratch::Scratch;
-pub use waits::{DiskWaits, Hindrance, briefly, from_caches};
+pub use scratch_buffer::ScratchBuffer;
+pub use synced_lengths::SyncedLengths;
+pub use write_batch::{WriteBatch, WriteOptions};
+use write_buffer::DbWriteBuffer;
+pub use write_buffer::{BufferOptions, WriteBufferStats};
 
 /// With blocks of this size, memtables are in huge pages, if the kernel has them.
 pub const MEMTABLE_BLOCK_BYTES: usize = 2 << 20;
@@ -57,20 +57,20 @@ pub const MEMTABLE_BLOCK_BYTES: usize = 2 << 20;
 pub type Row = (Box<[u8]>, Box<[u8]>);
 
 pub struct DB {
-    base: Base,
-    buffer: Buffer,
+    backend: DbBackend,
+    buffer: DbWriteBuffer,
     waits: DiskWaits,
     hits: HitSampler,
     writes: AtomicU64,
 }
 
 #[derive(Clone, Copy)]
-pub struct Family<'a> {
+pub struct CfHandle<'a> {
     number: u8,
     db: PhantomData<&'a DB>,
 }
 
-impl Family<'_> {
+impl CfHandle<'_> {
     fn index(self) -> usize {
         self.number.into()
     }
@@ -87,24 +87,30 @@ impl DB {
         let names = families.iter().map(|family| family.name().to_owned()).collect();
         let db = rocksdb::DB::open_cf_descriptors(options, &path, families)?;
         // Files that an earlier process has left there. If they cannot be deleted, they do no harm.
-        _ = std::fs::remove_dir_all(path.as_ref().join(PASSING));
+        _ = std::fs::remove_dir_all(path.as_ref().join(TEMP_SST_DIR));
         // If they cannot be read, their whole lengths count, which only makes the next check stricter.
-        let kept_logs = Lengths::of_kept_logs(path.as_ref()).unwrap_or_default();
-        let files = Files { db, names, recorded: parking_lot::Mutex::default(), kept_logs, on_stuck: None };
+        let kept_logs = SyncedLengths::of_kept_logs(path.as_ref()).unwrap_or_default();
+        let files = RocksBackend { db, names, recorded: parking_lot::Mutex::default(), kept_logs, on_stuck: None };
         // A full disk must not keep the database from opening. The first ingestion repeats this, and reports a failure.
         _ = salvage::journal::tidy(&files);
-        Ok(Self::over(Base::Disk(files)))
+        Ok(Self::over(DbBackend::Disk(files)))
     }
 
-    fn over(base: Base) -> Self {
-        let waits = DiskWaits::new(matches!(base, Base::Disk(_)));
-        Self { base, buffer: Buffer::default(), waits, hits: HitSampler::default(), writes: AtomicU64::new(1) }
+    fn over(base: DbBackend) -> Self {
+        let waits = DiskWaits::new(matches!(base, DbBackend::Disk(_)));
+        Self {
+            backend: base,
+            buffer: DbWriteBuffer::default(),
+            waits,
+            hits: HitSampler::default(),
+            writes: AtomicU64::new(1),
+        }
     }
 
     /// Opens the database on `disk`, like a process that starts: those that had it open before can no longer write. `path` is only its
     /// name.
-    pub fn open_memory(disk: &memory::Disk, path: impl Into<PathBuf>) -> Self {
-        Self::over(Base::Memory { path: path.into(), rows: disk.open() })
+    pub fn open_memory(disk: &memory::MemoryRowDisk, path: impl Into<PathBuf>) -> Self {
+        Self::over(DbBackend::Memory { path: path.into(), rows: disk.open() })
     }
 
     /// RocksDB itself, for everything that exists only for files. It lacks what is not [spilled](Self::spill). `None`: the database is in memory.
@@ -112,15 +118,15 @@ impl DB {
         self.files().map(|files| &files.db)
     }
 
-    fn files(&self) -> Option<&Files> {
-        match &self.base {
-            Base::Disk(files) => Some(files),
-            Base::Memory { .. } => None,
+    fn files(&self) -> Option<&RocksBackend> {
+        match &self.backend {
+            DbBackend::Disk(files) => Some(files),
+            DbBackend::Memory { .. } => None,
         }
     }
 
     /// RocksDB, and a column family in it.
-    fn on_disk(&self, family: Family<'_>) -> Option<(&rocksdb::DB, &rocksdb::ColumnFamily)> {
+    fn on_disk(&self, family: CfHandle<'_>) -> Option<(&rocksdb::DB, &rocksdb::ColumnFamily)> {
         self.files().map(|files| (&files.db, files.family(family.index())))
     }
 
@@ -135,37 +141,37 @@ impl DB {
     }
 
     pub fn path(&self) -> &Path {
-        match &self.base {
-            Base::Disk(files) => files.db.path(),
-            Base::Memory { path, .. } => path,
+        match &self.backend {
+            DbBackend::Disk(files) => files.db.path(),
+            DbBackend::Memory { path, .. } => path,
         }
     }
 
     /// The column family with this name. In memory, it is created if it does not exist.
-    pub fn cf_handle(&self, name: &str) -> Option<Family<'_>> {
-        let number = match &self.base {
-            Base::Disk(files) => files.names.iter().position(|known| known == name)?,
-            Base::Memory { rows, .. } => rows.family(name),
+    pub fn cf_handle(&self, name: &str) -> Option<CfHandle<'_>> {
+        let number = match &self.backend {
+            DbBackend::Disk(files) => files.names.iter().position(|known| known == name)?,
+            DbBackend::Memory { rows, .. } => rows.family(name),
         };
-        Some(Family { number: number.try_into().ok()?, db: PhantomData })
+        Some(CfHandle { number: number.try_into().ok()?, db: PhantomData })
     }
 
-    pub fn get_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+    pub fn get_cf(&self, family: CfHandle<'_>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         Ok(self.get_pinned_cf(family, key)?.map(|value| value.to_vec()))
     }
 
     /// The value of `key`. One in RocksDB is not copied.
-    pub fn get_pinned_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<Option<Pinned<'_>>, Error> {
+    pub fn get_pinned_cf(&self, family: CfHandle<'_>, key: impl AsRef<[u8]>) -> Result<Option<PinnedValue<'_>>, Error> {
         self.get_pinned_cf_opt(family, key, &ReadOptions::default())
     }
 
     /// The value of `key` as `options` show it. One in RocksDB is not copied.
     pub fn get_pinned_cf_opt(
         &self,
-        family: Family<'_>,
+        family: CfHandle<'_>,
         key: impl AsRef<[u8]>,
         options: &ReadOptions<'_>,
-    ) -> Result<Option<Pinned<'_>>, Error> {
+    ) -> Result<Option<PinnedValue<'_>>, Error> {
         let (family, key) = (family.index(), key.as_ref());
         let buffered = match options.snapshot {
             Some(snapshot) => {
@@ -175,18 +181,18 @@ impl DB {
             None => self.buffer.get(family, key),
         };
         self.hits.observe(|| match buffered {
-            Some(value) => Ok(value.map(Pinned)),
-            None => self.base.get(family, key, options, &self.waits),
+            Some(value) => Ok(value.map(PinnedValue)),
+            None => self.backend.get(family, key, options, &self.waits),
         })
     }
 
-    pub fn put_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
+    pub fn put_cf(&self, family: CfHandle<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
         self.put_cf_opt(family, key, value, &WriteOptions::default())
     }
 
     pub fn put_cf_opt(
         &self,
-        family: Family<'_>,
+        family: CfHandle<'_>,
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
         options: &WriteOptions,
@@ -196,7 +202,7 @@ impl DB {
         self.write_opt(batch, options)
     }
 
-    pub fn delete_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<(), Error> {
+    pub fn delete_cf(&self, family: CfHandle<'_>, key: impl AsRef<[u8]>) -> Result<(), Error> {
         let mut batch = WriteBatch::new();
         batch.delete_cf(family, key);
         self.write(batch)
@@ -209,7 +215,7 @@ impl DB {
 
     /// The same. If it is synced, it also survives a power failure, together with everything that was written before.
     pub fn write_opt(&self, batch: WriteBatch, options: &WriteOptions) -> Result<(), Error> {
-        self.buffer.write(&self.base, &batch, options.sync)?;
+        self.buffer.write(&self.backend, &batch, options.sync)?;
         self.writes.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -217,33 +223,33 @@ impl DB {
     /// Spills the buffer and flushes the log. If `sync` is set, everything that was written survives a power failure.
     pub fn flush_wal(&self, sync: bool) -> Result<(), Error> {
         self.spill()?;
-        self.base.until_it_fits(|| self.base.write(std::iter::empty(), 0, sync))
+        self.backend.retry_while_disk_full(|| self.backend.write(std::iter::empty(), 0, sync))
     }
 
     /// Iterates over rows in order, from where the caller seeks to.
-    pub fn raw_iterator_cf_opt<'a>(&'a self, family: Family<'_>, options: ReadOptions<'_>) -> RawRows<'a> {
-        let below = || self.base.rows(family.index(), &options);
+    pub fn raw_iterator_cf_opt<'a>(&'a self, family: CfHandle<'_>, options: ReadOptions<'_>) -> RawRowIterator<'a> {
+        let below = || self.backend.rows(family.index(), &options);
         let (layers, below) = match options.snapshot {
             Some(snapshot) => (snapshot.layers.clone(), below()),
-            None => self.buffer.moment(below),
+            None => self.buffer.snapshot_layers(below),
         };
         let (lower, upper) = (options.lower.as_deref(), options.upper.as_deref());
         let cursors = layers.iter().flat_map(|layer| layer.cursors(family.index(), lower, upper)).collect();
-        RawRows::new(below, cursors)
+        RawRowIterator::new(below, cursors)
     }
 
     /// Iterates over rows in order.
     pub fn iterator_cf(
         &self,
-        family: Family<'_>,
+        family: CfHandle<'_>,
         mode: IteratorMode<'_>,
     ) -> Box<dyn Iterator<Item = Result<Row, Error>> + '_> {
         Box::new(self.raw_iterator_cf_opt(family, ReadOptions::default()).copied(mode))
     }
 
-    pub fn snapshot(&self) -> Snapshot<'_> {
-        let (layers, base) = self.buffer.moment(|| self.base.snapshot());
-        Snapshot { db: self, layers, base }
+    pub fn snapshot(&self) -> DbSnapshot<'_> {
+        let (layers, base) = self.buffer.snapshot_layers(|| self.backend.snapshot());
+        DbSnapshot { db: self, layers, base }
     }
 
     /// A number that grows with everything that is written.
@@ -252,18 +258,18 @@ impl DB {
     }
 
     /// Size of `[start, end)` in bytes. The buffer does not count, and in RocksDB only files do.
-    pub fn approximate_size_cf(&self, family: Family<'_>, start: &[u8], end: &[u8]) -> u64 {
-        match &self.base {
-            Base::Disk(files) => {
+    pub fn approximate_size_cf(&self, family: CfHandle<'_>, start: &[u8], end: &[u8]) -> u64 {
+        match &self.backend {
+            DbBackend::Disk(files) => {
                 let range = rocksdb::Range::new(start, end);
                 files.db.get_approximate_sizes_cf(files.family(family.index()), &[range]).into_iter().sum()
             }
-            Base::Memory { rows, .. } => rows.now().bytes(family.index(), start, end),
+            DbBackend::Memory { rows, .. } => rows.snapshot().bytes(family.index(), start, end),
         }
     }
 
     /// A property of a column family in RocksDB, as a number; `None` in memory.
-    pub fn property_int_value_cf(&self, family: Family<'_>, name: &str) -> Result<Option<u64>, Error> {
+    pub fn property_int_value_cf(&self, family: CfHandle<'_>, name: &str) -> Result<Option<u64>, Error> {
         self.on_disk(family).map_or(Ok(None), |(db, family)| db.property_int_value_cf(family, name))
     }
 
@@ -273,7 +279,7 @@ impl DB {
     }
 
     /// Writes a column family's rows that are only in memory to files.
-    pub fn flush_cf(&self, family: Family<'_>) -> Result<(), Error> {
+    pub fn flush_cf(&self, family: CfHandle<'_>) -> Result<(), Error> {
         self.spill()?;
         self.on_disk(family).map_or(Ok(()), |(db, family)| db.flush_cf(family))
     }
@@ -282,7 +288,12 @@ impl DB {
     ///
     /// # Panics
     /// If the buffer cannot be spilled.
-    pub fn compact_range_cf(&self, family: Family<'_>, start: Option<impl AsRef<[u8]>>, end: Option<impl AsRef<[u8]>>) {
+    pub fn compact_range_cf(
+        &self,
+        family: CfHandle<'_>,
+        start: Option<impl AsRef<[u8]>>,
+        end: Option<impl AsRef<[u8]>>,
+    ) {
         self.spill().expect("the buffer can be spilled");
         if let Some((db, family)) = self.on_disk(family) {
             db.compact_range_cf(family, start, end);
@@ -293,7 +304,7 @@ impl DB {
     ///
     /// # Errors
     /// If RocksDB does not accept them.
-    pub fn set_options_cf(&self, family: Family<'_>, settings: &[(&str, &str)]) -> Result<(), Error> {
+    pub fn set_options_cf(&self, family: CfHandle<'_>, settings: &[(&str, &str)]) -> Result<(), Error> {
         self.on_disk(family).map_or(Ok(()), |(db, family)| db.set_options_cf(family, settings))
     }
 

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::batch::Change;
+use crate::write_batch::WriteBatchOp;
 use crate::{ReadOptions, Row};
 
 type Bytes = Arc<[u8]>;
-type Table = BTreeMap<Bytes, Bytes>;
+type MemoryTable = BTreeMap<Bytes, Bytes>;
 
 /// Called after each write, on the thread that writes, with whether it was synced.
-pub type Witness = Arc<dyn Fn(bool) + Send + Sync>;
+pub type WriteObserver = Arc<dyn Fn(bool) + Send + Sync>;
 
 thread_local! {
     /// How many rows were accessed.
@@ -34,35 +34,35 @@ fn count_rows_read(rows: usize) {
 
 /// The contents of a disk, which outlive the processes that use it one after the other.
 #[derive(Clone, Default)]
-pub struct Disk(Arc<Mutex<Content>>);
+pub struct MemoryRowDisk(Arc<Mutex<MemoryRowState>>);
 
 #[derive(Default)]
-struct Content {
-    witness: Option<Witness>,
+struct MemoryRowState {
+    witness: Option<WriteObserver>,
     families: Vec<String>,
-    tables: Moment,
+    tables: MemorySnapshot,
     /// How to undo the batches that are not synced, oldest first.
-    unsynced: Vec<Step>,
+    unsynced: Vec<UndoBatch>,
     /// Grows each time that the disk is opened or its power fails. Only the latest process to open it can write.
     openings: u64,
 }
 
 /// How to undo one batch.
 #[derive(Default)]
-struct Step {
+struct UndoBatch {
     /// The previous values, in the order of the changes.
     before: Vec<(usize, Bytes, Option<Bytes>)>,
     /// Rows that were added as a file. A power failure does not remove them.
     ingested: Vec<(usize, Bytes, Bytes)>,
 }
 
-impl Disk {
+impl MemoryRowDisk {
     /// Another disk with the same rows.
     #[must_use]
     pub fn copy(&self) -> Self {
         let content = self.0.lock();
         let (families, tables) = (content.families.clone(), content.tables.clone());
-        Self(Arc::new(Mutex::new(Content { families, tables, ..Content::default() })))
+        Self(Arc::new(Mutex::new(MemoryRowState { families, tables, ..MemoryRowState::default() })))
     }
 
     /// How many batches a power failure could remove.
@@ -90,7 +90,7 @@ impl Disk {
     }
 
     /// From now on, calls `witness` after every write. At that moment the write is done, but its caller does not know that yet.
-    pub fn watch(&self, witness: Witness) {
+    pub fn watch(&self, witness: WriteObserver) {
         self.0.lock().witness = Some(witness);
     }
 
@@ -116,20 +116,20 @@ impl Disk {
         content.unsynced.clear();
     }
 
-    pub(crate) fn open(&self) -> Opened {
+    pub(crate) fn open(&self) -> MemoryBackend {
         let mut content = self.0.lock();
         content.openings += 1;
-        Opened { disk: self.clone(), opening: content.openings }
+        MemoryBackend { disk: self.clone(), opening: content.openings }
     }
 }
 
 /// A disk that a process has opened.
-pub(crate) struct Opened {
-    disk: Disk,
+pub(crate) struct MemoryBackend {
+    disk: MemoryRowDisk,
     opening: u64,
 }
 
-impl Opened {
+impl MemoryBackend {
     pub fn family(&self, name: &str) -> usize {
         let mut content = self.disk.0.lock();
         if let Some(known) = content.families.iter().position(|known| known == name) {
@@ -140,17 +140,17 @@ impl Opened {
         content.families.len() - 1
     }
 
-    pub fn now(&self) -> Moment {
+    pub fn snapshot(&self) -> MemorySnapshot {
         self.disk.0.lock().tables.clone()
     }
 
     /// Writes all changes. If `sync` is set, they survive a power failure, together with everything that was written before.
-    pub fn write<'a>(&self, changes: impl IntoIterator<Item = Change<'a>>, sync: bool) {
+    pub fn write<'a>(&self, changes: impl IntoIterator<Item = WriteBatchOp<'a>>, sync: bool) {
         let mut content = self.disk.0.lock();
         if content.openings != self.opening {
             return;
         }
-        let mut step = Step::default();
+        let mut step = UndoBatch::default();
         for change in changes {
             content.tables.change(change, &mut step.before);
         }
@@ -158,7 +158,7 @@ impl Opened {
         if sync {
             content.unsynced.clear();
         }
-        tell(content, sync);
+        notify_observer(content, sync);
     }
 
     pub fn ingest(&self, family: usize, rows: Vec<(Bytes, Bytes)>) {
@@ -169,13 +169,13 @@ impl Opened {
         let table = content.tables.table_mut(family);
         table.extend(rows.iter().cloned());
         let ingested = rows.into_iter().map(|(key, value)| (family, key, value)).collect();
-        content.unsynced.push(Step { ingested, ..Step::default() });
-        tell(content, true);
+        content.unsynced.push(UndoBatch { ingested, ..UndoBatch::default() });
+        notify_observer(content, true);
     }
 }
 
 /// Tells the witness about a write. It may end the process, so the disk must not stay locked.
-fn tell(content: MutexGuard<'_, Content>, synced: bool) {
+fn notify_observer(content: MutexGuard<'_, MemoryRowState>, synced: bool) {
     let witness = content.witness.clone();
     drop(content);
     if let Some(witness) = witness {
@@ -185,26 +185,26 @@ fn tell(content: MutexGuard<'_, Content>, synced: bool) {
 
 /// All tables at one moment, by column family.
 #[derive(Clone, Default)]
-pub(crate) struct Moment(Vec<Arc<Table>>);
+pub(crate) struct MemorySnapshot(Vec<Arc<MemoryTable>>);
 
-impl Moment {
-    fn table_mut(&mut self, family: usize) -> &mut Table {
+impl MemorySnapshot {
+    fn table_mut(&mut self, family: usize) -> &mut MemoryTable {
         Arc::make_mut(&mut self.0[family])
     }
 
-    fn change(&mut self, change: Change<'_>, before: &mut Vec<(usize, Bytes, Option<Bytes>)>) {
+    fn change(&mut self, change: WriteBatchOp<'_>, before: &mut Vec<(usize, Bytes, Option<Bytes>)>) {
         match change {
-            Change::Row { family, key, value: Some(value) } => {
+            WriteBatchOp::Row { family, key, value: Some(value) } => {
                 let (key, value) = (Bytes::from(key), Bytes::from(value));
                 let old = self.table_mut(family).insert(Arc::clone(&key), value);
                 before.push((family, key, old));
             }
-            Change::Row { family, key, value: None } => {
+            WriteBatchOp::Row { family, key, value: None } => {
                 if let Some((key, old)) = self.table_mut(family).remove_entry(key) {
                     before.push((family, key, Some(old)));
                 }
             }
-            Change::DeleteRange { family, start, end } => {
+            WriteBatchOp::DeleteRange { family, start, end } => {
                 let table = self.table_mut(family);
                 let keys: Vec<Bytes> = table
                     .range(Bytes::from(start)..)
@@ -226,7 +226,7 @@ impl Moment {
     }
 
     /// The table of a column family. It is empty if the family was created after this moment.
-    fn table(&self, family: usize) -> Arc<Table> {
+    fn table(&self, family: usize) -> Arc<MemoryTable> {
         self.0.get(family).map(Arc::clone).unwrap_or_default()
     }
 
@@ -240,20 +240,25 @@ impl Moment {
         self.table(family).iter().map(|(key, value)| (key[..].into(), value[..].into())).collect()
     }
 
-    pub fn walk(self, family: usize, options: &ReadOptions<'_>) -> Walk {
-        Walk { table: self.table(family), lower: options.lower.clone(), upper: options.upper.clone(), at: None }
+    pub fn walk(self, family: usize, options: &ReadOptions<'_>) -> MemoryIterator {
+        MemoryIterator {
+            table: self.table(family),
+            lower: options.lower.clone(),
+            upper: options.upper.clone(),
+            at: None,
+        }
     }
 }
 
 /// Iterates over the rows of one table, between two bounds.
-pub(crate) struct Walk {
-    table: Arc<Table>,
+pub(crate) struct MemoryIterator {
+    table: Arc<MemoryTable>,
     lower: Option<Vec<u8>>,
     upper: Option<Vec<u8>>,
     at: Option<(Bytes, Bytes)>,
 }
 
-impl Walk {
+impl MemoryIterator {
     pub fn key(&self) -> Option<&[u8]> {
         self.at.as_ref().map(|(key, _)| &key[..])
     }

@@ -3,14 +3,14 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::base::BaseSnapshot;
-use crate::buffer::LayerView;
-use crate::memory::{Moment, Opened};
-use crate::{DB, Error, Family, IteratorMode, RawRows, Row, Scratch, waits};
+use crate::backend::BackendSnapshot;
+use crate::memory::{MemoryBackend, MemorySnapshot};
+use crate::write_buffer::LayerView;
+use crate::{CfHandle, DB, Error, IteratorMode, RawRowIterator, Row, ScratchBuffer, disk_waits};
 
 #[derive(Default)]
 pub struct ReadOptions<'a> {
-    pub(crate) snapshot: Option<&'a Snapshot<'a>>,
+    pub(crate) snapshot: Option<&'a DbSnapshot<'a>>,
     pub(crate) lower: Option<Vec<u8>>,
     pub(crate) upper: Option<Vec<u8>>,
     keeps_cache: bool,
@@ -18,7 +18,7 @@ pub struct ReadOptions<'a> {
 }
 
 impl<'a> ReadOptions<'a> {
-    pub fn set_snapshot(&mut self, snapshot: &'a Snapshot<'a>) {
+    pub fn set_snapshot(&mut self, snapshot: &'a DbSnapshot<'a>) {
         self.snapshot = Some(snapshot);
     }
 
@@ -43,24 +43,24 @@ impl<'a> ReadOptions<'a> {
         self.prefix_same_as_start = same;
     }
 
-    pub(crate) fn moment(&self, rows: &Opened) -> Moment {
+    pub(crate) fn memory_snapshot(&self, rows: &MemoryBackend) -> MemorySnapshot {
         match self.snapshot.map(|snapshot| &snapshot.base) {
-            Some(BaseSnapshot::Memory(moment)) => moment.clone(),
-            Some(BaseSnapshot::Disk(_)) => panic!("a snapshot of RocksDB was given to a database in memory"),
-            None => rows.now(),
+            Some(BackendSnapshot::Memory(moment)) => moment.clone(),
+            Some(BackendSnapshot::Disk(_)) => panic!("a snapshot of RocksDB was given to a database in memory"),
+            None => rows.snapshot(),
         }
     }
 
-    pub(crate) fn for_many(&self) -> rocksdb::ReadOptions {
-        let mut options = self.for_one();
+    pub(crate) fn for_iterator(&self) -> rocksdb::ReadOptions {
+        let mut options = self.for_get();
         if let Some(lower) = self.lower.as_deref() {
             options.set_iterate_lower_bound(lower);
         }
         if let Some(upper) = self.upper.as_deref() {
             options.set_iterate_upper_bound(upper);
         }
-        if waits::is_brief() {
-            options.set_max_skippable_internal_keys(waits::SKIPPED_MAX);
+        if disk_waits::is_nonblocking() {
+            options.set_max_skippable_internal_keys(disk_waits::SKIPPED_MAX);
         }
         options.fill_cache(!self.keeps_cache);
         options.set_prefix_same_as_start(self.prefix_same_as_start);
@@ -71,14 +71,14 @@ impl<'a> ReadOptions<'a> {
     }
 
     /// The options that matter if a single key is read.
-    pub(crate) fn for_one(&self) -> rocksdb::ReadOptions {
+    pub(crate) fn for_get(&self) -> rocksdb::ReadOptions {
         let mut options = rocksdb::ReadOptions::default();
-        if waits::is_kept_to_caches() {
+        if disk_waits::is_cache_only() {
             options.set_read_tier(rocksdb::ReadTier::BlockCache);
         }
         match self.snapshot.map(|snapshot| &snapshot.base) {
-            Some(BaseSnapshot::Disk(snapshot)) => options.set_snapshot(snapshot),
-            Some(BaseSnapshot::Memory(_)) => panic!("a snapshot in memory was given to RocksDB"),
+            Some(BackendSnapshot::Disk(snapshot)) => options.set_snapshot(snapshot),
+            Some(BackendSnapshot::Memory(_)) => panic!("a snapshot in memory was given to RocksDB"),
             None => {}
         }
         options
@@ -86,50 +86,50 @@ impl<'a> ReadOptions<'a> {
 }
 
 /// The state of a database at one moment.
-pub struct Snapshot<'a> {
+pub struct DbSnapshot<'a> {
     pub(crate) db: &'a DB,
     pub(crate) layers: Vec<LayerView>,
-    pub(crate) base: BaseSnapshot<'a>,
+    pub(crate) base: BackendSnapshot<'a>,
 }
 
-impl Snapshot<'_> {
-    pub fn get_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+impl DbSnapshot<'_> {
+    pub fn get_cf(&self, family: CfHandle<'_>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let options = ReadOptions { snapshot: Some(self), ..ReadOptions::default() };
         Ok(self.db.get_pinned_cf_opt(family, key, &options)?.map(|value| value.to_vec()))
     }
 
     /// Iterates over rows in order, from where the caller seeks to.
-    pub fn raw_iterator_cf_opt(&self, family: Family<'_>, options: ReadOptions<'_>) -> RawRows<'_> {
+    pub fn raw_iterator_cf_opt(&self, family: CfHandle<'_>, options: ReadOptions<'_>) -> RawRowIterator<'_> {
         self.db.raw_iterator_cf_opt(family, ReadOptions { snapshot: Some(self), ..options })
     }
 
     /// Iterates over rows in order.
     pub fn iterator_cf(
         &self,
-        family: Family<'_>,
+        family: CfHandle<'_>,
         mode: IteratorMode<'_>,
     ) -> Box<dyn Iterator<Item = Result<Row, Error>> + '_> {
         Box::new(self.raw_iterator_cf_opt(family, ReadOptions::default()).copied(mode))
     }
 }
 
-pub struct Pinned<'a>(pub(crate) PinnedKind<'a>);
+pub struct PinnedValue<'a>(pub(crate) PinnedKind<'a>);
 
 pub(crate) enum PinnedKind<'a> {
-    Buffer(Scratch),
-    Ahead(Scratch),
+    Buffer(ScratchBuffer),
+    Ahead(ScratchBuffer),
     Disk(rocksdb::DBPinnableSlice<'a>),
     Memory(Arc<[u8]>),
 }
 
-impl Pinned<'_> {
+impl PinnedValue<'_> {
     /// Whether it comes from the write buffer or the rows that it keeps, which is far cheaper than from below.
     pub fn is_from_buffer(&self) -> bool {
         matches!(self.0, PinnedKind::Buffer(_))
     }
 }
 
-impl Deref for Pinned<'_> {
+impl Deref for PinnedValue<'_> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -144,7 +144,7 @@ impl Deref for Pinned<'_> {
 /// A snapshot that shares the ownership of its database.
 pub struct OwnedSnapshot {
     /// Declared before `db`: fields are dropped in order, so the snapshot goes first.
-    snapshot: Snapshot<'static>,
+    snapshot: DbSnapshot<'static>,
     db: Arc<DB>,
 }
 
@@ -163,7 +163,7 @@ impl OwnedSnapshot {
         &self.db
     }
 
-    pub fn snapshot<'a>(&'a self) -> &'a Snapshot<'a> {
+    pub fn snapshot<'a>(&'a self) -> &'a DbSnapshot<'a> {
         &self.snapshot
     }
 }

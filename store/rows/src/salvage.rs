@@ -15,18 +15,18 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::{BlockBasedOptions, DBCompressionType, Options, WriteBatch};
 
-use crate::files::PASSING;
-use crate::{DB, Lengths, wal};
+use crate::ingest::TEMP_SST_DIR;
+use crate::{DB, SyncedLengths, wal};
 
 pub(crate) mod journal;
 
-use journal::{Ingestion, Journal};
+use journal::{IngestJournal, Ingestion};
 
 /// Exists from the first step to the last.
 const UNFINISHED: &str = "SALVAGING";
 
 impl DB {
-    /// Repairs the RocksDB in `path` from those of its files that can be read. The others are moved to its folder `lost`, and older data
+    /// Repairs the RocksDB in `path` from those of its files that can be read. The others are moved to its directory `lost`, and older data
     /// that they had superseded may be back. Can be repeated.
     ///
     /// # Errors
@@ -43,7 +43,7 @@ impl DB {
 
 fn salvage(dir: &Path) -> Result<(), Box<dyn Error>> {
     File::create(dir.join(UNFINISHED))?;
-    Lengths::default().record(dir)?;
+    SyncedLengths::default().record(dir)?;
     let mut options = Options::default();
     options.create_if_missing(true);
     options.set_disable_auto_compactions(true);
@@ -70,7 +70,7 @@ fn salvage(dir: &Path) -> Result<(), Box<dyn Error>> {
 
 /// Steps 1 and 2, with the help of an empty database whose families have the same ids. Returns the names of the new logs.
 fn prepare(dir: &Path, options: &Options) -> Result<Vec<String>, Box<dyn Error>> {
-    let (journal, files, passing) = (Journal::read(dir)?, files(dir)?, dir.join(PASSING));
+    let (journal, files, passing) = (IngestJournal::read(dir)?, files(dir)?, dir.join(TEMP_SST_DIR));
     let last = files.iter().filter_map(|file| file.file_stem()?.to_str()?.parse::<u64>().ok()).max();
     let mut number = last.unwrap_or(0);
     let mut next_name = |kind: &str| {
@@ -94,9 +94,9 @@ fn prepare(dir: &Path, options: &Options) -> Result<Vec<String>, Box<dyn Error>>
     for file in &files {
         let Some(ingestion) = journal.ingestion_of(file) else { continue };
         let name = next_name("log");
-        twin.create_cf(PASSING, options)?;
+        twin.create_cf(TEMP_SST_DIR, options)?;
         rewrite(&twin, file, ingestion, &dir.join(&name))?;
-        twin.drop_cf(PASSING)?;
+        twin.drop_cf(TEMP_SST_DIR)?;
         logs.push(name);
     }
     Ok(logs)
@@ -104,14 +104,16 @@ fn prepare(dir: &Path, options: &Options) -> Result<Vec<String>, Box<dyn Error>>
 
 /// Writes the rows of an ingested `file` to `log`, up to the first damaged one.
 fn rewrite(twin: &rocksdb::DB, file: &Path, ingestion: &Ingestion, log: &Path) -> Result<(), Box<dyn Error>> {
-    let (from, to) =
-        twin.cf_handle(PASSING).zip(twin.cf_handle(&ingestion.family)).ok_or("the journal lacks a column family")?;
+    let (from, to) = twin
+        .cf_handle(TEMP_SST_DIR)
+        .zip(twin.cf_handle(&ingestion.family))
+        .ok_or("the journal lacks a column family")?;
     let unless_damaged = |read: Result<(), rocksdb::Error>| match read {
         Err(error) if error.kind() != rocksdb::ErrorKind::Corruption => Err(error),
         _ => Ok(()),
     };
     unless_damaged(twin.ingest_external_file_cf(from, vec![file]))?;
-    let mut log = wal::Writer::create(log)?;
+    let mut log = wal::WalWriter::create(log)?;
     let mut rows = twin.raw_iterator_cf(from);
     rows.seek_to_first();
     while let Some((key, value)) = rows.item() {
@@ -153,9 +155,9 @@ mod tests {
             clear.delete_range_cf(rows, b"a".as_slice(), b"y".as_slice());
             db.write(clear).expect("written");
             let keys = ["a", "deleted", "later", "z"];
-            let file =
-                db.file_of(&Options::default(), |file| keys.iter().try_for_each(|key| file.put(key.as_bytes(), &long)));
-            db.take_in(rows, &file.expect("a file")).expect("ingested");
+            let file = db
+                .build_sst(&Options::default(), |file| keys.iter().try_for_each(|key| file.put(key.as_bytes(), &long)));
+            db.ingest_sst(rows, &file.expect("a file")).expect("ingested");
             db.put_cf(rows, "later", "newer").expect("written");
             db.delete_cf(rows, "deleted").expect("written");
             db.put_cf(db.cf_handle("unflushed").expect("opened"), "k", "v").expect("written");

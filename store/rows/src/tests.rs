@@ -5,12 +5,12 @@ use std::sync::Arc;
 use braid_scripts::dice::Dice;
 use tempfile::TempDir;
 
-use super::files::{can_link, ingest};
+use super::ingest::{can_link, ingest};
 use super::*;
 
-mod buffer;
 mod levels;
-mod many;
+mod multi_get;
+mod write_buffer;
 
 fn short_key(random: &mut Dice) -> Vec<u8> {
     vec![b'a' + random.below(3) as u8; 1 + random.roll(4)]
@@ -47,7 +47,7 @@ fn walk(db: &DB, family: &str, bounds: &(Vec<u8>, Vec<u8>), from: &[u8]) -> Vec<
 #[test]
 fn memory_says_what_rocksdb_says() {
     let dir = tempfile::tempdir().unwrap();
-    let databases = [on_disk(&dir), DB::open_memory(&memory::Disk::default(), "memory")];
+    let databases = [on_disk(&dir), DB::open_memory(&memory::MemoryRowDisk::default(), "memory")];
     let mut random = Dice(11);
     for round in 0..400_u32 {
         let family = if random.below(2) == 0 { "one" } else { "two" };
@@ -78,7 +78,8 @@ fn memory_says_what_rocksdb_says() {
 fn a_file_of_rows_is_taken_in_by_another_database() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options::default();
-    for (number, db) in [on_disk(&dir), DB::open_memory(&memory::Disk::default(), "memory")].iter().enumerate() {
+    for (number, db) in [on_disk(&dir), DB::open_memory(&memory::MemoryRowDisk::default(), "memory")].iter().enumerate()
+    {
         let path = dir.path().join(format!("{number}.table"));
         let mut file = db.table_writer(&path, &options).unwrap();
         file.put(b"a", b"1").unwrap();
@@ -111,7 +112,7 @@ fn files_are_copied_where_they_cannot_have_two_names() {
 
 #[test]
 fn a_power_failure_takes_the_newest_of_what_was_not_synced() {
-    let disk = memory::Disk::default();
+    let disk = memory::MemoryRowDisk::default();
     let db = DB::open_memory(&disk, "memory");
     let one = db.cf_handle("one").unwrap();
     db.put_cf_opt(one, "a", "1", &WriteOptions { sync: true }).unwrap();
@@ -143,7 +144,7 @@ fn a_power_failure_takes_the_newest_of_what_was_not_synced() {
 fn a_lookup_is_a_cache_hit_unless_it_reads_a_file() {
     let dir = tempfile::tempdir().unwrap();
     let db = on_disk(&dir);
-    let (family, lookups) = (db.cf_handle("one").unwrap(), 2 * hits::SAMPLED);
+    let (family, lookups) = (db.cf_handle("one").unwrap(), 2 * cache_hits::SAMPLED);
     // Each row fills a block.
     (0..lookups).for_each(|key| db.put_cf(family, key.to_be_bytes(), [7; 5_000]).unwrap());
     db.flush_cf(family).unwrap();

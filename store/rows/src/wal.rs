@@ -1,7 +1,7 @@
 //! RocksDB's write-ahead log format, and the removal of a write that a full disk has interrupted.
 //!
 //! A log is a series of blocks. A record is one write batch, in fragments that do not cross blocks. Every log but the first of a process
-//! begins with a [`Predecessor`]. The manifest has the same blocks and fragments.
+//! begins with a [`PredecessorWal`]. The manifest has the same blocks and fragments.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read as _, Write as _};
@@ -9,7 +9,7 @@ use std::path::Path;
 
 use crc32c::crc32c;
 
-use crate::{DB, Lengths};
+use crate::{DB, SyncedLengths};
 
 pub const BLOCK_BYTES: usize = 32 << 10;
 /// Before each fragment: checksum, length and kind.
@@ -24,7 +24,7 @@ const LAST: u8 = 4;
 const PREDECESSOR: u8 = 130;
 
 /// How the previous log ended.
-pub struct Predecessor {
+pub struct PredecessorWal {
     number: u64,
     /// May include a failed write.
     bytes: u64,
@@ -35,7 +35,7 @@ pub struct Predecessor {
 /// A log up to its first incomplete or corrupt record.
 #[derive(Default)]
 pub struct ValidPrefix {
-    pub predecessor: Option<Predecessor>,
+    pub predecessor: Option<PredecessorWal>,
     pub bytes: u64,
     last_sequence: u64,
     /// Whether what follows is anything but the beginning of a record.
@@ -66,7 +66,7 @@ impl ValidPrefix {
                     FULL | LAST => prefix.last_sequence = word(&sequence, 0),
                     PREDECESSOR => {
                         let [number, bytes, last_sequence] = [0, 1, 2].map(|index| word(payload, index));
-                        prefix.predecessor = Some(Predecessor { number, bytes, last_sequence });
+                        prefix.predecessor = Some(PredecessorWal { number, bytes, last_sequence });
                     }
                     _ => {}
                 }
@@ -92,7 +92,7 @@ impl DB {
         if !dir.try_exists()? {
             return Ok(false);
         }
-        let (logs, mut has_discarded) = (Lengths::measure(dir, |name| log_number(name).is_some())?.0, false);
+        let (logs, mut has_discarded) = (SyncedLengths::measure(dir, |name| log_number(name).is_some())?.0, false);
         for (next, _) in logs.iter().filter(|(_, bytes)| **bytes == PREDECESSOR_BYTES) {
             let Some(expected) = ValidPrefix::read(&dir.join(next))?.predecessor else { continue };
             let Some((name, bytes)) = logs.iter().find(|(name, _)| log_number(name) == Some(expected.number)) else {
@@ -101,9 +101,9 @@ impl DB {
             let valid = ValidPrefix::read(&dir.join(name))?;
             let has_all_writes = valid.last_sequence == expected.last_sequence && !valid.precedes_corruption;
             if has_all_writes && valid.bytes < expected.bytes.max(*bytes) {
-                Lengths::truncate(dir, name, valid.bytes)?;
+                SyncedLengths::truncate(dir, name, valid.bytes)?;
                 // CRASH: the next log still counts the failed write. Safe: the next start repeats both steps.
-                Lengths::truncate(dir, next, 0)?;
+                SyncedLengths::truncate(dir, next, 0)?;
                 has_discarded = true;
             }
         }
@@ -111,13 +111,13 @@ impl DB {
     }
 }
 
-pub struct Writer {
+pub struct WalWriter {
     out: BufWriter<File>,
     /// Bytes up to the end of the block.
     left: usize,
 }
 
-impl Writer {
+impl WalWriter {
     pub fn create(log: &Path) -> io::Result<Self> {
         Ok(Self { out: BufWriter::new(File::create(log)?), left: BLOCK_BYTES })
     }
@@ -172,7 +172,8 @@ mod tests {
     fn records_of_rocksdb_are_read_wherever_a_block_splits_them() {
         let dir = tempfile::tempdir().unwrap();
         let db = rocksdb::DB::open_default(dir.path()).unwrap();
-        let log = || Lengths::measure(dir.path(), |name| log_number(name).is_some()).unwrap().0.pop_last().unwrap();
+        let log =
+            || SyncedLengths::measure(dir.path(), |name| log_number(name).is_some()).unwrap().0.pop_last().unwrap();
         // A put of this size adds 25 bytes to its value.
         for left in 0..20 {
             db.put("k", vec![0; BLOCK_BYTES - log().1 as usize % BLOCK_BYTES - 25 - left]).unwrap();

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::{self, LeaseRow, LockRow, TxnEffect};
-use braid_rows::{DB, Family, Scratch, WARM_KEYS_MAX, WriteBatch};
+use braid_rows::{CfHandle, DB, ScratchBuffer, WARM_KEYS_MAX, WriteBatch};
 use braid_store_core::record::{Record, put_varint};
 use braid_store_core::view::Damaged;
 use foldhash::{HashMap, HashMapExt as _};
@@ -97,8 +97,8 @@ impl RegionData {
             attached: reader.family(ATTACHED),
             region: self.region,
             batch,
-            row: Scratch::default(),
-            value: Scratch::default(),
+            row: ScratchBuffer::default(),
+            value: ScratchBuffer::default(),
             written: (count > 1).then(|| HashMap::with_capacity(count)),
             run: None,
             txns,
@@ -191,15 +191,15 @@ struct RowBatchBuilder<'a, 't> {
     /// The keys whose superseded records are kept.
     wanted: &'a dyn Fn(&[u8]) -> bool,
     superseded: SupersededRecords,
-    latest: Family<'a>,
-    history: Family<'a>,
-    events: Family<'a>,
-    attached: Family<'a>,
+    latest: CfHandle<'a>,
+    history: CfHandle<'a>,
+    events: CfHandle<'a>,
+    attached: CfHandle<'a>,
     region: RegionId,
     batch: WriteBatch,
     /// Buffers, reused for every row.
-    row: Scratch,
-    value: Scratch,
+    row: ScratchBuffer,
+    value: ScratchBuffer,
     /// Keys that this batch has already changed; `None` if it makes only one change.
     written: Option<HashMap<&'t [u8], BatchWrite<'t>>>,
     /// Reads the records that a large delete supersedes.

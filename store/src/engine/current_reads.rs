@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
-use braid_rows::Pinned;
+use braid_rows::PinnedValue;
 use braid_store_core::eval::{ROW_BYTES_MAX, ReadBudget};
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, FoundRecord, Visit};
@@ -164,7 +164,7 @@ impl BaseView for RegionData {
     }
 }
 
-fn found(key: &[u8], value: &Pinned<'_>) -> Result<FoundRecord, Damaged> {
+fn found(key: &[u8], value: &PinnedValue<'_>) -> Result<FoundRecord, Damaged> {
     // What is in memory here is most likely in memory at the other replicas, too.
     let is_sent = !value.is_from_buffer() && value.len() <= ROW_BYTES_MAX;
     let row = if is_sent { Bytes::copy_from_slice(value) } else { Bytes::new() };

@@ -77,7 +77,7 @@ fn file_of(
     family: &str,
     write: impl FnOnce(&mut TableWriter<'_>) -> Result<(), String>,
 ) -> Result<LoadedFile, String> {
-    let file = db.file_of(&file_options(family), write)?;
+    let file = db.build_sst(&file_options(family), write)?;
     Ok(LoadedFile { family: family.to_owned(), file: file.into() })
 }
 
@@ -189,7 +189,7 @@ impl RegionData {
         for LoadedFile { family, file } in &rows.files {
             let known = [LATEST, HISTORY].into_iter().find(|known| known == family);
             let known = known.ok_or_else(|| Damaged(format!("there are restored rows for {family:?}")))?;
-            self.db.take_in(reader.family(known), file).map_err(Damaged)?;
+            self.db.ingest_sst(reader.family(known), file).map_err(Damaged)?;
             // CRASH: files are in the database, but neither the marks nor the apply state know of them. Safe: the entry is applied again
             // before this replica can lead, and reads at the old mark skip newer records.
         }

@@ -4,7 +4,7 @@
 //! would continue with the other one, and a walk that stops early would never look at the status: both would miss rows in silence. So here
 //! every access to the current row can fail, and there is no other way to learn that the rows have ended.
 
-use braid_rows::{DiskWaits, RawRows};
+use braid_rows::{DiskWaits, RawRowIterator};
 use braid_store_core::view::Damaged;
 
 use super::unreadable;
@@ -13,14 +13,14 @@ type Row<'r> = (&'r [u8], &'r [u8]);
 
 /// Iterates over the rows of a column family, from where the caller seeks to.
 pub struct StoredRows<'a> {
-    rows: RawRows<'a>,
+    rows: RawRowIterator<'a>,
     family: &'static str,
     waits: &'a DiskWaits,
 }
 
 impl<'a> StoredRows<'a> {
     /// The rows of `family`. It is at no row before the first seek.
-    pub fn new(rows: RawRows<'a>, family: &'static str, waits: &'a DiskWaits) -> Self {
+    pub fn new(rows: RawRowIterator<'a>, family: &'static str, waits: &'a DiskWaits) -> Self {
         Self { rows, family, waits }
     }
 

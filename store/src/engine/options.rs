@@ -87,7 +87,7 @@ pub fn buffer(memtable_bytes: usize, record_bytes: usize) -> BufferOptions {
     // A write-ahead log has room for several spills.
     BufferOptions {
         bytes: braid_world::world::limit(memtable_size(memtable_bytes) / 2),
-        kept: Some((LATEST, record_bytes)),
+        row_cache: Some((LATEST, record_bytes)),
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
-use braid_rows::{DB, Family, Pinned, ReadOptions};
+use braid_rows::{CfHandle, DB, PinnedValue, ReadOptions};
 use braid_store_core::record::{Record, RecordHead, take_varint};
 use braid_store_core::view::{Damaged, Visit, VisitSkipped};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ const STEPS_BEFORE_SEEK: usize = 8;
 #[derive(Clone, Copy)]
 pub struct EngineReader<'a> {
     pub db: &'a DB,
-    snapshot: Option<&'a braid_rows::Snapshot<'a>>,
+    snapshot: Option<&'a braid_rows::DbSnapshot<'a>>,
 }
 
 /// A value of `latest`: the sub-revision of the put, its head, and the stored record.
@@ -80,7 +80,7 @@ impl<'a> EngineReader<'a> {
         Self { db, snapshot: None }
     }
 
-    pub fn at(db: &'a DB, snapshot: &'a braid_rows::Snapshot<'a>) -> Self {
+    pub fn at(db: &'a DB, snapshot: &'a braid_rows::DbSnapshot<'a>) -> Self {
         Self { db, snapshot: Some(snapshot) }
     }
 
@@ -92,12 +92,12 @@ impl<'a> EngineReader<'a> {
         options
     }
 
-    pub fn family(&self, name: &str) -> Family<'a> {
+    pub fn family(&self, name: &str) -> CfHandle<'a> {
         self.db.cf_handle(name).unwrap_or_else(|| panic!("the database was opened without column family {name}"))
     }
 
     /// The stored value of a live key.
-    pub fn live(&self, key: &[u8]) -> Result<Option<Pinned<'a>>, Damaged> {
+    pub fn live(&self, key: &[u8]) -> Result<Option<PinnedValue<'a>>, Damaged> {
         let found = self.db.get_pinned_cf_opt(self.family(LATEST), key, &self.options());
         found.map_err(|error| unreadable(LATEST, &error))
     }

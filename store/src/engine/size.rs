@@ -245,7 +245,7 @@ impl RegionData {
     }
 
     /// Live records in the write buffer, of all regions.
-    fn buffered(&self) -> braid_rows::Buffered {
+    fn buffered(&self) -> braid_rows::WriteBufferStats {
         self.db.buffered(EngineReader::now(&self.db).family(LATEST))
     }
 

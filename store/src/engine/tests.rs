@@ -278,8 +278,8 @@ fn a_row_that_the_leader_read_goes_along_and_counts_as_what_is_superseded() {
     let find = || data.find(&key).expect("readable").expect("live");
     assert_eq!(find().row, "", "it is in memory");
     // An ingestion empties the record cache.
-    let file = data.db.file_of(&file_options(LATEST), |file| file.put(b"x", b"")).expect("written");
-    data.db.take_in(data.db.cf_handle(LATEST).expect("a family"), &file).expect("ingested");
+    let file = data.db.build_sst(&file_options(LATEST), |file| file.put(b"x", b"")).expect("written");
+    data.db.ingest_sst(data.db.cf_handle(LATEST).expect("a family"), &file).expect("ingested");
     let row = find().row;
     assert!(!row.is_empty());
     let contradiction = apply(put(9, 8, &row)).expect_err("the row is of another revision");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::RegionResponse;
 use braid_proto::service::BoxFuture;
-use braid_rows::Hindrance;
+use braid_rows::WouldBlockReason;
 use braid_store_client::trace::{self, RequestPhase};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -30,12 +30,12 @@ const MISSES_IN_A_ROW: u32 = 8;
 ///
 /// # Errors
 /// It would probably have had to wait for the disk, or to pass over many deleted keys.
-pub fn without_waiting<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Result<T, Hindrance> {
+pub fn without_waiting<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Result<T, WouldBlockReason> {
     let found = match region.data().disk_waits().are_expected() {
         true => from_caches(region, read),
-        false => braid_rows::briefly(false, read),
+        false => braid_rows::try_nonblocking(false, read),
     };
-    if matches!(found, Err(Hindrance::Deletes)) {
+    if matches!(found, Err(WouldBlockReason::Deletes)) {
         region.context().reads_hit_tombstones.store(true, Ordering::Relaxed);
     }
     found
@@ -43,14 +43,14 @@ pub fn without_waiting<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Resu
 
 /// Runs `read` on the caches alone. That takes most of a lookup's CPU. So while it keeps failing, it is tried only now and then, unless the
 /// read would have to wait for a place.
-fn from_caches<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Result<T, Hindrance> {
+fn from_caches<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Result<T, WouldBlockReason> {
     let misses = &region.context().cache_misses;
     let before = misses.fetch_add(1, Ordering::Relaxed);
     if before >= MISSES_IN_A_ROW && !before.is_multiple_of(MISSES_IN_A_ROW) && PLACES.available_permits() > 0 {
-        return Err(Hindrance::Files);
+        return Err(WouldBlockReason::Files);
     }
-    let found = braid_rows::briefly(true, read);
-    if !matches!(found, Err(Hindrance::Files)) {
+    let found = braid_rows::try_nonblocking(true, read);
+    if !matches!(found, Err(WouldBlockReason::Files)) {
         misses.store(0, Ordering::Relaxed);
     }
     found

@@ -14,7 +14,7 @@ use braid_proto::error;
 use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionResponse, region_response};
-use braid_rows::Hindrance;
+use braid_rows::WouldBlockReason;
 use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::pipeline::{busy, timed_out};
@@ -60,8 +60,8 @@ pub async fn read_or_offload<T: Send + 'static>(
         match cache_miss::without_waiting(region, || read(&view.charged_to(&tab(region)), asked.keys, ScanLimit::Quick))
         {
             Ok(found) => found.map(Some),
-            Err(Hindrance::Files) => Ok(None),
-            Err(Hindrance::Deletes) => Err(EngineReadError::LimitExceeded),
+            Err(WouldBlockReason::Files) => Ok(None),
+            Err(WouldBlockReason::Deletes) => Err(EngineReadError::LimitExceeded),
         }
     });
     let is_cold = match quick {

@@ -133,7 +133,7 @@ impl RegionService for Regions {
 
 #[cfg(test)]
 mod tests {
-    use braid_rows::{DB, memory::Disk};
+    use braid_rows::{DB, memory::MemoryRowDisk};
     use futures::FutureExt;
 
     use super::*;
@@ -145,7 +145,7 @@ mod tests {
         fn call(&self, _: RegionRequest) -> BoxFuture<RegionResponse> {
             let rows = self.0;
             let read_rows = move || {
-                let db = DB::open_memory(&Disk::default(), "rows");
+                let db = DB::open_memory(&MemoryRowDisk::default(), "rows");
                 let family = db.cf_handle("family").expect("there is each");
                 (0..rows).for_each(|_| _ = db.get_cf(family, "key").expect("readable"));
             };

@@ -10,7 +10,7 @@
 //! 4. *No file is deleted while something that replaces it is not synced.* For raft-engine, a write supersedes the older raft state or note
 //!    at once, synced or not. A power failure could then take the new one after a purge has taken the old one. So the newest file is synced
 //!    before any is deleted. raft-engine does that itself before it renames one for reuse.
-//! 5. *The lengths of full files are recorded* ([`Lengths`]). If one is cut between two records, raft-engine goes on with the next file, and
+//! 5. *The lengths of full files are recorded* ([`SyncedLengths`]). If one is cut between two records, raft-engine goes on with the next file, and
 //!    misses entries or panics.
 //!
 //! RocksDB needs nothing like step 3: when it opens, it writes the contents of its own log and its manifest to new files. The exception is
@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use braid_rows::{Lengths, until_it_fits};
+use braid_rows::{SyncedLengths, retry_while_disk_full};
 use parking_lot::Mutex;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
@@ -87,7 +87,7 @@ impl LogFileSystem {
 
     /// Describes a full file that has lost its end. Must be called before raft-engine opens the log.
     pub fn shortened(&self) -> io::Result<Option<String>> {
-        let (synced, now) = (Lengths::recorded(&self.0.dir)?, self.0.full_files()?);
+        let (synced, now) = (SyncedLengths::recorded(&self.0.dir)?, self.0.full_files()?);
         Ok(now.0.keys().find_map(|name| synced.loss(&now, name)))
     }
 
@@ -139,13 +139,13 @@ impl LogFileSystem {
 
 impl LogDirState {
     /// All files but the newest of each queue. raft-engine syncs a file before it begins the next.
-    fn full_files(&self) -> io::Result<Lengths> {
-        let files = Lengths::measure(&self.dir, |name| parse_file_id(name.as_ref()).is_some())?;
+    fn full_files(&self) -> io::Result<SyncedLengths> {
+        let files = SyncedLengths::measure(&self.dir, |name| parse_file_id(name.as_ref()).is_some())?;
         let newest: BTreeMap<LogFileQueue, u64> =
             files.0.keys().filter_map(|name| parse_file_id(name.as_ref())).collect();
         let is_full = |(queue, file)| newest.get(&queue).is_some_and(|newest| file < *newest);
         // Again, because the other queue may have cut the unused end off a file and begun the next one meanwhile.
-        Lengths::measure(&self.dir, |name| parse_file_id(name.as_ref()).is_some_and(is_full))
+        SyncedLengths::measure(&self.dir, |name| parse_file_id(name.as_ref()).is_some_and(is_full))
     }
 
     fn record_lengths(&self) {
@@ -348,7 +348,7 @@ impl LogFileWriter {
 impl Write for LogFileWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.open.truncate_torn_tail()?;
-        let written = until_it_fits(|| self.plain.write(bytes).map_err(name_quota))?;
+        let written = retry_while_disk_full(|| self.plain.write(bytes).map_err(name_quota))?;
         self.is_at(self.at + written as u64);
         Ok(written)
     }

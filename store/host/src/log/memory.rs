@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use braid_rows::memory::Witness;
+use braid_rows::memory::WriteObserver;
 use parking_lot::Mutex;
 use raft::eraftpb::Entry;
 
@@ -20,7 +20,7 @@ pub struct MemoryLog {
 
 #[derive(Default)]
 struct MemoryLogState {
-    witness: Option<Witness>,
+    witness: Option<WriteObserver>,
     regions: MemoryRegionLogs,
     /// What is certain to survive a power failure.
     synced: MemoryRegionLogs,
@@ -60,7 +60,7 @@ impl MemoryLog {
     }
 
     /// From now on `witness` is called for every write, when it is done but its caller has not been told yet.
-    pub fn watch(&self, witness: Witness) {
+    pub fn watch(&self, witness: WriteObserver) {
         self.content.lock().witness = Some(witness);
     }
 

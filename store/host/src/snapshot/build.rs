@@ -11,7 +11,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use braid_proto::pb::{SnapshotChunk, SnapshotFile, SnapshotManifest};
-use braid_rows::RawRows;
+use braid_rows::RawRowIterator;
 use prost::Message as _;
 use raft::eraftpb::Snapshot;
 
@@ -53,7 +53,7 @@ struct RaftSnapshotBuilder<'a> {
     /// Lists the files that are sent so far.
     manifest: SnapshotManifest,
     /// By column family.
-    rows: Vec<(&'static str, RawRows<'a>)>,
+    rows: Vec<(&'static str, RawRowIterator<'a>)>,
 }
 
 impl<'a> RaftSnapshotBuilder<'a> {
@@ -111,7 +111,7 @@ impl<'a> RaftSnapshotBuilder<'a> {
     }
 
     /// Leaves the iterator on the first row of the next file.
-    fn send_file(&mut self, cf: &str, rows: &mut RawRows<'_>, sink: &mut SnapshotSink) -> Result<(), String> {
+    fn send_file(&mut self, cf: &str, rows: &mut RawRowIterator<'_>, sink: &mut SnapshotSink) -> Result<(), String> {
         let (machine, file) = (&self.core.machine, self.manifest.files.len() as u32);
         let failed = |error: io::Error| format!("a snapshot's buffer cannot be used: {error}");
         let (buffer, options) = (FileBuffer::new(&self.core.snap_dir).map_err(failed)?, machine.file_options(cf));

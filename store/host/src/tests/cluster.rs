@@ -141,7 +141,7 @@ impl Cluster {
 
     pub fn config(&self, host: u64) -> HostConfig {
         HostConfig {
-            buffer: braid_rows::BufferOptions { bytes: 16 << 10, kept: None },
+            buffer: braid_rows::BufferOptions { bytes: 16 << 10, row_cache: None },
             workers: self.threads.0,
             appliers: self.threads.1,
             log_purge_bytes: 8 << 20,

@@ -195,7 +195,7 @@ impl Run {
     fn start(&mut self, host: u64) {
         let directory = self.dir.path().join(host.to_string());
         // So small that there are spills between the synced writes.
-        let buffer = braid_rows::BufferOptions { bytes: 128, kept: None };
+        let buffer = braid_rows::BufferOptions { bytes: 128, row_cache: None };
         let config = HostConfig {
             buffer,
             workers: 2,

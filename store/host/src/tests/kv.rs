@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use braid_proto::id::Term;
 use braid_proto::pb::{Peer, Region};
-use braid_rows::{ColumnFamilyDescriptor, DB, IteratorMode, Options, Snapshot, WriteBatch};
+use braid_rows::{ColumnFamilyDescriptor, DB, DbSnapshot, IteratorMode, Options, WriteBatch};
 use bytes::Bytes;
 use dashmap::DashMap;
 use parking_lot::Mutex;
@@ -20,7 +20,7 @@ pub const CF: &str = "data";
 pub const INDEX: &str = "index";
 
 /// The rows of `cf` in order, as of one moment.
-fn rows(db: &DB, moment: &Snapshot<'_>, cf: &str) -> Vec<(String, String)> {
+fn rows(db: &DB, moment: &DbSnapshot<'_>, cf: &str) -> Vec<(String, String)> {
     let text = |bytes: Box<[u8]>| String::from_utf8(bytes.into()).unwrap();
     let rows = moment.iterator_cf(db.cf_handle(cf).unwrap(), IteratorMode::Start);
     rows.map(|row| row.map(|(key, value)| (text(key), text(value))).unwrap()).collect()

@@ -1,4 +1,4 @@
-//! The file `JOURNAL` in a database's folder, with what only its `MANIFEST` knows otherwise. Nothing but a salvage relies on it.
+//! The file `JOURNAL` in a database's directory, with what only its `MANIFEST` knows otherwise. Nothing but a salvage relies on it.
 //!
 //! | line                                          | meaning                                                                     |
 //! |-----------------------------------------------|-----------------------------------------------------------------------------|
@@ -17,7 +17,7 @@ use crc32c::crc32c;
 use parking_lot::Mutex;
 
 use super::files;
-use crate::base::Files;
+use crate::backend::RocksBackend;
 
 const FILE: &str = "JOURNAL";
 /// The end of a file has its properties, with an id of its writer.
@@ -29,7 +29,7 @@ const TIDY_BYTES: u64 = 64 << 10;
 static WRITING: Mutex<()> = Mutex::new(());
 
 /// The size of a file, and the checksum of its end.
-pub(crate) type Fingerprint = (u64, u32);
+pub(crate) type SstFingerprint = (u64, u32);
 
 /// Where and when the rows of a file were added.
 #[derive(Clone, PartialEq)]
@@ -40,12 +40,12 @@ pub(super) struct Ingestion {
 }
 
 #[derive(Clone, Default, PartialEq)]
-pub(super) struct Journal {
+pub(super) struct IngestJournal {
     pub families: BTreeMap<u8, String>,
-    ingested: BTreeMap<Fingerprint, Ingestion>,
+    ingested: BTreeMap<SstFingerprint, Ingestion>,
 }
 
-impl Journal {
+impl IngestJournal {
     pub fn read(dir: &Path) -> io::Result<Self> {
         let mut journal = Self::default();
         match fs::read(dir.join(FILE)) {
@@ -75,7 +75,7 @@ impl Journal {
     }
 }
 
-pub(crate) fn fingerprint(path: &Path) -> io::Result<Fingerprint> {
+pub(crate) fn fingerprint(path: &Path) -> io::Result<SstFingerprint> {
     let file = File::open(path)?;
     let bytes = file.metadata()?.len();
     let mut end = vec![0; bytes.min(END_BYTES) as usize];
@@ -85,7 +85,7 @@ pub(crate) fn fingerprint(path: &Path) -> io::Result<Fingerprint> {
 
 /// Records files that were just ingested, before anything else is written to their keys. On a full disk the callers repeat the whole
 /// ingestion, from originals that they still have.
-pub(crate) fn note(db: &Files, family: usize, ingested: &[Fingerprint]) -> io::Result<()> {
+pub(crate) fn record_ingested(db: &RocksBackend, family: usize, ingested: &[SstFingerprint]) -> io::Result<()> {
     let ingestion = Ingestion { family: db.names[family].clone(), sequence: db.db.latest_sequence_number() };
     let lines: String = ingested.iter().map(|file| line(*file, &ingestion)).collect();
     let writing = WRITING.lock();
@@ -98,11 +98,11 @@ pub(crate) fn note(db: &Files, family: usize, ingested: &[Fingerprint]) -> io::R
 }
 
 /// Records the families, and forgets files that are gone.
-pub(crate) fn tidy(db: &Files) -> io::Result<()> {
+pub(crate) fn tidy(db: &RocksBackend) -> io::Result<()> {
     let (_writing, dir) = (WRITING.lock(), db.db.path());
-    let before = Journal::read(dir)?;
+    let before = IngestJournal::read(dir)?;
     let families = db.names.iter().enumerate().map(|(at, name)| (id_of(db.family(at)), name.clone())).collect();
-    let mut now = Journal { families, ..before.clone() };
+    let mut now = IngestJournal { families, ..before.clone() };
     let sizes: BTreeSet<u64> = files(dir)?.iter().filter_map(|file| Some(file.metadata().ok()?.len())).collect();
     now.ingested.retain(|(bytes, _), _| sizes.contains(bytes));
     if now == before {
@@ -117,7 +117,7 @@ pub(crate) fn tidy(db: &Files) -> io::Result<()> {
     fs::rename(new, dir.join(FILE))
 }
 
-fn line((bytes, crc): Fingerprint, Ingestion { family, sequence }: &Ingestion) -> String {
+fn line((bytes, crc): SstFingerprint, Ingestion { family, sequence }: &Ingestion) -> String {
     format!("\nfile {bytes} {crc} {family} {sequence} .")
 }
 
@@ -146,7 +146,7 @@ mod tests {
             for cut in 0..torn.len() {
                 let bytes = [&before[..], &torn[..cut], &garbage[..], &after[..]].concat();
                 fs::write(dir.path().join(FILE), bytes).expect("written");
-                let read = Journal::read(dir.path()).expect("read").ingested;
+                let read = IngestJournal::read(dir.path()).expect("read").ingested;
                 assert!(read == BTreeMap::from([all[0].clone(), all[2].clone()]), "seed {seed}, cut at {cut}");
             }
         }

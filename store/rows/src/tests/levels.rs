@@ -39,7 +39,7 @@ fn family_options() -> Options {
     options
 }
 
-fn family(db: &DB) -> Family<'_> {
+fn family(db: &DB) -> CfHandle<'_> {
     db.cf_handle(FAMILY).unwrap()
 }
 
@@ -121,7 +121,7 @@ impl Read {
         reads
     }
 
-    fn run(&self, db: &DB, snapshot: Option<&Snapshot<'_>>) -> Vec<(Vec<u8>, Vec<u8>)> {
+    fn run(&self, db: &DB, snapshot: Option<&DbSnapshot<'_>>) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut options = ReadOptions::default();
         if let Some(snapshot) = snapshot {
             options.set_snapshot(snapshot);
@@ -190,8 +190,8 @@ fn check(seed: u64, buffer_bytes: usize, place: fn(&mut Dice) -> Vec<u8>) {
     options.create_missing_column_families(true);
     let families = [ColumnFamilyDescriptor::new(FAMILY, family_options())];
     let disk = DB::open_cf_descriptors(&options, dir.path().join("db"), families).unwrap();
-    let disk = disk.with_buffer(BufferOptions { bytes: buffer_bytes, kept: None });
-    let databases = [disk, DB::open_memory(&memory::Disk::default(), "memory")];
+    let disk = disk.with_buffer(BufferOptions { bytes: buffer_bytes, row_cache: None });
+    let databases = [disk, DB::open_memory(&memory::MemoryRowDisk::default(), "memory")];
     let disk = &databases[0];
     let (mut random, mut known, mut snapshots, mut deepest) = (Dice::new(seed), Vec::new(), Vec::new(), 0_usize);
     for step in 0..STEPS {

@@ -4,7 +4,7 @@ use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use braid_proto::id::RegionId;
 use braid_proto::key::user_key;
 use braid_proto::pb::{Change, LockRow, LockToken, TxnEffect, Wipe, region_request, region_response};
-use braid_rows::{Hindrance, IteratorMode, LiveFile, WriteBatch, briefly};
+use braid_rows::{IteratorMode, LiveFile, WouldBlockReason, WriteBatch, try_nonblocking};
 use braid_scripts::dice::Dice;
 use braid_store_core::record::put_varint;
 use rocksdb::perf;
@@ -333,7 +333,7 @@ async fn steps_after(jobs: u32) -> [u64; 2] {
         perf::set_perf_stats(perf::PerfStatsLevel::EnableCount);
         let mut counted = perf::PerfContext::default();
         counted.reset();
-        _ = briefly(false, || db.iterator_cf(latest, IteratorMode::Start).next());
+        _ = try_nonblocking(false, || db.iterator_cf(latest, IteratorMode::Start).next());
         counted.metric(perf::PerfMetric::InternalDeleteSkippedCount)
             + counted.metric(perf::PerfMetric::InternalKeySkippedCount)
     };
@@ -358,8 +358,8 @@ async fn a_read_gives_up_among_many_deletes_until_they_are_dropped() {
     let latest = db.cf_handle(LATEST).unwrap();
     (0..10_000_u32).for_each(|key| db.delete_cf(latest, key.to_be_bytes()).unwrap());
     db.spill().unwrap();
-    let read = || briefly(false, || db.iterator_cf(latest, IteratorMode::Start).count());
-    assert_eq!(read(), Err(Hindrance::Deletes));
+    let read = || try_nonblocking(false, || db.iterator_cf(latest, IteratorMode::Start).count());
+    assert_eq!(read(), Err(WouldBlockReason::Deletes));
     store.shared.reads_hit_tombstones.store(true, Ordering::Relaxed);
     swept(&store);
     let begun = Instant::now();

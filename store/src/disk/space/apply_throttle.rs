@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn apply_finds_out_by_itself_that_the_disk_is_full() {
-        let db = DB::open_memory(&memory::Disk::default(), "rows");
+        let db = DB::open_memory(&memory::MemoryRowDisk::default(), "rows");
         let space = SpaceMonitor::new(std::env::temp_dir(), SpaceLimits { quota_bytes: 0, free_bytes_min: 1 << 60 });
         assert!(space.may_apply(&db) && space.takes_puts());
         space.count_applied(MEASURE_BYTES);

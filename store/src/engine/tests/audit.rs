@@ -7,7 +7,8 @@ use super::*;
 
 /// A replica with a random history, and then with enough keys for stored counts, one of which has a lease.
 fn replica(seed: u64) -> RegionData {
-    let (db, boundary) = (Arc::new(DB::open_memory(&braid_rows::memory::Disk::default(), "rows")), Arc::default());
+    let (db, boundary) =
+        (Arc::new(DB::open_memory(&braid_rows::memory::MemoryRowDisk::default(), "rows")), Arc::default());
     continue_series(&db, &boundary, None, 1).expect("written");
     let data = RegionData::open(db, &region(), boundary);
     let (mut random, mut history) = (Dice(seed), HistoryModel { revision: 1, ..Default::default() });

@@ -22,10 +22,10 @@ fn large(dir: &TempDir) -> DB {
     let engine = EngineOptions { block_cache_bytes: CACHE_BYTES, memtable_bytes: 1 << 20 };
     let db = DB::open_cf_descriptors(&options, dir.path(), column_families(&engine, &CompactionBoundary::default()))
         .expect("a database");
-    let file = db.file_of(&file_options(LATEST), |file| {
+    let file = db.build_sst(&file_options(LATEST), |file| {
         (0..KEYS).step_by(2).try_for_each(|number| file.put(key(number).as_bytes(), &[7; 500]))
     });
-    db.take_in(EngineReader::now(&db).family(LATEST), &file.expect("written")).expect("taken in");
+    db.ingest_sst(EngineReader::now(&db).family(LATEST), &file.expect("written")).expect("taken in");
     db
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::{LoadedRows, RestoredChange, RestoredTxn};
-use braid_rows::memory::Disk;
+use braid_rows::memory::MemoryRowDisk;
 
 use super::events::{past, wanted};
 use super::lease_index::{Leased, agree, rows};
@@ -123,7 +123,7 @@ fn a_key_that_one_transaction_has_changed_twice_comes_back_as_it_was() {
 
 #[test]
 fn after_a_power_failure_they_are_taken_in_again() {
-    let (disk, dir) = (Disk::default(), tempfile::tempdir().expect("a temporary folder"));
+    let (disk, dir) = (MemoryRowDisk::default(), tempfile::tempdir().expect("a temporary folder"));
     let open = || Arc::new(DB::open_memory(&disk, dir.path()));
     let mut random = Dice(5);
     let (mut history, mut made) = (HistoryModel { revision: 1, ..Default::default() }, ChangeHistory::default());
@@ -150,7 +150,7 @@ fn reads_as(data: &RegionData, history: &HistoryModel, random: &mut Dice) {
 
 #[test]
 fn rows_of_a_load_that_was_interrupted_are_in_no_read_of_what_was_there_before() {
-    let (disk, dir) = (Disk::default(), tempfile::tempdir().expect("a temporary folder"));
+    let (disk, dir) = (MemoryRowDisk::default(), tempfile::tempdir().expect("a temporary folder"));
     let open = || Arc::new(DB::open_memory(&disk, dir.path()));
     let db = open();
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
@@ -183,7 +183,7 @@ fn wherever_the_process_ends_no_revision_is_named_whose_rows_are_missing() {
     (0..60).for_each(|_| made.add(&history.txn(&mut random, KEYS)));
     for power_fails in [false, true] {
         for writes in 1.. {
-            let (disk, dir) = (Disk::default(), tempfile::tempdir().expect("a temporary folder"));
+            let (disk, dir) = (MemoryRowDisk::default(), tempfile::tempdir().expect("a temporary folder"));
             let open = || Arc::new(DB::open_memory(&disk, dir.path()));
             let rows = build_ingest_rows(&open(), &made.by_key(&region().range())).expect("sound");
             let data = RegionData::open(open(), &region(), Arc::default());

@@ -139,7 +139,7 @@ fn a_read_of_what_belongs_to_others_by_now_has_no_answer() {
 
 /// The rows that each of several reads looks at, in a region with so many keys.
 fn rows_read_with(keys: i64) -> Vec<u64> {
-    let db = Arc::new(DB::open_memory(&braid_rows::memory::Disk::default(), "rows"));
+    let db = Arc::new(DB::open_memory(&braid_rows::memory::MemoryRowDisk::default(), "rows"));
     let data = RegionData::open(db, &region(), Arc::default());
     for n in 0..keys {
         let key = user_key(format!("k{n:05}").as_bytes());

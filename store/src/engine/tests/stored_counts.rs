@@ -1,7 +1,7 @@
 //! Counts that outlast the process: exact or stale, and never wrong.
 
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_rows::memory::{Disk, rows_read};
+use braid_rows::memory::{MemoryRowDisk, rows_read};
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn key(n: u64) -> Bytes {
 }
 
 /// The start with this number. Versions that store no counts make the starts that are left out.
-fn start(disk: &Disk, number: u64) -> RegionData {
+fn start(disk: &MemoryRowDisk, number: u64) -> RegionData {
     let (db, boundary) = (Arc::new(DB::open_memory(disk, "rows")), Arc::new(CompactionBoundary::default()));
     boundary.open(&db).expect("readable");
     continue_series(&db, &boundary, Some(number - 1), number).expect("written");
@@ -36,8 +36,8 @@ fn pass(data: &RegionData) {
 }
 
 /// A region whose counts are stored at revision 10.
-fn stored() -> (Disk, RegionData) {
-    let disk = Disk::default();
+fn stored() -> (MemoryRowDisk, RegionData) {
+    let disk = MemoryRowDisk::default();
     let data = start(&disk, 1);
     pass(&data);
     flip(&data, 10, 0..KEYS, false);

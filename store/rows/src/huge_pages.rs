@@ -26,7 +26,7 @@ pub unsafe extern "C-unwind" fn _Znam(bytes: usize) -> *mut c_void {
     let mut block = ptr::null_mut();
     // SAFETY: `block` is writable, and the alignment is a power of two.
     if bytes >= HUGE_PAGE && unsafe { libc::posix_memalign(&raw mut block, HUGE_PAGE, bytes) } == 0 {
-        ask_for_huge_pages(block.cast(), bytes);
+        request_huge_pages(block.cast(), bytes);
         return block;
     }
     // SAFETY: this passes the caller's request on.
@@ -35,7 +35,7 @@ pub unsafe extern "C-unwind" fn _Znam(bytes: usize) -> *mut c_void {
 
 /// Asks for huge pages within these bytes. A kernel without them refuses, and then nothing changes.
 #[allow(unsafe_code, reason = "the standard library does not have the call")]
-pub fn ask_for_huge_pages(start: *const u8, bytes: usize) {
+pub fn request_huge_pages(start: *const u8, bytes: usize) {
     let before = start.addr().next_multiple_of(HUGE_PAGE) - start.addr();
     let whole = bytes.saturating_sub(before) / HUGE_PAGE * HUGE_PAGE;
     if whole > 0 {

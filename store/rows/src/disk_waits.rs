@@ -23,12 +23,12 @@ const QUICK_MISSES: u32 = 64;
 /// They are also no longer expected this long after the last one.
 const EXPECTED_FOR: Duration = Duration::from_secs(1);
 
-/// Deleted or overwritten rows that one step of a [brief](briefly) read may pass over.
+/// Deleted or overwritten rows that one step of a [brief](try_nonblocking) read may pass over.
 pub(crate) const SKIPPED_MAX: u64 = 2_048;
 
 /// Why a read is not brief.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hindrance {
+pub enum WouldBlockReason {
     /// It would have to read a file.
     Files,
     /// It would have to pass over many deleted rows.
@@ -36,53 +36,54 @@ pub enum Hindrance {
 }
 
 #[derive(Clone, Copy)]
-struct Brief {
+struct NonblockingRead {
     caches_only: bool,
-    met: Option<Hindrance>,
+    met: Option<WouldBlockReason>,
 }
 
 thread_local! {
-    /// Set within [`briefly`].
-    static BRIEF: Cell<Option<Brief>> = const { Cell::new(None) };
+    /// Set within [`try_nonblocking`].
+    static NONBLOCKING: Cell<Option<NonblockingRead>> = const { Cell::new(None) };
 }
 
 /// Runs `read`, whose iterators fail among many deleted rows. With `caches_only`, they and its gets also fail instead of reading a file.
 ///
 /// # Errors
 /// One of them has failed in this way.
-pub fn briefly<T>(caches_only: bool, read: impl FnOnce() -> T) -> Result<T, Hindrance> {
+pub fn try_nonblocking<T>(caches_only: bool, read: impl FnOnce() -> T) -> Result<T, WouldBlockReason> {
     /// Ends the restriction, also after a panic.
-    struct Restore(Option<Brief>);
-    impl Drop for Restore {
+    struct NonblockingGuard(Option<NonblockingRead>);
+    impl Drop for NonblockingGuard {
         fn drop(&mut self) {
-            BRIEF.set(self.0);
+            NONBLOCKING.set(self.0);
         }
     }
-    let _restore = Restore(BRIEF.replace(Some(Brief { caches_only, met: None })));
+    let _restore = NonblockingGuard(NONBLOCKING.replace(Some(NonblockingRead { caches_only, met: None })));
     let found = read();
-    BRIEF.get().and_then(|brief| brief.met).map_or(Ok(found), Err)
+    NONBLOCKING.get().and_then(|brief| brief.met).map_or(Ok(found), Err)
 }
 
-/// [`briefly`], from the caches only.
+/// [`try_nonblocking`], from the caches only.
 pub fn from_caches<T>(read: impl FnOnce() -> T) -> Option<T> {
-    briefly(true, read).ok()
+    try_nonblocking(true, read).ok()
 }
 
-/// Whether this thread is within [`briefly`].
-pub(crate) fn is_brief() -> bool {
-    BRIEF.get().is_some()
+/// Whether this thread is within [`try_nonblocking`].
+pub(crate) fn is_nonblocking() -> bool {
+    NONBLOCKING.get().is_some()
 }
 
 /// Whether this thread must not read files.
-pub(crate) fn is_kept_to_caches() -> bool {
-    BRIEF.get().is_some_and(|brief| brief.caches_only)
+pub(crate) fn is_cache_only() -> bool {
+    NONBLOCKING.get().is_some_and(|brief| brief.caches_only)
 }
 
-/// Tells [`briefly`] if `error` only means that a read has given up.
+/// Tells [`try_nonblocking`] if `error` only means that a read has given up.
 pub(crate) fn note_miss(error: &Error) {
-    if let Some(brief) = BRIEF.get().filter(|_| error.kind() == rocksdb::ErrorKind::Incomplete) {
-        let met = if error.as_ref().contains("keys skipped") { Hindrance::Deletes } else { Hindrance::Files };
-        BRIEF.set(Some(Brief { met: Some(met), ..brief }));
+    if let Some(brief) = NONBLOCKING.get().filter(|_| error.kind() == rocksdb::ErrorKind::Incomplete) {
+        let met =
+            if error.as_ref().contains("keys skipped") { WouldBlockReason::Deletes } else { WouldBlockReason::Files };
+        NONBLOCKING.set(Some(NonblockingRead { met: Some(met), ..brief }));
     }
 }
 
@@ -119,7 +120,7 @@ impl DiskWaits {
 
     /// Runs `lookup`, a get or a seek, and notes whether it has waited.
     pub fn observe<T>(&self, lookup: impl FnOnce() -> T) -> T {
-        if self.opened.is_none() || is_kept_to_caches() {
+        if self.opened.is_none() || is_cache_only() {
             return lookup();
         }
         let slept_before = count_down(&self.watched).then(sleeps);

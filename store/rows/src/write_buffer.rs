@@ -8,9 +8,9 @@
 //! The base always has a prefix of the writes. The end of the process loses the others, as a power failure loses unsynced ones. Whatever
 //! changes the base directly spills first, and keeps other spills out meanwhile.
 
-mod ahead;
-mod kept;
 mod layer;
+mod read_ahead;
+mod row_cache;
 mod table;
 
 use std::collections::VecDeque;
@@ -19,14 +19,14 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::base::Base;
-use crate::batch::{Change, WriteBatch};
+use crate::backend::DbBackend;
 use crate::read::PinnedKind;
-use crate::{DB, Error, Family};
-use ahead::Ahead;
-use kept::Kept;
-use layer::Layer;
-pub(crate) use layer::{Cursor, LayerView};
+use crate::write_batch::{WriteBatch, WriteBatchOp};
+use crate::{CfHandle, DB, Error};
+use layer::BufferLayer;
+pub(crate) use layer::{LaneCursor, LayerView};
+use read_ahead::RowReadAhead;
+use row_cache::RowCache;
 
 /// The most that a buffer is allowed to hold. A synced write waits for a spill, which must stay short.
 const BYTES_MAX: usize = 32 << 20;
@@ -39,12 +39,12 @@ pub struct BufferOptions {
     /// From this size on it should be spilled. At twice as much, a writer does that itself.
     pub bytes: usize,
     /// A column family whose newest rows stay in memory after a spill, and how many bytes of them.
-    pub kept: Option<(&'static str, usize)>,
+    pub row_cache: Option<(&'static str, usize)>,
 }
 
 /// What the buffer holds of one column family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Buffered {
+pub struct WriteBufferStats {
     /// Different keys, counted in each lane.
     pub keys: u64,
     /// Puts and deletes.
@@ -55,7 +55,7 @@ pub struct Buffered {
 
 /// The kept rows that a change of the base invalidates.
 #[derive(Clone, Copy)]
-pub(crate) enum Stale<'a> {
+pub(crate) enum CacheInvalidation<'a> {
     Nothing,
     /// Those in `[start, end)`.
     Range(&'a [u8], &'a [u8]),
@@ -63,49 +63,49 @@ pub(crate) enum Stale<'a> {
 }
 
 #[derive(Default)]
-pub(crate) struct Buffer {
+pub(crate) struct DbWriteBuffer {
     /// The configured size; 0: nothing is buffered.
     bytes: usize,
     /// The size in force, which may be less.
     limit: AtomicUsize,
     lanes: usize,
     /// Writers share this lock, so that a layer is sealed between their batches.
-    layers: RwLock<Layers>,
+    layers: RwLock<BufferLayers>,
     /// Held while the base is changed.
     spilling: Mutex<()>,
     /// An empty layer, with the memory of the one that was spilled last.
-    spare: Mutex<Option<Layer>>,
-    kept_family: Option<usize>,
-    kept: Kept,
+    spare: Mutex<Option<BufferLayer>>,
+    cached_family: Option<usize>,
+    row_cache: RowCache,
     /// Of the same family.
-    ahead: Ahead,
+    read_ahead: RowReadAhead,
     /// For each spill of that family, newest first: its rows, and the changes that led to them.
     spills: Mutex<VecDeque<(u64, u64)>>,
     on_full: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 #[derive(Default)]
-struct Layers {
-    open: Arc<Layer>,
+struct BufferLayers {
+    open: Arc<BufferLayer>,
     /// It is being spilled, or that has failed.
-    sealed: Option<Arc<Layer>>,
+    sealed: Option<Arc<BufferLayer>>,
 }
 
-impl Layers {
-    fn newest_first(&self) -> impl Iterator<Item = &Arc<Layer>> {
+impl BufferLayers {
+    fn newest_first(&self) -> impl Iterator<Item = &Arc<BufferLayer>> {
         std::iter::once(&self.open).chain(&self.sealed)
     }
 }
 
-impl Buffer {
-    pub fn write(&self, base: &Base, batch: &WriteBatch, sync: bool) -> Result<(), Error> {
+impl DbWriteBuffer {
+    pub fn write(&self, base: &DbBackend, batch: &WriteBatch, sync: bool) -> Result<(), Error> {
         if self.bytes == 0 || sync || batch.deletes_ranges {
             let changed = batch.changes().map(|change| match change {
-                Change::Row { family, .. } => (family, Stale::All),
-                Change::DeleteRange { family, start, end } => (family, Stale::Range(start, end)),
+                WriteBatchOp::Row { family, .. } => (family, CacheInvalidation::All),
+                WriteBatchOp::DeleteRange { family, start, end } => (family, CacheInvalidation::Range(start, end)),
             });
             let write = || base.write(batch.changes(), batch.size_in_bytes(), sync);
-            return self.bypass(base, changed, || base.until_it_fits(write))?;
+            return self.bypass(base, changed, || base.retry_while_disk_full(write))?;
         }
         let limit = self.limit.load(Relaxed);
         loop {
@@ -126,8 +126,8 @@ impl Buffer {
     /// Spills all earlier writes, and then runs `change`, which changes these column families in the base.
     pub fn bypass<'a, T>(
         &self,
-        base: &Base,
-        families: impl IntoIterator<Item = (usize, Stale<'a>)>,
+        base: &DbBackend,
+        families: impl IntoIterator<Item = (usize, CacheInvalidation<'a>)>,
         change: impl FnOnce() -> T,
     ) -> Result<T, Error> {
         if self.bytes == 0 {
@@ -136,27 +136,27 @@ impl Buffer {
         let _spilling = self.spilling.lock();
         self.spill_sealed(base)?;
         if self.layers.read().open.writes() > 0 {
-            let next = Arc::new(self.spare.lock().take().unwrap_or_else(|| Layer::new(self.lanes, self.bytes)));
+            let next = Arc::new(self.spare.lock().take().unwrap_or_else(|| BufferLayer::new(self.lanes, self.bytes)));
             let mut layers = self.layers.write();
             layers.sealed = Some(std::mem::replace(&mut layers.open, next));
         }
         self.spill_sealed(base)?;
         let mut is_kept = false;
-        for (_, stale) in families.into_iter().filter(|(family, _)| Some(*family) == self.kept_family) {
+        for (_, stale) in families.into_iter().filter(|(family, _)| Some(*family) == self.cached_family) {
             is_kept = true;
             match stale {
-                Stale::Nothing => {}
-                Stale::Range(start, end) => self.kept.forget(start, end),
-                Stale::All => self.kept.clear(),
+                CacheInvalidation::Nothing => {}
+                CacheInvalidation::Range(start, end) => self.row_cache.invalidate_range(start, end),
+                CacheInvalidation::All => self.row_cache.clear(),
             }
         }
-        Ok(if is_kept { self.ahead.closed_for(change) } else { change() })
+        Ok(if is_kept { self.read_ahead.disable_during(change) } else { change() })
     }
 
-    fn spill_sealed(&self, base: &Base) -> Result<(), Error> {
+    fn spill_sealed(&self, base: &DbBackend) -> Result<(), Error> {
         let Some(sealed) = self.layers.read().sealed.clone() else { return Ok(()) };
         self.write_layer(base, &sealed)?;
-        self.ahead.forget();
+        self.read_ahead.invalidate();
         self.layers.write().sealed = None;
         // Unless a snapshot still reads it.
         if let Some(mut layer) = Arc::into_inner(sealed) {
@@ -167,7 +167,7 @@ impl Buffer {
     }
 
     /// Writes all lanes as one batch. They are not merged: each has key ranges of its own, so that RocksDB would gain nothing.
-    fn write_layer(&self, base: &Base, layer: &Layer) -> Result<(), Error> {
+    fn write_layer(&self, base: &DbBackend, layer: &BufferLayer) -> Result<(), Error> {
         let lanes: Vec<_> = layer.lanes.iter().map(|lane| lane.0.read()).collect();
         let mut tables = Vec::new();
         for (lane, families) in lanes.iter().enumerate() {
@@ -178,20 +178,20 @@ impl Buffer {
                 let sorted = table.sorted();
                 let rows = (0..sorted.len()).map(move |at| table.newest(sorted[at]));
                 let rows = rows.filter(move |(key, _)| layer.is_newest_in(lane, family, key));
-                rows.map(move |(key, value)| Change::Row { family, key, value })
+                rows.map(move |(key, value)| WriteBatchOp::Row { family, key, value })
             })
         };
         let discarded = layer.discarded.lock();
         let ranges =
-            || discarded.iter().map(|(family, start, end)| Change::DeleteRange { family: *family, start, end });
-        base.until_it_fits(|| base.write(changes().chain(ranges()), layer.bytes(), false))?;
-        if discarded.iter().any(|(family, ..)| Some(*family) == self.kept_family) {
-            self.kept.clear();
+            || discarded.iter().map(|(family, start, end)| WriteBatchOp::DeleteRange { family: *family, start, end });
+        base.retry_while_disk_full(|| base.write(changes().chain(ranges()), layer.bytes(), false))?;
+        if discarded.iter().any(|(family, ..)| Some(*family) == self.cached_family) {
+            self.row_cache.clear();
             return Ok(());
         }
         let (mut keys, mut versions) = (0, 0);
-        for &(lane, family, table) in tables.iter().filter(|(_, family, _)| Some(*family) == self.kept_family) {
-            self.kept.add(table, |key| layer.is_newest_in(lane, family, key));
+        for &(lane, family, table) in tables.iter().filter(|(_, family, _)| Some(*family) == self.cached_family) {
+            self.row_cache.add(table, |key| layer.is_newest_in(lane, family, key));
             (keys, versions) = (keys + table.keys(), versions + table.versions());
         }
         if keys > 0 {
@@ -213,28 +213,28 @@ impl Buffer {
     pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<PinnedKind<'static>>> {
         let layers = self.layers.read();
         let buffered = layers.newest_first().find_map(|layer| layer.get(family, key, u32::MAX));
-        if buffered.is_some() || Some(family) != self.kept_family {
+        if buffered.is_some() || Some(family) != self.cached_family {
             return buffered.map(|value| value.map(PinnedKind::Buffer));
         }
-        match self.kept.get(key) {
+        match self.row_cache.get(key) {
             Some(value) => Some(Some(PinnedKind::Buffer(value))),
-            None => self.ahead.get(key).map(|value| value.map(PinnedKind::Ahead)),
+            None => self.read_ahead.get(key).map(|value| value.map(PinnedKind::Ahead)),
         }
     }
 
     /// Returns a function that remembers what lookups in this column family find from now on, for the gets that follow.
-    pub fn remembering(&self, family: usize) -> impl Fn(&[u8], Option<&[u8]>) + Sync {
-        let era = (self.bytes > 0 && Some(family) == self.kept_family).then(|| self.ahead.era());
+    pub fn read_ahead_recorder(&self, family: usize) -> impl Fn(&[u8], Option<&[u8]>) + Sync {
+        let era = (self.bytes > 0 && Some(family) == self.cached_family).then(|| self.read_ahead.era());
         move |key, value| {
             if let Some(era) = era {
-                self.ahead.add(era, key, value);
+                self.read_ahead.add(era, key, value);
             }
         }
     }
 
     /// The layers at this moment, newest first, and what `of_base` takes from the base at the same moment. The base may have the sealed
     /// layer already, but nothing of the open one.
-    pub fn moment<T>(&self, of_base: impl FnOnce() -> T) -> (Vec<LayerView>, T) {
+    pub fn snapshot_layers<T>(&self, of_base: impl FnOnce() -> T) -> (Vec<LayerView>, T) {
         let layers = self.layers.read();
         // The layers first: a write past the buffer that has ended before one of theirs is then in the base, too.
         let views = layers.newest_first().enumerate().filter_map(|(age, layer)| LayerView::of(layer, age == 0));
@@ -250,12 +250,12 @@ impl DB {
     #[must_use]
     pub fn with_buffer(mut self, options: BufferOptions) -> Self {
         let bytes = options.bytes.min(BYTES_MAX);
-        self.buffer = Buffer {
+        self.buffer = DbWriteBuffer {
             bytes,
             limit: bytes.into(),
-            kept_family: options.kept.map(|(name, _)| self.cf_handle(name).expect("a column family").index()),
-            kept: Kept::new(options.kept.map_or(0, |(_, bytes)| bytes)),
-            ..Buffer::default()
+            cached_family: options.row_cache.map(|(name, _)| self.cf_handle(name).expect("a column family").index()),
+            row_cache: RowCache::new(options.row_cache.map_or(0, |(_, bytes)| bytes)),
+            ..DbWriteBuffer::default()
         };
         self.with_lanes(1)
     }
@@ -268,7 +268,7 @@ impl DB {
     pub fn with_lanes(mut self, lanes: usize) -> Self {
         assert_eq!(self.buffer.layers.get_mut().open.writes(), 0, "lanes are added before the first write");
         self.buffer.lanes = lanes;
-        self.buffer.layers.get_mut().open = Arc::new(Layer::new(lanes, self.buffer.bytes));
+        self.buffer.layers.get_mut().open = Arc::new(BufferLayer::new(lanes, self.buffer.bytes));
         self
     }
 
@@ -292,12 +292,12 @@ impl DB {
     /// # Errors
     /// If it cannot be written. Its rows can still be read, and the next spill tries again.
     pub fn spill(&self) -> Result<(), Error> {
-        self.buffer.bypass(&self.base, [], || ())
+        self.buffer.bypass(&self.backend, [], || ())
     }
 
     /// What is not spilled yet of a column family.
-    pub fn buffered(&self, family: Family<'_>) -> Buffered {
-        let mut sum = Buffered::default();
+    pub fn buffered(&self, family: CfHandle<'_>) -> WriteBufferStats {
+        let mut sum = WriteBufferStats::default();
         for lane in self.buffer.layers.read().newest_first().flat_map(|layer| &layer.lanes) {
             if let Some(table) = lane.0.read().get(family.index()) {
                 sum.keys += table.keys();

@@ -6,24 +6,24 @@
 
 use parking_lot::RwLock;
 
-use super::table::Table;
-use crate::Scratch;
+use super::table::BufferTable;
+use crate::ScratchBuffer;
 
 /// With more than this, it starts afresh. Rows that are still needed are then found in the block cache.
 const BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
-pub struct Ahead(RwLock<Rows>);
+pub struct RowReadAhead(RwLock<ReadAheadRows>);
 
 #[derive(Default)]
-struct Rows {
-    table: Table,
+struct ReadAheadRows {
+    table: BufferTable,
     era: u64,
     /// The database is being changed past the buffer.
     is_closed: bool,
 }
 
-impl Ahead {
+impl RowReadAhead {
     /// To be taken before the lookups whose rows are [added](Self::add).
     pub fn era(&self) -> u64 {
         self.0.read().era
@@ -40,19 +40,19 @@ impl Ahead {
     }
 
     /// The value of `key`. `None` says nothing about it.
-    pub fn get(&self, key: &[u8]) -> Option<Option<Scratch>> {
+    pub fn get(&self, key: &[u8]) -> Option<Option<ScratchBuffer>> {
         let rows = self.0.read();
         let table = Some(&rows.table).filter(|table| table.keys() > 0)?;
-        Some(table.newest(table.find(key)?).1.map(Scratch::from))
+        Some(table.newest(table.find(key)?).1.map(ScratchBuffer::from))
     }
 
     /// Begins a new era.
-    pub fn forget(&self) {
+    pub fn invalidate(&self) {
         self.begin(false);
     }
 
     /// Has no rows while `change` runs, and none from before its end afterwards.
-    pub fn closed_for<T>(&self, change: impl FnOnce() -> T) -> T {
+    pub fn disable_during<T>(&self, change: impl FnOnce() -> T) -> T {
         self.begin(true);
         let changed = change();
         self.begin(false);
@@ -72,11 +72,11 @@ mod tests {
 
     #[test]
     fn a_row_that_was_read_before_or_during_a_change_is_not_added_after_it() {
-        let ahead = Ahead::default();
+        let ahead = RowReadAhead::default();
         let before = ahead.era();
-        ahead.forget();
+        ahead.invalidate();
         ahead.add(before, b"a", None);
-        let during = ahead.closed_for(|| {
+        let during = ahead.disable_during(|| {
             ahead.add(ahead.era(), b"b", None);
             assert!(ahead.get(b"b").is_none());
             ahead.era()

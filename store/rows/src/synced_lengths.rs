@@ -19,9 +19,9 @@ const FILE: &str = "LENGTHS";
 
 /// Bytes by file name.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Lengths(pub BTreeMap<String, u64>);
+pub struct SyncedLengths(pub BTreeMap<String, u64>);
 
-impl Lengths {
+impl SyncedLengths {
     /// The present lengths of the files in `dir` whose names are `wanted`.
     ///
     /// # Errors
@@ -113,11 +113,11 @@ impl DB {
         let unread = |error: io::Error| format!("{}: {error}", dir.display());
         let lost =
             |what: Option<String>| what.map_or(Ok(()), |what| Err(format!("Corruption: {}/{what}", dir.display())));
-        let synced = Lengths::recorded(dir).map_err(unread)?;
+        let synced = SyncedLengths::recorded(dir).map_err(unread)?;
         if synced.0.is_empty() {
             return Ok(());
         }
-        let mut now = Lengths::measure(dir, is_appended).map_err(unread)?;
+        let mut now = SyncedLengths::measure(dir, is_appended).map_err(unread)?;
         // RocksDB skips zeroed blocks silently, so a file ends with its last valid record.
         let mut files: Vec<_> = now.0.iter_mut().filter(|(name, _)| synced.0.contains_key(*name)).collect();
         files.sort_by_key(|(name, _)| log_number(name));
@@ -149,9 +149,9 @@ impl DB {
 }
 
 /// Syncs the write-ahead logs, and records their lengths and that of the manifest.
-pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<Lengths>, kept: &Lengths) -> Result<(), Error> {
+pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<SyncedLengths>, kept: &SyncedLengths) -> Result<(), Error> {
     let (dir, mut recorded) = (db.path(), recorded.lock());
-    let lengths = Lengths::measure(dir, is_appended);
+    let lengths = SyncedLengths::measure(dir, is_appended);
     // Waits for writes and changes of the log that are in progress, so that the sync covers all that was measured. And if the log has
     // found the disk full before, only a write names that as the cause.
     db.write(rocksdb::WriteBatch::default())?;
@@ -208,7 +208,7 @@ mod tests {
             db.flush_wal(true).unwrap();
         };
         put();
-        let (log, bytes) = Lengths::measure(dir, is_appended).unwrap().0.pop_first().unwrap();
+        let (log, bytes) = SyncedLengths::measure(dir, is_appended).unwrap().0.pop_first().unwrap();
         // A power failure has kept the length of an unsynced write, but not its data.
         OpenOptions::new().write(true).open(dir.join(&log)).unwrap().set_len(bytes + 100).unwrap();
         put();
@@ -229,7 +229,7 @@ mod tests {
         db.put_cf(db.cf_handle("default").unwrap(), "k", "v").unwrap();
         db.flush_wal(true).unwrap();
         drop(db);
-        let log = dir.path().join(Lengths::measure(dir.path(), is_appended).unwrap().0.pop_first().unwrap().0);
+        let log = dir.path().join(SyncedLengths::measure(dir.path(), is_appended).unwrap().0.pop_first().unwrap().0);
         let mut bytes = fs::read(&log).unwrap();
         bytes[5] ^= 0x10;
         fs::write(log, bytes).unwrap();
@@ -238,10 +238,10 @@ mod tests {
 
     #[test]
     fn a_torn_list_is_the_old_one_the_new_one_or_none() {
-        let old = Lengths([("000004.log".to_owned(), 70_000), ("MANIFEST-000005".to_owned(), 199)].into());
-        let new = Lengths([("000009.log".to_owned(), 12)].into());
+        let old = SyncedLengths([("000004.log".to_owned(), 70_000), ("MANIFEST-000005".to_owned(), 199)].into());
+        let new = SyncedLengths([("000009.log".to_owned(), 12)].into());
         let (before, after) = (old.encode(), new.encode());
-        let torn = |at: usize| Lengths::decode(&[&after[..at], &before[at..]].concat());
+        let torn = |at: usize| SyncedLengths::decode(&[&after[..at], &before[at..]].concat());
         assert!((0..after.len()).filter_map(torn).all(|read| read == old || read == new));
         assert_eq!([torn(0), torn(after.len())], [Some(old), Some(new)]);
     }

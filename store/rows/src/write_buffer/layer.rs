@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicU16, AtomicU32, AtomicUsize};
 use foldhash::fast::RandomState;
 use parking_lot::{Mutex, RwLock};
 
-use super::table::{KeyId, Run, Table};
-use crate::Scratch;
-use crate::batch::{Change, WriteBatch};
+use super::table::{BufferTable, KeyId, SortedKeyRun};
+use crate::ScratchBuffer;
+use crate::write_batch::{WriteBatch, WriteBatchOp};
 
 /// A slot has one bit for each lane.
 const LANES_MAX: usize = u16::BITS as usize;
@@ -28,8 +28,8 @@ type FamilyRange = (usize, Vec<u8>, Vec<u8>);
 
 /// The writes between two spills.
 #[derive(Default)]
-pub struct Layer {
-    pub lanes: Vec<Lane>,
+pub struct BufferLayer {
+    pub lanes: Vec<BufferLane>,
     /// Ranges that its spill deletes ([`WriteBatch::discard_range_cf`]).
     pub discarded: Mutex<Vec<FamilyRange>>,
     /// By the hash of a key, the lanes that may have it. A power of two; none if there is only one lane.
@@ -43,14 +43,14 @@ pub struct Layer {
 /// A table for each column family. Aligned, so that the locks of two lanes share no line of the processor's cache.
 #[derive(Default)]
 #[repr(align(128))]
-pub struct Lane(pub RwLock<Vec<Table>>);
+pub struct BufferLane(pub RwLock<Vec<BufferTable>>);
 
-impl Layer {
+impl BufferLayer {
     /// An empty layer for about so many bytes.
     pub fn new(lanes: usize, bytes: usize) -> Self {
         let slots = if lanes > 1 { (bytes / BYTES_PER_SLOT).next_power_of_two() } else { 0 };
         Self {
-            lanes: (0..lanes.clamp(1, LANES_MAX)).map(|_| Lane::default()).collect(),
+            lanes: (0..lanes.clamp(1, LANES_MAX)).map(|_| BufferLane::default()).collect(),
             slots: (0..slots).map(|_| AtomicU16::new(0)).collect(),
             ..Self::default()
         }
@@ -60,8 +60,8 @@ impl Layer {
     pub fn write(&self, batch: &WriteBatch) -> (usize, usize) {
         let rows = || {
             batch.changes().filter_map(|change| match change {
-                Change::Row { family, key, value } => Some((family, key, value)),
-                Change::DeleteRange { .. } => None,
+                WriteBatchOp::Row { family, key, value } => Some((family, key, value)),
+                WriteBatchOp::DeleteRange { .. } => None,
             })
         };
         let lane = batch.lane % self.lanes.len();
@@ -73,14 +73,14 @@ impl Layer {
         let mut added = 0;
         for change in batch.changes() {
             let (family, key, value) = match change {
-                Change::Row { family, key, value } => (family, key, value),
-                Change::DeleteRange { family, start, end } => {
+                WriteBatchOp::Row { family, key, value } => (family, key, value),
+                WriteBatchOp::DeleteRange { family, start, end } => {
                     self.discarded.lock().push((family, start.to_vec(), end.to_vec()));
                     continue;
                 }
             };
             if tables.len() <= family {
-                tables.resize_with(family + 1, Table::default);
+                tables.resize_with(family + 1, BufferTable::default);
             }
             let table = &mut tables[family];
             let before = table.bytes();
@@ -91,12 +91,12 @@ impl Layer {
         (before, before + added)
     }
 
-    /// See [`Table::clear`].
+    /// See [`BufferTable::clear`].
     pub fn clear(&mut self) {
         (self.writes, self.bytes) = (AtomicU32::new(0), AtomicUsize::new(0));
         self.slots.fill_with(AtomicU16::default);
         self.discarded.get_mut().clear();
-        self.lanes.iter_mut().flat_map(|lane| lane.0.get_mut().iter_mut()).for_each(Table::clear);
+        self.lanes.iter_mut().flat_map(|lane| lane.0.get_mut().iter_mut()).for_each(BufferTable::clear);
     }
 
     pub fn writes(&self) -> u32 {
@@ -108,12 +108,12 @@ impl Layer {
     }
 
     /// What the first `writes` batches have done to a key. `None`: nothing. `Some(None)`: they have deleted it.
-    pub fn get(&self, family: usize, key: &[u8], writes: u32) -> Option<Option<Scratch>> {
+    pub fn get(&self, family: usize, key: &[u8], writes: u32) -> Option<Option<ScratchBuffer>> {
         let found = self.lanes_of(key).filter_map(|lane| {
             let tables = self.lanes[lane].0.read();
             let table = tables.get(family)?;
             let (number, value) = table.version(table.find(key)?, writes)?;
-            Some((number, value.map(Scratch::from)))
+            Some((number, value.map(ScratchBuffer::from)))
         });
         found.max_by_key(|(number, _)| *number).map(|(_, value)| value)
     }
@@ -141,40 +141,45 @@ impl Layer {
 }
 
 /// Orders the rows of one key, oldest first: whether the layer is the open one, and the number of the batch in it.
-pub type Rank = (bool, u32);
+pub type VersionRank = (bool, u32);
 
 /// A layer as it was at one moment.
 #[derive(Clone)]
 pub struct LayerView {
-    layer: Arc<Layer>,
+    layer: Arc<BufferLayer>,
     is_open: bool,
     writes: u32,
 }
 
 impl LayerView {
     /// The layer as it is now; `None` if it is empty.
-    pub fn of(layer: &Arc<Layer>, is_open: bool) -> Option<Self> {
+    pub fn of(layer: &Arc<BufferLayer>, is_open: bool) -> Option<Self> {
         let writes = layer.writes();
         (writes > 0).then(|| Self { layer: Arc::clone(layer), is_open, writes })
     }
 
-    /// See [`Layer::get`].
-    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<Scratch>> {
+    /// See [`BufferLayer::get`].
+    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<ScratchBuffer>> {
         self.layer.get(family, key, self.writes)
     }
 
     /// A cursor for each lane that has rows of a column family in `[lower, upper)`.
-    pub fn cursors(&self, family: usize, lower: Option<&[u8]>, upper: Option<&[u8]>) -> impl Iterator<Item = Cursor> {
+    pub fn cursors(
+        &self,
+        family: usize,
+        lower: Option<&[u8]>,
+        upper: Option<&[u8]>,
+    ) -> impl Iterator<Item = LaneCursor> {
         (0..self.layer.lanes.len()).filter_map(move |lane| {
             let tables = self.layer.lanes[lane].0.read();
             let table = tables.get(family)?;
-            let part = |run: Run| {
+            let part = |run: SortedKeyRun| {
                 let start = lower.map_or(0, |lower| count_before(table, &run, lower));
                 let end = upper.map_or(run.len(), |upper| count_before(table, &run, upper));
-                (start < end).then_some(Part { run, start, next: end, end })
+                (start < end).then_some(RunSlice { run, start, next: end, end })
             };
-            let parts: Vec<Part> = table.runs().into_iter().filter_map(part).collect();
-            (!parts.is_empty()).then(|| Cursor {
+            let parts: Vec<RunSlice> = table.runs().into_iter().filter_map(part).collect();
+            (!parts.is_empty()).then(|| LaneCursor {
                 view: self.clone(),
                 lane,
                 family,
@@ -188,29 +193,29 @@ impl LayerView {
 }
 
 /// The keys of a run that are within a cursor's bounds.
-struct Part {
-    run: Run,
+struct RunSlice {
+    run: SortedKeyRun,
     start: usize,
     next: usize,
     end: usize,
 }
 
-impl Part {
+impl RunSlice {
     fn ids(&self) -> &[KeyId] {
         &self.run[self.start..self.end]
     }
 }
 
-fn count_before(table: &Table, ids: &[KeyId], key: &[u8]) -> usize {
+fn count_before(table: &BufferTable, ids: &[KeyId], key: &[u8]) -> usize {
     ids.partition_point(|id| table.key(*id) < key)
 }
 
 /// Walks over a lane's rows in order, including deleted ones. It copies each, so that it holds no lock between two steps.
-pub struct Cursor {
+pub struct LaneCursor {
     view: LayerView,
     lane: usize,
     family: usize,
-    parts: Vec<Part>,
+    parts: Vec<RunSlice>,
     /// The current key, followed by its value.
     row: Vec<u8>,
     /// The length of that key, and whether it has a value.
@@ -219,12 +224,12 @@ pub struct Cursor {
     number: u32,
 }
 
-impl Cursor {
+impl LaneCursor {
     pub fn key(&self) -> Option<&[u8]> {
         self.at.map(|(length, _)| &self.row[..length])
     }
 
-    pub fn rank(&self) -> Rank {
+    pub fn rank(&self) -> VersionRank {
         (self.view.is_open, self.number)
     }
 
@@ -262,10 +267,10 @@ impl Cursor {
     }
 
     /// The last key before `end`, or the last of all, its rank, and whether it has a value. The cursor does not move.
-    pub fn last_before(&self, end: Option<&[u8]>) -> Option<(Vec<u8>, Rank, bool)> {
+    pub fn last_before(&self, end: Option<&[u8]>) -> Option<(Vec<u8>, VersionRank, bool)> {
         let tables = self.view.layer.lanes[self.lane].0.read();
         let table = &tables[self.family];
-        let last = |part: &Part| {
+        let last = |part: &RunSlice| {
             let ids = part.ids();
             let ids = end.map_or(ids, |end| &ids[..count_before(table, ids, end)]);
             ids.iter().rev().find_map(|id| {
@@ -284,8 +289,8 @@ mod tests {
 
     #[test]
     fn a_lane_is_written_and_read_while_another_one_is_locked() {
-        let db = DB::open_memory(&memory::Disk::default(), "memory");
-        let (layer, family) = (Arc::new(Layer::new(2, 1 << 10)), db.cf_handle("one").unwrap());
+        let db = DB::open_memory(&memory::MemoryRowDisk::default(), "memory");
+        let (layer, family) = (Arc::new(BufferLayer::new(2, 1 << 10)), db.cf_handle("one").unwrap());
         let _locked = layer.lanes[0].0.write();
         let mut batch = WriteBatch::in_lane(1);
         batch.put_cf(family, "key", "value");

@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
-use crate::base::BaseRows;
-use crate::buffer::Cursor;
+use crate::backend::BackendIterator;
+use crate::write_buffer::LaneCursor;
 use crate::{Error, Row};
 
 #[derive(Clone, Copy, Debug)]
@@ -14,24 +14,24 @@ pub enum IteratorMode<'a> {
 }
 
 /// Iterates over rows in order. Before the first seek, it is at no row.
-pub struct RawRows<'a> {
-    base: BaseRows<'a>,
+pub struct RawRowIterator<'a> {
+    base: BackendIterator<'a>,
     /// One for each lane of each layer. No two of them and the base are at the current key.
-    layers: Vec<Cursor>,
-    at: At,
+    layers: Vec<LaneCursor>,
+    at: RowSource,
 }
 
 /// Who has the current row.
 #[derive(Clone, Copy)]
-enum At {
+enum RowSource {
     Nobody,
     Base,
     Layer(usize),
 }
 
-impl<'a> RawRows<'a> {
-    pub(crate) fn new(base: BaseRows<'a>, layers: Vec<Cursor>) -> Self {
-        Self { base, layers, at: At::Nobody }
+impl<'a> RawRowIterator<'a> {
+    pub(crate) fn new(base: BackendIterator<'a>, layers: Vec<LaneCursor>) -> Self {
+        Self { base, layers, at: RowSource::Nobody }
     }
 
     /// Moves to the first row at or after `key`.
@@ -47,7 +47,7 @@ impl<'a> RawRows<'a> {
 
     pub fn seek_to_last(&mut self) {
         self.base.seek_to_last();
-        self.at = At::Nobody;
+        self.at = RowSource::Nobody;
         let mut deleted: Option<Vec<u8>> = None;
         while self.base.status().is_ok() {
             let lasts = self.layers.iter().filter_map(|layer| layer.last_before(deleted.as_deref()));
@@ -71,9 +71,9 @@ impl<'a> RawRows<'a> {
 
     pub fn next(&mut self) {
         match self.at {
-            At::Nobody => return,
-            At::Base => self.base.next(),
-            At::Layer(layer) => self.layers[layer].next(),
+            RowSource::Nobody => return,
+            RowSource::Base => self.base.next(),
+            RowSource::Layer(layer) => self.layers[layer].next(),
         }
         self.at = self.settle();
     }
@@ -84,26 +84,26 @@ impl<'a> RawRows<'a> {
     }
 
     /// Finds the lowest key that has a value, and moves past its older rows.
-    fn settle(&mut self) -> At {
+    fn settle(&mut self) -> RowSource {
         loop {
             let keys = self
                 .layers
                 .iter()
                 .enumerate()
                 .filter_map(|(number, layer)| Some((layer.key()?, Reverse(layer.rank()), number)));
-            let Some((key, _, number)) = keys.min() else { return At::Base };
+            let Some((key, _, number)) = keys.min() else { return RowSource::Base };
             match self.base.key().map(|below| below.cmp(key)) {
-                Some(std::cmp::Ordering::Less) => return At::Base,
+                Some(std::cmp::Ordering::Less) => return RowSource::Base,
                 Some(std::cmp::Ordering::Equal) => self.base.next(),
                 // To continue with the buffer would skip the unreadable rows in silence.
-                None if self.base.status().is_err() => return At::Nobody,
+                None if self.base.status().is_err() => return RowSource::Nobody,
                 _ => {}
             }
             let (before, rest) = self.layers.split_at_mut(number);
             let (newest, after) = rest.split_first_mut().expect("just seen");
-            before.iter_mut().chain(after).filter(|older| older.key() == newest.key()).for_each(Cursor::next);
+            before.iter_mut().chain(after).filter(|older| older.key() == newest.key()).for_each(LaneCursor::next);
             if newest.value().is_some() {
-                return At::Layer(number);
+                return RowSource::Layer(number);
             }
             newest.next();
         }
@@ -120,17 +120,17 @@ impl<'a> RawRows<'a> {
 
     pub fn key(&self) -> Option<&[u8]> {
         match self.at {
-            At::Nobody => None,
-            At::Base => self.base.key(),
-            At::Layer(layer) => self.layers[layer].key(),
+            RowSource::Nobody => None,
+            RowSource::Base => self.base.key(),
+            RowSource::Layer(layer) => self.layers[layer].key(),
         }
     }
 
     pub fn value(&self) -> Option<&[u8]> {
         match self.at {
-            At::Nobody => None,
-            At::Base => self.base.value(),
-            At::Layer(layer) => self.layers[layer].value(),
+            RowSource::Nobody => None,
+            RowSource::Base => self.base.value(),
+            RowSource::Layer(layer) => self.layers[layer].value(),
         }
     }
 

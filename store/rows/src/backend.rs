@@ -5,23 +5,23 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::batch::Change;
-use crate::memory::{Moment, Opened, Walk};
-use crate::read::{Pinned, PinnedKind};
-use crate::{DiskWaits, Error, Lengths, ReadOptions, waits};
+use crate::memory::{MemoryBackend, MemoryIterator, MemorySnapshot};
+use crate::read::{PinnedKind, PinnedValue};
+use crate::write_batch::WriteBatchOp;
+use crate::{DiskWaits, Error, ReadOptions, SyncedLengths, disk_waits};
 
-pub(crate) enum Base {
-    Disk(Files),
-    Memory { path: PathBuf, rows: Opened },
+pub(crate) enum DbBackend {
+    Disk(RocksBackend),
+    Memory { path: PathBuf, rows: MemoryBackend },
 }
 
 /// RocksDB, and the names of its column families by their numbers.
-pub(crate) struct Files {
+pub(crate) struct RocksBackend {
     pub db: rocksdb::DB,
     pub names: Vec<String>,
     /// The lengths that were last recorded since it was opened. Locked during a sync.
-    pub recorded: Mutex<Lengths>,
-    pub kept_logs: Lengths,
+    pub recorded: Mutex<SyncedLengths>,
+    pub kept_logs: SyncedLengths,
     pub on_stuck: Option<StuckHandler>,
 }
 
@@ -30,9 +30,9 @@ pub(crate) struct StuckHandler {
     pub call: fn(&Path) -> !,
 }
 
-impl Files {
+impl RocksBackend {
     pub fn sync(&self) -> Result<(), Error> {
-        crate::lengths::sync(&self.db, &self.recorded, &self.kept_logs)
+        crate::synced_lengths::sync(&self.db, &self.recorded, &self.kept_logs)
     }
 
     pub fn family(&self, family: usize) -> &rocksdb::ColumnFamily {
@@ -40,14 +40,19 @@ impl Files {
     }
 }
 
-pub(crate) enum BaseSnapshot<'a> {
+pub(crate) enum BackendSnapshot<'a> {
     Disk(rocksdb::Snapshot<'a>),
-    Memory(Moment),
+    Memory(MemorySnapshot),
 }
 
-impl Base {
+impl DbBackend {
     /// Writes all changes or none. They take about `bytes`.
-    pub fn write<'a>(&self, changes: impl Iterator<Item = Change<'a>>, bytes: usize, sync: bool) -> Result<(), Error> {
+    pub fn write<'a>(
+        &self,
+        changes: impl Iterator<Item = WriteBatchOp<'a>>,
+        bytes: usize,
+        sync: bool,
+    ) -> Result<(), Error> {
         let files = match self {
             Self::Disk(files) => files,
             Self::Memory { rows, .. } => {
@@ -58,11 +63,11 @@ impl Base {
         let families: Vec<_> = (0..files.names.len()).map(|family| files.family(family)).collect();
         let mut batch = rocksdb::WriteBatch::with_capacity_bytes(bytes);
         #[cfg(target_os = "linux")]
-        crate::pages::ask_for_huge_pages(batch.data().as_ptr(), bytes);
+        crate::huge_pages::request_huge_pages(batch.data().as_ptr(), bytes);
         changes.for_each(|change| match change {
-            Change::Row { family, key, value: Some(value) } => batch.put_cf(families[family], key, value),
-            Change::Row { family, key, value: None } => batch.delete_cf(families[family], key),
-            Change::DeleteRange { family, start, end } => batch.delete_range_cf(families[family], start, end),
+            WriteBatchOp::Row { family, key, value: Some(value) } => batch.put_cf(families[family], key, value),
+            WriteBatchOp::Row { family, key, value: None } => batch.delete_cf(families[family], key),
+            WriteBatchOp::DeleteRange { family, start, end } => batch.delete_range_cf(families[family], start, end),
         });
         files.db.write(batch)?;
         if sync { files.sync() } else { Ok(()) }
@@ -74,35 +79,37 @@ impl Base {
         key: &[u8],
         options: &ReadOptions<'_>,
         waits: &DiskWaits,
-    ) -> Result<Option<Pinned<'_>>, Error> {
+    ) -> Result<Option<PinnedValue<'_>>, Error> {
         let found = match self {
             Self::Disk(files) => {
-                let found = waits.observe(|| files.db.get_pinned_cf_opt(files.family(family), key, &options.for_one()));
-                found.inspect_err(waits::note_miss)?.map(PinnedKind::Disk)
+                let found = waits.observe(|| files.db.get_pinned_cf_opt(files.family(family), key, &options.for_get()));
+                found.inspect_err(disk_waits::note_miss)?.map(PinnedKind::Disk)
             }
-            Self::Memory { rows, .. } => options.moment(rows).get(family, key).map(PinnedKind::Memory),
+            Self::Memory { rows, .. } => options.memory_snapshot(rows).get(family, key).map(PinnedKind::Memory),
         };
-        Ok(found.map(Pinned))
+        Ok(found.map(PinnedValue))
     }
 
-    pub fn snapshot(&self) -> BaseSnapshot<'_> {
+    pub fn snapshot(&self) -> BackendSnapshot<'_> {
         match self {
-            Self::Disk(files) => BaseSnapshot::Disk(files.db.snapshot()),
-            Self::Memory { rows, .. } => BaseSnapshot::Memory(rows.now()),
+            Self::Disk(files) => BackendSnapshot::Disk(files.db.snapshot()),
+            Self::Memory { rows, .. } => BackendSnapshot::Memory(rows.snapshot()),
         }
     }
 
-    pub fn rows(&self, family: usize, options: &ReadOptions<'_>) -> BaseRows<'_> {
+    pub fn rows(&self, family: usize, options: &ReadOptions<'_>) -> BackendIterator<'_> {
         match self {
-            Self::Disk(files) => BaseRows::Disk(files.db.raw_iterator_cf_opt(files.family(family), options.for_many())),
-            Self::Memory { rows, .. } => BaseRows::Memory(options.moment(rows).walk(family, options)),
+            Self::Disk(files) => {
+                BackendIterator::Disk(files.db.raw_iterator_cf_opt(files.family(family), options.for_iterator()))
+            }
+            Self::Memory { rows, .. } => BackendIterator::Memory(options.memory_snapshot(rows).walk(family, options)),
         }
     }
 }
 
-pub(crate) enum BaseRows<'a> {
+pub(crate) enum BackendIterator<'a> {
     Disk(rocksdb::DBRawIterator<'a>),
-    Memory(Walk),
+    Memory(MemoryIterator),
 }
 
 macro_rules! on_both {
@@ -114,7 +121,7 @@ macro_rules! on_both {
     };
 }
 
-impl BaseRows<'_> {
+impl BackendIterator<'_> {
     pub fn seek(&mut self, key: &[u8]) {
         on_both!(self.seek(key));
     }
@@ -145,7 +152,7 @@ impl BaseRows<'_> {
 
     pub fn status(&self) -> Result<(), Error> {
         match self {
-            Self::Disk(rows) => rows.status().inspect_err(waits::note_miss),
+            Self::Disk(rows) => rows.status().inspect_err(disk_waits::note_miss),
             Self::Memory(_) => Ok(()),
         }
     }

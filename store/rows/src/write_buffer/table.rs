@@ -29,10 +29,10 @@ const RUN_GROWTH: usize = 4;
 /// Where a key is in its table.
 pub type KeyId = u32;
 /// Keys in order.
-pub type Run = Arc<[KeyId]>;
+pub type SortedKeyRun = Arc<[KeyId]>;
 
 #[derive(Default)]
-pub struct Table {
+pub struct BufferTable {
     hasher: RandomState,
     /// With each key's hash, so that it grows without looking at keys.
     index: HashTable<(u32, KeyId)>,
@@ -42,17 +42,17 @@ pub struct Table {
     spare: Vec<Vec<u8>>,
     bytes: usize,
     versions: u64,
-    order: Mutex<Order>,
+    order: Mutex<SortedKeyRuns>,
 }
 
 /// The keys before `sorted`, each in one run.
 #[derive(Default)]
-struct Order {
-    runs: Vec<Run>,
+struct SortedKeyRuns {
+    runs: Vec<SortedKeyRun>,
     sorted: usize,
 }
 
-impl Table {
+impl BufferTable {
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -146,7 +146,7 @@ impl Table {
     }
 
     /// All keys, in a few sorted runs. Sorts those that have come since the last call.
-    pub fn runs(&self) -> Vec<Run> {
+    pub fn runs(&self) -> Vec<SortedKeyRun> {
         let order = &mut *self.order.lock();
         if order.sorted < self.keys.len() {
             let mut run: Vec<KeyId> = self.ids(order.sorted).collect();
@@ -159,7 +159,7 @@ impl Table {
         order.runs.clone()
     }
 
-    pub fn sorted(&self) -> Run {
+    pub fn sorted(&self) -> SortedKeyRun {
         match &self.runs()[..] {
             [only] => Arc::clone(only),
             runs => self.sort(&runs.concat()),
@@ -167,7 +167,7 @@ impl Table {
     }
 
     /// Most comparisons are decided by the bytes after the keys' common prefix. These are kept beside the ids, as a number.
-    fn sort(&self, ids: &[KeyId]) -> Run {
+    fn sort(&self, ids: &[KeyId]) -> SortedKeyRun {
         let common = ids.iter().map(|id| self.key(*id)).reduce(common_prefix).map_or(0, <[u8]>::len);
         let mut heads: Vec<_> = ids.iter().map(|id| (head(&self.key(*id)[common..]), *id)).collect();
         // The stable sort only merges parts that are in order already.
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn keys_with_equal_heads_are_sorted_by_all_their_bytes() {
         let keys: [&[u8]; 7] = [b"p/", b"p/\0", b"p/\0\0", b"p/12345678", b"p/12345678a", b"p/12345678b", b"p/\xff"];
-        let mut table = Table::default();
+        let mut table = BufferTable::default();
         for key in keys.iter().rev() {
             table.add(key, None, 1);
         }

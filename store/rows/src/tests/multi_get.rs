@@ -24,7 +24,7 @@ fn cached(db: &DB, keys: &[[u8; 4]]) -> usize {
 #[test]
 fn many_lookups_find_what_single_ones_do() {
     let dir = tempfile::tempdir().unwrap();
-    let db = on_disk(&dir).with_buffer(BufferOptions { bytes: 1 << 20, kept: Some(("one", 4 << 10)) });
+    let db = on_disk(&dir).with_buffer(BufferOptions { bytes: 1 << 20, row_cache: Some(("one", 4 << 10)) });
     let (family, mut random) = (db.cf_handle("one").unwrap(), Dice(5));
     for round in 0..60_u8 {
         for _ in 0..20 {
@@ -58,7 +58,7 @@ fn many_lookups_find_what_single_ones_do() {
 fn what_was_read_ahead_is_not_looked_up_again() {
     let dir = tempfile::tempdir().unwrap();
     let (db, keys) = cold(&dir, 3, 9);
-    let db = db.with_buffer(BufferOptions { bytes: 1 << 20, kept: Some(("one", 0)) });
+    let db = db.with_buffer(BufferOptions { bytes: 1 << 20, row_cache: Some(("one", 0)) });
     let family = db.cf_handle("one").unwrap();
     let (present, absent) = (keys[1], [9; 4]);
     db.warm_cf(family, &[absent, present], 1);
@@ -90,8 +90,8 @@ fn warming_stops_before_it_overfills_the_cache_and_says_where() {
 fn missing_rows_are_read_by_many_threads_at_once() {
     const THREADS: usize = 16;
     /// A key that other threads than its owner can read only once all of them try.
-    struct Meeting<'a>([u8; 4], ThreadId, &'a (Mutex<HashSet<ThreadId>>, Condvar));
-    impl AsRef<[u8]> for Meeting<'_> {
+    struct BarrierKey<'a>([u8; 4], ThreadId, &'a (Mutex<HashSet<ThreadId>>, Condvar));
+    impl AsRef<[u8]> for BarrierKey<'_> {
         fn as_ref(&self) -> &[u8] {
             let (Self(key, owner, (readers, came)), me) = (self, thread::current().id());
             if me != *owner {
@@ -108,7 +108,7 @@ fn missing_rows_are_read_by_many_threads_at_once() {
     let (db, keys) = cold(&dir, 128, 6_000);
     // New keys before them make no difference.
     let all = [[0xff; 4], [0xfe; 4]].iter().chain(&keys);
-    let all: Vec<_> = all.map(|key| Meeting(*key, thread::current().id(), &readers)).collect();
+    let all: Vec<_> = all.map(|key| BarrierKey(*key, thread::current().id(), &readers)).collect();
     assert_eq!(db.warm_cf(db.cf_handle("one").unwrap(), &all, THREADS), all.len());
     assert_eq!((readers.0.lock().len(), cached(&db, &keys)), (THREADS, keys.len()));
 }

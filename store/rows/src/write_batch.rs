@@ -1,6 +1,6 @@
 //! Changes that are written together.
 
-use crate::{Family, Scratch};
+use crate::{CfHandle, ScratchBuffer};
 
 /// Bytes before each change: its kind, its column family, and two lengths.
 const HEAD_BYTES: usize = 10;
@@ -16,7 +16,7 @@ pub struct WriteOptions {
 
 /// One change of the column family with the number `family`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Change<'a> {
+pub(crate) enum WriteBatchOp<'a> {
     /// Without a value, it is a delete.
     Row {
         family: usize,
@@ -33,7 +33,7 @@ pub(crate) enum Change<'a> {
 /// Changes of one database's rows that are written together, in order.
 #[derive(Default)]
 pub struct WriteBatch {
-    bytes: Scratch,
+    bytes: ScratchBuffer,
     pub(crate) deletes_ranges: bool,
     pub(crate) lane: usize,
 }
@@ -49,22 +49,22 @@ impl WriteBatch {
         Self { lane, ..Self::default() }
     }
 
-    pub fn put_cf(&mut self, family: Family<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+    pub fn put_cf(&mut self, family: CfHandle<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.push(PUT, family, key.as_ref(), value.as_ref());
     }
 
-    pub fn delete_cf(&mut self, family: Family<'_>, key: impl AsRef<[u8]>) {
+    pub fn delete_cf(&mut self, family: CfHandle<'_>, key: impl AsRef<[u8]>) {
         self.push(DELETE, family, key.as_ref(), &[]);
     }
 
     /// Deletes `[start, end)`.
-    pub fn delete_range_cf(&mut self, family: Family<'_>, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) {
+    pub fn delete_range_cf(&mut self, family: CfHandle<'_>, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) {
         self.deletes_ranges = true;
         self.push(DELETE_RANGE, family, start.as_ref(), end.as_ref());
     }
 
     /// Deletes `[start, end)`, which is never read or written again. That needs no spill: its rows can be seen until the next one.
-    pub fn discard_range_cf(&mut self, family: Family<'_>, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) {
+    pub fn discard_range_cf(&mut self, family: CfHandle<'_>, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) {
         self.push(DELETE_RANGE, family, start.as_ref(), end.as_ref());
     }
 
@@ -72,7 +72,7 @@ impl WriteBatch {
         self.bytes.len()
     }
 
-    fn push(&mut self, kind: u8, family: Family<'_>, first: &[u8], second: &[u8]) {
+    fn push(&mut self, kind: u8, family: CfHandle<'_>, first: &[u8], second: &[u8]) {
         self.bytes.reserve(HEAD_BYTES + first.len() + second.len());
         self.bytes.extend_from_slice(&[kind, family.number]);
         for part in [first, second] {
@@ -82,7 +82,7 @@ impl WriteBatch {
         }
     }
 
-    pub(crate) fn changes(&self) -> impl Iterator<Item = Change<'_>> {
+    pub(crate) fn changes(&self) -> impl Iterator<Item = WriteBatchOp<'_>> {
         fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
             let (length, rest) = bytes.split_first_chunk()?;
             Some(rest.split_at(u32::from_ne_bytes(*length) as usize))
@@ -94,8 +94,8 @@ impl WriteBatch {
             let (second, rest) = part(rest)?;
             left = rest;
             Some(match (kind, usize::from(family)) {
-                (DELETE_RANGE, family) => Change::DeleteRange { family, start: first, end: second },
-                (kind, family) => Change::Row { family, key: first, value: (kind == PUT).then_some(second) },
+                (DELETE_RANGE, family) => WriteBatchOp::DeleteRange { family, start: first, end: second },
+                (kind, family) => WriteBatchOp::Row { family, key: first, value: (kind == PUT).then_some(second) },
             })
         })
     }

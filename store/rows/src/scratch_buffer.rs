@@ -14,15 +14,15 @@ thread_local! {
 
 /// A buffer for a short time. It starts empty.
 #[derive(Debug)]
-pub struct Scratch(Vec<u8>);
+pub struct ScratchBuffer(Vec<u8>);
 
-impl Default for Scratch {
+impl Default for ScratchBuffer {
     fn default() -> Self {
         Self(SPARE.with_borrow_mut(Vec::pop).unwrap_or_default())
     }
 }
 
-impl From<&[u8]> for Scratch {
+impl From<&[u8]> for ScratchBuffer {
     fn from(bytes: &[u8]) -> Self {
         let mut copy = Self::default();
         copy.extend_from_slice(bytes);
@@ -30,7 +30,7 @@ impl From<&[u8]> for Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchBuffer {
     fn drop(&mut self) {
         // A thread that is ending keeps nothing.
         _ = SPARE.try_with(|spare| {
@@ -43,7 +43,7 @@ impl Drop for Scratch {
     }
 }
 
-impl Deref for Scratch {
+impl Deref for ScratchBuffer {
     type Target = Vec<u8>;
 
     fn deref(&self) -> &Vec<u8> {
@@ -51,13 +51,13 @@ impl Deref for Scratch {
     }
 }
 
-impl DerefMut for Scratch {
+impl DerefMut for ScratchBuffer {
     fn deref_mut(&mut self) -> &mut Vec<u8> {
         &mut self.0
     }
 }
 
-impl AsRef<[u8]> for Scratch {
+impl AsRef<[u8]> for ScratchBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
@@ -70,8 +70,8 @@ mod tests {
     #[test]
     fn small_buffers_come_back_empty_and_large_ones_are_freed() {
         for (bytes, kept) in [(100, 100), (SPARE_BYTES_MAX + 1, 0)] {
-            drop(Scratch::from(&vec![7; bytes][..]));
-            let next = Scratch::default();
+            drop(ScratchBuffer::from(&vec![7; bytes][..]));
+            let next = ScratchBuffer::default();
             assert_eq!((next.len(), next.capacity()), (0, kept));
         }
     }

@@ -1,6 +1,6 @@
 //! Writes that find the disk full wait for room. Their callers could only end the process, and its next start would find the same disk.
 //!
-//! RocksDB refuses all writes after such an error. Once there is room, it flushes its memtables and begins a new log by itself. So a write
+//! RocksDB rejects all writes after such an error. Once there is room, it flushes its memtables and begins a new log by itself. So a write
 //! that succeeds later does not depend on the file that has failed.
 //!
 //! RocksDB never resumes if it could not create a log, or has exceeded a quota. Its errors do not tell these cases apart, so the database
@@ -16,10 +16,10 @@ use std::time::Duration;
 use braid_world::backoff::Backoff;
 use braid_world::world;
 
-use crate::base::{Base, Files, StuckHandler};
-use crate::files::PASSING;
+use crate::backend::{DbBackend, RocksBackend, StuckHandler};
+use crate::ingest::TEMP_SST_DIR;
 use crate::wal::log_number;
-use crate::{DB, Lengths};
+use crate::{DB, SyncedLengths};
 
 /// Free space that a restart needs, beyond that for flushing the write-ahead logs.
 const RESTART_BYTES: u64 = 128 << 20;
@@ -31,12 +31,12 @@ static WAITING: AtomicUsize = AtomicUsize::new(0);
 /// Whether an error means that the disk is full. Neither RocksDB nor raft-engine has a type for that.
 pub fn is_no_space(error: &impl Display) -> bool {
     let text = error.to_string();
-    // The last one is raft-engine's whole message. Elsewhere in a text, it could be the name of a folder.
+    // The last one is raft-engine's whole message. Elsewhere in a text, it could be the name of a directory.
     ["No space left on device", "Disk quota exceeded", "Quota exceeded"].iter().any(|sign| text.contains(sign))
         || text.rsplit(": ").next() == Some("nospace")
 }
 
-/// Whether a write of this process waits in [`until_it_fits`].
+/// Whether a write of this process waits in [`retry_while_disk_full`].
 pub fn writes_wait_for_space() -> bool {
     WAITING.load(Relaxed) > 0
 }
@@ -45,27 +45,27 @@ pub fn writes_wait_for_space() -> bool {
 ///
 /// # Errors
 /// Any other error of `write`.
-pub fn until_it_fits<T, E: Display>(write: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+pub fn retry_while_disk_full<T, E: Display>(write: impl FnMut() -> Result<T, E>) -> Result<T, E> {
     retry(write, |_| {})
 }
 
 impl DB {
     /// A write that has found the database stuck for `timeout` calls `call` with its path. Only reopening it helps then.
     pub fn with_stuck_handler(mut self, timeout: Duration, call: fn(&Path) -> !) -> Self {
-        if let Base::Disk(files) = &mut self.base {
+        if let DbBackend::Disk(files) = &mut self.backend {
             files.on_stuck = Some(StuckHandler { timeout, call });
         }
         self
     }
 }
 
-impl Base {
-    /// [`until_it_fits`] for writes to this database.
-    pub fn until_it_fits<T, E: Display>(&self, write: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+impl DbBackend {
+    /// [`retry_while_disk_full`] for writes to this database.
+    pub fn retry_while_disk_full<T, E: Display>(&self, write: impl FnMut() -> Result<T, E>) -> Result<T, E> {
         let mut stuck_for = Duration::ZERO;
         retry(write, |pause| {
-            let Self::Disk(Files { db, on_stuck: Some(handler), .. }) = self else { return };
-            stuck_for = match room_for_restart(db.path()).filter(|_| is_idle(db)) {
+            let Self::Disk(RocksBackend { db, on_stuck: Some(handler), .. }) = self else { return };
+            stuck_for = match space_for_restart(db.path()).filter(|_| is_idle(db)) {
                 Some(_) if stuck_for < handler.timeout => stuck_for + pause,
                 Some(bytes) if probe_quota(db.path(), bytes).is_ok() => (handler.call)(db.path()),
                 _ => Duration::ZERO,
@@ -81,16 +81,16 @@ fn is_idle(db: &rocksdb::DB) -> bool {
 }
 
 /// The bytes that a restart needs, if they are free.
-fn room_for_restart(dir: &Path) -> Option<u64> {
-    let logs = Lengths::measure(dir, |name| log_number(name).is_some()).ok()?;
+fn space_for_restart(dir: &Path) -> Option<u64> {
+    let logs = SyncedLengths::measure(dir, |name| log_number(name).is_some()).ok()?;
     let needed = RESTART_BYTES + logs.0.values().sum::<u64>();
     (world::disk(dir).ok()?.available >= needed).then_some(needed)
 }
 
 /// Writes and removes a file, because the free space reflects neither quotas nor a lack of inodes.
 fn probe_quota(dir: &Path, bytes: u64) -> io::Result<()> {
-    fs::create_dir_all(dir.join(PASSING))?;
-    let path = dir.join(PASSING).join("probe");
+    fs::create_dir_all(dir.join(TEMP_SST_DIR))?;
+    let path = dir.join(TEMP_SST_DIR).join("probe");
     let mut file = File::create(&path)?;
     fs::remove_file(path)?;
     io::copy(&mut io::repeat(1).take(bytes), &mut file).map(drop)
@@ -140,7 +140,7 @@ mod tests {
     fn only_a_full_disk_is_tried_again() {
         let mut results =
             [Err("IO error: No space left on device"), Err("nospace"), Err("I/O error"), Ok(())].into_iter();
-        assert_eq!(until_it_fits(|| results.next().unwrap()), Err("I/O error"));
+        assert_eq!(retry_while_disk_full(|| results.next().unwrap()), Err("I/O error"));
         assert!(is_no_space(&"IO error: /a/1.log: Disk quota exceeded") && !is_no_space(&"/nospace/1.log: I/O error"));
     }
 }

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use parking_lot::RwLock;
 
-use super::table::Table;
-use crate::Scratch;
+use super::table::BufferTable;
+use crate::ScratchBuffer;
 
 /// The memory is divided into at least so many tables. The oldest one is emptied as a whole, and filled again.
 const TABLES_MIN: usize = 4;
@@ -20,24 +20,24 @@ const VALUE_BYTES_MAX: usize = 64 << 10;
 const ROWS_AT_ONCE: usize = 64;
 
 #[derive(Default)]
-pub struct Kept {
+pub struct RowCache {
     /// Newest first. Only the first row of a key counts. One without a value only hides older ones.
-    tables: RwLock<VecDeque<Table>>,
+    tables: RwLock<VecDeque<BufferTable>>,
     bytes_max: usize,
 }
 
-impl Kept {
+impl RowCache {
     pub fn new(bytes_max: usize) -> Self {
         Self { tables: RwLock::default(), bytes_max }
     }
 
     /// The value of `key`. `None` says nothing about it.
-    pub fn get(&self, key: &[u8]) -> Option<Scratch> {
-        self.tables.read().iter().find_map(|table| Some(table.newest(table.find(key)?).1))?.map(Scratch::from)
+    pub fn get(&self, key: &[u8]) -> Option<ScratchBuffer> {
+        self.tables.read().iter().find_map(|table| Some(table.newest(table.find(key)?).1))?.map(ScratchBuffer::from)
     }
 
     /// Adds the newest rows of a table that was spilled, for the keys that count.
-    pub fn add(&self, spilled: &Table, counts: impl Fn(&[u8]) -> bool) {
+    pub fn add(&self, spilled: &BufferTable, counts: impl Fn(&[u8]) -> bool) {
         let mut rows = spilled.ids(0).map(|id| spilled.newest(id)).filter(|(key, _)| counts(key)).peekable();
         while self.table_bytes() > 0 && rows.peek().is_some() {
             let mut tables = self.tables.write();
@@ -49,7 +49,7 @@ impl Kept {
 
     /// Overwrites the row in its place, so that the memory follows the keys and not the writes. It moves to the newest table only if it has
     /// outgrown that place, or if its table is about to be emptied.
-    fn set(&self, tables: &mut VecDeque<Table>, key: &[u8], value: Option<&[u8]>) {
+    fn set(&self, tables: &mut VecDeque<BufferTable>, key: &[u8], value: Option<&[u8]>) {
         let is_full = (tables.len() + 1) * self.table_bytes() > self.bytes_max;
         let staying = tables.len() - usize::from(is_full && value.is_some());
         let found = tables.iter_mut().take(staying).find_map(|table| Some((table.find(key)?, table)));
@@ -68,8 +68,8 @@ impl Kept {
     }
 
     /// Removes the values in `[start, end)`. No rows may be added meanwhile.
-    pub fn forget(&self, start: &[u8], end: &[u8]) {
-        let within = |table: &Table| table.ids(0).filter(|id| (start..end).contains(&table.key(*id))).collect();
+    pub fn invalidate_range(&self, start: &[u8], end: &[u8]) {
+        let within = |table: &BufferTable| table.ids(0).filter(|id| (start..end).contains(&table.key(*id))).collect();
         let found: Vec<Vec<_>> = self.tables.read().iter().map(within).collect();
         for (table, ids) in found.iter().enumerate() {
             for ids in ids.chunks(ROWS_AT_ONCE) {
@@ -88,20 +88,20 @@ impl Kept {
 mod tests {
     use super::*;
 
-    fn spill(kept: &Kept, keys: std::ops::Range<u32>, value: Option<&[u8]>) {
-        let mut spilled = Table::default();
+    fn spill(kept: &RowCache, keys: std::ops::Range<u32>, value: Option<&[u8]>) {
+        let mut spilled = BufferTable::default();
         keys.for_each(|key| spilled.add(&key.to_be_bytes(), value, 1));
         kept.add(&spilled, |_| true);
     }
 
-    fn value(kept: &Kept, key: u32) -> Option<Vec<u8>> {
+    fn value(kept: &RowCache, key: u32) -> Option<Vec<u8>> {
         kept.get(&key.to_be_bytes()).map(|value| value.to_vec())
     }
 
     #[test]
     fn keys_that_are_written_again_take_no_more_memory() {
-        let kept = Kept::new(400_000);
-        let bytes = || kept.tables.read().iter().map(Table::bytes).collect::<Vec<_>>();
+        let kept = RowCache::new(400_000);
+        let bytes = || kept.tables.read().iter().map(BufferTable::bytes).collect::<Vec<_>>();
         spill(&kept, 0..1_000, Some(&[0; 100]));
         let first = bytes();
         assert_eq!(first.len(), 2);
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_key_that_is_written_often_stays_while_others_pass_through() {
-        let kept = Kept::new(8_000);
+        let kept = RowCache::new(8_000);
         for round in 1..200 {
             spill(&kept, 0..1, Some(&[round as u8; 50]));
             spill(&kept, 5 * round..5 * round + 5, Some(&[0; 50]));

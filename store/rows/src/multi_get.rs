@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
 
 use crate::read::PinnedKind;
-use crate::{DB, Error, Family, Pinned, from_caches, waits};
+use crate::{CfHandle, DB, Error, PinnedValue, disk_waits, from_caches};
 
 /// The most keys in one MultiGet. RocksDB would divide more.
 const BATCH_KEYS_MAX: usize = 32;
@@ -21,15 +21,15 @@ pub const WARM_KEYS_MAX: usize = WARM_BYTES_MAX / SMALL_ROW_BYTES;
 /// A thread is started for so many missing rows. Starting it takes about as much CPU as reading two.
 const ROWS_PER_THREAD: usize = 4;
 
-type Lookup<'a> = Result<Option<Pinned<'a>>, Error>;
+type MultiGetResult<'a> = Result<Option<PinnedValue<'a>>, Error>;
 
 impl DB {
     /// The values of `keys`, in their order. They are looked up as they are taken, in batches that grow while the rows are small.
     pub fn get_many_cf<'a, K: AsRef<[u8]>>(
         &'a self,
-        family: Family<'a>,
+        family: CfHandle<'a>,
         keys: &'a [K],
-    ) -> impl Iterator<Item = Result<Option<Pinned<'a>>, Error>> {
+    ) -> impl Iterator<Item = Result<Option<PinnedValue<'a>>, Error>> {
         let (mut rest, mut size) = (keys, 1);
         let batches = std::iter::from_fn(move || {
             let (batch, later) = rest.split_at(rest.len().min(size));
@@ -41,8 +41,8 @@ impl DB {
         batches.flatten()
     }
 
-    fn get_batch<K: AsRef<[u8]>>(&self, family: Family<'_>, keys: &[K]) -> Vec<Lookup<'_>> {
-        let Some((db, handle)) = self.on_disk(family).filter(|_| keys.len() > 1 && !waits::is_kept_to_caches()) else {
+    fn get_batch<K: AsRef<[u8]>>(&self, family: CfHandle<'_>, keys: &[K]) -> Vec<MultiGetResult<'_>> {
+        let Some((db, handle)) = self.on_disk(family).filter(|_| keys.len() > 1 && !disk_waits::is_cache_only()) else {
             return keys.iter().map(|key| self.get_pinned_cf(family, key)).collect();
         };
         let buffered: Vec<_> = keys.iter().map(|key| self.buffer.get(family.index(), key.as_ref())).collect();
@@ -52,15 +52,15 @@ impl DB {
             Some(value) => Ok(value),
             None => stored.next().expect("one for each key").map(|value| value.map(PinnedKind::Disk)),
         });
-        rows.map(|row| row.map(|value| value.map(Pinned))).collect()
+        rows.map(|row| row.map(|value| value.map(PinnedValue))).collect()
     }
 
     /// Brings the rows of the first `keys` into memory, with up to so many `threads`. Returns how many keys it has dealt with: at
     /// least one, if there are any. It reports no errors, because the lookups that follow find them too.
-    pub fn warm_cf<K: AsRef<[u8]> + Sync>(&self, family: Family<'_>, keys: &[K], threads: usize) -> usize {
+    pub fn warm_cf<K: AsRef<[u8]> + Sync>(&self, family: CfHandle<'_>, keys: &[K], threads: usize) -> usize {
         let keys = &keys[..keys.len().min(WARM_KEYS_MAX)];
-        let remember = self.buffer.remembering(family.index());
-        let note = |at: usize, row: &Lookup<'_>| match row {
+        let remember = self.buffer.read_ahead_recorder(family.index());
+        let note = |at: usize, row: &MultiGetResult<'_>| match row {
             Ok(None) => remember(keys[at].as_ref(), None),
             Ok(Some(row)) if !row.is_from_buffer() && row.len() <= SMALL_ROW_BYTES => {
                 remember(keys[at].as_ref(), Some(row));
@@ -106,6 +106,6 @@ impl DB {
     }
 }
 
-fn bytes_of(row: &Lookup<'_>) -> usize {
+fn bytes_of(row: &MultiGetResult<'_>) -> usize {
     row.as_ref().map_or(0, |value| value.as_deref().map_or(0, <[u8]>::len))
 }

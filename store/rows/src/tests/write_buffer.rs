@@ -6,11 +6,11 @@ use std::sync::atomic::AtomicBool;
 use super::*;
 
 fn buffered(db: DB, bytes: usize, kept: usize) -> DB {
-    db.with_buffer(BufferOptions { bytes, kept: Some(("one", kept)) }).with_lanes(3)
+    db.with_buffer(BufferOptions { bytes, row_cache: Some(("one", kept)) }).with_lanes(3)
 }
 
 fn in_memory() -> DB {
-    DB::open_memory(&memory::Disk::default(), "memory")
+    DB::open_memory(&memory::MemoryRowDisk::default(), "memory")
 }
 
 fn key(random: &mut Dice) -> Vec<u8> {
@@ -27,7 +27,9 @@ fn change(db: &DB, seed: u64) {
         match random.below(400) {
             0 if key < other => batch.delete_range_cf(family, key, other),
             1 => batch.put_cf(family, key, vec![seed as u8; 300_000]),
-            2 => db.take_in(family, &db.file_of(&Options::default(), |file| file.put(&key, &other)).unwrap()).unwrap(),
+            2 => db
+                .ingest_sst(family, &db.build_sst(&Options::default(), |file| file.put(&key, &other)).unwrap())
+                .unwrap(),
             3..8 => db.spill().unwrap(),
             8..160 => batch.delete_cf(family, key),
             _ => batch.put_cf(family, key, &seed.to_be_bytes()[random.below(9) as usize..]),
@@ -39,7 +41,7 @@ fn change(db: &DB, seed: u64) {
 #[test]
 fn gets_walks_and_old_snapshots_are_those_of_a_database_without_a_buffer() {
     let dir = tempfile::tempdir().unwrap();
-    let memory = |name| DB::open_memory(&memory::Disk::default(), dir.path().join(name));
+    let memory = |name| DB::open_memory(&memory::MemoryRowDisk::default(), dir.path().join(name));
     let databases = [
         memory("a"),
         buffered(on_disk(&dir), 1 << 20, 1 << 20),
@@ -97,7 +99,7 @@ fn readers_see_whole_batches_in_order_while_another_thread_spills() {
 #[test]
 fn a_killed_process_leaves_a_prefix_of_its_writes_with_all_synced_ones() {
     for last in 0..60_u8 {
-        let disk = memory::Disk::default();
+        let disk = memory::MemoryRowDisk::default();
         let db = buffered(DB::open_memory(&disk, "memory"), 200, 0);
         for number in 0..=last {
             let mut batch = WriteBatch::in_lane(number.into());
@@ -131,13 +133,13 @@ fn a_buffer_that_nobody_spills_asks_for_it_and_stays_bounded() {
 
 #[test]
 fn a_spill_is_one_write_with_one_row_for_each_key() {
-    let disk = memory::Disk::default();
+    let disk = memory::MemoryRowDisk::default();
     let db = buffered(DB::open_memory(&disk, "memory"), 1 << 20, 0);
     let one = db.cf_handle("one").unwrap();
     (0..100).for_each(|number| db.put_cf(one, [number % 4], [number]).unwrap());
     assert_eq!((disk.unsynced(), db.buffered(one).keys, db.buffered(one).changes), (0, 4, 100));
     db.spill().unwrap();
-    assert_eq!((disk.unsynced(), db.buffered(one)), (1, Buffered::default()));
+    assert_eq!((disk.unsynced(), db.buffered(one)), (1, WriteBufferStats::default()));
     assert_eq!([0, 4, 5].map(|rows| db.changes_behind(rows)), [0, 100, 101]);
 }
 
@@ -176,7 +178,7 @@ fn batches_that_threads_write_at_once_to_the_same_keys_stay_whole() {
 
 #[test]
 fn a_discarded_range_goes_with_its_batch_and_causes_no_spill() {
-    let disk = memory::Disk::default();
+    let disk = memory::MemoryRowDisk::default();
     let db = buffered(DB::open_memory(&disk, "memory"), 1 << 20, 1 << 20);
     let one = db.cf_handle("one").unwrap();
     let stored = || disk.rows("one").into_iter().map(|(key, _)| key[0]).collect::<Vec<_>>();
