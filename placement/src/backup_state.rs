@@ -14,7 +14,7 @@ use braid_proto::pb::{
 };
 use prost::Message as _;
 
-use crate::state::Scheduling;
+use crate::state::SchedulingRecord;
 
 /// How long a hold counts as in use after a renewal. Proxies renew it several times meanwhile.
 const ACTIVE: Duration = Duration::from_secs(60);
@@ -25,18 +25,18 @@ const HOLDS_MAX: usize = 64;
 /// A checkpoint has at most this much of a key. A prefix sorts before its key, so it only understates the progress.
 const KEY_BYTES_MAX: usize = 1_024;
 
-fn names(scheduling: &Scheduling) -> impl Iterator<Item = &String> {
+fn names(scheduling: &SchedulingRecord) -> impl Iterator<Item = &String> {
     scheduling.paused.iter().filter(|name| name.starts_with(BACKUP_STATE_PREFIX))
 }
 
-pub fn load(scheduling: &Scheduling) -> StoredBackupState {
+pub fn load(scheduling: &SchedulingRecord) -> StoredBackupState {
     let decode =
         |name: &String| StoredBackupState::decode(&STANDARD.decode(&name[BACKUP_STATE_PREFIX.len()..]).ok()?[..]).ok();
     names(scheduling).find_map(decode).unwrap_or_default()
 }
 
 /// The command that stores `state`; `None` if it is stored.
-pub fn save(scheduling: &Scheduling, state: &StoredBackupState) -> Option<SetScheduling> {
+pub fn save(scheduling: &SchedulingRecord, state: &StoredBackupState) -> Option<SetScheduling> {
     (*state != load(scheduling)).then(|| SetScheduling {
         pause: vec![format!("{BACKUP_STATE_PREFIX}{}", STANDARD.encode(state.encode_to_vec()))],
         resume: names(scheduling).cloned().collect(),

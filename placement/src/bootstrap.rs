@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 /// The plan for the first regions.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct BootstrapPlan {
     /// The internal keys that separate the regions, in order.
     pub split_keys: Vec<Bytes>,
     /// Replicas of each region.
@@ -21,13 +21,13 @@ pub struct Plan {
 }
 
 /// How many ids the first regions need: one for each region and each peer.
-pub fn ids_needed(plan: &Plan) -> u64 {
+pub fn ids_needed(plan: &BootstrapPlan) -> u64 {
     let regions = plan.split_keys.len() as u64 + 1;
     regions * (1 + plan.replicas as u64)
 }
 
 /// How many stores are still missing. 0: the regions can be created.
-pub fn stores_missing(plan: &Plan, stores: usize) -> usize {
+pub fn stores_missing(plan: &BootstrapPlan, stores: usize) -> usize {
     plan.replicas.saturating_sub(stores)
 }
 
@@ -37,7 +37,7 @@ pub fn stores_missing(plan: &Plan, stores: usize) -> usize {
 /// # Panics
 /// If there are fewer stores than replicas, or none.
 pub fn first_regions(
-    plan: &Plan,
+    plan: &BootstrapPlan,
     mut view: RegionMap,
     config: &Config,
     own: Option<StoreId>,
@@ -98,9 +98,9 @@ mod tests {
 
     use super::*;
 
-    fn plan(split_keys: &[&'static str], replicas: usize) -> Plan {
+    fn plan(split_keys: &[&'static str], replicas: usize) -> BootstrapPlan {
         let split_keys = split_keys.iter().map(|key| Bytes::from_static(key.as_bytes())).collect();
-        Plan { split_keys, replicas, own_addr: String::new() }
+        BootstrapPlan { split_keys, replicas, own_addr: String::new() }
     }
 
     /// Stores s1, s2, ... with these labels and weights.
@@ -118,13 +118,13 @@ mod tests {
     }
 
     /// With placement's leader colocated with s2.
-    fn first_regions(plan: &Plan, view: RegionMap, first_id: u64) -> Vec<Region> {
+    fn first_regions(plan: &BootstrapPlan, view: RegionMap, first_id: u64) -> Vec<Region> {
         super::first_regions(plan, view, &Config::default(), Some(StoreId(2)), first_id)
     }
 
-    fn many(replicas: usize) -> Plan {
+    fn many(replicas: usize) -> BootstrapPlan {
         let split_keys = (1..60_u8).map(|at| Bytes::from(vec![at])).collect();
-        Plan { split_keys, replicas, own_addr: String::new() }
+        BootstrapPlan { split_keys, replicas, own_addr: String::new() }
     }
 
     #[test]

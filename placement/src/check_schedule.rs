@@ -20,7 +20,7 @@ pub struct CheckSchedule {
 
 /// The times of what may call for a pass, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Occasions {
+pub struct CheckTriggers {
     /// This member has started.
     pub opened_ms: u64,
     /// The last start of a store.
@@ -34,7 +34,7 @@ impl CheckSchedule {
         *self == Self::default()
     }
 
-    pub(crate) fn is_due(&self, last: Option<&CheckPass>, occasions: Occasions, now_ms: u64) -> bool {
+    pub(crate) fn is_due(&self, last: Option<&CheckPass>, occasions: CheckTriggers, now_ms: u64) -> bool {
         // A clock that was far ahead must not put off all passes.
         let waited = Duration::from_millis(now_ms.abs_diff(last.map_or(occasions.opened_ms, |pass| pass.ended_ms)));
         let is_new = |at_ms: Option<u64>| {
@@ -62,7 +62,7 @@ mod tests {
         // The first minute in which a pass is due, if a store has started and history was compacted in minute `at`.
         let due = |schedule: CheckSchedule, last: Option<&CheckPass>, at: u64| {
             let at_ms = Some(at * MINUTE_MS);
-            let occasions = Occasions { opened_ms: 0, started_ms: at_ms, compacted_ms: at_ms };
+            let occasions = CheckTriggers { opened_ms: 0, started_ms: at_ms, compacted_ms: at_ms };
             (20..3_000_u64).find(|minute| schedule.is_due(last, occasions, minute * MINUTE_MS))
         };
         let off = CheckSchedule::default();

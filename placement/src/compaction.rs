@@ -7,7 +7,7 @@
 //!  await_dropped(r) ─► heartbeats tell the stores ─► every live store has processed all of its history
 //! ```
 //!
-//! A compaction is complete once it is committed: reads below the boundary are refused, whatever is still on disk. Stores discard history
+//! A compaction is complete once it is committed: reads below the boundary are rejected, whatever is still on disk. Stores discard history
 //! in their own time. Clients that want to wait for that (`physical`) do so here.
 
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use braid_world::sabotage;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::chronicle::event;
-use crate::leader::Shared;
-use crate::machine::ProposeError;
-use crate::state::Applied;
+use crate::context::PlacementContext;
+use crate::event_log::event;
+use crate::state::PlacementApplyResult;
+use crate::state_machine::ProposeError;
 
 mod auto;
 pub use auto::AutoCompaction;
-use auto::Compactor;
+use auto::AutoCompactor;
 
 /// How long a compaction waits for placement's group.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,8 +39,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Failed {
-    /// etcd refuses such a revision, too.
+pub enum CompactionFailure {
+    /// etcd rejects such a revision, too.
     Judged {
         /// The newest revision at that time.
         newest: Revision,
@@ -55,14 +55,16 @@ pub enum Failed {
 }
 
 /// Raises the compacted revision to `revision`. Returns the newest revision.
-pub async fn compact(shared: &Shared, term: Term, revision: Revision) -> Result<Revision, Failed> {
-    let bound = shared.sequencer.bound();
+pub async fn compact(shared: &PlacementContext, term: Term, revision: Revision) -> Result<Revision, CompactionFailure> {
+    let bound = shared.sequencer.read_revision();
     let newest = match bound.refusal {
         None => Revision(bound.base),
-        Some(Refusal::NotLeader(_)) => return Err(Failed::NotLeader),
-        Some(Refusal::Busy(why) | Refusal::Behind(why) | Refusal::Stale(why)) => return Err(Failed::NotYet(why)),
+        Some(Refusal::NotLeader(_)) => return Err(CompactionFailure::NotLeader),
+        Some(Refusal::Busy(why) | Refusal::Behind(why) | Refusal::Stale(why)) => {
+            return Err(CompactionFailure::NotYet(why));
+        }
     };
-    let refused = |error| Err(Failed::Judged { newest, error });
+    let refused = |error| Err(CompactionFailure::Judged { newest, error });
     // Checked in the same order as in etcd.
     if !shared.replica.read(|state| state.marks().may_compact(revision)) {
         return refused(error::COMPACTED);
@@ -77,7 +79,7 @@ pub async fn compact(shared: &Shared, term: Term, revision: Revision) -> Result<
         Op::Compact(Compact { revision: revision.0 }),
         Box::new(move |result| {
             // On the apply thread, before the client gets its answer. It also happens if the client has gone.
-            let is_done = result == Ok(Applied::Done);
+            let is_done = result == Ok(PlacementApplyResult::Done);
             sabotage!(C3, let is_done = false);
             if is_done {
                 sequencer.take_marks();
@@ -86,20 +88,20 @@ pub async fn compact(shared: &Shared, term: Term, revision: Revision) -> Result<
         }),
     );
     match tokio::time::timeout(COMMIT_TIMEOUT, receiver).await {
-        Ok(Ok(Ok(Applied::Done))) => {
+        Ok(Ok(Ok(PlacementApplyResult::Done))) => {
             metrics::counter!("braid_compactions_total").increment(1);
             tracing::info!(%revision, "compacted");
             let text = || format!("the history before revision {} was compacted", revision.0);
-            shared.chronicle.record(event(term, Kind::Compaction), text);
+            shared.event_log.record(event(term, Kind::Compaction), text);
             Ok(newest)
         }
         // Another compaction was faster.
         Ok(Ok(Ok(_))) => refused(error::COMPACTED),
-        Ok(Ok(Err(ProposeError::NotLeader))) => Err(Failed::NotLeader),
-        Ok(Ok(Err(error @ ProposeError::Overloaded))) => Err(Failed::NotYet(error.to_string())),
-        Ok(Ok(Err(error @ ProposeError::Unknown))) => Err(Failed::Unknown(error.to_string())),
-        Ok(Err(_)) => Err(Failed::Unknown("the member is stopping".to_owned())),
-        Err(_) => Err(Failed::Unknown(
+        Ok(Ok(Err(ProposeError::NotLeader))) => Err(CompactionFailure::NotLeader),
+        Ok(Ok(Err(error @ ProposeError::Overloaded))) => Err(CompactionFailure::NotYet(error.to_string())),
+        Ok(Ok(Err(error @ ProposeError::Unknown))) => Err(CompactionFailure::Unknown(error.to_string())),
+        Ok(Err(_)) => Err(CompactionFailure::Unknown("the member is stopping".to_owned())),
+        Err(_) => Err(CompactionFailure::Unknown(
             "the placement group has not responded in time; is a majority of its members up?".to_owned(),
         )),
     }
@@ -107,23 +109,23 @@ pub async fn compact(shared: &Shared, term: Term, revision: Revision) -> Result<
 
 /// Waits until every live store has discarded the history below `revision`. Returns false if this member no longer leads in `term`. There
 /// is no time limit: callers set their own.
-pub async fn await_dropped(shared: &Shared, term: Term, revision: Revision) -> bool {
+pub async fn await_dropped(shared: &PlacementContext, term: Term, revision: Revision) -> bool {
     // Every heartbeat wakes this task. It looks at all stores only when the one that it waits for is done.
     let mut awaited: Option<StoreId> = None;
     loop {
-        let news = shared.news.notified();
-        if shared.leading() != Some(term) {
+        let news = shared.auth_notifiers.notified();
+        if shared.leader_term() != Some(term) {
             return false;
         }
         let now = Instant::now();
         {
-            let mut memory = shared.memory(term);
-            memory.drop_below = memory.drop_below.max(revision.0);
-            let presence = &memory.presence;
+            let mut leader_cache = shared.leader_cache(term);
+            leader_cache.drop_below = leader_cache.drop_below.max(revision.0);
+            let liveness = &leader_cache.liveness;
             awaited = shared.replica.read(|state| {
                 let is_busy = |id: &StoreId| {
                     let is_present = state.store(*id).is_some_and(|record| record.removed.is_none());
-                    is_present && !presence.has_dropped(*id, revision.0) && presence.is_up(*id, now)
+                    is_present && !liveness.has_dropped(*id, revision.0) && liveness.is_up(*id, now)
                 };
                 awaited.into_iter().chain(state.stores().map(|record| StoreId(record.store.id))).find(is_busy)
             });
@@ -137,12 +139,12 @@ pub async fn await_dropped(shared: &Shared, term: Term, revision: Revision) -> b
 
 /// Compacts automatically according to `mode` while this member leads, checking every `tick`. A follower samples the newest revision as
 /// well: otherwise nothing would be compacted if leaders change more often than once per window.
-pub async fn by_itself(shared: &Shared, mode: AutoCompaction, tick: Duration) {
+pub async fn run_auto_compaction(shared: &PlacementContext, mode: AutoCompaction, tick: Duration) {
     if mode == AutoCompaction::Off {
         return std::future::pending().await;
     }
     let begin = Instant::now();
-    let mut compactor = Compactor::new(mode, Duration::ZERO);
+    let mut compactor = AutoCompactor::new(mode, Duration::ZERO);
     let mut ticks = tokio::time::interval(tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -155,13 +157,13 @@ pub async fn by_itself(shared: &Shared, mode: AutoCompaction, tick: Duration) {
             false => shared.replica.read(|state| state.window().given),
         };
         let Some(boundary) = compactor.tick(begin.elapsed(), newest.0) else { continue };
-        let Some(term) = shared.leading().filter(|_| sequencer.serving) else { continue };
+        let Some(term) = shared.leader_term().filter(|_| sequencer.serving) else { continue };
         if must_wait(shared, term) {
             continue;
         }
         match compact(shared, term, Revision(boundary)).await {
             // A client or the previous leader may have compacted at the same revision. That counts as done.
-            Ok(_) | Err(Failed::Judged { error: error::COMPACTED, .. }) => {
+            Ok(_) | Err(CompactionFailure::Judged { error: error::COMPACTED, .. }) => {
                 compactor.compacted(boundary, begin.elapsed());
             }
             Err(failed) => {
@@ -173,9 +175,9 @@ pub async fn by_itself(shared: &Shared, mode: AutoCompaction, tick: Duration) {
 
 /// Whether nothing may be compacted automatically now. Backups and other clusters' changes can only be taken above the compacted revision.
 /// An empty cluster may be about to get some, and its newest revision rises with every change of placement's leader.
-fn must_wait(shared: &Shared, term: Term) -> bool {
+fn must_wait(shared: &PlacementContext, term: Term) -> bool {
     // As in etcd, where `CORRUPT` forbids compactions, too.
-    let is_closed = shared.replica.read(|state| state.roll().alarms.iter().any(alarm::closes));
-    let memory = shared.memory(term);
-    is_closed || !memory.is_used || memory.presence.is_restoring(Instant::now())
+    let is_closed = shared.replica.read(|state| state.member_list().alarms.iter().any(alarm::closes));
+    let leader_cache = shared.leader_cache(term);
+    is_closed || !leader_cache.is_used || leader_cache.liveness.is_restoring(Instant::now())
 }

@@ -10,12 +10,12 @@
 //! ```
 //!
 //! 1. A new leader starts or resumes no operator before every store that is up has reported all the regions it leads. If a store has
-//!    never reported to this leader, its silence counts from the start of the term. To decide whether a silent store is given up, the
-//!    reports to earlier leaders count as well (`presence::earlier_leaders`).
+//!    never reported to this leader, its silence counts from the start of the term. To decide whether an unresponsive store is given up, the
+//!    reports to earlier leaders count as well (`liveness::earlier_leaders`).
 //! 2. Orders of operators are sent in a limited number of concurrent calls, one for each operator. The planner interprets the answers.
 //! 3. Before a store gets its first peer, that is recorded in the replicated state: from then on, the store's id cannot be used again.
 //! 4. A store is removed by an administrator. If another store has its name, it is also removed automatically after a long silence, when no
-//!    region depends on it (`needed`).
+//!    region depends on it (`removal_checks`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -32,33 +32,33 @@ use braid_world::{sabotage, world};
 use tokio::time::Instant;
 
 use crate::check_schedule::CheckSchedule;
-use crate::membership::roll;
-use crate::presence::Presence;
-use crate::state::{self, State};
+use crate::liveness::LivenessTracker;
+use crate::membership::member_list;
+use crate::state::{self, PlacementState};
 
-mod hand_over;
-mod meters;
-mod needed;
-pub mod notes;
+pub mod handover_notes;
+pub mod id_pool;
+mod leader_transfer;
+mod metrics;
+mod removal_checks;
 pub mod run;
 mod send;
-pub mod spare_ids;
 mod stores;
 #[cfg(test)]
 mod tests;
 
-pub use needed::Needed;
+pub use removal_checks::RemovalBlocker;
 
 /// Time between two runs of the schedulers.
 const TICK: Duration = Duration::from_secs(1);
-/// See [`Setup::stores_wait_max`]. All servers of a new cluster have met shortly before.
+/// See [`DispatchConfig::stores_wait_max`]. All servers of a new cluster have met shortly before.
 const STORES_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How many lonely peers of one heartbeat are checked.
 const LONELY_MAX: usize = 1_000;
 
 /// The initial configuration of a member's schedulers.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct DispatchConfig {
     /// The settings that apply if no administrator has changed them.
     pub defaults: Settings,
     /// Schedulers that are paused in a new cluster.
@@ -71,7 +71,7 @@ pub struct Setup {
     pub replica_check: CheckSchedule,
 }
 
-impl Setup {
+impl DispatchConfig {
     /// The usual configuration, with this number of replicas for each region.
     pub fn new(replicas: usize) -> Self {
         let mut defaults = Settings::default();
@@ -88,13 +88,13 @@ impl Setup {
 
 /// Orders waiting to be sent, at most one for each operator. So their number is limited by that of operators.
 #[derive(Debug, Default)]
-pub struct Queue {
+pub struct OrderQueue {
     waiting: VecDeque<Order>,
     /// Operators with an order that is waiting or being sent.
     busy: BTreeSet<OperatorId>,
 }
 
-impl Queue {
+impl OrderQueue {
     fn push(&mut self, order: Order) {
         // If the order is dropped here, its operator repeats it later.
         if self.busy.insert(order.operator) {
@@ -107,18 +107,18 @@ impl Queue {
     }
 }
 
-impl Extend<Order> for Queue {
+impl Extend<Order> for OrderQueue {
     fn extend<T: IntoIterator<Item = Order>>(&mut self, orders: T) {
         orders.into_iter().for_each(|order| self.push(order));
     }
 }
 
 #[derive(Debug)]
-pub struct Dispatch {
+pub struct OperatorDispatcher {
     planner: Planner,
-    queue: Queue,
+    queue: OrderQueue,
     settings: Settings,
-    kept: state::Scheduling,
+    kept: state::SchedulingRecord,
     /// How many replicas regions can have, if the members of the cluster have changed.
     copies: Option<usize>,
     /// Whether every store that is up has reported all its regions.
@@ -130,18 +130,18 @@ pub struct Dispatch {
     counted: Tally,
 }
 
-impl Dispatch {
+impl OperatorDispatcher {
     /// A leader that has not received any reports yet, in a cluster that started with these regions.
     ///
     /// # Panics
     /// If the defaults contradict each other.
-    pub fn new(setup: &Setup, first: impl IntoIterator<Item = Region>, now: Instant) -> Self {
+    pub fn new(setup: &DispatchConfig, first: impl IntoIterator<Item = Region>, now: Instant) -> Self {
         let settings = setup.defaults.clone();
         let mut planner = Planner::new(settings.config.clone(), settings.location_labels.clone())
             .unwrap_or_else(|error| panic!("the default settings cannot be used: {error}"));
         first.into_iter().for_each(|region| planner.map_mut().begin_with(region));
         let began_ms = world::unix_ms();
-        let (queue, kept, counted) = (Queue::default(), state::Scheduling::default(), Tally::default());
+        let (queue, kept, counted) = (OrderQueue::default(), state::SchedulingRecord::default(), Tally::default());
         Self {
             planner,
             queue,
@@ -222,13 +222,13 @@ impl Dispatch {
     }
 
     /// Takes the part of a store's heartbeat that must be processed first, see `RegionMap::listen`.
-    pub fn listen(&mut self, beat: &mut StoreHeartbeatRequest) {
+    pub fn begin_heartbeat(&mut self, beat: &mut StoreHeartbeatRequest) {
         let now_ms = self.now_ms();
         self.planner.map_mut().listen(beat, now_ms);
     }
 
     /// Takes a store's reports on regions. Returns peers on that store that no longer belong to a region, each with the proof.
-    pub fn hear(&mut self, beat: StoreHeartbeatRequest) -> Vec<LonelyPeer> {
+    pub fn on_region_reports(&mut self, beat: StoreHeartbeatRequest) -> Vec<LonelyPeer> {
         let (store, now_ms) = (StoreId(beat.store_id), self.now_ms());
         if beat.full {
             let led = beat.leaders.iter().filter_map(|report| report.region.as_ref().map(Region::region_id)).collect();
@@ -254,7 +254,7 @@ impl Dispatch {
     }
 
     /// Regions that a store is asked about: whether they have been merged into a region that has a replica there.
-    pub fn doubted(&mut self) -> Vec<u64> {
+    pub fn suspected_merged(&mut self) -> Vec<u64> {
         let now_ms = self.now_ms();
         self.planner.map_mut().doubted(now_ms).into_iter().map(|id| id.0).collect()
     }
@@ -270,22 +270,22 @@ impl Dispatch {
         self.planner.learn(region, now_ms);
     }
 
-    fn answered(&mut self, order: &Order, answer: Answer) {
+    fn on_order_response(&mut self, order: &Order, answer: Answer) {
         self.queue.done(order.operator);
         let now_ms = self.now_ms();
         self.queue.extend(self.planner.answered(order, answer, now_ms));
     }
 
     /// Updates stores and settings from the replicated state, and which stores are up.
-    pub fn sync(&mut self, state: &State, presence: &Presence, defaults: &Settings) {
+    pub fn sync(&mut self, state: &PlacementState, liveness: &LivenessTracker, defaults: &Settings) {
         self.sync_settings(state, defaults);
-        self.sync_stores(state, presence);
-        self.planner.map_mut().is_restoring = state.roll().alarms.contains(&UNFINISHED_RESTORE);
+        self.sync_stores(state, liveness);
+        self.planner.map_mut().is_restoring = state.member_list().alarms.contains(&UNFINISHED_RESTORE);
         if self.planner.map().first_borders.is_empty() {
             self.planner.map_mut().first_borders = state.first_regions().map(|region| region.start.clone()).collect();
         }
         let now = Instant::now();
-        let heard = |id| !presence.is_awaited(id, now);
+        let heard = |id| !liveness.is_awaited(id, now);
         let mut there = state.stores().filter(|record| record.removed.is_none());
         let ids_at_hand = self.planner.ids_wanted() == 0;
         let can_start = state.regions_started() && ids_at_hand;
@@ -295,9 +295,9 @@ impl Dispatch {
         }
     }
 
-    fn sync_settings(&mut self, state: &State, defaults: &Settings) {
+    fn sync_settings(&mut self, state: &PlacementState, defaults: &Settings) {
         let kept = state.scheduling();
-        let (copies, learning) = (roll::copies(state), roll::learning(state));
+        let (copies, learning) = (member_list::replica_count(state), member_list::learner_stores(state));
         if *kept == self.kept && copies == self.copies && learning == self.settings.config.learning {
             return;
         }

@@ -12,11 +12,11 @@ use braid_world::clocks::MonotonicTime;
 use braid_world::world;
 use parking_lot::Mutex;
 
-use crate::planning::Planning;
+use crate::planning_thread::PlanningThread;
 
 #[derive(Default)]
 pub struct LastHour {
-    thread: OnceLock<Planning>,
+    thread: OnceLock<PlanningThread>,
     current: Mutex<Option<TermView>>,
 }
 
@@ -29,8 +29,8 @@ struct TermView {
 
 impl LastHour {
     /// The thread on which the view is used.
-    pub fn thread(&self) -> &Planning {
-        self.thread.get_or_init(Planning::start)
+    pub fn thread(&self) -> &PlanningThread {
+        self.thread.get_or_init(PlanningThread::start)
     }
 
     /// Calls `work` with the view of the leader of `term`, and with the time by its clock.

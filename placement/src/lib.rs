@@ -11,7 +11,7 @@
 //!  overview     what heartbeats need to know about all stores
 //!  readiness    whether a server has its data
 //!                                                  compaction  the boundary below which history may be discarded
-//!                                                  chronicler  records events in the `chronicle`, and copies it to all members
+//!                                                  chronicler  records events in the `event_log`, and copies it to all members
 //!                                                  replica_check  compares replicas in the background
 //!                                                  leader      what the modules above share
 //!                                                  planning    the thread that uses the leader's memory
@@ -26,47 +26,47 @@
 //! Only what could not be learned from anyone else is replicated. Regions, the state of stores, and which processes are alive are in the
 //! leader's memory, and are learned again from heartbeats after each election.
 //!
-//! `leader` is in the middle. It imports the values that it holds; the tasks and services that work on them import it. So where a module
-//! has both, they are in different files: `dispatch` and `dispatch::run`, `user_followers` and `users`.
+//! `context` is in the middle. It imports the values that it holds; the tasks and services that work on them import it. So where a module
+//! has both, they are in different files: `dispatch` and `dispatch::run`, `auth_versions` and `users`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
+mod auth_versions;
 mod backup_state;
 pub mod bootstrap;
 mod check_schedule;
-mod chronicle;
-mod chronicler;
 mod compaction;
+mod context;
 mod dispatch;
 mod error;
-mod founding;
-mod heat;
+mod event_log;
+mod event_recorder;
+mod heatmap;
+mod init_cluster;
 mod last_hour;
-mod leader;
+pub mod liveness;
 mod local_sequencer;
-mod machine;
 mod membership;
-pub mod orders;
-mod overview;
 mod placement;
-mod planning;
-pub mod presence;
+mod planning_thread;
 mod proxies;
 mod readiness;
-mod recovery;
 mod replica_check;
 pub mod sequencer;
 mod service;
 pub mod state;
-mod user_followers;
+mod state_machine;
+pub mod store_admin;
+mod store_overview;
+mod unsafe_recovery;
 mod users;
 
 pub use braid_planner::REPLICAS_MAX;
 pub use check_schedule::CheckSchedule;
 pub use compaction::AutoCompaction;
 pub use error::PlacementError;
-pub use membership::alone;
-pub use membership::roll::{MEMBERS_MAX, MemberConfig};
-pub use placement::{Placement, PlacementConfig};
-pub use planning::STORE_HEARTBEAT;
+pub use membership::force_new_cluster;
+pub use membership::member_list::{MEMBERS_MAX, MemberConfig};
+pub use placement::{PlacementConfig, PlacementDriver};
+pub use planning_thread::STORE_HEARTBEAT;
 pub use service::{AdminService, MembersService, PlacementService, SequencerService};

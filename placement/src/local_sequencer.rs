@@ -4,7 +4,7 @@
 //! first window; later windows are proposed by the threads that take numbers. If a window is not committed, [`LocalSequencer::tick`] or the
 //! next request proposes another one, whichever comes first.
 //!
-//! Before a planned transfer of leadership, the sequencer is stopped: [`LocalSequencer::give_way`]. If no other member takes over, this one
+//! Before a planned transfer of leadership, the sequencer is stopped: [`LocalSequencer::transfer_leader`]. If no other member takes over, this one
 //! starts it again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,9 +25,11 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::machine::{ProposeError, Replica, Role};
-use crate::sequencer::{Handover, Marks, Prepared, Sequencer, SequencerStatus, Started, Window};
-use crate::state::Applied;
+use crate::sequencer::{
+    PreparedAssignment, RevisionMarks, Sequencer, SequencerHandover, SequencerStarted, SequencerStatus, Window,
+};
+use crate::state::PlacementApplyResult;
+use crate::state_machine::{PlacementReplica, PlacementRole, ProposeError};
 
 /// How often a sequencer that is behind repeats this in the log.
 const BEHIND_LOG_INTERVAL: Duration = Duration::from_secs(30);
@@ -41,27 +43,27 @@ const OFFER_BACKOFF: Backoff = Backoff::from_millis(5_000, 300_000);
 pub struct LocalSequencer {
     me: Weak<LocalSequencer>,
     sequencer: Mutex<Sequencer>,
-    replica: Arc<Replica>,
+    replica: Arc<PlacementReplica>,
     start: Instant,
-    meters: Meters,
+    metrics: SequencerMetrics,
     /// When the log last said that the sequencer is behind.
     behind_logged: Mutex<Option<Instant>>,
     /// One handover at a time.
     giving: tokio::sync::Mutex<()>,
     /// Handovers that no administrator requested.
-    offers: Mutex<Offers>,
+    offers: Mutex<TransferAttempts>,
     /// The term in which the sequencer was stopped for a successor that has not taken over; 0: none.
     stays: AtomicU64,
 }
 
 /// The offers since the last one that succeeded.
 #[derive(Default)]
-struct Offers {
+struct TransferAttempts {
     made: u32,
     not_before: Option<Instant>,
 }
 
-struct Meters {
+struct SequencerMetrics {
     requests: Counter,
     numbers: Counter,
     busy: Counter,
@@ -73,13 +75,13 @@ struct Meters {
 
 impl LocalSequencer {
     /// Starts without assigning anything: [`Self::begin`] follows if this member leads.
-    pub fn new(cluster_id: ClusterId, replica: Arc<Replica>) -> Arc<Self> {
+    pub fn new(cluster_id: ClusterId, replica: Arc<PlacementReplica>) -> Arc<Self> {
         Arc::new_cyclic(|me| Self {
             me: Weak::clone(me),
             sequencer: Mutex::new(Sequencer::new(cluster_id)),
             replica,
             start: Instant::now(),
-            meters: Meters::new(),
+            metrics: SequencerMetrics::new(),
             behind_logged: Mutex::default(),
             giving: tokio::sync::Mutex::default(),
             offers: Mutex::default(),
@@ -93,14 +95,14 @@ impl LocalSequencer {
         let (record, marks) = self.replica.read(|state| (state.window().clone(), state.marks()));
         self.set_marks(marks);
         self.sequencer.lock().begin(term, &record, self.now());
-        self.pump();
+        self.maybe_propose_window();
     }
 
     /// Another member leads in `term`, or none does: stops at once.
     pub fn step_down(&self, term: Term, leader: String) {
         let mut sequencer = self.sequencer.lock();
         sequencer.step_down(term, leader);
-        self.meters.show(&sequencer.status());
+        self.metrics.show(&sequencer.status());
     }
 
     /// Stops for good and records the exact last revision, so that the next sequencer leaves no hole (rule N4).
@@ -111,33 +113,33 @@ impl LocalSequencer {
         }
     }
 
-    async fn record(&self, handover: Handover) {
+    async fn record(&self, handover: SequencerHandover) {
         let close = CloseWindow {
             epoch: handover.epoch.0,
             last: handover.last.0,
             answers: handover.answers.iter().map(StoredAnswer::from).collect(),
         };
         match self.replica.propose(handover.term, Op::CloseWindow(close)).await {
-            Ok(Applied::Done) => {
+            Ok(PlacementApplyResult::Done) => {
                 tracing::info!(last = %handover.last, epoch = %handover.epoch, "sequencer handed over")
             }
             other => tracing::warn!(?other, "the last revision was not recorded; the next sequencer skips some"),
         }
     }
 
-    /// Transfers leadership from this member, which leads in `term`, to `heir`, and hands the sequencer over before. If the transfer cannot
+    /// Transfers leadership from this member, which leads in `term`, to `successor`, and hands the sequencer over before. If the transfer cannot
     /// start yet, it is retried for `wait_max`. The work continues if the caller drops the result: otherwise the sequencer could stay
     /// stopped without a successor.
-    pub fn give_way(&self, term: Term, heir: PeerId, wait_max: Duration) -> JoinHandle<Result<(), String>> {
-        self.give_way_for(LeaderCause::Ordered, term, heir, wait_max)
+    pub fn transfer_leader(&self, term: Term, successor: PeerId, wait_max: Duration) -> JoinHandle<Result<(), String>> {
+        self.transfer_leader_with_cause(LeaderCause::Ordered, term, successor, wait_max)
     }
 
     /// The same, with the cause that the next leader reports.
-    pub fn give_way_for(
+    pub fn transfer_leader_with_cause(
         &self,
         cause: LeaderCause,
         term: Term,
-        heir: PeerId,
+        successor: PeerId,
         wait_max: Duration,
     ) -> JoinHandle<Result<(), String>> {
         let this = self.me.upgrade();
@@ -147,18 +149,18 @@ impl LocalSequencer {
             let handle = this.replica.handle().ok_or("the placement group is not bootstrapped")?;
             let deadline = Instant::now() + wait_max;
             // No revisions are assigned while the sequencer is stopped. So it runs on if the other member cannot take over now.
-            while lags(&handle, heir) {
+            while lags(&handle, successor) {
                 if Instant::now() >= deadline {
                     return Err("the target member is unresponsive, or its log is far behind".to_owned());
                 }
                 tokio::time::sleep(TRANSFER_PAUSE).await;
             }
-            if *this.replica.role().borrow() != Role::Leads(term) {
+            if *this.replica.role().borrow() != PlacementRole::Leads(term) {
                 return Err("the placement leader has changed".to_owned());
             }
             let closed = this.sequencer.lock().stop(this.now());
             let term_closed = closed.as_ref().map(|closed| closed.term);
-            let given = this.transfer(&handle, term, heir, cause, closed, deadline).await;
+            let given = this.transfer(&handle, term, successor, cause, closed, deadline).await;
             if let (Err(_), Some(closed)) = (&given, term_closed) {
                 this.stays.store(closed.0, Ordering::Release);
                 this.resume();
@@ -171,9 +173,9 @@ impl LocalSequencer {
         &self,
         handle: &PeerHandle,
         term: Term,
-        heir: PeerId,
+        successor: PeerId,
         cause: LeaderCause,
-        closed: Option<Handover>,
+        closed: Option<SequencerHandover>,
         deadline: Instant,
     ) -> Result<(), String> {
         if let Some(closed) = closed {
@@ -183,22 +185,22 @@ impl LocalSequencer {
         }
         loop {
             let (sender, receiver) = oneshot::channel();
-            handle.transfer_leader_with_cause(term, heir, cause, Box::new(|ended| _ = sender.send(ended)));
+            handle.transfer_leader_with_cause(term, successor, cause, Box::new(|ended| _ = sender.send(ended)));
             let why = match receiver.await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(why)) => why,
                 Err(_) => return Err("this member is stopping".to_owned()),
             };
-            if Instant::now() >= deadline || *self.replica.role().borrow() != Role::Leads(term) {
+            if Instant::now() >= deadline || *self.replica.role().borrow() != PlacementRole::Leads(term) {
                 return Err(why);
             }
             tokio::time::sleep(TRANSFER_PAUSE).await;
         }
     }
 
-    /// Transfers leadership to `heir`, which is in a better position to lead, unless an attempt has failed recently: each one interrupts
+    /// Transfers leadership to `successor`, which is in a better position to lead, unless an attempt has failed recently: each one interrupts
     /// numbering for a moment.
-    pub fn offer(&self, term: Term, heir: PeerId) {
+    pub fn offer_leadership(&self, term: Term, successor: PeerId) {
         let Some(this) = self.me.upgrade() else { return };
         let mut offers = self.offers.lock();
         if offers.not_before.is_some_and(|at| Instant::now() < at) {
@@ -207,11 +209,11 @@ impl LocalSequencer {
         offers.not_before = Some(Instant::now() + OFFER_BACKOFF.after(offers.made));
         offers.made += 1;
         drop(offers);
-        let given = self.give_way(term, heir, Duration::ZERO);
+        let given = self.transfer_leader(term, successor, Duration::ZERO);
         tokio::spawn(async move {
             match given.await.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(()) => {
-                    *this.offers.lock() = Offers::default();
+                    *this.offers.lock() = TransferAttempts::default();
                     tracing::info!("transferred placement leadership to a faster or preferred member");
                 }
                 Err(why) => tracing::debug!(why, "failed to transfer placement leadership"),
@@ -225,7 +227,7 @@ impl LocalSequencer {
         let roles = self.replica.role();
         // Held until the sequencer has started, so that a change of leader is noticed only after that.
         let role = roles.borrow();
-        let Role::Leads(term) = *role else { return };
+        let PlacementRole::Leads(term) = *role else { return };
         let lease = self.replica.handle().is_some_and(|handle| handle.lease(term));
         if lease && self.stays.compare_exchange(term.0, 0, Ordering::AcqRel, Ordering::Acquire).is_ok() {
             self.begin(term);
@@ -236,23 +238,23 @@ impl LocalSequencer {
         self.sequencer.lock().status()
     }
 
-    /// See [`Sequencer::stores_heard`].
-    pub fn stores_heard(&self) {
-        self.sequencer.lock().stores_heard();
-        self.pump();
+    /// See [`Sequencer::on_all_stores_reported`].
+    pub fn on_all_stores_reported(&self) {
+        self.sequencer.lock().on_all_stores_reported();
+        self.maybe_propose_window();
     }
 
     /// A store reports the newest revision that it holds or has heard, outside a numbering request (rule N3).
-    pub fn hear(&self, heard: Revision, followed: Generation) {
+    pub fn on_store_revision(&self, heard: Revision, followed: Generation) {
         let mut sequencer = self.sequencer.lock();
         let prepared = sequencer.prepare_report(heard, followed);
         self.release(&mut sequencer, prepared);
     }
 
     /// The newest revision, read before the lease was checked, or why this member cannot return it (rule N3).
-    pub fn bound(&self) -> NumberAnswer {
+    pub fn read_revision(&self) -> NumberAnswer {
         let mut sequencer = self.sequencer.lock();
-        let prepared = sequencer.prepare_bound();
+        let prepared = sequencer.prepare_read_revision();
         self.release(&mut sequencer, prepared)
     }
 
@@ -262,7 +264,7 @@ impl LocalSequencer {
     }
 
     /// Two threads may set marks at once. The older ones never win, and neither do they in the metric, which is set under the same lock.
-    fn set_marks(&self, marks: Marks) {
+    fn set_marks(&self, marks: RevisionMarks) {
         let mut sequencer = self.sequencer.lock();
         metrics::gauge!("braid_compacted_revision").set(sequencer.set_marks(marks).boundary() as f64);
     }
@@ -273,18 +275,18 @@ impl LocalSequencer {
             self.resume();
         }
         let mut sequencer = self.sequencer.lock();
-        sequencer.forget_silent(self.now());
+        sequencer.expire_idle_clients(self.now());
         let status = sequencer.status();
-        self.meters.show(&status);
+        self.metrics.show(&status);
         drop(sequencer);
         if let Some(why) = &status.behind {
-            self.say_behind(why);
+            self.log_behind(why);
         }
-        self.pump();
+        self.maybe_propose_window();
     }
 
     /// Proposes the next window, if one is needed.
-    fn pump(&self) {
+    fn maybe_propose_window(&self) {
         let Some(this) = self.me.upgrade() else { return };
         let Some(window) = self.sequencer.lock().next_window(self.now()) else { return };
         let open = OpenWindow { epoch: window.epoch.0, end: window.end.0, given: window.given.0 };
@@ -296,41 +298,41 @@ impl LocalSequencer {
         );
     }
 
-    fn window_ended(&self, window: &Window, result: Result<Applied, ProposeError>) {
-        let committed = result == Ok(Applied::Done);
+    fn window_ended(&self, window: &Window, result: Result<PlacementApplyResult, ProposeError>) {
+        let committed = result == Ok(PlacementApplyResult::Done);
         let started = self.sequencer.lock().on_window(window, committed, self.now());
         if let Some(started) = started {
-            self.say_started(&started);
+            self.log_started(&started);
         }
         match result {
-            Ok(Applied::Done) => self.pump(),
+            Ok(PlacementApplyResult::Done) => self.maybe_propose_window(),
             Ok(other) => tracing::warn!(?other, ?window, "sequencer window rejected"),
             Err(error) => tracing::debug!(%error, ?window, "a sequencer window was not committed"),
         }
     }
 
     /// Checks the lease after the counter was read, then answers (rule N3). If the lease holds now, it held then.
-    fn release(&self, sequencer: &mut Sequencer, prepared: Prepared) -> NumberAnswer {
+    fn release(&self, sequencer: &mut Sequencer, prepared: PreparedAssignment) -> NumberAnswer {
         let lease = self.replica.handle().is_some_and(|handle| handle.lease(prepared.term()));
         let was_behind = sequencer.is_behind();
         let answer = sequencer.release(prepared, lease);
         if let Some(Refusal::Behind(why)) = &answer.refusal
             && !was_behind
         {
-            self.say_behind(why);
+            self.log_behind(why);
         }
         answer
     }
 
-    fn say_started(&self, started: &Started) {
-        self.meters.holes.increment(started.holes);
+    fn log_started(&self, started: &SequencerStarted) {
+        self.metrics.holes.increment(started.holes);
         if let Some(why) = &started.raised {
             tracing::error!(why, "starting the sequencer above the revision recorded by placement");
         }
         tracing::info!(epoch = %started.epoch, base = %started.base, holes = started.holes, "started assigning revisions");
     }
 
-    fn say_behind(&self, why: &str) {
+    fn log_behind(&self, why: &str) {
         let mut logged = self.behind_logged.lock();
         if logged.is_none_or(|at| at.elapsed() >= BEHIND_LOG_INTERVAL) {
             *logged = Some(Instant::now());
@@ -359,15 +361,15 @@ impl InProcessSequencer for LocalSequencer {
         let answer = self.release(&mut sequencer, prepared);
         let wants_window = sequencer.wants_window();
         drop(sequencer);
-        self.meters.count(&answer);
+        self.metrics.count(&answer);
         if wants_window {
-            self.pump();
+            self.maybe_propose_window();
         }
         answer
     }
 }
 
-impl Meters {
+impl SequencerMetrics {
     fn new() -> Self {
         Self {
             requests: metrics::counter!("braid_sequencer_requests_total"),
@@ -403,10 +405,10 @@ mod tests {
     #[tokio::test]
     async fn a_member_that_no_longer_leads_is_not_behind() {
         let behind = Arc::new(AtomicU64::new(0));
-        let sequencer = Arc::into_inner(LocalSequencer::new(ClusterId(7), Replica::new(1, 1)));
-        let meters = Meters { behind: Gauge::from_arc(Arc::clone(&behind)), ..Meters::new() };
-        let sequencer = LocalSequencer { meters, ..sequencer.expect("nobody else has it") };
-        sequencer.meters.behind.set(1.0);
+        let sequencer = Arc::into_inner(LocalSequencer::new(ClusterId(7), PlacementReplica::new(1, 1)));
+        let metrics = SequencerMetrics { behind: Gauge::from_arc(Arc::clone(&behind)), ..SequencerMetrics::new() };
+        let sequencer = LocalSequencer { metrics, ..sequencer.expect("nobody else has it") };
+        sequencer.metrics.behind.set(1.0);
         sequencer.step_down(Term(5), "n2:1".to_owned());
         assert_eq!(behind.load(Ordering::Acquire), 0.0_f64.to_bits());
     }

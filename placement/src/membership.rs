@@ -1,32 +1,32 @@
 //! Decides whether a member takes part in placement's group, and as which peer.
 //!
-//! A peer belongs to one folder, which contains its votes and its log. Nothing else ever speaks under the id of that peer. A folder that is
-//! missing, because it is lost or its disk is not mounted, is to the group just a peer that is down. Raft does the rest: whichever folders
+//! A peer belongs to one directory, which contains its votes and its log. Nothing else ever speaks under the id of that peer. A directory that is
+//! missing, because it is lost or its disk is not mounted, is to the group just a peer that is down. Raft does the rest: whichever directories
 //! disappear and come back, no two majorities can decide differently.
 //!
-//! An empty folder does not show whether it is the member's first. So a member without the group in its folder asks all others before it
+//! An empty directory does not show whether it is the member's first. So a member without the group in its directory asks all others before it
 //! does anything:
 //!
 //! | The others say | The member |
 //! |---|---|
 //! | all respond, and none has the group | creates it; all of them create the same group |
-//! | one has created it, and has recorded this folder | creates it too |
-//! | one has the group or knows of it, but has not recorded this folder | asks the leader for a new peer that replaces its old one |
+//! | one has created it, and has recorded this directory | creates it too |
+//! | one has the group or knows of it, but has not recorded this directory | asks the leader for a new peer that replaces its old one |
 //! | some do not respond, and none has the group | waits |
 //!
-//! A member that knows that the cluster exists, from `--initial-cluster-state existing` or its process's folder, does not create the group
-//! just because no other member has it. If it knows from the folder, it tells the others, so that they do not create it either.
+//! A member that knows that the cluster exists, from `--initial-cluster-state existing` or its process's directory, does not create the group
+//! just because no other member has it. If it knows from the directory, it tells the others, so that they do not create it either.
 //!
-//! 1. Each folder has a random token, created with it. Before a member creates the group, it records the folders of the other founders.
-//!    Before its peer sends anything, it records that the folder has been used. A used folder that has lost its peer gets a new token, and
-//!    so counts as a different folder.
-//! 2. Only messages for the folder's own peer reach the host ([`Gate`]): a message for another peer would create that peer without its
+//! 1. Each directory has a random token, created with it. Before a member creates the group, it records the directories of the other founders.
+//!    Before its peer sends anything, it records that the directory has been used. A used directory that has lost its peer gets a new token, and
+//!    so counts as a different directory.
+//! 2. Only messages for the directory's own peer reach the host ([`InboundFilter`]): a message for another peer would create that peer without its
 //!    past.
 //! 3. The new peer is first a learner, then a voter. The old peer takes no part in these changes (`join`).
-//! 4. The old peer is removed only if a majority of the members would still have permanent folders (`trust`): new ones may vanish together,
+//! 4. The old peer is removed only if a majority of the members would still have permanent directories (`dir_trust`): new ones may vanish together,
 //!    when the disks of the old ones are back.
-//! 5. An old folder that comes back continues as if it had been switched off, if its peer is still the member's. If its peer was replaced,
-//!    the first member that it writes to tells it so; the peer ends, and the member rejoins with that folder.
+//! 5. An old directory that comes back continues as if it had been switched off, if its peer is still the member's. If its peer was replaced,
+//!    the first member that it writes to tells it so; the peer ends, and the member rejoins with that directory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,25 +39,25 @@ use braid_world::world;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::leader::Shared;
-use crate::machine::drawn_life;
+use crate::context::PlacementContext;
+use crate::state_machine::random_run_id;
 
-pub mod alone;
 pub mod change;
-mod dropped;
-mod gate;
+mod dir_trust;
+pub mod force_new_cluster;
+mod inbound_filter;
 pub mod join;
 pub mod leave;
-pub mod others;
-pub mod outdated;
-pub mod own_folder;
-pub mod roll;
-pub mod surge;
-mod trust;
+mod lost_changes;
+pub mod member_client;
+pub mod member_dir;
+pub mod member_list;
+pub mod replica_surge;
+pub mod stale_member;
 
-pub use gate::Gate;
-use others::Says;
-use roll::MemberConfig;
+pub use inbound_filter::InboundFilter;
+use member_client::MemberStatusResult;
+use member_list::MemberConfig;
 
 /// Pause between two rounds of questions to the other members.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -72,8 +72,8 @@ const REPEAT: Duration = Duration::from_secs(10);
 
 /// What a member without the group does next.
 #[derive(Debug, PartialEq)]
-enum Next {
-    /// Creates the group, after recording the folders of the other founders.
+enum MembershipStep {
+    /// Creates the group, after recording the directories of the other founders.
     Begin(Vec<MemberFolder>),
     /// Requests a new peer.
     Join,
@@ -81,26 +81,32 @@ enum Next {
     Wait(Vec<(u64, String)>),
 }
 
-/// Decides what a member with the folder `me` does after the answers of all `others`. `new`: the group may not exist yet.
-fn judge(me: &MemberFolder, others: &[(u64, Says)], new: bool) -> Next {
+/// Decides what a member with the directory `me` does after the answers of all `others`. `new`: the group may not exist yet.
+fn next_step(me: &MemberFolder, others: &[(u64, MemberStatusResult)], new: bool) -> MembershipStep {
     let answers: Vec<&MemberResponse> = others.iter().filter_map(|(_, says)| says.as_ref().ok()).collect();
-    let folder = |answer: &MemberResponse| MemberFolder { member_id: answer.member_id, token: answer.token };
+    let member_dir = |answer: &MemberResponse| MemberFolder { member_id: answer.member_id, token: answer.token };
     if let Some(beginner) = answers.iter().find(|answer| answer.company.contains(me)) {
-        let rest = beginner.company.iter().filter(|folder| *folder != me).copied();
-        return Next::Begin(rest.chain([folder(beginner)]).collect());
+        let rest = beginner.company.iter().filter(|member_dir| *member_dir != me).copied();
+        return MembershipStep::Begin(rest.chain([member_dir(beginner)]).collect());
     }
     if answers.iter().any(|answer| answer.peer_id != 0 || answer.knows_group) {
-        return Next::Join;
+        return MembershipStep::Join;
     }
     if new && answers.len() == others.len() {
-        return Next::Begin(answers.into_iter().map(folder).collect());
+        return MembershipStep::Begin(answers.into_iter().map(member_dir).collect());
     }
-    let silent = |(member, says): &(u64, Says)| Some((*member, says.as_ref().err()?.clone()));
-    Next::Wait(others.iter().filter_map(silent).collect())
+    let silent = |(member, says): &(u64, MemberStatusResult)| Some((*member, says.as_ref().err()?.clone()));
+    MembershipStep::Wait(others.iter().filter_map(silent).collect())
 }
 
 /// Keeps the member in the group for as long as it is polled. `new`: the group may be created.
-pub async fn keep(shared: Arc<Shared>, host: Arc<Host>, gate: Arc<Gate>, group: Region, new: bool) {
+pub async fn maintain(
+    shared: Arc<PlacementContext>,
+    host: Arc<Host>,
+    gate: Arc<InboundFilter>,
+    group: Region,
+    new: bool,
+) {
     let id = group.region_id();
     let mut log = WaitLog::default();
     if host.handle(id).is_none() {
@@ -108,53 +114,53 @@ pub async fn keep(shared: Arc<Shared>, host: Arc<Host>, gate: Arc<Gate>, group: 
     }
     loop {
         let takes_part = async {
-            while shared.taking_part(&host).is_some() {
+            while shared.active_peer_id(&host).is_some() {
                 shared.has_taken_part.send_replace(true);
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
         let joins = async {
             takes_part.await;
-            join_anew(&shared, &host, &gate, id, &mut log).await;
+            rejoin(&shared, &host, &gate, id, &mut log).await;
             // This member may not have applied its promotion yet.
-            if shared.taking_part(&host).is_none() {
+            if shared.active_peer_id(&host).is_none() {
                 tokio::time::sleep(JOIN_PAUSE).await;
             }
         };
         tokio::select! {
             biased;
-            () = outdated::noticed(&shared) => outdated::give_way(&shared, &host, &gate).await,
+            () = stale_member::wait_until_outdated(&shared) => stale_member::retire_peer(&shared, &host, &gate).await,
             () = joins => {}
         }
     }
 }
 
-/// Creates the group together with the others, unless a group exists that was created without this folder.
+/// Creates the group together with the others, unless a group exists that was created without this directory.
 async fn begin_if_due(
-    shared: &Arc<Shared>,
+    shared: &Arc<PlacementContext>,
     host: &Arc<Host>,
-    gate: &Gate,
+    gate: &InboundFilter,
     group: &Region,
     new: bool,
     log: &mut WaitLog,
 ) {
     loop {
-        match judge(&shared.folder.own(), &ask_all(shared).await, new) {
-            Next::Begin(company) => match begin(shared, host, company, group).await {
+        match next_step(&shared.member_dir.own(), &fetch_all_statuses(shared).await, new) {
+            MembershipStep::Begin(company) => match begin(shared, host, company, group).await {
                 Ok(()) => {
-                    gate.open(own(host, group.region_id()));
+                    gate.open(local_peer_id(host, group.region_id()));
                     tracing::info!("bootstrapping the placement group with the other members");
-                    return go_first(shared, host, group).await;
+                    return campaign_first(shared, host, group).await;
                 }
-                Err(why) => log.say(format!("the placement group cannot be created: {why}")),
+                Err(why) => log.log(format!("the placement group cannot be created: {why}")),
             },
-            Next::Join => return shared.folder.hears_of_group(),
-            Next::Wait(silent) if silent.is_empty() => log.say(
+            MembershipStep::Join => return shared.member_dir.hears_of_group(),
+            MembershipStep::Wait(silent) if silent.is_empty() => log.log(
                 "no member has the placement data, although --initial-cluster-state or this data directory indicates that the cluster \
                  exists: restore the members' data directories, for example by mounting their disks"
                     .to_owned(),
             ),
-            Next::Wait(silent) => log.say(format!(
+            MembershipStep::Wait(silent) => log.log(format!(
                 "the cluster bootstraps when all members of --initial-cluster are up; a member with an empty data directory waits for all \
                  of them, or for one that has already bootstrapped; {}",
                 named(shared, &silent)
@@ -165,20 +171,20 @@ async fn begin_if_due(
 }
 
 /// The id of the local peer; 0: there is none.
-fn own(host: &Host, group: RegionId) -> u64 {
+fn local_peer_id(host: &Host, group: RegionId) -> u64 {
     host.handle(group).map_or(0, |handle| handle.peer().id)
 }
 
-async fn ask_all(shared: &Shared) -> Vec<(u64, Says)> {
-    let ask = |member| async move { (member, shared.ask(member).await) };
+async fn fetch_all_statuses(shared: &PlacementContext) -> Vec<(u64, MemberStatusResult)> {
+    let ask = |member| async move { (member, shared.fetch_member_status(member).await) };
     join_all(others(shared).into_iter().map(|member| ask(member.id))).await
 }
 
-fn others(shared: &Shared) -> Vec<MemberConfig> {
+fn others(shared: &PlacementContext) -> Vec<MemberConfig> {
     shared.members().into_iter().filter(|member| member.id != shared.member).collect()
 }
 
-fn named(shared: &Shared, silent: &[(u64, String)]) -> String {
+fn named(shared: &PlacementContext, silent: &[(u64, String)]) -> String {
     let others = others(shared);
     let named = silent.iter().filter_map(|(id, why)| {
         let member = others.iter().find(|member| member.id == *id)?;
@@ -188,32 +194,32 @@ fn named(shared: &Shared, silent: &[(u64, String)]) -> String {
 }
 
 async fn begin(
-    shared: &Arc<Shared>,
+    shared: &Arc<PlacementContext>,
     host: &Arc<Host>,
     company: Vec<MemberFolder>,
     group: &Region,
 ) -> Result<(), String> {
     let (shared, host, group) = (Arc::clone(shared), Arc::clone(host), group.clone());
     let begun = world::off_thread(move || {
-        shared.folder.keep(company).map_err(|error| error.to_string())?;
-        // CRASH: the folders are recorded, but the group is not created. Safe: the member asks again.
+        shared.member_dir.save_founders(company).map_err(|error| error.to_string())?;
+        // CRASH: the directories are recorded, but the group is not created. Safe: the member asks again.
         host.create_regions(vec![group])?;
-        // CRASH: the group is created, but its peer has not sent anything. Safe: the next start records that the folder is used.
-        shared.folder.use_it().map_err(|error| error.to_string())
+        // CRASH: the group is created, but its peer has not sent anything. Safe: the next start records that the directory is used.
+        shared.member_dir.mark_used().map_err(|error| error.to_string())
     });
     begun.await.unwrap_or_else(|error| Err(error.to_string()))
 }
 
 /// The first peer of a new group campaigns as soon as the others have created theirs. Otherwise all would wait for an election timeout,
 /// because the others have missed its first vote requests.
-async fn go_first(shared: &Shared, host: &Host, group: &Region) {
+async fn campaign_first(shared: &PlacementContext, host: &Host, group: &Region) {
     if group.peers.first().is_none_or(|peer| peer.store_id != shared.member) {
         return;
     }
     let Some(handle) = host.handle(group.region_id()) else { return };
     while handle.leader().is_none() {
-        let begun = |(_, says): &(u64, Says)| says.as_ref().is_ok_and(|says| says.peer_id != 0);
-        if ask_all(shared).await.iter().all(begun) {
+        let begun = |(_, says): &(u64, MemberStatusResult)| says.as_ref().is_ok_and(|says| says.peer_id != 0);
+        if fetch_all_statuses(shared).await.iter().all(begun) {
             return handle.campaign();
         }
         tokio::time::sleep(PAUSE).await;
@@ -221,8 +227,14 @@ async fn go_first(shared: &Shared, host: &Host, group: &Region) {
 }
 
 /// Asks the leader for a peer with a vote: a new one, or the local one if it is a learner.
-async fn join_anew(shared: &Arc<Shared>, host: &Arc<Host>, gate: &Gate, group: RegionId, log: &mut WaitLog) {
-    let mut peer_id = own(host, group);
+async fn rejoin(
+    shared: &Arc<PlacementContext>,
+    host: &Arc<Host>,
+    gate: &InboundFilter,
+    group: RegionId,
+    log: &mut WaitLog,
+) {
+    let mut peer_id = local_peer_id(host, group);
     gate.admit_only(peer_id);
     match peer_id {
         0 => {
@@ -231,18 +243,18 @@ async fn join_anew(shared: &Arc<Shared>, host: &Arc<Host>, gate: &Gate, group: R
         _ => tracing::info!(peer = %PeerId(peer_id), "requesting to join the placement group as a voter"),
     }
     while let Err(error) = mark(shared, peer_id).await {
-        log.say(format!("waiting to rejoin: cannot write to the data directory: {error}"));
+        log.log(format!("waiting to rejoin: cannot write to the data directory: {error}"));
         tokio::time::sleep(JOIN_PAUSE).await;
     }
     loop {
         gate.admit_only(peer_id);
         match ask_leader(shared, peer_id).await {
             Some(answer) if answer.removed => is_removed(shared).await,
-            Some(answer) if answer.joined && own(host, group) == peer_id => break,
+            Some(answer) if answer.joined && local_peer_id(host, group) == peer_id => break,
             Some(answer) if answer.peer_id != 0 => peer_id = answer.peer_id,
-            Some(answer) if !answer.waits.is_empty() => log.say(format!("waiting to rejoin: {}", answer.waits)),
+            Some(answer) if !answer.waits.is_empty() => log.log(format!("waiting to rejoin: {}", answer.waits)),
             Some(_) => {}
-            None => log.say(
+            None => log.log(
                 "waiting to rejoin: the placement group has no leader; if a majority of members lack placement data, restore their data \
                  directories, for example by mounting their disks"
                     .to_owned(),
@@ -255,21 +267,21 @@ async fn join_anew(shared: &Arc<Shared>, host: &Arc<Host>, gate: &Gate, group: R
     gate.open(peer_id);
 }
 
-/// Records what the folder is from now on, before any other member relies on it. Whether it is used need not be recorded yet: a folder in
+/// Records what the directory is from now on, before any other member relies on it. Whether it is used need not be recorded yet: a directory in
 /// this state proves nothing to others until the new peer exists.
-async fn mark(shared: &Arc<Shared>, peer_id: u64) -> std::io::Result<()> {
+async fn mark(shared: &Arc<PlacementContext>, peer_id: u64) -> std::io::Result<()> {
     let shared = Arc::clone(shared);
     let marked = world::off_thread(move || {
         if peer_id == 0 {
-            shared.folder.has_no_peer(drawn_life())?;
+            shared.member_dir.has_no_peer(random_run_id())?;
         }
-        shared.folder.takes_a_place()
+        shared.member_dir.mark_replacement()
     });
     marked.await.map_err(std::io::Error::other).flatten()
 }
 
 /// Notes that the member is removed, and pauses. It is taken back if placement had only forgotten its store.
-async fn is_removed(shared: &Shared) {
+async fn is_removed(shared: &PlacementContext) {
     if !shared.removed.send_replace(true) {
         tracing::warn!("this member has been removed from the cluster; let its process run until it exits");
     }
@@ -277,14 +289,14 @@ async fn is_removed(shared: &Shared) {
 }
 
 /// Asks the leader of the newest generation for the next step of this member, whose peer is `peer_id`.
-async fn ask_leader(shared: &Shared, peer_id: u64) -> Option<JoinResponse> {
+async fn ask_leader(shared: &PlacementContext, peer_id: u64) -> Option<JoinResponse> {
     let (cluster_id, member_id) = (shared.cluster_id.0, shared.member);
     let me = shared.founders.iter().find(|member| member.id == member_id);
     let name = me.map(|me| me.name.clone()).unwrap_or_default();
-    let dropped = if peer_id == 0 { dropped::summary(shared) } else { None };
+    let dropped = if peer_id == 0 { lost_changes::summary(shared) } else { None };
     let request = JoinRequest { cluster_id, member_id, peer_id, name, has_lost: false, dropped };
     for member in others(shared) {
-        let Some(answer) = shared.others.join(&member, request.clone()).await else { continue };
+        let Some(answer) = shared.member_client.join(&member, request.clone()).await else { continue };
         let Some(header) = &answer.header else { continue };
         shared.generations.observe(Generation(header.generation));
         if !header.refused && !shared.generations.is_past(Generation(header.generation)) {
@@ -308,7 +320,7 @@ impl Default for WaitLog {
 }
 
 impl WaitLog {
-    fn say(&mut self, what: String) {
+    fn log(&mut self, what: String) {
         if self.what != what {
             *self = Self { what, ..Self::default() };
         }
@@ -328,15 +340,15 @@ mod tests {
         MemberFolder { member_id, token }
     }
 
-    fn silent(member_id: u64) -> (u64, Says) {
+    fn silent(member_id: u64) -> (u64, MemberStatusResult) {
         (member_id, Err("no answer".to_owned()))
     }
 
-    fn empty(member_id: u64) -> (u64, Says) {
+    fn empty(member_id: u64) -> (u64, MemberStatusResult) {
         (member_id, Ok(MemberResponse { member_id, token: 10 * member_id, ..Default::default() }))
     }
 
-    fn begun(member_id: u64, peer_id: u64, company: &[MemberFolder]) -> (u64, Says) {
+    fn begun(member_id: u64, peer_id: u64, company: &[MemberFolder]) -> (u64, MemberStatusResult) {
         let company = company.to_vec();
         (member_id, Ok(MemberResponse { member_id, token: 10 * member_id, peer_id, company, ..Default::default() }))
     }
@@ -344,35 +356,45 @@ mod tests {
     #[test]
     fn the_group_begins_when_all_are_there_with_empty_folders() {
         let me = folder(1, 10);
-        assert_eq!(judge(&me, &[empty(2), empty(3)], true), Next::Begin(vec![folder(2, 20), folder(3, 30)]));
-        assert_eq!(judge(&me, &[empty(2), silent(3)], true), Next::Wait(vec![(3, "no answer".to_owned())]));
-        assert!(matches!(judge(&me, &[silent(2), silent(3)], true), Next::Wait(both) if both.len() == 2));
-        assert_eq!(judge(&me, &[empty(2), empty(3)], false), Next::Wait(vec![]), "the cluster should exist already");
+        assert_eq!(
+            next_step(&me, &[empty(2), empty(3)], true),
+            MembershipStep::Begin(vec![folder(2, 20), folder(3, 30)])
+        );
+        assert_eq!(
+            next_step(&me, &[empty(2), silent(3)], true),
+            MembershipStep::Wait(vec![(3, "no answer".to_owned())])
+        );
+        assert!(matches!(next_step(&me, &[silent(2), silent(3)], true), MembershipStep::Wait(both) if both.len() == 2));
+        assert_eq!(
+            next_step(&me, &[empty(2), empty(3)], false),
+            MembershipStep::Wait(vec![]),
+            "the cluster should exist already"
+        );
     }
 
     #[test]
     fn who_was_there_when_it_began_begins_it_too() {
         let company = [folder(1, 10), folder(3, 30)];
-        let all = Next::Begin(vec![folder(3, 30), folder(2, 20)]);
-        assert_eq!(judge(&folder(1, 10), &[begun(2, 2, &company), silent(3)], false), all);
-        // Member 2 has recorded the founders' folders, but has not created the group yet.
-        assert_eq!(judge(&folder(1, 10), &[begun(2, 0, &company), empty(3)], true), all);
+        let all = MembershipStep::Begin(vec![folder(3, 30), folder(2, 20)]);
+        assert_eq!(next_step(&folder(1, 10), &[begun(2, 2, &company), silent(3)], false), all);
+        // Member 2 has recorded the founders' directories, but has not created the group yet.
+        assert_eq!(next_step(&folder(1, 10), &[begun(2, 0, &company), empty(3)], true), all);
     }
 
     #[test]
     fn another_folder_of_a_member_is_nobody_that_the_group_knows() {
         let company = [folder(1, 10), folder(3, 30)];
-        assert_eq!(judge(&folder(1, 11), &[begun(2, 2, &company), silent(3)], true), Next::Join);
+        assert_eq!(next_step(&folder(1, 11), &[begun(2, 2, &company), silent(3)], true), MembershipStep::Join);
         // Member 2 has created its group before tokens existed, or has rejoined itself.
-        assert_eq!(judge(&folder(1, 10), &[begun(2, 2, &[]), empty(3)], false), Next::Join);
+        assert_eq!(next_step(&folder(1, 10), &[begun(2, 2, &[]), empty(3)], false), MembershipStep::Join);
         let others = [begun(2, 0, &company), empty(3)];
-        assert_eq!(judge(&folder(1, 11), &others, true), Next::Begin(vec![folder(2, 20), folder(3, 30)]));
+        assert_eq!(next_step(&folder(1, 11), &others, true), MembershipStep::Begin(vec![folder(2, 20), folder(3, 30)]));
     }
 
     #[test]
     fn nobody_begins_a_second_group_while_the_folders_of_the_first_are_away() {
         let mut knows = empty(2);
         knows.1.as_mut().expect("it answers").knows_group = true;
-        assert_eq!(judge(&folder(1, 10), &[knows, empty(3)], true), Next::Join);
+        assert_eq!(next_step(&folder(1, 10), &[knows, empty(3)], true), MembershipStep::Join);
     }
 }

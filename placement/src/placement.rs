@@ -29,26 +29,28 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
-use crate::bootstrap::Plan;
+use crate::bootstrap::BootstrapPlan;
 use crate::check_schedule::CheckSchedule;
-use crate::chronicler::{observe, share};
 use crate::compaction::{self, AutoCompaction};
-use crate::dispatch::{self, Setup};
+use crate::context::PlacementContext;
+use crate::dispatch::{self, DispatchConfig};
 use crate::error::PlacementError;
-use crate::founding;
-use crate::leader::Shared;
+use crate::event_recorder::{observe, replicate};
+use crate::init_cluster;
 use crate::local_sequencer::LocalSequencer;
-use crate::machine::{MEMTABLE_BYTES, Machine, REGION, Replica, Role, drawn_life};
-use crate::membership::alone;
-use crate::membership::others::{GrpcOthers, Others};
-use crate::membership::own_folder::OwnFolder;
-use crate::membership::roll::{MEMBERS_MAX, MemberConfig};
-use crate::membership::{self, Gate, outdated};
-use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
-use crate::planning::Planning;
+use crate::membership::force_new_cluster;
+use crate::membership::member_client::{GrpcMemberRpc, MemberRpc};
+use crate::membership::member_dir::MemberDir;
+use crate::membership::member_list::{MEMBERS_MAX, MemberConfig};
+use crate::membership::{self, InboundFilter, stale_member};
+use crate::planning_thread::PlanningThread;
 use crate::replica_check;
 use crate::service::admin::audit::AuditedAdmin;
 use crate::service::{AdminService, MembersService, PlacementService, RelayService, SequencerService};
+use crate::state_machine::{
+    MEMTABLE_BYTES, PlacementReplica, PlacementRole, PlacementStateMachine, REGION, random_run_id,
+};
+use crate::store_admin::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
 use crate::users;
 
 #[cfg(test)]
@@ -78,7 +80,7 @@ pub struct PlacementConfig {
     pub members: Vec<MemberConfig>,
     /// Whether this start may create the cluster, if no member has done so.
     pub new: bool,
-    /// Whether the member was added to a running cluster, and this folder is its first.
+    /// Whether the member was added to a running cluster, and this directory is its first.
     pub added: bool,
     /// Replicas of each region in a new cluster. If this is more than the default of 3, the cluster keeps it as its setting.
     pub replicas: usize,
@@ -95,66 +97,66 @@ pub struct PlacementConfig {
 
 /// Values that tests change in order to run faster.
 #[derive(Clone, Copy, Debug)]
-struct Tuning {
+struct PlacementTuning {
     timing: HostTiming,
     /// How many log entries are kept for members that lag behind: on an idle cluster, the windows of some hours.
     log_keep_entries: u64,
     /// Changes the initial configuration of the schedulers.
-    setup: fn(&mut Setup),
+    setup: fn(&mut DispatchConfig),
 }
 
-impl Default for Tuning {
+impl Default for PlacementTuning {
     fn default() -> Self {
         Self { timing: HostTiming::default(), log_keep_entries: 20_000, setup: |_| {} }
     }
 }
 
 /// A running placement member.
-pub struct Placement {
+pub struct PlacementDriver {
     host: Arc<Host>,
-    shared: Arc<Shared>,
-    gate: Arc<Gate>,
-    planning: Planning,
+    shared: Arc<PlacementContext>,
+    gate: Arc<InboundFilter>,
+    planning: PlanningThread,
     leader: JoinHandle<()>,
     /// Keeps the member in its group.
     keeping: JoinHandle<()>,
 }
 
-impl Placement {
-    /// Opens the member's folder and takes part in its group: at once if the folder says that it does, otherwise in the background, as soon
+impl PlacementDriver {
+    /// Opens the member's directory and takes part in its group: at once if the directory says that it does, otherwise in the background, as soon
     /// as it is known how (`membership`). The member's services must be served meanwhile, because the other members ask it. `addresses` has
     /// the other members' addresses, which may change, and `generations` what the process knows of recoveries.
     ///
     /// # Errors
-    /// The folder belongs to another cluster or member, is in use, or is damaged; or the configuration is wrong.
+    /// The directory belongs to another cluster or member, is in use, or is damaged; or the configuration is wrong.
     pub async fn open(
         config: PlacementConfig,
         transport: Arc<dyn Transport>,
         addresses: AddressBook,
         generations: GenerationTracker,
     ) -> Result<Self, PlacementError> {
-        let others = Arc::new(GrpcOthers::new(config.cluster_id, addresses));
+        let others = Arc::new(GrpcMemberRpc::new(config.cluster_id, addresses));
         let (cluster_id, heard) = (config.cluster_id, generations.clone());
         let orders = |replica| Arc::new(GrpcOrders { cluster_id, replica, generations: heard }) as Arc<dyn StoreOrders>;
-        Self::open_with(config, transport, orders, others, generations, Tuning::default()).await
+        Self::open_with(config, transport, orders, others, generations, PlacementTuning::default()).await
     }
 
     async fn open_with(
         config: PlacementConfig,
         transport: Arc<dyn Transport>,
-        orders: impl FnOnce(Arc<Replica>) -> Arc<dyn StoreOrders>,
-        others: Arc<dyn Others>,
+        orders: impl FnOnce(Arc<PlacementReplica>) -> Arc<dyn StoreOrders>,
+        others: Arc<dyn MemberRpc>,
         generations: GenerationTracker,
-        tuning: Tuning,
+        tuning: PlacementTuning,
     ) -> Result<Self, PlacementError> {
         let plan = check(&config)?;
-        let mut setup = Setup::new(config.replicas.min(config.replicas_max));
+        let mut setup = DispatchConfig::new(config.replicas.min(config.replicas_max));
         setup.replica_check = config.replica_check;
         (tuning.setup)(&mut setup);
-        let replica = Replica::new(config.member_id, drawn_life());
+        let replica = PlacementReplica::new(config.member_id, random_run_id());
         let sequencer = LocalSequencer::new(config.cluster_id, Arc::clone(&replica));
-        let folder = open_folder(&config).await?;
-        let shared = Arc::new(Shared::new(
+        let member_dir = open_member_dir(&config).await?;
+        let shared = Arc::new(PlacementContext::new(
             config.cluster_id,
             config.member_id,
             config.members.clone(),
@@ -165,18 +167,18 @@ impl Placement {
             Arc::clone(&replica),
             sequencer,
             orders(Arc::clone(&replica)),
-            folder,
+            member_dir,
             others,
             generations,
         ));
-        alone::announce(&shared)?;
+        force_new_cluster::announce(&shared)?;
         let observed = Arc::downgrade(&shared);
         replica.set_observer(Box::new(move |role| {
             if let Some(shared) = observed.upgrade() {
                 observe(&shared, role);
             }
         }));
-        let host = Arc::new(open_host(&config, Machine(Arc::clone(&replica)), transport, tuning).await?);
+        let host = Arc::new(open_host(&config, PlacementStateMachine(Arc::clone(&replica)), transport, tuning).await?);
         shared.host.get_or_init(|| Arc::downgrade(&host));
         let founded = replica.read(|state| state.cluster_id());
         if founded.is_valid() && founded != config.cluster_id {
@@ -186,24 +188,24 @@ impl Placement {
                 config.cluster_id
             )));
         }
-        let gate = Arc::new(Gate::new(host.inbound()));
+        let gate = Arc::new(InboundFilter::new(host.inbound()));
         shared.generations.observe(shared.generation());
         let keeping = begin(&config, &shared, &host, &gate).await?;
-        let planning = Planning::start();
+        let planning = PlanningThread::start();
         let leader = tokio::spawn(lead_when_elected(Arc::clone(&shared), planning.clone(), config.auto_compaction));
         Ok(Self { host, shared, gate, planning, leader, keeping })
     }
 
-    /// Makes the member the only one of its group, if that was requested ([`alone::want`]). Its services must be served meanwhile, so that
+    /// Makes the member the only one of its group, if that was requested ([`force_new_cluster::record_request`]). Its services must be served meanwhile, so that
     /// two members with such a request learn of each other. Breaks if `stop` has come in time to cancel the request.
     ///
     /// # Errors
-    /// The request is refused; the text says why.
-    pub async fn continue_alone_if_wanted(
+    /// The request is rejected; the text says why.
+    pub async fn maybe_force_new_cluster(
         &self,
         stop: impl Future<Output = ()>,
     ) -> Result<ControlFlow<()>, PlacementError> {
-        alone::fulfil(&self.shared, &self.host, stop).await
+        force_new_cluster::execute_request(&self.shared, &self.host, stop).await
     }
 
     /// Adds its services to `routes`, which must be served on the peer port.
@@ -228,7 +230,7 @@ impl Placement {
     }
 
     /// The sequencer, for the store and proxy of the same process.
-    pub fn number_service(&self) -> Arc<dyn InProcessSequencer> {
+    pub fn revision_service(&self) -> Arc<dyn InProcessSequencer> {
         Arc::clone(&self.shared.sequencer) as Arc<dyn InProcessSequencer>
     }
 
@@ -243,8 +245,8 @@ impl Placement {
     }
 
     /// The list of members, once it has been changed, and its later changes.
-    pub fn roll(&self) -> watch::Receiver<Roll> {
-        self.shared.replica.roll()
+    pub fn member_list(&self) -> watch::Receiver<Roll> {
+        self.shared.replica.member_list()
     }
 
     /// Resolves when the member has been removed from the cluster.
@@ -264,16 +266,16 @@ impl Placement {
         }
     }
 
-    /// Says that the group has existed, even if the member's folder is empty. Then no other member creates it again. Must be called before
+    /// Says that the group has existed, even if the member's directory is empty. Then no other member creates it again. Must be called before
     /// the member's services are served.
     pub fn has_existed(&self) {
-        self.shared.folder.hears_of_group();
+        self.shared.member_dir.hears_of_group();
     }
 
     /// Tells whether the member knows that the group has been created.
     pub fn is_founded(&self) -> impl Fn() -> bool + Send + Sync + use<> {
         let shared = Arc::downgrade(&self.shared);
-        move || shared.upgrade().is_some_and(|shared| shared.folder.says().knows_group)
+        move || shared.upgrade().is_some_and(|shared| shared.member_dir.status().knows_group)
     }
 
     /// Resolves when the member takes part in the group, or has done so since it was opened.
@@ -282,7 +284,7 @@ impl Placement {
     }
 
     pub fn leads(&self) -> bool {
-        self.shared.leading().is_some()
+        self.shared.leader_term().is_some()
     }
 
     /// Prepares the shutdown of a server: transfers leadership, and accepts it no more. If no member takes over, the sequencer keeps
@@ -291,16 +293,17 @@ impl Placement {
         self.host.begin_drain();
         let handle = self.host.handle(REGION)?;
         let role = *self.shared.replica.role().borrow();
-        if let Role::Leads(term) = role {
+        if let PlacementRole::Leads(term) = role {
             let mut heirs = handle.region().peers.clone();
             heirs.retain(|peer| !peer.learner && self.host.can_transfer_to(peer.store_id));
             let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
-            for heir in heirs {
-                let peer = PeerId(heir.id);
-                let given = self.shared.sequencer.give_way_for(LeaderCause::Stopping, term, peer, Duration::ZERO);
+            for successor in heirs {
+                let peer = PeerId(successor.id);
+                let given =
+                    self.shared.sequencer.transfer_leader_with_cause(LeaderCause::Stopping, term, peer, Duration::ZERO);
                 match tokio::time::timeout_at(deadline, given).await {
                     // A slow transfer continues in the background.
-                    Ok(Ok(Ok(()))) | Err(_) => return Some(self.shared.addr_of(heir.store_id)),
+                    Ok(Ok(Ok(()))) | Err(_) => return Some(self.shared.addr_of(successor.store_id)),
                     Ok(ended) => tracing::debug!(?ended, %peer, "failed to transfer placement leadership to a member"),
                 }
             }
@@ -308,13 +311,13 @@ impl Placement {
         handle.leader().map(|leader| self.shared.addr_of(leader.store_id))
     }
 
-    /// Stops: records the last revision, transfers leadership if possible, and closes the folder. Without a majority that could do the
+    /// Stops: records the last revision, transfers leadership if possible, and closes the directory. Without a majority that could do the
     /// first two, it gives up after a moment and stops anyway.
     pub async fn shutdown(mut self) {
         let role = *self.shared.replica.role().borrow();
-        if let Role::Leads(term) = role {
+        if let PlacementRole::Leads(term) = role {
             match tokio::time::timeout(RECORD_TIMEOUT, self.shared.sequencer.hand_over()).await {
-                Ok(()) => self.give_leadership_away(term).await,
+                Ok(()) => self.transfer_leadership(term).await,
                 Err(_) => tracing::warn!(
                     "the placement group did not record the last revision; the next sequencer will skip some"
                 ),
@@ -337,7 +340,7 @@ impl Placement {
         self.planning.settle().await;
     }
 
-    async fn give_leadership_away(&self, term: Term) {
+    async fn transfer_leadership(&self, term: Term) {
         let Some(handle) = self.host.handle(REGION) else { return };
         let region = handle.region();
         let silent = handle.report().map(|report| report.down_peers).unwrap_or_default();
@@ -368,7 +371,7 @@ async fn is_set(mut flag: watch::Receiver<bool>) {
     }
 }
 
-impl Drop for Placement {
+impl Drop for PlacementDriver {
     fn drop(&mut self) {
         self.leader.abort();
         self.keeping.abort();
@@ -376,7 +379,7 @@ impl Drop for Placement {
 }
 
 /// Checks the configuration, and derives the plan for the first regions.
-fn check(config: &PlacementConfig) -> Result<Plan, PlacementError> {
+fn check(config: &PlacementConfig) -> Result<BootstrapPlan, PlacementError> {
     let wrong = |why: String| Err(PlacementError::Config(why));
     let Some(me) = config.members.iter().find(|member| member.id == config.member_id) else {
         return wrong(format!("member {:016x} is not in the list of members", config.member_id));
@@ -406,21 +409,21 @@ fn check(config: &PlacementConfig) -> Result<Plan, PlacementError> {
         return wrong("split keys must not be empty, and each must be greater than the one before".to_owned());
     }
     let (split_keys, replicas) = (config.split_keys.clone(), config.replicas);
-    Ok(Plan { split_keys, replicas, own_addr: me.peer_addr.clone() })
+    Ok(BootstrapPlan { split_keys, replicas, own_addr: me.peer_addr.clone() })
 }
 
 async fn open_host(
     config: &PlacementConfig,
-    machine: Machine,
+    machine: PlacementStateMachine,
     transport: Arc<dyn Transport>,
-    tuning: Tuning,
+    tuning: PlacementTuning,
 ) -> Result<Host, PlacementError> {
     let mut host_config = HostConfig::new(config.dir.clone(), Domain::Placement, config.cluster_id, config.member_id);
     host_config.block_cache_bytes = CACHE_BYTES;
     host_config.memtable_bytes = MEMTABLE_BYTES;
     host_config.log_purge_bytes = LOG_PURGE_BYTES;
     host_config.log_keep_entries = tuning.log_keep_entries;
-    // A member that has lost its folder keeps its id, so its incarnation must be higher than before. If the clock was set back, the other
+    // A member that has lost its directory keeps its id, so its incarnation must be higher than before. If the clock was set back, the other
     // members ignore it for some seconds, which does no other harm.
     host_config.first_incarnation = world::unix_ms().max(1);
     let opened = world::off_thread(move || Host::open_with(host_config, tuning.timing, Arc::new(machine), transport));
@@ -431,9 +434,9 @@ async fn open_host(
     }
 }
 
-async fn open_folder(config: &PlacementConfig) -> Result<OwnFolder, PlacementError> {
+async fn open_member_dir(config: &PlacementConfig) -> Result<MemberDir, PlacementError> {
     let (dir, member) = (config.dir.clone(), config.member_id);
-    let opened = world::off_thread(move || OwnFolder::open(&dir, member, drawn_life())).await;
+    let opened = world::off_thread(move || MemberDir::open(&dir, member, random_run_id())).await;
     let opened = opened.map_err(std::io::Error::other).flatten();
     opened.map_err(|error| own_file(config, &error))
 }
@@ -442,13 +445,13 @@ fn own_file(config: &PlacementConfig, error: &std::io::Error) -> PlacementError 
     PlacementError::Data(format!("the file MEMBER in {} cannot be read or written: {error}", config.dir.display()))
 }
 
-/// Makes the member take part in its group: at once, if its folder says that it does or if it is the only member. Otherwise the returned
+/// Makes the member take part in its group: at once, if its directory says that it does or if it is the only member. Otherwise the returned
 /// task does so. That task also keeps the member in the group.
 async fn begin(
     config: &PlacementConfig,
-    shared: &Arc<Shared>,
+    shared: &Arc<PlacementContext>,
     host: &Arc<Host>,
-    gate: &Arc<Gate>,
+    gate: &Arc<InboundFilter>,
 ) -> Result<JoinHandle<()>, PlacementError> {
     let group = group(&config.members);
     let votes = || host.handle(REGION).is_some_and(|handle| !handle.peer().learner);
@@ -468,24 +471,24 @@ async fn begin(
         let (shared, host) = (Arc::clone(shared), Arc::clone(host));
         let added = config.added;
         world::off_thread(move || match host.handle(REGION) {
-            Some(_) => shared.folder.use_it(),
-            None if added => shared.folder.is_first(),
-            None => shared.folder.has_no_peer(drawn_life()),
+            Some(_) => shared.member_dir.mark_used(),
+            None if added => shared.member_dir.is_first(),
+            None => shared.member_dir.has_no_peer(random_run_id()),
         })
     };
     own.await.map_err(std::io::Error::other).flatten().map_err(|error| own_file(config, &error))?;
-    if let Some(peer) = shared.taking_part(host) {
+    if let Some(peer) = shared.active_peer_id(host) {
         gate.open(peer);
     }
     if alone && let Some(handle) = host.handle(REGION) {
         // No other member can lead. Without this, the first election would wait for its timeout.
         handle.campaign();
     }
-    let keep = membership::keep(Arc::clone(shared), Arc::clone(host), Arc::clone(gate), group, config.new);
+    let keep = membership::maintain(Arc::clone(shared), Arc::clone(host), Arc::clone(gate), group, config.new);
     Ok(tokio::spawn(keep))
 }
 
-/// The text of a panic. Loading the replicated state can only fail with a panic, see [`Machine`].
+/// The text of a panic. Loading the replicated state can only fail with a panic, see [`PlacementStateMachine`].
 fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().cloned();
     let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
@@ -502,11 +505,11 @@ fn group(members: &[MemberConfig]) -> Region {
 }
 
 /// Reacts to a new role of this member, on the thread that learns of it, so that nothing can happen in between.
-fn observe(shared: &Shared, role: Role) {
+fn observe(shared: &PlacementContext, role: PlacementRole) {
     match role {
-        Role::Leads(term) if shared.may_lead() => shared.sequencer.begin(term),
-        Role::Leads(_) => {}
-        Role::Follows(term, leader) => {
+        PlacementRole::Leads(term) if shared.may_lead() => shared.sequencer.begin(term),
+        PlacementRole::Leads(_) => {}
+        PlacementRole::Follows(term, leader) => {
             let addr = leader.filter(|leader| *leader != shared.member).map(|leader| shared.addr_of(leader));
             shared.sequencer.step_down(term, addr.unwrap_or_default());
         }
@@ -514,7 +517,7 @@ fn observe(shared: &Shared, role: Role) {
 }
 
 /// Does a leader's work while this member leads, and stops in the middle of it when it no longer does.
-async fn lead_when_elected(shared: Arc<Shared>, planning: Planning, auto: AutoCompaction) {
+async fn lead_when_elected(shared: Arc<PlacementContext>, planning: PlanningThread, auto: AutoCompaction) {
     tokio::select! {
         biased;
         () = tick_sequencer(&shared) => {}
@@ -523,30 +526,30 @@ async fn lead_when_elected(shared: Arc<Shared>, planning: Planning, auto: AutoCo
 }
 
 /// The part of that work which must not wait for planning.
-async fn tick_sequencer(shared: &Shared) {
+async fn tick_sequencer(shared: &PlacementContext) {
     let mut roles = shared.replica.role();
-    while roles.wait_for(|role| matches!(role, Role::Leads(_))).await.is_ok() {
+    while roles.wait_for(|role| matches!(role, PlacementRole::Leads(_))).await.is_ok() {
         shared.sequencer.tick();
         tokio::time::sleep(TICK).await;
     }
 }
 
-async fn plan_when_elected(shared: Arc<Shared>, auto: AutoCompaction) {
+async fn plan_when_elected(shared: Arc<PlacementContext>, auto: AutoCompaction) {
     tokio::select! {
         biased;
         () = take_roles(&shared) => {}
-        () = compaction::by_itself(&shared, auto, TICK) => unreachable!("automatic compaction never returns"),
+        () = compaction::run_auto_compaction(&shared, auto, TICK) => unreachable!("automatic compaction never returns"),
     }
 }
 
-async fn take_roles(shared: &Shared) {
+async fn take_roles(shared: &PlacementContext) {
     let mut roles = shared.replica.role();
     let leads = metrics::gauge!("braid_placement_is_leader");
     loop {
         let role = *roles.borrow_and_update();
-        leads.set(if matches!(role, Role::Leads(_)) { 1.0 } else { 0.0 });
+        leads.set(if matches!(role, PlacementRole::Leads(_)) { 1.0 } else { 0.0 });
         let changed = match role {
-            Role::Leads(term) => {
+            PlacementRole::Leads(term) => {
                 tracing::info!(%term, "became placement leader");
                 tokio::select! {
                     // When its term has ended, a leader must not do anything else.
@@ -555,9 +558,10 @@ async fn take_roles(shared: &Shared) {
                     () = lead(shared, term) => unreachable!("a leader works until its term ends"),
                 }
             }
-            Role::Follows(term, leader) => {
-                let fetch =
-                    async move { tokio::join!(share::follow(shared, leader), alone::report_loss(shared, leader)) };
+            PlacementRole::Follows(term, leader) => {
+                let fetch = async move {
+                    tokio::join!(replicate::follow(shared, leader), force_new_cluster::report_loss(shared, leader))
+                };
                 let leader = leader.map(|leader| format!("{leader:016x}"));
                 tracing::info!(%term, leader, "became placement follower");
                 tokio::select! {
@@ -573,26 +577,26 @@ async fn take_roles(shared: &Shared) {
     }
 }
 
-async fn lead(shared: &Shared, term: Term) {
-    alone::make_up(shared, term).await;
+async fn lead(shared: &PlacementContext, term: Term) {
+    force_new_cluster::compensate_loss(shared, term).await;
     tokio::join!(
-        alone::keep_making_up(shared, term),
-        outdated::ask_stores(shared, term),
-        keep_chronicle(shared, term),
-        founding::found(shared, term),
+        force_new_cluster::keep_compensating(shared, term),
+        stale_member::probe_stores(shared, term),
+        maintain_event_log(shared, term),
+        init_cluster::run(shared, term),
         dispatch::run::run(shared, term),
         membership::leave::run(shared, term),
         membership::change::end_surges(shared, term),
-        crate::service::admin::recovery::tend(shared, term),
+        crate::service::admin::unsafe_recovery::run_unattended(shared, term),
         users::renew_keys(shared, term)
     );
 }
 
-async fn keep_chronicle(shared: &Shared, term: Term) {
+async fn maintain_event_log(shared: &PlacementContext, term: Term) {
     observe::elected(shared, term);
     let continued = async {
         // Another member may know more of the previous leader's work.
-        let mut copies = share::Copies::default();
+        let mut copies = replicate::EventLogReplicator::default();
         copies.update(shared).await;
         tokio::join!(copies.keep_updated(shared), replica_check::run(shared, term));
     };

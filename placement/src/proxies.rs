@@ -7,7 +7,7 @@
 //!    later leader starts with that record.
 //! 2. It leaves the list when it shuts down, is removed, or has been unresponsive for [`FORGOTTEN`]. Proxies of servers never leave it by
 //!    themselves, because placement's group depends on these servers.
-//! 3. Members that have been added but not started are in the list as well. They come from the roll (`crate::membership::roll`).
+//! 3. Members that have been added but not started are in the list as well. They come from the roll (`crate::membership::member_list`).
 //!
 //! If the group does not commit a change in time, the response also contains what this leader has in memory.
 
@@ -26,13 +26,13 @@ use braid_proto::pb::{
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::chronicle::event;
-use crate::leader::{Memory, Shared};
-use crate::presence::{PROXY_DOWN, Presence, member};
-use crate::readiness::{self, Process};
-use crate::state::{PROXIES_KEPT_MAX, State};
+use crate::context::{LeaderCache, PlacementContext};
+use crate::event_log::event;
+use crate::liveness::{LivenessTracker, PROXY_DOWN, member};
+use crate::readiness::{self, ProcessRef};
+use crate::state::{PROXIES_KEPT_MAX, PlacementState};
 
-/// A proxy that has been silent for this long leaves the list, unless a member of placement's group is in the same process: it was stopped
+/// A proxy that has been unresponsive for this long leaves the list, unless a member of placement's group is in the same process: it was stopped
 /// for good without being removed. If it does return, its first heartbeat lists it again.
 pub const FORGOTTEN: Duration = Duration::from_secs(10 * 60);
 /// How many full stores a heartbeat's response contains: one alarm for each server of a small cluster, and enough of a large one.
@@ -44,13 +44,17 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Takes a proxy's heartbeat in `term`. The caller adds the header to the response, and the information about placement's group.
-pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> ProxyHeartbeatResponse {
-    shared.chronicle.record_backup(term, &beat);
+pub async fn on_heartbeat(
+    shared: &PlacementContext,
+    term: Term,
+    beat: ProxyHeartbeatRequest,
+) -> ProxyHeartbeatResponse {
+    shared.event_log.record_backup(term, &beat);
     let myself = member(&beat);
-    let is_removed = shared.replica.read(|state| is_off_the_roll(state.roll(), &myself));
+    let is_removed = shared.replica.read(|state| is_off_member_list(state.member_list(), &myself));
     if beat.has_stopped {
         let stopped = ClusterEvent { member_id: beat.member_id, ..event(term, Kind::ProxyStopped) };
-        shared.chronicle.record(stopped, || format!("proxy {} was stopped", beat.name));
+        shared.event_log.record(stopped, || format!("proxy {} was stopped", beat.name));
     } else if !is_removed && is_news(shared, &myself) {
         list(shared, term, myself, false).await;
     }
@@ -60,16 +64,16 @@ pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> P
     };
     let not_led = match beat.lead_member {
         0 => None,
-        id => give_way(shared, term, id).await.err(),
+        id => move_leader(shared, term, id).await.err(),
     };
     let gone = {
-        let (members, mut memory, now) = (shared.members(), shared.memory(term), Instant::now());
+        let (members, mut leader_cache, now) = (shared.members(), shared.leader_cache(term), Instant::now());
         if !is_removed {
-            memory.presence.proxy_beat(&beat, now);
+            leader_cache.liveness.on_proxy_heartbeat(&beat, now);
         }
         shared.replica.read(|state| {
             let may_go = |proxy: &&ProxyMember| members.iter().all(|member| member.id != proxy.member_id);
-            forgotten(state.proxies().filter(may_go), &memory.presence, now).cloned()
+            forgotten(state.proxies().filter(may_go), &leader_cache.liveness, now).cloned()
         })
     };
     // One at a time is enough: the next heartbeat handles the next one.
@@ -77,28 +81,30 @@ pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> P
         tracing::info!(name = gone.name, "removing a stopped proxy from the member list");
         list(shared, term, gone, true).await;
     }
-    let process = Process { name: &beat.name, peer_urls: &beat.peer_urls };
+    let process = ProcessRef { name: &beat.name, peer_urls: &beat.peer_urls };
     ProxyHeartbeatResponse { not_removed, not_led, ..respond(shared, term, &process) }
 }
 
 /// What the proxy in `process` is told about the cluster.
-fn respond(shared: &Shared, term: Term, process: &Process<'_>) -> ProxyHeartbeatResponse {
+fn respond(shared: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> ProxyHeartbeatResponse {
     if !process.peer_urls.is_empty() {
         // The stores' state must not be older than the heartbeat.
         shared.resync(term);
     }
-    let (memory, now) = (shared.memory(term), Instant::now());
-    let readiness = shared.replica.read(|state| readiness::judge(state, &memory, process, now));
-    let up: Vec<ProxyMember> = memory.presence.proxies(now).into_iter().map(|heard| heard.member.clone()).collect();
+    let (leader_cache, now) = (shared.leader_cache(term), Instant::now());
+    let readiness = shared.replica.read(|state| readiness::evaluate(state, &leader_cache, process, now));
+    let up: Vec<ProxyMember> =
+        leader_cache.liveness.proxies(now).into_iter().map(|heard| heard.member.clone()).collect();
     let mut members: BTreeMap<u64, ProxyMember> =
         shared.replica.read(|state| state.proxies().map(|proxy| (proxy.member_id, proxy.clone())).collect());
     members.extend(up.iter().map(|proxy| (proxy.member_id, proxy.clone())));
     // A new leader may not have heard from its own proxy yet.
-    let serves = members.contains_key(&shared.member) && memory.presence.proxy_silence(shared.member, now) < PROXY_DOWN;
-    let leader_member = if serves { shared.member } else { stand_in(shared.member, &up) };
-    let (members, alarms) = shared
-        .replica
-        .read(|state| (with_roll(state.roll(), members, shared.has_peer_tls), state.roll().alarms.clone()));
+    let serves = members.contains_key(&shared.member)
+        && leader_cache.liveness.proxy_unresponsive_for(shared.member, now) < PROXY_DOWN;
+    let leader_member = if serves { shared.member } else { advertised_leader(shared.member, &up) };
+    let (members, alarms) = shared.replica.read(|state| {
+        (with_member_list(state.member_list(), members, shared.has_peer_tls), state.member_list().alarms.clone())
+    });
     ProxyHeartbeatResponse {
         members,
         is_whole: true,
@@ -106,27 +112,31 @@ fn respond(shared: &Shared, term: Term, process: &Process<'_>) -> ProxyHeartbeat
         placement: shared.addresses(),
         given_up: shared.given_up_addresses(),
         leader_member,
-        stores: shared.replica.read(|state| stores_size(state, &memory, now)),
+        stores: shared.replica.read(|state| stores_size(state, &leader_cache, now)),
         full: shared
             .replica
-            .read(|state| full_stores(state.present_stores().map(|record| &record.store), &memory.presence, now)),
-        backups: memory.presence.backups.to_reports(now),
-        restoring: memory.presence.is_restoring(now),
+            .read(|state| full_stores(state.present_stores().map(|record| &record.store), &leader_cache.liveness, now)),
+        backups: leader_cache.liveness.backups.to_reports(now),
+        restoring: leader_cache.liveness.is_restoring(now),
         readiness: Some(readiness),
         ..Default::default()
     }
 }
 
 /// Whether this is the proxy of a server that has been removed and is about to stop.
-fn is_off_the_roll(roll: &Roll, proxy: &ProxyMember) -> bool {
-    let is_on = roll.members.iter().any(|member| member.id == proxy.member_id);
-    !roll.members.is_empty() && !proxy.peer_urls.is_empty() && !is_on
+fn is_off_member_list(member_list: &Roll, proxy: &ProxyMember) -> bool {
+    let is_on = member_list.members.iter().any(|member| member.id == proxy.member_id);
+    !member_list.members.is_empty() && !proxy.peer_urls.is_empty() && !is_on
 }
 
 /// The list as clients see it: the proxies' own reports, completed and corrected by the roll.
-fn with_roll(roll: &Roll, mut proxies: BTreeMap<u64, ProxyMember>, has_peer_tls: bool) -> Vec<ProxyMember> {
-    proxies.retain(|_, proxy| !is_off_the_roll(roll, proxy));
-    for member in &roll.members {
+fn with_member_list(
+    member_list: &Roll,
+    mut proxies: BTreeMap<u64, ProxyMember>,
+    has_peer_tls: bool,
+) -> Vec<ProxyMember> {
+    proxies.retain(|_, proxy| !is_off_member_list(member_list, proxy));
+    for member in &member_list.members {
         let RollMember { id, name, mut peer_urls, .. } = member.clone();
         if has_peer_tls && !name.is_empty() {
             // The entry may be older than the switch to TLS, and versions up to 0.4.0 stored `http://` regardless.
@@ -143,14 +153,14 @@ fn with_roll(roll: &Roll, mut proxies: BTreeMap<u64, ProxyMember>, has_peer_tls:
 }
 
 /// Removes the proxy of a server that has left the cluster from the list.
-pub async fn forget(shared: &Shared, term: Term, id: u64) {
+pub async fn forget(shared: &PlacementContext, term: Term, id: u64) {
     if let Some(proxy) = shared.replica.read(|state| state.proxy(id).cloned()) {
         list(shared, term, proxy, true).await;
     }
 }
 
 /// Whether the proxy is not in the list with its current data, and there is room for it.
-fn is_news(shared: &Shared, proxy: &ProxyMember) -> bool {
+fn is_news(shared: &PlacementContext, proxy: &ProxyMember) -> bool {
     shared.replica.read(|state| match state.proxy(proxy.member_id) {
         Some(known) => known != proxy,
         None => state.cluster_id().is_valid() && state.proxies().len() < PROXIES_KEPT_MAX,
@@ -158,7 +168,7 @@ fn is_news(shared: &Shared, proxy: &ProxyMember) -> bool {
 }
 
 /// Has placement's group add a proxy to the list, or remove it. Returns whether that was committed in time.
-async fn list(shared: &Shared, term: Term, proxy: ProxyMember, gone: bool) -> bool {
+async fn list(shared: &PlacementContext, term: Term, proxy: ProxyMember, gone: bool) -> bool {
     let listed = ProxyListed { member: Some(proxy), gone };
     let op = Op::FoundCluster(FoundCluster { proxy: Some(listed), ..Default::default() });
     match tokio::time::timeout(COMMIT_TIMEOUT, shared.commit(term, op)).await {
@@ -178,7 +188,7 @@ async fn list(shared: &Shared, term: Term, proxy: ProxyMember, gone: bool) -> bo
 ///
 /// # Errors
 /// The error for the client.
-pub async fn remove(shared: &Shared, term: Term, id: u64) -> Result<(), EtcdError> {
+pub async fn remove(shared: &PlacementContext, term: Term, id: u64) -> Result<(), EtcdError> {
     let refused = |code: Code, message: String| EtcdError { code: code.into(), message };
     let Some(proxy) = shared.replica.read(|state| state.proxy(id).cloned()) else {
         return Err(error::MEMBER_NOT_FOUND.into());
@@ -190,7 +200,7 @@ pub async fn remove(shared: &Shared, term: Term, id: u64) -> Result<(), EtcdErro
         );
         return Err(refused(Code::FailedPrecondition, why));
     }
-    if shared.memory(term).presence.proxy_silence(id, Instant::now()) < PROXY_DOWN {
+    if shared.leader_cache(term).liveness.proxy_unresponsive_for(id, Instant::now()) < PROXY_DOWN {
         let why = format!("braid: {name} sent a heartbeat within the last {} s: stop it first", PROXY_DOWN.as_secs());
         return Err(refused(Code::FailedPrecondition, why));
     }
@@ -204,14 +214,14 @@ pub async fn remove(shared: &Shared, term: Term, id: u64) -> Result<(), EtcdErro
 ///
 /// # Errors
 /// The error for the client.
-pub async fn give_way(shared: &Shared, term: Term, member: u64) -> Result<(), EtcdError> {
+pub async fn move_leader(shared: &PlacementContext, term: Term, member: u64) -> Result<(), EtcdError> {
     if member == shared.member {
         return Ok(());
     }
     let region = shared.replica.handle().ok_or(error::NO_LEADER)?.region();
-    let heir = region.peers.iter().find(|peer| peer.store_id == member && !peer.learner);
-    let heir = PeerId(heir.ok_or(error::BAD_LEADER_TRANSFEREE)?.id);
-    let given = shared.sequencer.give_way(term, heir, HANDOVER_TIMEOUT).await;
+    let successor = region.peers.iter().find(|peer| peer.store_id == member && !peer.learner);
+    let successor = PeerId(successor.ok_or(error::BAD_LEADER_TRANSFEREE)?.id);
+    let given = shared.sequencer.transfer_leader(term, successor, HANDOVER_TIMEOUT).await;
     match given.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(()) => {
             tracing::info!("transferred placement leadership at a client's request");
@@ -227,44 +237,49 @@ pub async fn give_way(shared: &Shared, term: Term, member: u64) -> Result<(), Et
 /// A proxy that has shut down, or has been unresponsive for too long.
 fn forgotten<'a>(
     mut listed: impl Iterator<Item = &'a ProxyMember>,
-    presence: &Presence,
+    liveness: &LivenessTracker,
     now: Instant,
 ) -> Option<&'a ProxyMember> {
     listed.find(|proxy| {
-        presence.has_proxy_stopped(proxy.member_id) || presence.proxy_silence(proxy.member_id, now) >= FORGOTTEN
+        liveness.has_proxy_stopped(proxy.member_id)
+            || liveness.proxy_unresponsive_for(proxy.member_id, now) >= FORGOTTEN
     })
 }
 
 /// The member that clients see as the leader if `leader` serves no clients: the first proxy that is up. Clients look the leader up in the
 /// list.
-fn stand_in(leader: u64, up: &[ProxyMember]) -> u64 {
+fn advertised_leader(leader: u64, up: &[ProxyMember]) -> u64 {
     up.first().map_or(leader, |first| first.member_id)
 }
 
 /// The size and capacity of all stores together. `None` while a store that may be up has not reported to this leader.
-fn stores_size(state: &State, memory: &Memory, now: Instant) -> Option<StoresSize> {
-    let presence = &memory.presence;
+fn stores_size(state: &PlacementState, leader_cache: &LeaderCache, now: Instant) -> Option<StoresSize> {
+    let liveness = &leader_cache.liveness;
     let mut size = StoresSize::default();
     for record in state.present_stores() {
         let id = StoreId(record.store.id);
-        match presence.stats(id) {
+        match liveness.stats(id) {
             Some(stats) => {
                 size.used_bytes += stats.used_bytes;
                 size.capacity_bytes += stats.capacity_bytes;
             }
-            None if presence.is_up(id, now) => return None,
+            None if liveness.is_up(id, now) => return None,
             None => {}
         }
     }
     Some(size)
 }
 
-/// Stores that report that they refuse puts. A silent store refuses nothing.
-fn full_stores<'a>(stores: impl Iterator<Item = &'a Store>, presence: &Presence, now: Instant) -> Vec<FullStore> {
+/// Stores that report that they reject puts. An unresponsive store rejects nothing.
+fn full_stores<'a>(
+    stores: impl Iterator<Item = &'a Store>,
+    liveness: &LivenessTracker,
+    now: Instant,
+) -> Vec<FullStore> {
     let full = |store: &Store| {
         let id = StoreId(store.id);
-        let why = presence.stats(id).map_or(Full::NotFull, |stats| stats.full());
-        let refuses = why != Full::NotFull && presence.is_up(id, now);
+        let why = liveness.stats(id).map_or(Full::NotFull, |stats| stats.full());
+        let refuses = why != Full::NotFull && liveness.is_up(id, now);
         refuses.then(|| FullStore { store_id: store.id, peer_addr: store.peer_addr.clone(), why: why.into() })
     };
     stores.filter_map(full).take(FULL_MAX).collect()
@@ -275,7 +290,7 @@ mod tests {
     use braid_proto::pb::{StoreHeartbeatRequest, StoreStats};
 
     use super::*;
-    use crate::presence::DISCONNECTED;
+    use crate::liveness::DISCONNECTED;
 
     fn proxy(member_id: u64) -> ProxyMember {
         ProxyMember { member_id, ..Default::default() }
@@ -284,11 +299,11 @@ mod tests {
     #[test]
     fn only_a_long_silence_makes_a_proxy_forgotten() {
         let begun = Instant::now();
-        let mut presence = Presence::new(begun);
+        let mut liveness = LivenessTracker::new(begun);
         let second = Duration::from_secs(1);
-        presence.proxy_beat(&ProxyHeartbeatRequest { member_id: 1, ..Default::default() }, begun + second);
+        liveness.on_proxy_heartbeat(&ProxyHeartbeatRequest { member_id: 1, ..Default::default() }, begun + second);
         let listed = [proxy(1), proxy(2)];
-        let at = |after| forgotten(listed.iter(), &presence, begun + after).map(|proxy| proxy.member_id);
+        let at = |after| forgotten(listed.iter(), &liveness, begun + after).map(|proxy| proxy.member_id);
         assert_eq!(at(FORGOTTEN - second), None);
         assert_eq!(at(FORGOTTEN), Some(2), "silent since this leader began");
         assert_eq!(at(FORGOTTEN + second), Some(1));
@@ -297,14 +312,14 @@ mod tests {
     #[test]
     fn full_stores_are_named_for_as_long_as_they_speak() {
         let begun = Instant::now();
-        let mut presence = Presence::new(begun);
+        let mut liveness = LivenessTracker::new(begun);
         let store = |id| Store { id, peer_addr: format!("s{id}:1"), ..Default::default() };
         for (store_id, full) in [(1, Full::NotFull), (2, Full::Disk), (3, Full::Quota)] {
             let stats = Some(StoreStats { full: full.into(), ..Default::default() });
-            presence.store_beat(&StoreHeartbeatRequest { store_id, stats, ..Default::default() }, begun);
+            liveness.on_store_heartbeat(&StoreHeartbeatRequest { store_id, stats, ..Default::default() }, begun);
         }
         let stores: Vec<Store> = (1..=4).map(store).collect();
-        let full = |now| full_stores(stores.iter(), &presence, now);
+        let full = |now| full_stores(stores.iter(), &liveness, now);
         let named = |store_id, why: Full| FullStore { store_id, peer_addr: format!("s{store_id}:1"), why: why.into() };
         assert_eq!(full(begun), [named(2, Full::Disk), named(3, Full::Quota)]);
         assert_eq!(full(begun + DISCONNECTED * 2), []);
@@ -315,25 +330,26 @@ mod tests {
         let urls = |url: &str| vec![url.to_owned()];
         let server = |member_id, url| ProxyMember { peer_urls: urls(url), ..proxy(member_id) };
         let proxies = || [server(1, "a"), server(2, "b"), proxy(3)].map(|proxy| (proxy.member_id, proxy)).into();
-        assert_eq!(with_roll(&Roll::default(), proxies(), false), [server(1, "a"), server(2, "b"), proxy(3)]);
+        assert_eq!(with_member_list(&Roll::default(), proxies(), false), [server(1, "a"), server(2, "b"), proxy(3)]);
         let moved = RollMember { id: 1, peer_urls: urls("c"), peer_urls_before: urls("a"), ..Default::default() };
         let added = RollMember { id: 9, peer_urls: urls("d"), learner: true, ..Default::default() };
-        let roll = Roll { members: vec![moved, added], ..Default::default() };
+        let member_list = Roll { members: vec![moved, added], ..Default::default() };
         let learner = ProxyMember { is_learner: true, ..server(9, "d") };
-        assert_eq!(with_roll(&roll, proxies(), false), [server(1, "c"), proxy(3), learner]);
+        assert_eq!(with_member_list(&member_list, proxies(), false), [server(1, "c"), proxy(3), learner]);
     }
 
     #[test]
     fn a_stored_http_peer_url_is_listed_as_https_with_tls() {
         let member = RollMember { name: "n1".into(), peer_urls: vec!["http://h:1".into()], ..Default::default() };
-        let roll = Roll { members: vec![member], ..Default::default() };
-        let listed = [false, true].map(|has_tls| with_roll(&roll, BTreeMap::new(), has_tls)[0].peer_urls.concat());
+        let member_list = Roll { members: vec![member], ..Default::default() };
+        let listed =
+            [false, true].map(|has_tls| with_member_list(&member_list, BTreeMap::new(), has_tls)[0].peer_urls.concat());
         assert_eq!(listed, ["http://h:1", "https://h:1"]);
     }
 
     #[test]
     fn there_is_always_a_leader_among_the_members() {
-        assert_eq!(stand_in(7, &[proxy(3), proxy(5)]), 3);
-        assert_eq!(stand_in(7, &[]), 7);
+        assert_eq!(advertised_leader(7, &[proxy(3), proxy(5)]), 3);
+        assert_eq!(advertised_leader(7, &[]), 7);
     }
 }

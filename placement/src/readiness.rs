@@ -1,10 +1,10 @@
-//! Whether a server has the data that regions need on it. [`judge`] is a pure function of what placement's leader knows. Probes of the
+//! Whether a server has the data that regions need on it. [`evaluate`] is a pure function of what placement's leader knows. Probes of the
 //! server's process report the result, and it decides when a learner is promoted. So someone who replaces machines one after the other
 //! never continues while replicas are missing that the next machine might take with it.
 //!
 //! A server lacks something as long as
 //!
-//! 1. a region has a voter on a store that this server has lost: one that is silent, while another store responds under its name or at its
+//! 1. a region has a voter on a store that this server has lost: one that is unresponsive, while another store responds under its name or at its
 //!    address;
 //! 2. a replica on it has not caught up, or is a learner of a region that has too few voters without it;
 //! 3. a region has fewer voters than it should have, and the next one goes to this server;
@@ -27,11 +27,11 @@ use braid_proto::pb::{Readiness, RollMember};
 use braid_proto::text::counted;
 use tokio::time::Instant;
 
-use crate::leader::Memory;
-use crate::membership::roll;
-use crate::overview::{Overview, address};
-use crate::presence::Presence;
-use crate::state::{State, StoreRecord};
+use crate::context::LeaderCache;
+use crate::liveness::LivenessTracker;
+use crate::membership::member_list;
+use crate::state::{PlacementState, StoreRecord};
+use crate::store_overview::{StoreOverview, address};
 
 /// How long after a process has started the leaders of its regions know whether it lacks some of their logs.
 const NOTICED: Duration = Duration::from_secs(1);
@@ -40,31 +40,48 @@ const NOTICED: Duration = Duration::from_secs(1);
 const SPARE: usize = 3;
 
 /// A process that may have a store.
-pub struct Process<'a> {
+pub struct ProcessRef<'a> {
     /// The name of the process and of its store.
     pub name: &'a str,
     /// The addresses where others reach it. Empty: it has no store.
     pub peer_urls: &'a [String],
 }
 
-/// The readiness of a store whose process has no proxy, as of the last [`Memory::survey`].
-pub fn of_store(state: &State, memory: &Memory, id: StoreId, now: Instant) -> Option<Readiness> {
-    let record = state.store(id).filter(|record| !memory.overview.proxied.contains(&record.store.peer_addr))?;
-    let process = Process { name: &record.name, peer_urls: std::slice::from_ref(&record.store.peer_addr) };
-    Some(judge_by(&memory.overview, state, memory, &process, now))
+/// The readiness of a store whose process has no proxy, as of the last [`LeaderCache::refresh_overview`].
+pub fn of_store(state: &PlacementState, leader_cache: &LeaderCache, id: StoreId, now: Instant) -> Option<Readiness> {
+    let record = state.store(id).filter(|record| !leader_cache.overview.proxied.contains(&record.store.peer_addr))?;
+    let process = ProcessRef { name: &record.name, peer_urls: std::slice::from_ref(&record.store.peer_addr) };
+    Some(evaluate_by(&leader_cache.overview, state, leader_cache, &process, now))
 }
 
 /// Whether a process has its data, as far as the leader with this state and memory knows.
-pub fn judge(state: &State, memory: &Memory, process: &Process<'_>, now: Instant) -> Readiness {
+pub fn evaluate(
+    state: &PlacementState,
+    leader_cache: &LeaderCache,
+    process: &ProcessRef<'_>,
+    now: Instant,
+) -> Readiness {
     if process.peer_urls.is_empty() {
         return ready(Duration::ZERO);
     }
-    judge_by(&Overview::of(state, &memory.presence, memory.map(), now), state, memory, process, now)
+    evaluate_by(
+        &StoreOverview::of(state, &leader_cache.liveness, leader_cache.map(), now),
+        state,
+        leader_cache,
+        process,
+        now,
+    )
 }
 
-fn judge_by(overview: &Overview, state: &State, memory: &Memory, process: &Process<'_>, now: Instant) -> Readiness {
-    let (presence, map) = (&memory.presence, memory.map());
-    let stores = Stores::of(overview, state, process, presence, now);
+fn evaluate_by(
+    overview: &StoreOverview,
+    state: &PlacementState,
+    leader_cache: &LeaderCache,
+    process: &ProcessRef<'_>,
+    now: Instant,
+) -> Readiness {
+    let (liveness, map) = (&leader_cache.liveness, leader_cache.map());
+    let stores = ServerStores::of(overview, state, process, liveness, now);
     if !state.regions_started() && stores.lost.is_empty() {
         return ready(Duration::ZERO);
     }
@@ -72,17 +89,17 @@ fn judge_by(overview: &Overview, state: &State, memory: &Memory, process: &Proce
         let awaited = state.stores().any(|record| is_its(record, process) || record.name == process.name);
         return if awaited { unknown("its store has not reported yet") } else { ready(Duration::ZERO) };
     }
-    if stores.own.iter().any(|id| map.store(*id).is_none_or(|store| !store.is_up())) || !overview.all_said {
+    if stores.own.iter().any(|id| map.store(*id).is_none_or(|store| !store.is_up())) || !overview.all_reported {
         return unknown("the placement leader is still waiting for reports from some stores");
     }
-    let (config, member) = (memory.dispatch.planner().config(), member_of(state, process));
+    let (config, member) = (leader_cache.dispatch.planner().config(), member_of(state, process));
     let missing = match stores.own.iter().find(|id| config.learning.contains(id)) {
-        Some(store) => match memory.dispatch.whole() {
+        Some(store) => match leader_cache.dispatch.complete_map() {
             Ok(_) => missing_learners(map, *store),
             Err(why) => return unknown(&format!("not all regions are known: {why}")),
         },
         None if member.is_some_and(|member| member.learner) => None,
-        None => lacks(map, config, &stores),
+        None => missing_data(map, config, &stores),
     };
     let is_newest = member.is_some() && newest_server_store(state).is_some_and(|id| stores.own.contains(&id));
     if let Some(why) = missing.or_else(|| if is_newest { pending_rebuilds(map, config) } else { None }) {
@@ -90,11 +107,11 @@ fn judge_by(overview: &Overview, state: &State, memory: &Memory, process: &Proce
     }
     let may_be_back = |id: &StoreId| state.store(*id).is_some_and(|record| record.removed.is_none());
     if let Some(lost) = stores.lost.iter().find(|id| may_be_back(id))
-        && let Err(why) = memory.dispatch.whole()
+        && let Err(why) = leader_cache.dispatch.complete_map()
     {
         return unknown(&format!("{why}; if {lost} is permanently lost, run `braid admin store remove {lost}`"));
     }
-    ready(heard_for(map, overview, &stores, now))
+    ready(oldest_report_age(map, overview, &stores, now))
 }
 
 fn unknown(why: &str) -> Readiness {
@@ -106,19 +123,19 @@ fn ready(from: Duration) -> Readiness {
 }
 
 /// Whether a store is, or was, in this process.
-fn is_its(record: &StoreRecord, process: &Process<'_>) -> bool {
+fn is_its(record: &StoreRecord, process: &ProcessRef<'_>) -> bool {
     process.peer_urls.iter().any(|url| address(url) == record.store.peer_addr)
 }
 
 /// The member in a process. A new one has no name on the roll yet.
-fn member_of<'a>(state: &'a State, process: &Process<'_>) -> Option<&'a RollMember> {
+fn member_of<'a>(state: &'a PlacementState, process: &ProcessRef<'_>) -> Option<&'a RollMember> {
     let is_own = |url: &String| process.peer_urls.iter().any(|own| address(own) == address(url));
-    state.roll().members.iter().find(|member| member.peer_urls.iter().any(is_own))
+    state.member_list().members.iter().find(|member| member.peer_urls.iter().any(is_own))
 }
 
 /// Of the stores of servers, the one that registered last.
-fn newest_server_store(state: &State) -> Option<StoreId> {
-    state.roll().members.iter().flat_map(|member| roll::stores_of(state, member)).max()
+fn newest_server_store(state: &PlacementState) -> Option<StoreId> {
+    state.member_list().members.iter().flat_map(|member| member_list::stores_of(state, member)).max()
 }
 
 /// What a store lacks that should have a learner of every region.
@@ -148,20 +165,26 @@ fn pending_rebuilds(map: &RegionMap, config: &Config) -> Option<String> {
 
 /// The stores of a server.
 #[derive(Debug, Default)]
-struct Stores {
+struct ServerStores {
     /// The store in its process now.
     own: Vec<StoreId>,
     /// The stores that it had before and has lost, as far as placement knows.
     lost: Vec<StoreId>,
 }
 
-impl Stores {
-    fn of(overview: &Overview, state: &State, process: &Process<'_>, presence: &Presence, now: Instant) -> Self {
-        let speaks = |id: &StoreId| presence.speaks(*id, now);
+impl ServerStores {
+    fn of(
+        overview: &StoreOverview,
+        state: &PlacementState,
+        process: &ProcessRef<'_>,
+        liveness: &LivenessTracker,
+        now: Instant,
+    ) -> Self {
+        let speaks = |id: &StoreId| liveness.is_heartbeating(*id, now);
         let mut its: BTreeSet<StoreId> =
             process.peer_urls.iter().flat_map(|url| overview.at(address(url))).copied().collect();
         // Only one process can listen at an address. So all stores heard there before the last one have ended, however recently that was.
-        let own = its.iter().copied().filter(speaks).max_by_key(|id| (presence.heard_at(*id), *id));
+        let own = its.iter().copied().filter(speaks).max_by_key(|id| (liveness.last_seen_at(*id), *id));
         if let Some(record) = own.and_then(|own| state.store(own)) {
             its.extend(overview.named(&record.name).iter().copied().filter(|id| !speaks(id)));
         }
@@ -170,7 +193,7 @@ impl Stores {
 }
 
 /// The age of the oldest report from which it is known that the replicas here have caught up.
-fn heard_for(map: &RegionMap, overview: &Overview, stores: &Stores, now: Instant) -> Duration {
+fn oldest_report_age(map: &RegionMap, overview: &StoreOverview, stores: &ServerStores, now: Instant) -> Duration {
     // Regions without keys have no data that could be missing.
     if map.index().by_keys.last().is_none_or(|(keys, _)| *keys == 0) {
         return Duration::ZERO;
@@ -180,7 +203,7 @@ fn heard_for(map: &RegionMap, overview: &Overview, stores: &Stores, now: Instant
 }
 
 /// What a server lacks, as a text; `None`: nothing.
-fn lacks(map: &RegionMap, config: &Config, stores: &Stores) -> Option<String> {
+fn missing_data(map: &RegionMap, config: &Config, stores: &ServerStores) -> Option<String> {
     let held = |ids: &[StoreId]| ids.iter().filter_map(|id| map.store(*id)).collect::<Vec<&StoreView>>();
     let lost = held(&stores.lost).into_iter().flat_map(|store| &store.replicas).filter_map(|id| map.region(*id));
     let lost: Vec<&RegionView> =
@@ -217,7 +240,7 @@ fn named(regions: &[&RegionView]) -> String {
 }
 
 /// Why a lost replica is not rebuilt yet, if that has to wait, or needs a decision.
-fn waits(config: &Config, region: &RegionView, stores: &Stores) -> Option<String> {
+fn waits(config: &Config, region: &RegionView, stores: &ServerStores) -> Option<String> {
     let mut voters = region.voter_stores();
     voters.retain(|id| !stores.lost.contains(id));
     voters.extend(stores.own.first());

@@ -1,8 +1,8 @@
 //! Compares the replicas of all regions in the background, while this member leads.
 //!
 //! 1. When a pass is due ([`crate::check_schedule`]), it goes through the keys in order. Its place is a key, so splits and merges make it miss nothing.
-//!    The next leader continues from there ([`crate::chronicle`]).
-//! 2. Regions are compared in small pieces ([`compare`]), at a limited rate that lets the pass end within its period ([`pace`]).
+//!    The next leader continues from there ([`crate::event_log`]).
+//! 2. Regions are compared in small pieces ([`compare`]), at a limited rate that lets the pass end within its period ([`throttle`]).
 //! 3. Keys with a difference are compared again regularly, until all of their replicas agree.
 //!
 //! Nothing is repaired, and unlike in etcd no alarm is raised: one bad replica must not stop the writes of all regions.
@@ -20,15 +20,15 @@ use futures::stream::FuturesOrdered;
 use metrics::gauge;
 use tokio::time::sleep;
 
-use crate::check_schedule::Occasions;
-use crate::chronicle::event;
-use crate::leader::Shared;
+use crate::check_schedule::CheckTriggers;
+use crate::context::PlacementContext;
+use crate::event_log::event;
 
 mod compare;
 pub mod on_request;
-mod pace;
+mod throttle;
 
-use compare::Comparer;
+use compare::ReplicaComparer;
 
 /// How often the schedule is consulted.
 const TICK: Duration = Duration::from_secs(1);
@@ -42,14 +42,14 @@ const DIFFERENCES_MAX: usize = 100;
 const KEY_BYTES_MAX: usize = 1_024;
 
 /// Compares replicas for as long as it is polled.
-pub async fn run(shared: &Shared, term: Term) {
-    let comparer = Comparer::new(shared, term);
+pub async fn run(shared: &PlacementContext, term: Term) {
+    let comparer = ReplicaComparer::new(shared, term);
     tokio::join!(make_passes(&comparer), recheck(&comparer), keep_gauges(shared));
 }
 
 /// What `health` says about passes.
-pub fn summary(shared: &Shared) -> ReplicaCheck {
-    let (check, is_off) = (shared.chronicle.check(), shared.setup.replica_check.is_off());
+pub fn summary(shared: &PlacementContext) -> ReplicaCheck {
+    let (check, is_off) = (shared.event_log.check(), shared.setup.replica_check.is_off());
     ReplicaCheck {
         is_off,
         is_running: check.running.is_some() && !is_off,
@@ -58,15 +58,15 @@ pub fn summary(shared: &Shared) -> ReplicaCheck {
     }
 }
 
-async fn make_passes(comparer: &Comparer<'_>) {
-    let (chronicle, schedule) = (&comparer.shared.chronicle, comparer.shared.setup.replica_check);
+async fn make_passes(comparer: &ReplicaComparer<'_>) {
+    let (event_log, schedule) = (&comparer.shared.event_log, comparer.shared.setup.replica_check);
     while !schedule.is_off() {
         sleep(TICK).await;
-        let (check, now_ms) = (chronicle.check(), world::unix_ms());
-        let occasions = Occasions {
+        let (check, now_ms) = (event_log.check(), world::unix_ms());
+        let occasions = CheckTriggers {
             opened_ms: comparer.shared.opened_ms,
-            started_ms: chronicle.last(Kind::StoreRestarted).map(|event| event.at_ms),
-            compacted_ms: chronicle.last(Kind::Compaction).map(|event| event.at_ms),
+            started_ms: event_log.last(Kind::StoreRestarted).map(|event| event.at_ms),
+            compacted_ms: event_log.last(Kind::Compaction).map(|event| event.at_ms),
         };
         let is_due = check.running.is_some() || schedule.is_due(check.last.as_ref(), occasions, now_ms);
         if is_due && comparer.may_compare() {
@@ -77,17 +77,17 @@ async fn make_passes(comparer: &Comparer<'_>) {
     }
 }
 
-async fn make_pass(comparer: &Comparer<'_>, mut pass: CheckPass) {
+async fn make_pass(comparer: &ReplicaComparer<'_>, mut pass: CheckPass) {
     let (shared, term) = (comparer.shared, comparer.term);
     let at_once = (shared.stores().len() / 3).clamp(1, REGIONS_AT_ONCE_MAX);
     let (mut next, mut under_way) = (Some(pass.next_key.clone()), FuturesOrdered::new());
     // The pace counts from here: time without a leader says nothing about the rate that the data needs.
     let (resumed_ms, done_before) = (world::unix_ms(), pass.regions);
     loop {
-        shared.chronicle.change_check(term, |check| check.running = Some(pass.clone()));
+        shared.event_log.change_check(term, |check| check.running = Some(pass.clone()));
         if let Some(period) = shared.setup.replica_check.interval {
             let used = Duration::from_millis(world::unix_ms().saturating_sub(resumed_ms)).div_duration_f64(period);
-            let regions = shared.memory(term).map().regions().len().max(1);
+            let regions = shared.leader_cache(term).map().regions().len().max(1);
             comparer.pace.lock().note_progress(used, ((pass.regions - done_before) as f64 / regions as f64).min(1.0));
         }
         while under_way.len() < at_once
@@ -101,7 +101,7 @@ async fn make_pass(comparer: &Comparer<'_>, mut pass: CheckPass) {
         pass.next_key = end;
         pass.regions += 1;
         let is_forgotten =
-            !outcome.differences.is_empty() && shared.chronicle.check().differences.len() == DIFFERENCES_MAX;
+            !outcome.differences.is_empty() && shared.event_log.check().differences.len() == DIFFERENCES_MAX;
         pass.skipped_regions += u64::from(outcome.is_partial || is_forgotten);
         outcome.differences.into_iter().for_each(|difference| report(shared, term, difference, outcome.is_partial));
     }
@@ -109,25 +109,25 @@ async fn make_pass(comparer: &Comparer<'_>, mut pass: CheckPass) {
     end_pass(shared, term, CheckPass { ended_ms: world::unix_ms(), ..pass });
 }
 
-fn end_pass(shared: &Shared, term: Term, pass: CheckPass) {
+fn end_pass(shared: &PlacementContext, term: Term, pass: CheckPass) {
     let (seconds, regions) = (pass.ended_ms.saturating_sub(pass.began_ms) / 1_000, pass.regions);
     let text = match pass.skipped_regions {
         0 => format!("the replicas of all regions were compared in {seconds} s"),
         skipped => format!("replicas were compared in {seconds} s, but not all in {skipped} of {regions} regions"),
     };
     tracing::info!("{text}");
-    shared.chronicle.change_check(term, |check| {
+    shared.event_log.change_check(term, |check| {
         if pass.skipped_regions == 0 {
             check.full_pass_ended_ms = pass.ended_ms;
         }
         (check.running, check.last) = (None, Some(pass));
     });
-    shared.chronicle.record(event(term, Kind::ReplicasCompared), || text);
+    shared.event_log.record(event(term, Kind::ReplicasCompared), || text);
 }
 
 /// Remembers a difference, and announces it if it is new.
-fn report(shared: &Shared, term: Term, difference: ReplicaDifference, is_partial: bool) {
-    if !shared.chronicle.change_check(term, |check| remember(&mut check.differences, &difference, is_partial)) {
+fn report(shared: &PlacementContext, term: Term, difference: ReplicaDifference, is_partial: bool) {
+    if !shared.event_log.change_check(term, |check| remember(&mut check.differences, &difference, is_partial)) {
         return;
     }
     let ReplicaDifference { region_id, stores, .. } = difference;
@@ -136,7 +136,7 @@ fn report(shared: &Shared, term: Term, difference: ReplicaDifference, is_partial
     let text = format!("the replicas of {} differ, on {}", RegionId(region_id), names.join(", "));
     tracing::error!("{text}");
     let store_id = if let [only] = stores[..] { only } else { 0 };
-    shared.chronicle.record(ClusterEvent { region_id, store_id, ..event(term, Kind::ReplicasDiffer) }, || text);
+    shared.event_log.record(ClusterEvent { region_id, store_id, ..event(term, Kind::ReplicasDiffer) }, || text);
 }
 
 /// Adds `found` to `known`, which has one entry for each region. Keys in doubt never become fewer. Returns whether it was news.
@@ -164,41 +164,41 @@ fn shortened(key: &[u8]) -> Bytes {
 }
 
 /// Forgets differences that are gone, usually because the bad replica was replaced.
-async fn recheck(comparer: &Comparer<'_>) {
+async fn recheck(comparer: &ReplicaComparer<'_>) {
     let (shared, term) = (comparer.shared, comparer.term);
     loop {
         sleep(shared.setup.replica_check.interval.unwrap_or(RECHECK).clamp(TICK, RECHECK)).await;
-        for known in shared.chronicle.check().differences {
+        for known in shared.event_log.check().differences {
             let outcome = comparer.compare(KeyRange { start: known.start.clone(), end: known.end.clone() }).await;
             if !outcome.is_partial && outcome.differences.iter().all(|found| found.region_id != known.region_id) {
                 tracing::info!(region = %RegionId(known.region_id), "the replicas of a region no longer differ");
-                shared.chronicle.change_check(term, |check| check.differences.retain(|other| *other != known));
+                shared.event_log.change_check(term, |check| check.differences.retain(|other| *other != known));
             }
             outcome.differences.into_iter().for_each(|difference| report(shared, term, difference, outcome.is_partial));
         }
     }
 }
 
-async fn keep_gauges(shared: &Shared) {
-    let gauges = Gauges;
+async fn keep_gauges(shared: &PlacementContext) {
+    let gauges = ReplicaCheckGauges;
     loop {
-        let check = shared.chronicle.check();
+        let check = shared.event_log.check();
         gauges.set(check.differences.len(), check.full_pass_ended_ms);
         sleep(TICK).await;
     }
 }
 
 /// They are 0 on a member that no longer leads.
-struct Gauges;
+struct ReplicaCheckGauges;
 
-impl Gauges {
+impl ReplicaCheckGauges {
     fn set(&self, differing: usize, ended_ms: u64) {
         gauge!("braid_placement_regions_differing").set(differing as f64);
         gauge!("braid_placement_last_replica_check_timestamp_seconds").set((ended_ms / 1_000) as f64);
     }
 }
 
-impl Drop for Gauges {
+impl Drop for ReplicaCheckGauges {
     fn drop(&mut self) {
         self.set(0, 0);
     }

@@ -15,7 +15,7 @@
 //! 1. `begin`: this member leads and has applied the first entry of its term, and the previous leader's lease has expired: before
 //!    that, no member could be elected (rule N4). The sequencer answers nothing yet. Its first effect is a window for a new epoch.
 //! 2. `on_window`: that window is committed. The counter starts at the end of all earlier windows, or higher if a store has heard more.
-//!    After a recovery, the first window waits for `stores_heard`, and lies far above all that the stores hold (rule G2).
+//!    After a recovery, the first window waits for `on_all_stores_reported`, and lies far above all that the stores hold (rule G2).
 //! 3. `prepare` takes a request, compares what its sender has heard with the counter, and assigns a block.
 //! 4. The caller checks the leader lease *afterwards*: only then is it certain that the counter was the newest one.
 //! 5. `release` creates the answer, or withholds it if the lease had expired or another member has taken over since (rule N3).
@@ -33,11 +33,11 @@ use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::{NumberAnswer, NumberRequest};
 use braid_world::sabotage;
 
-mod clients;
+mod response_cache;
 mod window;
 
-pub use clients::{Block, LastAnswer};
-use clients::{Clients, Standing};
+pub use response_cache::{AssignedBlock, LastResponse};
+use response_cache::{LastResponses, RequestNovelty};
 use window::WindowLength;
 pub use window::{SKIPPED, WINDOW_MAX, WINDOW_MIN, WindowRecord};
 
@@ -52,14 +52,14 @@ const ABOVE_MAX: i64 = i64::MAX / 2;
 
 /// What each answer contains, but other parts of placement's state decide.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Marks {
+pub struct RevisionMarks {
     /// The newest compacted revision; `None` if there was no compaction.
     pub compacted: Option<Revision>,
     /// The revision of users and roles.
     pub auth_revision: u64,
 }
 
-impl Marks {
+impl RevisionMarks {
     /// Whether `revision` is above the compacted one. 0 is accepted once, as in etcd, where the boundary starts at -1.
     pub fn may_compact(&self, revision: Revision) -> bool {
         revision.0 > self.compacted.map_or(-1, |compacted| compacted.0)
@@ -86,7 +86,7 @@ pub struct Window {
 
 /// Effect: the sequencer serves from now on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Started {
+pub struct SequencerStarted {
     pub epoch: SequencerEpoch,
     /// The bound at the start: the first number is the next revision.
     pub base: Revision,
@@ -98,27 +98,27 @@ pub struct Started {
 
 /// Effect: commit this before transferring leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Handover {
+pub struct SequencerHandover {
     pub term: Term,
     /// The sequencer that stopped.
     pub epoch: SequencerEpoch,
     /// The last revision that it assigned.
     pub last: Revision,
-    pub answers: Vec<LastAnswer>,
+    pub answers: Vec<LastResponse>,
 }
 
 /// A request that has its block and is waiting for the lease check.
 #[derive(Debug)]
 #[must_use = "a prepared request holds numbers; release it"]
-pub struct Prepared {
+pub struct PreparedAssignment {
     term: Term,
     epoch: SequencerEpoch,
     seq: u64,
-    marks: Marks,
-    outcome: Result<Block, Refusal>,
+    marks: RevisionMarks,
+    outcome: Result<AssignedBlock, Refusal>,
 }
 
-impl Prepared {
+impl PreparedAssignment {
     /// The term whose leader lease must be checked before [`Sequencer::release`].
     pub fn term(&self) -> Term {
         self.term
@@ -145,7 +145,7 @@ pub struct SequencerStatus {
 #[derive(Debug)]
 pub struct Sequencer {
     cluster: ClusterId,
-    phase: Phase,
+    phase: SequencerPhase,
     term: Term,
     epoch: SequencerEpoch,
     /// The last revision assigned. Inclusive. Volatile. Invariant while serving: counter <= end.
@@ -154,30 +154,30 @@ pub struct Sequencer {
     end: Revision,
     /// A window has been proposed, and its outcome is not known yet.
     asked: bool,
-    demand: Demand,
+    demand: WindowDemand,
     /// The revisions skipped at the start have been counted, but the record does not say so yet.
     uncounted: bool,
     length: WindowLength,
-    clients: Clients,
-    marks: Marks,
+    clients: LastResponses,
+    marks: RevisionMarks,
     /// Whether the lease has held at least once in this term. Before that, a missing lease does not mean that another member leads.
     had_lease: bool,
     /// Since when it has had no window to assign numbers from.
     stalled_since: Option<Duration>,
-    /// The time at the last call of [`Sequencer::begin`] or [`Sequencer::forget_silent`].
+    /// The time at the last call of [`Sequencer::begin`] or [`Sequencer::expire_idle_clients`].
     now: Duration,
 }
 
 /// What the requests that did not fit into the window need from the next one.
 #[derive(Debug)]
-struct Demand {
+struct WindowDemand {
     /// The size of the largest request.
     count: u32,
     /// The highest number requested by clients that need numbers above some revision.
     last: Revision,
 }
 
-impl Demand {
+impl WindowDemand {
     const NONE: Self = Self { count: 0, last: Revision::INITIAL };
 
     /// Whether they fit between the last revision assigned and the end of a window.
@@ -187,11 +187,11 @@ impl Demand {
 }
 
 #[derive(Debug)]
-enum Phase {
+enum SequencerPhase {
     /// Another member leads, or none. Contains the leader's address, empty if unknown.
     Idle { leader: String },
     /// This member leads, but its first window is not committed yet.
-    Starting(Start),
+    Starting(SequencerStartup),
     /// Answers requests.
     Serving,
     /// Stopped on purpose. Requests prepared before that may still be answered.
@@ -201,13 +201,13 @@ enum Phase {
 }
 
 #[derive(Debug)]
-struct Start {
+struct SequencerStartup {
     /// Epoch and end of the newest earlier window.
     before: (SequencerEpoch, Revision),
     /// The newest revision that earlier sequencers accounted for.
     given: Revision,
     /// The newest epoch and revision that clients have reported since.
-    heard: (SequencerEpoch, Revision),
+    max_seen: (SequencerEpoch, Revision),
     /// The highest end of the windows proposed in this term.
     proposed: Revision,
     /// The highest end of those windows whose epoch became too low because of a report. The record may have accepted one of them; then it
@@ -217,10 +217,10 @@ struct Start {
     awaits_stores: bool,
 }
 
-impl Start {
+impl SequencerStartup {
     fn after(before: (SequencerEpoch, Revision), given: Revision, awaits_stores: bool) -> Self {
         let none = Revision::INITIAL;
-        Self { before, given, heard: (SequencerEpoch::INVALID, none), proposed: none, passed: none, awaits_stores }
+        Self { before, given, max_seen: (SequencerEpoch::INVALID, none), proposed: none, passed: none, awaits_stores }
     }
 
     /// Goes on far above `revision`, because clients may have seen more than any store that is left. These are not counted as holes.
@@ -232,12 +232,12 @@ impl Start {
     /// The bound to start at: above every earlier window and everything that a client has heard.
     fn base(&self) -> Revision {
         sabotage!(N4, return self.given);
-        self.before.1.max(self.heard.1)
+        self.before.1.max(self.max_seen.1)
     }
 
     /// The first unused epoch.
     fn epoch(&self) -> SequencerEpoch {
-        SequencerEpoch(self.before.0.0.max(self.heard.0.0) + 1)
+        SequencerEpoch(self.before.0.0.max(self.max_seen.0.0) + 1)
     }
 }
 
@@ -247,17 +247,17 @@ impl Sequencer {
         let initial = Revision::INITIAL;
         Self {
             cluster,
-            phase: Phase::Idle { leader: String::new() },
+            phase: SequencerPhase::Idle { leader: String::new() },
             term: Term::INVALID,
             epoch: SequencerEpoch::INVALID,
             counter: initial,
             end: initial,
             asked: false,
-            demand: Demand::NONE,
+            demand: WindowDemand::NONE,
             uncounted: false,
             length: WindowLength::new(WINDOW_MIN, initial, Duration::ZERO),
-            clients: Clients::default(),
-            marks: Marks::default(),
+            clients: LastResponses::default(),
+            marks: RevisionMarks::default(),
             had_lease: false,
             stalled_since: None,
             now: Duration::ZERO,
@@ -269,26 +269,30 @@ impl Sequencer {
     /// This member leads in `term` and has applied the term's first entry; `record` is the applied record. Forgets everything from
     /// earlier terms: a block that was prepared while another member led must never be sent.
     pub fn begin(&mut self, term: Term, record: &WindowRecord, now: Duration) {
-        self.phase = Phase::Starting(Start::after((record.epoch, record.end), record.given, record.follows_a_loss()));
+        self.phase = SequencerPhase::Starting(SequencerStartup::after(
+            (record.epoch, record.end),
+            record.given,
+            record.follows_a_loss(),
+        ));
         self.term = term;
         self.epoch = SequencerEpoch::INVALID;
         self.counter = record.end;
         self.end = record.end;
         self.asked = false;
-        self.demand = Demand::NONE;
+        self.demand = WindowDemand::NONE;
         self.uncounted = false;
         self.had_lease = false;
         (self.stalled_since, self.now) = (Some(now), now);
         self.length = WindowLength::new(record.end.0 - record.given.0, record.end, now);
-        self.clients = Clients::from_handover(&record.answers, now);
+        self.clients = LastResponses::from_handover(&record.answers, now);
     }
 
-    /// Every store has reported its newest revision, or is silent.
-    pub fn stores_heard(&mut self) {
-        if let Phase::Starting(start) = &mut self.phase
+    /// Every store has reported its newest revision, or is unresponsive.
+    pub fn on_all_stores_reported(&mut self) {
+        if let SequencerPhase::Starting(start) = &mut self.phase
             && start.awaits_stores
         {
-            start.skip(start.heard.1);
+            start.skip(start.max_seen.1);
         }
     }
 
@@ -296,17 +300,17 @@ impl Sequencer {
     pub fn step_down(&mut self, term: Term, leader: String) {
         if term >= self.term {
             self.term = term;
-            self.phase = Phase::Idle { leader };
+            self.phase = SequencerPhase::Idle { leader };
         }
     }
 
     /// Stops for good before leadership is transferred. Returns `None` if it was not serving, because then it has assigned
     /// nothing that could be handed over.
-    pub fn stop(&mut self, now: Duration) -> Option<Handover> {
-        let Phase::Serving = self.phase else { return None };
-        self.phase = Phase::HandedOver;
+    pub fn stop(&mut self, now: Duration) -> Option<SequencerHandover> {
+        let SequencerPhase::Serving = self.phase else { return None };
+        self.phase = SequencerPhase::HandedOver;
         self.stalled_since = Some(now);
-        Some(Handover {
+        Some(SequencerHandover {
             term: self.term,
             epoch: self.epoch,
             last: self.counter,
@@ -319,8 +323,8 @@ impl Sequencer {
     /// Whether [`Self::next_window`] may return a window.
     pub fn wants_window(&self) -> bool {
         match &self.phase {
-            Phase::Starting(start) => !self.asked && !start.awaits_stores,
-            Phase::Serving => !self.asked && self.is_window_short(),
+            SequencerPhase::Starting(start) => !self.asked && !start.awaits_stores,
+            SequencerPhase::Serving => !self.asked && self.is_window_short(),
             _ => false,
         }
     }
@@ -330,7 +334,7 @@ impl Sequencer {
         if !self.wants_window() {
             return None;
         }
-        if let Phase::Starting(start) = &mut self.phase {
+        if let SequencerPhase::Starting(start) = &mut self.phase {
             if self.epoch != start.epoch() {
                 start.passed = start.proposed;
             }
@@ -346,20 +350,20 @@ impl Sequencer {
         // The first window leaves open what is skipped at the start, because this sequencer could die after the window is committed and
         // before it has counted that. The next window follows at once and completes the record.
         let (given, passed) = match &self.phase {
-            Phase::Starting(start) => (start.given, start.passed),
+            SequencerPhase::Starting(start) => (start.given, start.passed),
             _ => (self.counter, self.counter),
         };
         self.asked = true;
         let ahead = self.length.length().max(2 * i64::from(self.demand.count));
         let end = Revision(self.counter.max(self.demand.last).max(passed).0.saturating_add(ahead));
-        if let Phase::Starting(start) = &mut self.phase {
+        if let SequencerPhase::Starting(start) = &mut self.phase {
             start.proposed = start.proposed.max(end);
         }
         Some(Window { term: self.term, epoch: self.epoch, end, given })
     }
 
     /// The outcome of a window: `committed` says whether the replicated record has accepted it.
-    pub fn on_window(&mut self, window: &Window, committed: bool, now: Duration) -> Option<Started> {
+    pub fn on_window(&mut self, window: &Window, committed: bool, now: Duration) -> Option<SequencerStarted> {
         if window.term != self.term || window.epoch != self.epoch {
             return None;
         }
@@ -368,23 +372,23 @@ impl Sequencer {
             return None;
         }
         match &self.phase {
-            Phase::Serving => {
+            SequencerPhase::Serving => {
                 self.end = self.end.max(window.end);
                 self.uncounted = false;
                 // Requests that came after the window was proposed may need a longer one.
                 if self.demand.fits(self.counter, self.end) {
-                    (self.demand, self.stalled_since) = (Demand::NONE, None);
+                    (self.demand, self.stalled_since) = (WindowDemand::NONE, None);
                 }
                 None
             }
             // If a report has meanwhile raised the start above this window or its epoch, another window is needed.
-            Phase::Starting(start) if start.epoch() == window.epoch && start.base() < window.end => {
+            SequencerPhase::Starting(start) if start.epoch() == window.epoch && start.base() < window.end => {
                 let started = started(start);
                 self.counter = started.base;
                 self.end = window.end;
                 self.length = WindowLength::new(self.length.length(), self.counter, now);
                 self.uncounted = started.holes > 0;
-                self.phase = Phase::Serving;
+                self.phase = SequencerPhase::Serving;
                 self.stalled_since = None;
                 Some(started)
             }
@@ -395,26 +399,26 @@ impl Sequencer {
     // ------------------------------------------------------------ numbers
 
     /// Takes a request and reads the counter for it. The leader lease must be checked after this returns.
-    pub fn prepare(&mut self, request: &NumberRequest, now: Duration) -> Prepared {
+    pub fn prepare(&mut self, request: &NumberRequest, now: Duration) -> PreparedAssignment {
         let outcome = self.admit(request, now);
-        Prepared { term: self.term, epoch: self.epoch, seq: request.seq, marks: self.marks, outcome }
+        PreparedAssignment { term: self.term, epoch: self.epoch, seq: request.seq, marks: self.marks, outcome }
     }
 
     /// The same for what a store says it has heard, outside a numbering request. It comes from the generation `followed` at the latest.
-    pub fn prepare_report(&mut self, heard: Revision, followed: Generation) -> Prepared {
-        let outcome = self.compare_heard(SequencerEpoch(followed.first_epoch()), heard).map(|()| self.bound());
-        Prepared { term: self.term, epoch: self.epoch, seq: 0, marks: self.marks, outcome }
+    pub fn prepare_report(&mut self, heard: Revision, followed: Generation) -> PreparedAssignment {
+        let outcome = self.compare_max_seen(SequencerEpoch(followed.first_epoch()), heard).map(|()| self.bound());
+        PreparedAssignment { term: self.term, epoch: self.epoch, seq: 0, marks: self.marks, outcome }
     }
 
-    /// Answers a prepared request. `lease` says whether the leader lease of [`Prepared::term`] held at some moment after [`Self::prepare`]
+    /// Answers a prepared request. `lease` says whether the leader lease of [`PreparedAssignment::term`] held at some moment after [`Self::prepare`]
     /// had returned.
-    pub fn release(&mut self, prepared: Prepared, lease: bool) -> NumberAnswer {
+    pub fn release(&mut self, prepared: PreparedAssignment, lease: bool) -> NumberAnswer {
         let same_office = prepared.term == self.term && prepared.epoch == self.epoch;
         self.had_lease |= same_office && lease;
         let has_numbers = prepared.outcome.as_ref().is_ok_and(|block| block.count > 0);
         let outcome = match &self.phase {
-            Phase::Idle { leader } => Err(Refusal::NotLeader(leader.clone())),
-            Phase::Behind(why) => Err(Refusal::Behind(why.clone())),
+            SequencerPhase::Idle { leader } => Err(Refusal::NotLeader(leader.clone())),
+            SequencerPhase::Behind(why) => Err(Refusal::Behind(why.clone())),
             _ if !same_office => Err(Refusal::NotLeader(String::new())),
             // The numbers in `prepared` still belong to the client, which gets them if it repeats the request.
             _ if !lease && self.had_lease => Err(Refusal::NotLeader(String::new())),
@@ -422,11 +426,11 @@ impl Sequencer {
             _ => prepared.outcome,
         };
         if let Err(Refusal::Behind(why)) = &outcome {
-            self.phase = Phase::Behind(why.clone());
+            self.phase = SequencerPhase::Behind(why.clone());
         }
         let (block, refusal) = match outcome {
             Ok(block) => (block, None),
-            Err(refusal) => (Block { base: Revision(0), count: 0 }, Some(refusal)),
+            Err(refusal) => (AssignedBlock { base: Revision(0), count: 0 }, Some(refusal)),
         };
         NumberAnswer {
             seq: prepared.seq,
@@ -442,14 +446,14 @@ impl Sequencer {
     }
 
     /// The same for callers that only want to know the newest revision.
-    pub fn prepare_bound(&mut self) -> Prepared {
+    pub fn prepare_read_revision(&mut self) -> PreparedAssignment {
         self.prepare_report(Revision::INITIAL, Generation::FIRST)
     }
 
     /// From now on, answers contain these marks, or newer ones that were set before: callers may have read them in another order. Returns
     /// what answers contain.
-    pub fn set_marks(&mut self, marks: Marks) -> Marks {
-        self.marks = Marks {
+    pub fn set_marks(&mut self, marks: RevisionMarks) -> RevisionMarks {
+        self.marks = RevisionMarks {
             compacted: self.marks.compacted.max(marks.compacted),
             auth_revision: self.marks.auth_revision.max(marks.auth_revision),
         };
@@ -457,26 +461,26 @@ impl Sequencer {
     }
 
     /// Forgets clients that have been silent for long. Must be called a few times a second, because [`Self::status`] uses this time.
-    pub fn forget_silent(&mut self, now: Duration) {
+    pub fn expire_idle_clients(&mut self, now: Duration) {
         self.now = now;
-        self.clients.forget_silent(now);
+        self.clients.expire_idle(now);
     }
 
     /// Whether it has stopped answering because a client had heard more than it has assigned.
     pub fn is_behind(&self) -> bool {
-        matches!(self.phase, Phase::Behind(_))
+        matches!(self.phase, SequencerPhase::Behind(_))
     }
 
     pub fn status(&self) -> SequencerStatus {
         let behind = match &self.phase {
-            Phase::Behind(why) => Some(why.clone()),
+            SequencerPhase::Behind(why) => Some(why.clone()),
             _ => None,
         };
         SequencerStatus {
             epoch: self.epoch,
             revision: self.counter,
             window_end: self.end,
-            serving: matches!(self.phase, Phase::Serving),
+            serving: matches!(self.phase, SequencerPhase::Serving),
             behind,
             stalled: self.stalled(),
         }
@@ -484,16 +488,18 @@ impl Sequencer {
 
     fn stalled(&self) -> Option<(Duration, &'static str)> {
         let why = match &self.phase {
-            Phase::Starting(start) if start.awaits_stores => "placement was recovered, and is waiting for the stores",
-            Phase::Starting(_) => "placement has not committed the first window of the new leader",
-            Phase::Serving => "placement has not committed the next window",
-            Phase::HandedOver => "leadership is being transferred to another member",
-            Phase::Idle { .. } | Phase::Behind(_) => return None,
+            SequencerPhase::Starting(start) if start.awaits_stores => {
+                "placement was recovered, and is waiting for the stores"
+            }
+            SequencerPhase::Starting(_) => "placement has not committed the first window of the new leader",
+            SequencerPhase::Serving => "placement has not committed the next window",
+            SequencerPhase::HandedOver => "leadership is being transferred to another member",
+            SequencerPhase::Idle { .. } | SequencerPhase::Behind(_) => return None,
         };
         self.stalled_since.map(|since| (self.now.saturating_sub(since), why))
     }
 
-    fn admit(&mut self, request: &NumberRequest, now: Duration) -> Result<Block, Refusal> {
+    fn admit(&mut self, request: &NumberRequest, now: Duration) -> Result<AssignedBlock, Refusal> {
         if request.cluster_id != self.cluster.0 {
             let theirs = ClusterId(request.cluster_id);
             return Err(Refusal::Stale(format!("the request is for cluster {theirs}, this is {}", self.cluster)));
@@ -508,17 +514,17 @@ impl Sequencer {
                 request.above
             )));
         }
-        self.compare_heard(SequencerEpoch(request.heard_epoch), Revision(request.heard_revision))?;
-        let standing = self.clients.standing(request, now);
-        sabotage!(N5, let standing = if matches!(standing, Standing::Repeat(_)) { Standing::New } else { standing });
+        self.compare_max_seen(SequencerEpoch(request.heard_epoch), Revision(request.heard_revision))?;
+        let standing = self.clients.classify(request, now);
+        sabotage!(N5, let standing = if matches!(standing, RequestNovelty::Repeat(_)) { RequestNovelty::New } else { standing });
         match standing {
-            Standing::Repeat(block) => return Ok(block),
-            Standing::Stale(why) => return Err(Refusal::Stale(why)),
-            Standing::New => {}
+            RequestNovelty::Repeat(block) => return Ok(block),
+            RequestNovelty::Stale(why) => return Err(Refusal::Stale(why)),
+            RequestNovelty::New => {}
         }
         let above = Revision(request.above);
         sabotage!(R3, let above = above.max(Revision(self.counter.0 + 1)));
-        let block = Block { base: self.counter.max(above), count: request.count };
+        let block = AssignedBlock { base: self.counter.max(above), count: request.count };
         if block.last() > self.end {
             self.demand.count = self.demand.count.max(request.count);
             if above > self.counter {
@@ -533,41 +539,43 @@ impl Sequencer {
     }
 
     /// Rule N3: no client can have heard more than the newest sequencer has assigned.
-    fn compare_heard(&mut self, epoch: SequencerEpoch, revision: Revision) -> Result<(), Refusal> {
+    fn compare_max_seen(&mut self, epoch: SequencerEpoch, revision: Revision) -> Result<(), Refusal> {
         let generation = |epoch: SequencerEpoch| Generation::of_epoch(epoch.0);
         match &mut self.phase {
-            Phase::Idle { leader } => Err(Refusal::NotLeader(leader.clone())),
-            Phase::HandedOver => Err(Refusal::Busy("handing over to another member".into())),
-            Phase::Behind(why) => Err(Refusal::Behind(why.clone())),
+            SequencerPhase::Idle { leader } => Err(Refusal::NotLeader(leader.clone())),
+            SequencerPhase::HandedOver => Err(Refusal::Busy("handing over to another member".into())),
+            SequencerPhase::Behind(why) => Err(Refusal::Behind(why.clone())),
             // Starting above it would make this placement pass for the recovered one (rule G3). Stopping would let a recovered copy
             // of one server stop the cluster.
-            Phase::Starting(start) if generation(epoch) > generation(start.before.0) => {
+            SequencerPhase::Starting(start) if generation(epoch) > generation(start.before.0) => {
                 Err(Refusal::NotLeader(String::new()))
             }
-            Phase::Serving if generation(epoch) > generation(self.epoch) => Err(Refusal::NotLeader(String::new())),
-            Phase::Starting(start) => {
-                start.heard = (start.heard.0.max(epoch), start.heard.1.max(revision));
+            SequencerPhase::Serving if generation(epoch) > generation(self.epoch) => {
+                Err(Refusal::NotLeader(String::new()))
+            }
+            SequencerPhase::Starting(start) => {
+                start.max_seen = (start.max_seen.0.max(epoch), start.max_seen.1.max(revision));
                 Err(Refusal::Busy("elected, committing the first window".into()))
             }
             // It was silent during the recovery (rule G2).
-            Phase::Serving if revision > self.counter && generation(epoch) < generation(self.epoch) => {
-                let mut start = Start::after((self.epoch, self.end), self.counter, false);
+            SequencerPhase::Serving if revision > self.counter && generation(epoch) < generation(self.epoch) => {
+                let mut start = SequencerStartup::after((self.epoch, self.end), self.counter, false);
                 start.skip(revision);
-                (self.phase, self.asked, self.stalled_since) = (Phase::Starting(start), false, Some(self.now));
+                (self.phase, self.asked, self.stalled_since) = (SequencerPhase::Starting(start), false, Some(self.now));
                 Err(Refusal::Busy("skipping revisions from before a recovery".into()))
             }
-            Phase::Serving if epoch > self.epoch || revision > self.counter => Err(Refusal::Behind(format!(
+            SequencerPhase::Serving if epoch > self.epoch || revision > self.counter => Err(Refusal::Behind(format!(
                 "a client has seen {revision} of {epoch}, this sequencer is {} at {}: the placement state was restored from an old copy or \
                  belongs to another cluster; stop all members and restore their latest data directories; if those are lost, start only \
                  the current leader, with --force-new-cluster, and the others once it runs",
                 self.epoch, self.counter
             ))),
-            Phase::Serving => Ok(()),
+            SequencerPhase::Serving => Ok(()),
         }
     }
 
-    fn bound(&self) -> Block {
-        Block { base: self.counter, count: 0 }
+    fn bound(&self) -> AssignedBlock {
+        AssignedBlock { base: self.counter, count: 0 }
     }
 
     fn is_window_short(&self) -> bool {
@@ -577,15 +585,15 @@ impl Sequencer {
 }
 
 /// What is skipped at the start. `given` is what earlier sequencers are known to have assigned; the rest of their windows is unknown.
-fn started(start: &Start) -> Started {
+fn started(start: &SequencerStartup) -> SequencerStarted {
     let (epoch, base) = (start.epoch(), start.base());
-    let raised = (start.heard.0 > start.before.0 || start.heard.1 > start.before.1).then(|| {
+    let raised = (start.max_seen.0 > start.before.0 || start.max_seen.1 > start.before.1).then(|| {
         format!(
             "a client has seen {} of {}, but the newest window is {} up to {}: the placement state was restored from an old copy; \
              continuing with higher revisions",
-            start.heard.1, start.heard.0, start.before.0, start.before.1
+            start.max_seen.1, start.max_seen.0, start.before.0, start.before.1
         )
     });
-    let holes = base.0 - start.given.max(start.heard.1).0;
-    Started { epoch, base, holes: holes.max(0).unsigned_abs(), raised }
+    let holes = base.0 - start.given.max(start.max_seen.1).0;
+    SequencerStarted { epoch, base, holes: holes.max(0).unsigned_abs(), raised }
 }

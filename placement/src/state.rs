@@ -26,19 +26,19 @@ use braid_proto::pb::{
     CloseWindow, FirstRegions, FoundCluster, OpenWindow, ProxyMember, Recovery, Region, Roll, SetScheduling, UserChange,
 };
 
-use crate::sequencer::{LastAnswer, Marks, WindowRecord};
+use crate::sequencer::{LastResponse, RevisionMarks, WindowRecord};
 
+mod member_list;
 mod proxies;
 mod recovery;
-mod roll;
 pub mod rows;
 mod stores;
 #[cfg(test)]
 mod tests;
 
 pub use proxies::PROXIES_KEPT_MAX;
-use rows::Row;
-pub use stores::{Drain, StoreRecord};
+use rows::StateRow;
+pub use stores::{DrainRecord, StoreRecord};
 
 /// Version of the format of all rows and entries. A member that finds a newer one does not start.
 pub const FORMAT: u32 = 1;
@@ -47,8 +47,8 @@ pub const IDS_MAX: u64 = 1_000_000;
 
 /// The administrators' settings for schedulers. This module does not interpret the names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scheduling {
-    /// The names of paused schedulers, and the notes of `dispatch::notes`.
+pub struct SchedulingRecord {
+    /// The names of paused schedulers, and the notes of `dispatch::handover_notes`.
     pub paused: BTreeSet<String>,
     /// Settings that differ from their defaults.
     pub settings: BTreeMap<String, String>,
@@ -56,7 +56,7 @@ pub struct Scheduling {
 
 /// The result of applying an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Applied {
+pub enum PlacementApplyResult {
     /// Done, without a further result.
     Done,
     /// The store has this id.
@@ -65,14 +65,14 @@ pub enum Applied {
     Ids(u64),
     /// Nothing changed: this revision, or a higher one, was already compacted.
     CompactedBefore,
-    /// The new version of users and roles, or the error with which etcd refuses such a change.
+    /// The new version of users and roles, or the error with which etcd rejects such a change.
     Users(Result<u64, EtcdStatus>),
     /// It changed nothing, for this reason.
     Refused(String),
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct State {
+pub struct PlacementState {
     cluster_id: ClusterId,
     /// The lowest id that was never allocated. Only grows.
     next_id: u64,
@@ -80,18 +80,18 @@ pub struct State {
     first_regions: BTreeMap<u64, Region>,
     regions_started: bool,
     window: WindowRecord,
-    marks: Marks,
+    marks: RevisionMarks,
     /// The compacted revision before the last compaction; -1: there was none. `None`: nothing was compacted yet, or a build before 0.1.0 did
     /// it.
     compacted_before: Option<i64>,
-    scheduling: Scheduling,
+    scheduling: SchedulingRecord,
     proxies: BTreeMap<u64, ProxyMember>,
     users: AuthStore,
-    roll: Roll,
+    member_list: Roll,
     recovery: Recovery,
 }
 
-impl Default for State {
+impl Default for PlacementState {
     fn default() -> Self {
         Self {
             cluster_id: ClusterId::INVALID,
@@ -100,18 +100,18 @@ impl Default for State {
             first_regions: BTreeMap::new(),
             regions_started: false,
             window: WindowRecord::default(),
-            marks: Marks::default(),
+            marks: RevisionMarks::default(),
             compacted_before: None,
-            scheduling: Scheduling::default(),
+            scheduling: SchedulingRecord::default(),
             proxies: BTreeMap::new(),
             users: AuthStore::default(),
-            roll: Roll::default(),
+            member_list: Roll::default(),
             recovery: Recovery::default(),
         }
     }
 }
 
-impl State {
+impl PlacementState {
     /// The cluster's id; invalid before its first entry.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id
@@ -122,7 +122,7 @@ impl State {
         self.next_id
     }
 
-    pub fn scheduling(&self) -> &Scheduling {
+    pub fn scheduling(&self) -> &SchedulingRecord {
         &self.scheduling
     }
 
@@ -165,7 +165,7 @@ impl State {
     }
 
     /// What every answer of the sequencer contains.
-    pub fn marks(&self) -> Marks {
+    pub fn marks(&self) -> RevisionMarks {
         self.marks
     }
 
@@ -179,15 +179,15 @@ impl State {
     }
 
     /// Applies one entry. Returns the result and the rows whose value has changed.
-    pub fn apply(&mut self, op: Op) -> (Applied, Vec<Row>) {
+    pub fn apply(&mut self, op: Op) -> (PlacementApplyResult, Vec<StateRow>) {
         match op {
-            Op::FoundCluster(found) => self.found(found),
+            Op::FoundCluster(found) => self.init_cluster(found),
             Op::AdmitStore(admit) => self.admit_store(&admit),
             Op::AllocateIds(allocate) => self.allocate_ids(allocate.count),
             Op::FirstRegions(first) => self.begin_with(first),
             Op::RegionsStarted(_) => {
                 self.regions_started = true;
-                (Applied::Done, vec![Row::Cluster])
+                (PlacementApplyResult::Done, vec![StateRow::Cluster])
             }
             Op::OpenWindow(open) => self.open_window(open),
             Op::CloseWindow(close) => self.close_window(&close),
@@ -197,48 +197,50 @@ impl State {
             Op::HoldPeers(hold) => self.hold_peers(StoreId(hold.store_id)),
             Op::SetScheduling(set) => self.set_scheduling(set),
             Op::ChangeUsers(change) => self.change_users(change),
-            Op::SetRoll(roll) => self.set_roll(roll),
+            Op::SetRoll(member_list) => self.set_member_list(member_list),
             Op::Recover(recovery) => self.recover(recovery),
             Op::ReadmitStore(admit) => self.readmit_store(&admit),
         }
     }
 
-    fn found(&mut self, found: FoundCluster) -> (Applied, Vec<Row>) {
+    fn init_cluster(&mut self, found: FoundCluster) -> (PlacementApplyResult, Vec<StateRow>) {
         if let Some(listed) = found.proxy {
             return self.list_proxy(listed);
         }
         if self.cluster_id.is_valid() {
-            return refused(format!("already bootstrapped as cluster {}", self.cluster_id));
+            return rejected(format!("already bootstrapped as cluster {}", self.cluster_id));
         }
         self.cluster_id = ClusterId(found.cluster_id);
         self.scheduling.paused = found.paused.into_iter().collect();
-        (Applied::Done, vec![Row::Cluster, Row::Scheduling])
+        (PlacementApplyResult::Done, vec![StateRow::Cluster, StateRow::Scheduling])
     }
 
-    fn set_scheduling(&mut self, set: SetScheduling) -> (Applied, Vec<Row>) {
+    fn set_scheduling(&mut self, set: SetScheduling) -> (PlacementApplyResult, Vec<StateRow>) {
         let kept = &mut self.scheduling;
         kept.paused.extend(set.pause);
         set.resume.iter().for_each(|name| _ = kept.paused.remove(name));
         kept.settings.extend(set.settings);
         kept.settings.retain(|_, value| !value.is_empty());
-        (Applied::Done, vec![Row::Scheduling])
+        (PlacementApplyResult::Done, vec![StateRow::Scheduling])
     }
 
-    fn change_users(&mut self, change: UserChange) -> (Applied, Vec<Row>) {
+    fn change_users(&mut self, change: UserChange) -> (PlacementApplyResult, Vec<StateRow>) {
         let Some(change) = change.change else {
             panic!("the placement log contains an auth change unknown to this version; start the newer version")
         };
         match self.users.apply(change) {
-            Ok(rows) => (Applied::Users(Ok(self.users.version())), rows.into_iter().map(Row::Users).collect()),
-            Err(why) => (Applied::Users(Err(why)), Vec::new()),
+            Ok(rows) => {
+                (PlacementApplyResult::Users(Ok(self.users.version())), rows.into_iter().map(StateRow::Users).collect())
+            }
+            Err(why) => (PlacementApplyResult::Users(Err(why)), Vec::new()),
         }
     }
 
-    fn allocate_ids(&mut self, count: u64) -> (Applied, Vec<Row>) {
+    fn allocate_ids(&mut self, count: u64) -> (PlacementApplyResult, Vec<StateRow>) {
         if !(1..=IDS_MAX).contains(&count) {
-            return refused(format!("{count} ids requested at once; 1 to {IDS_MAX} are allowed"));
+            return rejected(format!("{count} ids requested at once; 1 to {IDS_MAX} are allowed"));
         }
-        (Applied::Ids(self.take_ids(count)), vec![Row::Cluster])
+        (PlacementApplyResult::Ids(self.take_ids(count)), vec![StateRow::Cluster])
     }
 
     fn take_ids(&mut self, count: u64) -> u64 {
@@ -247,9 +249,9 @@ impl State {
         first
     }
 
-    fn begin_with(&mut self, first: FirstRegions) -> (Applied, Vec<Row>) {
+    fn begin_with(&mut self, first: FirstRegions) -> (PlacementApplyResult, Vec<StateRow>) {
         if !self.first_regions.is_empty() {
-            return refused("the cluster already has its initial regions".into());
+            return rejected("the cluster already has its initial regions".into());
         }
         let mut rows = Vec::new();
         for region in first.regions {
@@ -258,41 +260,41 @@ impl State {
                     record.held_peers = true;
                 }
             }
-            rows.push(Row::FirstRegion(region.id));
+            rows.push(StateRow::FirstRegion(region.id));
             self.first_regions.insert(region.id, region);
         }
-        rows.extend(self.stores.keys().map(|id| Row::Store(*id)));
-        (Applied::Done, rows)
+        rows.extend(self.stores.keys().map(|id| StateRow::Store(*id)));
+        (PlacementApplyResult::Done, rows)
     }
 
-    fn open_window(&mut self, open: OpenWindow) -> (Applied, Vec<Row>) {
+    fn open_window(&mut self, open: OpenWindow) -> (PlacementApplyResult, Vec<StateRow>) {
         let (epoch, end) = (SequencerEpoch(open.epoch), Revision(open.end));
         if self.window.open(epoch, end, Revision(open.given)) {
-            return (Applied::Done, vec![Row::Window]);
+            return (PlacementApplyResult::Done, vec![StateRow::Window]);
         }
-        refused(format!("no window up to {end} for {epoch}: {} has one up to {}", self.window.epoch, self.window.end))
+        rejected(format!("no window up to {end} for {epoch}: {} has one up to {}", self.window.epoch, self.window.end))
     }
 
-    fn close_window(&mut self, close: &CloseWindow) -> (Applied, Vec<Row>) {
+    fn close_window(&mut self, close: &CloseWindow) -> (PlacementApplyResult, Vec<StateRow>) {
         let (epoch, last) = (SequencerEpoch(close.epoch), Revision(close.last));
-        let answers = close.answers.iter().map(LastAnswer::from).collect();
+        let answers = close.answers.iter().map(LastResponse::from).collect();
         if self.window.close(epoch, last, answers) {
-            return (Applied::Done, vec![Row::Window]);
+            return (PlacementApplyResult::Done, vec![StateRow::Window]);
         }
-        refused(format!("{epoch} cannot end at {last}: {} has a window up to {}", self.window.epoch, self.window.end))
+        rejected(format!("{epoch} cannot end at {last}: {} has a window up to {}", self.window.epoch, self.window.end))
     }
 
     /// The boundary never decreases. The sequencer has already checked that it is not in the future.
-    fn compact(&mut self, revision: Revision) -> (Applied, Vec<Row>) {
+    fn compact(&mut self, revision: Revision) -> (PlacementApplyResult, Vec<StateRow>) {
         if !self.marks.may_compact(revision) {
-            return (Applied::CompactedBefore, Vec::new());
+            return (PlacementApplyResult::CompactedBefore, Vec::new());
         }
         self.compacted_before = Some(self.marks.compacted.map_or(-1, |before| before.0));
         self.marks.compacted = Some(revision);
-        (Applied::Done, vec![Row::Marks])
+        (PlacementApplyResult::Done, vec![StateRow::Marks])
     }
 }
 
-fn refused(why: String) -> (Applied, Vec<Row>) {
-    (Applied::Refused(why), Vec::new())
+fn rejected(why: String) -> (PlacementApplyResult, Vec<StateRow>) {
+    (PlacementApplyResult::Refused(why), Vec::new())
 }

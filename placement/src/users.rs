@@ -21,11 +21,11 @@ use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, TokenKey, UserCha
 use braid_world::{sabotage, world};
 use tokio::time::{Instant, timeout_at};
 
-use crate::leader::Shared;
-use crate::machine::ProposeError;
-use crate::presence::PROXY_DOWN;
-use crate::state::{Applied, State};
-use crate::user_followers::{DECIDES, WAIT};
+use crate::auth_versions::{DECIDES, WAIT};
+use crate::context::PlacementContext;
+use crate::liveness::PROXY_DOWN;
+use crate::state::{PlacementApplyResult, PlacementState};
+use crate::state_machine::ProposeError;
 
 /// How long a proxy's request waits for a change. The proxy then sends the next one at once, so its permissions never expire.
 const HOLD: Duration = Duration::from_secs(1);
@@ -39,8 +39,8 @@ const SECRET_BYTES: usize = 32;
 
 /// Why a change of users and roles has failed.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Failed {
-    /// etcd refuses such a change, too.
+pub enum AuthChangeError {
+    /// etcd rejects such a change, too.
     Judged(EtcdStatus),
     /// An administrator has to do something first.
     NotYet(String),
@@ -52,30 +52,30 @@ pub enum Failed {
 
 /// Changes users or roles. When this returns, every proxy uses the change. The same holds for a refusal: to a client whose first attempt
 /// was not answered, "not granted" means that the right is gone.
-pub async fn change(shared: &Arc<Shared>, term: Term, change: Change) -> Result<(), Failed> {
+pub async fn change(shared: &Arc<PlacementContext>, term: Term, change: Change) -> Result<(), AuthChangeError> {
     let was_enabled = shared.replica.read(|state| state.users().is_enabled());
     let enables = matches!(change, Change::Enable(_));
     if enables && !was_enabled {
         proxies_know(shared, term).await?;
         if shared.replica.read(|state| state.users().token_keys().is_empty()) {
-            commit(shared, term, Change::TokenKey(drawn_key())).await?;
+            commit(shared, term, Change::TokenKey(random_key())).await?;
         }
     }
     let committed = commit(shared, term, change).await;
     let version = match &committed {
         Ok(version) => *version,
-        Err(Failed::Judged(_)) => shared.replica.read(|state| state.users().version()),
+        Err(AuthChangeError::Judged(_)) => shared.replica.read(|state| state.users().version()),
         Err(_) => return committed.map(drop),
     };
     // While authentication is off, no proxy uses it.
     let is_used = was_enabled || shared.replica.read(|state| state.users().is_enabled());
     sabotage!(A1, let is_used = false);
     if is_used {
-        spread(shared, term, version).await;
+        await_propagation(shared, term, version).await;
     }
     committed?;
-    match enables.then(|| ignorant(shared, term, version)).flatten() {
-        Some(name) => Err(Failed::NotYet(format!(
+    match enables.then(|| unconfirmed_proxy(shared, term, version)).flatten() {
+        Some(name) => Err(AuthChangeError::NotYet(format!(
             "authentication is enabled, but {name} has not confirmed it and serves unauthenticated clients until it reaches placement: \
              stop it, or repeat this command as root to check again"
         ))),
@@ -84,23 +84,23 @@ pub async fn change(shared: &Arc<Shared>, term: Term, change: Change) -> Result<
 }
 
 /// Returns the version that contains the change.
-async fn commit(shared: &Shared, term: Term, change: Change) -> Result<u64, Failed> {
+async fn commit(shared: &PlacementContext, term: Term, change: Change) -> Result<u64, AuthChangeError> {
     let op = Op::ChangeUsers(UserChange { change: Some(change) });
     let decided = tokio::time::timeout(COMMIT_TIMEOUT, shared.replica.propose(term, op)).await;
     shared.users.changed.send_replace(());
     match decided {
-        Ok(Ok(Applied::Users(result))) => result.map_err(Failed::Judged),
-        Ok(Ok(other)) => Err(Failed::Unknown(format!("a change of users returned {other:?}"))),
-        Ok(Err(why @ ProposeError::Unknown)) => Err(Failed::Unknown(why.to_string())),
-        Ok(Err(why)) => Err(Failed::NotDone(why.to_string())),
-        Err(_) => Err(Failed::Unknown(
+        Ok(Ok(PlacementApplyResult::Users(result))) => result.map_err(AuthChangeError::Judged),
+        Ok(Ok(other)) => Err(AuthChangeError::Unknown(format!("a change of users returned {other:?}"))),
+        Ok(Err(why @ ProposeError::Unknown)) => Err(AuthChangeError::Unknown(why.to_string())),
+        Ok(Err(why)) => Err(AuthChangeError::NotDone(why.to_string())),
+        Err(_) => Err(AuthChangeError::Unknown(
             "the placement group has not responded in time; is a majority of its members up?".to_owned(),
         )),
     }
 }
 
 /// Waits until no proxy uses a version older than `version`.
-async fn spread(shared: &Shared, term: Term, version: u64) {
+async fn await_propagation(shared: &PlacementContext, term: Term, version: u64) {
     let mut followed = shared.users.followed.subscribe();
     while let Some(until) = behind(shared, term, version) {
         _ = timeout_at(until, followed.changed()).await;
@@ -108,25 +108,25 @@ async fn spread(shared: &Shared, term: Term, version: u64) {
 }
 
 /// Until when some proxy may use an older version than `version`; `None`: none does.
-pub(crate) fn behind(shared: &Shared, term: Term, version: u64) -> Option<Instant> {
+pub(crate) fn behind(shared: &PlacementContext, term: Term, version: u64) -> Option<Instant> {
     shared.followers(term).behind(version, Instant::now())
 }
 
 /// Proxies before 0.1.0, and those that do not reach placement, would continue to serve everyone.
-async fn proxies_know(shared: &Shared, term: Term) -> Result<(), Failed> {
+async fn proxies_know(shared: &PlacementContext, term: Term) -> Result<(), AuthChangeError> {
     let mut followed = shared.users.followed.subscribe();
     let until = Instant::now() + WAIT;
-    while let Some(why) = stranger(shared, term) {
+    while let Some(why) = non_following_proxy_advice(shared, term) {
         if timeout_at(until, followed.changed()).await.is_err() {
-            return Err(Failed::NotYet(why));
+            return Err(AuthChangeError::NotYet(why));
         }
     }
     Ok(())
 }
 
 /// What to do about a proxy that was active recently, but does not follow users and roles.
-fn stranger(shared: &Shared, term: Term) -> Option<String> {
-    let (memory, now) = (shared.memory(term), Instant::now());
+fn non_following_proxy_advice(shared: &PlacementContext, term: Term) -> Option<String> {
+    let (leader_cache, now) = (shared.leader_cache(term), Instant::now());
     // Every proxy that is up sends its next request within this time. If it takes longer, the caller waits for it.
     let lately = now - HOLD;
     let cut_off = |name: &str| {
@@ -136,10 +136,10 @@ fn stranger(shared: &Shared, term: Term) -> Option<String> {
             PROXY_DOWN.as_secs()
         )
     };
-    let heard = memory.presence.proxies(now).into_iter().find_map(|proxy| {
+    let heard = leader_cache.liveness.proxies(now).into_iter().find_map(|proxy| {
         let (id, name) = (proxy.member.member_id, &proxy.member.name);
         let followers = shared.followers(term);
-        match (followers.follows(id), followers.has_asked(id, lately)) {
+        match (followers.follows(id), followers.has_requested(id, lately)) {
             (false, _) => Some(format!(
                 "{name} serves clients but does not enforce authentication: upgrade it, or stop it, and try again"
             )),
@@ -148,36 +148,36 @@ fn stranger(shared: &Shared, term: Term) -> Option<String> {
         }
     });
     // The previous leader may have been cut off together with its proxy, which was active until then.
-    let unheard = |state: &State| {
-        let proxy = state.proxies().find(|proxy| memory.presence.may_be_up_unheard(proxy.member_id, now));
+    let unheard = |state: &PlacementState| {
+        let proxy = state.proxies().find(|proxy| leader_cache.liveness.may_be_up_unheard(proxy.member_id, now));
         proxy.map(|proxy| cut_off(&proxy.name))
     };
     heard.or_else(|| shared.replica.read(unheard))
 }
 
 /// A proxy that was active recently and has not confirmed that it has `version`.
-fn ignorant(shared: &Shared, term: Term, version: u64) -> Option<String> {
-    let memory = shared.memory(term);
-    let up = memory.presence.proxies(Instant::now());
+fn unconfirmed_proxy(shared: &PlacementContext, term: Term, version: u64) -> Option<String> {
+    let leader_cache = shared.leader_cache(term);
+    let up = leader_cache.liveness.proxies(Instant::now());
     let ignorant = up.into_iter().find(|proxy| !shared.followers(term).has(proxy.member.member_id, version));
     ignorant.map(|proxy| proxy.member.name.clone())
 }
 
 /// Records which version a proxy uses, and answers when there is a newer one.
-pub async fn follow(shared: &Shared, term: Term, request: &FollowUsersRequest) -> FollowUsersResponse {
+pub async fn follow(shared: &PlacementContext, term: Term, request: &FollowUsersRequest) -> FollowUsersResponse {
     if request.at_once {
         let (version, news) =
-            shared.replica.read(|state| (state.users().version(), news(state.users(), request.version)));
+            shared.replica.read(|state| (state.users().version(), updates_since(state.users(), request.version)));
         return FollowUsersResponse { version, decide_ms: 0, ..news.unwrap_or_default() };
     }
     let deadline = Instant::now() + HOLD;
     let mut changed = shared.users.changed.subscribe();
     // Recorded before the state is read: a change that is not in this answer waits for this proxy.
     let newest = shared.replica.read(|state| state.users().version());
-    let version = shared.followers(term).heard(request, newest, Instant::now());
+    let version = shared.followers(term).on_request(request, newest, Instant::now());
     shared.users.followed.send_replace(());
     loop {
-        let news = shared.replica.read(|state| news(state.users(), version));
+        let news = shared.replica.read(|state| updates_since(state.users(), version));
         if let Some(news) = news {
             return news;
         }
@@ -192,7 +192,7 @@ fn nothing() -> FollowUsersResponse {
 }
 
 /// What a proxy with `version` lacks; `None`: nothing.
-fn news(book: &AuthStore, version: Option<u64>) -> Option<FollowUsersResponse> {
+fn updates_since(book: &AuthStore, version: Option<u64>) -> Option<FollowUsersResponse> {
     if version == Some(book.version()) {
         return None;
     }
@@ -203,20 +203,20 @@ fn news(book: &AuthStore, version: Option<u64>) -> Option<FollowUsersResponse> {
 }
 
 /// Creates a new key for tokens when the last one is old.
-pub async fn renew_keys(shared: &Shared, term: Term) {
+pub async fn renew_keys(shared: &PlacementContext, term: Term) {
     loop {
         tokio::time::sleep(KEY_CHECK_INTERVAL).await;
         let is_due = shared.replica.read(|state| {
             let since = state.users().token_keys().last().map_or(0, |key| key.since_ms);
             state.users().is_enabled() && world::unix_ms().saturating_sub(since) > KEY_LIFE.as_millis() as u64
         });
-        if is_due && let Err(why) = commit(shared, term, Change::TokenKey(drawn_key())).await {
+        if is_due && let Err(why) = commit(shared, term, Change::TokenKey(random_key())).await {
             tracing::warn!(?why, "failed to rotate the token signing key; still using the old one");
         }
     }
 }
 
-fn drawn_key() -> TokenKey {
+fn random_key() -> TokenKey {
     let secret: Vec<u8> = (0..SECRET_BYTES / 8).flat_map(|_| world::random_u64().to_be_bytes()).collect();
     TokenKey { id: 0, secret: secret.into(), since_ms: world::unix_ms() }
 }
@@ -228,11 +228,11 @@ mod tests {
     #[test]
     fn who_follows_is_told_what_it_lacks() {
         let mut book = AuthStore::default();
-        assert!(news(&book, None).is_some_and(|news| news.whole), "an empty state has to be sent, too");
-        assert_eq!(news(&book, Some(0)), None);
-        book.apply(Change::TokenKey(drawn_key())).expect("done");
-        let update = news(&book, Some(0)).expect("one change");
+        assert!(updates_since(&book, None).is_some_and(|news| news.whole), "an empty state has to be sent, too");
+        assert_eq!(updates_since(&book, Some(0)), None);
+        book.apply(Change::TokenKey(random_key())).expect("done");
+        let update = updates_since(&book, Some(0)).expect("one change");
         assert_eq!((update.version, update.rows.len(), update.whole), (1, 1, false));
-        assert!(news(&book, Some(7)).is_some_and(|news| news.whole), "it has a version that does not exist");
+        assert!(updates_since(&book, Some(7)).is_some_and(|news| news.whole), "it has a version that does not exist");
     }
 }

@@ -4,7 +4,7 @@
 //! process has been started once without it.
 
 use anyhow::{Context as _, Result, bail};
-use braid_placement::alone;
+use braid_placement::force_new_cluster;
 use tracing::warn;
 
 use crate::Settings;
@@ -14,7 +14,8 @@ use crate::folder::{Folder, PLACEMENT};
 pub fn record_flag(settings: &Settings, folder: &Folder) -> Result<()> {
     let dir = folder.path().join(PLACEMENT);
     if !settings.force_new_cluster {
-        return alone::forget(&dir).with_context(|| format!("--force-new-cluster: {}", dir.display()));
+        return force_new_cluster::clear_request(&dir)
+            .with_context(|| format!("--force-new-cluster: {}", dir.display()));
     }
     if folder.identity().is_none() || !dir.is_dir() {
         bail!(
@@ -23,7 +24,7 @@ pub fn record_flag(settings: &Settings, folder: &Folder) -> Result<()> {
             folder.path().display()
         );
     }
-    if !alone::want(&dir).with_context(|| format!("--force-new-cluster: {}", dir.display()))? {
+    if !force_new_cluster::record_request(&dir).with_context(|| format!("--force-new-cluster: {}", dir.display()))? {
         warn!(
             "--force-new-cluster has already been applied and is ignored: remove it from the command line; to apply it again, start once \
              without it"

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
-use braid_placement::{AutoCompaction, CheckSchedule, MemberConfig, Placement, PlacementConfig};
+use braid_placement::{AutoCompaction, CheckSchedule, MemberConfig, PlacementConfig, PlacementDriver};
 use braid_proto::pb::{Domain, ProxyMember};
 use braid_proto::service::InProcessSequencer;
 use bytes::Bytes;
@@ -53,7 +53,7 @@ fn may_begin(is_new: bool, folder: &Folder, membership: &Membership) -> bool {
 
 /// An open placement member.
 pub struct Member {
-    placement: Placement,
+    placement: PlacementDriver,
     id: u64,
     fabric: Arc<Fabric>,
     member_addresses: MemberAddresses,
@@ -97,13 +97,18 @@ impl Member {
         };
         let remembering = generation::follow(folder, &fabric.generations)?;
         let (addresses, generations) = (fabric.addresses.clone(), fabric.generations.clone());
-        let placement = Placement::open(config, fabric.transport(), addresses, generations).await?;
+        let placement = PlacementDriver::open(config, fabric.transport(), addresses, generations).await?;
         if membership.is_founded || folder.knows_cluster() {
             placement.has_existed();
         }
         fabric.registry.register(Domain::Placement, id, placement.inbound());
-        let member_addresses =
-            MemberAddresses::follow(membership, is_new, placement.is_founded(), &fabric.addresses, placement.roll());
+        let member_addresses = MemberAddresses::follow(
+            membership,
+            is_new,
+            placement.is_founded(),
+            &fabric.addresses,
+            placement.member_list(),
+        );
         info!(
             cluster = format!("{:016x}", membership.cluster_id.0),
             member = format!("{id:016x}"),
@@ -116,7 +121,7 @@ impl Member {
     /// Carries out `--force-new-cluster`, if it was given. The cluster port must be served meanwhile. Breaks if `stop` has come in
     /// time to cancel it.
     pub async fn continue_alone_if_wanted(&self, stop: impl Future<Output = ()>) -> Result<ControlFlow<()>> {
-        Ok(self.placement.continue_alone_if_wanted(stop).await?)
+        Ok(self.placement.maybe_force_new_cluster(stop).await?)
     }
 
     /// Saves the members and their addresses in the process's data folder. `known` is what the folder has now.
@@ -150,10 +155,10 @@ impl Member {
 
     /// The sequencer, for parts of the same process.
     pub fn number_service(&self) -> Arc<dyn InProcessSequencer> {
-        self.placement.number_service()
+        self.placement.revision_service()
     }
 
-    /// See [`Placement::drain`].
+    /// See [`PlacementDriver::drain`].
     pub async fn drain(&self) -> Option<String> {
         self.placement.drain().await
     }

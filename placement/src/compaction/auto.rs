@@ -32,7 +32,7 @@ pub enum AutoCompaction {
 
 /// Decides when to compact, and at which revision.
 #[derive(Debug)]
-pub struct Compactor {
+pub struct AutoCompactor {
     mode: AutoCompaction,
     /// The time of the next sample.
     next: Duration,
@@ -44,7 +44,7 @@ pub struct Compactor {
     last: i64,
 }
 
-impl Compactor {
+impl AutoCompactor {
     pub fn new(mode: AutoCompaction, now: Duration) -> Self {
         let (next, due) = match mode {
             AutoCompaction::Off => (Duration::MAX, Duration::MAX),
@@ -118,7 +118,7 @@ mod tests {
     }
 
     fn run_with(mode: AutoCompaction, span: Duration, newest: impl Fn(Duration) -> i64) -> Vec<(u64, i64)> {
-        let mut compactor = Compactor::new(mode, Duration::ZERO);
+        let mut compactor = AutoCompactor::new(mode, Duration::ZERO);
         let mut done = Vec::new();
         let mut now = Duration::ZERO;
         while now <= span {
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_compaction_that_failed_is_tried_at_the_next_sample() {
-        let mut compactor = Compactor::new(AutoCompaction::Periodic(5 * MINUTE), Duration::ZERO);
+        let mut compactor = AutoCompactor::new(AutoCompaction::Periodic(5 * MINUTE), Duration::ZERO);
         let mut tried = Vec::new();
         for second in 0..=361 {
             let now = second * SECOND;
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn a_member_that_has_followed_for_a_window_compacts_as_soon_as_it_leads() {
-        let mut compactor = Compactor::new(AutoCompaction::Periodic(5 * MINUTE), Duration::ZERO);
+        let mut compactor = AutoCompactor::new(AutoCompaction::Periodic(5 * MINUTE), Duration::ZERO);
         // As a follower, it only learns the last multiple of a hundred. Its results do not matter before it leads.
         for second in 0..600 {
             compactor.tick(second * SECOND, i64::from(second / 100 * 100) + 1);

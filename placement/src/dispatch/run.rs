@@ -10,51 +10,51 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::meters::Meters;
+use super::metrics::SchedulingMetrics;
 use super::send::send;
-use super::{notes, spare_ids};
-use crate::leader::Shared;
-use crate::presence::DISCONNECTED;
-use crate::state::State;
+use super::{handover_notes, id_pool};
+use crate::context::PlacementContext;
+use crate::liveness::DISCONNECTED;
+use crate::state::PlacementState;
 
 /// How many orders are sent at once: each is one call that waits for a store.
 const ORDERS_MAX: usize = 64;
 
 /// Runs the schedulers for as long as it is polled.
-pub async fn run(shared: &Shared, term: Term) {
-    tokio::join!(run_checks(shared, term), give(shared, term));
+pub async fn run(shared: &PlacementContext, term: Term) {
+    tokio::join!(run_checks(shared, term), send_orders(shared, term));
 }
 
-async fn run_checks(shared: &Shared, term: Term) {
-    let meters = Meters::new();
+async fn run_checks(shared: &PlacementContext, term: Term) {
+    let metrics = SchedulingMetrics::new();
     let mut ticks = tokio::time::interval(shared.setup.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         // Nothing moves before the cluster has its regions.
-        if shared.replica.read(State::regions_started)
-            && let Err(error) = spare_ids::refill(shared, term).await
+        if shared.replica.read(PlacementState::regions_started)
+            && let Err(error) = id_pool::refill(shared, term).await
         {
             tracing::debug!(%error, "failed to allocate peer and region ids");
         }
         let began = Instant::now();
-        let dispensable = schedule(shared, term, &meters);
+        let dispensable = schedule(shared, term, &metrics);
         leave_time(&mut ticks, began.elapsed());
         if let Some(dispensable) = dispensable {
             remove(shared, term, dispensable).await;
         }
-        if let Err(error) = notes::save(shared, term).await {
+        if let Err(error) = handover_notes::save(shared, term).await {
             tracing::debug!(%error, "failed to persist scheduler state for the next leader");
         }
-        super::hand_over::check(shared, term);
+        super::leader_transfer::check(shared, term);
         shared.work.notify_one();
         // An operator may have ended just because of the time. Wakes the tasks that are waiting for that.
-        shared.news.notify_waiters();
+        shared.auth_notifiers.notify_waiters();
     }
 }
 
 /// Leaves three quarters of the thread's time to heartbeats. Otherwise long runs would follow each other at once, all stores would seem
-/// silent, and that makes the runs longer.
+/// unresponsive, and that makes the runs longer.
 fn leave_time(ticks: &mut Interval, took: Duration) {
     if took * 4 > ticks.period() {
         ticks.reset_after(DISCONNECTED.min(took * 3));
@@ -62,20 +62,20 @@ fn leave_time(ticks: &mut Interval, took: Duration) {
 }
 
 /// Runs the schedulers once. Returns a store that can be removed.
-fn schedule(shared: &Shared, term: Term, meters: &Meters) -> Option<RemoveStore> {
-    let mut guard = shared.memory(term);
-    let memory = &mut *guard;
-    shared.replica.read(|state| memory.dispatch.sync(state, &memory.presence, &shared.setup.defaults));
-    let neighbour = super::hand_over::neighbour(shared, memory.dispatch.planner.map());
-    memory.dispatch.planner.map_mut().set_colocated_with_leader(neighbour);
-    memory.dispatch.tick();
-    memory.heat.maybe_sample(memory.dispatch.planner().map(), memory.dispatch.now_ms());
+fn schedule(shared: &PlacementContext, term: Term, metrics: &SchedulingMetrics) -> Option<RemoveStore> {
+    let mut guard = shared.leader_cache(term);
+    let leader_cache = &mut *guard;
+    shared.replica.read(|state| leader_cache.dispatch.sync(state, &leader_cache.liveness, &shared.setup.defaults));
+    let neighbour = super::leader_transfer::colocated_store(shared, leader_cache.dispatch.planner.map());
+    leader_cache.dispatch.planner.map_mut().set_colocated_with_leader(neighbour);
+    leader_cache.dispatch.tick();
+    leader_cache.heat.maybe_sample(leader_cache.dispatch.planner().map(), leader_cache.dispatch.now_ms());
     let now = Instant::now();
-    meters.set(&mut memory.dispatch, &memory.presence.backups, now);
-    memory.dispatch.dispensable(&memory.presence, now)
+    metrics.set(&mut leader_cache.dispatch, &leader_cache.liveness.backups, now);
+    leader_cache.dispatch.removable_store(&leader_cache.liveness, now)
 }
 
-async fn remove(shared: &Shared, term: Term, dispensable: RemoveStore) {
+async fn remove(shared: &PlacementContext, term: Term, dispensable: RemoveStore) {
     let (id, why) = (StoreId(dispensable.store_id), dispensable.why.clone());
     match shared.commit(term, Op::RemoveStore(dispensable)).await {
         Ok(_) => tracing::info!(store = %id, why, "store removed"),
@@ -83,11 +83,11 @@ async fn remove(shared: &Shared, term: Term, dispensable: RemoveStore) {
     }
 }
 
-async fn give(shared: &Shared, term: Term) {
+async fn send_orders(shared: &PlacementContext, term: Term) {
     let mut under_way = FuturesUnordered::new();
     loop {
         while under_way.len() < ORDERS_MAX {
-            let Some(order) = shared.memory(term).dispatch.next_order() else { break };
+            let Some(order) = shared.leader_cache(term).dispatch.next_order() else { break };
             under_way.push(send(shared, term, order));
         }
         tokio::select! {

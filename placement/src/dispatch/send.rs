@@ -12,27 +12,27 @@ use braid_proto::pb::{
 };
 use bytes::Bytes;
 
-use super::Dispatch;
-use crate::leader::Shared;
-use crate::orders::NoAnswer;
+use super::OperatorDispatcher;
+use crate::context::PlacementContext;
+use crate::store_admin::OrderError;
 
 /// How long a store has to answer an order. Longer than the time after which it gives up itself.
 const ATTEMPT: Duration = Duration::from_secs(12);
 
 /// Sends an order, and passes the answer to the planner.
-pub async fn send(shared: &Shared, term: Term, order: Order) {
-    let answer = give(shared, term, &order).await;
+pub async fn send(shared: &PlacementContext, term: Term, order: Order) {
+    let answer = call_store(shared, term, &order).await;
     {
-        let mut memory = shared.memory(term);
-        memory.dispatch.answered(&order, answer);
-        say(&memory.dispatch, &order);
+        let mut leader_cache = shared.leader_cache(term);
+        leader_cache.dispatch.on_order_response(&order, answer);
+        log_result(&leader_cache.dispatch, &order);
     }
     shared.work.notify_one();
-    shared.news.notify_waiters();
+    shared.auth_notifiers.notify_waiters();
 }
 
 /// Logs the result of an order.
-fn say(dispatch: &Dispatch, order: &Order) {
+fn log_result(dispatch: &OperatorDispatcher, order: &Order) {
     let (operator, region, step) = (order.operator, order.region.region_id(), &order.step);
     let operators = dispatch.planner().operators();
     if let Some(under_way) = operators.on(region).filter(|other| other.id == operator) {
@@ -40,7 +40,7 @@ fn say(dispatch: &Dispatch, order: &Order) {
     }
 }
 
-async fn give(shared: &Shared, term: Term, order: &Order) -> Answer {
+async fn call_store(shared: &PlacementContext, term: Term, order: &Order) -> Answer {
     // A removed store also leads regions, as long as they depend on it.
     let Some(leader) = shared.record(order.leader).map(|record| record.as_seen()) else {
         return Answer::Later(format!("{} is not a store of this cluster", order.leader));
@@ -76,14 +76,19 @@ async fn give(shared: &Shared, term: Term, order: &Order) -> Answer {
     })
 }
 
-async fn change_peers(shared: &Shared, leader: &Store, order: &Order, change: Change) -> Result<Answer, NoAnswer> {
+async fn change_peers(
+    shared: &PlacementContext,
+    leader: &Store,
+    order: &Order,
+    change: Change,
+) -> Result<Answer, OrderError> {
     let (region_id, epoch) = (order.region.id, order.region.epoch);
     let request = ChangePeersRequest { region_id, epoch, change: Some(change) };
     let answer = shared.orders.change_peers(leader, request, ATTEMPT).await?;
     Ok(region(answer.refusal, answer.region, answer.failed))
 }
 
-async fn transfer(shared: &Shared, leader: &Store, order: &Order, to: StoreId) -> Result<Answer, NoAnswer> {
+async fn transfer(shared: &PlacementContext, leader: &Store, order: &Order, to: StoreId) -> Result<Answer, OrderError> {
     let (region_id, epoch) = (order.region.id, order.region.epoch);
     let request = TransferLeaderRequest { region_id, epoch, to_store: to.0 };
     let answer = shared.orders.transfer_leader(leader, request, ATTEMPT).await?;

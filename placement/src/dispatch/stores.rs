@@ -1,43 +1,43 @@
 //! What schedulers learn about stores: which are up, what they should hold, and which ones replace others.
 //!
-//! If a silent store responds again, it keeps the replicas that regions still have there: operators that were started because of its
-//! silence are cancelled. Operators that would bring a replica to a silent store are cancelled if another store has its name.
+//! If an unresponsive store responds again, it keeps the replicas that regions still have there: operators that were started because of its
+//! silence are cancelled. Operators that would bring a replica to an unresponsive store are cancelled if another store has its name.
 
 use braid_planner::namesakes::{Named, Namesakes};
 use braid_planner::{By, Kind, Operator, Removal, StoreView};
 use braid_proto::id::{RegionId, StoreId};
 use tokio::time::Instant;
 
-use super::Dispatch;
-use crate::membership::roll;
-use crate::presence::Presence;
-use crate::state::{State, StoreRecord};
+use super::OperatorDispatcher;
+use crate::liveness::LivenessTracker;
+use crate::membership::member_list;
+use crate::state::{PlacementState, StoreRecord};
 
-impl Dispatch {
+impl OperatorDispatcher {
     /// Updates stores from the replicated state, and which ones are up.
-    pub(super) fn sync_stores(&mut self, state: &State, presence: &Presence) {
+    pub(super) fn sync_stores(&mut self, state: &PlacementState, liveness: &LivenessTracker) {
         let now = Instant::now();
-        self.sync_names(state, presence, now);
-        let emptied = roll::emptied(state);
+        self.sync_names(state, liveness, now);
+        let emptied = member_list::stores_to_empty(state);
         state.stores().for_each(|record| {
             let shall_hold_nothing = emptied.contains(&StoreId(record.store.id));
-            self.sync_store(record, presence, shall_hold_nothing, now);
+            self.sync_store(record, liveness, shall_hold_nothing, now);
         });
         self.planner.map_mut().weigh();
-        self.planner.map_mut().set_thin_load(|id| presence.stats(id));
+        self.planner.map_mut().set_thin_load(|id| liveness.stats(id));
     }
 
-    fn sync_names(&mut self, state: &State, presence: &Presence, now: Instant) {
+    fn sync_names(&mut self, state: &PlacementState, liveness: &LivenessTracker, now: Instant) {
         let there = state.stores().filter(|record| record.removed.is_none());
         let named = there.map(|record| {
             let id = StoreId(record.store.id);
-            let (speaks, silent) = (presence.speaks(id, now), !presence.is_up(id, now));
+            let (speaks, silent) = (liveness.is_heartbeating(id, now), !liveness.is_up(id, now));
             Named {
                 id,
                 name: &record.name,
                 speaks,
                 silent,
-                lived_ms: presence.lived_in_all(id, now).as_millis() as u64,
+                lived_ms: liveness.known_across_terms(id, now).as_millis() as u64,
             }
         });
         let found = Namesakes::among(named, self.settings.config.store_proven_ms_min);
@@ -55,7 +55,7 @@ impl Dispatch {
         }
     }
 
-    fn sync_store(&mut self, record: &StoreRecord, presence: &Presence, emptied: bool, now: Instant) {
+    fn sync_store(&mut self, record: &StoreRecord, liveness: &LivenessTracker, emptied: bool, now: Instant) {
         let (id, now_ms) = (StoreId(record.store.id), self.now_ms());
         let labels = record.labels();
         let known = self.planner.map().store(id);
@@ -65,12 +65,12 @@ impl Dispatch {
         if !same {
             map.put_store(id, labels, record.weight);
         }
-        let (store, speaks, removed) = (map.store_mut(id), presence.speaks(id, now), record.removed.is_some());
+        let (store, speaks, removed) = (map.store_mut(id), liveness.is_heartbeating(id, now), record.removed.is_some());
         store.name.clone_from(&record.name);
-        store.state = presence.planner_state(id, removed, now, now_ms);
-        store.silent_ms = presence.silence(id, now).as_millis() as u64;
-        store.pace = presence.pace(id);
-        store.is_warming_up = presence.is_warming_up(id, now);
+        store.state = liveness.planner_state(id, removed, now, now_ms);
+        store.silent_ms = liveness.unresponsive_for(id, now).as_millis() as u64;
+        store.pace = liveness.pace(id);
+        store.is_warming_up = liveness.is_warming_up(id, now);
         store.streams_snapshots = !matches!(record.store.version.get(..4), Some("0.1." | "0.2." | "0.3."));
         // A removed store that comes back serves as long as regions depend on it, and is drained meanwhile.
         store.draining = if removed { speaks } else { emptied || record.drain.is_some() };
@@ -79,7 +79,7 @@ impl Dispatch {
             (false, true) => Removal::Pending,
             (false, false) => Removal::None,
         };
-        if let Some(stats) = presence.stats(id) {
+        if let Some(stats) = liveness.stats(id) {
             map.set_space(id, stats.capacity_bytes, stats.available_bytes);
             map.set_full(id, &stats);
         }

@@ -10,12 +10,12 @@ use super::*;
 
 #[test]
 fn a_setting_of_a_newer_version_does_not_undo_the_others() {
-    let (mut state, setup, now) = (State::default(), Setup::new(3), Instant::now());
+    let (mut state, setup, now) = (PlacementState::default(), DispatchConfig::new(3), Instant::now());
     let settings = [("replicas", "5"), ("location-labels", "dc"), ("of-a-newer-version", "7")];
     let settings = HashMap::from(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
     state.apply(Op::SetScheduling(SetScheduling { settings, ..SetScheduling::default() }));
-    let mut dispatch = Dispatch::new(&setup, [], now);
-    dispatch.sync(&state, &Presence::new(now), &setup.defaults);
+    let mut dispatch = OperatorDispatcher::new(&setup, [], now);
+    dispatch.sync(&state, &LivenessTracker::new(now), &setup.defaults);
     assert_eq!(
         (dispatch.settings().config.replicas, dispatch.planner().map().location_labels()),
         (5, &["dc".to_owned()][..])
@@ -24,18 +24,18 @@ fn a_setting_of_a_newer_version_does_not_undo_the_others() {
 
 #[test]
 fn the_leader_that_has_founded_the_cluster_knows_its_first_borders() {
-    let (mut state, setup, now) = (State::default(), Setup::new(3), Instant::now());
-    let mut dispatch = Dispatch::new(&setup, [], now);
-    dispatch.sync(&state, &Presence::new(now), &setup.defaults);
+    let (mut state, setup, now) = (PlacementState::default(), DispatchConfig::new(3), Instant::now());
+    let mut dispatch = OperatorDispatcher::new(&setup, [], now);
+    dispatch.sync(&state, &LivenessTracker::new(now), &setup.defaults);
     let regions = vec![Region { id: 1, start: "m".into(), ..Region::default() }];
     state.apply(Op::FirstRegions(FirstRegions { regions }));
-    dispatch.sync(&state, &Presence::new(now), &setup.defaults);
+    dispatch.sync(&state, &LivenessTracker::new(now), &setup.defaults);
     assert!(dispatch.planner().map().first_borders.contains(&b"m"[..]));
 }
 
 /// A leader that knows the only region, which the first of these peers leads.
-fn with_region(peers: Vec<Peer>) -> Dispatch {
-    let mut dispatch = Dispatch::new(&Setup::new(3), [], Instant::now());
+fn with_region(peers: Vec<Peer>) -> OperatorDispatcher {
+    let mut dispatch = OperatorDispatcher::new(&DispatchConfig::new(3), [], Instant::now());
     for peer in &peers {
         dispatch.planner.map_mut().put_store(StoreId(peer.store_id), BTreeMap::new(), 1.0);
     }
@@ -50,7 +50,8 @@ fn with_region(peers: Vec<Peer>) -> Dispatch {
 #[test]
 fn store_is_needed_by_a_change_of_voters_that_is_already_ordered() {
     let mut dispatch = with_region(vec![Peer::voter(11, 1), Peer::voter(12, 2), Peer::voter(13, 3)]);
-    let can_spare = |dispatch: &Dispatch| [1, 2].map(|id| dispatch.can_spare(&[StoreId(id)], &BTreeSet::new()).is_ok());
+    let can_spare =
+        |dispatch: &OperatorDispatcher| [1, 2].map(|id| dispatch.can_spare(&[StoreId(id)], &BTreeSet::new()).is_ok());
     assert_eq!(can_spare(&dispatch), [true, true]);
     let plan = Plan::towards(dispatch.planner.map().region(RegionId(9)).unwrap(), &[StoreId(1)], None);
     dispatch.start(plan.unwrap()).unwrap();

@@ -16,20 +16,20 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
-use super::{leave, surge};
-use crate::chronicle::changes;
-use crate::leader::{CommitError, Shared};
-use crate::machine::ProposeError;
+use super::{leave, replica_surge};
+use crate::context::{CommitError, PlacementContext};
+use crate::event_log::admin_changes;
 use crate::membership::join;
-use crate::membership::roll::{self, MEMBERS_MAX, MemberConfig};
+use crate::membership::member_list::{self, MEMBERS_MAX, MemberConfig};
 use crate::proxies;
-use crate::readiness::{self, Process};
+use crate::readiness::{self, ProcessRef};
+use crate::state_machine::ProposeError;
 
 /// How long a change waits for placement's group.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time that a client waits for a member to leave.
 const LEAVE_TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// How long a new leader waits for reports on all regions, before it refuses requests that depend on them.
+/// How long a new leader waits for reports on all regions, before it rejects requests that depend on them.
 const REGION_REPORTS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often it is checked whether a learner has its data.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,7 +37,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const ALARMS_MAX: usize = 100;
 
 #[derive(Debug, PartialEq)]
-pub enum Failed {
+pub enum MemberListChangeError {
     /// The client gets this error.
     Judged(EtcdError),
     /// Another member leads now. Ask that one.
@@ -48,13 +48,13 @@ pub enum Failed {
     Unknown(String),
 }
 
-impl From<EtcdStatus> for Failed {
+impl From<EtcdStatus> for MemberListChangeError {
     fn from(status: EtcdStatus) -> Self {
         Self::Judged(status.into())
     }
 }
 
-impl From<CommitError> for Failed {
+impl From<CommitError> for MemberListChangeError {
     fn from(error: CommitError) -> Self {
         match error {
             CommitError::Refused(why) => Self::NotDone(why),
@@ -64,12 +64,16 @@ impl From<CommitError> for Failed {
     }
 }
 
-fn refused(why: String) -> Failed {
-    Failed::Judged(EtcdError { code: Code::FailedPrecondition.into(), message: format!("braid: {why}") })
+fn rejected(why: String) -> MemberListChangeError {
+    MemberListChangeError::Judged(EtcdError { code: Code::FailedPrecondition.into(), message: format!("braid: {why}") })
 }
 
 /// Does what a client requests. Returns the id of a new member, otherwise 0.
-pub async fn change(shared: &Shared, term: Term, request: ChangeMembersRequest) -> Result<u64, Failed> {
+pub async fn change(
+    shared: &PlacementContext,
+    term: Term,
+    request: ChangeMembersRequest,
+) -> Result<u64, MemberListChangeError> {
     let client_timeout = Duration::from_millis(request.patience_ms.into()).min(LEAVE_TIMEOUT_MAX);
     let (strict, learners_max) = (!request.unchecked, request.learners_max as usize);
     match request.change {
@@ -77,15 +81,15 @@ pub async fn change(shared: &Shared, term: Term, request: ChangeMembersRequest) 
         Some(Change::Remove(id)) => remove(shared, term, id, strict, Instant::now() + client_timeout).await?,
         Some(Change::Promote(id)) => promote(shared, term, id, strict, client_timeout).await?,
         Some(Change::Update(update)) => move_to(shared, term, update).await?,
-        Some(Change::Keep(id)) => keep(shared, term, id).await?,
+        Some(Change::Keep(id)) => cancel_removal(shared, term, id).await?,
         Some(Change::Raise(alarm)) => {
             if alarm == UNFINISHED_RESTORE {
-                shared.memory(term).presence.note_restore(Instant::now());
+                shared.leader_cache(term).liveness.note_restore(Instant::now());
             }
-            edit(shared, term, |roll| {
-                if !roll.alarms.contains(&alarm) && roll.alarms.len() < ALARMS_MAX {
-                    roll.alarms.push(alarm);
-                    roll.alarms.sort_unstable_by_key(|alarm| (alarm.member_id, alarm.kind));
+            edit(shared, term, |member_list| {
+                if !member_list.alarms.contains(&alarm) && member_list.alarms.len() < ALARMS_MAX {
+                    member_list.alarms.push(alarm);
+                    member_list.alarms.sort_unstable_by_key(|alarm| (alarm.member_id, alarm.kind));
                 }
                 Ok(())
             })
@@ -97,13 +101,15 @@ pub async fn change(shared: &Shared, term: Term, request: ChangeMembersRequest) 
                 true => meant == UNFINISHED_RESTORE,
                 false => [0, alarm.member_id].contains(&meant.member_id) && [0, alarm.kind].contains(&meant.kind),
             };
-            edit(shared, term, |roll| {
-                roll.alarms.retain(|alarm| !is_meant(alarm));
+            edit(shared, term, |member_list| {
+                member_list.alarms.retain(|alarm| !is_meant(alarm));
                 Ok(())
             })
             .await?;
         }
-        None => return Err(Failed::NotDone("this version does not support the requested change".to_owned())),
+        None => {
+            return Err(MemberListChangeError::NotDone("this version does not support the requested change".to_owned()));
+        }
     }
     Ok(0)
 }
@@ -112,36 +118,36 @@ pub async fn change(shared: &Shared, term: Term, request: ChangeMembersRequest) 
 /// the roll may have changed since the caller last read it.
 ///
 /// # Errors
-/// See [`Failed`]. If `change` returns an error, nothing is committed.
+/// See [`MemberListChangeError`]. If `change` returns an error, nothing is committed.
 pub async fn edit<T>(
-    shared: &Shared,
+    shared: &PlacementContext,
     term: Term,
-    change: impl FnOnce(&mut Roll) -> Result<T, Failed>,
-) -> Result<T, Failed> {
-    let turn = shared.turn().await.map_err(Failed::NotDone)?;
-    let before = shared.replica.read(|state| state.roll().clone());
-    let mut roll = before.clone();
-    let changed = change(&mut roll)?;
-    if roll == before {
+    change: impl FnOnce(&mut Roll) -> Result<T, MemberListChangeError>,
+) -> Result<T, MemberListChangeError> {
+    let turn = shared.lock_changes().await.map_err(MemberListChangeError::NotDone)?;
+    let before = shared.replica.read(|state| state.member_list().clone());
+    let mut member_list = before.clone();
+    let changed = change(&mut member_list)?;
+    if member_list == before {
         return Ok(changed);
     }
-    let alarms = roll.alarms.clone();
-    match timeout(TIMEOUT, shared.commit_in_turn(turn, term, Op::SetRoll(roll))).await {
+    let alarms = member_list.alarms.clone();
+    match timeout(TIMEOUT, shared.commit_locked(turn, term, Op::SetRoll(member_list))).await {
         Ok(Ok(_)) => {
-            changes::alarms_set(&shared.chronicle, term, &before.alarms, &alarms);
+            admin_changes::alarms_set(&shared.event_log, term, &before.alarms, &alarms);
             shared.resync(term);
             Ok(changed)
         }
         Ok(Err(error)) => Err(error.into()),
-        Err(_) => Err(Failed::Unknown(
+        Err(_) => Err(MemberListChangeError::Unknown(
             "the placement group has not responded in time; is a majority of its members up?".to_owned(),
         )),
     }
 }
 
 /// Creates the first roll of a cluster whose members have never changed.
-pub fn begin(shared: &Shared, roll: &mut Roll) {
-    if !roll.members.is_empty() {
+pub fn initial_member_list(shared: &PlacementContext, member_list: &mut Roll) {
+    if !member_list.members.is_empty() {
         return;
     }
     let scheme = if shared.has_peer_tls { "https" } else { "http" };
@@ -151,46 +157,53 @@ pub fn begin(shared: &Shared, roll: &mut Roll) {
             heard.filter(|urls| !urls.is_empty()).unwrap_or(vec![format!("{scheme}://{}", member.peer_addr)]);
         RollMember { id: member.id, name: member.name.clone(), peer_urls, ..Default::default() }
     };
-    roll.members = shared.founders.iter().map(member).collect();
-    roll.members.sort_unstable_by_key(|member| member.id);
-    roll.replicas_max = shared.replicas_max as u32;
+    member_list.members = shared.founders.iter().map(member).collect();
+    member_list.members.sort_unstable_by_key(|member| member.id);
+    member_list.replicas_max = shared.replicas_max as u32;
 }
 
 /// The voters that respond now, including this member.
-async fn active(shared: &Shared, roll: &Roll) -> Vec<u64> {
-    let voters = roll.members.iter().filter(|member| !member.learner).map(|member| member.id);
-    let asked = join_all(voters.map(async |id| (id, id == shared.member || shared.ask(id).await.is_ok())));
+async fn active(shared: &PlacementContext, member_list: &Roll) -> Vec<u64> {
+    let voters = member_list.members.iter().filter(|member| !member.learner).map(|member| member.id);
+    let asked =
+        join_all(voters.map(async |id| (id, id == shared.member || shared.fetch_member_status(id).await.is_ok())));
     asked.await.into_iter().filter(|(_, answers)| *answers).map(|(id, _)| id).collect()
 }
 
-fn begun(shared: &Shared) -> Roll {
-    let mut roll = shared.replica.read(|state| state.roll().clone());
-    begin(shared, &mut roll);
-    roll
+fn begun(shared: &PlacementContext) -> Roll {
+    let mut member_list = shared.replica.read(|state| state.member_list().clone());
+    initial_member_list(shared, &mut member_list);
+    member_list
 }
 
 /// The same, if the client wants etcd's checks.
-async fn active_if(strict: bool, shared: &Shared, roll: &Roll) -> Option<Vec<u64>> {
-    if strict { Some(active(shared, roll).await) } else { None }
+async fn active_if(strict: bool, shared: &PlacementContext, member_list: &Roll) -> Option<Vec<u64>> {
+    if strict { Some(active(shared, member_list).await) } else { None }
 }
 
-async fn add(shared: &Shared, term: Term, new: AddMember, strict: bool, learners_max: usize) -> Result<u64, Failed> {
-    let url = roll::peer_url(&new.peer_urls)?;
+async fn add(
+    shared: &PlacementContext,
+    term: Term,
+    new: AddMember,
+    strict: bool,
+    learners_max: usize,
+) -> Result<u64, MemberListChangeError> {
+    let url = member_list::peer_url(&new.peer_urls)?;
     let active = active_if(strict, shared, &begun(shared)).await;
     let id = world::random_u64().max(1);
     let member = RollMember { id, peer_urls: vec![url.clone()], learner: new.learner, ..Default::default() };
-    edit(shared, term, |roll| {
-        begin(shared, roll);
+    edit(shared, term, |member_list| {
+        initial_member_list(shared, member_list);
         if let Some(active) = &active {
-            roll::may_add(roll, new.learner, active).inspect_err(|why| say_refused(*why, active))?;
+            member_list::may_add(member_list, new.learner, active).inspect_err(|why| log_rejected(*why, active))?;
         }
-        if roll.members.len() >= MEMBERS_MAX {
-            return Err(refused(format!(
+        if member_list.members.len() >= MEMBERS_MAX {
+            return Err(rejected(format!(
                 "a cluster supports at most {MEMBERS_MAX} members; for more capacity and throughput, add `braid store` and `braid proxy`"
             )));
         }
-        surge::maybe_start(shared, term, roll, id);
-        Ok(roll::add(roll, member, learners_max)?)
+        replica_surge::maybe_start(shared, term, member_list, id);
+        Ok(member_list::add(member_list, member, learners_max)?)
     })
     .await?;
     tracing::info!(member = format!("{id:016x}"), url, learner = new.learner, "a member was added");
@@ -198,11 +211,11 @@ async fn add(shared: &Shared, term: Term, new: AddMember, strict: bool, learners
 }
 
 /// Ends each surge when it is due, for as long as it is polled.
-pub async fn end_surges(shared: &Shared, term: Term) {
+pub async fn end_surges(shared: &PlacementContext, term: Term) {
     loop {
-        let why = surge::wait_for_end(shared, term).await;
-        let ended = edit(shared, term, |roll| {
-            roll.surge = false;
+        let why = replica_surge::wait_for_end(shared, term).await;
+        let ended = edit(shared, term, |member_list| {
+            member_list.surge = false;
             Ok(())
         });
         match ended.await {
@@ -213,47 +226,55 @@ pub async fn end_surges(shared: &Shared, term: Term) {
 }
 
 /// Logs what etcd's error does not say.
-fn say_refused(why: EtcdStatus, active: &[u64]) {
+fn log_rejected(why: EtcdStatus, active: &[u64]) {
     tracing::warn!(why = why.message, responding = active.len(), "membership change rejected");
 }
 
-async fn remove(shared: &Shared, term: Term, id: u64, strict: bool, deadline: Instant) -> Result<(), Failed> {
-    let roll = begun(shared);
-    let Some(member) = roll.members.iter().find(|member| member.id == id) else {
-        return proxies::remove(shared, term, id).await.map_err(Failed::Judged);
+async fn remove(
+    shared: &PlacementContext,
+    term: Term,
+    id: u64,
+    strict: bool,
+    deadline: Instant,
+) -> Result<(), MemberListChangeError> {
+    let member_list = begun(shared);
+    let Some(member) = member_list.members.iter().find(|member| member.id == id) else {
+        return proxies::remove(shared, term, id).await.map_err(MemberListChangeError::Judged);
     };
     if !member.leaves {
-        let active = active_if(strict, shared, &roll).await;
-        let may_leave = |roll: &Roll| {
-            let judged = roll::may_remove(roll, id, active.as_deref());
-            judged.inspect_err(|why| say_refused(*why, active.as_deref().unwrap_or_default()))
+        let active = active_if(strict, shared, &member_list).await;
+        let may_leave = |member_list: &Roll| {
+            let judged = member_list::may_remove(member_list, id, active.as_deref());
+            judged.inspect_err(|why| log_rejected(*why, active.as_deref().unwrap_or_default()))
         };
-        may_leave(&roll)?;
+        may_leave(&member_list)?;
         if let Err(why) =
-            leave::refuse_loss(shared, term, member, deadline.min(Instant::now() + REGION_REPORTS_TIMEOUT)).await
+            leave::reject_loss(shared, term, member, deadline.min(Instant::now() + REGION_REPORTS_TIMEOUT)).await
         {
             tracing::warn!(name = member.name, why, "member removal rejected");
-            return Err(refused(format!("cannot remove {}: {why}", member.name)));
+            return Err(rejected(format!("cannot remove {}: {why}", member.name)));
         }
         if id == shared.member {
-            return Err(hand_over(shared, term).await.map_or_else(Failed::from, |()| Failed::NotLeader));
+            return Err(hand_over(shared, term)
+                .await
+                .map_or_else(MemberListChangeError::from, |()| MemberListChangeError::NotLeader));
         }
-        edit(shared, term, |roll| {
-            begin(shared, roll);
+        edit(shared, term, |member_list| {
+            initial_member_list(shared, member_list);
             // Again, because other members may have begun to leave.
-            may_leave(roll)?;
-            roll::find(roll, id)?.leaves = true;
+            may_leave(member_list)?;
+            member_list::find(member_list, id)?.leaves = true;
             Ok(())
         })
         .await?;
         tracing::info!(name = member.name, member = format!("{id:016x}"), "a member is being removed");
     }
     // Another member may lead by now and remove it. This one learns of that as well.
-    let mut roll = shared.replica.roll();
-    let gone = roll.wait_for(|roll| roll.members.iter().all(|member| member.id != id));
+    let mut member_list = shared.replica.member_list();
+    let gone = member_list.wait_for(|member_list| member_list.members.iter().all(|member| member.id != id));
     match timeout_at(deadline, gone).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(_)) => Err(Failed::Unknown("this member is stopping".to_owned())),
+        Ok(Err(_)) => Err(MemberListChangeError::Unknown("this member is stopping".to_owned())),
         Err(_) => Err(leave::can_be_spared(shared, term, member).map_or_else(
             |why| {
                 let (name, id) = (&member.name, member.id);
@@ -261,7 +282,7 @@ async fn remove(shared: &Shared, term: Term, id: u64, strict: bool, deadline: In
                     "braid: {name} is being removed, and is waiting: {why}. It leaves as soon as it is no longer needed; `braid admin \
                      member cancel-removal {id:016x}` keeps it"
                 );
-                Failed::Judged(EtcdError { code: Code::Unavailable.into(), message })
+                MemberListChangeError::Judged(EtcdError { code: Code::Unavailable.into(), message })
             },
             |()| error::TIMEOUT.into(),
         )),
@@ -269,20 +290,20 @@ async fn remove(shared: &Shared, term: Term, id: u64, strict: bool, deadline: In
 }
 
 /// Cancels a removal that has not ended yet.
-async fn keep(shared: &Shared, term: Term, id: u64) -> Result<(), Failed> {
+async fn cancel_removal(shared: &PlacementContext, term: Term, id: u64) -> Result<(), MemberListChangeError> {
     // Held so that the peer does not end meanwhile.
     let _not_now = shared.joining.lock().await;
-    let roll = begun(shared);
-    let member = roll.members.iter().find(|member| member.id == id).ok_or(error::MEMBER_NOT_FOUND)?;
+    let member_list = begun(shared);
+    let member = member_list.members.iter().find(|member| member.id == id).ok_or(error::MEMBER_NOT_FOUND)?;
     if !member.leaves {
-        return Err(refused(format!("{} is not being removed", member.name)));
+        return Err(rejected(format!("{} is not being removed", member.name)));
     }
     let group = shared.peer().ok_or(error::NO_LEADER)?.region();
     if group.peer_on(StoreId(id)).is_none() {
-        return Err(refused(format!("{} has already left the placement group; add it again", member.name)));
+        return Err(rejected(format!("{} has already left the placement group; add it again", member.name)));
     }
-    edit(shared, term, |roll| {
-        roll::find(roll, id)?.leaves = false;
+    edit(shared, term, |member_list| {
+        member_list::find(member_list, id)?.leaves = false;
         Ok(())
     })
     .await?;
@@ -294,13 +315,13 @@ async fn keep(shared: &Shared, term: Term, id: u64) -> Result<(), Failed> {
 ///
 /// # Errors
 /// No other member has taken over.
-pub async fn hand_over(shared: &Shared, term: Term) -> Result<(), EtcdStatus> {
-    let roll = begun(shared);
-    let mut heirs = active(shared, &roll).await;
+pub async fn hand_over(shared: &PlacementContext, term: Term) -> Result<(), EtcdStatus> {
+    let member_list = begun(shared);
+    let mut heirs = active(shared, &member_list).await;
     heirs.retain(|id| *id != shared.member);
-    heirs.sort_by_key(|id| roll.members.iter().any(|member| member.id == *id && member.leaves));
-    for heir in heirs {
-        if proxies::give_way(shared, term, heir).await.is_ok() {
+    heirs.sort_by_key(|id| member_list.members.iter().any(|member| member.id == *id && member.leaves));
+    for successor in heirs {
+        if proxies::move_leader(shared, term, successor).await.is_ok() {
             return Ok(());
         }
     }
@@ -309,9 +330,15 @@ pub async fn hand_over(shared: &Shared, term: Term) -> Result<(), EtcdStatus> {
 
 /// Makes a learner a voter once it has the log, and its store has its replicas. The store gets them from the first request at the latest,
 /// without votes. If they are not complete within half of `client_timeout`, the client gets an error, and nothing depends on the learner.
-async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_timeout: Duration) -> Result<(), Failed> {
+async fn promote(
+    shared: &PlacementContext,
+    term: Term,
+    id: u64,
+    strict: bool,
+    client_timeout: Duration,
+) -> Result<(), MemberListChangeError> {
     let (deadline, answer_by) = (Instant::now() + client_timeout / 2, Instant::now() + client_timeout * 4 / 5);
-    let member = &roll::learner(&mut begun(shared), id)?.clone();
+    let member = &member_list::learner(&mut begun(shared), id)?.clone();
     let handle = shared.peer().ok_or(error::NO_LEADER)?;
     let in_sync = || {
         let peer = handle.region().peer_on(StoreId(id)).map(|peer| peer.id);
@@ -321,21 +348,21 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_time
     if handle.region().peer_on(StoreId(id)).is_none() {
         return Err(error::LEARNER_NOT_READY.into());
     }
-    edit(shared, term, |roll| {
+    edit(shared, term, |member_list| {
         if strict {
-            roll::may_promote(roll)?;
+            member_list::may_promote(member_list)?;
         }
-        roll::learner(roll, id)?.promoted = true;
-        surge::maybe_start(shared, term, roll, id);
+        member_list::learner(member_list, id)?.promoted = true;
+        replica_surge::maybe_start(shared, term, member_list, id);
         Ok(())
     })
     .await?;
     let peer_id = loop {
-        let says = shared.ask(id).await;
-        // The member may have ended since the last check, or be back with an empty folder and another peer.
+        let says = shared.fetch_member_status(id).await;
+        // The member may have ended since the last check, or be back with an empty directory and another peer.
         let why = match (says, in_sync()) {
             (Err(why), _) => why,
-            (Ok(says), Some(peer)) if says.peer_id == peer => match lacks(shared, term, member) {
+            (Ok(says), Some(peer)) if says.peer_id == peer => match missing_data(shared, term, member) {
                 None => break peer,
                 Some(why) => why,
             },
@@ -347,8 +374,8 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_time
         }
         sleep(CHECK_INTERVAL).await;
     };
-    edit(shared, term, |roll| {
-        let member = roll::find(roll, id)?;
+    edit(shared, term, |member_list| {
+        let member = member_list::find(member_list, id)?;
         (member.learner, member.promoted) = (false, false);
         Ok(())
     })
@@ -363,7 +390,7 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_time
     };
     let answer = join::join(shared, term, request).await;
     if !answer.joined {
-        return Err(Failed::Unknown(format!("it is not a voter yet: {}", answer.waits)));
+        return Err(MemberListChangeError::Unknown(format!("it is not a voter yet: {}", answer.waits)));
     }
     // Its replicas get their votes now. That copies nothing, and continues if the client cannot wait for it.
     while readiness_of(shared, term, member).known() != Known::Ready && Instant::now() + CHECK_INTERVAL < answer_by {
@@ -373,34 +400,34 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_time
 }
 
 /// What the store of a learner lacks, or why that is not known.
-fn lacks(shared: &Shared, term: Term, member: &RollMember) -> Option<String> {
+fn missing_data(shared: &PlacementContext, term: Term, member: &RollMember) -> Option<String> {
     let readiness = readiness_of(shared, term, member);
     (readiness.known() != Known::Ready).then_some(readiness.why)
 }
 
 /// What the probes of a member's process are told.
-fn readiness_of(shared: &Shared, term: Term, member: &RollMember) -> Readiness {
+fn readiness_of(shared: &PlacementContext, term: Term, member: &RollMember) -> Readiness {
     shared.resync(term);
-    let memory = shared.memory(term);
+    let leader_cache = shared.leader_cache(term);
     shared.replica.read(|state| {
         let serves = |id: u64| state.proxy(id).is_some();
-        if !serves(member.id) && state.roll().members.iter().any(|other| serves(other.id)) {
+        if !serves(member.id) && state.member_list().members.iter().any(|other| serves(other.id)) {
             return Readiness { why: "its server does not serve clients yet".to_owned(), ..Readiness::default() };
         }
-        let process = Process { name: &member.name, peer_urls: &member.peer_urls };
-        readiness::judge(state, &memory, &process, Instant::now())
+        let process = ProcessRef { name: &member.name, peer_urls: &member.peer_urls };
+        readiness::evaluate(state, &leader_cache, &process, Instant::now())
     })
 }
 
-async fn move_to(shared: &Shared, term: Term, update: UpdateMember) -> Result<(), Failed> {
-    let url = roll::peer_url(&update.peer_urls)?;
+async fn move_to(shared: &PlacementContext, term: Term, update: UpdateMember) -> Result<(), MemberListChangeError> {
+    let url = member_list::peer_url(&update.peer_urls)?;
     let id = update.member_id;
     let before = shared.replica.read(|state| state.proxy(id).map(|proxy| proxy.peer_urls.clone()));
-    edit(shared, term, |roll| {
-        begin(shared, roll);
-        roll::find(roll, id)?;
-        roll::refuse_known_url(roll, id, std::slice::from_ref(&url))?;
-        let member = roll::find(roll, id)?;
+    edit(shared, term, |member_list| {
+        initial_member_list(shared, member_list);
+        member_list::find(member_list, id)?;
+        member_list::reject_known_url(member_list, id, std::slice::from_ref(&url))?;
+        let member = member_list::find(member_list, id)?;
         let known = std::mem::replace(&mut member.peer_urls, vec![url]);
         member.peer_urls_before = before.filter(|urls| !urls.is_empty()).unwrap_or(known);
         Ok(())

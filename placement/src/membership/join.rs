@@ -13,13 +13,13 @@ use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{JoinRequest, JoinResponse, Peer, Region, RollMember};
 use tokio::time::Instant;
 
-use crate::leader::Shared;
-use crate::machine::propose_change;
-use crate::membership::others::Says;
-use crate::membership::roll::{self, MemberConfig};
-use crate::membership::{alone, change, dropped, surge, trust};
-use crate::overview::address;
-use crate::state::State;
+use crate::context::PlacementContext;
+use crate::membership::member_client::MemberStatusResult;
+use crate::membership::member_list::{self, MemberConfig};
+use crate::membership::{change, dir_trust, force_new_cluster, lost_changes, replica_surge};
+use crate::state::PlacementState;
+use crate::state_machine::propose_change;
+use crate::store_overview::address;
 
 /// How long the leader works on one request. The member repeats it.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ const PEER_IDS_FROM: u64 = 100;
 
 /// What a member needs next.
 #[derive(Debug, PartialEq)]
-enum Step {
+enum JoinStep {
     Change(PeerChange),
     /// Nothing: its peer has just been added, with this id.
     Added(u64),
@@ -40,23 +40,25 @@ enum Step {
 
 /// The next step for `member`, which says that its peer is `own` (0: none). `group` is the current group, `added` the peer that was added
 /// for this request, and `learner` whether the member should have no vote.
-fn next(group: &Region, member: StoreId, own: u64, added: u64, learner: bool) -> Step {
+fn next(group: &Region, member: StoreId, own: u64, added: u64, learner: bool) -> JoinStep {
     match group.peer_on(member) {
         // Each change of the group increases `conf_ver`, so ids are never reused, and later ones are higher.
         None => {
             let id = PEER_IDS_FROM + group.region_epoch().conf_ver;
-            Step::Change(PeerChange::AddLearner(Peer::learner(id, member.0)))
+            JoinStep::Change(PeerChange::AddLearner(Peer::learner(id, member.0)))
         }
-        Some(peer) if peer.id == own && (!peer.learner || learner) => Step::Joined(own),
-        Some(peer) if peer.id == own => Step::Change(PeerChange::Voters { promote: vec![member], demote: Vec::new() }),
-        Some(peer) if peer.id == added => Step::Added(added),
-        Some(peer) if peer.learner => Step::Change(PeerChange::Remove(member)),
-        Some(_) => Step::Change(PeerChange::Voters { promote: Vec::new(), demote: vec![member] }),
+        Some(peer) if peer.id == own && (!peer.learner || learner) => JoinStep::Joined(own),
+        Some(peer) if peer.id == own => {
+            JoinStep::Change(PeerChange::Voters { promote: vec![member], demote: Vec::new() })
+        }
+        Some(peer) if peer.id == added => JoinStep::Added(added),
+        Some(peer) if peer.learner => JoinStep::Change(PeerChange::Remove(member)),
+        Some(_) => JoinStep::Change(PeerChange::Voters { promote: Vec::new(), demote: vec![member] }),
     }
 }
 
-/// Why a request is refused, given the answer of the member when it is asked back.
-fn objection(request: &JoinRequest, says: &Says) -> Option<String> {
+/// Why a request is rejected, given the answer of the member when it is asked back.
+fn rejection_reason(request: &JoinRequest, says: &MemberStatusResult) -> Option<String> {
     match says {
         Err(why) => Some(format!("the member does not confirm the request at its address in --initial-cluster: {why}")),
         Ok(says) if says.peer_id != 0 && says.peer_id != request.peer_id => {
@@ -67,35 +69,35 @@ fn objection(request: &JoinRequest, says: &Says) -> Option<String> {
 }
 
 /// Does the next steps for a member, as far as possible. Called by the leader of `term`, for one member at a time.
-pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResponse {
+pub async fn join(shared: &PlacementContext, term: Term, request: JoinRequest) -> JoinResponse {
     if request.has_lost {
-        alone::make_up_for_another(shared).await;
+        force_new_cluster::compensate_for_another(shared).await;
         return JoinResponse { is_made_up_for: true, ..Default::default() };
     }
-    dropped::report(shared, term, &request);
+    lost_changes::report(shared, term, &request);
     let member = StoreId(request.member_id);
     let Some(handle) = shared.peer() else { return waits("the placement group is not bootstrapped".to_owned()) };
     let _one_at_a_time = shared.joining.lock().await;
     if let Some(refusal) = check_in(shared, term, &request).await {
         return refusal;
     }
-    if let Some(why) = objection(&request, &shared.ask(member.0).await) {
+    if let Some(why) = rejection_reason(&request, &shared.fetch_member_status(member.0).await) {
         return waits(why);
     }
     let deadline = Instant::now() + TIMEOUT;
     let mut added = 0;
     loop {
         let group = handle.region();
-        let change = match next(&group, member, request.peer_id, added, shared.only_learns(member.0)) {
-            Step::Added(peer_id) => return JoinResponse { peer_id, ..Default::default() },
-            Step::Joined(peer_id) => return JoinResponse { peer_id, joined: true, ..Default::default() },
-            Step::Change(change) => change,
+        let change = match next(&group, member, request.peer_id, added, shared.is_learner(member.0)) {
+            JoinStep::Added(peer_id) => return JoinResponse { peer_id, ..Default::default() },
+            JoinStep::Joined(peer_id) => return JoinResponse { peer_id, joined: true, ..Default::default() },
+            JoinStep::Change(change) => change,
         };
-        if takes_a_vote(&change) {
-            // Checked each time: since the last attempt the old folder may have come back, and with it the peer that would be removed.
-            let says = shared.ask(member.0).await;
-            let why = match objection(&request, &says) {
-                None => trust::objection(shared, term, &group, member, &says.unwrap_or_default()).await,
+        if removes_voter(&change) {
+            // Checked each time: since the last attempt the old directory may have come back, and with it the peer that would be removed.
+            let says = shared.fetch_member_status(member.0).await;
+            let why = match rejection_reason(&request, &says) {
+                None => dir_trust::rejection_reason(shared, term, &group, member, &says.unwrap_or_default()).await,
                 why => why,
             };
             if let Some(why) = why {
@@ -122,17 +124,17 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
 }
 
 /// Looks a member up in the roll, and stores its name at its first start. Returns a response if the member may not join now.
-async fn check_in(shared: &Shared, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
+async fn check_in(shared: &PlacementContext, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
     let id = request.member_id;
-    match shared.replica.read(|state| (state.roll().members.is_empty(), state.on_roll(id).cloned())) {
+    match shared.replica.read(|state| (state.member_list().members.is_empty(), state.listed_member(id).cloned())) {
         (true, _) => None,
         (false, None) => readmit(shared, term, request).await,
         (false, Some(known)) if known.leaves => Some(waits("the member is being removed".to_owned())),
         (false, Some(known)) if known.name.is_empty() => {
             // From now on the member counts as started.
-            let named = change::edit(shared, term, |roll| {
-                roll::find(roll, id)?.name.clone_from(&request.name);
-                surge::maybe_start(shared, term, roll, id);
+            let named = change::edit(shared, term, |member_list| {
+                member_list::find(member_list, id)?.name.clone_from(&request.name);
+                replica_surge::maybe_start(shared, term, member_list, id);
                 Ok(())
             });
             if let Err(why) = named.await {
@@ -147,15 +149,17 @@ async fn check_in(shared: &Shared, term: Term, request: &JoinRequest) -> Option<
 
 /// Puts a server back on the roll that `--force-new-cluster` has taken off it, because regions may depend on its store. Returns a response
 /// if the member may not join now.
-async fn readmit(shared: &Shared, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
+async fn readmit(shared: &PlacementContext, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
     let is_recovered = shared.generation() > Generation::FIRST;
     let found = shared.replica.read(|state| survivor(state, request)).filter(|_| is_recovered);
     let Some(member) = found else { return Some(JoinResponse { removed: true, ..Default::default() }) };
     let peer_addr = address(&member.peer_urls[0]).to_owned();
-    if let Err(why) = shared.others.ask(&MemberConfig { id: member.id, name: member.name.clone(), peer_addr }).await {
+    if let Err(why) =
+        shared.member_client.get_status(&MemberConfig { id: member.id, name: member.name.clone(), peer_addr }).await
+    {
         return Some(waits(format!("the member does not respond at the address of its store: {why}")));
     }
-    if let Err(why) = change::edit(shared, term, |roll| Ok(roll::add(roll, member, 0)?)).await {
+    if let Err(why) = change::edit(shared, term, |member_list| Ok(member_list::add(member_list, member, 0)?)).await {
         return Some(waits(format!("it cannot be readmitted: {why:?}")));
     }
     tracing::info!(name = request.name, "surviving server rejoined after --force-new-cluster");
@@ -163,10 +167,10 @@ async fn readmit(shared: &Shared, term: Term, request: &JoinRequest) -> Option<J
 }
 
 /// The entry for a server that is not on the roll, although its store belongs to the cluster. `member remove` removes the store first.
-fn survivor(state: &State, request: &JoinRequest) -> Option<RollMember> {
-    let (members, name) = (&state.roll().members, &request.name);
+fn survivor(state: &PlacementState, request: &JoinRequest) -> Option<RollMember> {
+    let (members, name) = (&state.member_list().members, &request.name);
     // A `braid placement` may have the same name as a `braid store`. It holds nothing that is needed.
-    if !roll::has_servers(state) || members.iter().any(|member| member.name == *name) {
+    if !member_list::has_servers(state) || members.iter().any(|member| member.name == *name) {
         return None;
     }
     let stores = state.stores().filter(|record| record.name == *name && record.removed.is_none());
@@ -181,7 +185,7 @@ fn waits(why: String) -> JoinResponse {
 }
 
 /// Whether this change takes the vote of a peer that the group may depend on.
-fn takes_a_vote(change: &PeerChange) -> bool {
+fn removes_voter(change: &PeerChange) -> bool {
     matches!(change, PeerChange::Voters { demote, .. } if !demote.is_empty())
 }
 
@@ -202,33 +206,33 @@ mod tests {
     #[test]
     fn the_old_peer_goes_before_the_new_one_comes() {
         let demote = PeerChange::Voters { promote: Vec::new(), demote: vec![MEMBER] };
-        assert_eq!(next(&group(1, Some(Peer::voter(3, 3))), MEMBER, 0, 0, false), Step::Change(demote));
-        let removed = Step::Change(PeerChange::Remove(MEMBER));
+        assert_eq!(next(&group(1, Some(Peer::voter(3, 3))), MEMBER, 0, 0, false), JoinStep::Change(demote));
+        let removed = JoinStep::Change(PeerChange::Remove(MEMBER));
         assert_eq!(next(&group(2, Some(Peer::learner(3, 3))), MEMBER, 0, 0, false), removed);
-        let added = Step::Change(PeerChange::AddLearner(Peer::learner(103, 3)));
+        let added = JoinStep::Change(PeerChange::AddLearner(Peer::learner(103, 3)));
         assert_eq!(next(&group(3, None), MEMBER, 0, 0, false), added);
-        assert_eq!(next(&group(4, Some(Peer::learner(103, 3))), MEMBER, 0, 103, false), Step::Added(103));
+        assert_eq!(next(&group(4, Some(Peer::learner(103, 3))), MEMBER, 0, 103, false), JoinStep::Added(103));
         let promote = PeerChange::Voters { promote: vec![MEMBER], demote: Vec::new() };
-        assert_eq!(next(&group(4, Some(Peer::learner(103, 3))), MEMBER, 103, 0, false), Step::Change(promote));
-        assert_eq!(next(&group(5, Some(Peer::voter(103, 3))), MEMBER, 103, 0, false), Step::Joined(103));
+        assert_eq!(next(&group(4, Some(Peer::learner(103, 3))), MEMBER, 103, 0, false), JoinStep::Change(promote));
+        assert_eq!(next(&group(5, Some(Peer::voter(103, 3))), MEMBER, 103, 0, false), JoinStep::Joined(103));
     }
 
     #[test]
     fn a_learner_stays_one_until_it_is_promoted() {
         let learner = group(4, Some(Peer::learner(103, 3)));
-        assert_eq!(next(&learner, MEMBER, 103, 0, true), Step::Joined(103));
+        assert_eq!(next(&learner, MEMBER, 103, 0, true), JoinStep::Joined(103));
         let promote = PeerChange::Voters { promote: vec![MEMBER], demote: Vec::new() };
-        assert_eq!(next(&learner, MEMBER, 103, 0, false), Step::Change(promote));
+        assert_eq!(next(&learner, MEMBER, 103, 0, false), JoinStep::Change(promote));
     }
 
     #[test]
     fn a_folder_that_is_lost_once_more_gets_a_higher_id() {
         let demote = PeerChange::Voters { promote: Vec::new(), demote: vec![MEMBER] };
-        assert_eq!(next(&group(5, Some(Peer::voter(103, 3))), MEMBER, 0, 0, false), Step::Change(demote));
-        let added = Step::Change(PeerChange::AddLearner(Peer::learner(107, 3)));
+        assert_eq!(next(&group(5, Some(Peer::voter(103, 3))), MEMBER, 0, 0, false), JoinStep::Change(demote));
+        let added = JoinStep::Change(PeerChange::AddLearner(Peer::learner(107, 3)));
         assert_eq!(next(&group(7, None), MEMBER, 0, 0, false), added);
         // A learner that its member does not know, because the leader that added it died.
-        let removed = Step::Change(PeerChange::Remove(MEMBER));
+        let removed = JoinStep::Change(PeerChange::Remove(MEMBER));
         assert_eq!(next(&group(8, Some(Peer::learner(107, 3))), MEMBER, 0, 0, false), removed);
     }
 
@@ -236,11 +240,11 @@ mod tests {
     fn a_member_that_takes_part_is_not_replaced() {
         let says = |peer_id| Ok(MemberResponse { member_id: 3, peer_id, ..Default::default() });
         let request = |peer_id| JoinRequest { member_id: 3, peer_id, ..Default::default() };
-        assert_eq!(objection(&request(0), &says(0)), None);
-        assert_eq!(objection(&request(103), &says(0)), None);
-        assert_eq!(objection(&request(103), &says(103)), None);
-        assert!(objection(&request(0), &says(3)).is_some(), "a late request from an earlier start");
-        assert!(objection(&request(103), &says(107)).is_some());
-        assert!(objection(&request(0), &Err("no answer".to_owned())).is_some());
+        assert_eq!(rejection_reason(&request(0), &says(0)), None);
+        assert_eq!(rejection_reason(&request(103), &says(0)), None);
+        assert_eq!(rejection_reason(&request(103), &says(103)), None);
+        assert!(rejection_reason(&request(0), &says(3)).is_some(), "a late request from an earlier start");
+        assert!(rejection_reason(&request(103), &says(107)).is_some());
+        assert!(rejection_reason(&request(0), &Err("no answer".to_owned())).is_some());
     }
 }

@@ -1,5 +1,5 @@
 //! How a member leaves: first, data that only its store has is copied elsewhere. Then its peer loses its vote and ends, and the member is
-//! taken off the roll. Its process serves until no region depends on its store, and is refused after that.
+//! taken off the roll. Its process serves until no region depends on its store, and is rejected after that.
 //!
 //! Each step depends only on replicated state, so the next leader continues where this one stopped. Until its peer has ended, the removal
 //! can be cancelled.
@@ -16,13 +16,13 @@ use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{RemoveStore, RollMember};
 use tokio::time::{Instant, timeout};
 
-use super::change::{self, Failed};
-use crate::dispatch::Needed;
-use crate::leader::{CommitError, Shared};
-use crate::machine::propose_change;
-use crate::membership::roll;
+use super::change::{self, MemberListChangeError};
+use crate::context::{CommitError, PlacementContext};
+use crate::dispatch::RemovalBlocker;
+use crate::membership::member_list;
 use crate::proxies;
-use crate::state::State;
+use crate::state::PlacementState;
+use crate::state_machine::propose_change;
 
 /// How often it is checked whether a member can leave.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,16 +31,18 @@ const REPEAT: Duration = Duration::from_secs(10);
 
 /// Removes the members that are leaving, for as long as it is polled. Each one goes as soon as it is no longer needed; one that is still
 /// needed does not delay the others.
-pub async fn run(shared: &Shared, term: Term) {
-    let (mut logged_at, mut rolls) = (Instant::now(), shared.replica.roll());
+pub async fn run(shared: &PlacementContext, term: Term) {
+    let (mut logged_at, mut rolls) = (Instant::now(), shared.replica.member_list());
     loop {
         // Marked as seen before it is read, so that no change is missed. The client that requested the change may have gone.
         rolls.borrow_and_update();
-        let leave = |state: &State| state.roll().members.iter().filter(|member| member.leaves).cloned().collect();
+        let leave = |state: &PlacementState| {
+            state.member_list().members.iter().filter(|member| member.leaves).cloned().collect()
+        };
         let leaving: Vec<RollMember> = shared.replica.read(leave);
         let mut waits = Vec::new();
         for member in &leaving {
-            if let Err(why) = part(shared, term, member).await {
+            if let Err(why) = remove_member(shared, term, member).await {
                 waits.push(format!("{}: {why}", member.name));
             }
         }
@@ -56,22 +58,22 @@ pub async fn run(shared: &Shared, term: Term) {
 }
 
 /// Removes a member, if that harms no region.
-async fn part(shared: &Shared, term: Term, member: &RollMember) -> Result<(), String> {
+async fn remove_member(shared: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
     can_be_spared(shared, term, member)?;
     if member.id == shared.member {
         return change::hand_over(shared, term).await.map_err(|why| why.message.to_owned());
     }
     end_peer(shared, term, member).await?;
-    for store in shared.replica.read(|state| roll::stores_of(state, member)) {
+    for store in shared.replica.read(|state| member_list::stores_of(state, member)) {
         let why = "its server was removed from the cluster".to_owned();
         shared.commit(term, Op::RemoveStore(RemoveStore { store_id: store.0, why })).await.map_err(text)?;
     }
-    let edited = change::edit(shared, term, |roll| {
-        roll.members.retain(|other| other.id != member.id);
-        roll.alarms.retain(|alarm| alarm.member_id != member.id);
+    let edited = change::edit(shared, term, |member_list| {
+        member_list.members.retain(|other| other.id != member.id);
+        member_list.alarms.retain(|alarm| alarm.member_id != member.id);
         Ok(())
     });
-    edited.await.map_err(|failed: Failed| format!("{failed:?}"))?;
+    edited.await.map_err(|failed: MemberListChangeError| format!("{failed:?}"))?;
     // CRASH: the member is off the roll, but still among the proxies. Safe: lists omit servers that are not on the roll.
     proxies::forget(shared, term, member.id).await;
     tracing::info!(name = member.name, member = format!("{:016x}", member.id), "a member has left the cluster");
@@ -86,22 +88,22 @@ fn text(error: CommitError) -> String {
 ///
 /// # Errors
 /// What the member is waiting for.
-pub fn can_be_spared(shared: &Shared, term: Term, member: &RollMember) -> Result<(), String> {
-    let (stores, gone) = shared.replica.read(|state| (roll::stores_of(state, member), on_the_way_out(state)));
+pub fn can_be_spared(shared: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
+    let (stores, gone) = shared.replica.read(|state| (member_list::stores_of(state, member), leaving_stores(state)));
     if stores.is_empty() {
         return Ok(());
     }
     shared.resync(term);
-    shared.memory(term).dispatch.can_spare(&stores, &gone).map_err(|needed| match needed {
-        Needed::By(regions) => format!("{} has too few replicas elsewhere", regions[0]),
-        Needed::Unknown(why) => why,
+    shared.leader_cache(term).dispatch.can_spare(&stores, &gone).map_err(|needed| match needed {
+        RemovalBlocker::By(regions) => format!("{} has too few replicas elsewhere", regions[0]),
+        RemovalBlocker::Unknown(why) => why,
     })
 }
 
 /// Stores that can be switched off at any time.
-pub fn on_the_way_out(state: &State) -> BTreeSet<StoreId> {
+pub fn leaving_stores(state: &PlacementState) -> BTreeSet<StoreId> {
     let removed = state.stores().filter(|record| record.removed.is_some()).map(|record| StoreId(record.store.id));
-    roll::emptied(state).into_iter().chain(removed).collect()
+    member_list::stores_to_empty(state).into_iter().chain(removed).collect()
 }
 
 /// Refuses to remove a member if not all its data can be moved: the removal would wait forever. A new leader has until `deadline` to
@@ -109,33 +111,38 @@ pub fn on_the_way_out(state: &State) -> BTreeSet<StoreId> {
 ///
 /// # Errors
 /// What prevents the removal, and what to do.
-pub async fn refuse_loss(shared: &Shared, term: Term, member: &RollMember, deadline: Instant) -> Result<(), String> {
+pub async fn reject_loss(
+    shared: &PlacementContext,
+    term: Term,
+    member: &RollMember,
+    deadline: Instant,
+) -> Result<(), String> {
     loop {
-        let news = shared.news.notified();
+        let news = shared.auth_notifiers.notified();
         shared.resync(term);
-        let stores = shared.replica.read(|state| roll::stores_of(state, member));
-        let answer = shared.memory(term).dispatch.can_empty(&stores);
+        let stores = shared.replica.read(|state| member_list::stores_of(state, member));
+        let answer = shared.leader_cache(term).dispatch.can_empty(&stores);
         match answer {
             Ok(()) => return Ok(()),
-            Err(Needed::By(stuck)) => {
+            Err(RemovalBlocker::By(stuck)) => {
                 return Err(format!(
                     "{}, which has a replica on its store, has no quorum of reachable replicas: start the stores that are down; if they \
                      stay down, `braid admin health` shows the next steps",
                     stuck[0]
                 ));
             }
-            Err(Needed::Unknown(_)) if stores.is_empty() => return Ok(()),
-            Err(Needed::Unknown(why)) if Instant::now() >= deadline => return Err(why),
-            Err(Needed::Unknown(_)) => {}
+            Err(RemovalBlocker::Unknown(_)) if stores.is_empty() => return Ok(()),
+            Err(RemovalBlocker::Unknown(why)) if Instant::now() >= deadline => return Err(why),
+            Err(RemovalBlocker::Unknown(_)) => {}
         }
         _ = timeout(CHECK_INTERVAL, news).await;
     }
 }
 
 /// Takes the vote of a member's peer, and ends the peer, unless the removal was cancelled or the member is needed again.
-async fn end_peer(shared: &Shared, term: Term, member: &RollMember) -> Result<(), String> {
+async fn end_peer(shared: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
     let _one_at_a_time = shared.joining.lock().await;
-    if !shared.replica.read(|state| state.on_roll(member.id).is_some_and(|member| member.leaves)) {
+    if !shared.replica.read(|state| state.listed_member(member.id).is_some_and(|member| member.leaves)) {
         return Err("its removal was cancelled".to_owned());
     }
     // Again, because other members may have been admitted first, which takes seconds, and stores may have failed meanwhile.

@@ -1,4 +1,4 @@
-//! Whole placement groups in one process: real raft hosts on real folders, with a network and stores that the tests control.
+//! Whole placement groups in one process: real raft hosts on real directories, with a network and stores that the tests control.
 //!
 //! Tests with `start_paused` run on a simulated clock. Only tests of threads and sockets use the real one.
 
@@ -16,30 +16,30 @@ use tempfile::TempDir;
 use tonic::Request;
 
 use super::*;
-use net::{Company, Net, Port};
+use net::{FakeMemberRpc, Net, Port};
 use stores::FakeStores;
 
 mod addresses;
 mod compaction;
 mod comparison;
-mod findings;
-mod founding;
+mod concurrent_changes;
+mod grpc;
+mod health_findings;
+mod init_cluster;
 mod joining;
 mod lag;
 mod members;
 mod net;
-mod numbering;
 mod operators;
 mod proxies;
 mod quorums;
 mod readiness;
 mod recovery;
 mod removal;
+mod revisions;
 mod scheduling;
 mod stores;
-mod turns;
 mod users;
-mod wire;
 
 const CLUSTER: ClusterId = ClusterId(77);
 /// How long anything may take before a test fails. Elections take about a second.
@@ -58,14 +58,14 @@ async fn eventually<T>(what: &str, poll: impl AsyncFn() -> Option<T>) -> T {
     seen.await.unwrap_or_else(|_| panic!("not seen in {LIMIT:?}: {what}"))
 }
 
-/// Members 1 to n. Their folders survive restarts.
+/// Members 1 to n. Their directories survive restarts.
 struct Group {
     net: Arc<Net>,
     stores: Arc<FakeStores>,
     dirs: BTreeMap<u64, TempDir>,
-    members: BTreeMap<u64, Placement>,
+    members: BTreeMap<u64, PlacementDriver>,
     config: PlacementConfig,
-    tuning: Tuning,
+    tuning: PlacementTuning,
 }
 
 impl Group {
@@ -74,7 +74,7 @@ impl Group {
         Self::start_with(members, |_, _| {}).await
     }
 
-    async fn start_with(members: u64, change: impl FnOnce(&mut PlacementConfig, &mut Tuning)) -> Self {
+    async fn start_with(members: u64, change: impl FnOnce(&mut PlacementConfig, &mut PlacementTuning)) -> Self {
         braid_test_clock::simulate_if_paused();
         let member = |id| MemberConfig { id, name: format!("n{id}"), peer_addr: format!("n{id}:1") };
         let mut config = PlacementConfig {
@@ -91,7 +91,7 @@ impl Group {
             auto_compaction: AutoCompaction::Off,
             replica_check: Default::default(),
         };
-        let mut tuning = Tuning::default();
+        let mut tuning = PlacementTuning::default();
         tuning.timing.tick = Duration::from_millis(20);
         // Regions move by themselves only in tests of the schedulers.
         tuning.setup = |setup| setup.paused = Kind::ALL.map(|kind| kind.name().to_owned()).to_vec();
@@ -114,7 +114,7 @@ impl Group {
 
     /// Waits until every running member has the group.
     async fn all_begin(&self) {
-        let begun = |member: &Placement| member.host.handle(REGION).is_some();
+        let begun = |member: &PlacementDriver| member.host.handle(REGION).is_some();
         eventually("the group", async || self.members.values().all(begun).then_some(())).await;
     }
 
@@ -124,26 +124,33 @@ impl Group {
         self.members.insert(id, member);
     }
 
-    async fn try_open(&self, id: u64) -> Result<Placement, PlacementError> {
+    async fn try_open(&self, id: u64) -> Result<PlacementDriver, PlacementError> {
         let dir = self.dirs[&id].path().to_owned();
         let config = PlacementConfig { dir, member_id: id, ..self.config.clone() };
         let (port, stores) = (Arc::new(Port(Arc::clone(&self.net))), Arc::clone(&self.stores));
-        Placement::open_with(config, port, |_| stores, self.company(id), GenerationTracker::default(), self.tuning)
-            .await
+        PlacementDriver::open_with(
+            config,
+            port,
+            |_| stores,
+            self.company(id),
+            GenerationTracker::default(),
+            self.tuning,
+        )
+        .await
     }
 
-    fn company(&self, from: u64) -> Arc<Company> {
-        Arc::new(Company { net: Arc::clone(&self.net), from })
+    fn company(&self, from: u64) -> Arc<FakeMemberRpc> {
+        Arc::new(FakeMemberRpc { net: Arc::clone(&self.net), from })
     }
 
     /// The member that leads, has its lease, and has a serving sequencer.
-    async fn leader(&self) -> &Placement {
-        let serves = |member: &&Placement| member.leads() && member.shared.sequencer.status().serving;
+    async fn leader(&self) -> &PlacementDriver {
+        let serves = |member: &&PlacementDriver| member.leads() && member.shared.sequencer.status().serving;
         eventually("a leader", async || self.members.values().find(serves)).await
     }
 
-    /// The leader's response. A member that has just lost its lease refuses; then the request is repeated.
-    async fn ask<T>(&self, call: impl AsyncFn(&Placement) -> (Option<PlacementHeader>, T)) -> T {
+    /// The leader's response. A member that has just lost its lease rejects; then the request is repeated.
+    async fn ask<T>(&self, call: impl AsyncFn(&PlacementDriver) -> (Option<PlacementHeader>, T)) -> T {
         let answered = async || {
             let (header, answer) = call(self.leader().await).await;
             header.is_some_and(|header| !header.refused).then_some(answer)
@@ -208,7 +215,7 @@ impl Group {
     }
 }
 
-impl Placement {
+impl PlacementDriver {
     fn id(&self) -> u64 {
         self.shared.member
     }
@@ -235,7 +242,7 @@ impl Placement {
     }
 }
 
-/// The registration of store `name`, which has no folder yet.
+/// The registration of store `name`, which has no directory yet.
 fn newcomer(name: &str) -> RegisterStoreRequest {
     RegisterStoreRequest { name: name.into(), peer_addr: format!("{name}:1"), ..Default::default() }
 }

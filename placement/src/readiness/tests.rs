@@ -34,7 +34,7 @@ fn lacking(map: &RegionMap, lost: Option<(u64, u64)>) -> Vec<u64> {
     let ids = map.stores().map(|store| store.id.0).filter(|id| Some(*id) != lost.map(|(old, _)| old));
     let lacks = |id: &u64| {
         let lost = lost.filter(|(_, new)| new == id).map(|(old, _)| StoreId(old)).into_iter().collect();
-        lacks(map, &Config::default(), &Stores { own: vec![StoreId(*id)], lost }).is_some()
+        missing_data(map, &Config::default(), &ServerStores { own: vec![StoreId(*id)], lost }).is_some()
     };
     ids.filter(lacks).collect()
 }
@@ -98,11 +98,11 @@ fn rebuild_of_a_removed_store_is_awaited_only_if_it_can_finish() {
     assert!(!is_awaited(map(4, &[1, 2, 3], |news| news.down = vec![PeerId(72), PeerId(73)])), "it has no quorum");
 }
 
-/// A process that starts with an empty folder and another name is heard before its predecessor counts as silent.
+/// A process that starts with an empty directory and another name is heard before its predecessor counts as unresponsive.
 #[test]
 fn of_the_stores_at_an_address_only_the_last_one_is_there() {
-    let (mut state, begun) = (State::default(), Instant::now());
-    let mut presence = Presence::new(begun);
+    let (mut state, begun) = (PlacementState::default(), Instant::now());
+    let mut liveness = LivenessTracker::new(begun);
     let names = [("n1", "a:1"), ("n2", "b:1"), ("n2", "c:1"), ("n3", "a:1")];
     for (name, addr) in names {
         let admit = AdmitStore { name: name.to_owned(), peer_addr: addr.to_owned(), ..AdmitStore::default() };
@@ -111,14 +111,14 @@ fn of_the_stores_at_an_address_only_the_last_one_is_there() {
     let ids: Vec<StoreId> = state.stores().map(|record| StoreId(record.store.id)).collect();
     let mut beat = |store: usize, ms| {
         let beat = StoreHeartbeatRequest { store_id: ids[store].0, incarnation: 1, ..StoreHeartbeatRequest::default() };
-        presence.store_beat(&beat, begun + Duration::from_millis(ms));
+        liveness.on_store_heartbeat(&beat, begun + Duration::from_millis(ms));
     };
     (0..3).for_each(|store| beat(store, 10));
     beat(3, 2_000);
     let of = |addr: &str, ms| {
-        let process = Process { name: "n", peer_urls: &[format!("http://{addr}")] };
-        let overview = Overview::of(&state, &presence, &RegionMap::default(), begun);
-        let stores = Stores::of(&overview, &state, &process, &presence, begun + Duration::from_millis(ms));
+        let process = ProcessRef { name: "n", peer_urls: &[format!("http://{addr}")] };
+        let overview = StoreOverview::of(&state, &liveness, &RegionMap::default(), begun);
+        let stores = ServerStores::of(&overview, &state, &process, &liveness, begun + Duration::from_millis(ms));
         (stores.own, stores.lost)
     };
     assert_eq!(of("a:1", 2_000), (vec![ids[3]], vec![ids[0]]));

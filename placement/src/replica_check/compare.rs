@@ -1,7 +1,7 @@
 //! Compares the replicas of a range of keys, piece by piece.
 //!
 //! All replicas hash the same keys between the same two revisions. One that lags, has lost the keys in a split or move, or has dropped that
-//! history refuses, and the piece is tried again. Only a restore writes below a revision that was read, so no difference counts during one.
+//! history rejects, and the piece is tried again. Only a restore writes below a revision that was read, so no difference counts during one.
 //! Even without one, a difference counts only if it appears a second time.
 //!
 //! Each replica also audits the rows that the hash does not cover, unless its version is older than 0.4.0. Lease records have no revision,
@@ -34,8 +34,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::TICK;
-use super::pace::StorePaces;
-use crate::leader::Shared;
+use super::throttle::CheckThrottle;
+use crate::context::PlacementContext;
 
 /// What a replica hashes for one request.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -53,19 +53,19 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 const TIME_IS_OVER: &str = "timed out (--command-timeout)";
 
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct ComparisonOutcome {
     /// The first difference in each region.
     pub differences: Vec<ReplicaDifference>,
     /// Some voter has not been compared.
     pub is_partial: bool,
 }
 
-pub struct Comparer<'a> {
-    pub shared: &'a Shared,
+pub struct ReplicaComparer<'a> {
+    pub shared: &'a PlacementContext,
     /// The term in which it leads.
     pub term: Term,
     /// Limits its requests.
-    pub pace: Mutex<StorePaces>,
+    pub pace: Mutex<CheckThrottle>,
     /// Stores that have hashed a whole region instead of a piece, with their versions. They are left alone until they are upgraded.
     older: Mutex<BTreeMap<StoreId, String>>,
     /// When an administrator needs the result; `None` in the background.
@@ -74,7 +74,7 @@ pub struct Comparer<'a> {
 
 /// The revisions that are compared.
 #[derive(Clone, Copy, Default)]
-pub struct Window {
+pub struct ComparedRevisions {
     /// The compacted revision.
     pub boundary: i64,
     /// The newest one.
@@ -83,21 +83,21 @@ pub struct Window {
 
 /// What one piece passes on to the next.
 #[derive(Default)]
-pub struct Progress {
-    window: Option<Window>,
+pub struct ComparisonProgress {
+    window: Option<ComparedRevisions>,
     /// By store.
     events: BTreeMap<u64, EventsBalance>,
 }
 
 /// One attempt to compare one piece.
 #[derive(Default)]
-pub struct Attempt {
+pub struct ComparisonAttempt {
     /// The keys that were asked for: up to the end of their region.
     pub keys: KeyRange,
     /// Its id is 0 if no region is known to have the keys.
     pub region: Region,
     /// The revisions that were asked for.
-    pub window: Window,
+    pub window: ComparedRevisions,
     /// The answers, by store.
     pub pieces: Vec<(u64, HashedPiece)>,
     /// The audits that came with them.
@@ -109,12 +109,12 @@ pub struct Attempt {
 }
 
 /// Why a replica has not hashed a piece.
-enum NoPiece {
+enum PieceHashError {
     Lasting(&'static str),
     Temporary(String),
 }
 
-impl Attempt {
+impl ComparisonAttempt {
     /// The stores whose hashes differ from the majority's, or else those with flaws.
     pub fn differing(&self) -> Vec<u64> {
         let stores = minority(&self.pieces);
@@ -162,32 +162,34 @@ impl Attempt {
     }
 }
 
-impl<'a> Comparer<'a> {
+impl<'a> ReplicaComparer<'a> {
     /// Compares in the background, for the leader of `term`.
-    pub fn new(shared: &'a Shared, term: Term) -> Self {
+    pub fn new(shared: &'a PlacementContext, term: Term) -> Self {
         Self { shared, term, pace: Mutex::default(), older: Mutex::default(), deadline: None }
     }
 
     /// Compares for an administrator, who waits until `deadline`.
-    pub fn on_request(shared: &'a Shared, term: Term, deadline: Instant) -> Self {
+    pub fn on_request(shared: &'a PlacementContext, term: Term, deadline: Instant) -> Self {
         Self { deadline: Some(deadline), ..Self::new(shared, term) }
     }
 
     /// Whether the regions are known. In the background, no restore or migration may fill them either.
     pub fn may_compare(&self) -> bool {
-        let is_ready = self.shared.memory(self.term).dispatch.ready().is_ok();
+        let is_ready = self.shared.leader_cache(self.term).dispatch.ready().is_ok();
         is_ready && (self.deadline.is_some() || !self.is_filled())
     }
 
     fn is_filled(&self) -> bool {
         let fills = [alarm::UNFINISHED_RESTORE, alarm::UNFINISHED_MOVE];
-        let is_marked = self.shared.replica.read(|state| fills.iter().any(|fill| state.roll().alarms.contains(fill)));
-        is_marked || self.shared.memory(self.term).presence.is_restoring(Instant::now())
+        let is_marked =
+            self.shared.replica.read(|state| fills.iter().any(|fill| state.member_list().alarms.contains(fill)));
+        is_marked || self.shared.leader_cache(self.term).liveness.is_restoring(Instant::now())
     }
 
     /// The part of `keys` in their first region, or in the gap before it.
     pub fn first_part(&self, keys: &KeyRange) -> KeyRange {
-        let first = self.shared.memory(self.term).map().overlapping(keys).next().map(|first| first.news.region.range());
+        let first =
+            self.shared.leader_cache(self.term).map().overlapping(keys).next().map(|first| first.news.region.range());
         match first {
             Some(first) if first.start > keys.start => KeyRange { start: keys.start.clone(), end: first.start },
             Some(first) => first.intersect(keys),
@@ -196,10 +198,10 @@ impl<'a> Comparer<'a> {
     }
 
     /// Compares all replicas of `keys`.
-    pub async fn compare(&self, mut keys: KeyRange) -> Outcome {
-        let (mut outcome, mut progress) = (Outcome::default(), Progress::default());
+    pub async fn compare(&self, mut keys: KeyRange) -> ComparisonOutcome {
+        let (mut outcome, mut progress) = (ComparisonOutcome::default(), ComparisonProgress::default());
         loop {
-            let attempt = self.settle(&keys, &mut progress, outcome.is_partial).await;
+            let attempt = self.compare_until_conclusive(&keys, &mut progress, outcome.is_partial).await;
             outcome.is_partial |= attempt.is_partial();
             let stores = attempt.differing();
             keys.start = match &attempt.pieces[..] {
@@ -218,7 +220,12 @@ impl<'a> Comparer<'a> {
 
     /// Compares the first piece of `keys` until the result can be trusted. With `is_partial`, a replica has been left out before, and two
     /// answers are enough.
-    pub async fn settle(&self, keys: &KeyRange, progress: &mut Progress, is_partial: bool) -> Attempt {
+    pub async fn compare_until_conclusive(
+        &self,
+        keys: &KeyRange,
+        progress: &mut ComparisonProgress,
+        is_partial: bool,
+    ) -> ComparisonAttempt {
         let (mut retries, mut has_differed) = (0, false);
         loop {
             let revisions = match (progress.window, self.deadline) {
@@ -245,7 +252,7 @@ impl<'a> Comparer<'a> {
                     .iter()
                     .filter(|_| !is_filled)
                     .filter_map(|(store, audit)| Some((*store, audit.events.clone()?)));
-                *progress = Progress { window: Some(revisions), events: events.collect() };
+                *progress = ComparisonProgress { window: Some(revisions), events: events.collect() };
                 return attempt;
             }
             if self.deadline.is_some_and(|deadline| (differs && is_filled) || Instant::now() + pause >= deadline) {
@@ -263,13 +270,13 @@ impl<'a> Comparer<'a> {
     }
 
     /// Waits until replicas may be compared, and returns all revisions that can be read then.
-    pub async fn newest_window(&self) -> Window {
+    pub async fn newest_window(&self) -> ComparedRevisions {
         loop {
             if self.may_compare() {
                 let boundary = self.shared.replica.read(|state| state.marks().boundary());
-                let bound = self.shared.sequencer.bound();
+                let bound = self.shared.sequencer.read_revision();
                 if bound.refusal.is_none() {
-                    return Window { boundary, revision: bound.base };
+                    return ComparedRevisions { boundary, revision: bound.base };
                 }
             }
             sleep(TICK).await;
@@ -279,15 +286,15 @@ impl<'a> Comparer<'a> {
     async fn attempt(
         &self,
         keys: &KeyRange,
-        window: Window,
+        window: ComparedRevisions,
         events: &BTreeMap<u64, EventsBalance>,
         retries: u32,
-    ) -> Attempt {
+    ) -> ComparisonAttempt {
         let keys = self.first_part(keys);
         let Some((region, peers)) = self.replicas_at(&keys.start) else {
-            return Attempt { keys, may_improve: true, ..Attempt::default() };
+            return ComparisonAttempt { keys, may_improve: true, ..ComparisonAttempt::default() };
         };
-        let mut attempt = Attempt { keys, region, window, ..Attempt::default() };
+        let mut attempt = ComparisonAttempt { keys, region, window, ..ComparisonAttempt::default() };
         let stores: Vec<u64> = peers.iter().map(|peer| peer.store_id).collect();
         if self.deadline.is_none() {
             self.wait_for_turn(&stores).await;
@@ -306,8 +313,8 @@ impl<'a> Comparer<'a> {
                     attempt.pieces.push((peer.store_id, piece));
                 }
                 Err(_) if peer.learner => {}
-                Err(NoPiece::Lasting(why)) => attempt.missing.push((peer.store_id, why.to_owned())),
-                Err(NoPiece::Temporary(why)) => {
+                Err(PieceHashError::Lasting(why)) => attempt.missing.push((peer.store_id, why.to_owned())),
+                Err(PieceHashError::Temporary(why)) => {
                     attempt.missing.push((peer.store_id, why));
                     attempt.may_improve = true;
                 }
@@ -318,8 +325,8 @@ impl<'a> Comparer<'a> {
 
     /// The region that has `key`, and its peers in the order of their stores, without learners that are still being filled.
     fn replicas_at(&self, key: &[u8]) -> Option<(Region, Vec<Peer>)> {
-        let memory = self.shared.memory(self.term);
-        let news = &memory.map().at(key)?.news;
+        let leader_cache = self.shared.leader_cache(self.term);
+        let news = &leader_cache.map().at(key)?.news;
         let mut peers = news.region.peers.clone();
         peers.retain(|peer| !(peer.learner && news.catching_up.contains(&PeerId(peer.id))));
         peers.sort_by_key(|peer| peer.store_id);
@@ -328,21 +335,21 @@ impl<'a> Comparer<'a> {
 
     async fn wait_for_turn(&self, stores: &[u64]) {
         loop {
-            let booked = self.pace.lock().book(stores, Instant::now());
+            let booked = self.pace.lock().reserve(stores, Instant::now());
             let Err(at) = booked else { return };
             sleep_until(at).await;
         }
     }
 
-    /// Like [`Self::hash`], but does not wait for a silent store.
+    /// Like [`Self::hash`], but does not wait for an unresponsive store.
     async fn hash_while_up(
         &self,
         id: StoreId,
-        attempt: &Attempt,
+        attempt: &ComparisonAttempt,
         events: EventsBalance,
         retries: u32,
-    ) -> Result<HashedPiece, NoPiece> {
-        let is_up = || self.shared.memory(self.term).presence.is_up(id, Instant::now());
+    ) -> Result<HashedPiece, PieceHashError> {
+        let is_up = || self.shared.leader_cache(self.term).liveness.is_up(id, Instant::now());
         let silent = async {
             while is_up() {
                 sleep(TICK).await;
@@ -350,7 +357,7 @@ impl<'a> Comparer<'a> {
         };
         tokio::select! {
             biased;
-            () = silent => Err(NoPiece::Lasting("the store is unresponsive")),
+            () = silent => Err(PieceHashError::Lasting("the store is unresponsive")),
             answer = self.hash(id, attempt, events, retries) => answer,
         }
     }
@@ -359,11 +366,11 @@ impl<'a> Comparer<'a> {
     async fn hash(
         &self,
         id: StoreId,
-        attempt: &Attempt,
+        attempt: &ComparisonAttempt,
         events: EventsBalance,
         retries: u32,
-    ) -> Result<HashedPiece, NoPiece> {
-        let Attempt { region, keys, window, .. } = attempt;
+    ) -> Result<HashedPiece, PieceHashError> {
+        let ComparisonAttempt { region, keys, window, .. } = attempt;
         let (keys, piece_bytes) = match self.deadline {
             Some(_) => (region.range(), PIECE_BYTES_ON_REQUEST),
             None => (keys.clone(), PIECE_BYTES),
@@ -378,7 +385,7 @@ impl<'a> Comparer<'a> {
                 piece_bytes,
                 audit: Some(Box::new(events)),
             };
-            self.ask(id, self.request(region, region_request::Op::Hash(hash), retries))
+            self.fetch_hash(id, self.request(region, region_request::Op::Hash(hash), retries))
         };
         // Two empty keys would mean whatever the region has by now. No internal key is this low.
         let mut sum = piece(keys.start.clone().max(Bytes::from_static(&[0])), events).await?;
@@ -392,25 +399,25 @@ impl<'a> Comparer<'a> {
     }
 
     /// Keeps compactions from overtaking a long hash, which would then start again.
-    async fn hold_history(&self, id: StoreId, attempt: &Attempt) {
+    async fn hold_history(&self, id: StoreId, attempt: &ComparisonAttempt) {
         let Some(store) = self.shared.store(id) else { return };
         let hold = VersionsRequest { revision: attempt.window.boundary, hold: true, ..VersionsRequest::default() };
         let request = self.request(&attempt.region, region_request::Op::Versions(hold), 0);
-        _ = self.shared.orders.ask_replica(&store, self.shared.cluster_id, request).await;
+        _ = self.shared.orders.query_replica(&store, self.shared.cluster_id, request).await;
     }
 
     /// The hash of one replica, without what differs between equal replicas.
-    async fn ask(&self, id: StoreId, request: RegionRequest) -> Result<HashedPiece, NoPiece> {
-        const OLDER: NoPiece = NoPiece::Lasting("the store runs version 0.1.0");
-        let store = self.shared.store(id).ok_or(NoPiece::Lasting("the store was removed"))?;
+    async fn fetch_hash(&self, id: StoreId, request: RegionRequest) -> Result<HashedPiece, PieceHashError> {
+        const OLDER: PieceHashError = PieceHashError::Lasting("the store runs version 0.1.0");
+        let store = self.shared.store(id).ok_or(PieceHashError::Lasting("the store was removed"))?;
         if self.older.lock().get(&id) == Some(&store.version) {
             return Err(OLDER);
         }
         if request.timeout_ms == 0 {
-            return Err(NoPiece::Lasting(TIME_IS_OVER));
+            return Err(PieceHashError::Lasting(TIME_IS_OVER));
         }
         let region = request.region_id;
-        let answer = self.shared.orders.ask_replica(&store, self.shared.cluster_id, request).await;
+        let answer = self.shared.orders.query_replica(&store, self.shared.cluster_id, request).await;
         let why = match answer.map(|answer| answer.result) {
             Ok(Some(region_response::Result::HashedPiece(piece))) => {
                 self.pace.lock().charge(id.0, piece.read_bytes, Instant::now());
@@ -432,7 +439,7 @@ impl<'a> Comparer<'a> {
             Err(error) => format!("the store did not respond ({})", error.why),
         };
         tracing::debug!(store = %id, region = %RegionId(region), why, "replica failed to hash a chunk");
-        Err(NoPiece::Temporary(why))
+        Err(PieceHashError::Temporary(why))
     }
 
     fn request(&self, region: &Region, op: region_request::Op, retries: u32) -> RegionRequest {
@@ -476,7 +483,8 @@ mod tests {
             };
             let audits = replicas.map(|[first, next]| *concatenate(piece(first), piece(next)).audit.expect("an audit"));
             let pieces = (1..=3).map(|store| (store, HashedPiece::default())).collect();
-            Attempt { pieces, audits: (1..).zip(audits).collect(), ..Attempt::default() }.differing()
+            ComparisonAttempt { pieces, audits: (1..).zip(audits).collect(), ..ComparisonAttempt::default() }
+                .differing()
         };
         assert_eq!(differing([["a", "b"], ["x", "b"], ["a", "b"]]), [2]);
         assert_eq!(differing([["a", "b"], ["", ""], ["a", "x"]]), [1, 3]);
@@ -494,7 +502,12 @@ mod tests {
                 ..Audit::default()
             };
             let pieces = (1..=3).map(|store| (store, HashedPiece::default())).collect();
-            Attempt { pieces, audits: (1..).zip(audits.iter().map(audit)).collect(), ..Attempt::default() }.differing()
+            ComparisonAttempt {
+                pieces,
+                audits: (1..).zip(audits.iter().map(audit)).collect(),
+                ..ComparisonAttempt::default()
+            }
+            .differing()
         };
         assert_eq!(differing(&[(7, 10, 15), (7, 10, 12), (8, 11, 11)]), [3]);
         assert!(differing(&[(7, 10, 15), (7, 10, 12), (8, 6, 9)]).is_empty(), "the third one lags");

@@ -12,8 +12,8 @@ use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::TICK;
-use super::compare::{Attempt, Comparer, Progress};
-use crate::leader::Shared;
+use super::compare::{ComparisonAttempt, ComparisonProgress, ReplicaComparer};
+use crate::context::PlacementContext;
 
 /// Regions that are compared at the same time. A store computes few hashes at once, so this only keeps several stores busy.
 const REGIONS_AT_ONCE: usize = 8;
@@ -22,8 +22,13 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Compares the replicas of the region `only`, or of all regions if that is invalid. Replicas that have not answered by the `deadline`
 /// are listed without a hash. `None`: this member no longer leads in `term`.
-pub async fn check(shared: &Shared, term: Term, only: RegionId, deadline: Instant) -> Option<RegionCheckResponse> {
-    let comparer = Comparer::on_request(shared, term, deadline);
+pub async fn check(
+    shared: &PlacementContext,
+    term: Term,
+    only: RegionId,
+    deadline: Instant,
+) -> Option<RegionCheckResponse> {
+    let comparer = ReplicaComparer::on_request(shared, term, deadline);
     let deposed = async {
         while shared.leads(term) {
             sleep(TICK).await;
@@ -40,7 +45,7 @@ pub async fn check(shared: &Shared, term: Term, only: RegionId, deadline: Instan
 }
 
 async fn check_regions(
-    comparer: &Comparer<'_>,
+    comparer: &ReplicaComparer<'_>,
     only: RegionId,
     deadline: Instant,
 ) -> Result<Vec<CheckedRegion>, &'static str> {
@@ -49,8 +54,8 @@ async fn check_regions(
     }
     let mut rest = Some(KeyRange::default());
     if only.is_valid() {
-        let memory = comparer.shared.memory(comparer.term);
-        rest = Some(memory.map().region(only).ok_or(NO_SUCH_REGION)?.news.region.range());
+        let leader_cache = comparer.shared.leader_cache(comparer.term);
+        rest = Some(leader_cache.map().region(only).ok_or(NO_SUCH_REGION)?.news.region.range());
     }
     let mut parts = Vec::new();
     while let Some(keys) = rest {
@@ -70,10 +75,10 @@ async fn check_regions(
 }
 
 /// Compares the regions that have `keys`: one, unless it is split meanwhile.
-async fn check_part(comparer: &Comparer<'_>, keys: KeyRange) -> Vec<CheckedRegion> {
+async fn check_part(comparer: &ReplicaComparer<'_>, keys: KeyRange) -> Vec<CheckedRegion> {
     let (mut regions, mut rest) = (Vec::new(), Some(keys));
     while let Some(keys) = rest {
-        let attempt = comparer.settle(&keys, &mut Progress::default(), false).await;
+        let attempt = comparer.compare_until_conclusive(&keys, &mut ComparisonProgress::default(), false).await;
         rest = after(keys, &attempt.keys);
         regions.push(checked(attempt));
     }
@@ -86,7 +91,7 @@ fn after(keys: KeyRange, first: &KeyRange) -> Option<KeyRange> {
     (!rest.start.is_empty() && !rest.is_empty()).then_some(rest)
 }
 
-fn checked(attempt: Attempt) -> CheckedRegion {
+fn checked(attempt: ComparisonAttempt) -> CheckedRegion {
     let (differing_stores, mut flaws) = (attempt.differing(), attempt.flaws());
     let verdict = match (differing_stores.is_empty(), attempt.missing.is_empty()) {
         (false, _) => Verdict::Different,

@@ -6,7 +6,7 @@ use super::*;
 use braid_proto::id::Incarnation;
 
 mod chaos;
-mod copies;
+mod restored_state;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const MS: Duration = Duration::from_millis(1);
@@ -22,7 +22,7 @@ struct Group {
 
 impl Group {
     /// `member` is elected, has applied its term's first entry, and gets its first window.
-    fn elect(&mut self, member: &mut Sequencer) -> Started {
+    fn elect(&mut self, member: &mut Sequencer) -> SequencerStarted {
         self.begin(member);
         let started = self.commit_next(member).expect("the first window starts the sequencer");
         if member.wants_window() {
@@ -37,17 +37,17 @@ impl Group {
     }
 
     /// Commits the window that `member` requests.
-    fn commit_next(&mut self, member: &mut Sequencer) -> Option<Started> {
+    fn commit_next(&mut self, member: &mut Sequencer) -> Option<SequencerStarted> {
         let window = member.next_window(self.now).expect("it needs a window");
         self.commit(member, &window)
     }
 
-    fn commit(&mut self, member: &mut Sequencer, window: &Window) -> Option<Started> {
+    fn commit(&mut self, member: &mut Sequencer, window: &Window) -> Option<SequencerStarted> {
         let taken = self.record.open(window.epoch, window.end, window.given);
         member.on_window(window, taken, self.now)
     }
 
-    fn commit_handover(&mut self, handover: Handover) -> bool {
+    fn commit_handover(&mut self, handover: SequencerHandover) -> bool {
         self.record.close(handover.epoch, handover.last, handover.answers)
     }
 }
@@ -84,10 +84,10 @@ fn refusal(answer: NumberAnswer) -> Refusal {
 }
 
 #[test]
-fn the_empty_cluster_is_at_1_and_the_first_write_gets_2() {
+fn first_write_gets_revision_2() {
     let (mut group, mut member) = (Group::default(), sequencer());
     let started = group.elect(&mut member);
-    assert_eq!(started, Started { epoch: SequencerEpoch(1), base: Revision(1), holes: 0, raised: None });
+    assert_eq!(started, SequencerStarted { epoch: SequencerEpoch(1), base: Revision(1), holes: 0, raised: None });
     assert_eq!(block(ask(&mut member, &request(1, 1, 0))), (1, 1, 0));
     assert_eq!(block(ask(&mut member, &request(1, 2, 1))), (1, 1, 1));
     assert_eq!(block(ask(&mut member, &request(1, 3, 0))), (1, 2, 0));
@@ -104,7 +104,7 @@ fn blocks_of_several_clients_follow_each_other_without_a_gap() {
 }
 
 #[test]
-fn numbers_above_a_billion_take_one_window_and_what_lies_between_is_nobodys() {
+fn large_revision_jump_takes_one_window() {
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
     assert_eq!(block(ask(&mut member, &request(1, 1, 3))), (1, 1, 3));
@@ -129,7 +129,7 @@ fn numbers_above_a_billion_take_one_window_and_what_lies_between_is_nobodys() {
 }
 
 #[test]
-fn n1_a_bound_is_the_number_before_whatever_is_given_next() {
+fn n1_read_revision_precedes_next_assigned() {
     // N1: the bound for a failed compare is ordered with the numbers, so every number assigned later is above it.
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
@@ -139,7 +139,7 @@ fn n1_a_bound_is_the_number_before_whatever_is_given_next() {
 }
 
 #[test]
-fn n5_a_repeated_request_gets_the_same_block() {
+fn n5_retry_gets_same_revisions() {
     // N5, N6: the answer was lost. A second block would leave the first one unused.
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
@@ -166,7 +166,7 @@ fn n5_a_new_life_of_a_client_starts_its_sequence_again() {
 }
 
 #[test]
-fn n3_a_paused_sequencer_that_was_replaced_answers_nothing() {
+fn n3_paused_deposed_sequencer_serves_nothing() {
     // N3, in the harmful order: counter read, paused, replaced, resumed.
     let mut group = Group::default();
     let (mut p1, mut p2) = (sequencer(), sequencer());
@@ -235,7 +235,7 @@ fn a_leader_that_never_had_its_lease_answers_busy() {
 }
 
 #[test]
-fn n4_nothing_is_answered_before_the_own_window_is_committed() {
+fn n4_no_response_before_window_commits() {
     let (mut group, mut member) = (Group::default(), sequencer());
     assert!(matches!(refusal(ask(&mut member, &request(1, 1, 1))), Refusal::NotLeader(_)));
     group.begin(&mut member);
@@ -249,7 +249,7 @@ fn n4_nothing_is_answered_before_the_own_window_is_committed() {
 }
 
 #[test]
-fn n4_a_window_in_the_log_counts_once_the_terms_first_entry_is_applied() {
+fn n4_logged_window_counts_after_first_entry_of_term() {
     // N4: P1's window is committed, but P2 has not applied it when it is elected.
     let mut group = Group::default();
     let (mut p1, mut p2) = (sequencer(), sequencer());
@@ -261,7 +261,7 @@ fn n4_a_window_in_the_log_counts_once_the_terms_first_entry_is_applied() {
     group.commit_next(&mut p1);
     let (_, base, count) = block(ask(&mut p1, &request(1, 3, 400)));
     let given = base + i64::from(count);
-    // If P2 started from what it has applied, the record would refuse its window, which ends lower than P1's.
+    // If P2 started from what it has applied, the record would reject its window, which ends lower than P1's.
     let mut hasty = sequencer();
     hasty.begin(Term(2), &applied_at_p2, group.now);
     let window = hasty.next_window(group.now).expect("asks at once");
@@ -295,7 +295,7 @@ fn n4_reports_during_the_start_raise_it_and_never_lower_it() {
 }
 
 #[test]
-fn n3_a_sequencer_below_what_a_client_heard_stops_and_says_so() {
+fn n3_sequencer_behind_client_revision_stops() {
     // N3: placement's state was restored from an old copy, and a store has heard more.
     for (epoch, revision) in [(1, 9_000), (3, 1)] {
         let (mut group, mut member) = (Group::default(), sequencer());
@@ -337,7 +337,7 @@ fn a_report_of_a_store_is_compared_like_a_request() {
 }
 
 #[test]
-fn a_planned_handover_leaves_no_hole() {
+fn sequencer_handover_leaves_no_revision_hole() {
     let mut group = Group::default();
     let (mut p1, mut p2) = (sequencer(), sequencer());
     group.elect(&mut p1);
@@ -503,7 +503,7 @@ fn answers_carry_the_marks_of_the_moment_they_were_sampled() {
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
     let before = member.prepare(&request(1, 1, 0), group.now);
-    member.set_marks(Marks { compacted: Some(Revision(1)), auth_revision: 3 });
+    member.set_marks(RevisionMarks { compacted: Some(Revision(1)), auth_revision: 3 });
     let before = member.release(before, true);
     assert_eq!((before.compacted, before.auth_revision), (0, 0));
     let after = ask(&mut member, &request(1, 2, 0));
@@ -514,9 +514,9 @@ fn answers_carry_the_marks_of_the_moment_they_were_sampled() {
 #[test]
 fn c3_the_boundary_never_goes_back() {
     let (mut group, mut member) = (Group::default(), sequencer());
-    let newest = Marks { compacted: Some(Revision(1)), auth_revision: 3 };
+    let newest = RevisionMarks { compacted: Some(Revision(1)), auth_revision: 3 };
     assert_eq!(member.set_marks(newest), newest);
-    assert_eq!(member.set_marks(Marks { compacted: None, auth_revision: 2 }), newest);
+    assert_eq!(member.set_marks(RevisionMarks { compacted: None, auth_revision: 2 }), newest);
     group.elect(&mut member);
     let answer = ask(&mut member, &request(1, 1, 0));
     assert_eq!((answer.compacted, answer.auth_revision), (1, 3));
@@ -548,7 +548,7 @@ fn incarnations_print_in_refusals() {
 }
 
 #[test]
-fn g2_after_a_recovery_revisions_go_on_above_every_store() {
+fn g2_revisions_resume_above_all_stores_after_recovery() {
     let (mut record, now) = (WindowRecord::default(), Duration::ZERO);
     let skipped = Revision(SKIPPED + 1_000);
     assert!(record.open(SequencerEpoch(Generation(9).first_epoch()), skipped, skipped));
@@ -562,7 +562,7 @@ fn g2_after_a_recovery_revisions_go_on_above_every_store() {
     // It has followed another recovery.
     _ = sequencer.prepare_report(Revision(SKIPPED + 5_000), Generation(8));
     assert_eq!(sequencer.next_window(now), None, "other stores may have more");
-    sequencer.stores_heard();
+    sequencer.on_all_stores_reported();
     assert_eq!(start(&mut sequencer), Some((2 * SKIPPED + 5_000, 0)));
     // One that was silent has even more.
     _ = sequencer.prepare_report(Revision(3 * SKIPPED), Generation(8));
@@ -573,7 +573,7 @@ fn g2_after_a_recovery_revisions_go_on_above_every_store() {
 }
 
 #[test]
-fn g3_a_client_of_a_newer_generation_is_refused_and_stops_nothing() {
+fn g3_newer_generation_client_is_rejected_without_stopping() {
     let (mut group, mut member) = (Group::default(), sequencer());
     let newer = NumberRequest { heard_epoch: Generation(9).first_epoch(), heard_revision: SKIPPED, ..request(1, 1, 1) };
     group.begin(&mut member);

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use braid_proto::id::{Revision, SequencerEpoch};
 
-use super::clients::LastAnswer;
+use super::response_cache::LastResponse;
 
 /// The shortest window: what an idle cluster loses at most when its sequencer dies.
 pub const WINDOW_MIN: i64 = 1_000;
@@ -39,7 +39,7 @@ pub struct WindowRecord {
     /// The sequencer has stopped and will never answer again: `end` is the last revision that it assigned.
     pub closed: bool,
     /// The last answers of a closed sequencer, which its successor may have to repeat.
-    pub answers: Vec<LastAnswer>,
+    pub answers: Vec<LastResponse>,
 }
 
 impl Default for WindowRecord {
@@ -81,7 +81,7 @@ impl WindowRecord {
     }
 
     /// Records the exact last revision of the current sequencer. Returns whether it was accepted.
-    pub fn close(&mut self, epoch: SequencerEpoch, last: Revision, answers: Vec<LastAnswer>) -> bool {
+    pub fn close(&mut self, epoch: SequencerEpoch, last: Revision, answers: Vec<LastResponse>) -> bool {
         if epoch != self.epoch || self.closed || last > self.end || last < self.given {
             return false;
         }

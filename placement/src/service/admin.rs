@@ -15,36 +15,36 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use super::insight;
-use crate::leader::{CommitError, Shared};
+use crate::context::{CommitError, PlacementContext};
 
 pub mod audit;
 mod balance;
 pub mod health;
 mod members;
-pub mod recovery;
 mod regions;
 mod schedulers;
-mod silent;
 mod stores;
 mod texts;
+mod unresponsive;
+pub mod unsafe_recovery;
 
-/// How long another member waits for the leader's findings. The leader itself waits a few seconds for silent processes.
+/// How long another member waits for the leader's findings. The leader itself waits a few seconds for unresponsive processes.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why something was not done, for the administrator.
-type Failed = String;
+type AdminFailure = String;
 
 pub struct AdminService {
-    shared: Arc<Shared>,
+    shared: Arc<PlacementContext>,
 }
 
 impl AdminService {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<PlacementContext>) -> Self {
         Self { shared }
     }
 }
 
-fn not_committed(error: CommitError) -> Failed {
+fn not_committed(error: CommitError) -> AdminFailure {
     match error {
         CommitError::Refused(why) => why,
         CommitError::Propose(error) => format!("{error}; check the current state, and try again"),
@@ -52,7 +52,7 @@ fn not_committed(error: CommitError) -> Failed {
 }
 
 /// Asks `leader` for the cluster's health. `None`: no answer. The call names the cluster, so it is not passed on again.
-async fn health_at(shared: &Shared, leader: &MemberState) -> Option<HealthResponse> {
+async fn health_at(shared: &PlacementContext, leader: &MemberState) -> Option<HealthResponse> {
     let mut request = Request::new(HealthRequest {});
     request.metadata_mut().insert(CLUSTER_KEY, shared.cluster_id.to_string().parse().expect("an id is ASCII"));
     let link = Process::at(&leader.peer_addr).link().to(Callee::Member(shared.cluster_id, leader.member_id));
@@ -79,7 +79,7 @@ macro_rules! recent {
     ($self:ident, $response:ident, $question:expr) => {{
         let (header, term) = $self.shared.header();
         let found = match term {
-            Some(term) => insight::ask(&$self.shared, term, $question).await?,
+            Some(term) => insight::query_view(&$self.shared, term, $question).await?,
             None => $response::default(),
         };
         Ok(Response::new($response { header: Some(header), ..found }))
@@ -110,9 +110,9 @@ impl Admin for AdminService {
     async fn region_list(&self, request: Request<RegionListRequest>) -> Result<Response<RegionListResponse>, Status> {
         answer!(self, RegionListResponse, |shared, term, answer| {
             answer.regions = regions::list(shared, term, &request.into_inner());
-            let (memory, now) = (shared.memory(term), Instant::now());
+            let (leader_cache, now) = (shared.leader_cache(term), Instant::now());
             for state in &mut answer.regions {
-                silent::correct(state, |store| memory.presence.is_up(store, now));
+                unresponsive::correct(state, |store| leader_cache.liveness.is_up(store, now));
             }
         })
     }
@@ -197,14 +197,14 @@ impl Admin for AdminService {
     async fn balance(&self, _: Request<BalanceRequest>) -> Result<Response<BalanceResponse>, Status> {
         answer!(self, BalanceResponse, |shared, term, answer| {
             shared.resync(term);
-            let found = balance::balance(&shared.memory(term).dispatch, &shared.setup.paused);
+            let found = balance::balance(&shared.leader_cache(term).dispatch, &shared.setup.paused);
             answer = BalanceResponse { header: answer.header, ..found };
         })
     }
 
     async fn recover(&self, request: Request<RecoverRequest>) -> Result<Response<RecoverResponse>, Status> {
         answer!(self, RecoverResponse, |shared, term, answer| {
-            match recovery::recover(shared, term, &request.into_inner()).await {
+            match unsafe_recovery::recover(shared, term, &request.into_inner()).await {
                 Ok(found) => answer = RecoverResponse { header: answer.header, ..found },
                 Err(failed) => answer.failed = failed,
             }
@@ -213,9 +213,9 @@ impl Admin for AdminService {
 
     async fn health(&self, request: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
         let (shared, asked) = (&*self.shared, Instant::now());
-        let members = members::led(shared).await;
-        let guards = health::guards::ask(shared, &members).await;
-        let failing = health::calls::ask(&self.shared).await?;
+        let members = members::list_when_led(shared).await;
+        let guards = health::access_lists::fetch(shared, &members).await;
+        let failing = health::calls::fetch(&self.shared).await?;
         let (header, term) = shared.header();
         let Some(term) = term else {
             let Some(leader) = members.iter().find(|member| member.leads) else {
@@ -241,8 +241,8 @@ impl Admin for AdminService {
 
     async fn heat(&self, _: Request<HeatRequest>) -> Result<Response<HeatResponse>, Status> {
         answer!(self, HeatResponse, |shared, term, answer| {
-            let memory = shared.memory(term);
-            answer.looks = memory.heat.samples(memory.map(), memory.dispatch.now_ms());
+            let leader_cache = shared.leader_cache(term);
+            answer.looks = leader_cache.heat.samples(leader_cache.map(), leader_cache.dispatch.now_ms());
         })
     }
 
@@ -262,7 +262,7 @@ impl Admin for AdminService {
     }
 
     async fn events(&self, request: Request<EventsRequest>) -> Result<Response<EventsResponse>, Status> {
-        let events = self.shared.chronicle.events(0);
+        let events = self.shared.event_log.events(0);
         recent!(self, EventsResponse, move |answers| answers.events(request.get_ref(), events))
     }
 

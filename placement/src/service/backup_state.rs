@@ -15,24 +15,24 @@ use tonic::{Request, Response, Status};
 
 use super::PlacementService;
 use crate::backup_state;
-use crate::membership::change::{self, Failed};
-use crate::state::{State, StoreRecord};
+use crate::membership::change::{self, MemberListChangeError};
+use crate::state::{PlacementState, StoreRecord};
 
 impl PlacementService {
     /// Commits what `edit` changes, one change at a time. All of them can be repeated.
     async fn edit_backup_state(
         &self,
         term: Term,
-        edit: impl FnOnce(&mut StoredBackupState, &State),
+        edit: impl FnOnce(&mut StoredBackupState, &PlacementState),
     ) -> Result<(), Status> {
-        let turn = self.shared.turn().await.map_err(Status::unavailable)?;
+        let turn = self.shared.lock_changes().await.map_err(Status::unavailable)?;
         let command = self.shared.replica.read(|state| {
             let mut stored = backup_state::load(state.scheduling());
             edit(&mut stored, state);
             backup_state::save(state.scheduling(), &stored)
         });
         let Some(command) = command else { return Ok(()) };
-        let committed = self.shared.commit_in_turn(turn, term, Op::SetScheduling(command)).await;
+        let committed = self.shared.commit_locked(turn, term, Op::SetScheduling(command)).await;
         committed.map(drop).map_err(|error| Status::unavailable(error.to_string()))
     }
 
@@ -40,15 +40,17 @@ impl PlacementService {
         let raise = Some(change_members_request::Change::Raise(UNFINISHED_RESTORE));
         match change::change(&self.shared, term, ChangeMembersRequest { change: raise, ..Default::default() }).await {
             Ok(_) => Ok(()),
-            Err(Failed::Judged(error)) => Err(error.into()),
-            Err(Failed::NotLeader) => Err(Status::unavailable("the placement leader has changed")),
-            Err(Failed::NotDone(why) | Failed::Unknown(why)) => Err(Status::unavailable(why)),
+            Err(MemberListChangeError::Judged(error)) => Err(error.into()),
+            Err(MemberListChangeError::NotLeader) => Err(Status::unavailable("the placement leader has changed")),
+            Err(MemberListChangeError::NotDone(why) | MemberListChangeError::Unknown(why)) => {
+                Err(Status::unavailable(why))
+            }
         }
     }
 }
 
-fn is_unfinished(state: &State) -> bool {
-    state.roll().alarms.contains(&UNFINISHED_RESTORE)
+fn is_unfinished(state: &PlacementState) -> bool {
+    state.member_list().alarms.contains(&UNFINISHED_RESTORE)
 }
 
 #[tonic::async_trait]
@@ -74,7 +76,7 @@ impl BackupState for PlacementService {
     ) -> Result<Response<CheckpointRestoreResponse>, Status> {
         let (header, term) = self.shared.header();
         if let Some((term, change)) = term.zip(request.into_inner().change) {
-            self.shared.memory(term).presence.note_restore(Instant::now());
+            self.shared.leader_cache(term).liveness.note_restore(Instant::now());
             let begins = matches!(change, Change::Begin(_));
             self.edit_backup_state(term, |stored, state| {
                 match (change, stored.restore.as_mut().filter(|_| is_unfinished(state))) {
@@ -90,7 +92,7 @@ impl BackupState for PlacementService {
                 self.close_for_restore(term).await?;
             }
         }
-        let read = |state: &State| (backup_state::load(state.scheduling()).restore, is_unfinished(state));
+        let read = |state: &PlacementState| (backup_state::load(state.scheduling()).restore, is_unfinished(state));
         let (checkpoint, is_unfinished) = self.shared.replica.read(read);
         Ok(Response::new(CheckpointRestoreResponse { header: Some(header), checkpoint, is_unfinished }))
     }

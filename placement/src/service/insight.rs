@@ -13,8 +13,8 @@ use braid_proto::pb::{InsightReportRequest, InsightReportResponse, Reporter};
 use tonic::{Request, Response, Status};
 
 use super::PlacementService;
-use crate::leader::Shared;
-use crate::state::State;
+use crate::context::PlacementContext;
+use crate::state::PlacementState;
 
 #[tonic::async_trait]
 impl Insight for PlacementService {
@@ -34,14 +34,14 @@ impl Insight for PlacementService {
 ///
 /// # Errors
 /// The process is stopping.
-pub async fn ask<T: Send + 'static>(
-    shared: &Arc<Shared>,
+pub async fn query_view<T: Send + 'static>(
+    shared: &Arc<PlacementContext>,
     term: Term,
     question: impl FnOnce(InsightQueries<'_>) -> T + Send + 'static,
 ) -> Result<T, Status> {
     let (leader, expected) = (Arc::clone(shared), shared.replica.read(reporters));
     let job = async move {
-        let slow = slow_stores(leader.memory(term).map());
+        let slow = slow_stores(leader.leader_cache(term).map());
         leader.last_hour.with(term, |view, now_ms| {
             view.set_slow_stores(slow);
             question(InsightQueries { view, expected: &expected, now_ms })
@@ -66,7 +66,7 @@ fn slow_stores(map: &RegionMap) -> Vec<SlowStore> {
     slow::suspects(map).into_iter().filter_map(shown).collect()
 }
 
-fn reporters(state: &State) -> Vec<Reporter> {
+fn reporters(state: &PlacementState) -> Vec<Reporter> {
     let proxies =
         state.proxies().map(|proxy| Reporter { store_id: 0, member_id: proxy.member_id, name: proxy.name.clone() });
     let stores = state.present_stores().map(|record| Reporter {

@@ -10,20 +10,20 @@ use braid_proto::pb::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::leader::Shared;
-use crate::membership::change::{self, Failed};
+use crate::context::PlacementContext;
+use crate::membership::change::{self, MemberListChangeError};
 use crate::membership::join;
 
 pub struct MembersService {
-    shared: Arc<Shared>,
+    shared: Arc<PlacementContext>,
 }
 
 impl MembersService {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<PlacementContext>) -> Self {
         Self { shared }
     }
 
-    /// Refuses a member of another cluster.
+    /// Rejects a member of another cluster.
     fn admit(&self, theirs: u64) -> Result<(), Status> {
         let (theirs, ours) = (ClusterId(theirs), self.shared.cluster_id);
         if theirs == ours {
@@ -40,7 +40,7 @@ impl MembersService {
 impl Members for MembersService {
     async fn get_member(&self, request: Request<MemberRequest>) -> Result<Response<MemberResponse>, Status> {
         self.admit(request.into_inner().cluster_id)?;
-        Ok(Response::new(self.shared.says()))
+        Ok(Response::new(self.shared.own_status()))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
@@ -58,7 +58,7 @@ impl Members for MembersService {
     async fn share_chronicle(&self, request: Request<ChronicleCopy>) -> Result<Response<ChronicleCopy>, Status> {
         let copy = request.into_inner();
         self.admit(copy.cluster_id)?;
-        Ok(Response::new(self.shared.chronicle.merge(copy)))
+        Ok(Response::new(self.shared.event_log.merge(copy)))
     }
 
     async fn change_members(
@@ -72,13 +72,13 @@ impl Members for MembersService {
         let Some(term) = term else { return Ok(Response::new(answer)) };
         match change::change(&self.shared, term, request).await {
             Ok(member_id) => answer.member_id = member_id,
-            Err(Failed::Judged(error)) => answer.error = Some(error),
-            Err(Failed::NotLeader) => {
+            Err(MemberListChangeError::Judged(error)) => answer.error = Some(error),
+            Err(MemberListChangeError::NotLeader) => {
                 let not_leader = self.shared.leader_addr();
                 answer.header = Some(PlacementHeader { not_leader, refused: true, ..Default::default() });
             }
-            Err(Failed::NotDone(why)) => return Err(Status::unavailable(why)),
-            Err(Failed::Unknown(why)) => return Err(Status::deadline_exceeded(why)),
+            Err(MemberListChangeError::NotDone(why)) => return Err(Status::unavailable(why)),
+            Err(MemberListChangeError::Unknown(why)) => return Err(Status::deadline_exceeded(why)),
         }
         Ok(Response::new(answer))
     }

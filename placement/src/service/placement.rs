@@ -20,15 +20,15 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::backup_state;
-use crate::chronicler::observe;
-use crate::compaction::{self, Failed};
-use crate::founding;
-use crate::leader::Shared;
-use crate::machine::ProposeError;
-use crate::membership::outdated;
-use crate::presence::{Beat, Word};
+use crate::compaction::{self, CompactionFailure};
+use crate::context::PlacementContext;
+use crate::event_recorder::observe;
+use crate::init_cluster;
+use crate::liveness::{HeartbeatOutcome, IncarnationVerdict};
+use crate::membership::stale_member;
 use crate::proxies;
-use crate::state::{Applied, StoreRecord};
+use crate::state::{PlacementApplyResult, StoreRecord};
+use crate::state_machine::ProposeError;
 
 /// How many routes one response contains at most.
 const ROUTES_MAX: usize = 1_024;
@@ -46,34 +46,34 @@ const NO_MAJORITY: &str = "the placement group has not responded in time; is a m
 
 /// Also implements the `Users`, `BackupState`, `Comparison` and `Insight` services.
 pub struct PlacementService {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<PlacementContext>,
 }
 
 impl PlacementService {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<PlacementContext>) -> Self {
         Self { shared }
     }
 
     async fn admit(&self, term: Term, request: &RegisterStoreRequest) -> Result<StoreId, RegisterFailure> {
         let ours = self.shared.cluster_id;
         if request.cluster_id != 0 && request.cluster_id != ours.0 {
-            return Err(RegisterFailure::Refused(format!(
+            return Err(RegisterFailure::Rejected(format!(
                 "the store's data directory belongs to cluster {}, this is cluster {ours}; point it at its own cluster's placement",
                 ClusterId(request.cluster_id)
             )));
         }
         if request.name.is_empty() || request.peer_addr.is_empty() {
             let what = if request.name.is_empty() { "a name" } else { "an advertised address" };
-            return Err(RegisterFailure::Refused(format!("the store must have {what}")));
+            return Err(RegisterFailure::Rejected(format!("the store must have {what}")));
         }
         let id = StoreId(request.store_id);
         if let Some(removed) = self.shared.record(id).filter(|record| record.removed.is_some()) {
-            return self.take_back(term, &removed, request).map(|id| self.joined(term, id));
+            return self.readmit_removed(term, &removed, request).map(|id| self.joined(term, id));
         }
         if self.is_member(id) {
             let bound = tokio::time::timeout(ADMIT_TIMEOUT, self.shared.bind_id(term, id)).await;
-            let bound = bound.map_err(|_| RegisterFailure::Again(NO_MAJORITY.to_owned()))?;
-            bound.map_err(|error| RegisterFailure::Again(error.to_string()))?;
+            let bound = bound.map_err(|_| RegisterFailure::Retry(NO_MAJORITY.to_owned()))?;
+            bound.map_err(|error| RegisterFailure::Retry(error.to_string()))?;
         }
         let admit = AdmitStore {
             store_id: request.store_id,
@@ -84,7 +84,7 @@ impl PlacementService {
             replaces: Vec::new(),
         };
         if self.shared.record(id).is_some_and(|known| known.store.peer_addr != request.peer_addr) && request.life != 0 {
-            self.wait_alone(term, id, request.life).await?;
+            self.wait_for_sole_process(term, id, request.life).await?;
         }
         // Held until this store counts as up.
         let turn = match self.shared.record(id).is_some_and(|known| known.name == request.name) {
@@ -92,19 +92,19 @@ impl PlacementService {
             false => Some(self.claim_name(term, &admit, request).await?),
         };
         // Both stores use the same path on a disk, so only one of them can be there.
-        for namesake in self.shared.replica.read(|state| state.namesakes(&admit)) {
-            self.shared.memory(term).presence.forget_size(namesake);
+        for namesake in self.shared.replica.read(|state| state.same_name_stores(&admit)) {
+            self.shared.leader_cache(term).liveness.forget_size(namesake);
         }
         if let Some(known) = self.shared.replica.read(|state| state.is_known(&admit)) {
             // No entry of the log confirms this answer, and another member may have begun to lead during the waits above.
-            if self.shared.leading() != Some(term) {
-                return Err(RegisterFailure::Again(LEADER_CHANGED.to_owned()));
+            if self.shared.leader_term() != Some(term) {
+                return Err(RegisterFailure::Retry(LEADER_CHANGED.to_owned()));
             }
             return Ok(self.joined(term, known));
         }
         let op = match self.is_forgotten(id, request.cluster_id) {
             true => {
-                self.shared.members_know(|says| says.knows_readmission).await.map_err(RegisterFailure::Again)?;
+                self.shared.members_know(|says| says.knows_readmission).await.map_err(RegisterFailure::Retry)?;
                 Op::ReadmitStore(admit)
             }
             false => Op::AdmitStore(admit),
@@ -138,33 +138,35 @@ impl PlacementService {
         let decided = move |result| _ = sender.send((result, turn));
         self.shared.replica.propose_then(term, op, Box::new(decided));
         let Ok(received) = tokio::time::timeout(ADMIT_TIMEOUT, receiver).await else {
-            return Err(RegisterFailure::Again(NO_MAJORITY.to_owned()));
+            return Err(RegisterFailure::Retry(NO_MAJORITY.to_owned()));
         };
         let (decided, _turn) = received.unwrap_or((Err(ProposeError::Unknown), None));
         match decided {
-            Ok(Applied::Store(id)) => Ok(self.joined(term, id)),
+            Ok(PlacementApplyResult::Store(id)) => Ok(self.joined(term, id)),
             // The store was removed at this very moment. The next attempt finds out whether it is still needed.
-            Ok(Applied::Refused(why)) if self.shared.record(id).is_some() => Err(RegisterFailure::Again(why)),
-            Ok(Applied::Refused(_)) => Err(RegisterFailure::Refused(format!(
+            Ok(PlacementApplyResult::Refused(why)) if self.shared.record(id).is_some() => {
+                Err(RegisterFailure::Retry(why))
+            }
+            Ok(PlacementApplyResult::Refused(_)) => Err(RegisterFailure::Rejected(format!(
                 "cluster {ours} has no store {id}, although the store's data directory belongs to it: the placement data may be older than \
                  the directory, so keep the directory, and check whether the placement members have their newest data directories"
             ))),
-            Ok(other) => Err(RegisterFailure::Again(format!("the registration returned {other:?}"))),
-            Err(error) => Err(RegisterFailure::Again(error.to_string())),
+            Ok(other) => Err(RegisterFailure::Retry(format!("the registration returned {other:?}"))),
+            Err(error) => Err(RegisterFailure::Retry(error.to_string())),
         }
     }
 
     /// From now on the store counts as up. Returns its id.
     fn joined(&self, term: Term, id: StoreId) -> StoreId {
-        let mut memory = self.shared.memory(term);
-        memory.presence.store_joined(id, Instant::now());
-        memory.overview.outdate();
-        self.shared.news.notify_waiters();
+        let mut leader_cache = self.shared.leader_cache(term);
+        leader_cache.liveness.store_joined(id, Instant::now());
+        leader_cache.overview.invalidate();
+        self.shared.auth_notifiers.notify_waiters();
         id
     }
 
-    /// Why a store is refused forever: it was removed, and no region depends on it any more.
-    fn unwanted(&self, term: Term, id: StoreId) -> Option<String> {
+    /// Why a store is rejected forever: it was removed, and no region depends on it any more.
+    fn permanent_rejection(&self, term: Term, id: StoreId) -> Option<String> {
         let why = self.shared.record(id)?.removed?;
         if self.shared.replica.read(|state| state.is_given_up(id)) {
             return Some(format!(
@@ -172,7 +174,7 @@ impl PlacementService {
                  process, and start it with another --data-dir to join as a new store"
             ));
         }
-        (!self.shared.memory(term).dispatch.may_need(id)).then(|| {
+        (!self.shared.leader_cache(term).dispatch.may_need(id)).then(|| {
             format!(
                 "{id} has been removed from the cluster ({why}) and can never rejoin, because no region depends on its data; stop the \
                  process, and start it with another --data-dir to join as a new store"
@@ -181,18 +183,18 @@ impl PlacementService {
     }
 
     /// A removed store is back. As long as regions may depend on it, it serves, and its replicas are moved elsewhere meanwhile.
-    fn take_back(
+    fn readmit_removed(
         &self,
         term: Term,
         removed: &StoreRecord,
         request: &RegisterStoreRequest,
     ) -> Result<StoreId, RegisterFailure> {
         let (id, addr) = (StoreId(removed.store.id), &removed.store.peer_addr);
-        if let Some(why) = self.unwanted(term, id) {
-            return Err(RegisterFailure::Refused(why));
+        if let Some(why) = self.permanent_rejection(term, id) {
+            return Err(RegisterFailure::Rejected(why));
         }
         if *addr != request.peer_addr {
-            return Err(RegisterFailure::Refused(format!(
+            return Err(RegisterFailure::Rejected(format!(
                 "{id} has been removed from the cluster, but regions still depend on it: they expect it at {addr}, so start it at that \
                  address until their replicas are on other stores"
             )));
@@ -203,16 +205,16 @@ impl PlacementService {
 
     /// Adds what the store `id`, which has this version of the addresses, is told about the cluster.
     fn describe(&self, term: Term, id: StoreId, stores_version: u64, answer: &mut StoreHeartbeatResponse) {
-        let (mut memory, now) = (self.shared.memory(term), Instant::now());
+        let (mut leader_cache, now) = (self.shared.leader_cache(term), Instant::now());
         self.shared.replica.read(|state| {
-            memory.survey(state, now);
-            answer.readiness = crate::readiness::of_store(state, &memory, id, now);
-            (answer.stores, answer.stores_version) = memory.stores_since(state, stores_version);
+            leader_cache.refresh_overview(state, now);
+            answer.readiness = crate::readiness::of_store(state, &leader_cache, id, now);
+            (answer.stores, answer.stores_version) = leader_cache.stores_since(state, stores_version);
             // A store registers again if it finds itself at another address, so it always gets its own entry.
             if answer.stores.iter().all(|store| store.id != id.0) {
                 answer.stores.extend(state.store(id).map(StoreRecord::as_seen));
             }
-            answer.times = memory.overview.tell_times();
+            answer.times = leader_cache.overview.next_store_times();
         });
     }
 
@@ -225,10 +227,10 @@ impl PlacementService {
     ) -> Result<OwnedMutexGuard<()>, RegisterFailure> {
         let mut outlived = BTreeSet::new();
         loop {
-            let turn = self.shared.turn().await.map_err(RegisterFailure::Again)?;
-            let namesakes = self.shared.replica.read(|state| state.namesakes(admit));
-            // One that was silent may have come back while this store waited for its turn.
-            let is_up = |id| self.shared.memory(term).presence.is_up(id, Instant::now());
+            let turn = self.shared.lock_changes().await.map_err(RegisterFailure::Retry)?;
+            let namesakes = self.shared.replica.read(|state| state.same_name_stores(admit));
+            // One that was unresponsive may have come back while this store waited for its turn.
+            let is_up = |id| self.shared.leader_cache(term).liveness.is_up(id, Instant::now());
             let next = namesakes.into_iter().find(|id| !outlived.contains(id) || is_up(*id));
             let Some(next) = next else { return Ok(turn) };
             drop(turn);
@@ -237,25 +239,25 @@ impl PlacementService {
         }
     }
 
-    /// A store registers with the name of another one, `old`. It may replace a silent store, but not one that responds. Whether the old
+    /// A store registers with the name of another one, `old`. It may replace an unresponsive store, but not one that responds. Whether the old
     /// store is lost or comes back is decided later, and both are fine.
     async fn outlive(&self, term: Term, old: StoreId, request: &RegisterStoreRequest) -> Result<(), RegisterFailure> {
         let (came, name) = (Instant::now(), &request.name);
         if request.store_id != 0 {
-            return Err(RegisterFailure::Refused(format!(
+            return Err(RegisterFailure::Rejected(format!(
                 "the name {name} belongs to {old}; start {} with its own --name, or remove {old} if it is permanently lost",
                 StoreId(request.store_id)
             )));
         }
         loop {
-            let news = self.shared.news.notified();
+            let news = self.shared.auth_notifiers.notified();
             let (heard_at, up) = {
-                let memory = self.shared.memory(term);
-                (memory.presence.heard_at(old), memory.presence.is_up(old, Instant::now()))
+                let leader_cache = self.shared.leader_cache(term);
+                (leader_cache.liveness.last_seen_at(old), leader_cache.liveness.is_up(old, Instant::now()))
             };
             // Heartbeats that were in transit when the new store registered may still arrive.
             if heard_at.is_some_and(|at| at > came + NAME_CONFLICT_GRACE) {
-                return Err(RegisterFailure::Refused(format!(
+                return Err(RegisterFailure::Rejected(format!(
                     "{old} is up and has the name {name}; store names must be unique: start this one with another --name"
                 )));
             }
@@ -263,8 +265,8 @@ impl PlacementService {
                 tracing::info!(store = %old, name, "replacing an unresponsive store with an empty one of the same name");
                 return Ok(());
             }
-            if self.shared.leading() != Some(term) {
-                return Err(RegisterFailure::Again(LEADER_CHANGED.to_owned()));
+            if self.shared.leader_term() != Some(term) {
+                return Err(RegisterFailure::Retry(LEADER_CHANGED.to_owned()));
             }
             // Within seconds it either responds again or counts as silent.
             _ = tokio::time::timeout(NAMESAKE_POLL_INTERVAL, news).await;
@@ -272,21 +274,21 @@ impl PlacementService {
     }
 
     /// A store, or a copy of it, has moved to another address. Others look for it there only once no other process speaks for it.
-    async fn wait_alone(&self, term: Term, id: StoreId, life: u64) -> Result<(), RegisterFailure> {
+    async fn wait_for_sole_process(&self, term: Term, id: StoreId, life: u64) -> Result<(), RegisterFailure> {
         loop {
-            let is_alone = self.shared.memory(term).presence.is_alone(id, life, Instant::now());
+            let is_alone = self.shared.leader_cache(term).liveness.is_sole_process(id, life, Instant::now());
             match is_alone {
                 Some(true) => return Ok(()),
-                Some(false) => return Err(RegisterFailure::Refused(self.copy_of(id))),
-                None if self.shared.leading() != Some(term) => {
-                    return Err(RegisterFailure::Again(LEADER_CHANGED.to_owned()));
+                Some(false) => return Err(RegisterFailure::Rejected(self.copy_of(id))),
+                None if self.shared.leader_term() != Some(term) => {
+                    return Err(RegisterFailure::Retry(LEADER_CHANGED.to_owned()));
                 }
                 None => tokio::time::sleep(NAMESAKE_POLL_INTERVAL).await,
             }
         }
     }
 
-    /// The error for a process whose folder is a copy of another one's.
+    /// The error for a process whose directory is a copy of another one's.
     fn copy_of(&self, id: StoreId) -> String {
         let addr = self.shared.record(id).map(|record| record.store.peer_addr).unwrap_or_default();
         format!(
@@ -296,13 +298,13 @@ impl PlacementService {
     }
 
     /// Takes the heartbeat of a known store.
-    fn hear(&self, term: Term, mut beat: StoreHeartbeatRequest, answer: &mut StoreHeartbeatResponse) {
+    fn on_store_heartbeat(&self, term: Term, mut beat: StoreHeartbeatRequest, answer: &mut StoreHeartbeatResponse) {
         let (id, stats) = (StoreId(beat.store_id), beat.stats);
-        let (mut memory, now) = (self.shared.memory(term), Instant::now());
-        match memory.presence.judge(&beat, now) {
-            Word::Counts => {}
-            Word::Late => return,
-            Word::Replaced(newer) => {
+        let (mut leader_cache, now) = (self.shared.leader_cache(term), Instant::now());
+        match leader_cache.liveness.check_incarnation(&beat, now) {
+            IncarnationVerdict::Accepted => {}
+            IncarnationVerdict::Late => return,
+            IncarnationVerdict::Replaced(newer) => {
                 answer.failed = format!(
                     "{id} has a newer process ({newer}; this process is {}): two processes must not use one store's data directory or a \
                      copy of it",
@@ -310,7 +312,7 @@ impl PlacementService {
                 );
                 return;
             }
-            Word::Copy => {
+            IncarnationVerdict::Copy => {
                 answer.failed = self.copy_of(id);
                 answer.header.get_or_insert_default().copy = true;
                 return;
@@ -318,32 +320,32 @@ impl PlacementService {
         }
         if let Some(stats) = stats {
             // Restores and migrations load keys before the sequencer moves beyond them.
-            let is_closed = self.shared.replica.read(|state| state.roll().alarms.iter().any(alarm::closes));
-            let loads = is_closed || memory.presence.is_restoring(now);
+            let is_closed = self.shared.replica.read(|state| state.member_list().alarms.iter().any(alarm::closes));
+            let loads = is_closed || leader_cache.liveness.is_restoring(now);
             let held = if loads { 0 } else { stats.newest_revision };
             let followed = if beat.followed == 0 { self.shared.generation() } else { Generation(beat.followed) };
             // Before the store counts as heard (rule G2).
-            self.shared.sequencer.hear(Revision(held.max(stats.heard_revision)), followed);
+            self.shared.sequencer.on_store_revision(Revision(held.max(stats.heard_revision)), followed);
         }
-        memory.is_used |= !beat.unused;
-        memory.dispatch.listen(&mut beat);
-        answer.want_full = memory.presence.store_beat(&beat, now) == Beat::WantFull;
-        answer.drop_below = memory.drop_below;
-        super::admin::recovery::hear(&self.shared, &mut memory, &mut beat, answer);
-        answer.gone = memory.dispatch.hear(beat);
-        answer.doubted = memory.dispatch.doubted();
-        answer.move_bytes_per_second = memory.dispatch.move_rate();
-        if memory.dispatch.has_orders() {
+        leader_cache.is_used |= !beat.unused;
+        leader_cache.dispatch.begin_heartbeat(&mut beat);
+        answer.want_full = leader_cache.liveness.on_store_heartbeat(&beat, now) == HeartbeatOutcome::WantFull;
+        answer.drop_below = leader_cache.drop_below;
+        super::admin::unsafe_recovery::on_heartbeat(&self.shared, &mut leader_cache, &mut beat, answer);
+        answer.gone = leader_cache.dispatch.on_region_reports(beat);
+        answer.doubted = leader_cache.dispatch.suspected_merged();
+        answer.move_bytes_per_second = leader_cache.dispatch.move_rate();
+        if leader_cache.dispatch.has_orders() {
             self.shared.work.notify_one();
         }
-        drop(memory);
-        self.shared.news.notify_waiters();
+        drop(leader_cache);
+        self.shared.auth_notifiers.notify_waiters();
     }
 }
 
 enum RegisterFailure {
-    Refused(String),
-    Again(String),
+    Rejected(String),
+    Retry(String),
 }
 
 #[tonic::async_trait]
@@ -362,10 +364,10 @@ impl Placement for PlacementService {
                 observe::registered(&self.shared, term, id, &request);
                 RegisterStoreResponse { header: Some(header), store_id: id.0, failed: String::new() }
             }
-            Err(RegisterFailure::Refused(failed)) => {
+            Err(RegisterFailure::Rejected(failed)) => {
                 RegisterStoreResponse { header: Some(header), store_id: 0, failed }
             }
-            Err(RegisterFailure::Again(why)) => return Err(Status::unavailable(why)),
+            Err(RegisterFailure::Retry(why)) => return Err(Status::unavailable(why)),
         };
         Ok(Response::new(answer))
     }
@@ -376,7 +378,7 @@ impl Placement for PlacementService {
     ) -> Result<Response<StoreHeartbeatResponse>, Status> {
         let beat = request.into_inner();
         if beat.cluster_id == self.shared.cluster_id.0 && Generation(beat.generation) > self.shared.generation() {
-            outdated::confirm(&self.shared, StoreId(beat.store_id), Generation(beat.generation)).await;
+            stale_member::confirm(&self.shared, StoreId(beat.store_id), Generation(beat.generation)).await;
             let header = Some(PlacementHeader { refused: true, ..self.shared.header().0 });
             return Ok(Response::new(StoreHeartbeatResponse { header, ..Default::default() }));
         }
@@ -385,7 +387,7 @@ impl Placement for PlacementService {
         let Some(term) = term else { return Ok(Response::new(answer)) };
         let ours = self.shared.cluster_id;
         let id = StoreId(beat.store_id);
-        if let Some(why) = self.unwanted(term, id).filter(|_| beat.cluster_id == ours.0) {
+        if let Some(why) = self.permanent_rejection(term, id).filter(|_| beat.cluster_id == ours.0) {
             answer.failed = why;
             return Ok(Response::new(answer));
         }
@@ -407,7 +409,7 @@ impl Placement for PlacementService {
             self.shared.replica.propose_then(term, binding, Box::new(drop));
         }
         let stores_version = beat.stores_version;
-        self.hear(term, beat, &mut answer);
+        self.on_store_heartbeat(term, beat, &mut answer);
         self.describe(term, id, stores_version, &mut answer);
         answer.placement = self.shared.addresses();
         answer.given_up = self.shared.given_up_addresses();
@@ -432,7 +434,7 @@ impl Placement for PlacementService {
             let (theirs, ours) = (ClusterId(beat.cluster_id), self.shared.cluster_id);
             return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));
         }
-        let answer = proxies::hear(&self.shared, term, beat).await;
+        let answer = proxies::on_heartbeat(&self.shared, term, beat).await;
         Ok(Response::new(ProxyHeartbeatResponse {
             // The request may have waited, so that another member leads by now.
             header: Some(self.shared.header().0),
@@ -448,15 +450,15 @@ impl Placement for PlacementService {
         let mut answer = RouteResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
         let limit = (request.limit.max(1) as usize).min(ROUTES_MAX);
-        answer.routes = self.shared.memory(term).map().routes(&request.key, limit);
+        answer.routes = self.shared.leader_cache(term).map().routes(&request.key, limit);
         (answer.stores, answer.stores_version) = {
-            let mut memory = self.shared.memory(term);
+            let mut leader_cache = self.shared.leader_cache(term);
             self.shared.replica.read(|state| {
-                memory.survey(state, Instant::now());
-                memory.stores_since(state, request.stores_version)
+                leader_cache.refresh_overview(state, Instant::now());
+                leader_cache.stores_since(state, request.stores_version)
             })
         };
-        answer.not_ready = founding::waiting_for(&self.shared, term);
+        answer.not_ready = init_cluster::waiting_for(&self.shared, term);
         Ok(Response::new(answer))
     }
 
@@ -467,13 +469,15 @@ impl Placement for PlacementService {
         let Some(term) = term else { return Ok(Response::new(answer)) };
         match compaction::compact(&self.shared, term, revision).await {
             Ok(newest) => answer.revision = newest.0,
-            Err(Failed::Judged { newest, error }) => (answer.revision, answer.error) = (newest.0, Some(error.into())),
-            Err(Failed::NotLeader) => {
+            Err(CompactionFailure::Judged { newest, error }) => {
+                (answer.revision, answer.error) = (newest.0, Some(error.into()))
+            }
+            Err(CompactionFailure::NotLeader) => {
                 let not_leader = self.shared.leader_addr();
                 answer.header = Some(PlacementHeader { not_leader, refused: true, ..Default::default() });
             }
-            Err(Failed::NotYet(why)) => return Err(Status::unavailable(why)),
-            Err(Failed::Unknown(why)) => return Err(Status::deadline_exceeded(why)),
+            Err(CompactionFailure::NotYet(why)) => return Err(Status::unavailable(why)),
+            Err(CompactionFailure::Unknown(why)) => return Err(Status::deadline_exceeded(why)),
         }
         Ok(Response::new(answer))
     }
@@ -499,7 +503,7 @@ impl Placement for PlacementService {
 }
 
 /// The state of placement as its leader sees it.
-pub fn status(shared: &Shared) -> StatusResponse {
+pub fn status(shared: &PlacementContext) -> StatusResponse {
     let (header, term) = shared.header();
     let Some(term) = term else {
         return StatusResponse { header: Some(header), ..Default::default() };
@@ -507,7 +511,7 @@ pub fn status(shared: &Shared) -> StatusResponse {
     let sequencer = shared.sequencer.status();
     let waiting_for = match &sequencer.behind {
         Some(why) => why.clone(),
-        None => founding::waiting_for(shared, term),
+        None => init_cluster::waiting_for(shared, term),
     };
     answer_status(header, term, shared, &sequencer, waiting_for)
 }
@@ -515,13 +519,13 @@ pub fn status(shared: &Shared) -> StatusResponse {
 fn answer_status(
     header: PlacementHeader,
     term: Term,
-    shared: &Shared,
+    shared: &PlacementContext,
     sequencer: &crate::sequencer::SequencerStatus,
     waiting_for: String,
 ) -> StatusResponse {
     StatusResponse {
         header: Some(header),
-        bootstrapped: shared.replica.read(crate::state::State::regions_started),
+        bootstrapped: shared.replica.read(crate::state::PlacementState::regions_started),
         leader_member: shared.member,
         leader_name: shared
             .members()
@@ -535,7 +539,7 @@ fn answer_status(
         window_end: sequencer.window_end.0,
         sequencer_epoch: sequencer.epoch.0,
         compacted: shared.replica.read(|state| state.marks().boundary()),
-        compacted_before: shared.replica.read(crate::state::State::compacted_before),
+        compacted_before: shared.replica.read(crate::state::PlacementState::compacted_before),
         waiting_for,
     }
 }

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn strangers_are_not_dialled_and_a_call_that_broke_off_has_an_unknown_outcome() {
+    async fn relay_rejects_foreign_targets_and_reports_unknown_outcome() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = listener.local_addr().unwrap().to_string();
         assert_eq!(code_of(false, &target).await, Code::Unavailable);

@@ -6,7 +6,7 @@ use braid_proto::pb::{ChangeUsersRequest, ChangeUsersResponse, FollowUsersReques
 use tonic::{Request, Response, Status};
 
 use super::PlacementService;
-use crate::users::{self, Failed};
+use crate::users::{self, AuthChangeError};
 
 #[tonic::async_trait]
 impl Users for PlacementService {
@@ -22,10 +22,10 @@ impl Users for PlacementService {
         let Some(term) = term else { return Ok(Response::new(answer)) };
         match users::change(&self.shared, term, change).await {
             Ok(()) => {}
-            Err(Failed::Judged(error)) => answer.error = Some(error.into()),
-            Err(Failed::NotYet(why)) => return Err(Status::failed_precondition(format!("braid: {why}"))),
-            Err(Failed::NotDone(why)) => return Err(Status::unavailable(why)),
-            Err(Failed::Unknown(why)) => return Err(Status::deadline_exceeded(why)),
+            Err(AuthChangeError::Judged(error)) => answer.error = Some(error.into()),
+            Err(AuthChangeError::NotYet(why)) => return Err(Status::failed_precondition(format!("braid: {why}"))),
+            Err(AuthChangeError::NotDone(why)) => return Err(Status::unavailable(why)),
+            Err(AuthChangeError::Unknown(why)) => return Err(Status::deadline_exceeded(why)),
         }
         Ok(Response::new(answer))
     }

@@ -2,13 +2,13 @@
 
 use braid_proto::pb::{ProxyListed, ProxyMember};
 
-use super::rows::Row;
-use super::{Applied, State, refused};
+use super::rows::StateRow;
+use super::{PlacementApplyResult, PlacementState, rejected};
 
 /// How many proxies are stored at most. They are all in one row.
 pub const PROXIES_KEPT_MAX: usize = 1_000;
 
-impl State {
+impl PlacementState {
     /// The listed proxies, by id.
     pub fn proxies(&self) -> impl ExactSizeIterator<Item = &ProxyMember> {
         self.proxies.values()
@@ -18,19 +18,19 @@ impl State {
         self.proxies.get(&member_id)
     }
 
-    pub(super) fn list_proxy(&mut self, listed: ProxyListed) -> (Applied, Vec<Row>) {
+    pub(super) fn list_proxy(&mut self, listed: ProxyListed) -> (PlacementApplyResult, Vec<StateRow>) {
         let ProxyListed { member, gone } = listed;
         let Some(member) = member.filter(|_| self.cluster_id.is_valid()) else {
-            return refused("proxies are listed only after the cluster has started".into());
+            return rejected("proxies are listed only after the cluster has started".into());
         };
         let known = self.proxies.contains_key(&member.member_id);
         match gone {
             true => _ = self.proxies.remove(&member.member_id),
             false if !known && self.proxies.len() >= PROXIES_KEPT_MAX => {
-                return refused(format!("{PROXIES_KEPT_MAX} proxies are already listed, which is the limit"));
+                return rejected(format!("{PROXIES_KEPT_MAX} proxies are already listed, which is the limit"));
             }
             false => _ = self.proxies.insert(member.member_id, member),
         }
-        (Applied::Done, vec![Row::Cluster])
+        (PlacementApplyResult::Done, vec![StateRow::Cluster])
     }
 }

@@ -4,13 +4,13 @@
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Recovery, RemoveStore};
 
-use super::rows::Row;
-use super::{Applied, State, refused};
+use super::rows::StateRow;
+use super::{PlacementApplyResult, PlacementState, rejected};
 
 /// Why such a store was removed, for people.
 const WHY: &str = "it was permanently lost, and regions were recovered without it";
 
-impl State {
+impl PlacementState {
     /// What was given up; see the module's documentation.
     pub fn recovery(&self) -> &Recovery {
         &self.recovery
@@ -23,11 +23,11 @@ impl State {
     }
 
     /// Gives up more stores, and replaces the earlier list of replicas by that of `recovery`.
-    pub(super) fn recover(&mut self, recovery: Recovery) -> (Applied, Vec<Row>) {
+    pub(super) fn recover(&mut self, recovery: Recovery) -> (PlacementApplyResult, Vec<StateRow>) {
         if let Some(id) = recovery.lost.iter().find(|id| !self.stores.contains_key(&StoreId(**id))) {
-            return refused(format!("no store {}", StoreId(*id)));
+            return rejected(format!("no store {}", StoreId(*id)));
         }
-        let mut rows = vec![Row::Recovery];
+        let mut rows = vec![StateRow::Recovery];
         for store_id in recovery.lost {
             rows.extend(self.remove_store(RemoveStore { store_id, why: WHY.to_owned() }).1);
             if let Err(at) = self.recovery.lost.binary_search(&store_id) {
@@ -40,6 +40,6 @@ impl State {
         known.splice(..0, recovery.revisions);
         known.sort_by_key(|copy| copy.region_id);
         known.dedup_by_key(|copy| copy.region_id);
-        (Applied::Done, rows)
+        (PlacementApplyResult::Done, rows)
     }
 }

@@ -1,4 +1,4 @@
-//! How [`State`] is stored in RocksDB: one row for each thing that changes on its own, in the column family `placement`.
+//! How [`PlacementState`] is stored in RocksDB: one row for each thing that changes on its own, in the column family `placement`.
 //!
 //! | Key                      | Value              | Contents                                     |
 //! |--------------------------|--------------------|----------------------------------------------|
@@ -25,11 +25,11 @@ use braid_proto::pb::{
 use prost::Message;
 use thiserror::Error;
 
-use super::{Drain, FORMAT, Scheduling, State, StoreRecord};
-use crate::sequencer::{LastAnswer, Marks, WindowRecord};
+use super::{DrainRecord, FORMAT, PlacementState, SchedulingRecord, StoreRecord};
+use crate::sequencer::{LastResponse, RevisionMarks, WindowRecord};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Row {
+pub enum StateRow {
     /// `c`
     Cluster,
     /// `r`
@@ -51,63 +51,63 @@ pub enum Row {
 }
 
 #[derive(Debug, Error, PartialEq, Eq)]
-pub enum RowError {
+pub enum StateRowError {
     /// The key is not one of those above.
     #[error("the placement data has an unknown row {0:02x?}")]
     Unknown(Vec<u8>),
     /// The value cannot be decoded, or contradicts its key.
     #[error("row {0:?} of the placement data is damaged")]
-    Damaged(Row),
+    Damaged(StateRow),
     /// A newer version wrote it.
     #[error("the placement data has format {0}, this version supports formats up to {FORMAT}: start the newer version")]
     Newer(u32),
 }
 
-impl Row {
+impl StateRow {
     pub fn key(&self) -> Vec<u8> {
         let with_id = |tag: u8, id: u64| [&[tag][..], &id.to_be_bytes()].concat();
         match self {
-            Row::Cluster => vec![b'c'],
-            Row::FirstRegion(id) => with_id(b'r', *id),
-            Row::Scheduling => vec![b'p'],
-            Row::Store(id) => with_id(b's', id.0),
-            Row::Window => vec![b'w'],
-            Row::Marks => vec![b'x'],
-            Row::Roll => vec![b'm'],
-            Row::Recovery => vec![b'l'],
-            Row::Users(name) => name.key(),
+            StateRow::Cluster => vec![b'c'],
+            StateRow::FirstRegion(id) => with_id(b'r', *id),
+            StateRow::Scheduling => vec![b'p'],
+            StateRow::Store(id) => with_id(b's', id.0),
+            StateRow::Window => vec![b'w'],
+            StateRow::Marks => vec![b'x'],
+            StateRow::Roll => vec![b'm'],
+            StateRow::Recovery => vec![b'l'],
+            StateRow::Users(name) => name.key(),
         }
     }
 
-    pub fn from_key(key: &[u8]) -> Result<Self, RowError> {
+    pub fn from_key(key: &[u8]) -> Result<Self, StateRowError> {
         let row = match key.split_first() {
-            Some((b'c', [])) => Some(Row::Cluster),
-            Some((b'p', [])) => Some(Row::Scheduling),
-            Some((b'w', [])) => Some(Row::Window),
-            Some((b'x', [])) => Some(Row::Marks),
-            Some((b'm', [])) => Some(Row::Roll),
-            Some((b'l', [])) => Some(Row::Recovery),
-            Some((b'r', id)) => id.try_into().ok().map(|id| Row::FirstRegion(u64::from_be_bytes(id))),
-            Some((b's', id)) => id.try_into().ok().map(|id| Row::Store(StoreId(u64::from_be_bytes(id)))),
-            _ => Name::from_key(key).map(Row::Users),
+            Some((b'c', [])) => Some(StateRow::Cluster),
+            Some((b'p', [])) => Some(StateRow::Scheduling),
+            Some((b'w', [])) => Some(StateRow::Window),
+            Some((b'x', [])) => Some(StateRow::Marks),
+            Some((b'm', [])) => Some(StateRow::Roll),
+            Some((b'l', [])) => Some(StateRow::Recovery),
+            Some((b'r', id)) => id.try_into().ok().map(|id| StateRow::FirstRegion(u64::from_be_bytes(id))),
+            Some((b's', id)) => id.try_into().ok().map(|id| StateRow::Store(StoreId(u64::from_be_bytes(id)))),
+            _ => Name::from_key(key).map(StateRow::Users),
         };
-        row.ok_or_else(|| RowError::Unknown(key.to_vec()))
+        row.ok_or_else(|| StateRowError::Unknown(key.to_vec()))
     }
 }
 
-impl State {
+impl PlacementState {
     /// Whether a row that has changed still exists.
-    pub fn has(&self, row: &Row) -> bool {
+    pub fn has(&self, row: &StateRow) -> bool {
         match row {
-            Row::Users(name) => self.users.row(name).is_some(),
+            StateRow::Users(name) => self.users.row(name).is_some(),
             _ => true,
         }
     }
 
     /// The value of a row; empty if the state does not have it.
-    pub fn value(&self, row: &Row) -> Vec<u8> {
+    pub fn value(&self, row: &StateRow) -> Vec<u8> {
         match row {
-            Row::Cluster => StoredCluster {
+            StateRow::Cluster => StoredCluster {
                 format: FORMAT,
                 cluster_id: self.cluster_id.0,
                 next_id: self.next_id,
@@ -115,91 +115,92 @@ impl State {
                 proxies: self.proxies().cloned().collect(),
             }
             .encode_to_vec(),
-            Row::FirstRegion(id) => self.first_regions.get(id).map(Message::encode_to_vec).unwrap_or_default(),
-            Row::Store(id) => {
+            StateRow::FirstRegion(id) => self.first_regions.get(id).map(Message::encode_to_vec).unwrap_or_default(),
+            StateRow::Store(id) => {
                 self.stores.get(id).map(|record| stored_store(record).encode_to_vec()).unwrap_or_default()
             }
-            Row::Scheduling => {
+            StateRow::Scheduling => {
                 let paused = self.scheduling.paused.iter().cloned().collect();
                 StoredScheduling { paused, settings: stored_labels(&self.scheduling.settings) }.encode_to_vec()
             }
-            Row::Window => stored_window(&self.window).encode_to_vec(),
-            Row::Marks => {
+            StateRow::Window => stored_window(&self.window).encode_to_vec(),
+            StateRow::Marks => {
                 let (compacted, auth_revision) = (self.marks.compacted.map(|it| it.0), self.marks.auth_revision);
                 let compacted_before = self.compacted_before;
                 StoredMarks { compacted, auth_revision, compacted_before }.encode_to_vec()
             }
-            Row::Roll => self.roll.encode_to_vec(),
-            Row::Recovery => self.recovery.encode_to_vec(),
-            Row::Users(name) => self.users.row(name).unwrap_or_default(),
+            StateRow::Roll => self.member_list.encode_to_vec(),
+            StateRow::Recovery => self.recovery.encode_to_vec(),
+            StateRow::Users(name) => self.users.row(name).unwrap_or_default(),
         }
     }
 
-    pub fn load(rows: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> Result<Self, RowError> {
-        let mut state = State::default();
+    pub fn load(rows: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> Result<Self, StateRowError> {
+        let mut state = PlacementState::default();
         for (key, value) in rows {
-            let row = Row::from_key(key.as_ref())?;
+            let row = StateRow::from_key(key.as_ref())?;
             state.set(row, value.as_ref())?;
         }
         Ok(state)
     }
 
-    fn set(&mut self, row: Row, value: &[u8]) -> Result<(), RowError> {
+    fn set(&mut self, row: StateRow, value: &[u8]) -> Result<(), StateRowError> {
         match row {
-            Row::Cluster => {
+            StateRow::Cluster => {
                 let cluster: StoredCluster = decode(&row, value)?;
                 if cluster.format > FORMAT {
-                    return Err(RowError::Newer(cluster.format));
+                    return Err(StateRowError::Newer(cluster.format));
                 }
                 self.cluster_id = ClusterId(cluster.cluster_id);
                 self.next_id = cluster.next_id;
                 self.regions_started = cluster.regions_started;
                 self.proxies = cluster.proxies.into_iter().map(|proxy| (proxy.member_id, proxy)).collect();
             }
-            Row::FirstRegion(id) => {
+            StateRow::FirstRegion(id) => {
                 let region: Region = decode(&row, value)?;
                 if region.id != id {
-                    return Err(RowError::Damaged(row));
+                    return Err(StateRowError::Damaged(row));
                 }
                 self.first_regions.insert(id, region);
             }
-            Row::Store(id) => {
+            StateRow::Store(id) => {
                 let stored: StoredStore = decode(&row, value)?;
                 if stored.id != id.0 {
-                    return Err(RowError::Damaged(row));
+                    return Err(StateRowError::Damaged(row));
                 }
                 self.stores.insert(id, store(stored));
             }
-            Row::Scheduling => {
+            StateRow::Scheduling => {
                 let stored: StoredScheduling = decode(&row, value)?;
                 let (paused, settings) = (stored.paused.into_iter().collect(), labels(stored.settings));
-                self.scheduling = Scheduling { paused, settings };
+                self.scheduling = SchedulingRecord { paused, settings };
             }
-            Row::Window => self.window = window(&decode(&row, value)?),
-            Row::Marks => {
+            StateRow::Window => self.window = window(&decode(&row, value)?),
+            StateRow::Marks => {
                 let marks: StoredMarks = decode(&row, value)?;
-                self.marks = Marks { compacted: marks.compacted.map(Revision), auth_revision: marks.auth_revision };
+                self.marks =
+                    RevisionMarks { compacted: marks.compacted.map(Revision), auth_revision: marks.auth_revision };
                 self.compacted_before = marks.compacted_before;
             }
-            Row::Roll => self.roll = decode(&row, value)?,
-            Row::Recovery => self.recovery = decode(&row, value)?,
-            Row::Users(ref name) => {
-                self.users.take(name, Some(value)).map_err(|_| RowError::Damaged(row))?;
+            StateRow::Roll => self.member_list = decode(&row, value)?,
+            StateRow::Recovery => self.recovery = decode(&row, value)?,
+            StateRow::Users(ref name) => {
+                self.users.take(name, Some(value)).map_err(|_| StateRowError::Damaged(row))?;
             }
         }
         Ok(())
     }
 }
 
-fn decode<M: Message + Default>(row: &Row, value: &[u8]) -> Result<M, RowError> {
-    M::decode(value).map_err(|_| RowError::Damaged(row.clone()))
+fn decode<M: Message + Default>(row: &StateRow, value: &[u8]) -> Result<M, StateRowError> {
+    M::decode(value).map_err(|_| StateRowError::Damaged(row.clone()))
 }
 
 fn stored_store(record: &StoreRecord) -> StoredStore {
     let brought: BTreeMap<String, String> =
         record.store.labels.iter().map(|(name, value)| (name.clone(), value.clone())).collect();
-    let drain = |drain: Drain| {
-        let Drain { since_ms, replicas, leaders } = drain;
+    let drain = |drain: DrainRecord| {
+        let DrainRecord { since_ms, replicas, leaders } = drain;
         StoredDrain { since_ms, replicas, leaders }
     };
     StoredStore {
@@ -229,7 +230,7 @@ fn store(stored: StoredStore) -> StoreRecord {
     let store = Store { id: stored.id, peer_addr: stored.peer_addr, labels: brought, version: stored.version };
     let drain = |drain: StoredDrain| {
         let StoredDrain { since_ms, replicas, leaders } = drain;
-        Drain { since_ms, replicas, leaders }
+        DrainRecord { since_ms, replicas, leaders }
     };
     StoreRecord {
         store,
@@ -258,6 +259,6 @@ fn window(stored: &StoredWindow) -> WindowRecord {
         end: Revision(stored.end),
         given: Revision(stored.given),
         closed: stored.closed,
-        answers: stored.answers.iter().map(LastAnswer::from).collect(),
+        answers: stored.answers.iter().map(LastResponse::from).collect(),
     }
 }

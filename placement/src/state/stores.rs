@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{AdmitStore, RemoveStore, SetStore, Store};
 
-use super::rows::Row;
-use super::{Applied, State, refused};
+use super::rows::StateRow;
+use super::{PlacementApplyResult, PlacementState, rejected};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoreRecord {
@@ -14,22 +14,22 @@ pub struct StoreRecord {
     pub store: Store,
     /// The administrator's name for the process.
     pub name: String,
-    /// It may have had peers: a folder has its id, or placement has given it one. Then no empty folder gets the id again, because other
-    /// peers may rely on what the lost ones had promised, and because the first folder may come back.
+    /// It may have had peers: a directory has its id, or placement has given it one. Then no empty directory gets the id again, because other
+    /// peers may rely on what the lost ones had promised, and because the first directory may come back.
     pub held_peers: bool,
     /// Labels set by an administrator. They override the store's own; an empty value hides one of those.
     pub set_labels: BTreeMap<String, String>,
     /// Its share of replicas and leaders relative to other stores.
     pub weight: f64,
     /// Set while it is being drained.
-    pub drain: Option<Drain>,
-    /// Why it was removed. It receives no more replicas, and is refused as soon as no region depends on it.
+    pub drain: Option<DrainRecord>,
+    /// Why it was removed. It receives no more replicas, and is rejected as soon as no region depends on it.
     pub removed: Option<String>,
 }
 
 /// When a drain started, and what the store had then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Drain {
+pub struct DrainRecord {
     /// Milliseconds since 1970.
     pub since_ms: u64,
     pub replicas: u64,
@@ -57,15 +57,15 @@ impl StoreRecord {
     }
 
     fn rejoined(&self, admit: &AdmitStore) -> Self {
-        Self { store: brought(admit, self.store.id), name: admit.name.clone(), ..self.clone() }
+        Self { store: store_from_admission(admit, self.store.id), name: admit.name.clone(), ..self.clone() }
     }
 }
 
-fn brought(admit: &AdmitStore, id: u64) -> Store {
+fn store_from_admission(admit: &AdmitStore, id: u64) -> Store {
     Store { id, peer_addr: admit.peer_addr.clone(), labels: admit.labels.clone(), version: admit.version.clone() }
 }
 
-impl State {
+impl PlacementState {
     /// The id that would be returned for `admit` without changing anything, if the record already matches it.
     pub fn is_known(&self, admit: &AdmitStore) -> Option<StoreId> {
         let record = self.identify(admit)?;
@@ -73,53 +73,53 @@ impl State {
     }
 
     /// Other stores with the name in `admit` that are not removed.
-    pub fn namesakes(&self, admit: &AdmitStore) -> Vec<StoreId> {
+    pub fn same_name_stores(&self, admit: &AdmitStore) -> Vec<StoreId> {
         let own = self.identify(admit).map(|record| record.store.id);
         let same = self.stores.values().filter(|record| record.name == admit.name && record.removed.is_none());
         same.map(|record| record.store.id).filter(|id| Some(*id) != own).map(StoreId).collect()
     }
 
-    pub(super) fn admit_store(&mut self, admit: &AdmitStore) -> (Applied, Vec<Row>) {
+    pub(super) fn admit_store(&mut self, admit: &AdmitStore) -> (PlacementApplyResult, Vec<StateRow>) {
         let known = self.identify(admit).cloned();
         let (record, mut rows) = match known {
             Some(StoreRecord { removed: Some(why), store, .. }) => {
-                return refused(format!("{} has been removed: {why}", StoreId(store.id)));
+                return rejected(format!("{} has been removed: {why}", StoreId(store.id)));
             }
             Some(known) => (known.rejoined(admit), vec![]),
-            None if admit.store_id != 0 => return refused(format!("no store {}", StoreId(admit.store_id))),
+            None if admit.store_id != 0 => return rejected(format!("no store {}", StoreId(admit.store_id))),
             None => {
                 let id = self.take_ids(1);
-                (StoreRecord::new(brought(admit, id), admit.name.clone()), vec![Row::Cluster])
+                (StoreRecord::new(store_from_admission(admit, id), admit.name.clone()), vec![StateRow::Cluster])
             }
         };
         let id = StoreId(record.store.id);
-        // Only entries from before 0.1.0 have any. A silent store is no longer removed because another one has its name.
+        // Only entries from before 0.1.0 have any. An unresponsive store is no longer removed because another one has its name.
         for old in admit.replaces.iter().map(|old| StoreId(*old)).filter(|old| *old != id) {
             if let Some(old_record) = self.stores.get_mut(&old).filter(|old| old.removed.is_none()) {
                 old_record.removed = Some(format!("its data directory was lost, and {id} replaced it"));
-                rows.push(Row::Store(old));
+                rows.push(StateRow::Store(old));
             }
         }
         self.stores.insert(id, record);
-        rows.push(Row::Store(id));
-        (Applied::Store(id), rows)
+        rows.push(StateRow::Store(id));
+        (PlacementApplyResult::Store(id), rows)
     }
 
     /// Admits a store whose record is lost. It keeps its id, because regions may have peers on it.
-    pub(super) fn readmit_store(&mut self, admit: &AdmitStore) -> (Applied, Vec<Row>) {
+    pub(super) fn readmit_store(&mut self, admit: &AdmitStore) -> (PlacementApplyResult, Vec<StateRow>) {
         let id = StoreId(admit.store_id);
         if !self.stores.contains_key(&id) {
             if !(1..self.next_id).contains(&id.0) {
-                return refused(format!("no store {id}"));
+                return rejected(format!("no store {id}"));
             }
-            let record = StoreRecord::new(brought(admit, id.0), admit.name.clone());
+            let record = StoreRecord::new(store_from_admission(admit, id.0), admit.name.clone());
             self.stores.insert(id, StoreRecord { held_peers: true, ..record });
         }
         self.admit_store(admit)
     }
 
     /// The record of the store that sends `admit`. If it sends no id, that is the one with the same name and address whose id is not
-    /// bound to a folder: it did not receive the answer with its id.
+    /// bound to a directory: it did not receive the answer with its id.
     fn identify(&self, admit: &AdmitStore) -> Option<&StoreRecord> {
         if admit.store_id != 0 {
             return self.stores.get(&StoreId(admit.store_id));
@@ -129,10 +129,10 @@ impl State {
         self.stores.values().find(|known| unused(known) && same(known))
     }
 
-    pub(super) fn set_store(&mut self, set: SetStore) -> (Applied, Vec<Row>) {
+    pub(super) fn set_store(&mut self, set: SetStore) -> (PlacementApplyResult, Vec<StateRow>) {
         let id = StoreId(set.store_id);
         let Some(record) = self.stores.get_mut(&id).filter(|record| record.removed.is_none()) else {
-            return refused(format!("no store {id}"));
+            return rejected(format!("no store {id}"));
         };
         record.set_labels.extend(set.labels);
         record.weight = set.weight.unwrap_or(record.weight);
@@ -140,31 +140,31 @@ impl State {
             Some(true) if record.drain.is_none() => {
                 let begun = set.begun.unwrap_or_default();
                 let (since_ms, replicas, leaders) = (begun.since_ms, begun.replicas, begun.leaders);
-                record.drain = Some(Drain { since_ms, replicas, leaders });
+                record.drain = Some(DrainRecord { since_ms, replicas, leaders });
             }
             Some(false) => record.drain = None,
             _ => {}
         }
-        (Applied::Done, vec![Row::Store(id)])
+        (PlacementApplyResult::Done, vec![StateRow::Store(id)])
     }
 
-    pub(super) fn remove_store(&mut self, remove: RemoveStore) -> (Applied, Vec<Row>) {
+    pub(super) fn remove_store(&mut self, remove: RemoveStore) -> (PlacementApplyResult, Vec<StateRow>) {
         let id = StoreId(remove.store_id);
-        let Some(record) = self.stores.get_mut(&id) else { return refused(format!("no store {id}")) };
+        let Some(record) = self.stores.get_mut(&id) else { return rejected(format!("no store {id}")) };
         if record.removed.is_some() {
-            return (Applied::Done, Vec::new());
+            return (PlacementApplyResult::Done, Vec::new());
         }
         record.removed = Some(remove.why);
-        (Applied::Done, vec![Row::Store(id)])
+        (PlacementApplyResult::Done, vec![StateRow::Store(id)])
     }
 
-    pub(super) fn hold_peers(&mut self, id: StoreId) -> (Applied, Vec<Row>) {
+    pub(super) fn hold_peers(&mut self, id: StoreId) -> (PlacementApplyResult, Vec<StateRow>) {
         match self.stores.get_mut(&id) {
-            None => refused(format!("no store {id}")),
-            Some(record) if record.removed.is_some() => refused(format!("{id} has been removed")),
+            None => rejected(format!("no store {id}")),
+            Some(record) if record.removed.is_some() => rejected(format!("{id} has been removed")),
             Some(record) => {
                 record.held_peers = true;
-                (Applied::Done, vec![Row::Store(id)])
+                (PlacementApplyResult::Done, vec![StateRow::Store(id)])
             }
         }
     }

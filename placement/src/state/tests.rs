@@ -10,7 +10,7 @@ use braid_proto::pb::{
     RollMember, SetStore, StoredAnswer, StoredDrain,
 };
 
-use super::rows::RowError;
+use super::rows::StateRowError;
 use super::*;
 
 fn admit(store_id: u64, name: &str, addr: &str) -> AdmitStore {
@@ -39,12 +39,12 @@ fn region(id: u64, stores: &[u64]) -> Region {
 /// Applies entries as a member does: only the rows that `apply` returns are written.
 #[derive(Default)]
 struct Member {
-    state: State,
+    state: PlacementState,
     disk: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Member {
-    fn apply(&mut self, op: Op) -> Applied {
+    fn apply(&mut self, op: Op) -> PlacementApplyResult {
         let (applied, rows) = self.state.apply(op);
         for row in rows {
             match self.state.has(&row) {
@@ -52,11 +52,11 @@ impl Member {
                 false => _ = self.disk.remove(&row.key()),
             }
         }
-        assert_eq!(State::load(&self.disk).as_ref(), Ok(&self.state), "the rows contain the whole state");
+        assert_eq!(PlacementState::load(&self.disk).as_ref(), Ok(&self.state), "the rows contain the whole state");
         applied
     }
 
-    fn admit(&mut self, store_id: u64, name: &str, addr: &str) -> Applied {
+    fn admit(&mut self, store_id: u64, name: &str, addr: &str) -> PlacementApplyResult {
         self.apply(Op::AdmitStore(admit(store_id, name, addr)))
     }
 }
@@ -64,22 +64,30 @@ impl Member {
 #[test]
 fn ids_come_from_one_growing_counter() {
     let mut member = Member::default();
-    assert_eq!(member.admit(0, "n1", "h1:1"), Applied::Store(StoreId(1)));
-    assert_eq!(member.apply(Op::AllocateIds(AllocateIds { count: 5 })), Applied::Ids(2));
-    assert_eq!(member.admit(0, "n2", "h2:1"), Applied::Store(StoreId(7)));
-    assert_eq!(member.apply(Op::AllocateIds(AllocateIds { count: 1 })), Applied::Ids(8));
+    assert_eq!(member.admit(0, "n1", "h1:1"), PlacementApplyResult::Store(StoreId(1)));
+    assert_eq!(member.apply(Op::AllocateIds(AllocateIds { count: 5 })), PlacementApplyResult::Ids(2));
+    assert_eq!(member.admit(0, "n2", "h2:1"), PlacementApplyResult::Store(StoreId(7)));
+    assert_eq!(member.apply(Op::AllocateIds(AllocateIds { count: 1 })), PlacementApplyResult::Ids(8));
     for count in [0, IDS_MAX + 1, u64::MAX] {
-        assert!(matches!(member.apply(Op::AllocateIds(AllocateIds { count })), Applied::Refused(_)));
+        assert!(matches!(member.apply(Op::AllocateIds(AllocateIds { count })), PlacementApplyResult::Refused(_)));
     }
 }
 
 #[test]
 fn a_store_whose_answer_was_lost_gets_its_id_again() {
     let mut member = Member::default();
-    assert_eq!(member.admit(0, "n1", "h1:1"), Applied::Store(StoreId(1)));
-    assert_eq!(member.admit(0, "n1", "h1:1"), Applied::Store(StoreId(1)));
-    assert_eq!(member.admit(0, "n2", "h1:1"), Applied::Store(StoreId(2)), "another name means another store");
-    assert_eq!(member.admit(0, "n1", "h9:1"), Applied::Store(StoreId(3)), "another address means another store");
+    assert_eq!(member.admit(0, "n1", "h1:1"), PlacementApplyResult::Store(StoreId(1)));
+    assert_eq!(member.admit(0, "n1", "h1:1"), PlacementApplyResult::Store(StoreId(1)));
+    assert_eq!(
+        member.admit(0, "n2", "h1:1"),
+        PlacementApplyResult::Store(StoreId(2)),
+        "another name means another store"
+    );
+    assert_eq!(
+        member.admit(0, "n1", "h9:1"),
+        PlacementApplyResult::Store(StoreId(3)),
+        "another address means another store"
+    );
 }
 
 #[test]
@@ -88,8 +96,8 @@ fn a_store_that_held_peers_and_lost_its_folder_gets_a_new_id() {
     member.admit(0, "n1", "h1:1");
     member.admit(0, "n2", "h2:1");
     member.apply(Op::FirstRegions(FirstRegions { regions: vec![region(50, &[1])] }));
-    assert_eq!(member.admit(0, "n1", "h1:1"), Applied::Store(StoreId(3)));
-    assert_eq!(member.admit(0, "n2", "h2:1"), Applied::Store(StoreId(2)), "this one never had a peer");
+    assert_eq!(member.admit(0, "n1", "h1:1"), PlacementApplyResult::Store(StoreId(3)));
+    assert_eq!(member.admit(0, "n2", "h2:1"), PlacementApplyResult::Store(StoreId(2)), "this one never had a peer");
     assert!(member.state.store(StoreId(1)).is_some_and(|record| record.held_peers), "the old record still exists");
 }
 
@@ -100,10 +108,10 @@ fn a_store_that_comes_back_keeps_its_id_and_brings_its_news() {
     member.apply(Op::FirstRegions(FirstRegions { regions: vec![region(50, &[1])] }));
     assert_eq!(member.state.is_known(&admit(1, "n1", "h1:1")), Some(StoreId(1)));
     assert_eq!(member.state.is_known(&admit(1, "n1", "h7:1")), None);
-    assert_eq!(member.admit(1, "n1", "h7:1"), Applied::Store(StoreId(1)));
+    assert_eq!(member.admit(1, "n1", "h7:1"), PlacementApplyResult::Store(StoreId(1)));
     let record = member.state.store(StoreId(1)).expect("known");
     assert_eq!((record.store.peer_addr.as_str(), record.held_peers), ("h7:1", true));
-    assert!(matches!(member.admit(9, "n9", "h9:1"), Applied::Refused(why) if why.contains("s9")));
+    assert!(matches!(member.admit(9, "n9", "h9:1"), PlacementApplyResult::Refused(why) if why.contains("s9")));
 }
 
 #[test]
@@ -112,11 +120,11 @@ fn a_store_whose_record_is_lost_comes_back_under_its_id() {
     member.apply(Op::AllocateIds(AllocateIds { count: 5 }));
     let readmit = |id| Op::ReadmitStore(admit(id, "n7", "h7:1"));
     for _ in 0..2 {
-        assert_eq!(member.apply(readmit(5)), Applied::Store(StoreId(5)));
+        assert_eq!(member.apply(readmit(5)), PlacementApplyResult::Store(StoreId(5)));
     }
     assert!(member.state.store(StoreId(5)).is_some_and(|record| record.held_peers), "regions may have peers there");
     for never in [0, 6] {
-        assert!(matches!(member.apply(readmit(never)), Applied::Refused(_)), "s{never} never existed");
+        assert!(matches!(member.apply(readmit(never)), PlacementApplyResult::Refused(_)), "s{never} never existed");
     }
 }
 
@@ -125,17 +133,17 @@ fn the_cluster_is_founded_and_begins_once() {
     let mut member = Member::default();
     assert_eq!(
         member.apply(Op::FoundCluster(FoundCluster { cluster_id: 5, paused: vec!["merge".into()], proxy: None })),
-        Applied::Done
+        PlacementApplyResult::Done
     );
     assert!(matches!(
         member.apply(Op::FoundCluster(FoundCluster { cluster_id: 6, paused: vec![], proxy: None })),
-        Applied::Refused(_)
+        PlacementApplyResult::Refused(_)
     ));
     assert_eq!(member.state.cluster_id(), ClusterId(5));
     member.admit(0, "n1", "h1:1");
     let first = |id| Op::FirstRegions(FirstRegions { regions: vec![region(id, &[1])] });
-    assert_eq!(member.apply(first(50)), Applied::Done);
-    assert!(matches!(member.apply(first(60)), Applied::Refused(_)));
+    assert_eq!(member.apply(first(50)), PlacementApplyResult::Done);
+    assert!(matches!(member.apply(first(60)), PlacementApplyResult::Refused(_)));
     assert_eq!(member.state.first_regions().map(|region| region.id).collect::<Vec<_>>(), [50]);
     assert!(!member.state.regions_started());
     member.apply(Op::RegionsStarted(RegionsStarted {}));
@@ -148,12 +156,12 @@ fn windows_are_opened_and_closed_through_entries() {
     let answer = StoredAnswer { client_id: 1, incarnation: 2, seq: 3, base: 4, count: 5 };
     let open = |epoch, end, given| Op::OpenWindow(OpenWindow { epoch, end, given });
     let close = Op::CloseWindow(CloseWindow { epoch: 1, last: 9, answers: vec![answer] });
-    assert_eq!(member.apply(open(1, 1_001, 1)), Applied::Done);
-    assert_eq!(member.apply(close.clone()), Applied::Done);
-    assert!(matches!(member.apply(close), Applied::Refused(_)));
-    assert_eq!(member.state.window().answers, [LastAnswer::from(&answer)]);
-    assert!(matches!(member.apply(open(1, 2_000, 9)), Applied::Refused(_)));
-    assert_eq!(member.apply(open(2, 1_009, 9)), Applied::Done);
+    assert_eq!(member.apply(open(1, 1_001, 1)), PlacementApplyResult::Done);
+    assert_eq!(member.apply(close.clone()), PlacementApplyResult::Done);
+    assert!(matches!(member.apply(close), PlacementApplyResult::Refused(_)));
+    assert_eq!(member.state.window().answers, [LastResponse::from(&answer)]);
+    assert!(matches!(member.apply(open(1, 2_000, 9)), PlacementApplyResult::Refused(_)));
+    assert_eq!(member.apply(open(2, 1_009, 9)), PlacementApplyResult::Done);
     assert!(member.state.window().answers.is_empty());
 }
 
@@ -176,26 +184,35 @@ fn equal_entries_make_equal_states_on_every_member() {
 fn damaged_rows_are_named_and_newer_ones_refused() {
     let newer = braid_proto::pb::StoredCluster { format: FORMAT + 1, ..Default::default() };
     let newer = prost::Message::encode_to_vec(&newer);
-    assert_eq!(State::load([(b"c".to_vec(), newer)]), Err(RowError::Newer(FORMAT + 1)));
-    assert_eq!(State::load([(b"w".to_vec(), vec![0xff])]), Err(RowError::Damaged(Row::Window)));
-    assert_eq!(State::load([(b"s123".to_vec(), vec![])]), Err(RowError::Unknown(b"s123".to_vec())));
-    assert_eq!(State::load([(b"".to_vec(), vec![])]), Err(RowError::Unknown(vec![])));
-    let row = Row::Store(StoreId(4));
+    assert_eq!(PlacementState::load([(b"c".to_vec(), newer)]), Err(StateRowError::Newer(FORMAT + 1)));
+    assert_eq!(PlacementState::load([(b"w".to_vec(), vec![0xff])]), Err(StateRowError::Damaged(StateRow::Window)));
+    assert_eq!(PlacementState::load([(b"s123".to_vec(), vec![])]), Err(StateRowError::Unknown(b"s123".to_vec())));
+    assert_eq!(PlacementState::load([(b"".to_vec(), vec![])]), Err(StateRowError::Unknown(vec![])));
+    let row = StateRow::Store(StoreId(4));
     assert_eq!(
-        State::load([(row.key(), vec![])]),
-        Err(RowError::Damaged(row)),
+        PlacementState::load([(row.key(), vec![])]),
+        Err(StateRowError::Damaged(row)),
         "the value must contain the store's id"
     );
-    let row = Row::FirstRegion(4);
-    assert_eq!(State::load([(row.key(), State::default().value(&row))]), Err(RowError::Damaged(row)));
+    let row = StateRow::FirstRegion(4);
+    assert_eq!(
+        PlacementState::load([(row.key(), PlacementState::default().value(&row))]),
+        Err(StateRowError::Damaged(row))
+    );
 }
 
 #[test]
 fn every_row_key_reads_back() {
-    let rows =
-        [Row::Cluster, Row::Window, Row::Marks, Row::Roll, Row::FirstRegion(u64::MAX), Row::Store(StoreId(0x0102))];
+    let rows = [
+        StateRow::Cluster,
+        StateRow::Window,
+        StateRow::Marks,
+        StateRow::Roll,
+        StateRow::FirstRegion(u64::MAX),
+        StateRow::Store(StoreId(0x0102)),
+    ];
     for row in rows {
-        assert_eq!(Row::from_key(&row.key()), Ok(row));
+        assert_eq!(StateRow::from_key(&row.key()), Ok(row));
     }
 }
 
@@ -203,11 +220,11 @@ fn every_row_key_reads_back() {
 fn the_roll_is_replaced_as_a_whole() {
     let mut member = Member::default();
     let on_roll = |id| RollMember { id, name: format!("n{id}"), ..Default::default() };
-    let roll = Roll { members: vec![on_roll(1), on_roll(2)], replicas_max: 3, ..Default::default() };
-    assert_eq!(member.apply(Op::SetRoll(roll)), Applied::Done);
-    assert_eq!(member.state.on_roll(2), Some(&on_roll(2)));
+    let member_list = Roll { members: vec![on_roll(1), on_roll(2)], replicas_max: 3, ..Default::default() };
+    assert_eq!(member.apply(Op::SetRoll(member_list)), PlacementApplyResult::Done);
+    assert_eq!(member.state.listed_member(2), Some(&on_roll(2)));
     member.apply(Op::SetRoll(Roll { members: vec![on_roll(1)], ..Default::default() }));
-    assert_eq!((member.state.on_roll(2), member.state.roll().replicas_max), (None, 0));
+    assert_eq!((member.state.listed_member(2), member.state.member_list().replicas_max), (None, 0));
 }
 
 #[test]
@@ -215,20 +232,26 @@ fn users_and_roles_have_rows_of_their_own_which_go_with_them() {
     let change = |change| Op::ChangeUsers(UserChange { change: Some(change) });
     let mut member = Member::default();
     let add = AuthUserAddRequest { name: "ann".into(), ..Default::default() };
-    assert_eq!(member.apply(change(Change::AddUser(add.clone()))), Applied::Users(Ok(1)));
-    assert_eq!(member.apply(change(Change::AddUser(add))), Applied::Users(Err(error::USER_EXISTS)));
-    assert_eq!(member.apply(change(Change::AddRole(AuthRoleAddRequest { name: "ro".into() }))), Applied::Users(Ok(2)));
+    assert_eq!(member.apply(change(Change::AddUser(add.clone()))), PlacementApplyResult::Users(Ok(1)));
+    assert_eq!(member.apply(change(Change::AddUser(add))), PlacementApplyResult::Users(Err(error::USER_EXISTS)));
+    assert_eq!(
+        member.apply(change(Change::AddRole(AuthRoleAddRequest { name: "ro".into() }))),
+        PlacementApplyResult::Users(Ok(2))
+    );
     assert_eq!(member.disk.keys().map(Vec::as_slice).collect::<Vec<_>>(), [&b"a"[..], b"oro", b"uann"]);
     let delete = AuthUserDeleteRequest { name: "ann".into() };
-    assert_eq!(member.apply(change(Change::DeleteUser(delete))), Applied::Users(Ok(3)));
+    assert_eq!(member.apply(change(Change::DeleteUser(delete))), PlacementApplyResult::Users(Ok(3)));
     assert_eq!(member.disk.keys().map(Vec::as_slice).collect::<Vec<_>>(), [&b"a"[..], b"oro"]);
 }
 
 #[test]
 fn the_marks_row_reads_back() {
-    let state = State { marks: Marks { compacted: Some(Revision(40)), auth_revision: 3 }, ..State::default() };
-    let rows = [(Row::Marks.key(), state.value(&Row::Marks))];
-    assert_eq!(State::load(rows), Ok(state));
+    let state = PlacementState {
+        marks: RevisionMarks { compacted: Some(Revision(40)), auth_revision: 3 },
+        ..PlacementState::default()
+    };
+    let rows = [(StateRow::Marks.key(), state.value(&StateRow::Marks))];
+    assert_eq!(PlacementState::load(rows), Ok(state));
 }
 
 #[test]
@@ -236,7 +259,7 @@ fn the_compacted_revision_only_rises_and_begins_below_zero() {
     let mut member = Member::default();
     let mut compact = |revision| member.apply(Op::Compact(braid_proto::pb::Compact { revision }));
     let steps = [-1, 0, 0, 5, 5, 3, 6].map(&mut compact);
-    let (done, before) = (Applied::Done, Applied::CompactedBefore);
+    let (done, before) = (PlacementApplyResult::Done, PlacementApplyResult::CompactedBefore);
     assert_eq!(steps, [before.clone(), done.clone(), before.clone(), done.clone(), before.clone(), before, done]);
     assert_eq!(member.state.marks().boundary(), 6);
 }
@@ -247,14 +270,17 @@ fn an_administrators_labels_win_over_those_that_a_store_brings_also_when_it_come
     member.admit(0, "n1", "h1:1");
     let labels = [("zone", "z9"), ("rack", ""), ("room", "r1")].map(|(name, value)| (name.into(), value.into()));
     let set = SetStore { store_id: 1, labels: labels.into(), weight: Some(2.5), ..SetStore::default() };
-    assert_eq!(member.apply(Op::SetStore(set)), Applied::Done);
+    assert_eq!(member.apply(Op::SetStore(set)), PlacementApplyResult::Done);
     member.admit(1, "n1", "h7:1");
     let record = member.state.store(StoreId(1)).expect("known");
     let seen: Vec<(String, String)> = record.labels().into_iter().collect();
     let seen: Vec<(&str, &str)> = seen.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     assert_eq!(seen, [("disk", "disk-1"), ("host", "host-1"), ("room", "r1"), ("zone", "z9")]);
     assert_eq!((record.weight, record.store.peer_addr.as_str()), (2.5, "h7:1"));
-    assert!(matches!(member.apply(Op::SetStore(SetStore { store_id: 9, ..SetStore::default() })), Applied::Refused(_)));
+    assert!(matches!(
+        member.apply(Op::SetStore(SetStore { store_id: 9, ..SetStore::default() })),
+        PlacementApplyResult::Refused(_)
+    ));
 }
 
 #[test]
@@ -276,26 +302,29 @@ fn a_removed_store_never_comes_back_and_its_name_is_free_again() {
     let mut member = Member::default();
     member.admit(0, "n1", "h1:1");
     let remove = |why: &str| Op::RemoveStore(RemoveStore { store_id: 1, why: why.into() });
-    assert_eq!(member.apply(remove("an operator removed it")), Applied::Done);
-    assert_eq!(member.apply(remove("again")), Applied::Done);
+    assert_eq!(member.apply(remove("an operator removed it")), PlacementApplyResult::Done);
+    assert_eq!(member.apply(remove("again")), PlacementApplyResult::Done);
     let again = member.admit(1, "n1", "h1:1");
-    assert_eq!(again, Applied::Refused("s1 has been removed: an operator removed it".into()));
-    assert!(matches!(member.apply(Op::HoldPeers(HoldPeers { store_id: 1 })), Applied::Refused(_)));
-    assert_eq!(member.state.namesakes(&admit(0, "n1", "h1:1")), []);
-    assert_eq!(member.admit(0, "n1", "h1:1"), Applied::Store(StoreId(2)));
+    assert_eq!(again, PlacementApplyResult::Refused("s1 has been removed: an operator removed it".into()));
+    assert!(matches!(member.apply(Op::HoldPeers(HoldPeers { store_id: 1 })), PlacementApplyResult::Refused(_)));
+    assert_eq!(member.state.same_name_stores(&admit(0, "n1", "h1:1")), []);
+    assert_eq!(member.admit(0, "n1", "h1:1"), PlacementApplyResult::Store(StoreId(2)));
 }
 
 #[test]
 fn whoever_takes_the_place_of_a_store_removes_it() {
     let mut member = Member::default();
     member.admit(0, "n1", "h1:1");
-    assert_eq!(member.apply(Op::HoldPeers(HoldPeers { store_id: 1 })), Applied::Done);
+    assert_eq!(member.apply(Op::HoldPeers(HoldPeers { store_id: 1 })), PlacementApplyResult::Done);
     let anew = admit(0, "n1", "h1:1");
-    assert_eq!(member.state.namesakes(&anew), [StoreId(1)]);
-    assert_eq!(member.apply(Op::AdmitStore(AdmitStore { replaces: vec![1], ..anew })), Applied::Store(StoreId(2)));
+    assert_eq!(member.state.same_name_stores(&anew), [StoreId(1)]);
+    assert_eq!(
+        member.apply(Op::AdmitStore(AdmitStore { replaces: vec![1], ..anew })),
+        PlacementApplyResult::Store(StoreId(2))
+    );
     let old = member.state.store(StoreId(1)).and_then(|record| record.removed.clone());
     assert_eq!(old.as_deref(), Some("its data directory was lost, and s2 replaced it"));
-    assert_eq!(member.state.namesakes(&admit(2, "n1", "h1:1")), []);
+    assert_eq!(member.state.same_name_stores(&admit(2, "n1", "h1:1")), []);
 }
 
 #[test]
@@ -325,17 +354,20 @@ fn the_list_of_proxies_is_kept_and_bounded() {
         let proxy = Some(ProxyListed { member: Some(member), gone });
         Op::FoundCluster(FoundCluster { proxy, ..Default::default() })
     };
-    assert!(matches!(member.apply(listed(proxy(1), false)), Applied::Refused(_)), "there is no cluster yet");
+    assert!(
+        matches!(member.apply(listed(proxy(1), false)), PlacementApplyResult::Refused(_)),
+        "there is no cluster yet"
+    );
     member.apply(Op::FoundCluster(FoundCluster { cluster_id: 5, paused: vec!["merge".into()], proxy: None }));
     for id in 1..=PROXIES_KEPT_MAX as u64 {
-        assert_eq!(member.apply(listed(proxy(id), false)), Applied::Done);
+        assert_eq!(member.apply(listed(proxy(id), false)), PlacementApplyResult::Done);
     }
-    assert!(matches!(member.apply(listed(proxy(5_000), false)), Applied::Refused(_)));
+    assert!(matches!(member.apply(listed(proxy(5_000), false)), PlacementApplyResult::Refused(_)));
     let moved = ProxyMember { client_urls: vec!["http://elsewhere:1".into()], ..proxy(1) };
-    assert_eq!(member.apply(listed(moved.clone(), false)), Applied::Done, "a listed proxy may change");
+    assert_eq!(member.apply(listed(moved.clone(), false)), PlacementApplyResult::Done, "a listed proxy may change");
     assert_eq!(member.state.proxy(1), Some(&moved));
-    assert_eq!(member.apply(listed(proxy(2), true)), Applied::Done);
-    assert_eq!(member.apply(listed(proxy(5_000), false)), Applied::Done);
+    assert_eq!(member.apply(listed(proxy(2), true)), PlacementApplyResult::Done);
+    assert_eq!(member.apply(listed(proxy(5_000), false)), PlacementApplyResult::Done);
     assert_eq!((member.state.proxy(2), member.state.proxies().len()), (None, PROXIES_KEPT_MAX));
     assert_eq!(member.state.cluster_id(), ClusterId(5));
     assert!(member.state.scheduling().paused.contains("merge"), "nothing else has changed");
@@ -346,9 +378,9 @@ fn what_was_compacted_before_is_remembered() {
     let mut member = Member::default();
     assert_eq!(member.state.compacted_before(), None);
     let compact = |revision| Op::Compact(braid_proto::pb::Compact { revision });
-    assert_eq!(member.apply(compact(5)), Applied::Done);
+    assert_eq!(member.apply(compact(5)), PlacementApplyResult::Done);
     assert_eq!(member.state.compacted_before(), Some(-1));
-    assert_eq!(member.apply(compact(5)), Applied::CompactedBefore);
-    assert_eq!(member.apply(compact(9)), Applied::Done);
+    assert_eq!(member.apply(compact(5)), PlacementApplyResult::CompactedBefore);
+    assert_eq!(member.apply(compact(9)), PlacementApplyResult::Done);
     assert_eq!(member.state.compacted_before(), Some(5));
 }

@@ -13,7 +13,7 @@ use braid_proto::pb::{
 
 use super::*;
 
-impl Placement {
+impl PlacementDriver {
     async fn compact(&self, revision: i64) -> CompactResponse {
         let answer = self.service().compact(Request::new(CompactRequest { revision })).await;
         answer.expect("answered").into_inner()
@@ -33,7 +33,7 @@ impl Group {
     async fn number(&self, seq: u64, count: u32) -> NumberAnswer {
         let request =
             NumberRequest { client_id: 1, incarnation: 1, seq, count, cluster_id: CLUSTER.0, ..Default::default() };
-        let service = self.leader().await.number_service();
+        let service = self.leader().await.revision_service();
         eventually("an answer", async || {
             Some(service.assign_revisions(&request)).filter(|answer| answer.refusal.is_none())
         })
@@ -69,7 +69,7 @@ async fn revisions_are_judged_in_etcds_order_and_zero_can_be_compacted_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_later_sequencer_carries_the_boundary() {
+async fn compacted_revision_survives_sequencer_failover() {
     let mut group = Group::start(3).await;
     group.number(1, 99).await;
     assert_eq!(group.compact(50).await, Ok(100));

@@ -1,4 +1,4 @@
-//! Members create the group together, and a member that has lost its folder never returns as the same peer.
+//! Members create the group together, and a member that has lost its directory never returns as the same peer.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +11,7 @@ use super::recovery::{allocate, same_state};
 use super::*;
 
 impl Group {
-    /// Three members with unused folders. Those in `deaf` get no answers from the others.
+    /// Three members with unused directories. Those in `deaf` get no answers from the others.
     async fn start_anew(deaf: &[u64]) -> Self {
         let mut group = Self::start(3).await;
         for id in 1..=3 {
@@ -31,16 +31,16 @@ impl Group {
         region.peers.iter().map(|peer| (peer.store_id, peer.id, !peer.learner)).collect()
     }
 
-    /// Gives a stopped member an empty folder. Returns its old one.
+    /// Gives a stopped member an empty directory. Returns its old one.
     fn lose_folder(&mut self, id: u64) -> TempDir {
         assert!(!self.members.contains_key(&id), "it runs");
         self.dirs.insert(id, TempDir::new().expect("a folder")).expect("it had one")
     }
 
-    /// Gives a stopped member this folder.
-    fn put_back(&mut self, id: u64, folder: TempDir) {
+    /// Gives a stopped member this directory.
+    fn put_back(&mut self, id: u64, member_dir: TempDir) {
         assert!(!self.members.contains_key(&id), "it runs");
-        self.dirs.insert(id, folder);
+        self.dirs.insert(id, member_dir);
     }
 
     /// Changes the group as its leader would.
@@ -71,7 +71,7 @@ impl Group {
     }
 }
 
-impl Placement {
+impl PlacementDriver {
     fn members(&self) -> MembersService {
         MembersService::new(Arc::clone(&self.shared))
     }
@@ -154,7 +154,7 @@ async fn a_member_without_its_folder_takes_part_anew_again_and_again() {
     group.kill(leader).await;
     allocate(&group, 1).await;
     same_state(&group, last).await;
-    // A folder with a new peer is like any other.
+    // A directory with a new peer is like any other.
     group.open(leader).await;
     group.kill(last).await;
     group.open(last).await;
@@ -214,8 +214,8 @@ async fn a_member_that_takes_part_cannot_be_replaced() {
     group.stop_all().await;
 }
 
-/// Two members lose their folders, first a follower and then the leader. `first_takes_part`: whether the first one has rejoined before
-/// that. Then both folders are back.
+/// Two members lose their directories, first a follower and then the leader. `first_takes_part`: whether the first one has rejoined before
+/// that. Then both directories are back.
 async fn two_folders_are_away(first_takes_part: bool) {
     let mut group = Group::start(3).await;
     let mut ids = allocate(&group, 7).await;
@@ -233,15 +233,15 @@ async fn two_folders_are_away(first_takes_part: bool) {
     let second_folder = group.lose_folder(second);
     group.open(second).await;
     if first_takes_part {
-        // The two others continue, and do not give up the folder of the second one.
+        // The two others continue, and do not give up the directory of the second one.
         ids = allocate(&group, 5).await;
         tokio::time::sleep(group.tuning.timing.election() * 5).await;
         assert_eq!(group.peers().await, before);
         assert!(group.members[&second].host.handle(REGION).is_none(), "it is waiting");
     }
-    for (id, folder) in [(first, first_folder), (second, second_folder)] {
+    for (id, member_dir) in [(first, first_folder), (second, second_folder)] {
         group.kill(id).await;
-        group.put_back(id, folder);
+        group.put_back(id, member_dir);
     }
     for id in [first, second] {
         group.open(id).await;

@@ -84,7 +84,7 @@ async fn a_group_of_one_grows_to_three_and_shrinks_to_the_last_that_came() {
     assert_eq!(group.peers().await.len(), 1);
     assert_eq!(refusal(&group.wish(Change::Remove(third)).await), says(error::MEMBER_NOT_ENOUGH_STARTED));
     assert_eq!(refusal(&group.wish(Change::Remove(1)).await), says(error::MEMBER_NOT_FOUND));
-    // The folder of a removed member cannot be used any more.
+    // The directory of a removed member cannot be used any more.
     group.open(second).await;
     group.ends(second).await;
     group.stop_all().await;
@@ -112,7 +112,8 @@ async fn a_change_whose_client_has_gone_is_not_undone_by_the_next() {
         leave(raise(100)).await;
         assert_eq!(refusal(&group.wish(Change::Lower(alarm(100))).await), None);
     }
-    let raised = group.leader().await.roll().borrow().alarms.iter().map(|alarm| alarm.member_id).collect::<Vec<_>>();
+    let raised =
+        group.leader().await.member_list().borrow().alarms.iter().map(|alarm| alarm.member_id).collect::<Vec<_>>();
     assert_eq!(raised, (1..20).collect::<Vec<_>>());
     group.stop_all().await;
 }
@@ -123,7 +124,7 @@ async fn whoever_lowers_all_alarms_does_not_open_a_cluster_with_an_unfinished_re
     for alarm in [UNFINISHED_RESTORE, RaisedAlarm { member_id: 1, kind: 1 }] {
         assert_eq!(refusal(&group.wish(Change::Raise(alarm)).await), None);
     }
-    let alarms = async || group.leader().await.roll().borrow().alarms.clone();
+    let alarms = async || group.leader().await.member_list().borrow().alarms.clone();
     assert_eq!(refusal(&group.wish(Change::Lower(RaisedAlarm::default())).await), None);
     assert_eq!(alarms().await, [UNFINISHED_RESTORE]);
     assert_eq!(refusal(&group.wish(Change::Lower(UNFINISHED_RESTORE)).await), None);
@@ -148,7 +149,7 @@ async fn of_two_members_that_are_added_at_once_the_eighth_is_refused() {
     let (one, other) = tokio::join!(add(7), add(8));
     let refused = [refusal(&one), refusal(&other)].into_iter().flatten().collect::<Vec<_>>();
     assert!(refused.len() == 1 && refused[0].contains("supports at most 7 members"), "{refused:?}");
-    assert_eq!(group.leader().await.roll().borrow().members.len(), 7);
+    assert_eq!(group.leader().await.member_list().borrow().members.len(), 7);
     group.stop_all().await;
 }
 
@@ -161,10 +162,10 @@ async fn a_cluster_with_more_members_than_can_be_added_starts_and_shrinks() {
         let peer_urls = vec![format!("http://n{id}:1")];
         RollMember { id, name: format!("n{id}"), peer_urls, ..Default::default() }
     };
-    let roll = Roll { members: ids.clone().map(on_roll).collect(), replicas_max: 3, ..Default::default() };
+    let member_list = Roll { members: ids.clone().map(on_roll).collect(), replicas_max: 3, ..Default::default() };
     let leader = group.leader().await;
-    let term = leader.shared.leading().expect("the only member leads");
-    leader.shared.commit(term, Op::SetRoll(roll)).await.expect("committed");
+    let term = leader.shared.leader_term().expect("the only member leads");
+    leader.shared.commit(term, Op::SetRoll(member_list)).await.expect("committed");
     group.stop(1).await;
     let member = |id| MemberConfig { id, name: format!("n{id}"), peer_addr: format!("n{id}:1") };
     group.config.members = ids.map(member).collect();
@@ -178,7 +179,7 @@ async fn a_cluster_with_more_members_than_can_be_added_starts_and_shrinks() {
         ..Default::default()
     };
     assert_eq!(refusal(&group.change(request).await), None);
-    assert_eq!(group.leader().await.roll().borrow().members.len(), MEMBERS_MAX);
+    assert_eq!(group.leader().await.member_list().borrow().members.len(), MEMBERS_MAX);
     group.stop_all().await;
 }
 
@@ -235,7 +236,7 @@ async fn a_learner_does_not_delay_a_voter_that_has_lost_its_folder() {
     let lost = group.follower().await;
     group.kill(lost).await;
     group.dirs.insert(lost, TempDir::new().expect("a folder"));
-    // Unlike the learner, it has had another folder.
+    // Unlike the learner, it has had another directory.
     group.config.added = false;
     group.open(lost).await;
     assert!(group.votes_as(lost).await > 3);

@@ -14,16 +14,16 @@ use parking_lot::Mutex;
 use tonic::{Request, Response};
 
 use super::CLUSTER;
-use crate::leader::Shared;
-use crate::membership::others::{Others, Says};
-use crate::membership::roll::MemberConfig;
-use crate::placement::Placement;
+use crate::context::PlacementContext;
+use crate::membership::member_client::{MemberRpc, MemberStatusResult};
+use crate::membership::member_list::MemberConfig;
+use crate::placement::PlacementDriver;
 use crate::service::MembersService;
 
 #[derive(Default)]
 pub struct Net {
     members: Mutex<BTreeMap<u64, Arc<dyn Inbound>>>,
-    services: Mutex<BTreeMap<u64, Arc<Shared>>>,
+    services: Mutex<BTreeMap<u64, Arc<PlacementContext>>>,
     isolated: Mutex<BTreeSet<u64>>,
     /// Members that answer the requests of others, but get no answers themselves.
     deaf: Mutex<BTreeSet<u64>>,
@@ -31,7 +31,7 @@ pub struct Net {
 }
 
 impl Net {
-    pub fn attach(&self, member: &Placement) {
+    pub fn attach(&self, member: &PlacementDriver) {
         self.members.lock().insert(member.id(), member.inbound());
         self.services.lock().insert(member.id(), Arc::clone(&member.shared));
     }
@@ -103,13 +103,13 @@ impl Transport for Port {
 }
 
 /// The other members as seen by one of them.
-pub struct Company {
+pub struct FakeMemberRpc {
     pub net: Arc<Net>,
     pub from: u64,
 }
 
-impl Others for Company {
-    fn ask(&self, member: &MemberConfig) -> BoxFuture<Says> {
+impl MemberRpc for FakeMemberRpc {
+    fn get_status(&self, member: &MemberConfig) -> BoxFuture<MemberStatusResult> {
         let service = self.net.service(self.from, member.id).ok_or("no response".to_owned());
         let request = MemberRequest { cluster_id: CLUSTER.0 };
         Box::pin(async move {
@@ -118,7 +118,7 @@ impl Others for Company {
         })
     }
 
-    fn share(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>> {
+    fn send_events(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>> {
         let service = self.net.service(self.from, member.id);
         Box::pin(async move { Some(service?.share_chronicle(Request::new(copy)).await.ok()?.into_inner()) })
     }

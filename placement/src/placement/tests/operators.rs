@@ -1,4 +1,4 @@
-//! Orders from administrators, with stores that refuse them, move regions and lose responses.
+//! Orders from administrators, with stores that reject them, move regions and lose responses.
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::admin_server::Admin as _;

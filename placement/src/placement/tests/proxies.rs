@@ -12,7 +12,7 @@ use braid_proto::pb::{
 };
 
 use super::*;
-use crate::presence::PROXY_DOWN;
+use crate::liveness::PROXY_DOWN;
 
 fn proxy(member_id: u64) -> ProxyHeartbeatRequest {
     ProxyHeartbeatRequest {
@@ -46,9 +46,9 @@ impl Group {
     /// Pretends that the leader's last contact with a proxy was so long ago that it counts as down.
     async fn silence(&self, member_id: u64) {
         let leader = self.leader().await;
-        let term = leader.shared.leading().expect("it leads");
+        let term = leader.shared.leader_term().expect("it leads");
         let then = Instant::now().checked_sub(PROXY_DOWN).expect("the machine runs for longer");
-        leader.shared.memory(term).presence.proxy_beat(&proxy(member_id), then);
+        leader.shared.leader_cache(term).liveness.on_proxy_heartbeat(&proxy(member_id), then);
     }
 
     async fn founded(&self) {
@@ -60,7 +60,7 @@ impl Group {
     }
 }
 
-async fn health(member: &Placement) -> HealthResponse {
+async fn health(member: &PlacementDriver) -> HealthResponse {
     let admin = AdminService::new(Arc::clone(&member.shared));
     admin.health(Request::new(HealthRequest {})).await.expect("answered").into_inner()
 }
@@ -130,11 +130,11 @@ async fn a_client_chooses_who_leads() {
     let lead = async |lead_member| group.proxy_beat(ProxyHeartbeatRequest { lead_member, ..proxy(50) }).await;
     // Each time the leader is new, and may not have heard from the next one yet.
     for _ in 0..6 {
-        let heir = group.leader().await.id() % 3 + 1;
-        let answer = lead(heir).await;
+        let successor = group.leader().await.id() % 3 + 1;
+        let answer = lead(successor).await;
         // The new leader's own proxy has not contacted it yet, but clients still see it as the leader.
-        assert_eq!((answer.not_led, answer.leader_member), (None, heir));
-        assert_eq!(group.leader().await.id(), heir);
+        assert_eq!((answer.not_led, answer.leader_member), (None, successor));
+        assert_eq!(group.leader().await.id(), successor);
     }
     assert_eq!(lead(50).await.not_led, Some(error::BAD_LEADER_TRANSFEREE.into()));
     group.stop_all().await;

@@ -5,7 +5,7 @@ use braid_proto::pb::{ProxyHeartbeatRequest, Roll, RollMember};
 
 use super::scheduling::{World, lively, paused};
 use super::*;
-use crate::membership::{change, roll, surge};
+use crate::membership::{change, member_list, replica_surge};
 
 /// The roll's entry for the server with the store `n{number}`.
 fn server(number: usize) -> RollMember {
@@ -51,14 +51,14 @@ impl World {
         let peer_urls = vec!["http://placement:1".to_owned()];
         let real = RollMember { id: 1, name: "placement".to_owned(), peer_urls, ..RollMember::default() };
         let members = std::iter::once(real).chain((1..=count).map(server)).collect();
-        world.edit_roll(|roll| *roll = Roll { members, replicas_max: 3, ..Roll::default() }).await;
+        world.edit_roll(|member_list| *member_list = Roll { members, replicas_max: 3, ..Roll::default() }).await;
         world
     }
 
     async fn edit_roll(&self, edit: impl FnOnce(&mut Roll)) {
         let shared = Arc::clone(&self.group.leader().await.shared);
-        let edited = change::edit(&shared, shared.leading().expect("the only member leads"), |roll| {
-            edit(roll);
+        let edited = change::edit(&shared, shared.leader_term().expect("the only member leads"), |member_list| {
+            edit(member_list);
             Ok(())
         });
         edited.await.expect("committed");
@@ -69,16 +69,22 @@ impl World {
         assert_eq!(self.schedule(&["repair"], &[], &[]).await, "");
         let new = RollMember { learner, ..server(self.ids.len() + 1) };
         let shared = Arc::clone(&self.group.leader().await.shared);
-        self.edit_roll(|roll| {
-            surge::maybe_start(&shared, shared.leading().expect("the only member leads"), roll, new.id);
-            roll.members.push(new.clone());
+        self.edit_roll(|member_list| {
+            replica_surge::maybe_start(
+                &shared,
+                shared.leader_term().expect("the only member leads"),
+                member_list,
+                new.id,
+            );
+            member_list.members.push(new.clone());
         })
         .await;
         self.join(&new.name).await;
         self.until_told(&new.name, Known::Lacks).await;
         assert_eq!(self.schedule(&[], &["repair"], &[]).await, "");
         self.until_told(&new.name, Known::Ready).await;
-        self.edit_roll(|roll| roll::find(roll, new.id).expect("it was added").learner = false).await;
+        self.edit_roll(|member_list| member_list::find(member_list, new.id).expect("it was added").learner = false)
+            .await;
         self.until_told(&new.name, Known::Ready).await;
     }
 
@@ -86,8 +92,8 @@ impl World {
     async fn remove_server(&self, number: usize) {
         assert_eq!(self.schedule(&["repair"], &[], &[]).await, "");
         let (id, shared) = (server(number).id, Arc::clone(&self.group.leader().await.shared));
-        self.edit_roll(|roll| roll::find(roll, id).expect("it is a member").leaves = true).await;
-        let has_left = async |_: &World| shared.replica.read(|state| state.on_roll(id).is_none()).then_some(());
+        self.edit_roll(|member_list| member_list::find(member_list, id).expect("it is a member").leaves = true).await;
+        let has_left = async |_: &World| shared.replica.read(|state| state.listed_member(id).is_none()).then_some(());
         self.until("the server has left", has_left).await;
         self.group.stores.take_down(self.ids[number - 1]);
     }

@@ -1,5 +1,5 @@
-//! The replicated state after crashes: ids are never reused, lagging members catch up by snapshot, and wrong folders and damaged rows are
-//! refused.
+//! The replicated state after crashes: ids are never reused, lagging members catch up by snapshot, and wrong directories and damaged rows are
+//! rejected.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -10,16 +10,16 @@ use braid_proto::id::StoreId;
 use rocksdb::{DB, Options};
 
 use super::*;
-use crate::dispatch::spare_ids;
-use crate::machine::CF_PLACEMENT;
-use crate::state::rows::Row;
-use crate::state::{IDS_MAX, State};
+use crate::dispatch::id_pool;
+use crate::state::rows::StateRow;
+use crate::state::{IDS_MAX, PlacementState};
+use crate::state_machine::CF_PLACEMENT;
 
 /// Allocates ids at the leader. Ids are lost if their leader is replaced at that moment, which does no harm.
 pub async fn allocate(group: &Group, count: u64) -> u64 {
     let allocated = async || {
         let leader = group.leader().await;
-        let term = leader.shared.leading()?;
+        let term = leader.shared.leader_term()?;
         leader.shared.allocate(term, count).await.ok()
     };
     eventually("ids", allocated).await
@@ -29,7 +29,7 @@ pub async fn allocate(group: &Group, count: u64) -> u64 {
 pub async fn same_state(group: &Group, member: u64) {
     let same = async || {
         let members = [group.leader().await, &group.members[&member]];
-        let [leader, member] = members.map(|member| member.shared.replica.read(State::clone));
+        let [leader, member] = members.map(|member| member.shared.replica.read(PlacementState::clone));
         (leader == member).then_some(())
     };
     eventually("equal states", same).await;
@@ -40,11 +40,15 @@ async fn one_refill_skips_all_ids_that_are_in_use() {
     let mut group = Group::start(1).await;
     let wanted_afterwards = async || {
         let shared = &group.leader().await.shared;
-        let term = shared.leading()?;
+        let term = shared.leader_term()?;
         let peers = vec![braid_proto::pb::Peer::voter(5 * IDS_MAX, 1)];
-        shared.memory(term).dispatch.learn(braid_proto::pb::Region { id: 4 * IDS_MAX, peers, ..Default::default() });
-        spare_ids::refill(shared, term).await.ok()?;
-        Some(shared.memory(term).dispatch.planner().ids_wanted())
+        shared.leader_cache(term).dispatch.learn(braid_proto::pb::Region {
+            id: 4 * IDS_MAX,
+            peers,
+            ..Default::default()
+        });
+        id_pool::refill(shared, term).await.ok()?;
+        Some(shared.leader_cache(term).dispatch.planner().ids_wanted())
     };
     assert_eq!(eventually("ids", wanted_afterwards).await, 0);
     assert!(allocate(&group, 1).await > 4 * IDS_MAX);
@@ -81,7 +85,7 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
     .await;
     let away = group.follower().await;
     group.kill(away).await;
-    let span = |member: &Placement| member.host.log_span(REGION);
+    let span = |member: &PlacementDriver| member.host.log_span(REGION);
     let (_, had) = span(group.leader().await).expect("a leader has an entry of its term");
     for round in 0..200 {
         allocate(&group, 1).await;
@@ -90,7 +94,7 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
         }
     }
     // On both, because either may lead when the member is back.
-    let is_truncated = |member: &Placement| span(member).is_some_and(|(first, _)| first > had + 10);
+    let is_truncated = |member: &PlacementDriver| span(member).is_some_and(|(first, _)| first > had + 10);
     eventually("truncated logs", async || group.members.values().all(is_truncated).then_some(())).await;
     group.open(away).await;
     same_state(&group, away).await;
@@ -114,7 +118,7 @@ async fn folders_of_others_and_wrong_configurations_are_refused() {
         change(&mut changed);
         let port = Arc::new(Port(Arc::clone(&group.net)));
         let stores: Arc<dyn StoreOrders> = group.stores.clone();
-        match Placement::open_with(
+        match PlacementDriver::open_with(
             changed,
             port,
             |_| stores,
@@ -158,15 +162,18 @@ async fn a_store_that_joined_after_the_copy_of_the_last_member_keeps_its_id() {
     for lost in (1..=3).filter(|id| *id != last) {
         group.kill(lost).await;
     }
-    alone::want(group.dirs[&last].path()).expect("written");
+    force_new_cluster::record_request(group.dirs[&last].path()).expect("written");
     group.open(last).await;
     let member = &group.members[&last];
-    assert!(member.continue_alone_if_wanted(ready(())).await.expect("it is cancelled").is_break());
+    assert!(member.maybe_force_new_cluster(ready(())).await.expect("it is cancelled").is_break());
     // The signal comes when the decision is made.
     let is_alone = async || member.shared.peer().filter(|handle| handle.region().peers.len() == 1).map(drop);
-    let went_on = member.continue_alone_if_wanted(eventually("the decision", is_alone)).await;
+    let went_on = member.maybe_force_new_cluster(eventually("the decision", is_alone)).await;
     assert!(went_on.expect("the others are lost").is_continue());
-    assert!(!alone::want(group.dirs[&last].path()).expect("read"), "the request is noted as fulfilled");
+    assert!(
+        !force_new_cluster::record_request(group.dirs[&last].path()).expect("read"),
+        "the request is noted as fulfilled"
+    );
     let back = RegisterStoreRequest { store_id: known, cluster_id: CLUSTER.0, ..newcomer("n7") };
     let answer = group.register(back).await;
     assert_eq!((answer.store_id, answer.failed.as_str()), (known, ""));
@@ -183,7 +190,7 @@ async fn a_damaged_row_is_named_and_nothing_is_started() {
     let kv = group.dirs[&1].path().join("kv");
     let families = DB::list_cf(&Options::default(), &kv).expect("a database");
     let db = DB::open_cf(&Options::default(), &kv, families).expect("it opens");
-    let row = Row::Store(StoreId(1));
+    let row = StateRow::Store(StoreId(1));
     db.put_cf(db.cf_handle(CF_PLACEMENT).expect("a column family"), row.key(), b"\xff\xff").expect("written");
     drop(db);
     let text = match group.try_open(1).await {
@@ -246,11 +253,11 @@ async fn a_member_whose_disk_has_damaged_its_rows_takes_part_anew() {
 async fn a_follower_that_is_left_alone_reports_no_leader() {
     let mut group = Group::start(3).await;
     let last = group.follower().await;
-    eventually("a leader", async || group.members[&last].shared.says().has_leader.then_some(())).await;
+    eventually("a leader", async || group.members[&last].shared.own_status().has_leader.then_some(())).await;
     for lost in (1..=3).filter(|id| *id != last) {
         group.kill(lost).await;
     }
-    eventually("no leader", async || (!group.members[&last].shared.says().has_leader).then_some(())).await;
+    eventually("no leader", async || (!group.members[&last].shared.own_status().has_leader).then_some(())).await;
     group.stop_all().await;
 }
 
@@ -260,6 +267,6 @@ async fn a_member_that_already_continues_alone_is_not_taken_for_a_majority() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
     let handle = leader.shared.peer().expect("it leads");
-    assert_eq!(alone::listen(&leader.shared, &leader.host, &handle).await, Ok(()));
+    assert_eq!(force_new_cluster::probe_members(&leader.shared, &leader.host, &handle).await, Ok(()));
     group.stop_all().await;
 }

@@ -13,13 +13,13 @@ use crate::membership::{change, leave};
 
 mod returns;
 
-/// Longer than it takes until a store counts as silent.
+/// Longer than it takes until a store counts as unresponsive.
 pub async fn silence() {
-    tokio::time::sleep(crate::presence::DISCONNECTED + Duration::from_millis(200)).await;
+    tokio::time::sleep(crate::liveness::DISCONNECTED + Duration::from_millis(200)).await;
 }
 
 impl World {
-    /// Why a store is refused, once the answers to the orders that remove its last replicas have arrived.
+    /// Why a store is rejected, once the answers to the orders that remove its last replicas have arrived.
     async fn until_refused(&self, store: u64) -> String {
         let refused = async |world: &World| {
             let beat = world.group.beat(world.group.stores.full_beat(store)).await;
@@ -31,7 +31,7 @@ impl World {
     /// Puts the server of the second store on the roll, as a member that is leaving.
     async fn let_n2_leave(&self) {
         let shared = Arc::clone(&self.group.leader().await.shared);
-        let term = shared.leading().expect("the only member leads");
+        let term = shared.leader_term().expect("the only member leads");
         let leaving = RollMember {
             id: 9,
             name: "n2".to_owned(),
@@ -39,9 +39,9 @@ impl World {
             leaves: true,
             ..RollMember::default()
         };
-        let changed = change::edit(&shared, term, |roll| {
-            change::begin(&shared, roll);
-            roll.members.push(leaving);
+        let changed = change::edit(&shared, term, |member_list| {
+            change::initial_member_list(&shared, member_list);
+            member_list.members.push(leaving);
             Ok(())
         });
         changed.await.expect("committed");
@@ -69,8 +69,8 @@ async fn a_removed_store_is_rebuilt_at_once_and_refused_for_ever() {
     world.until("its replicas are elsewhere", rebuilt).await;
     // Until placement has heard of that, it accepts a heartbeat of the store, and then lists the store for some seconds.
     let shared = Arc::clone(&world.group.leader().await.shared);
-    let term = shared.leading().expect("the only member leads");
-    let spared = async |_: &World| (!shared.memory(term).dispatch.may_need(StoreId(store))).then_some(());
+    let term = shared.leader_term().expect("the only member leads");
+    let spared = async |_: &World| (!shared.leader_cache(term).dispatch.may_need(StoreId(store))).then_some(());
     world.until("no region depends on it", spared).await;
 
     world.group.stores.bring_back(store);
@@ -128,7 +128,7 @@ async fn a_removal_does_not_rely_on_a_store_that_is_on_its_way_out() {
 
     // Its member has left, and its process still serves.
     let shared = Arc::clone(&world.group.leader().await.shared);
-    let term = shared.leading().expect("the only member leads");
+    let term = shared.leader_term().expect("the only member leads");
     let remove = Op::RemoveStore(RemoveStore { store_id: leaving, why: "its server was removed".to_owned() });
     shared.commit(term, remove).await.expect("committed");
     world.beat_all().await;
@@ -229,8 +229,8 @@ async fn a_store_that_a_young_leader_has_not_heard_yet_is_not_down() {
     world.group.beat(world.group.stores.full_beat(first)).await;
     let leader = world.group.leader().await;
     let member = RollMember { id: 1, peer_urls: vec!["http://n1:1".to_owned()], ..RollMember::default() };
-    let term = leader.shared.leading().expect("it has answered");
-    let why = leave::refuse_loss(&leader.shared, term, &member, tokio::time::Instant::now())
+    let term = leader.shared.leader_term().expect("it has answered");
+    let why = leave::reject_loss(&leader.shared, term, &member, tokio::time::Instant::now())
         .await
         .expect_err("two stores have not reported");
     assert!(why.contains("is still waiting for reports"), "{why}");
@@ -243,7 +243,7 @@ async fn a_member_that_was_dispensable_before_another_one_was_admitted_stays_if_
     world.until_ready().await;
     world.beat_all().await;
     let shared = Arc::clone(&world.group.leader().await.shared);
-    let term = shared.leading().expect("it has answered");
+    let term = shared.leader_term().expect("it has answered");
     let admits = shared.joining.lock().await;
     world.let_n2_leave().await;
     let mut removes = Box::pin(leave::run(&shared, term));

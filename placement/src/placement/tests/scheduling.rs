@@ -20,21 +20,21 @@ pub struct World {
 }
 
 /// Schedulers that run often and retry soon.
-pub fn lively(setup: &mut Setup) {
+pub fn lively(setup: &mut DispatchConfig) {
     setup.tick = Duration::from_millis(20);
     let config = &mut setup.defaults.config;
     (config.order_retry_ms, config.failed_rest_ms, config.load_settle_ms) = (300, 100, 0);
 }
 
 /// The same, but with all schedulers paused.
-pub fn paused(setup: &mut Setup) {
+pub fn paused(setup: &mut DispatchConfig) {
     lively(setup);
     setup.paused = Kind::ALL.map(|kind| kind.name().to_owned()).to_vec();
 }
 
 impl World {
     /// Starts with three replicas of 12 regions.
-    pub async fn start(members: u64, stores: usize, setup: fn(&mut Setup)) -> Self {
+    pub async fn start(members: u64, stores: usize, setup: fn(&mut DispatchConfig)) -> Self {
         let group = Group::start_with(members, |config, tuning| {
             tuning.setup = setup;
             config.split_keys = (0..11).map(|at| Bytes::from(vec![0x20, b'a' + at * 2])).collect();
@@ -52,7 +52,7 @@ impl World {
         world
     }
 
-    /// Registers a store with an empty folder. If that waits for the silence of a namesake, the other stores keep reporting.
+    /// Registers a store with an empty directory. If that waits for the silence of a namesake, the other stores keep reporting.
     pub async fn join(&mut self, name: &str) -> u64 {
         let joined = self.while_stores_report(self.group.register(newcomer(name))).await;
         assert_eq!(joined.failed, "");
@@ -60,7 +60,7 @@ impl World {
         joined.store_id
     }
 
-    /// Waits for a call that may take seconds. Without reports, stores would count as silent by its end.
+    /// Waits for a call that may take seconds. Without reports, stores would count as unresponsive by its end.
     async fn while_stores_report<T>(&self, call: impl Future<Output = T>) -> T {
         let reports = async {
             loop {
@@ -349,7 +349,8 @@ async fn a_leader_that_an_administrator_has_placed_stays_when_placement_has_anot
     world.group.kill(first).await;
     world.until_ready().await;
     let shared = Arc::clone(&world.group.leader().await.shared);
-    let notes = braid_planner::notes::write(shared.memory(shared.leading().expect("it leads")).dispatch.planner());
+    let notes =
+        braid_planner::notes::write(shared.leader_cache(shared.leader_term().expect("it leads")).dispatch.planner());
     assert_eq!(Vec::from_iter(notes), [format!("note leader {region_id} {to_store}")]);
     world.group.stop_all().await;
 }
@@ -393,7 +394,7 @@ async fn settings_of_another_version_that_contradict_each_other_prevent_no_chang
     let stored = [("merge-bytes", 1_u64 << 50), ("split-bytes", 1 << 52)];
     let settings = stored.map(|(name, value)| (name.to_owned(), value.to_string())).into();
     let set = Op::SetScheduling(SetScheduling { settings, ..SetScheduling::default() });
-    shared.commit(shared.leading().expect("the only member leads"), set).await.expect("committed");
+    shared.commit(shared.leader_term().expect("the only member leads"), set).await.expect("committed");
     assert_eq!(world.schedule(&["hot"], &[], &[]).await, "");
     let wrong = world.schedule(&[], &[], &[("merge-bytes", "1024TiB")]).await;
     assert!(wrong.contains("at most a quarter"), "{wrong}");
@@ -409,7 +410,7 @@ async fn a_new_leader_waits_for_every_store_and_repairs_what_was_left_half_done(
     world.group.stores.leave_learner(region.region_id(), 777_777, free);
     world.group.stop(1).await;
     world.group.open(1).await;
-    // All but one store report. Schedulers start nothing, and orders are refused.
+    // All but one store report. Schedulers start nothing, and orders are rejected.
     let (silent, talking) = world.ids.split_last().expect("four stores");
     for id in talking {
         world.group.beat(world.group.stores.full_beat(*id)).await;
@@ -622,7 +623,7 @@ async fn wrong_orders_are_refused_with_what_would_do() {
         let failed = world.plan(plan).await.expect_err("refused");
         assert!(failed.contains(text), "{failed:?} lacks {text:?}");
     }
-    // Refused while the repair scheduler would undo it at once.
+    // Rejected while the repair scheduler would undo it at once.
     assert_eq!(world.schedule(&[], &["repair"], &[]).await, "");
     let more = world.plan(Wanted::AddPeer(AddPeer { region_id: id, store_id: free })).await.expect_err("refused");
     assert!(more.contains("the repair scheduler would remove an extra one"), "{more}");

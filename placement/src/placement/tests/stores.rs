@@ -17,7 +17,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::CLUSTER;
-use crate::orders::{Answer, NoAnswer, StoreOrders};
+use crate::store_admin::{OrderError, OrderResult, StoreOrders};
 
 /// The size of each region.
 pub const REGION_BYTES: u64 = 8 << 20;
@@ -40,7 +40,7 @@ struct Inner {
     lost_answers: usize,
     /// How many orders have changed peers or merged regions.
     changes: usize,
-    /// Why every change of peers is refused.
+    /// Why every change of peers is rejected.
     change_refused: Option<String>,
     /// Whether orders to change peers are lost.
     changes_lost: bool,
@@ -208,10 +208,10 @@ impl FakeStores {
         })
     }
 
-    fn answer<T: Send + 'static>(&self, store: &Store, answer: impl FnOnce(&mut Inner) -> T) -> Answer<T> {
+    fn answer<T: Send + 'static>(&self, store: &Store, answer: impl FnOnce(&mut Inner) -> T) -> OrderResult<T> {
         let mut inner = self.0.lock();
         let answered = match inner.down.contains(&store.id) {
-            true => Err(NoAnswer::new(StoreId(store.id), "down")),
+            true => Err(OrderError::new(StoreId(store.id), "down")),
             false => Ok(answer(&mut inner)),
         };
         Box::pin(std::future::ready(answered))
@@ -362,7 +362,7 @@ impl Inner {
 }
 
 impl StoreOrders for FakeStores {
-    fn ask_replica(&self, store: &Store, _: ClusterId, request: RegionRequest) -> Answer<RegionResponse> {
+    fn query_replica(&self, store: &Store, _: ClusterId, request: RegionRequest) -> OrderResult<RegionResponse> {
         self.answer(store, |inner| {
             let Some(led) = inner.regions.get(&request.region_id) else { return RegionResponse::default() };
             let usual = match led.region.epoch == request.epoch {
@@ -379,11 +379,16 @@ impl StoreOrders for FakeStores {
         store: &Store,
         request: CreateRegionsRequest,
         _: Duration,
-    ) -> Answer<CreateRegionsResponse> {
+    ) -> OrderResult<CreateRegionsResponse> {
         self.answer(store, |inner| inner.create(store.id, request))
     }
 
-    fn split_region(&self, store: &Store, request: SplitRegionRequest, _: Duration) -> Answer<SplitRegionResponse> {
+    fn split_region(
+        &self,
+        store: &Store,
+        request: SplitRegionRequest,
+        _: Duration,
+    ) -> OrderResult<SplitRegionResponse> {
         let (id, mut lost) = (store.id, false);
         let answer = self.answer(store, |inner| match inner.refusals.pop_front() {
             Some(refusal) => SplitRegionResponse { refusal: Some(refusal), ..Default::default() },
@@ -394,7 +399,7 @@ impl StoreOrders for FakeStores {
             }
         });
         match lost {
-            true => Box::pin(std::future::ready(Err(NoAnswer::new(StoreId(id), "lost")))),
+            true => Box::pin(std::future::ready(Err(OrderError::new(StoreId(id), "lost")))),
             false => answer,
         }
     }
@@ -404,7 +409,7 @@ impl StoreOrders for FakeStores {
         store: &Store,
         request: TransferLeaderRequest,
         _: Duration,
-    ) -> Answer<TransferLeaderResponse> {
+    ) -> OrderResult<TransferLeaderResponse> {
         self.answer(store, |inner| match inner.check(store.id, request.region_id, request.epoch) {
             Ok(_) if inner.down.contains(&request.to_store) => {
                 TransferLeaderResponse { refusal: None, failed: "the target does not answer".into() }
@@ -418,16 +423,26 @@ impl StoreOrders for FakeStores {
         })
     }
 
-    fn change_peers(&self, store: &Store, request: ChangePeersRequest, _: Duration) -> Answer<ChangePeersResponse> {
+    fn change_peers(
+        &self,
+        store: &Store,
+        request: ChangePeersRequest,
+        _: Duration,
+    ) -> OrderResult<ChangePeersResponse> {
         if self.0.lock().changes_lost {
-            return Box::pin(std::future::ready(Err(NoAnswer::new(StoreId(store.id), "lost"))));
+            return Box::pin(std::future::ready(Err(OrderError::new(StoreId(store.id), "lost"))));
         }
         self.answer(store, |inner| inner.change(store.id, request))
     }
 
-    fn merge_region(&self, store: &Store, request: MergeRegionRequest, _: Duration) -> Answer<MergeRegionResponse> {
+    fn merge_region(
+        &self,
+        store: &Store,
+        request: MergeRegionRequest,
+        _: Duration,
+    ) -> OrderResult<MergeRegionResponse> {
         if self.0.lock().no_merges {
-            let none = NoAnswer { unknown_order: true, ..NoAnswer::new(StoreId(store.id), "unimplemented") };
+            let none = OrderError { unknown_order: true, ..OrderError::new(StoreId(store.id), "unimplemented") };
             return Box::pin(std::future::ready(Err(none)));
         }
         self.answer(store, |inner| inner.merge(store.id, request))

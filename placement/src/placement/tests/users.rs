@@ -16,16 +16,16 @@ use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use super::*;
-use crate::presence::{PROXY_DOWN, Presence};
+use crate::liveness::{LivenessTracker, PROXY_DOWN};
 use crate::service::PlacementService;
 
-async fn change(leader: &Placement, change: Change) -> Result<ChangeUsersResponse, Status> {
+async fn change(leader: &PlacementDriver, change: Change) -> Result<ChangeUsersResponse, Status> {
     let service = PlacementService::new(Arc::clone(&leader.shared));
     let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
     service.change_users(Request::new(request)).await.map(Response::into_inner)
 }
 
-async fn follow(leader: &Placement, version: Option<u64>) -> FollowUsersResponse {
+async fn follow(leader: &PlacementDriver, version: Option<u64>) -> FollowUsersResponse {
     let service = PlacementService::new(Arc::clone(&leader.shared));
     let request = FollowUsersRequest { cluster_id: CLUSTER.0, member_id: 1, life: 7, version, at_once: false };
     service.follow_users(Request::new(request)).await.expect("answered").into_inner()
@@ -70,14 +70,14 @@ async fn a_change_is_answered_when_who_decides_has_asked_again_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_refused_because_it_is_done_applies_everywhere() {
+async fn auth_change_rejected_as_duplicate_applies_everywhere() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
     let grant = Change::GrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() });
     for done in [user("root"), grant, Change::Enable(AuthEnableRequest {})] {
         assert_eq!(change(leader, done).await.expect("answered").error, None);
     }
-    let term = leader.shared.leading().expect("it leads");
+    let term = leader.shared.leader_term().expect("it leads");
     // A proxy that decides by this for three seconds.
     follow(leader, None).await;
     let add = async || {
@@ -99,9 +99,9 @@ async fn a_proxy_that_does_not_ask_for_users_is_named_before_authentication_is_e
     for done in [user("root"), grant] {
         assert_eq!(change(leader, done).await.expect("answered").error, None);
     }
-    let term = leader.shared.leading().expect("it leads");
+    let term = leader.shared.leader_term().expect("it leads");
     let beat = ProxyHeartbeatRequest { member_id: 9, name: "x9".into(), ..Default::default() };
-    leader.shared.memory(term).presence.proxy_beat(&beat, tokio::time::Instant::now());
+    leader.shared.leader_cache(term).liveness.on_proxy_heartbeat(&beat, tokio::time::Instant::now());
     let refused = change(leader, Change::Enable(AuthEnableRequest {})).await.expect_err("refused");
     assert!(refused.message().contains("x9 serves clients but does not enforce authentication"), "{refused}");
     group.stop_all().await;
@@ -109,17 +109,17 @@ async fn a_proxy_that_does_not_ask_for_users_is_named_before_authentication_is_e
 
 /// Nothing stops such a proxy: as long as it does not know that there are users, it serves everyone.
 #[tokio::test(start_paused = true)]
-async fn a_proxy_that_does_not_hear_of_authentication_is_named() {
+async fn proxy_that_misses_auth_enable_is_reported() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
     let grant = Change::GrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() });
     for done in [user("root"), grant] {
         assert_eq!(change(leader, done).await.expect("answered").error, None);
     }
-    let term = leader.shared.leading().expect("it leads");
+    let term = leader.shared.leader_term().expect("it leads");
     let is_up = || {
         let beat = ProxyHeartbeatRequest { member_id: 1, name: "x1".into(), ..Default::default() };
-        leader.shared.memory(term).presence.proxy_beat(&beat, tokio::time::Instant::now());
+        leader.shared.leader_cache(term).liveness.on_proxy_heartbeat(&beat, tokio::time::Instant::now());
     };
     let enable = || change(leader, Change::Enable(AuthEnableRequest {}));
     let enabled = || leader.shared.replica.read(|state| state.users().is_enabled());
@@ -143,7 +143,7 @@ async fn a_proxy_that_does_not_hear_of_authentication_is_named() {
 
 /// The previous leader may have been cut off together with it.
 #[tokio::test(start_paused = true)]
-async fn a_proxy_that_a_new_leader_has_not_heard_is_named() {
+async fn proxy_unseen_by_new_leader_is_reported() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
     let grant = Change::GrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() });
@@ -152,14 +152,14 @@ async fn a_proxy_that_a_new_leader_has_not_heard_is_named() {
     }
     let is_founded = async || leader.shared.replica.read(|state| state.cluster_id().is_valid()).then_some(());
     eventually("the cluster is founded", is_founded).await;
-    let term = leader.shared.leading().expect("it leads");
+    let term = leader.shared.leader_term().expect("it leads");
     let member = ProxyMember { member_id: 8, name: "x8".into(), ..Default::default() };
     let proxy = Some(ProxyListed { member: Some(member), gone: false });
     let list = Op::FoundCluster(FoundCluster { proxy, ..Default::default() });
     assert!(leader.shared.commit(term, list).await.is_ok());
 
     let enable = || change(leader, Change::Enable(AuthEnableRequest {}));
-    leader.shared.memory(term).presence = Presence::new(Instant::now());
+    leader.shared.leader_cache(term).liveness = LivenessTracker::new(Instant::now());
     let refused = enable().await.expect_err("it may serve everyone");
     assert!(refused.message().contains("x8 cannot reach placement"), "{refused}");
     assert!(!leader.shared.replica.read(|state| state.users().is_enabled()));

@@ -23,7 +23,7 @@ const STEPS: usize = 400;
 #[derive(Clone)]
 enum Proposal {
     Window(Window),
-    Close(Handover),
+    Close(SequencerHandover),
 }
 
 /// An outstanding request, and the newest revision that had been acknowledged when it was made.
@@ -45,7 +45,7 @@ struct World {
     now: Duration,
     members: Vec<Sequencer>,
     /// Prepared but not released requests, by member.
-    paused: Vec<Vec<(NumberRequest, Prepared)>>,
+    paused: Vec<Vec<(NumberRequest, PreparedAssignment)>>,
     /// The leader, and whether its lease still holds.
     leader: Option<usize>,
     lease: bool,
@@ -384,6 +384,6 @@ fn r1_r2_r5_hold_under_random_failovers() {
 }
 
 #[test]
-fn r3_planned_handovers_and_lost_answers_leave_no_hole() {
+fn r3_handovers_and_lost_responses_leave_no_hole() {
     run_seeds(1..1_000, false);
 }

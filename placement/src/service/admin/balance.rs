@@ -7,8 +7,8 @@ use braid_planner::{By, Kind, Operator, Planner, StoreState, StoreView, room};
 use braid_proto::pb::BalanceResponse;
 
 use super::texts;
-use crate::dispatch::Dispatch;
-use crate::presence::DISCONNECTED;
+use crate::dispatch::OperatorDispatcher;
+use crate::liveness::DISCONNECTED;
 
 /// How many operators in progress are listed; the others are counted.
 const NAMED_MAX: usize = 5;
@@ -20,10 +20,10 @@ const OPEN_ENDED: [Kind; 6] = [Kind::Hot, Kind::Labels, Kind::Scatter, Kind::Mer
 type Amount = fn(&StoreView) -> (u64, f64);
 
 /// What is still to be done. `defaults_paused`: the schedulers that are paused in new clusters. Their proposals do not count.
-pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceResponse {
+pub fn balance(dispatch: &OperatorDispatcher, defaults_paused: &[String]) -> BalanceResponse {
     let (planner, now_ms) = (dispatch.planner(), dispatch.now_ms());
     let (map, config, operators) = (planner.map(), planner.config(), planner.operators());
-    let (mut waits_for, mut stays) = (Vec::from_iter(dispatch.whole().err()), Vec::new());
+    let (mut waits_for, mut stays) = (Vec::from_iter(dispatch.complete_map().err()), Vec::new());
     let mut wanted = BTreeSet::new();
     let mut moves = operators.active().len() > 0;
     // Administrators see such a store as up from its registration on, but schedulers use it only after its first heartbeat.
@@ -81,7 +81,7 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
     let rests = wanted.is_empty() && draining == 0 && map.wishes.is_empty() && replicas_to_repair == 0;
     BalanceResponse {
         header: None,
-        balanced: dispatch.whole().is_ok() && count == 0 && rests && starting.is_none(),
+        balanced: dispatch.complete_map().is_ok() && count == 0 && rests && starting.is_none(),
         bytes_to_move,
         leaders_to_move: leaders_to_move as u32,
         replicas_to_repair: replicas_to_repair as u32,
@@ -113,7 +113,7 @@ fn copies_left(planner: &Planner, bytes_to_move: u64, now_ms: u64) -> (u64, u64)
 }
 
 /// The operators in progress, the oldest first.
-fn under_way(dispatch: &Dispatch) -> Vec<String> {
+fn under_way(dispatch: &OperatorDispatcher) -> Vec<String> {
     let mut active: Vec<&Operator> = dispatch.planner().operators().active().collect();
     active.sort_by_key(|operator| (operator.started_ms, operator.id));
     let named = active.iter().take(NAMED_MAX).map(|operator| texts::line(operator, dispatch.now_ms()));
@@ -125,7 +125,7 @@ fn under_way(dispatch: &Dispatch) -> Vec<String> {
 }
 
 /// How much stores have above the mean, if they differ by more than the tolerance. Up to half the tolerance above the mean remains.
-fn beyond(dispatch: &Dispatch, of: Amount, tolerance: f64) -> u64 {
+fn beyond(dispatch: &OperatorDispatcher, of: Amount, tolerance: f64) -> u64 {
     let map = dispatch.planner().map();
     let shares = || map.in_service().map(of).map(|(amount, weight)| amount as f64 / weight);
     let (sum, weights) = map.in_service().map(of).fold((0, 0.0), |all, one| (all.0 + one.0, all.1 + one.1));
@@ -141,7 +141,7 @@ fn beyond(dispatch: &Dispatch, of: Amount, tolerance: f64) -> u64 {
 
 /// The number of missing and surplus voters, of replicas on stores that are given up, and of regions with learners that no operator
 /// promotes.
-fn replicas_to_repair(dispatch: &Dispatch, now_ms: u64) -> usize {
+fn replicas_to_repair(dispatch: &OperatorDispatcher, now_ms: u64) -> usize {
     let planner = dispatch.planner();
     let (map, config) = (planner.map(), planner.config());
     let off: usize =

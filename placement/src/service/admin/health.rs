@@ -1,11 +1,11 @@
 //! The problems of the cluster, for administrators: what is wrong, where, and what to do. The worst come first.
 //!
-//! Each kind of problem has a file with a function that checks the [`Scene`] and adds what it finds to [`Findings`]. [`CHECKS`] lists these
+//! Each kind of problem has a file with a function that checks the [`ClusterView`] and adds what it finds to [`HealthFindings`]. [`CHECKS`] lists these
 //! functions. Decisions that need judgement are in pure functions beside them, with a table of test cases.
 //!
 //! What is not known is neither bad nor good (rules K2 and K3):
 //!
-//! 1. No finding rests on a report that could not have arrived yet. So checks ask [`Scene::is_silent`] and [`Scene::responds`], not the
+//! 1. No finding rests on a report that could not have arrived yet. So checks ask [`ClusterView::is_unresponsive`] and [`ClusterView::responds`], not the
 //!    planner's map, for which a store is down until it has reported.
 //! 2. A report that is awaited is a finding of its own, [`Kind::NotKnownYet`]. The answer waits a moment for it ([`settled`]).
 //! 3. Advice that cannot be undone is given only when its evidence has lasted.
@@ -22,11 +22,12 @@ use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use tokio::time::{Instant, sleep_until};
 
-use crate::dispatch::Dispatch;
-use crate::founding;
-use crate::leader::{Memory, Shared};
+use crate::context::{LeaderCache, PlacementContext};
+use crate::dispatch::OperatorDispatcher;
+use crate::init_cluster;
 use crate::state::StoreRecord;
 
+pub mod access_lists;
 mod alarms;
 mod backups;
 pub mod calls;
@@ -34,17 +35,16 @@ mod certificates;
 mod crashes;
 mod damage;
 mod deletes;
-mod differences;
-pub mod guards;
 mod impact;
 mod kind;
-mod links;
 mod members;
-pub mod namesakes;
+mod partitions;
 mod processes;
 mod proxies;
 mod recoveries;
 mod regions;
+pub mod replaced_stores;
+mod replica_mismatch;
 mod replicas;
 mod schedulers;
 mod sequencer;
@@ -60,10 +60,10 @@ const REPORTS_TIMEOUT: Duration = Duration::from_millis(1_500);
 const PAUSE: Backoff = Backoff::from_millis(50, 400);
 
 /// Adds the problems that it finds.
-type Check = fn(&Scene<'_>, &mut Findings);
+type HealthCheckFn = fn(&ClusterView<'_>, &mut HealthFindings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [Check; 21] = [
+const CHECKS: [HealthCheckFn; 21] = [
     calls::check,
     sequencer::check,
     alarms::check,
@@ -74,14 +74,14 @@ const CHECKS: [Check; 21] = [
     replicas::check,
     damage::check,
     recoveries::check,
-    differences::check,
+    replica_mismatch::check,
     space::check,
     zones::check,
-    links::check,
+    partitions::check,
     processes::check,
     deletes::check,
     certificates::check,
-    guards::check,
+    access_lists::check,
     backups::check,
     schedulers::check,
     proxies::check,
@@ -89,7 +89,7 @@ const CHECKS: [Check; 21] = [
 
 /// How urgent a problem is, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rank {
+pub enum FindingSeverity {
     /// Some keys cannot be read or written. To administrators this is an error.
     Outage,
     /// Data or availability is at risk.
@@ -102,23 +102,23 @@ pub enum Rank {
 
 /// The problems found.
 #[derive(Debug, Default)]
-pub struct Findings(Vec<(Kind, Rank, String)>);
+pub struct HealthFindings(Vec<(Kind, FindingSeverity, String)>);
 
-impl Findings {
-    pub fn add(&mut self, kind: Kind, rank: Rank, text: String) {
+impl HealthFindings {
+    pub fn add(&mut self, kind: Kind, rank: FindingSeverity, text: String) {
         self.0.push((kind, rank, text));
     }
 
     pub fn outage(&mut self, kind: Kind, text: String) {
-        self.add(kind, Rank::Outage, text);
+        self.add(kind, FindingSeverity::Outage, text);
     }
 
     pub fn error(&mut self, kind: Kind, text: String) {
-        self.add(kind, Rank::Error, text);
+        self.add(kind, FindingSeverity::Error, text);
     }
 
     pub fn warning(&mut self, kind: Kind, text: String) {
-        self.add(kind, Rank::Warning, text);
+        self.add(kind, FindingSeverity::Warning, text);
     }
 
     /// The findings and notices of an answer. What clients get comes first, and then the most urgent.
@@ -127,9 +127,9 @@ impl Findings {
         let mut response = HealthResponse::default();
         for (kind, rank, text) in self.0 {
             let (list, severity) = match rank {
-                Rank::Outage | Rank::Error => (&mut response.findings, "error"),
-                Rank::Warning => (&mut response.findings, "warning"),
-                Rank::Notice => (&mut response.notices, "notice"),
+                FindingSeverity::Outage | FindingSeverity::Error => (&mut response.findings, "error"),
+                FindingSeverity::Warning => (&mut response.findings, "warning"),
+                FindingSeverity::Notice => (&mut response.notices, "notice"),
             };
             list.push(HealthFinding { severity: severity.to_owned(), text, kind: kind.name().to_owned() });
         }
@@ -138,15 +138,15 @@ impl Findings {
 }
 
 /// The cluster at one moment, as placement's leader knows it.
-pub struct Scene<'a> {
+pub struct ClusterView<'a> {
     /// The state of this member, which leads.
-    shared: &'a Shared,
+    shared: &'a PlacementContext,
     /// What it has learned from reports.
-    memory: &'a Memory,
+    leader_cache: &'a LeaderCache,
     /// The members of placement's group.
     members: &'a [MemberState],
     /// What processes have said about their guards.
-    guards: &'a guards::Asked,
+    guards: &'a access_lists::GuardsByAddress,
     /// The calls that fail, if they are many.
     failing: Option<&'a HighFailureRate>,
     /// What a new cluster is waiting for before it starts; empty: it has started.
@@ -156,27 +156,27 @@ pub struct Scene<'a> {
     now: Instant,
 }
 
-impl Scene<'_> {
+impl ClusterView<'_> {
     /// `name (s3)`.
     fn name(&self, id: StoreId) -> String {
         id.with_name(self.records.get(&id).map_or("", |record| &record.name))
     }
 
     /// Whether a store has missed several heartbeats that this leader could have received (rule K3).
-    fn is_silent(&self, store: StoreId) -> bool {
+    fn is_unresponsive(&self, store: StoreId) -> bool {
         sabotage!(K3, return !self.map().store(store).is_some_and(StoreView::is_up));
-        !self.memory.presence.is_up(store, self.now)
+        !self.leader_cache.liveness.is_up(store, self.now)
     }
 
-    /// Whether a store has been silent for so long that it may be lost for good (rule K3).
-    fn is_long_silent(&self, store: StoreId) -> bool {
-        sabotage!(K3, return self.is_silent(store));
-        self.is_silent(store) && self.memory.presence.is_down(store, self.now)
+    /// Whether a store has been unresponsive for so long that it may be lost for good (rule K3).
+    fn is_long_unresponsive(&self, store: StoreId) -> bool {
+        sabotage!(K3, return self.is_unresponsive(store));
+        self.is_unresponsive(store) && self.leader_cache.liveness.is_down(store, self.now)
     }
 
     /// Whether a peer responds, as far as nobody has reported otherwise.
     fn responds(&self, region: &RegionView, peer: &Peer) -> bool {
-        !self.is_silent(StoreId(peer.store_id)) && !region.news.down.contains(&PeerId(peer.id))
+        !self.is_unresponsive(StoreId(peer.store_id)) && !region.news.down.contains(&PeerId(peer.id))
     }
 
     /// Whether a store is in the process of a member: they share an address.
@@ -184,7 +184,7 @@ impl Scene<'_> {
         self.records.get(&store).is_some_and(|record| record.store.peer_addr == member.peer_addr)
     }
 
-    /// The stores in the process of a member. There are two if it has lost its folder.
+    /// The stores in the process of a member. There are two if it has lost its directory.
     fn colocated(&self, member: &MemberState) -> Vec<&StoreView> {
         let there = |store: &&StoreView| store.state != StoreState::Removed && self.is_colocated(store.id, member);
         self.map().stores().filter(there).collect()
@@ -195,12 +195,12 @@ impl Scene<'_> {
         ids.into_iter().map(|id| self.name(id)).collect::<Vec<_>>().join(", ")
     }
 
-    fn dispatch(&self) -> &Dispatch {
-        &self.memory.dispatch
+    fn dispatch(&self) -> &OperatorDispatcher {
+        &self.leader_cache.dispatch
     }
 
     fn map(&self) -> &RegionMap {
-        self.memory.map()
+        self.leader_cache.map()
     }
 
     fn settings(&self) -> &Settings {
@@ -223,19 +223,28 @@ pub async fn settled(asked: Instant, check: impl Fn() -> HealthResponse) -> Heal
 
 /// An answer with the findings and notices alone. Without findings, the cluster is healthy.
 pub fn findings(
-    shared: &Shared,
+    shared: &PlacementContext,
     term: Term,
     members: &[MemberState],
-    guards: &guards::Asked,
+    guards: &access_lists::GuardsByAddress,
     failing: Option<&HighFailureRate>,
 ) -> HealthResponse {
-    let waiting_for = founding::waiting_for(shared, term);
+    let waiting_for = init_cluster::waiting_for(shared, term);
     let record = |record: &StoreRecord| (StoreId(record.store.id), record.clone());
     let records = shared.replica.read(|state| state.stores().map(record).collect());
-    let memory = shared.memory(term);
-    let scene = Scene { shared, memory: &memory, members, guards, failing, waiting_for, records, now: Instant::now() };
-    let mut found = Findings::default();
-    CHECKS.iter().for_each(|check| check(&scene, &mut found));
+    let leader_cache = shared.leader_cache(term);
+    let cluster_view = ClusterView {
+        shared,
+        leader_cache: &leader_cache,
+        members,
+        guards,
+        failing,
+        waiting_for,
+        records,
+        now: Instant::now(),
+    };
+    let mut found = HealthFindings::default();
+    CHECKS.iter().for_each(|check| check(&cluster_view, &mut found));
     HealthResponse { failure: failing.map(|failing| failing.most_frequent.clone()), ..found.into_response() }
 }
 
@@ -248,7 +257,7 @@ mod tests {
         let settle = async |reported_after: Duration| {
             let asked = Instant::now();
             let check = || {
-                let mut found = Findings::default();
+                let mut found = HealthFindings::default();
                 if asked.elapsed() < reported_after {
                     found.error(Kind::NotKnownYet, String::new());
                 }
@@ -262,10 +271,10 @@ mod tests {
 
     #[test]
     fn what_clients_get_comes_first_and_their_mistakes_are_no_findings() {
-        let mut found = Findings::default();
+        let mut found = HealthFindings::default();
         found.warning(Kind::Space, String::new());
         found.outage(Kind::NoQuorum, String::new());
-        found.add(Kind::CallsRefused, Rank::Notice, String::new());
+        found.add(Kind::CallsRefused, FindingSeverity::Notice, String::new());
         found.warning(Kind::CallsFail, String::new());
         let HealthResponse { findings, notices, .. } = found.into_response();
         let short = |all: &[HealthFinding]| -> Vec<String> {

@@ -9,10 +9,10 @@ use braid_proto::pb::{HealthResponse, MemberState, PlacementHeader, RegionReport
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::health::{Findings, Kind};
-use crate::leader::Shared;
-use crate::membership::others::Says;
-use crate::membership::roll::{MemberConfig, quorum};
+use super::health::{HealthFindings, Kind};
+use crate::context::PlacementContext;
+use crate::membership::member_client::MemberStatusResult;
+use crate::membership::member_list::{MemberConfig, quorum};
 
 /// How long a member that knows no leader waits for one. An election takes less, unless there is no majority.
 const ELECTION: Duration = Duration::from_secs(2);
@@ -24,23 +24,23 @@ const RECOVER: &str = "If a majority is permanently lost, follow docs/operations
 
 /// The state of every member, as this one finds it now. What the group's leader knows is not enough, because it sends nothing while there
 /// is nothing to replicate.
-pub async fn list(shared: &Shared) -> Vec<MemberState> {
+pub async fn list(shared: &PlacementContext) -> Vec<MemberState> {
     let members = shared.members();
     let says = join_all(members.iter().map(async |member| match member.id == shared.member {
-        true => Ok(shared.says()),
-        false => shared.ask(member.id).await,
+        true => Ok(shared.own_status()),
+        false => shared.fetch_member_status(member.id).await,
     }));
-    let (says, group) = tokio::join!(says, Group::at_rest(shared));
-    let state = |(member, says): (&MemberConfig, Says)| {
+    let (says, group) = tokio::join!(says, PlacementGroupView::at_rest(shared));
+    let state = |(member, says): (&MemberConfig, MemberStatusResult)| {
         // It may have moved since its address was configured here.
-        let (peer_addr, learns) = (shared.addr_of(member.id), shared.only_learns(member.id));
+        let (peer_addr, learns) = (shared.addr_of(member.id), shared.is_learner(member.id));
         MemberState { peer_addr, learns, ..group.state(member, says) }
     };
     members.iter().zip(says).map(state).collect()
 }
 
 /// The same, as soon as one of them leads, or after more time than an election takes.
-pub async fn led(shared: &Shared) -> Vec<MemberState> {
+pub async fn list_when_led(shared: &PlacementContext) -> Vec<MemberState> {
     let deadline = Instant::now() + election_timing::plus_elections(ELECTION);
     loop {
         let members = list(shared).await;
@@ -53,7 +53,7 @@ pub async fn led(shared: &Shared) -> Vec<MemberState> {
 
 /// What this member knows about the group.
 #[derive(Default)]
-struct Group {
+struct PlacementGroupView {
     /// The members that vote, each with the id of its peer. Empty if this member has no replica.
     voters: BTreeSet<(u64, u64)>,
     leader: Option<u64>,
@@ -61,9 +61,9 @@ struct Group {
     report: RegionReport,
 }
 
-impl Group {
+impl PlacementGroupView {
     /// The group, after a moment if some members seem to lag: to a new leader, every member that has not answered yet seems to lag.
-    async fn at_rest(shared: &Shared) -> Self {
+    async fn at_rest(shared: &PlacementContext) -> Self {
         let deadline = Instant::now() + ANSWERS;
         loop {
             let group = Self::of(shared);
@@ -74,7 +74,7 @@ impl Group {
         }
     }
 
-    fn of(shared: &Shared) -> Self {
+    fn of(shared: &PlacementContext) -> Self {
         let Some(handle) = shared.replica.handle() else { return Self::default() };
         let region = handle.region();
         let voters = region.peers.iter().filter(|peer| !peer.learner).map(|peer| (peer.store_id, peer.id));
@@ -85,10 +85,10 @@ impl Group {
         }
     }
 
-    fn state(&self, member: &MemberConfig, says: Says) -> MemberState {
+    fn state(&self, member: &MemberConfig, says: MemberStatusResult) -> MemberState {
         let votes_as = |peer_id: u64| self.voters.contains(&(member.id, peer_id));
         let lags = |peer_id: u64| self.report.catching_up.contains(&peer_id);
-        // If a member is silent, it is only known whether it has a vote.
+        // If a member is unresponsive, it is only known whether it has a vote.
         let (votes, lags) = match &says {
             // Without a replica, only a member's own response shows that it has no vote.
             _ if self.voters.is_empty() => (says.as_ref().ok().is_none_or(|says| says.takes_part), false),
@@ -114,11 +114,11 @@ impl Group {
 }
 
 /// The health of the cluster without a leader, according to this member: no other process can say what is wrong.
-pub fn without_leader(shared: &Shared, members: Vec<MemberState>) -> HealthResponse {
+pub fn without_leader(shared: &PlacementContext, members: Vec<MemberState>) -> HealthResponse {
     let all = shared.members();
     let me = all.iter().find(|member| member.id == shared.member);
     let text = leaderless(me.map_or("", |me| &me.name), &members);
-    let mut found = Findings::default();
+    let mut found = HealthFindings::default();
     found.outage(Kind::NoPlacementLeader, text);
     HealthResponse {
         header: Some(PlacementHeader { cluster_id: shared.cluster_id.0, ..PlacementHeader::default() }),
@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn a_member_votes_with_the_peer_that_it_has_now() {
         let report = RegionReport { catching_up: vec![12], ..RegionReport::default() };
-        let group = Group { voters: BTreeSet::from([(1, 11), (2, 12), (3, 13)]), leader: Some(1), report };
+        let group = PlacementGroupView { voters: BTreeSet::from([(1, 11), (2, 12), (3, 13)]), leader: Some(1), report };
         let state = |id, peer_id| {
             let says = MemberResponse { member_id: id, peer_id, ..MemberResponse::default() };
             let state = group.state(&member(id), Ok(says));
@@ -206,8 +206,9 @@ mod tests {
 
     #[test]
     fn every_member_names_the_survivor_after_quorum_loss() {
-        let survivor = Group { voters: BTreeSet::from([(1, 11), (2, 12), (3, 13)]), ..Group::default() };
-        for group in [survivor, Group::default()] {
+        let survivor =
+            PlacementGroupView { voters: BTreeSet::from([(1, 11), (2, 12), (3, 13)]), ..PlacementGroupView::default() };
+        for group in [survivor, PlacementGroupView::default()] {
             let mut members = [(1, 11), (2, 0), (3, 0)].map(|(id, peer_id)| {
                 group.state(
                     &member(id),

@@ -14,13 +14,13 @@ use braid_proto::pb::{
 };
 use tokio::time::Instant;
 
-use super::{Failed, not_committed, texts};
-use crate::dispatch::spare_ids;
-use crate::leader::{Memory, Shared};
+use super::{AdminFailure, not_committed, texts};
+use crate::context::{LeaderCache, PlacementContext};
+use crate::dispatch::id_pool;
 
+mod operation;
 mod split;
 mod transfer;
-mod wish;
 
 pub use split::split;
 pub use transfer::transfer_leader;
@@ -31,9 +31,9 @@ const ANSWERS: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The requested regions in key order, with the operators on them.
-pub fn list(shared: &Shared, term: Term, request: &RegionListRequest) -> Vec<RegionState> {
-    let memory = shared.memory(term);
-    let (operators, now_ms) = (memory.dispatch.planner().operators(), memory.dispatch.now_ms());
+pub fn list(shared: &PlacementContext, term: Term, request: &RegionListRequest) -> Vec<RegionState> {
+    let leader_cache = shared.leader_cache(term);
+    let (operators, now_ms) = (leader_cache.dispatch.planner().operators(), leader_cache.dispatch.now_ms());
     let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
     let here = |region: &Region| {
         (request.store_id == 0 || region.peer_on(StoreId(request.store_id)).is_some())
@@ -41,14 +41,14 @@ pub fn list(shared: &Shared, term: Term, request: &RegionListRequest) -> Vec<Reg
     };
     let now = Instant::now();
     let silent: BTreeSet<StoreId> =
-        memory.map().stores().map(|store| store.id).filter(|id| !memory.presence.is_up(*id, now)).collect();
+        leader_cache.map().stores().map(|store| store.id).filter(|id| !leader_cache.liveness.is_up(*id, now)).collect();
     let lags = |known: &RegionView| {
         !known.news.down.is_empty()
             || !known.news.catching_up.is_empty()
             || known.peers().iter().any(|peer| silent.contains(&StoreId(peer.store_id)))
     };
     let range = KeyRange { start: request.start.clone(), end: request.end.clone() };
-    let wanted = memory.map().overlapping(&range).filter(|known| here(&known.news.region));
+    let wanted = leader_cache.map().overlapping(&range).filter(|known| here(&known.news.region));
     wanted
         .filter(|known| !request.lagging || lags(known))
         .take(limit)
@@ -60,72 +60,80 @@ pub fn list(shared: &Shared, term: Term, request: &RegionListRequest) -> Vec<Reg
 }
 
 /// Starts an operator.
-pub async fn plan(shared: &Shared, term: Term, request: RegionPlanRequest) -> Result<OperatorState, Failed> {
+pub async fn plan(
+    shared: &PlacementContext,
+    term: Term,
+    request: RegionPlanRequest,
+) -> Result<OperatorState, AdminFailure> {
     let wanted = request.plan.ok_or("the request specifies no region operation")?;
-    shared.memory(term).dispatch.ready()?;
+    shared.leader_cache(term).dispatch.ready()?;
     let (Wanted::AddPeer(AddPeer { region_id, .. })
     | Wanted::RemovePeer(RemovePeer { region_id, .. })
     | Wanted::MovePeer(MovePeer { region_id, .. })
     | Wanted::Merge(MergeInto { region_id, .. })) = &wanted;
-    spare_ids::refill(shared, term).await.map_err(not_committed)?;
-    // Only these two are refused if followers lag.
+    id_pool::refill(shared, term).await.map_err(not_committed)?;
+    // Only these two are rejected if followers lag.
     match &wanted {
         Wanted::RemovePeer(_) => caught_up(shared, term, &[RegionId(*region_id)]).await,
         Wanted::Merge(merge) => caught_up(shared, term, &[RegionId(*region_id), RegionId(merge.target_id)]).await,
         Wanted::AddPeer(_) | Wanted::MovePeer(_) => {}
     }
-    let mut memory = shared.memory(term);
+    let mut leader_cache = shared.leader_cache(term);
     let plan = match wanted {
         Wanted::AddPeer(AddPeer { region_id, store_id }) => {
-            add(shared, &memory, RegionId(region_id), StoreId(store_id))
+            add(shared, &leader_cache, RegionId(region_id), StoreId(store_id))
         }
         Wanted::RemovePeer(RemovePeer { region_id, store_id }) => {
-            drop_peer(&memory, RegionId(region_id), StoreId(store_id))
+            drop_peer(&leader_cache, RegionId(region_id), StoreId(store_id))
         }
-        Wanted::MovePeer(wanted) => move_peer(shared, &memory, &wanted),
-        Wanted::Merge(MergeInto { region_id, target_id }) => merge(&memory, RegionId(region_id), RegionId(target_id)),
+        Wanted::MovePeer(wanted) => move_peer(shared, &leader_cache, &wanted),
+        Wanted::Merge(MergeInto { region_id, target_id }) => {
+            merge(&leader_cache, RegionId(region_id), RegionId(target_id))
+        }
     }?;
-    begin(shared, &mut memory, plan)
+    begin(shared, &mut leader_cache, plan)
 }
 
 /// Waits a moment for followers that seem to lag: to a new leader, every follower that has not answered yet seems to lag. If one really
-/// lags, the plan is refused.
-async fn caught_up(shared: &Shared, term: Term, regions: &[RegionId]) {
+/// lags, the plan is rejected.
+async fn caught_up(shared: &PlacementContext, term: Term, regions: &[RegionId]) {
     let deadline = Instant::now() + ANSWERS;
-    let lags = |memory: &Memory, id| memory.map().region(id).is_some_and(|known| !known.news.catching_up.is_empty());
-    while regions.iter().any(|id| lags(&shared.memory(term), *id)) && Instant::now() < deadline {
+    let lags = |leader_cache: &LeaderCache, id| {
+        leader_cache.map().region(id).is_some_and(|known| !known.news.catching_up.is_empty())
+    };
+    while regions.iter().any(|id| lags(&shared.leader_cache(term), *id)) && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn begin(shared: &Shared, memory: &mut Memory, plan: Plan) -> Result<OperatorState, Failed> {
-    let id = start(shared, memory, plan)?;
-    let (operators, now_ms) = (memory.dispatch.planner().operators(), memory.dispatch.now_ms());
+fn begin(shared: &PlacementContext, leader_cache: &mut LeaderCache, plan: Plan) -> Result<OperatorState, AdminFailure> {
+    let id = start(shared, leader_cache, plan)?;
+    let (operators, now_ms) = (leader_cache.dispatch.planner().operators(), leader_cache.dispatch.now_ms());
     let running = operators.under_way(id).map(|operator| texts::running(operator, now_ms));
     let state = running.or_else(|| operators.ended(id).map(texts::ended));
     state.ok_or_else(|| "the operator ended immediately".to_owned())
 }
 
 /// Starts an operator for an administrator's plan, if there is no other one on the region.
-fn start(shared: &Shared, memory: &mut Memory, plan: Plan) -> Result<OperatorId, Failed> {
-    if let Some(busy) = memory.dispatch.planner().operators().busy(plan.region) {
+fn start(shared: &PlacementContext, leader_cache: &mut LeaderCache, plan: Plan) -> Result<OperatorId, AdminFailure> {
+    if let Some(busy) = leader_cache.dispatch.planner().operators().busy(plan.region) {
         return Err(busy);
     }
     let plan = plan.because(By::Admin, Priority::Admin, "requested by an administrator".to_owned());
-    let id = memory.dispatch.start(plan)?;
+    let id = leader_cache.dispatch.start(plan)?;
     shared.work.notify_one();
     Ok(id)
 }
 
-fn region(memory: &Memory, id: RegionId) -> Result<&RegionView, Failed> {
-    let map = memory.map();
+fn region(leader_cache: &LeaderCache, id: RegionId) -> Result<&RegionView, AdminFailure> {
+    let map = leader_cache.map();
     map.region(id).ok_or_else(|| match map.get(id) {
         Some(_) => format!("no leader of {id} has reported yet; `braid admin health` shows what is missing"),
         None => format!("no region {id}; `braid admin region list` shows the regions"),
     })
 }
 
-fn holds(region: &RegionView, store: StoreId) -> Result<(), Failed> {
+fn holds(region: &RegionView, store: StoreId) -> Result<(), AdminFailure> {
     match region.news.region.peer_on(store) {
         Some(_) => Ok(()),
         None => Err(format!(
@@ -137,7 +145,12 @@ fn holds(region: &RegionView, store: StoreId) -> Result<(), Failed> {
 }
 
 /// Checks whether a store can get a peer of a region.
-fn takes(shared: &Shared, memory: &Memory, region: &RegionView, id: StoreId) -> Result<(), Failed> {
+fn check_accepts_peer(
+    shared: &PlacementContext,
+    leader_cache: &LeaderCache,
+    region: &RegionView,
+    id: StoreId,
+) -> Result<(), AdminFailure> {
     let record = shared
         .record(id)
         .ok_or_else(|| format!("there is no store {id}; `braid admin store list` shows the stores"))?;
@@ -147,15 +160,20 @@ fn takes(shared: &Shared, memory: &Memory, region: &RegionView, id: StoreId) -> 
     if region.news.region.peer_on(id).is_some() {
         return Err(format!("{id} already holds a peer of {}", region.id()));
     }
-    let planner = memory.dispatch.planner();
+    let planner = leader_cache.dispatch.planner();
     let store = planner.map().store(id).ok_or_else(|| format!("{id} has only just joined; {TOO_EARLY}"))?;
     braid_planner::choose::accepts(store, region.news.bytes, planner.config())
 }
 
-fn add(shared: &Shared, memory: &Memory, id: RegionId, store: StoreId) -> Result<Plan, Failed> {
-    let region = region(memory, id)?;
-    takes(shared, memory, region, store)?;
-    let planner = memory.dispatch.planner();
+fn add(
+    shared: &PlacementContext,
+    leader_cache: &LeaderCache,
+    id: RegionId,
+    store: StoreId,
+) -> Result<Plan, AdminFailure> {
+    let region = region(leader_cache, id)?;
+    check_accepts_peer(shared, leader_cache, region, store)?;
+    let planner = leader_cache.dispatch.planner();
     let replicas = planner.config().replicas;
     if region.voters().count() >= replicas && !planner.is_paused(Kind::Repair) {
         return Err(format!(
@@ -167,11 +185,11 @@ fn add(shared: &Shared, memory: &Memory, id: RegionId, store: StoreId) -> Result
     Plan::towards(region, &stores, None).ok_or_else(|| format!("{id} is already on {store}"))
 }
 
-fn move_peer(shared: &Shared, memory: &Memory, wanted: &MovePeer) -> Result<Plan, Failed> {
+fn move_peer(shared: &PlacementContext, leader_cache: &LeaderCache, wanted: &MovePeer) -> Result<Plan, AdminFailure> {
     let (from, to) = (StoreId(wanted.from_store), StoreId(wanted.to_store));
-    let region = region(memory, RegionId(wanted.region_id))?;
+    let region = region(leader_cache, RegionId(wanted.region_id))?;
     holds(region, from)?;
-    takes(shared, memory, region, to)?;
+    check_accepts_peer(shared, leader_cache, region, to)?;
     if !region.voter_stores().contains(&from) {
         return Err(format!("the peer of {} on {from} is a learner: remove it instead", region.id()));
     }
@@ -179,10 +197,10 @@ fn move_peer(shared: &Shared, memory: &Memory, wanted: &MovePeer) -> Result<Plan
     Plan::replace(region, from, to, leads.then_some(to)).ok_or_else(|| format!("{} is already on {to}", region.id()))
 }
 
-fn drop_peer(memory: &Memory, id: RegionId, store: StoreId) -> Result<Plan, Failed> {
-    let region = region(memory, id)?;
+fn drop_peer(leader_cache: &LeaderCache, id: RegionId, store: StoreId) -> Result<Plan, AdminFailure> {
+    let region = region(leader_cache, id)?;
     holds(region, store)?;
-    let planner = memory.dispatch.planner();
+    let planner = leader_cache.dispatch.planner();
     let replicas = planner.config().replicas;
     let votes = region.voter_stores().contains(&store);
     let staying: Vec<StoreId> = region.voter_stores().into_iter().filter(|other| *other != store).collect();
@@ -208,18 +226,18 @@ fn drop_peer(memory: &Memory, id: RegionId, store: StoreId) -> Result<Plan, Fail
     Plan::towards(region, &staying, None).ok_or_else(|| format!("there is nothing to change in {id}"))
 }
 
-fn merge(memory: &Memory, id: RegionId, target: RegionId) -> Result<Plan, Failed> {
-    let (source, into) = (region(memory, id)?, region(memory, target)?);
+fn merge(leader_cache: &LeaderCache, id: RegionId, target: RegionId) -> Result<Plan, AdminFailure> {
+    let (source, into) = (region(leader_cache, id)?, region(leader_cache, target)?);
     let (one, other) = (&source.news.region, &into.news.region);
     let adjoin = |left: &Region, right: &Region| !left.end.is_empty() && left.end == right.start;
     if id == target || !(adjoin(one, other) || adjoin(other, one)) {
         return Err(format!("{target} is not adjacent to {id}: only adjacent regions can be merged"));
     }
-    if let Some(busy) = memory.dispatch.planner().operators().busy(target) {
+    if let Some(busy) = leader_cache.dispatch.planner().operators().busy(target) {
         return Err(busy);
     }
     // A learner that an earlier plan has left with the source does not matter: this plan moves the source's peers to the target's stores.
-    let map = memory.map();
+    let map = leader_cache.map();
     let unwell = [(source, source.all_well()), (into, into.is_calm())].into_iter().find(|(_, well)| !well);
     if let Some((region, _)) = unwell {
         let ailment = region.ailment(map, region.voters().count());
@@ -231,21 +249,21 @@ fn merge(memory: &Memory, id: RegionId, target: RegionId) -> Result<Plan, Failed
 }
 
 /// Requests that regions be scattered: the listed ones, or those that have keys in a range.
-pub fn scatter(shared: &Shared, term: Term, request: &ScatterRequest) -> Result<Scattered, Failed> {
-    let mut memory = shared.memory(term);
+pub fn scatter(shared: &PlacementContext, term: Term, request: &ScatterRequest) -> Result<Scattered, AdminFailure> {
+    let mut leader_cache = shared.leader_cache(term);
     let ids: Vec<RegionId> = match request.region_ids.is_empty() {
         false => request.region_ids.iter().copied().map(RegionId).collect(),
         true => {
             let range = KeyRange { start: request.start.clone(), end: request.end.clone() };
-            let all = memory.map().overlapping(&range).map(RegionView::id);
+            let all = leader_cache.map().overlapping(&range).map(RegionView::id);
             // A region without a leader cannot move, and schedulers do not know it.
-            interleave(&all.filter(|id| memory.map().region(*id).is_some()).collect::<Vec<_>>())
+            interleave(&all.filter(|id| leader_cache.map().region(*id).is_some()).collect::<Vec<_>>())
         }
     };
     for id in &ids {
-        region(&memory, *id)?;
+        region(&leader_cache, *id)?;
     }
-    memory.dispatch.scatter(&ids)
+    leader_cache.dispatch.scatter(&ids)
 }
 
 /// The regions that are planned last stay where they are. They must not all be neighbours, or a load in key order would use only their stores.

@@ -9,18 +9,18 @@ use braid_proto::pb::{
     OperatorListRequest, OperatorState, SchedulerSetRequest, SchedulerState, SetScheduling, Setting as SettingState,
 };
 
-use super::{Failed, not_committed, texts};
-use crate::chronicle::changes;
-use crate::leader::Shared;
+use super::{AdminFailure, not_committed, texts};
+use crate::context::PlacementContext;
+use crate::event_log::admin_changes;
 
 /// The name that stands for all schedulers.
 const ALL: &str = "all";
 
 /// What each scheduler does or waits for, and all settings.
-pub fn list(shared: &Shared, term: Term) -> (Vec<SchedulerState>, Vec<SettingState>) {
+pub fn list(shared: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec<SettingState>) {
     shared.resync(term);
-    let memory = shared.memory(term);
-    let (dispatch, now_ms) = (&memory.dispatch, memory.dispatch.now_ms());
+    let leader_cache = shared.leader_cache(term);
+    let (dispatch, now_ms) = (&leader_cache.dispatch, leader_cache.dispatch.now_ms());
     let unready = dispatch.ready().err();
     let planner = dispatch.planner();
     let schedulers = planner.statuses().map(|(kind, said)| SchedulerState {
@@ -29,7 +29,7 @@ pub fn list(shared: &Shared, term: Term) -> (Vec<SchedulerState>, Vec<SettingSta
         seconds_since: if said.at_ms == 0 { 0 } else { now_ms.saturating_sub(said.at_ms) / 1_000 },
         said: match (planner.is_paused(kind), &unready) {
             (true, Some(why)) => format!("{}; {why}", texts::paused(kind, &shared.setup.paused)),
-            (true, None) => would(planner, kind, &shared.setup.paused, now_ms),
+            (true, None) => describe_paused(planner, kind, &shared.setup.paused, now_ms),
             (false, Some(why)) => why.clone(),
             (false, None) => said.text,
         },
@@ -45,21 +45,21 @@ pub fn list(shared: &Shared, term: Term) -> (Vec<SchedulerState>, Vec<SettingSta
 }
 
 /// Says that a scheduler is paused, and what it would do otherwise.
-fn would(planner: &Planner, kind: Kind, defaults_paused: &[String], now_ms: u64) -> String {
+fn describe_paused(planner: &Planner, kind: Kind, defaults_paused: &[String], now_ms: u64) -> String {
     format!("{}; if resumed: {}", texts::paused(kind, defaults_paused), planner.propose(kind, now_ms).message)
 }
 
 /// Pauses and resumes schedulers, and changes settings.
-pub async fn set(shared: &Shared, term: Term, request: SchedulerSetRequest) -> Result<(), Failed> {
+pub async fn set(shared: &PlacementContext, term: Term, request: SchedulerSetRequest) -> Result<(), AdminFailure> {
     let (pause, resume) = (named(&request.pause)?, named(&request.resume)?);
     if let Some(both) = pause.iter().find(|name| resume.contains(name)) {
         return Err(format!("{both} cannot be paused and resumed at once"));
     }
-    let turn = shared.turn().await?;
+    let turn = shared.lock_changes().await?;
     shared.resync(term);
     let (now, repairs) = {
-        let memory = shared.memory(term);
-        (memory.dispatch.settings().config.replicas, !memory.dispatch.planner().is_paused(Kind::Repair))
+        let leader_cache = shared.leader_cache(term);
+        (leader_cache.dispatch.settings().config.replicas, !leader_cache.dispatch.planner().is_paused(Kind::Repair))
     };
     // What other versions have stored is kept, but the change is checked against what this one makes of it.
     let stored = shared.replica.read(|state| state.scheduling().settings.clone());
@@ -81,7 +81,7 @@ pub async fn set(shared: &Shared, term: Term, request: SchedulerSetRequest) -> R
     let is_repair = |names: &[String]| names.iter().any(|name| name == Kind::Repair.name());
     // Without the setting, the number follows that of the servers, not the one with which the cluster started.
     let is_chosen = settings.contains_key("replicas") || request.settings.contains_key("replicas");
-    check_replicas(&Replicas {
+    check_replicas(&ReplicaCountChange {
         now,
         wanted: if is_chosen { then.config.replicas } else { now },
         founded: shared.setup.defaults.config.replicas,
@@ -93,18 +93,23 @@ pub async fn set(shared: &Shared, term: Term, request: SchedulerSetRequest) -> R
     };
     let settings = request.settings.into_iter().map(kept).collect();
     let change = SetScheduling { pause, resume, settings };
-    shared.commit_in_turn(turn, term, Op::SetScheduling(change.clone())).await.map_err(not_committed)?;
-    changes::scheduling_set(&shared.chronicle, term, &change);
+    shared.commit_locked(turn, term, Op::SetScheduling(change.clone())).await.map_err(not_committed)?;
+    admin_changes::scheduling_set(&shared.event_log, term, &change);
     shared.resync(term);
     Ok(())
 }
 
 /// Refuses to prefer a zone or a member that does not exist. A mistyped name would have no effect, and nobody would notice.
-fn check_leaders(shared: &Shared, term: Term, request: &SchedulerSetRequest, then: &Settings) -> Result<(), Failed> {
+fn check_leaders(
+    shared: &PlacementContext,
+    term: Term,
+    request: &SchedulerSetRequest,
+    then: &Settings,
+) -> Result<(), AdminFailure> {
     let members: Vec<String> = shared.members().into_iter().map(|member| member.name).collect();
-    let memory = shared.memory(term);
+    let leader_cache = shared.leader_cache(term);
     let zones: Vec<String> =
-        memory.map().stores().filter_map(|store| zones::zone_of(store, &then.location_labels)).cloned().collect();
+        leader_cache.map().stores().filter_map(|store| zones::zone_of(store, &then.location_labels)).cloned().collect();
     for (setting, wanted, known, hint) in [
         (
             "leader-zones",
@@ -127,7 +132,7 @@ fn check_leaders(shared: &Shared, term: Term, request: &SchedulerSetRequest, the
 }
 
 /// A change of the number of replicas.
-struct Replicas {
+struct ReplicaCountChange {
     now: usize,
     wanted: usize,
     /// The number with which the cluster started.
@@ -136,11 +141,11 @@ struct Replicas {
     deletes: bool,
 }
 
-/// Refuses numbers without any benefit, and a change to a single replica in one step: programs do not ask before they set it, and deleted
+/// Rejects numbers without any benefit, and a change to a single replica in one step: programs do not ask before they set it, and deleted
 /// replicas cannot be brought back. The current number and the one with which the cluster started (two servers have two replicas) are
 /// always accepted.
-fn check_replicas(change: &Replicas) -> Result<(), Failed> {
-    let Replicas { now, wanted, founded, deletes } = *change;
+fn check_replicas(change: &ReplicaCountChange) -> Result<(), AdminFailure> {
+    let ReplicaCountChange { now, wanted, founded, deletes } = *change;
     if wanted.is_multiple_of(2) && wanted != now && wanted != founded {
         let (fewer, more) = (wanted - 1, wanted + 1);
         return Err(match wanted {
@@ -163,7 +168,7 @@ fn check_replicas(change: &Replicas) -> Result<(), Failed> {
     Ok(())
 }
 
-fn named(names: &[String]) -> Result<Vec<String>, Failed> {
+fn named(names: &[String]) -> Result<Vec<String>, AdminFailure> {
     let mut kinds: Vec<Kind> = Vec::new();
     for name in names {
         match Kind::named(name) {
@@ -179,9 +184,9 @@ fn named(names: &[String]) -> Result<Vec<String>, Failed> {
 }
 
 /// Operators in progress. If requested, also those that have ended, the last one first.
-pub fn operators(shared: &Shared, term: Term, request: &OperatorListRequest) -> Vec<OperatorState> {
-    let memory = shared.memory(term);
-    let (operators, now_ms) = (memory.dispatch.planner().operators(), memory.dispatch.now_ms());
+pub fn operators(shared: &PlacementContext, term: Term, request: &OperatorListRequest) -> Vec<OperatorState> {
+    let leader_cache = shared.leader_cache(term);
+    let (operators, now_ms) = (leader_cache.dispatch.planner().operators(), leader_cache.dispatch.now_ms());
     let running = operators.active().map(|operator| texts::running(operator, now_ms));
     let ended = operators.history().filter(|_| request.ended).map(texts::ended);
     let wanted = |state: &OperatorState| request.region_id == 0 || state.region_id == request.region_id;
@@ -189,18 +194,18 @@ pub fn operators(shared: &Shared, term: Term, request: &OperatorListRequest) -> 
 }
 
 /// Cancels the operator of a region, or all operators.
-pub fn cancel(shared: &Shared, term: Term, region: RegionId) -> Result<usize, Failed> {
+pub fn cancel(shared: &PlacementContext, term: Term, region: RegionId) -> Result<usize, AdminFailure> {
     const WHY: &str = "an administrator cancelled it";
-    let mut memory = shared.memory(term);
+    let mut leader_cache = shared.leader_cache(term);
     if region.is_valid() {
-        return match memory.dispatch.cancel(region, WHY) {
+        return match leader_cache.dispatch.cancel(region, WHY) {
             true => Ok(1),
             false => Err(format!("no operator is in progress on {region}; `braid admin operator list` shows them")),
         };
     }
     let all: Vec<RegionId> =
-        memory.dispatch.planner().operators().active().map(|operator| operator.plan.region).collect();
-    Ok(all.into_iter().filter(|region| memory.dispatch.cancel(*region, WHY)).count())
+        leader_cache.dispatch.planner().operators().active().map(|operator| operator.plan.region).collect();
+    Ok(all.into_iter().filter(|region| leader_cache.dispatch.cancel(*region, WHY)).count())
 }
 
 #[cfg(test)]
@@ -209,7 +214,7 @@ mod tests {
 
     #[test]
     fn numbers_of_replicas_that_help_nobody_are_refused() {
-        let change = |now, wanted, founded| check_replicas(&Replicas { now, wanted, founded, deletes: true });
+        let change = |now, wanted, founded| check_replicas(&ReplicaCountChange { now, wanted, founded, deletes: true });
         for (now, wanted, founded) in [(3, 3, 3), (3, 5, 3), (5, 3, 3), (1, 3, 1), (4, 4, 3), (2, 2, 2), (3, 2, 2)] {
             assert_eq!(change(now, wanted, founded), Ok(()), "{now} to {wanted}, founded with {founded}");
         }
@@ -221,7 +226,7 @@ mod tests {
 
     #[test]
     fn the_last_but_one_replica_goes_only_if_repair_was_held_up() {
-        let change = |now, deletes| check_replicas(&Replicas { now, wanted: 1, founded: 1, deletes });
+        let change = |now, deletes| check_replicas(&ReplicaCountChange { now, wanted: 1, founded: 1, deletes });
         let why = change(3, true).unwrap_err();
         assert!(why.starts_with("replicas=1 deletes 2 of the 3 replicas of every region"), "{why}");
         assert_eq!((change(3, false), change(1, true)), (Ok(()), Ok(())));

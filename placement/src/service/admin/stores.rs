@@ -11,10 +11,10 @@ use braid_proto::text::counted;
 use tokio::time::Instant;
 
 use super::texts::{self, drain_waits};
-use super::{Failed, not_committed};
-use crate::chronicle::changes;
-use crate::dispatch::Needed;
-use crate::leader::{Memory, Shared};
+use super::{AdminFailure, not_committed};
+use crate::context::{LeaderCache, PlacementContext};
+use crate::dispatch::RemovalBlocker;
+use crate::event_log::admin_changes;
 use crate::membership;
 use crate::state::StoreRecord;
 
@@ -25,21 +25,21 @@ const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 256;
 
 /// Every store that ever joined.
-pub fn list(shared: &Shared, term: Term) -> Vec<StoreState> {
+pub fn list(shared: &PlacementContext, term: Term) -> Vec<StoreState> {
     shared.resync(term);
     let records: Vec<StoreRecord> = shared.replica.read(|state| state.stores().cloned().collect());
-    let memory = shared.memory(term);
-    let unknown = memory.dispatch.whole().err().unwrap_or_default();
-    records.into_iter().map(|record| state(&memory, record, &unknown)).collect()
+    let leader_cache = shared.leader_cache(term);
+    let unknown = leader_cache.dispatch.complete_map().err().unwrap_or_default();
+    records.into_iter().map(|record| state(&leader_cache, record, &unknown)).collect()
 }
 
 /// `unknown`: why there may be regions that depend on a store, but are not known.
-fn state(memory: &Memory, record: StoreRecord, unknown: &str) -> StoreState {
-    let (id, now, now_ms) = (StoreId(record.store.id), Instant::now(), memory.dispatch.now_ms());
-    let seen = memory.map().store(id);
+fn state(leader_cache: &LeaderCache, record: StoreRecord, unknown: &str) -> StoreState {
+    let (id, now, now_ms) = (StoreId(record.store.id), Instant::now(), leader_cache.dispatch.now_ms());
+    let seen = leader_cache.map().store(id);
     let held = seen.map(|seen| seen.held).unwrap_or_default();
     let left = seen.map_or(0, StoreView::counted_on) as u32;
-    let planner = memory.dispatch.planner();
+    let planner = leader_cache.dispatch.planner();
     let load = seen.map(StoreView::load).unwrap_or_default();
     let moves = || !planner.propose(Kind::Drain, now_ms).plans.is_empty();
     let goes_on = || seen.is_some_and(|seen| seen.planned != seen.held) || (!planner.is_paused(Kind::Drain) && moves());
@@ -48,14 +48,14 @@ fn state(memory: &Memory, record: StoreRecord, unknown: &str) -> StoreState {
         replicas_at_start: drain.replicas as u32,
         replicas_left: left.max((!unknown.is_empty()).into()),
         leaders_left: held.leaders as u32,
-        waits_for: drain_waits(&memory.dispatch, id),
+        waits_for: drain_waits(&leader_cache.dispatch, id),
         seconds_left: planner.seconds_for(held.bytes, now_ms).filter(|_| goes_on()).unwrap_or(0),
     });
     StoreState {
         store: Some(record.as_seen()),
-        stats: memory.presence.stats(id),
-        state: if record.removed.is_some() { "removed" } else { memory.presence.state(id, now) }.to_owned(),
-        seconds_since_heartbeat: memory.presence.silence_in_all(id, now).as_secs(),
+        stats: leader_cache.liveness.stats(id),
+        state: if record.removed.is_some() { "removed" } else { leader_cache.liveness.state(id, now) }.to_owned(),
+        seconds_since_heartbeat: leader_cache.liveness.unresponsive_across_terms(id, now).as_secs(),
         weight: seen.map_or(record.weight, |seen| seen.data_weight),
         drain,
         replicas: held.replicas as u32,
@@ -70,9 +70,9 @@ fn state(memory: &Memory, record: StoreRecord, unknown: &str) -> StoreState {
     }
 }
 
-pub async fn set(shared: &Shared, term: Term, request: StoreSetRequest) -> Result<(), Failed> {
+pub async fn set(shared: &PlacementContext, term: Term, request: StoreSetRequest) -> Result<(), AdminFailure> {
     let id = StoreId(request.store_id);
-    let turn = shared.turn().await?;
+    let turn = shared.lock_changes().await?;
     let record = known(shared, id)?;
     check_labels(&record, &request)?;
     if let Some(weight) = request.weight
@@ -89,16 +89,16 @@ pub async fn set(shared: &Shared, term: Term, request: StoreSetRequest) -> Resul
     }
     let StoreSetRequest { store_id, labels, weight, drain } = request;
     let set = SetStore { store_id, labels, weight, drain, begun };
-    shared.commit_in_turn(turn, term, Op::SetStore(set.clone())).await.map_err(not_committed)?;
+    shared.commit_locked(turn, term, Op::SetStore(set.clone())).await.map_err(not_committed)?;
     // A command may repeat a drain, only to follow it.
     let drain = drain.filter(|drain| *drain != record.drain.is_some());
-    changes::store_set(&shared.chronicle, term, &record.name, &SetStore { drain, ..set });
+    admin_changes::store_set(&shared.event_log, term, &record.name, &SetStore { drain, ..set });
     shared.resync(term);
     Ok(())
 }
 
 /// The store's record, if it has joined and is not removed.
-fn known(shared: &Shared, id: StoreId) -> Result<StoreRecord, Failed> {
+fn known(shared: &PlacementContext, id: StoreId) -> Result<StoreRecord, AdminFailure> {
     let record = shared
         .record(id)
         .ok_or_else(|| format!("there is no store {id}; `braid admin store list` shows the stores"))?;
@@ -108,7 +108,7 @@ fn known(shared: &Shared, id: StoreId) -> Result<StoreRecord, Failed> {
     }
 }
 
-fn check_labels(record: &StoreRecord, request: &StoreSetRequest) -> Result<(), Failed> {
+fn check_labels(record: &StoreRecord, request: &StoreSetRequest) -> Result<(), AdminFailure> {
     if request.labels.keys().any(String::is_empty) {
         return Err("a label needs a name: NAME=VALUE".to_owned());
     }
@@ -132,10 +132,10 @@ fn check_labels(record: &StoreRecord, request: &StoreSetRequest) -> Result<(), F
 }
 
 /// What a store has when its drain starts. Fails if there are not enough other stores for its replicas.
-fn begin_drain(shared: &Shared, term: Term, id: StoreId) -> Result<StoredDrain, Failed> {
-    let memory = shared.memory(term);
-    memory.dispatch.ready()?;
-    let (map, replicas) = (memory.map(), memory.dispatch.settings().config.replicas);
+fn begin_drain(shared: &PlacementContext, term: Term, id: StoreId) -> Result<StoredDrain, AdminFailure> {
+    let leader_cache = shared.leader_cache(term);
+    leader_cache.dispatch.ready()?;
+    let (map, replicas) = (leader_cache.map(), leader_cache.dispatch.settings().config.replicas);
     let others = map.stores().filter(|other| other.id != id && !other.draining && other.may_come_back());
     let (others, store) = (others.count(), map.store(id));
     let held = store.map_or((0, 0), |store| (store.replicas.len() as u64, store.leaders.len() as u64));
@@ -144,45 +144,45 @@ fn begin_drain(shared: &Shared, term: Term, id: StoreId) -> Result<StoredDrain, 
             "without {id} there are {others} stores for {replicas} replicas of each region: add a store first"
         ));
     }
-    Ok(StoredDrain { since_ms: memory.dispatch.now_ms(), replicas: held.0, leaders: held.1 })
+    Ok(StoredDrain { since_ms: leader_cache.dispatch.now_ms(), replicas: held.0, leaders: held.1 })
 }
 
 /// Removes a store for good.
-pub async fn remove(shared: &Shared, term: Term, request: StoreRemoveRequest) -> Result<(), Failed> {
+pub async fn remove(shared: &PlacementContext, term: Term, request: StoreRemoveRequest) -> Result<(), AdminFailure> {
     let id = StoreId(request.store_id);
-    let turn = shared.turn().await?;
+    let turn = shared.lock_changes().await?;
     known(shared, id)?;
     shared.resync(term);
     may_be_removed(shared, term, id, request.force)?;
     let why = "an administrator removed it".to_owned();
     let remove = Op::RemoveStore(RemoveStore { store_id: id.0, why });
-    shared.commit_in_turn(turn, term, remove).await.map_err(not_committed)?;
+    shared.commit_locked(turn, term, remove).await.map_err(not_committed)?;
     tracing::warn!(store = %id, force = request.force, "store removed permanently");
     shared.resync(term);
     Ok(())
 }
 
-fn may_be_removed(shared: &Shared, term: Term, id: StoreId, force: bool) -> Result<(), Failed> {
-    let gone = shared.replica.read(membership::leave::on_the_way_out);
-    let memory = shared.memory(term);
-    memory.dispatch.ready()?;
-    let Some(store) = memory.map().store(id) else { return Ok(()) };
+fn may_be_removed(shared: &PlacementContext, term: Term, id: StoreId, force: bool) -> Result<(), AdminFailure> {
+    let gone = shared.replica.read(membership::leave::leaving_stores);
+    let leader_cache = shared.leader_cache(term);
+    leader_cache.dispatch.ready()?;
+    let Some(store) = leader_cache.map().store(id) else { return Ok(()) };
     let held = store.counted_on();
-    if memory.presence.is_up(id, Instant::now()) && held > 0 {
+    if leader_cache.liveness.is_up(id, Instant::now()) && held > 0 {
         return Err(format!(
             "{id} is up and holds {}: empty it first with `braid admin store drain {id}`, or stop its process to remove it without draining",
             counted(held, "replica", "replicas")
         ));
     }
-    match memory.dispatch.can_lose(id, &gone) {
+    match leader_cache.dispatch.can_lose(id, &gone) {
         Ok(()) => Ok(()),
         Err(_) if force => Ok(()),
-        Err(Needed::By(lost)) => Err(format!(
+        Err(RemovalBlocker::By(lost)) => Err(format!(
             "{} would have no quorum of healthy voters without {id}: restart their other stores, or wait until their replicas have caught \
              up and have moved off stores that are removed or leaving; --force loses any data that only {id} holds",
             texts::regions_named(lost.iter().copied())
         )),
-        Err(Needed::Unknown(why)) => {
+        Err(RemovalBlocker::Unknown(why)) => {
             Err(format!("{why}; {id} may be the last that holds them, and --force loses any data that only {id} holds"))
         }
     }

@@ -5,7 +5,7 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::OperatorState;
 use braid_proto::text::counted;
 
-use crate::dispatch::Dispatch;
+use crate::dispatch::OperatorDispatcher;
 
 /// How many ids or names a text lists at most.
 const LISTED_MAX: usize = 5;
@@ -78,7 +78,7 @@ pub fn regions_named(ids: impl ExactSizeIterator<Item: ToString>) -> String {
 
 /// Why nothing moves away from a store that is being drained, or why it is not known whether it is empty. Empty if something is moving, or
 /// if the store is empty.
-pub fn drain_waits(dispatch: &Dispatch, store: StoreId) -> String {
+pub fn drain_waits(dispatch: &OperatorDispatcher, store: StoreId) -> String {
     let (planner, now_ms) = (dispatch.planner(), dispatch.now_ms());
     let Some(map) = planner.map().store(store).filter(|store| store.draining) else { return String::new() };
     let leaves = |operator: &&Operator| {
@@ -88,7 +88,7 @@ pub fn drain_waits(dispatch: &Dispatch, store: StoreId) -> String {
         return String::new();
     }
     if map.replicas.is_empty() {
-        return dispatch.whole().err().unwrap_or_default();
+        return dispatch.complete_map().err().unwrap_or_default();
     }
     if let Err(why) = dispatch.ready() {
         return why;

@@ -1,12 +1,12 @@
-//! Old folders come back after other stores have replaced them, or after a removal: regions that still depend on them find them.
+//! Old directories come back after other stores have replaced them, or after a removal: regions that still depend on them find them.
 
 use std::collections::BTreeSet;
 
 use super::super::scheduling::lively;
 use super::*;
-use crate::service::admin::health::namesakes::findings;
+use crate::service::admin::health::replaced_stores::findings;
 
-/// The store registers with the id from its folder.
+/// The store registers with the id from its directory.
 pub async fn comes_back(world: &World, store: u64, name: &str) {
     world.group.stores.bring_back(store);
     let known = RegisterStoreRequest { store_id: store, cluster_id: CLUSTER.0, ..newcomer(name) };
@@ -27,9 +27,9 @@ pub async fn until_all_serve(world: &World, store: u64) {
 async fn warnings(world: &World) -> String {
     let answer = async || {
         let shared = &world.group.leader().await.shared;
-        let term = shared.leading()?;
+        let term = shared.leader_term()?;
         shared.resync(term);
-        Some(findings(shared, &shared.memory(term), |id| id.to_string()).join("\n"))
+        Some(findings(shared, &shared.leader_cache(term), |id| id.to_string()).join("\n"))
     };
     eventually("an answer of the leader", answer).await
 }

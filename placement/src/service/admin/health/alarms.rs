@@ -3,15 +3,15 @@
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::pb::RaisedAlarm;
 
-use super::{Findings, Kind, Scene};
+use super::{ClusterView, HealthFindings, Kind};
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    if let Some(text) = scene.shared.replica.read(|state| judge(&state.roll().alarms)) {
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    if let Some(text) = cluster_view.shared.replica.read(|state| evaluate(&state.member_list().alarms)) {
         found.outage(Kind::Alarm, text.to_owned());
     }
 }
 
-fn judge(alarms: &[RaisedAlarm]) -> Option<&'static str> {
+fn evaluate(alarms: &[RaisedAlarm]) -> Option<&'static str> {
     let is_raised = |kind: AlarmType| alarms.iter().any(|alarm| alarm.kind == i32::from(kind));
     if is_raised(AlarmType::Corrupt) {
         Some(
@@ -33,7 +33,7 @@ mod tests {
     fn an_alarm_that_blocks_changes_is_named_with_the_way_out() {
         let said = |kinds: &[AlarmType]| {
             let alarms = kinds.iter().map(|kind| RaisedAlarm { member_id: 1, kind: (*kind).into() });
-            judge(&alarms.collect::<Vec<_>>()).unwrap_or("nothing")
+            evaluate(&alarms.collect::<Vec<_>>()).unwrap_or("nothing")
         };
         assert_eq!(said(&[]), "nothing");
         assert!(said(&[AlarmType::Nospace]).starts_with("puts are rejected, because the alarm NOSPACE"));

@@ -5,16 +5,18 @@ use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::pb::HistoryHold;
 use braid_world::world;
 
-use super::{Findings, Kind, Rank, Scene};
+use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
 use crate::backup_state::{self, is_active, time_left};
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    let (stored, is_unfinished, compacted) = scene.shared.replica.read(|state| {
-        let is_unfinished = state.roll().alarms.contains(&UNFINISHED_RESTORE);
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let (stored, is_unfinished, compacted) = cluster_view.shared.replica.read(|state| {
+        let is_unfinished = state.member_list().alarms.contains(&UNFINISHED_RESTORE);
         (backup_state::load(state.scheduling()), is_unfinished, state.marks().boundary())
     });
-    let is_recent = scene.memory.presence.may_be_restoring(scene.now);
-    if scene.memory.presence.is_restoring(scene.now) || is_unfinished && is_recent && stored.restore.is_some() {
+    let is_recent = cluster_view.leader_cache.liveness.may_be_restoring(cluster_view.now);
+    if cluster_view.leader_cache.liveness.is_restoring(cluster_view.now)
+        || is_unfinished && is_recent && stored.restore.is_some()
+    {
         found.warning(
             Kind::Restore,
             "a backup is being restored: the data is incomplete, and /health fails until the restore finishes"
@@ -32,7 +34,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         );
     }
     check_holds(&stored.holds, compacted, found);
-    for late in scene.memory.presence.backups.late(scene.now) {
+    for late in cluster_view.leader_cache.liveness.backups.late(cluster_view.now) {
         let (place, minutes) = (late.place, late.by.as_secs() / 60);
         let what = match late.is_empty {
             true => format!("no backup in {place:?} has been completed in the last {minutes} minutes"),
@@ -49,7 +51,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
 }
 
 /// Reports the oldest hold if it delays a compaction.
-fn check_holds(holds: &[HistoryHold], compacted: i64, found: &mut Findings) {
+fn check_holds(holds: &[HistoryHold], compacted: i64, found: &mut HealthFindings) {
     let now_ms = world::unix_ms();
     let delaying = holds.iter().filter(|hold| hold.revision < compacted && !time_left(hold, now_ms).is_zero());
     let Some(hold) = delaying.min_by_key(|hold| hold.revision) else { return };
@@ -61,5 +63,5 @@ fn check_holds(holds: &[HistoryHold], compacted: i64, found: &mut Findings) {
         ),
     };
     let text = format!("compacted history from revision {} on stays on disk {reason}", hold.revision);
-    found.add(Kind::HistoryHeld, Rank::Notice, text);
+    found.add(Kind::HistoryHeld, FindingSeverity::Notice, text);
 }

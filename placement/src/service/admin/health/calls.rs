@@ -11,30 +11,30 @@ use braid_proto::error::NO_SPACE;
 use braid_proto::id::StoreId;
 use tonic::Status;
 
-use super::{Findings, Kind, Rank, Scene};
-use crate::leader::Shared;
+use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
+use crate::context::PlacementContext;
 use crate::service::insight;
 
 /// Asks the last hour, if this member leads.
 ///
 /// # Errors
 /// The process is stopping.
-pub async fn ask(shared: &Arc<Shared>) -> Result<Option<HighFailureRate>, Status> {
+pub async fn fetch(shared: &Arc<PlacementContext>) -> Result<Option<HighFailureRate>, Status> {
     let (_, Some(term)) = shared.header() else { return Ok(None) };
-    insight::ask(shared, term, |answers| answers.failing()).await
+    insight::query_view(shared, term, |answers| answers.failing()).await
 }
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     braid_world::sabotage!(V4, return);
-    if let Some(failing) = scene.failing {
-        let store = Some(failing.most_frequent.store_id).filter(|id| *id != 0).map(|id| scene.name(StoreId(id)));
-        let (kind, rank, text) = judge(failing, store);
+    if let Some(failing) = cluster_view.failing {
+        let store = Some(failing.most_frequent.store_id).filter(|id| *id != 0).map(|id| cluster_view.name(StoreId(id)));
+        let (kind, rank, text) = evaluate(failing, store);
         found.add(kind, rank, text);
     }
 }
 
 /// `store` is the one that the calls waited for.
-fn judge(failing: &HighFailureRate, store: Option<String>) -> (Kind, Rank, String) {
+fn evaluate(failing: &HighFailureRate, store: Option<String>) -> (Kind, FindingSeverity, String) {
     let HighFailureRate { kind, requests, failed, most_frequent: most, has_lasted } = failing;
     let (percent, seconds) = (failed.saturating_mul(100) / requests, WINDOW_MS / 1_000);
     let share = format!("{percent} % of {} calls", kind.unwrap_or("all"));
@@ -44,19 +44,20 @@ fn judge(failing: &HighFailureRate, store: Option<String>) -> (Kind, Rank, Strin
         let text = format!(
             "{share} were rejected or cancelled {figures}: check the client's requests, permissions and deadlines"
         );
-        return (Kind::CallsRefused, Rank::Notice, text);
+        return (Kind::CallsRefused, FindingSeverity::Notice, text);
     }
     let is_overload = most.code == "ResourceExhausted" && !NO_SPACE.message.ends_with(&most.reason);
     // Under overload, the clients that send little are still served.
     let (rank, advice) = match is_overload {
-        true => (Rank::Warning, "throttle the clients listed by `braid admin load`, or add servers"),
-        false => {
-            (Rank::Error, "`braid admin calls` lists all reasons, and `braid admin slow` shows what calls wait for")
-        }
+        true => (FindingSeverity::Warning, "throttle the clients listed by `braid admin load`, or add servers"),
+        false => (
+            FindingSeverity::Error,
+            "`braid admin calls` lists all reasons, and `braid admin slow` shows what calls wait for",
+        ),
     };
     let store = store.map(|store| format!(" after contacting {store}")).unwrap_or_default();
     let text = format!("{share} failed {figures}{store}: {advice}");
-    (Kind::CallsFail, if *has_lasted { rank } else { Rank::Notice }, text)
+    (Kind::CallsFail, if *has_lasted { rank } else { FindingSeverity::Notice }, text)
 }
 
 #[cfg(test)]
@@ -72,16 +73,19 @@ mod tests {
             let (code, reason) = (code.to_owned(), reason.to_owned());
             let most_frequent = Failure { code, reason, is_mistake, ..Failure::default() };
             let failing = HighFailureRate { kind: Some("put"), requests: 500, failed: 400, most_frequent, has_lasted };
-            judge(&failing, Some("n2 (s2)".to_owned()))
+            evaluate(&failing, Some("n2 (s2)".to_owned()))
         };
         let (_, rank, text) = judged("request timed out", false, true);
         let begins = "80 % of put calls failed in the last 30 s (400 of 500), most often with Code (request timed out) after contacting n2 \
                       (s2): ";
-        assert!(rank == Rank::Error && text.starts_with(begins), "{text}");
-        assert_eq!(judged("request timed out", false, false).1, Rank::Notice);
-        assert_eq!(judged("too many requests", false, true).1, Rank::Warning);
-        assert_eq!(judged("mvcc: database space exceeded", false, true).1, Rank::Error);
+        assert!(rank == FindingSeverity::Error && text.starts_with(begins), "{text}");
+        assert_eq!(judged("request timed out", false, false).1, FindingSeverity::Notice);
+        assert_eq!(judged("too many requests", false, true).1, FindingSeverity::Warning);
+        assert_eq!(judged("mvcc: database space exceeded", false, true).1, FindingSeverity::Error);
         let (kind, rank, text) = judged("permission denied", true, false);
-        assert!(matches!(kind, Kind::CallsRefused) && rank == Rank::Notice && !text.contains("n2"), "{text}");
+        assert!(
+            matches!(kind, Kind::CallsRefused) && rank == FindingSeverity::Notice && !text.contains("n2"),
+            "{text}"
+        );
     }
 }

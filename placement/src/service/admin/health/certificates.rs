@@ -3,7 +3,7 @@
 use braid_proto::pb::CertificateEnd;
 use braid_world::world;
 
-use super::{Findings, Kind, Scene, processes};
+use super::{ClusterView, HealthFindings, Kind, processes};
 
 /// A certificate that expires within this many seconds is reported.
 const SOON_SECONDS: i64 = 30 * DAY_SECONDS;
@@ -11,21 +11,25 @@ const DAY_SECONDS: i64 = 86_400;
 
 /// The severity, and the text.
 #[derive(Debug, PartialEq)]
-enum Judged {
+enum ExpiryFinding {
     Ended(String),
     Soon(String),
 }
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let now = i64::try_from(world::unix_ms() / 1_000).unwrap_or(i64::MAX);
-    for process in processes::all(scene) {
+    for process in processes::all(cluster_view) {
         let Some(certificate) = process.certificate else { continue };
         if let Some(what) = misses(&certificate) {
             found.warning(Kind::CertificateName, format!("{}: {what}", process.who));
         }
-        match judge(&certificate, now) {
-            Some(Judged::Ended(what)) => found.error(Kind::CertificateExpiry, format!("{}: {what}", process.who)),
-            Some(Judged::Soon(what)) => found.warning(Kind::CertificateExpiry, format!("{}: {what}", process.who)),
+        match evaluate(&certificate, now) {
+            Some(ExpiryFinding::Ended(what)) => {
+                found.error(Kind::CertificateExpiry, format!("{}: {what}", process.who))
+            }
+            Some(ExpiryFinding::Soon(what)) => {
+                found.warning(Kind::CertificateExpiry, format!("{}: {what}", process.who))
+            }
             None => {}
         }
     }
@@ -40,7 +44,7 @@ fn misses(CertificateEnd { unnamed_host, unnamed_in, .. }: &CertificateEnd) -> O
     })
 }
 
-fn judge(CertificateEnd { file, ends, .. }: &CertificateEnd, now: i64) -> Option<Judged> {
+fn evaluate(CertificateEnd { file, ends, .. }: &CertificateEnd, now: i64) -> Option<ExpiryFinding> {
     const CURE: &str = "replace it; no restart is needed";
     let days = |seconds: i64| match seconds / DAY_SECONDS {
         0 => "less than a day".to_owned(),
@@ -50,10 +54,10 @@ fn judge(CertificateEnd { file, ends, .. }: &CertificateEnd, now: i64) -> Option
     match ends.saturating_sub(now) {
         left if left <= 0 => {
             let since = days(left.saturating_neg());
-            Some(Judged::Ended(format!("the certificate of {file} expired {since} ago: {CURE}")))
+            Some(ExpiryFinding::Ended(format!("the certificate of {file} expired {since} ago: {CURE}")))
         }
         left if left <= SOON_SECONDS => {
-            Some(Judged::Soon(format!("the certificate of {file} expires in {}: {CURE}", days(left))))
+            Some(ExpiryFinding::Soon(format!("the certificate of {file} expires in {}: {CURE}", days(left))))
         }
         _ => None,
     }
@@ -67,10 +71,10 @@ mod tests {
     fn an_end_is_told_thirty_days_before() {
         let certificate =
             |ends| CertificateEnd { file: "--cert-file a.pem".to_owned(), ends, ..CertificateEnd::default() };
-        let judged = |ends| judge(&certificate(ends), 1_000_000_000);
+        let judged = |ends| evaluate(&certificate(ends), 1_000_000_000);
         let text = |judged| match judged {
-            Some(Judged::Ended(text)) => format!("error: {text}"),
-            Some(Judged::Soon(text)) => format!("warning: {text}"),
+            Some(ExpiryFinding::Ended(text)) => format!("error: {text}"),
+            Some(ExpiryFinding::Soon(text)) => format!("warning: {text}"),
             None => "well".to_owned(),
         };
         for (days, expect) in [

@@ -3,16 +3,16 @@
 use braid_proto::id::StoreId;
 use braid_world::crashes::RECENT;
 
-use super::{Findings, Kind, Scene};
+use super::{ClusterView, HealthFindings, Kind};
 
 /// Fewer recent crashes are only events.
 const CRASHES_MIN: u32 = 3;
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    // The last report of a silent store grows old, and it has a finding of its own.
-    let stores = scene.records.keys().copied().filter(|id| !scene.is_silent(*id));
-    let of_store = |id: StoreId| (scene.name(id), scene.memory.presence.recent_crashes(id));
-    let members = scene.members.iter().filter(|member| scene.colocated(member).is_empty());
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    // The last report of an unresponsive store grows old, and it has a finding of its own.
+    let stores = cluster_view.records.keys().copied().filter(|id| !cluster_view.is_unresponsive(*id));
+    let of_store = |id: StoreId| (cluster_view.name(id), cluster_view.leader_cache.liveness.recent_crashes(id));
+    let members = cluster_view.members.iter().filter(|member| cluster_view.colocated(member).is_empty());
     let members = members.map(|member| (format!("placement member {}", member.name), member.recent_crashes));
     for (who, crashes) in stores.map(of_store).chain(members).filter(|(_, crashes)| *crashes >= CRASHES_MIN) {
         let minutes = RECENT.as_secs() / 60;

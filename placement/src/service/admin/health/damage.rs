@@ -5,22 +5,22 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::CopyRevision;
 use braid_proto::text::counted;
 
-use super::{Findings, Kind, Scene};
-use crate::recovery::decision::revision_of;
+use super::{ClusterView, HealthFindings, Kind};
 use crate::service::admin::texts::listed;
+use crate::unsafe_recovery::decision::revision_of;
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    for store in scene.map().stores().filter(|store| store.state != StoreState::Removed) {
-        let damaged = scene.memory.presence.stats(store.id).map_or(0, |stats| stats.damaged_replicas);
-        let fenced = scene.memory.census.report(store.id).map_or(0, |report| report.fenced);
-        newer_aside(scene, store.id, found);
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    for store in cluster_view.map().stores().filter(|store| store.state != StoreState::Removed) {
+        let damaged = cluster_view.leader_cache.liveness.stats(store.id).map_or(0, |stats| stats.damaged_replicas);
+        let fenced = cluster_view.leader_cache.inventory.report(store.id).map_or(0, |report| report.fenced);
+        newer_aside(cluster_view, store.id, found);
         if fenced > 0 {
             found.error(
                 Kind::StoreDamaged,
                 format!(
                     "{} has {} after ACCEPT-LOSS: start all other stores, damaged ones with that file too; if this persists, `braid admin \
                      recover` shows the options",
-                    scene.name(store.id),
+                    cluster_view.name(store.id),
                     counted(fenced, "pending replica", "pending replicas")
                 ),
             );
@@ -28,17 +28,17 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             found.error(Kind::StoreDamaged, format!(
                 "{} has lost or found damage in {damaged} of its replicas, which are rebuilt if enough other replicas remain: see its log, \
                  and check its disk",
-                scene.name(store.id)
+                cluster_view.name(store.id)
             ));
         }
     }
 }
 
 /// Copies with writes that the cluster lacks. If no copy of its region was chosen, a copy is compared with the newest of all.
-fn newer_aside(scene: &Scene<'_>, store: StoreId, found: &mut Findings) {
-    let Some(report) = scene.memory.census.report(store) else { return };
+fn newer_aside(cluster_view: &ClusterView<'_>, store: StoreId, found: &mut HealthFindings) {
+    let Some(report) = cluster_view.leader_cache.inventory.report(store) else { return };
     let is_newer = |copy: &&CopyRevision| {
-        scene.shared.replica.read(|state| {
+        cluster_view.shared.replica.read(|state| {
             let newest = || state.recovery().revisions.iter().map(|chosen| chosen.revision).max();
             revision_of(state.recovery(), copy.region_id).or_else(newest).is_some_and(|chosen| copy.revision > chosen)
         })
@@ -48,7 +48,7 @@ fn newer_aside(scene: &Scene<'_>, store: StoreId, found: &mut Findings) {
         found.warning(Kind::CopiesSetAside, format!(
             "{} has set aside replicas of {} that are newer than those used by a recovery: their keys are kept in store/aside/ of its data \
              directory for a week; delete the files when you have what you need",
-            scene.name(store),
+            cluster_view.name(store),
             listed(newer.into_iter())
         ));
     }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use braid_proto::id::RegionId;
 use braid_proto::pb::RunningDelete;
 
-use super::{Findings, Kind, Rank, Scene};
+use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
 
 /// Deletes that are listed, oldest first.
 const LISTED_MAX: usize = 5;
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let mut by_revision: BTreeMap<i64, BTreeMap<RegionId, Option<u64>>> = BTreeMap::new();
-    for news in scene.map().regions().map(|region| &region.news) {
+    for news in cluster_view.map().regions().map(|region| &region.news) {
         if let Some(delete) = news.running_delete {
             by_revision.entry(delete.revision).or_default().insert(RegionId(news.region.id), delete.keys_left);
         }
@@ -25,7 +25,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         };
         let what = describe(RunningDelete { revision, keys_left: regions.values().copied().sum() });
         let text = format!("{who} applying {what}: backups, hashes and watches that need its events wait for it");
-        found.add(Kind::LargeDelete, Rank::Notice, text);
+        found.add(Kind::LargeDelete, FindingSeverity::Notice, text);
     }
 }
 

@@ -6,11 +6,11 @@ use braid_planner::{StoreState, StoreView};
 use braid_proto::id::RegionId;
 use braid_proto::text::counted;
 
-use super::{Rank, Scene, regions};
+use super::{ClusterView, FindingSeverity, regions};
 
-/// What depends on the stores of a silent process.
+/// What depends on the stores of an unresponsive process.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Impact {
+pub struct OutageImpact {
     /// Some of their regions have no quorum, or nobody has reported some keys, which may be theirs.
     pub stops: bool,
     /// Some of their regions have a quorum, but no known leader.
@@ -23,16 +23,16 @@ pub struct Impact {
     pub full: String,
     /// They have been silent for long.
     pub is_long: bool,
-    /// They were all removed, so starting the process with its folder does not help.
+    /// They were all removed, so starting the process with its directory does not help.
     pub is_given_up: bool,
-    /// Since when they are silent, and what happens to their replicas. Empty: they still count as up.
+    /// Since when they are unresponsive, and what happens to their replicas. Empty: they still count as up.
     pub since: String,
 }
 
-impl Impact {
+impl OutageImpact {
     /// What depends on `stores`.
-    pub fn of(scene: &Scene<'_>, stores: &[&StoreView]) -> Self {
-        let (map, stopped) = (scene.map(), regions::without_quorum(scene));
+    pub fn of(cluster_view: &ClusterView<'_>, stores: &[&StoreView]) -> Self {
+        let (map, stopped) = (cluster_view.map(), regions::without_quorum(cluster_view));
         let held: BTreeSet<RegionId> = stores.iter().flat_map(|store| store.replicas.iter().copied()).collect();
         let shares = |other: &&StoreView| {
             let mut regions = held.iter().filter_map(|id| map.region(*id));
@@ -40,28 +40,28 @@ impl Impact {
         };
         let silent: Vec<&StoreView> = stores.iter().copied().filter(|store| !store.is_up()).collect();
         Self {
-            stops: !stopped.is_disjoint(&held) || regions::gaps(scene, |id| stopped.contains(&id)).is_some(),
-            lacks_leaders: !regions::leaderless(scene).is_disjoint(&held),
+            stops: !stopped.is_disjoint(&held) || regions::gaps(cluster_view, |id| stopped.contains(&id)).is_some(),
+            lacks_leaders: !regions::leaderless(cluster_view).is_disjoint(&held),
             others_stop: !stopped.is_subset(&held),
-            is_unknown: regions::awaited(scene).is_some(),
-            full: scene.names(map.stores().filter(shares).map(|store| store.id)),
+            is_unknown: regions::awaited(cluster_view).is_some(),
+            full: cluster_view.names(map.stores().filter(shares).map(|store| store.id)),
             is_long: silent.iter().any(|store| matches!(store.state, StoreState::Down { .. })) && !held.is_empty(),
             is_given_up: false,
-            since: since(scene, &silent, held.len()),
+            since: since(cluster_view, &silent, held.len()),
         }
     }
 
     /// How urgent it is to start the process again.
-    pub fn rank(&self) -> Rank {
+    pub fn rank(&self) -> FindingSeverity {
         match self.stops {
-            true => Rank::Outage,
-            false if self.is_long || !self.full.is_empty() => Rank::Error,
-            false => Rank::Warning,
+            true => FindingSeverity::Outage,
+            false if self.is_long || !self.full.is_empty() => FindingSeverity::Error,
+            false => FindingSeverity::Warning,
         }
     }
 
     /// What to do, and what works until then. `others`: the processes that are up.
-    pub fn cure(&self, others: &str) -> String {
+    pub fn remedy(&self, others: &str) -> String {
         match (self.stops, self.full.as_str(), self.others_stop) {
             (true, "", _) => "Restart it; some keys cannot be read or written until then".to_owned(),
             (true, full, _) => {
@@ -78,9 +78,12 @@ impl Impact {
     }
 }
 
-fn since(scene: &Scene<'_>, silent: &[&StoreView], held: usize) -> String {
-    let (now_ms, down_ms_max) = (scene.dispatch().now_ms(), scene.settings().config.store_down_ms_max);
-    let seconds = silent.iter().map(|store| scene.memory.presence.silence_in_all(store.id, scene.now).as_secs()).min();
+fn since(cluster_view: &ClusterView<'_>, silent: &[&StoreView], held: usize) -> String {
+    let (now_ms, down_ms_max) = (cluster_view.dispatch().now_ms(), cluster_view.settings().config.store_down_ms_max);
+    let seconds = silent
+        .iter()
+        .map(|store| cluster_view.leader_cache.liveness.unresponsive_across_terms(store.id, cluster_view.now).as_secs())
+        .min();
     let Some(seconds) = seconds else { return String::new() };
     let begins = format!("It has been unresponsive for {seconds} s");
     let regions = counted(held, "region", "regions");
@@ -101,38 +104,43 @@ mod tests {
 
     #[test]
     fn what_has_to_be_done_comes_first_and_is_as_urgent_as_what_fails() {
-        let of = |stops, full: &str, is_long| Impact { stops, full: full.to_owned(), is_long, ..Impact::default() };
+        let of = |stops, full: &str, is_long| OutageImpact {
+            stops,
+            full: full.to_owned(),
+            is_long,
+            ..OutageImpact::default()
+        };
         for (impact, rank, cure) in [
-            (of(false, "", false), Rank::Warning, "Restart it; the other 2 serve all keys until then"),
+            (of(false, "", false), FindingSeverity::Warning, "Restart it; the other 2 serve all keys until then"),
             (
-                Impact { lacks_leaders: true, ..Impact::default() },
-                Rank::Warning,
+                OutageImpact { lacks_leaders: true, ..OutageImpact::default() },
+                FindingSeverity::Warning,
                 "Restart it; some keys cannot be read or written until their regions have new leaders",
             ),
-            (of(false, "", true), Rank::Error, "Restart it; the other 2 serve all keys until then"),
+            (of(false, "", true), FindingSeverity::Error, "Restart it; the other 2 serve all keys until then"),
             (
                 of(false, "n2 (s1)", false),
-                Rank::Error,
+                FindingSeverity::Error,
                 "Restart it, and free some space on n2 (s1): puts may fail until then",
             ),
-            (of(true, "", true), Rank::Outage, "Restart it; some keys cannot be read or written until then"),
+            (of(true, "", true), FindingSeverity::Outage, "Restart it; some keys cannot be read or written until then"),
             (
                 of(true, "n2 (s1)", true),
-                Rank::Outage,
+                FindingSeverity::Outage,
                 "Restart it, and free some space on n2 (s1): some keys cannot be read or written until then",
             ),
             (
-                Impact { others_stop: true, ..Impact::default() },
-                Rank::Warning,
+                OutageImpact { others_stop: true, ..OutageImpact::default() },
+                FindingSeverity::Warning,
                 "Restart it; the other 2 serve its keys until then",
             ),
             (
-                Impact { is_unknown: true, ..Impact::default() },
-                Rank::Warning,
+                OutageImpact { is_unknown: true, ..OutageImpact::default() },
+                FindingSeverity::Warning,
                 "Restart it; it is not known yet what the other 2 can serve",
             ),
         ] {
-            assert_eq!((impact.rank(), impact.cure("the other 2").as_str()), (rank, cure), "{impact:?}");
+            assert_eq!((impact.rank(), impact.remedy("the other 2").as_str()), (rank, cure), "{impact:?}");
         }
     }
 }

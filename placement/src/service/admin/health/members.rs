@@ -2,26 +2,30 @@
 
 use braid_proto::pb::MemberState;
 
-use super::impact::Impact;
-use super::{Findings, Kind, Rank, Scene};
+use super::impact::OutageImpact;
+use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
 
 /// What to do about a server that cannot be started as it was.
 const GIVEN_UP: &str = "Its store was permanently removed: remove the member with `etcdctl member remove`, or start it with an empty data directory";
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let impact = |member: &MemberState| {
-        let stores = scene.colocated(member);
+        let stores = cluster_view.colocated(member);
         if !stores.is_empty() {
-            return Some(Impact::of(scene, &stores));
+            return Some(OutageImpact::of(cluster_view, &stores));
         }
-        let had_store = scene.records.keys().any(|store| scene.is_colocated(*store, member));
-        had_store.then(|| Impact { is_given_up: true, ..Impact::default() })
+        let had_store = cluster_view.records.keys().any(|store| cluster_view.is_colocated(*store, member));
+        had_store.then(|| OutageImpact { is_given_up: true, ..OutageImpact::default() })
     };
-    judge(scene.members, impact, found);
+    evaluate(cluster_view.members, impact, found);
 }
 
 /// `impact`: what depends on the stores in the process of a member, if there are any.
-fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact>, found: &mut Findings) {
+fn evaluate(
+    members: &[MemberState],
+    impact: impl Fn(&MemberState) -> Option<OutageImpact>,
+    found: &mut HealthFindings,
+) {
     let counted = || members.iter().filter(|member| !member.learns);
     let (all, left) = (counted().count(), counted().filter(|member| member.silent.is_empty()).count());
     for member in members {
@@ -34,14 +38,16 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
             let state =
                 if is_heard { "is partitioned from the placement leader, or has just stopped" } else { "is down" };
             let (rank, cure) = match impact {
-                _ if left <= all / 2 => (Rank::Outage, "Restart it; writes fail without a quorum".to_owned()),
-                None => (Rank::Warning, format!("Restart it; the other {left} maintain quorum until then")),
-                Some(impact) if impact.is_given_up => (Rank::Warning, GIVEN_UP.to_owned()),
+                _ if left <= all / 2 => {
+                    (FindingSeverity::Outage, "Restart it; writes fail without a quorum".to_owned())
+                }
+                None => (FindingSeverity::Warning, format!("Restart it; the other {left} maintain quorum until then")),
+                Some(impact) if impact.is_given_up => (FindingSeverity::Warning, GIVEN_UP.to_owned()),
                 Some(impact) if is_heard => {
                     (impact.rank(), "Its store still sends heartbeats: check its CPU, then the network".to_owned())
                 }
                 Some(impact) => {
-                    (impact.rank(), format!("{}. {}", impact.cure(&format!("the other {left}")), impact.since))
+                    (impact.rank(), format!("{}. {}", impact.remedy(&format!("the other {left}")), impact.since))
                 }
             };
             let MemberState { peer_addr, silent, .. } = member;
@@ -73,8 +79,8 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
 mod tests {
     use super::*;
 
-    /// One letter for each member: `+` is healthy, `-` silent, `w` waits to take part, `l` lags.
-    fn judged(letters: &str) -> Vec<(Rank, String)> {
+    /// One letter for each member: `+` is healthy, `-` unresponsive, `w` waits to take part, `l` lags.
+    fn judged(letters: &str) -> Vec<(FindingSeverity, String)> {
         let member = |(id, letter): (usize, char)| MemberState {
             name: format!("n{}", id + 1),
             peer_addr: "host:1".to_owned(),
@@ -83,12 +89,12 @@ mod tests {
             lags: letter == 'l',
             ..MemberState::default()
         };
-        let mut found = Findings::default();
+        let mut found = HealthFindings::default();
         // A learner has no vote, which is not a problem.
         let learner = MemberState { learns: true, ..MemberState::default() };
-        judge(&[learner], |_| None, &mut found);
+        evaluate(&[learner], |_| None, &mut found);
         assert!(found.0.is_empty());
-        judge(&letters.chars().enumerate().map(member).collect::<Vec<_>>(), |_| None, &mut found);
+        evaluate(&letters.chars().enumerate().map(member).collect::<Vec<_>>(), |_| None, &mut found);
         let short = |text: String| text.split_whitespace().take(4).collect::<Vec<_>>().join(" ");
         found.0.into_iter().map(|(_, rank, text)| (rank, short(text))).collect()
     }
@@ -98,16 +104,22 @@ mod tests {
         let of = |rank, what: &str| (rank, what.to_owned());
         assert_eq!(judged("+"), []);
         assert_eq!(judged("+++"), []);
-        assert_eq!(judged("++-"), [of(Rank::Warning, "n3 is down. Restart")]);
-        assert_eq!(judged("+--"), [of(Rank::Outage, "n2 is down. Restart"), of(Rank::Outage, "n3 is down. Restart")]);
+        assert_eq!(judged("++-"), [of(FindingSeverity::Warning, "n3 is down. Restart")]);
+        assert_eq!(
+            judged("+--"),
+            [of(FindingSeverity::Outage, "n2 is down. Restart"), of(FindingSeverity::Outage, "n3 is down. Restart")]
+        );
         assert_eq!(
             judged("+++--"),
-            [of(Rank::Warning, "n4 is down. Restart"), of(Rank::Warning, "n5 is down. Restart")]
+            [of(FindingSeverity::Warning, "n4 is down. Restart"), of(FindingSeverity::Warning, "n5 is down. Restart")]
         );
-        assert_eq!(judged("+-"), [of(Rank::Outage, "n2 is down. Restart")]);
+        assert_eq!(judged("+-"), [of(FindingSeverity::Outage, "n2 is down. Restart")]);
         assert_eq!(
             judged("+wl"),
-            [of(Rank::Warning, "placement member n2 responds,"), of(Rank::Warning, "placement member n3 lags")]
+            [
+                of(FindingSeverity::Warning, "placement member n2 responds,"),
+                of(FindingSeverity::Warning, "placement member n3 lags")
+            ]
         );
     }
 
@@ -119,22 +131,22 @@ mod tests {
             votes: true,
             ..MemberState::default()
         });
-        let said = |members: &[MemberState], impact: Option<Impact>| {
-            let mut found = Findings::default();
-            judge(members, |_| impact.clone(), &mut found);
+        let said = |members: &[MemberState], impact: Option<OutageImpact>| {
+            let mut found = HealthFindings::default();
+            evaluate(members, |_| impact.clone(), &mut found);
             found.0.remove(0).2
         };
         let begins = |text: String, with: &str| assert!(text.starts_with(with), "{text}");
         let since = "It has been unresponsive for 8 s".to_owned();
         begins(
-            said(&members, Some(Impact { since, ..Impact::default() })),
+            said(&members, Some(OutageImpact { since, ..OutageImpact::default() })),
             "n3 is down. Restart it; the other 2 serve all keys until then. It has been unresponsive for 8 s. If it is",
         );
         begins(
-            said(&members, Some(Impact::default())),
+            said(&members, Some(OutageImpact::default())),
             "n3 is partitioned from the placement leader, or has just stopped. ",
         );
-        let given_up = Impact { is_given_up: true, ..Impact::default() };
+        let given_up = OutageImpact { is_given_up: true, ..OutageImpact::default() };
         begins(said(&members, Some(given_up)), "n3 is down. Its store was permanently removed: remove the member");
         begins(
             said(&members, None),

@@ -1,5 +1,5 @@
 //! Problems that stores, proxies and placement's leader report about their own processes: broken invariants, delayed watches, requests that
-//! a store does not answer, and refused clients. `certificates` checks the certificates that they report.
+//! a store does not answer, and rejected clients. `certificates` checks the certificates that they report.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use braid_proto::pb::{CertificateEnd, ClientBound};
 use braid_proto::{cert_expiry, election_timing};
 use braid_world::invariant;
 
-use super::links::cpu_first;
-use super::{Findings, Kind, Scene, deletes};
+use super::partitions::cpu_first;
+use super::{ClusterView, HealthFindings, Kind, deletes};
 
 /// Watches that are delayed by a region for this long are reported. An election takes less.
 const HELD_BACK_MIN: Duration = Duration::from_secs(5);
 
 /// A process, represented by one of its parts.
-pub struct Process {
+pub struct ReportingProcess {
     /// Its name, as shown to administrators.
     pub who: String,
     /// How many broken invariants it has found.
@@ -25,21 +25,21 @@ pub struct Process {
 }
 
 /// Every process that responds, once.
-pub fn all(scene: &Scene<'_>) -> Vec<Process> {
-    let (shared, presence) = (scene.shared, &scene.memory.presence);
+pub fn all(cluster_view: &ClusterView<'_>) -> Vec<ReportingProcess> {
+    let (shared, liveness) = (cluster_view.shared, &cluster_view.leader_cache.liveness);
     let stores = shared.stores();
-    let store = |id: StoreId| Process {
-        who: scene.name(id),
-        broken: presence.broken_invariants(id),
-        certificate: presence.certificate(id),
+    let store = |id: StoreId| ReportingProcess {
+        who: cluster_view.name(id),
+        broken: liveness.broken_invariants(id),
+        certificate: liveness.certificate(id),
     };
-    let mut processes: Vec<Process> = stores.iter().map(|record| store(StoreId(record.id))).collect();
+    let mut processes: Vec<ReportingProcess> = stores.iter().map(|record| store(StoreId(record.id))).collect();
     // A proxy or member in the process of a store would report the same.
     let has_store = |addr: &str| stores.iter().any(|store| store.peer_addr == addr);
-    for proxy in presence.proxies(scene.now) {
+    for proxy in liveness.proxies(cluster_view.now) {
         let mut addresses = proxy.member.peer_urls.iter().map(|url| url.split_once("://").map_or("", |(_, addr)| addr));
         if !addresses.any(has_store) {
-            processes.push(Process {
+            processes.push(ReportingProcess {
                 who: format!("proxy {}", proxy.member.name),
                 broken: proxy.broken_invariants,
                 certificate: proxy.certificate.clone(),
@@ -49,7 +49,7 @@ pub fn all(scene: &Scene<'_>) -> Vec<Process> {
     if let Some(member) =
         shared.members().into_iter().find(|member| member.id == shared.member && !has_store(&member.peer_addr))
     {
-        processes.push(Process {
+        processes.push(ReportingProcess {
             who: format!("placement member {}", member.name),
             broken: invariant::count(),
             certificate: cert_expiry::first_to_expire(),
@@ -58,12 +58,12 @@ pub fn all(scene: &Scene<'_>) -> Vec<Process> {
     processes
 }
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let held_back_min = election_timing::plus_elections(HELD_BACK_MIN);
-    for proxy in scene.memory.presence.proxies(scene.now) {
+    for proxy in cluster_view.leader_cache.liveness.proxies(cluster_view.now) {
         if let Some((region, waited)) = proxy.held_back.filter(|(_, waited)| *waited >= held_back_min) {
             let who = &proxy.member.name;
-            match scene.map().region(region).and_then(|region| region.news.running_delete) {
+            match cluster_view.map().region(region).and_then(|region| region.news.running_delete) {
                 Some(delete) => found.warning(Kind::WatchesDelayed, format!(
                     "watches at {who} have waited {} s for region {region}, which is applying {}: they continue when it is done",
                     waited.as_secs(),
@@ -73,19 +73,21 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             }
         }
         // Stores that are down have findings of their own.
-        let speaks = |id: &&StoreId| scene.memory.presence.speaks(**id, scene.now);
+        let speaks = |id: &&StoreId| cluster_view.leader_cache.liveness.is_heartbeating(**id, cluster_view.now);
         for store in proxy.unanswering.iter().filter(speaks) {
-            let (who, cpu, store) = (&proxy.member.name, cpu_first(scene, [*store]), scene.name(*store));
+            let (who, cpu, store) = (&proxy.member.name, cpu_first(cluster_view, [*store]), cluster_view.name(*store));
             found.error(Kind::LinkBroken, format!(
                 "{who} gets no responses from {store}, which is up: its clients cannot use the keys that this store leads; {cpu}check the \
                  network between them and both logs, and if you find no cause, restart {store}"
             ));
         }
         for bound in &proxy.bounds_reached {
-            turned_away(&proxy.member.name, *bound, &proxy.leaking_client, found);
+            report_rejected_clients(&proxy.member.name, *bound, &proxy.leaking_client, found);
         }
     }
-    for Process { who, broken: times, .. } in all(scene).into_iter().filter(|process| process.broken > 0) {
+    for ReportingProcess { who, broken: times, .. } in
+        all(cluster_view).into_iter().filter(|process| process.broken > 0)
+    {
         let invariants = if times == 1 { "invariant" } else { "invariants" };
         found.error(
             Kind::BrokenInvariant,
@@ -100,7 +102,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
 
 /// A limit for a single client affects only the client that requests too much, so it is a warning. A limit for all clients also affects
 /// those that request little.
-fn turned_away(who: &str, bound: ClientBound, leaking_client: &str, found: &mut Findings) {
+fn report_rejected_clients(who: &str, bound: ClientBound, leaking_client: &str, found: &mut HealthFindings) {
     let log = format!("the log of {who} has its address");
     let leak = if leaking_client.is_empty() { log.clone() } else { format!("check {leaking_client} for a leak") };
     match bound {

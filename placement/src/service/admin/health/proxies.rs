@@ -8,22 +8,24 @@ use braid_proto::pb::ProxyMember;
 use braid_proto::pb::cluster_event::Kind as Event;
 use braid_world::world;
 
-use super::{Findings, Kind, Scene};
+use super::{ClusterView, HealthFindings, Kind};
 use crate::service::admin::texts::listed;
 
-/// How long a proxy that has fallen silent is a warning.
+/// How long a proxy that has become unresponsive is a warning.
 const SILENT_SHOWN: Duration = Duration::from_secs(300);
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    let proxies: Vec<ProxyMember> = scene.shared.replica.read(|state| state.proxies().cloned().collect());
-    let (events, now_ms) = (scene.shared.chronicle.proxy_events(), world::unix_ms());
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let proxies: Vec<ProxyMember> = cluster_view.shared.replica.read(|state| state.proxies().cloned().collect());
+    let (events, now_ms) = (cluster_view.shared.event_log.proxy_events(), world::unix_ms());
     let (mut awaited, mut silent) = (Vec::new(), Vec::new());
     for proxy in &proxies {
         let (id, name) = (proxy.member_id, proxy.name.as_str());
         let Some(event) = events.get(&id).filter(|event| event.kind() == Event::ProxyStopped) else {
             // A server that is down has a finding of its own.
-            let answers = scene.members.iter().any(|member| member.member_id == id && member.silent.is_empty());
-            if (answers || events.contains_key(&id)) && scene.memory.presence.may_be_up_unheard(id, scene.now) {
+            let answers = cluster_view.members.iter().any(|member| member.member_id == id && member.silent.is_empty());
+            if (answers || events.contains_key(&id))
+                && cluster_view.leader_cache.liveness.may_be_up_unheard(id, cluster_view.now)
+            {
                 awaited.push(name);
             }
             continue;

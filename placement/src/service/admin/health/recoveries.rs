@@ -9,7 +9,7 @@ use braid_proto::key::user_key;
 use braid_proto::pb::cluster_event;
 use braid_world::world;
 
-use super::{Findings, Kind, Rank, Scene};
+use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
 use crate::service::admin::texts::listed;
 
 /// Dropped changes are a warning for this long. Nothing shows that they were repeated, and rolling restarts wait for a healthy cluster.
@@ -17,17 +17,17 @@ const WARNING_TIME: Duration = Duration::from_secs(3_600);
 /// They remain a notice until they are this old.
 const NOTICE_TIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    dropped_changes(scene, found);
-    empty_ranges(scene, found);
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    dropped_changes(cluster_view, found);
+    empty_ranges(cluster_view, found);
 }
 
-fn dropped_changes(scene: &Scene<'_>, found: &mut Findings) {
+fn dropped_changes(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let mut seen = BTreeSet::new();
-    for event in scene.shared.chronicle.of_kind(cluster_event::Kind::ChangesDropped) {
+    for event in cluster_view.shared.event_log.of_kind(cluster_event::Kind::ChangesDropped) {
         let age = Duration::from_millis(world::unix_ms().saturating_sub(event.at_ms));
         if age < NOTICE_TIME && seen.insert(event.text.clone()) {
-            let rank = if age < WARNING_TIME { Rank::Warning } else { Rank::Notice };
+            let rank = if age < WARNING_TIME { FindingSeverity::Warning } else { FindingSeverity::Notice };
             found.add(
                 Kind::ChangesDropped,
                 rank,
@@ -38,8 +38,8 @@ fn dropped_changes(scene: &Scene<'_>, found: &mut Findings) {
 }
 
 /// Regions that a recovery has created empty, until they have keys. Only a notice, because they may never have had any.
-fn empty_ranges(scene: &Scene<'_>, found: &mut Findings) {
-    let created: Vec<RegionId> = scene.shared.replica.read(|state| {
+fn empty_ranges(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let created: Vec<RegionId> = cluster_view.shared.replica.read(|state| {
         let without_copy = state.recovery().revisions.iter().filter(|copy| copy.revision == 0);
         without_copy.map(|copy| RegionId(copy.region_id)).collect()
     });
@@ -49,10 +49,10 @@ fn empty_ranges(scene: &Scene<'_>, found: &mut Findings) {
         let is_empty = region.news.leader.is_valid() && region.news.keys == 0 && !is_for_leases;
         is_empty.then(|| Gap { start: range.start, end: range.end, region: Some(region.id()) })
     };
-    let empty: Vec<Gap> = created.into_iter().filter_map(|id| if_empty(scene.map().region(id)?)).collect();
+    let empty: Vec<Gap> = created.into_iter().filter_map(|id| if_empty(cluster_view.map().region(id)?)).collect();
     if !empty.is_empty() {
         let ranges = listed(empty.iter());
-        found.add(Kind::RangesEmpty, Rank::Notice, format!(
+        found.add(Kind::RangesEmpty, FindingSeverity::Notice, format!(
             "a recovery found no replica of {ranges}, and no keys exist there now: `braid restore --from --to` restores them from a backup"
         ));
     }

@@ -10,8 +10,8 @@ use braid_proto::pb::Peer;
 use braid_proto::text::counted;
 use braid_world::world;
 
-use super::{Findings, Kind, Scene};
-use crate::presence::DOWN;
+use super::{ClusterView, HealthFindings, Kind};
+use crate::liveness::DOWN;
 use crate::service::admin::texts::{listed, regions_named};
 
 /// After a split or merge, reports may be missing for one or two heartbeats, which is less than this. After a failover, they are missing
@@ -24,33 +24,33 @@ const HANDOVER: Duration = Duration::from_secs(1);
 /// Advice for keys that have been out of reach for long. A restart takes less time, and a recovery cannot be undone.
 const RECOVER: &str = "; if these are permanently lost, `braid admin recover` recovers from the surviving replicas";
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    let (stopped, leaderless) = (without_quorum(scene), leaderless(scene));
-    no_quorum(scene, &stopped, found);
-    no_leader(scene, &(&leaderless - &stopped), found);
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let (stopped, leaderless) = (without_quorum(cluster_view), leaderless(cluster_view));
+    no_quorum(cluster_view, &stopped, found);
+    no_leader(cluster_view, &(&leaderless - &stopped), found);
     let ill = &stopped | &leaderless;
-    restless(scene, found);
-    frozen(scene, &ill, found);
-    if let Some(gaps) = gaps(scene, |id| ill.contains(&id)) {
-        let advice = if is_lasting(scene, scene.dispatch().unknown_for()) { RECOVER } else { "" };
+    leader_churn(cluster_view, found);
+    frozen(cluster_view, &ill, found);
+    if let Some(gaps) = gaps(cluster_view, |id| ill.contains(&id)) {
+        let advice = if is_lasting(cluster_view, cluster_view.dispatch().unknown_for()) { RECOVER } else { "" };
         // A store that has just started may hold replicas of them: it reports those without a leader only after some seconds.
         let text = format!("no store has reported a leader for {gaps}: start the unresponsive stores{advice}");
         found.outage(Kind::NoQuorum, text);
     }
 }
 
-fn no_quorum(scene: &Scene<'_>, stopped: &BTreeSet<RegionId>, found: &mut Findings) {
+fn no_quorum(cluster_view: &ClusterView<'_>, stopped: &BTreeSet<RegionId>, found: &mut HealthFindings) {
     if stopped.is_empty() {
         return;
     }
-    let regions = || stopped.iter().filter_map(|id| scene.map().region(*id));
+    let regions = || stopped.iter().filter_map(|id| cluster_view.map().region(*id));
     let silent: BTreeSet<StoreId> =
-        regions().flat_map(RegionView::voter_stores).filter(|id| scene.is_silent(*id)).collect();
+        regions().flat_map(RegionView::voter_stores).filter(|id| cluster_view.is_unresponsive(*id)).collect();
     let stores = match silent.is_empty() {
         true => "the stores of their replicas".to_owned(),
-        false => listed(silent.into_iter().map(|id| scene.name(id))),
+        false => listed(silent.into_iter().map(|id| cluster_view.name(id))),
     };
-    let has_lasted = regions().any(|region| lacks_quorum(region, |peer| !is_long_gone(scene, region, peer)));
+    let has_lasted = regions().any(|region| lacks_quorum(region, |peer| !is_long_gone(cluster_view, region, peer)));
     found.outage(
         Kind::NoQuorum,
         format!(
@@ -63,23 +63,25 @@ fn no_quorum(scene: &Scene<'_>, stopped: &BTreeSet<RegionId>, found: &mut Findin
 }
 
 /// Whether a peer has not responded for so long that it may be lost for good.
-fn is_long_gone(scene: &Scene<'_>, region: &RegionView, peer: &Peer) -> bool {
-    let is_long = |(id, since_ms): &(PeerId, u64)| id.0 == peer.id && is_lasting(scene, age(scene, *since_ms));
-    scene.is_long_silent(StoreId(peer.store_id)) || region.down_since.iter().any(is_long)
+fn is_long_gone(cluster_view: &ClusterView<'_>, region: &RegionView, peer: &Peer) -> bool {
+    let is_long =
+        |(id, since_ms): &(PeerId, u64)| id.0 == peer.id && is_lasting(cluster_view, age(cluster_view, *since_ms));
+    cluster_view.is_long_unresponsive(StoreId(peer.store_id)) || region.down_since.iter().any(is_long)
 }
 
 /// Whether this leader has observed a problem of this age for long enough to advise a recovery (rule K3).
-fn is_lasting(scene: &Scene<'_>, age: Duration) -> bool {
-    age.min(scene.memory.presence.running_for(scene.now)) > world::span(DOWN)
+fn is_lasting(cluster_view: &ClusterView<'_>, age: Duration) -> bool {
+    age.min(cluster_view.leader_cache.liveness.running_for(cluster_view.now)) > world::span(DOWN)
 }
 
 /// Regions that have a quorum, but no known leader.
-fn no_leader(scene: &Scene<'_>, ids: &BTreeSet<RegionId>, found: &mut Findings) {
+fn no_leader(cluster_view: &ClusterView<'_>, ids: &BTreeSet<RegionId>, found: &mut HealthFindings) {
     let is_awaited = |region: &RegionView| {
-        !region.news.leader.is_valid() && age(scene, region.led_since_ms) < election_timing::plus_round_trips(HANDOVER)
+        !region.news.leader.is_valid()
+            && age(cluster_view, region.led_since_ms) < election_timing::plus_round_trips(HANDOVER)
     };
     let (awaited, unled): (Vec<RegionId>, Vec<RegionId>) =
-        ids.iter().copied().partition(|id| scene.map().region(*id).is_some_and(is_awaited));
+        ids.iter().copied().partition(|id| cluster_view.map().region(*id).is_some_and(is_awaited));
     if !unled.is_empty() {
         found.outage(
             Kind::NoRegionLeader,
@@ -99,21 +101,21 @@ fn no_leader(scene: &Scene<'_>, ids: &BTreeSet<RegionId>, found: &mut Findings) 
     }
 }
 
-fn age(scene: &Scene<'_>, since_ms: u64) -> Duration {
-    Duration::from_millis(scene.dispatch().now_ms().saturating_sub(since_ms))
+fn age(cluster_view: &ClusterView<'_>, since_ms: u64) -> Duration {
+    Duration::from_millis(cluster_view.dispatch().now_ms().saturating_sub(since_ms))
 }
 
 /// Regions whose leaders do not last. In between, each has a leader for a moment.
-fn restless(scene: &Scene<'_>, found: &mut Findings) {
-    let now_ms = scene.dispatch().now_ms();
+fn leader_churn(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let now_ms = cluster_view.dispatch().now_ms();
     let restless: Vec<&RegionView> =
-        scene.map().regions().filter(|region| region.turnover.is_constant(now_ms)).collect();
+        cluster_view.map().regions().filter(|region| region.turnover.is_constant(now_ms)).collect();
     if restless.is_empty() {
         return;
     }
     let regions = regions_named(restless.iter().map(|region| region.id()));
     let stores: BTreeSet<StoreId> = restless.iter().flat_map(|region| region.voter_stores()).collect();
-    let stores = listed(stores.into_iter().map(|id| scene.name(id)));
+    let stores = listed(stores.into_iter().map(|id| cluster_view.name(id)));
     found.outage(
         Kind::LeadersUnstable,
         format!(
@@ -123,9 +125,10 @@ fn restless(scene: &Scene<'_>, found: &mut Findings) {
 }
 
 /// Regions that serve nothing because a merge has frozen them, although they have a quorum and a leader: those are not among the `ill`.
-fn frozen(scene: &Scene<'_>, ill: &BTreeSet<RegionId>, found: &mut Findings) {
-    let long =
-        scene.map().frozen(election_timing::plus_elections(FROZEN).as_millis() as u64, scene.dispatch().now_ms());
+fn frozen(cluster_view: &ClusterView<'_>, ill: &BTreeSet<RegionId>, found: &mut HealthFindings) {
+    let long = cluster_view
+        .map()
+        .frozen(election_timing::plus_elections(FROZEN).as_millis() as u64, cluster_view.dispatch().now_ms());
     let frozen: Vec<&RegionView> = long.filter(|region| !ill.contains(&region.id())).collect();
     if frozen.is_empty() {
         return;
@@ -133,7 +136,7 @@ fn frozen(scene: &Scene<'_>, ill: &BTreeSet<RegionId>, found: &mut Findings) {
     let regions = regions_named(frozen.iter().map(|region| region.id()));
     let leaders: BTreeSet<StoreId> = frozen.iter().map(|region| region.leader_store()).collect();
     let help = match ill.is_empty() {
-        true => format!("restart {}, so that other stores lead them", scene.names(leaders)),
+        true => format!("restart {}, so that other stores lead them", cluster_view.names(leaders)),
         false => {
             "first restore the regions that have no quorum or leader, because they may be the other side of the merge"
                 .to_owned()
@@ -147,18 +150,18 @@ fn frozen(scene: &Scene<'_>, ill: &BTreeSet<RegionId>, found: &mut Findings) {
 
 /// Keys that no store that is up has reported for longer than a split, a merge or an election takes. Leaves out regions that are `known` to
 /// be ill. Before the leader is ready, it returns nothing: see [`awaited`].
-pub fn gaps(scene: &Scene<'_>, known: impl Fn(RegionId) -> bool) -> Option<Gaps> {
-    let dispatch = scene.dispatch();
+pub fn gaps(cluster_view: &ClusterView<'_>, known: impl Fn(RegionId) -> bool) -> Option<Gaps> {
+    let dispatch = cluster_view.dispatch();
     let is_long = dispatch.ready().is_ok() && dispatch.unknown_for() >= election_timing::plus_elections(GAP);
-    scene.map().gaps(|id| !known(id)).filter(|_| is_long)
+    cluster_view.map().gaps(|id| !known(id)).filter(|_| is_long)
 }
 
 /// Keys whose leaders have not reported to a new leader of placement yet. It takes every store for up at first, so it cannot tell a report
 /// that is on its way from a region without a quorum. Even if the leader is ready, they are awaited until [`gaps`] names them.
-pub fn awaited(scene: &Scene<'_>) -> Option<Gaps> {
-    let dispatch = scene.dispatch();
+pub fn awaited(cluster_view: &ClusterView<'_>) -> Option<Gaps> {
+    let dispatch = cluster_view.dispatch();
     let is_new = dispatch.has_never_known_all() && dispatch.unknown_for() < election_timing::plus_elections(GAP);
-    scene.map().gaps(|_| true).filter(|_| dispatch.ready().is_err() || is_new)
+    cluster_view.map().gaps(|_| true).filter(|_| dispatch.ready().is_err() || is_new)
 }
 
 /// The regions that may have a problem, so that not all have to be checked.
@@ -170,15 +173,16 @@ pub fn candidates(map: &RegionMap) -> impl Iterator<Item = &RegionView> {
 }
 
 /// Those with too few voters that respond for a quorum. A voter that lags does respond.
-pub fn without_quorum(scene: &Scene<'_>) -> BTreeSet<RegionId> {
-    let stopped = |region: &&RegionView| lacks_quorum(region, |peer| scene.responds(region, peer));
-    candidates(scene.map()).filter(stopped).map(RegionView::id).collect()
+pub fn without_quorum(cluster_view: &ClusterView<'_>) -> BTreeSet<RegionId> {
+    let stopped = |region: &&RegionView| lacks_quorum(region, |peer| cluster_view.responds(region, peer));
+    candidates(cluster_view.map()).filter(stopped).map(RegionView::id).collect()
 }
 
-/// Those whose leader is unknown or silent.
-pub fn leaderless(scene: &Scene<'_>) -> BTreeSet<RegionId> {
-    let is_led = |region: &RegionView| region.news.leader.is_valid() && !scene.is_silent(region.leader_store());
-    scene.map().leaderless().filter(|id| !scene.map().region(*id).is_some_and(is_led)).collect()
+/// Those whose leader is unknown or unresponsive.
+pub fn leaderless(cluster_view: &ClusterView<'_>) -> BTreeSet<RegionId> {
+    let is_led =
+        |region: &RegionView| region.news.leader.is_valid() && !cluster_view.is_unresponsive(region.leader_store());
+    cluster_view.map().leaderless().filter(|id| !cluster_view.map().region(*id).is_some_and(is_led)).collect()
 }
 
 pub fn lacks_quorum(region: &RegionView, counts: impl Fn(&Peer) -> bool) -> bool {

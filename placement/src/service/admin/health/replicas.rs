@@ -1,4 +1,4 @@
-//! Regions that serve, but have replicas that are silent or behind, or too few or too many replicas.
+//! Regions that serve, but have replicas that are unresponsive or behind, or too few or too many replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,18 +6,18 @@ use braid_planner::RegionView;
 use braid_planner::map::LAGS_LONG_MS;
 use braid_proto::id::{RegionId, StoreId};
 
-use super::links::cpu_first;
+use super::partitions::cpu_first;
 use super::regions::{candidates, without_quorum};
-use super::{Findings, Kind, Scene};
-use crate::membership::roll;
+use super::{ClusterView, HealthFindings, Kind};
+use crate::membership::member_list;
 use crate::service::admin::texts::regions_named;
 
 /// Whether a finding applies to a region.
-type Holds<'a> = dyn Fn(&RegionView) -> bool + 'a;
+type RegionPredicate<'a> = dyn Fn(&RegionView) -> bool + 'a;
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    let (map, wanted) = (scene.map(), scene.settings().config.replicas);
-    let stopped = without_quorum(scene);
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let (map, wanted) = (cluster_view.map(), cluster_view.settings().config.replicas);
+    let stopped = without_quorum(cluster_view);
     let leads = |region: &&RegionView| map.store(region.leader_store()).is_some_and(|store| store.is_up());
     let off = map.index().by_voters.iter().filter(|(voters, _)| **voters != wanted).flat_map(|(_, ids)| ids);
     let serving: BTreeMap<RegionId, &RegionView> = candidates(map)
@@ -26,12 +26,12 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         .filter(|region| !stopped.contains(&region.id()))
         .map(|region| (region.id(), region))
         .collect();
-    let ill = |region: &RegionView| region.voters().any(|peer| !scene.responds(region, peer));
+    let ill = |region: &RegionView| region.voters().any(|peer| !cluster_view.responds(region, peer));
     let few = |region: &RegionView| !ill(region) && region.voters().count() < wanted;
     // A leader that moves with its replica has an extra voter for a moment.
     let moves = |region: &RegionView| region.goal.as_ref().is_some_and(|goal| goal.stores.len() == wanted);
     let many = |region: &RegionView| !ill(region) && !moves(region) && region.voters().count() > wanted;
-    let classes: [(&Holds, Kind, &str); 3] = [
+    let classes: [(&RegionPredicate, Kind, &str); 3] = [
         (
             &ill,
             Kind::ReplicasSilent,
@@ -47,16 +47,18 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             found.warning(kind, format!("{} {have} {what}", regions_named(ids.iter())));
         }
     }
-    not_replaced(scene, found);
-    lagging(scene, found);
-    stuck(scene, found);
+    not_replaced(cluster_view, found);
+    lagging(cluster_view, found);
+    stuck(cluster_view, found);
 }
 
 /// Regions have one replica for each server, but the servers were lost, not removed.
-fn not_replaced(scene: &Scene<'_>, found: &mut Findings) {
-    let copies = scene.settings().config.replicas;
-    let (has_lost, wanted) =
-        scene.shared.replica.read(|state| (!state.recovery().lost.is_empty(), roll::copies_wanted(state)));
+fn not_replaced(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let copies = cluster_view.settings().config.replicas;
+    let (has_lost, wanted) = cluster_view
+        .shared
+        .replica
+        .read(|state| (!state.recovery().lost.is_empty(), member_list::replicas_wanted(state)));
     if has_lost && copies < wanted {
         found.warning(
             Kind::ReplicaCount,
@@ -69,8 +71,8 @@ fn not_replaced(scene: &Scene<'_>, found: &mut Findings) {
 }
 
 /// Replicas that need a raft snapshot but do not get it.
-fn stuck(scene: &Scene<'_>, found: &mut Findings) {
-    let map = scene.map();
+fn stuck(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let map = cluster_view.map();
     let mut on: BTreeMap<StoreId, (BTreeSet<RegionId>, &str)> = BTreeMap::new();
     for region in map.index().unwell.iter().filter_map(|id| map.region(*id)) {
         for (id, why) in &region.news.failed_snapshots {
@@ -80,7 +82,7 @@ fn stuck(scene: &Scene<'_>, found: &mut Findings) {
         }
     }
     for (store, (regions, why)) in on {
-        let (name, regions) = (scene.name(store), regions_named(regions.iter()));
+        let (name, regions) = (cluster_view.name(store), regions_named(regions.iter()));
         found.warning(
             Kind::StoreLags,
             format!("{name} lacks the data of {regions}, and sending it has failed: {why}; retrying"),
@@ -89,26 +91,26 @@ fn stuck(scene: &Scene<'_>, found: &mut Findings) {
 }
 
 /// Voters that respond, but have been lagging for long. Learners do not count: they take as long as they need to catch up.
-fn lagging(scene: &Scene<'_>, found: &mut Findings) {
+fn lagging(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let mut on: BTreeMap<StoreId, (BTreeSet<RegionId>, u64)> = BTreeMap::new();
-    for (region, peer, lasts_ms) in scene.map().lagging(LAGS_LONG_MS, scene.dispatch().now_ms()) {
+    for (region, peer, lasts_ms) in cluster_view.map().lagging(LAGS_LONG_MS, cluster_view.dispatch().now_ms()) {
         if let Some(voter) = region.news.region.peer(peer).filter(|peer| !peer.learner) {
             let (regions, longest_ms) = on.entry(StoreId(voter.store_id)).or_default();
             regions.insert(region.id());
             *longest_ms = lasts_ms.max(*longest_ms);
         }
     }
-    on.retain(|store, _| scene.map().store(*store).is_some_and(|store| store.is_up()));
+    on.retain(|store, _| cluster_view.map().store(*store).is_some_and(|store| store.is_up()));
     for (store, (regions, longest_ms)) in on {
         found.warning(
             Kind::StoreLags,
             format!(
                 "{} lags: its replicas of {} have been far behind for {} s; if they do not catch up, {}check whether its disk and network \
                  keep up",
-                scene.name(store),
+                cluster_view.name(store),
                 regions_named(regions.iter()),
                 longest_ms / 1_000,
-                cpu_first(scene, [store])
+                cpu_first(cluster_view, [store])
             ),
         );
     }

@@ -2,16 +2,16 @@
 
 use braid_planner::{Kind as Scheduler, StoreState, StoreView};
 
-use super::{Findings, Kind, Scene};
+use super::{ClusterView, HealthFindings, Kind};
 use crate::service::admin::texts::{begins_paused, drain_waits};
 use crate::state::StoreRecord;
 
 /// An empty store that is still drained after this many milliseconds was probably forgotten.
 const FORGOTTEN_MS: u64 = 3_600_000;
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    let planner = scene.dispatch().planner();
-    let expected = |kind: Scheduler| begins_paused(kind, &scene.shared.setup.paused);
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let planner = cluster_view.dispatch().planner();
+    let expected = |kind: Scheduler| begins_paused(kind, &cluster_view.shared.setup.paused);
     let paused: Vec<&str> = Scheduler::ALL
         .into_iter()
         .filter(|kind| planner.is_paused(*kind) && !expected(*kind))
@@ -24,12 +24,12 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         );
     }
     for store in planner.map().stores().filter(|store| store.draining) {
-        let why = drain_waits(scene.dispatch(), store.id);
-        let (name, id, now_ms) = (scene.name(store.id), store.id, scene.dispatch().now_ms());
+        let why = drain_waits(cluster_view.dispatch(), store.id);
+        let (name, id, now_ms) = (cluster_view.name(store.id), store.id, cluster_view.dispatch().now_ms());
         if !why.is_empty() && store.state != StoreState::Removed {
             let advice = if store.is_up() { ", so keep it running" } else { "" };
             found.warning(Kind::Drain, format!("the drain of {name} is waiting{advice}: {why}"));
-        } else if scene.shared.record(id).is_some_and(|record| is_forgotten(store, &record, now_ms)) {
+        } else if cluster_view.shared.record(id).is_some_and(|record| is_forgotten(store, &record, now_ms)) {
             found.warning(Kind::Drain, format!(
                 "{name} is up, but empty, because it was drained: use it again with `braid admin store drain {id} --stop`, \
                  or stop it and remove it"
@@ -54,7 +54,7 @@ mod tests {
     use braid_proto::pb::Store;
 
     use super::*;
-    use crate::state::Drain;
+    use crate::state::DrainRecord;
 
     #[test]
     fn only_a_drain_that_an_administrator_began_can_be_forgotten() {
@@ -62,7 +62,7 @@ mod tests {
         map.put_store(StoreId(1), BTreeMap::new(), 1.0);
         map.store_mut(StoreId(1)).draining = true;
         let store = map.store(StoreId(1)).expect("it has joined");
-        let is_forgotten = |drain: Option<Drain>, now_ms: u64| {
+        let is_forgotten = |drain: Option<DrainRecord>, now_ms: u64| {
             let record = StoreRecord {
                 store: Store::default(),
                 name: "n1".to_owned(),
@@ -74,7 +74,7 @@ mod tests {
             };
             is_forgotten(store, &record, now_ms)
         };
-        let drain = Some(Drain { since_ms: 1_000, replicas: 4, leaders: 1 });
+        let drain = Some(DrainRecord { since_ms: 1_000, replicas: 4, leaders: 1 });
         assert!(!is_forgotten(drain, FORGOTTEN_MS));
         assert!(is_forgotten(drain, 2 * FORGOTTEN_MS));
         assert!(!is_forgotten(None, 2 * FORGOTTEN_MS), "the store of a learner stays empty until it is promoted");

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use braid_proto::election_timing;
 
-use super::{Findings, Kind, Scene, regions};
+use super::{ClusterView, HealthFindings, Kind, regions};
 
 /// A sequencer starts faster than this.
 const STALLED: Duration = Duration::from_secs(5);
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    let status = scene.shared.sequencer.status();
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let status = cluster_view.shared.sequencer.status();
     if let Some(why) = status.behind {
         found.outage(Kind::SequencerStopped, format!("the sequencer has stopped: {why}"));
     } else if let Some((time, why)) =
@@ -21,7 +21,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             format!("writes are unavailable: no revision has been assigned for {} s: {why}", time.as_secs()),
         );
     }
-    let waiting_for = &scene.waiting_for;
+    let waiting_for = &cluster_view.waiting_for;
     if !waiting_for.is_empty() {
         found.outage(
             Kind::NotStarted,
@@ -30,7 +30,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         return;
     }
     // A warning would tell scripts that availability is not at risk, which only the reports of all regions show (rule K2).
-    if let Some(gaps) = regions::awaited(scene) {
+    if let Some(gaps) = regions::awaited(cluster_view) {
         found.error(
             Kind::NotKnownYet,
             format!(
@@ -39,7 +39,7 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             ),
         );
     }
-    if let Err(why) = scene.dispatch().ready() {
+    if let Err(why) = cluster_view.dispatch().ready() {
         found.warning(Kind::NotKnownYet, format!("nothing is scheduled yet: {why}"));
     }
 }

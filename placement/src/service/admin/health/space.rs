@@ -9,23 +9,23 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::StoreStats;
 use braid_proto::pb::store_stats::Full;
 
-use super::{Findings, Kind, Rank, Scene, zones};
+use super::{ClusterView, FindingSeverity, HealthFindings, Kind, zones};
 use crate::service::admin::texts::regions_named;
 
-/// Below this share of its disk or quota, a store is about to refuse puts.
+/// Below this share of its disk or quota, a store is about to reject puts.
 const NEARLY_FULL: f64 = 0.05;
 
 /// Deleted keys keep their space until their revision is compacted.
 const DELETE: &str = "delete keys and compact (`etcdctl del PREFIX --prefix -w json`, then `etcdctl compaction` with the revision that it prints)";
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    let (reserve, label) = (scene.settings().config.space_reserve, zones::widest(scene));
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let (reserve, label) = (cluster_view.settings().config.space_reserve, zones::widest(cluster_view));
     let mut full = BTreeSet::new();
-    for store in scene.map().stores().filter(|store| store.state != StoreState::Removed) {
-        let Some(stats) = scene.memory.presence.stats(store.id) else { continue };
+    for store in cluster_view.map().stores().filter(|store| store.state != StoreState::Removed) {
+        let Some(stats) = cluster_view.leader_cache.liveness.stats(store.id) else { continue };
         full.extend((stats.full() != Full::NotFull).then_some(store.id));
         let forecast = store.trend.forecast(stats.available_bytes).filter(|_| store.is_in_service());
-        let Some((rank, what)) = judge(&stats, reserve, forecast) else { continue };
+        let Some((rank, what)) = evaluate(&stats, reserve, forecast) else { continue };
         // A store in another place may not be allowed to take its replicas.
         let place = label.and_then(|label| Some(format!(" in {label} {} or a new one", store.labels.get(label)?)));
         let enlarge = match limited_by(&stats) {
@@ -36,15 +36,15 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
             true => enlarge.to_owned(),
             false => format!("add a store{}, {enlarge}, or {DELETE}", place.unwrap_or_default()),
         };
-        found.add(Kind::Space, rank, format!("{} {what}: {advice}", scene.name(store.id)));
+        found.add(Kind::Space, rank, format!("{} {what}: {advice}", cluster_view.name(store.id)));
     }
     let refuses = |region: &&RegionView| {
-        let responding = region.voters().filter(|peer| scene.responds(region, peer));
+        let responding = region.voters().filter(|peer| cluster_view.responds(region, peer));
         let with_room = responding.clone().filter(|peer| !full.contains(&StoreId(peer.store_id)));
         // A region without any majority has a finding of its own.
         responding.count() >= region.quorum() && with_room.count() < region.quorum()
     };
-    let refusing: Vec<_> = scene.map().regions().filter(refuses).map(RegionView::id).collect();
+    let refusing: Vec<_> = cluster_view.map().regions().filter(refuses).map(RegionView::id).collect();
     if !refusing.is_empty() {
         found.error(
             Kind::RegionsFull,
@@ -58,34 +58,37 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
 }
 
 /// The severity, and the text about the store.
-fn judge(stats: &StoreStats, reserve: f64, forecast: Option<Forecast>) -> Option<(Rank, String)> {
+fn evaluate(stats: &StoreStats, reserve: f64, forecast: Option<Forecast>) -> Option<(FindingSeverity, String)> {
     let &StoreStats { capacity_bytes: capacity, available_bytes: available, disk_free_bytes: disk_free, .. } = stats;
     let (of, left, used) = (bytes(capacity), bytes(available), bytes(stats.used_bytes));
     match stats.full() {
         Full::NotFull => {}
         Full::Quota => {
             let disk = if disk_free > 0 { format!("; its disk has {} free", bytes(disk_free)) } else { String::new() };
-            return Some((Rank::Error, format!("rejects puts, because its quota is exhausted ({used} of {of}{disk})")));
+            return Some((
+                FindingSeverity::Error,
+                format!("rejects puts, because its quota is exhausted ({used} of {of}{disk})"),
+            ));
         }
         Full::Disk => {
             let left = bytes(if disk_free > 0 { disk_free } else { available });
-            return Some((Rank::Error, format!("rejects puts, because its disk is full ({left} free)")));
+            return Some((FindingSeverity::Error, format!("rejects puts, because its disk is full ({left} free)")));
         }
     }
     // A store that has not reported its size counts as having space.
     let share = if capacity == 0 { 1.0 } else { available as f64 / capacity as f64 };
     let has = format!("has {left} of {of} left ({:.1} % of its {})", share * 100.0, limited_by(stats));
     if share < NEARLY_FULL || stats.refuses_leaders {
-        return Some((Rank::Error, format!("{has} and is about to reject puts")));
+        return Some((FindingSeverity::Error, format!("{has} and is about to reject puts")));
     }
     if let Some(Forecast { minutes, bytes_per_hour }) = forecast {
         let (rate, time) = (bytes(bytes_per_hour), time(minutes));
         return Some((
-            Rank::Warning,
+            FindingSeverity::Warning,
             format!("{has}, grows by {rate} an hour, and at this rate will be full in {time}"),
         ));
     }
-    (share < reserve).then_some((Rank::Warning, has))
+    (share < reserve).then_some((FindingSeverity::Warning, has))
 }
 
 /// Which of its two limits a store reaches first.
@@ -123,9 +126,9 @@ mod tests {
             full: full.into(),
             ..StoreStats::default()
         };
-        match judge(&stats, 0.1, None) {
+        match evaluate(&stats, 0.1, None) {
             None => "has room".to_owned(),
-            Some((Rank::Warning, text)) => format!("warning: {text}"),
+            Some((FindingSeverity::Warning, text)) => format!("warning: {text}"),
             Some((_, text)) => format!("error: {text}"),
         }
     }
@@ -135,7 +138,7 @@ mod tests {
         let stats = StoreStats { capacity_bytes: 200 * MIB, available_bytes: 80 * MIB, ..StoreStats::default() };
         let forecast = Forecast { minutes: 80 * 60, bytes_per_hour: MIB };
         let text = "has 80.0 MiB of 200.0 MiB left (40.0 % of its disk), grows by 1.0 MiB an hour, and at this rate will be full in 3 days";
-        assert_eq!(judge(&stats, 0.1, Some(forecast)), Some((Rank::Warning, text.to_owned())));
+        assert_eq!(evaluate(&stats, 0.1, Some(forecast)), Some((FindingSeverity::Warning, text.to_owned())));
     }
 
     #[test]

@@ -1,24 +1,26 @@
-//! Silent, removed, slow and lagging stores, and too few stores.
+//! Unresponsive, removed, slow and lagging stores, and too few stores.
 
 use braid_planner::{StoreState, StoreView};
 use braid_proto::text::counted;
 
-use super::impact::Impact;
-use super::{Findings, Kind, Scene, namesakes};
+use super::impact::OutageImpact;
+use super::{ClusterView, HealthFindings, Kind, replaced_stores};
 
 /// A store that needs this long to apply an entry is reported. A burst of writes takes less.
 const APPLY_LAG_SECONDS: u32 = 5;
 
-pub fn check(scene: &Scene<'_>, found: &mut Findings) {
-    let (config, map) = (&scene.settings().config, scene.map());
-    // For silent stores whose name another store has, there is a finding of its own.
-    let replaced = &scene.dispatch().planner().config().namesakes.replaced;
-    map.stores().filter(|store| !replaced.contains_key(&store.id)).for_each(|store| silent(scene, store, found));
-    let names = namesakes::findings(scene.shared, scene.memory, |id| scene.name(id));
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let (config, map) = (&cluster_view.settings().config, cluster_view.map());
+    // For unresponsive stores whose name another store has, there is a finding of its own.
+    let replaced = &cluster_view.dispatch().planner().config().namesakes.replaced;
+    map.stores()
+        .filter(|store| !replaced.contains_key(&store.id))
+        .for_each(|store| unresponsive(cluster_view, store, found));
+    let names = replaced_stores::findings(cluster_view.shared, cluster_view.leader_cache, |id| cluster_view.name(id));
     names.into_iter().for_each(|text| found.warning(Kind::StoreName, text));
     let in_service = map.in_service().count();
-    // Silent stores have findings of their own. Others are needed only once they are lost.
-    let (now_ms, down_ms_max) = (scene.dispatch().now_ms(), config.store_down_ms_max);
+    // Unresponsive stores have findings of their own. Others are needed only once they are lost.
+    let (now_ms, down_ms_max) = (cluster_view.dispatch().now_ms(), config.store_down_ms_max);
     let may_return = |store: &&StoreView| !store.is_up() && !store.is_lost(now_ms, down_ms_max);
     if in_service + map.stores().filter(may_return).count() < config.replicas && map.stores().next().is_some() {
         found.warning(
@@ -31,21 +33,21 @@ pub fn check(scene: &Scene<'_>, found: &mut Findings) {
         );
     }
     for (store, slow) in map.stores().filter_map(|store| Some((store, store.slow?))) {
-        found.warning(Kind::StoreSlow, format!("{} {slow}", scene.name(store.id)));
+        found.warning(Kind::StoreSlow, format!("{} {slow}", cluster_view.name(store.id)));
     }
     for store in map.stores().filter(|store| store.is_up()) {
-        let seconds = scene.memory.presence.pace(store.id).apply_lag_ms / 1_000;
+        let seconds = cluster_view.leader_cache.liveness.pace(store.id).apply_lag_ms / 1_000;
         if seconds >= APPLY_LAG_SECONDS {
             found.warning(Kind::StoreLags, format!(
                 "{} lags {seconds} s in applying writes, and a failover to it would take as long: check its disk and CPU, or add memory",
-                scene.name(store.id)
+                cluster_view.name(store.id)
             ));
         }
     }
 }
 
-fn silent(scene: &Scene<'_>, store: &StoreView, found: &mut Findings) {
-    let (id, name, held) = (store.id, scene.name(store.id), store.replicas.len());
+fn unresponsive(cluster_view: &ClusterView<'_>, store: &StoreView, found: &mut HealthFindings) {
+    let (id, name, held) = (store.id, cluster_view.name(store.id), store.replicas.len());
     match store.state {
         StoreState::Up => {}
         StoreState::Removed if held == 0 => {}
@@ -58,20 +60,23 @@ fn silent(scene: &Scene<'_>, store: &StoreView, found: &mut Findings) {
                 ),
             );
         }
-        _ if !scene.is_silent(id) => {}
+        _ if !cluster_view.is_unresponsive(id) => {}
         // The finding about the placement member in the same process says it.
-        _ if scene.members.iter().any(|member| !member.silent.is_empty() && scene.is_colocated(id, member)) => {}
-        _ if !scene.dispatch().may_need(id) => {
+        _ if cluster_view
+            .members
+            .iter()
+            .any(|member| !member.silent.is_empty() && cluster_view.is_colocated(id, member)) => {}
+        _ if !cluster_view.dispatch().may_need(id) => {
             let remove = format!(", or remove it with `braid admin store remove {id}`");
-            let remove = if scene.is_long_silent(id) { remove.as_str() } else { "" };
+            let remove = if cluster_view.is_long_unresponsive(id) { remove.as_str() } else { "" };
             found.warning(Kind::StoreDown, format!("{name} is down, and holds no replicas: restart it{remove}"));
         }
         _ => {
-            let impact = Impact::of(scene, &[store]);
+            let impact = OutageImpact::of(cluster_view, &[store]);
             found.add(
                 Kind::StoreDown,
                 impact.rank(),
-                format!("{name} is down. {}. {}", impact.cure("the others"), impact.since),
+                format!("{name} is down. {}. {}", impact.remedy("the others"), impact.since),
             );
         }
     }

@@ -12,88 +12,100 @@ use braid_proto::pb::split_region_request::By as SplitBy;
 use braid_proto::pb::{AdminSplitRequest, Region};
 use bytes::Bytes;
 
-use super::wish::{Next, Wish, fulfil};
-use super::{Failed, region};
-use crate::leader::{Memory, Shared};
+use super::operation::{AdminOperation, AdminOperationStep, run_to_completion};
+use super::{AdminFailure, region};
+use crate::context::{LeaderCache, PlacementContext};
 
 /// The left and the right region.
-type Halves = (Region, Region);
+type SplitHalves = (Region, Region);
 
 /// Splits the region in `request`, or the region with its key.
 ///
 /// # Errors
 /// The region cannot be split there, or was not split in time. The text says what to do.
-pub async fn split(shared: &Shared, term: Term, request: AdminSplitRequest) -> Result<Halves, Failed> {
+pub async fn split(
+    shared: &PlacementContext,
+    term: Term,
+    request: AdminSplitRequest,
+) -> Result<SplitHalves, AdminFailure> {
     if request.key.is_empty() && request.region_id != 0 {
         let at = match request.by() {
             SplitBy::Size => SplitAt::Size,
             SplitBy::Load => SplitAt::Load,
         };
-        return fulfil(shared, term, &InHalf { region: RegionId(request.region_id), at }).await;
+        return run_to_completion(shared, term, &SplitInHalf { region: RegionId(request.region_id), at }).await;
     }
     if request.key.first() != Some(&TAG_USER) || request.key.len() < 2 {
         return Err("a region can only be split at a user key; specify one with --key".to_owned());
     }
-    fulfil(shared, term, &AtKey(request.key)).await
+    run_to_completion(shared, term, &SplitAtKey(request.key)).await
 }
 
 /// Splits the region that contains this key, so that a new one starts there.
-struct AtKey(Bytes);
+struct SplitAtKey(Bytes);
 
-impl Wish for AtKey {
-    type Done = Halves;
+impl AdminOperation for SplitAtKey {
+    type Done = SplitHalves;
     const TIMEOUT: Duration = Duration::from_secs(15);
 
-    fn next(&self, memory: &Memory, last: Option<&Ended>) -> Result<Next<Halves>, Failed> {
-        let (map, Self(key)) = (memory.map(), self);
-        let unknown = || Next::Wait("no leader of that key's region is known".to_owned());
+    fn next(
+        &self,
+        leader_cache: &LeaderCache,
+        last: Option<&Ended>,
+    ) -> Result<AdminOperationStep<SplitHalves>, AdminFailure> {
+        let (map, Self(key)) = (leader_cache.map(), self);
+        let unknown = || AdminOperationStep::Wait("no leader of that key's region is known".to_owned());
         let Some(known) = map.at(key) else { return Ok(unknown()) };
         if known.news.region.start != *key {
-            let plan = |known| Next::Begin(Plan::split(known, SplitAt::Key(key.clone())));
+            let plan = |known| AdminOperationStep::Begin(Plan::split(known, SplitAt::Key(key.clone())));
             return Ok(map.region(known.id()).map_or_else(unknown, plan));
         }
         if last.and_then(child) != Some(known.id()) {
             return Err(format!("{} already starts at that key; there is nothing to split", known.id()));
         }
         let halves = map.previous(known).map(|left| (left.news.region.clone(), known.news.region.clone()));
-        Ok(halves.map_or_else(unheard, Next::Done))
+        Ok(halves.map_or_else(unheard, AdminOperationStep::Done))
     }
 
-    fn late(&self, waits_for: &str) -> Failed {
+    fn timeout_error(&self, waits_for: &str) -> AdminFailure {
         format!("the region was not split within {} s ({waits_for}); try again", Self::TIMEOUT.as_secs())
     }
 }
 
 /// Splits a region by size or load.
-struct InHalf {
+struct SplitInHalf {
     region: RegionId,
     at: SplitAt,
 }
 
-impl Wish for InHalf {
-    type Done = Halves;
+impl AdminOperation for SplitInHalf {
+    type Done = SplitHalves;
     const TIMEOUT: Duration = Duration::from_secs(30);
 
-    fn next(&self, memory: &Memory, last: Option<&Ended>) -> Result<Next<Halves>, Failed> {
+    fn next(
+        &self,
+        leader_cache: &LeaderCache,
+        last: Option<&Ended>,
+    ) -> Result<AdminOperationStep<SplitHalves>, AdminFailure> {
         let Some(last) = last else {
-            return Ok(Next::Begin(Plan::split(region(memory, self.region)?, self.at.clone())));
+            return Ok(AdminOperationStep::Begin(Plan::split(region(leader_cache, self.region)?, self.at.clone())));
         };
         if let OperatorOutcome::Failed(why) = &last.outcome {
             return Err(why.clone());
         }
-        let known = |id: RegionId| memory.map().get(id).map(|known| known.news.region.clone());
+        let known = |id: RegionId| leader_cache.map().get(id).map(|known| known.news.region.clone());
         let halves = known(self.region).zip(child(last).and_then(known));
-        Ok(halves.map_or_else(unheard, Next::Done))
+        Ok(halves.map_or_else(unheard, AdminOperationStep::Done))
     }
 
-    fn late(&self, waits_for: &str) -> Failed {
+    fn timeout_error(&self, waits_for: &str) -> AdminFailure {
         format!("{} was not split within {} s ({waits_for}); try again", self.region, Self::TIMEOUT.as_secs())
     }
 }
 
 /// One half may be reported before the other.
-fn unheard() -> Next<Halves> {
-    Next::Wait("one half has not been reported yet".to_owned())
+fn unheard() -> AdminOperationStep<SplitHalves> {
+    AdminOperationStep::Wait("one half has not been reported yet".to_owned())
 }
 
 /// The right half that an operator has created, or should have.

@@ -6,41 +6,46 @@ use braid_planner::{Ended, OperatorOutcome, Plan, RegionMap, RegionView, StoreVi
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::Region;
 
-use super::Failed;
-use super::wish::{Next, Wish, fulfil};
-use crate::dispatch::notes;
-use crate::leader::{Memory, Shared};
+use super::AdminFailure;
+use super::operation::{AdminOperation, AdminOperationStep, run_to_completion};
+use crate::context::{LeaderCache, PlacementContext};
+use crate::dispatch::handover_notes;
 
 /// Makes the peer of `region` on store `to` its leader.
 ///
 /// # Errors
 /// That is not possible, or was not done in time. The text says what to do.
-pub async fn transfer_leader(shared: &Shared, term: Term, region: RegionId, to: StoreId) -> Result<(), Failed> {
+pub async fn transfer_leader(
+    shared: &PlacementContext,
+    term: Term,
+    region: RegionId,
+    to: StoreId,
+) -> Result<(), AdminFailure> {
     if shared.store(to).is_none() {
         return Err(format!("there is no store {to}; `braid admin store list` shows the stores"));
     }
-    fulfil(shared, term, &LedBy { region, to }).await?;
+    run_to_completion(shared, term, &TransferLeaderOperation { region, to }).await?;
     // It may have led already, and then no operator has noted the choice.
-    shared.memory(term).dispatch.choose_leader(region, to);
-    notes::save(shared, term).await.map_err(|error| {
+    shared.leader_cache(term).dispatch.choose_leader(region, to);
+    handover_notes::save(shared, term).await.map_err(|error| {
         format!("{to} leads {region}, but the choice was not persisted, so leadership may move again: {error}")
     })
 }
 
-struct LedBy {
+struct TransferLeaderOperation {
     region: RegionId,
     to: StoreId,
 }
 
-impl Wish for LedBy {
+impl AdminOperation for TransferLeaderOperation {
     type Done = ();
     const TIMEOUT: Duration = Duration::from_secs(15);
 
-    fn next(&self, memory: &Memory, last: Option<&Ended>) -> Result<Next<()>, Failed> {
+    fn next(&self, leader_cache: &LeaderCache, last: Option<&Ended>) -> Result<AdminOperationStep<()>, AdminFailure> {
         if last.is_some_and(|last| last.outcome == OperatorOutcome::Done) {
-            return Ok(Next::Done(()));
+            return Ok(AdminOperationStep::Done(()));
         }
-        let (map, id) = (memory.map(), self.region);
+        let (map, id) = (leader_cache.map(), self.region);
         let known = map.get(id);
         let known = known.ok_or_else(|| format!("no region {id}; `braid admin region list` shows the regions"))?;
         check_target(&known.news.region, self.to)?;
@@ -51,26 +56,26 @@ impl Wish for LedBy {
         if let Some(reason) = aversion(self.to).filter(|reason| Some(*reason) > aversion(known.leader_store())) {
             return Err(format!("{} {}, so the leader would move back immediately", self.to, reason.text()));
         }
-        let unknown = || Next::Wait(format!("no leader of {id} is known"));
-        Ok(map.region(id).map_or_else(unknown, |known| Next::Begin(Plan::transfer(known, self.to))))
+        let unknown = || AdminOperationStep::Wait(format!("no leader of {id} is known"));
+        Ok(map.region(id).map_or_else(unknown, |known| AdminOperationStep::Begin(Plan::transfer(known, self.to))))
     }
 
-    fn late(&self, waits_for: &str) -> Failed {
+    fn timeout_error(&self, waits_for: &str) -> AdminFailure {
         format!("leadership was not transferred within {} s ({waits_for}); try again", Self::TIMEOUT.as_secs())
     }
 }
 
-/// The next step if `to` has last reported to lead the region; otherwise `None`. If it has been silent since then, the others may have
+/// The next step if `to` has last reported to lead the region; otherwise `None`. If it has been unresponsive since then, the others may have
 /// another leader by now, or none.
-fn led_by(map: &RegionMap, region: &RegionView, to: StoreId) -> Option<Next<()>> {
+fn led_by(map: &RegionMap, region: &RegionView, to: StoreId) -> Option<AdminOperationStep<()>> {
     let is_up = map.store(to).is_some_and(StoreView::is_up);
     (region.leader_store() == to).then(|| match is_up {
-        true => Next::Done(()),
-        false => Next::Wait(format!("{to} does not respond")),
+        true => AdminOperationStep::Done(()),
+        false => AdminOperationStep::Wait(format!("{to} does not respond")),
     })
 }
 
-fn check_target(region: &Region, to: StoreId) -> Result<(), Failed> {
+fn check_target(region: &Region, to: StoreId) -> Result<(), AdminFailure> {
     match region.peer_on(to) {
         Some(peer) if !peer.learner => Ok(()),
         Some(_) => Err(format!("the peer of {} on {to} is a learner and cannot lead", region.region_id())),
@@ -99,9 +104,9 @@ mod tests {
         let region = Region { id: 7, peers: vec![Peer::voter(11, 1), Peer::voter(12, 2)], ..Region::default() };
         map.take(RegionNews { region, leader: PeerId(11), term: 5, ..RegionNews::default() }, 0);
         let next = |map: &RegionMap, to| led_by(map, map.region(RegionId(7)).expect("it was reported"), StoreId(to));
-        assert!(matches!(next(&map, 1), Some(Next::Done(()))));
+        assert!(matches!(next(&map, 1), Some(AdminOperationStep::Done(()))));
         assert!(next(&map, 2).is_none());
         map.store_mut(StoreId(1)).state = StoreState::Disconnected { since_ms: 0 };
-        assert!(matches!(next(&map, 1), Some(Next::Wait(_))));
+        assert!(matches!(next(&map, 1), Some(AdminOperationStep::Wait(_))));
     }
 }

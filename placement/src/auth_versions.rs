@@ -1,0 +1,134 @@
+//! Which version of users and roles each proxy uses, and until when it may use an older one (rule A1).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use braid_proto::id::Term;
+use braid_proto::pb::FollowUsersRequest;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::unsafe_recovery;
+
+/// How long a proxy may use the permissions that it knows, from the time of its request.
+pub const DECIDES: Duration = Duration::from_secs(3);
+/// How long the leader waits for that time to pass. Longer, because clocks do not run at the same speed.
+pub const WAIT: Duration = Duration::from_millis(3_100);
+/// How many proxies are remembered before those are removed whose time is over.
+const FOLLOWERS_KEPT: usize = 1_000;
+
+/// Wakes tasks that wait for changes of users and roles, or for requests of proxies.
+#[derive(Debug, Default)]
+pub struct AuthNotifiers {
+    pub changed: watch::Sender<()>,
+    pub followed: watch::Sender<()>,
+}
+
+#[derive(Debug)]
+struct AuthFollower {
+    member: u64,
+    version: Option<u64>,
+    until: Instant,
+}
+
+/// Which version of users and roles each proxy uses, as far as this leader knows.
+#[derive(Debug)]
+pub struct AuthFollowers {
+    /// When this leader started to receive requests.
+    since: Instant,
+    /// Placement's group has continued from one member's copy at some time, so a proxy may know other changes by the same versions.
+    forced: bool,
+    known: BTreeMap<u64, AuthFollower>,
+}
+
+impl AuthFollowers {
+    /// The leader of `term` starts to receive requests.
+    pub fn new(term: Term, now: Instant) -> Self {
+        Self { since: now, forced: unsafe_recovery::has_lost_changes(term), known: BTreeMap::new() }
+    }
+
+    /// Records a request. Returns the version from which the proxy needs only the changes; `None`: it needs everything. `newest` is the
+    /// newest version that exists.
+    pub fn on_request(&mut self, request: &FollowUsersRequest, newest: u64, now: Instant) -> Option<u64> {
+        if self.known.len() >= FOLLOWERS_KEPT {
+            self.known.retain(|_, follower| follower.until > now);
+        }
+        let is_ours = !self.forced || self.known.contains_key(&request.life);
+        let version = request.version.filter(|version| is_ours && *version <= newest);
+        let follower = AuthFollower { member: request.member_id, version, until: now + WAIT };
+        self.known.insert(request.life, follower);
+        version
+    }
+
+    /// Until when some proxy may use an older version than `version`; `None`: none does.
+    pub fn behind(&self, version: u64, now: Instant) -> Option<Instant> {
+        // A proxy that had no version has received one since, but it is not known which.
+        let lags = |follower: &&AuthFollower| follower.version.is_none_or(|known| known < version);
+        let known = self.known.values().filter(lags).map(|follower| follower.until);
+        known.chain([self.since + WAIT]).filter(|until| *until > now).max()
+    }
+
+    pub fn follows(&self, member: u64) -> bool {
+        self.known.values().any(|follower| follower.member == member)
+    }
+
+    /// Whether a proxy has sent a request after `since`.
+    pub fn has_requested(&self, member: u64, since: Instant) -> bool {
+        self.known.values().any(|follower| follower.member == member && follower.until > since + WAIT)
+    }
+
+    /// Whether a proxy has sent a request with `version` or a later one.
+    pub fn has(&self, member: u64, version: u64) -> bool {
+        self.known.values().any(|follower| follower.member == member && follower.version >= Some(version))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_host::RECOVERY_JUMP;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn asks(life: u64, version: Option<u64>) -> FollowUsersRequest {
+        FollowUsersRequest { member_id: life, life, version, ..Default::default() }
+    }
+
+    #[test]
+    fn auth_change_waits_for_all_stale_proxies() {
+        let begun = Instant::now();
+        let mut followers = AuthFollowers::new(Term(5), begun);
+        assert_eq!(followers.behind(1, begun), Some(begun + WAIT), "the previous leader may have answered a proxy");
+        let now = begun + WAIT;
+        assert_eq!(followers.behind(1, now), None);
+        followers.on_request(&asks(1, Some(4)), 9, now);
+        followers.on_request(&asks(2, Some(5)), 9, now + SECOND);
+        assert_eq!(followers.behind(5, now + SECOND), Some(now + WAIT), "one proxy has an older version");
+        assert_eq!(followers.behind(6, now + SECOND), Some(now + SECOND + WAIT), "two have older versions");
+        followers.on_request(&asks(3, None), 9, now + SECOND);
+        assert_eq!(followers.behind(5, now + SECOND), Some(now + SECOND + WAIT), "one has just started");
+        followers.on_request(&asks(3, Some(5)), 9, now + SECOND);
+        followers.on_request(&asks(1, Some(5)), 9, now + SECOND);
+        assert_eq!(followers.behind(5, now + SECOND), None);
+        assert_eq!(followers.behind(9, now + SECOND + WAIT), None, "all of them had to stop by now");
+        assert!(followers.follows(3) && !followers.follows(4));
+        assert!(followers.has_requested(3, now) && !followers.has_requested(3, now + SECOND));
+        assert!(followers.has(3, 5) && !followers.has(3, 6));
+    }
+
+    #[test]
+    fn a_proxy_that_knows_what_force_new_cluster_has_lost_is_told_everything() {
+        let begun = Instant::now();
+        let (mut followers, now) = (AuthFollowers::new(Term(5 + RECOVERY_JUMP), begun), begun + WAIT);
+        assert_eq!(followers.on_request(&asks(1, Some(5)), 9, now), None, "there may have been another version 5");
+        assert_eq!(followers.behind(5, now), Some(now + WAIT));
+        assert_eq!(followers.on_request(&asks(1, Some(9)), 9, now), Some(9));
+        assert_eq!(followers.on_request(&asks(1, Some(12)), 9, now), None);
+        assert_eq!(
+            AuthFollowers::new(Term(5), now).on_request(&asks(1, Some(5)), 9, now),
+            Some(5),
+            "no other leader has lost any"
+        );
+    }
+}

@@ -1,0 +1,492 @@
+//! What the services of a member share: configuration, replicated state, sequencer, and the leader's memory.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use braid_common::generation::{Generation, GenerationTracker};
+use braid_host::{Host, PeerHandle};
+use braid_planner::RegionMap;
+use braid_proto::id::{ClusterId, StoreId, Term};
+use braid_proto::pb::placement_command::Op;
+use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, StateSummary, Store};
+use braid_world::{crashes, world};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use thiserror::Error;
+use tokio::sync::{Notify, OwnedMutexGuard, oneshot, watch};
+use tokio::time::{Instant, timeout};
+
+use crate::auth_versions::{AuthFollowers, AuthNotifiers};
+use crate::bootstrap::BootstrapPlan;
+use crate::dispatch::{DispatchConfig, OperatorDispatcher};
+use crate::event_log::ClusterEventLog;
+use crate::heatmap::HeatmapHistory;
+use crate::last_hour::LastHour;
+use crate::liveness::LivenessTracker;
+use crate::local_sequencer::LocalSequencer;
+use crate::membership::member_client::{MemberRpc, MemberStatusResult};
+use crate::membership::member_dir::MemberDir;
+use crate::membership::member_list::{self, MemberConfig};
+use crate::state::{PlacementApplyResult, PlacementState, StoreRecord};
+use crate::state_machine::{PlacementReplica, PlacementRole, ProposeError, REGION};
+use crate::store_admin::StoreOrders;
+use crate::store_overview::{StoreOverview, VersionedAddresses};
+use crate::unsafe_recovery::inventory::InventoryCollector;
+
+/// How long a change waits for the previous one.
+const TURN_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Why the replicated state was not changed.
+#[derive(Debug, Error)]
+pub enum CommitError {
+    /// The operation was not committed, or its outcome is unknown.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// The state machine rejected it, or the previous change takes too long.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// What a leader has learned in its term. It is not replicated, because stores and proxies report everything again to the next leader.
+#[derive(Debug)]
+pub struct LeaderCache {
+    term: Term,
+    /// Which processes are alive.
+    pub liveness: LivenessTracker,
+    /// Where the regions are, and how they move.
+    pub dispatch: OperatorDispatcher,
+    /// A client is waiting until stores have dropped all history below this revision. 0: none has asked for that. Stores learn it from the
+    /// responses to their heartbeats. A client that still waits asks the next leader again.
+    pub drop_below: i64,
+    /// The load of the regions over time.
+    pub heat: HeatmapHistory,
+    /// Whether anything was ever written to a replica, according to the stores.
+    pub is_used: bool,
+    /// Valid after [`Self::refresh_overview`].
+    pub overview: StoreOverview,
+    addresses: VersionedAddresses,
+    /// What the stores hold, for recoveries.
+    pub inventory: InventoryCollector,
+    /// The process that has last registered for each store.
+    pub registered_lives: BTreeMap<StoreId, u64>,
+}
+
+impl LeaderCache {
+    /// Nothing is known yet. The cluster started with the regions `first`.
+    fn new(term: Term, setup: &DispatchConfig, first: Vec<Region>) -> Self {
+        let now = Instant::now();
+        Self {
+            term,
+            liveness: LivenessTracker::new(now),
+            dispatch: OperatorDispatcher::new(setup, first, now),
+            drop_below: 0,
+            heat: HeatmapHistory::default(),
+            is_used: false,
+            overview: StoreOverview::default(),
+            addresses: VersionedAddresses::default(),
+            inventory: InventoryCollector::default(),
+            registered_lives: BTreeMap::new(),
+        }
+    }
+
+    /// Looks at all stores, unless that was done a moment ago.
+    pub fn refresh_overview(&mut self, state: &PlacementState, now: Instant) {
+        if self.overview.is_valid(now) {
+            return;
+        }
+        self.overview = StoreOverview::of(state, &self.liveness, self.map(), now);
+        // Others may have to reach a removed store that is back.
+        let there = |record: &&StoreRecord| {
+            record.removed.is_none() || self.liveness.is_heartbeating(StoreId(record.store.id), now)
+        };
+        let stores = state.stores().filter(there).map(|record| &record.store);
+        let stores: Vec<(StoreId, &str)> = stores.map(|store| (StoreId(store.id), store.peer_addr.as_str())).collect();
+        self.addresses.set(&stores);
+    }
+
+    /// The stores whose addresses a process with the version `known` lacks, and its version afterwards. As of the last [`Self::refresh_overview`].
+    pub fn stores_since(&self, state: &PlacementState, known: u64) -> (Vec<Store>, u64) {
+        let records = self.addresses.since(known).into_iter().filter_map(|id| state.store(id));
+        (records.map(StoreRecord::as_seen).collect(), self.addresses.version())
+    }
+
+    pub fn map(&self) -> &RegionMap {
+        self.dispatch.planner().map()
+    }
+}
+
+/// Everything that the services of a member share.
+pub struct PlacementContext {
+    pub cluster_id: ClusterId,
+    pub member: u64,
+    /// The members from `--initial-cluster`, or those that the directory remembers.
+    pub founders: Vec<MemberConfig>,
+    /// Replicas that each region should have if there are enough stores.
+    pub replicas_max: usize,
+    pub has_peer_tls: bool,
+    /// The plan for the first regions.
+    pub plan: BootstrapPlan,
+    /// The initial configuration of the schedulers.
+    pub setup: DispatchConfig,
+    /// The replicated state.
+    pub replica: Arc<PlacementReplica>,
+    pub sequencer: Arc<LocalSequencer>,
+    /// What proxies and stores have reported about the last hour.
+    pub last_hour: LastHour,
+    /// Events, and how far replicas have been compared.
+    pub event_log: ClusterEventLog,
+    /// When this member was opened, in milliseconds since 1970.
+    pub opened_ms: u64,
+    pub orders: Arc<dyn StoreOrders>,
+    pub member_dir: MemberDir,
+    /// Whether this start has to make the member the only one. Set before other members can ask.
+    pub is_forced: AtomicBool,
+    /// The state that it had when this start made it the only member.
+    pub forced_from: OnceLock<StateSummary>,
+    /// Whether its log may lack entries that were committed, and it has not made up for them yet ([`crate::force_new_cluster`]).
+    pub has_lost_entries: watch::Sender<bool>,
+    /// The newest generation that its process has heard of.
+    pub generations: GenerationTracker,
+    /// Why it has to end, if placement has gone on without it.
+    pub left_behind: watch::Sender<Option<&'static str>>,
+    /// Asks the other members.
+    pub member_client: Arc<dyn MemberRpc>,
+    /// The raft host, once it is open.
+    pub host: OnceLock<Weak<Host>>,
+    /// Held while a member is being admitted or removed.
+    pub joining: tokio::sync::Mutex<()>,
+    /// See [`Self::lock_changes`].
+    changing: Arc<tokio::sync::Mutex<()>>,
+    /// Whether this member has been removed from the cluster.
+    pub removed: watch::Sender<bool>,
+    /// Whether it has taken part in the group since it was opened.
+    pub has_taken_part: watch::Sender<bool>,
+    /// A report has arrived that a new cluster, or an order in progress, may be waiting for.
+    pub auth_notifiers: Notify,
+    /// There may be orders to send.
+    pub work: Notify,
+    /// A recovery is under way, or fenced replicas wait for one.
+    pub recovering: Notify,
+    /// Changes of users and roles.
+    pub users: AuthNotifiers,
+    leader_cache: Mutex<LeaderCache>,
+    followers: Mutex<(Term, AuthFollowers)>,
+}
+
+impl PlacementContext {
+    /// The parts of a member that has not heard anything yet.
+    #[allow(clippy::too_many_arguments, reason = "each is a part of its own, and it is called in one place")]
+    pub fn new(
+        cluster_id: ClusterId,
+        member: u64,
+        founders: Vec<MemberConfig>,
+        replicas_max: usize,
+        has_peer_tls: bool,
+        plan: BootstrapPlan,
+        setup: DispatchConfig,
+        replica: Arc<PlacementReplica>,
+        sequencer: Arc<LocalSequencer>,
+        orders: Arc<dyn StoreOrders>,
+        member_dir: MemberDir,
+        others: Arc<dyn MemberRpc>,
+        generations: GenerationTracker,
+    ) -> Self {
+        let leader_cache = LeaderCache::new(Term::INVALID, &setup, Vec::new());
+        Self {
+            cluster_id,
+            member,
+            founders,
+            replicas_max,
+            has_peer_tls,
+            plan,
+            setup,
+            replica,
+            sequencer,
+            last_hour: LastHour::default(),
+            event_log: ClusterEventLog::default(),
+            opened_ms: world::unix_ms(),
+            orders,
+            member_dir,
+            is_forced: AtomicBool::default(),
+            forced_from: OnceLock::new(),
+            has_lost_entries: watch::Sender::default(),
+            generations,
+            left_behind: watch::Sender::default(),
+            member_client: others,
+            host: OnceLock::new(),
+            joining: tokio::sync::Mutex::default(),
+            changing: Arc::default(),
+            removed: watch::Sender::default(),
+            has_taken_part: watch::Sender::default(),
+            auth_notifiers: Notify::new(),
+            work: Notify::new(),
+            recovering: Notify::new(),
+            users: AuthNotifiers::default(),
+            leader_cache: Mutex::new(leader_cache),
+            followers: Mutex::new((Term::INVALID, AuthFollowers::new(Term::INVALID, Instant::now()))),
+        }
+    }
+
+    /// All members that have been started at least once: from the roll, if there is one.
+    pub fn members(&self) -> Vec<MemberConfig> {
+        self.replica.read(|state| member_list::members(state.member_list())).unwrap_or_else(|| self.founders.clone())
+    }
+
+    /// Whether a member is a learner: it receives the log, but must not get a vote.
+    pub fn is_learner(&self, member: u64) -> bool {
+        self.replica.read(|state| state.listed_member(member).is_some_and(|member| member.learner))
+    }
+
+    /// The group's peer that is in this directory at the moment.
+    pub fn peer(&self) -> Option<PeerHandle> {
+        self.host.get()?.upgrade()?.handle(REGION)
+    }
+
+    /// The generation of this member's copy of the state.
+    pub fn generation(&self) -> Generation {
+        self.replica.read(PlacementState::generation)
+    }
+
+    /// Whether placement's group was recovered without the copy that this member has. It then takes no part in anything (rule G3).
+    pub fn is_outdated(&self) -> bool {
+        let is_past =
+            |state: &PlacementState| state.cluster_id().is_valid() && self.generations.is_past(state.generation());
+        self.replica.read(is_past) && self.peer().is_some()
+    }
+
+    /// Whether it may act as the leader if it is elected.
+    pub fn may_lead(&self) -> bool {
+        !*self.has_lost_entries.borrow() && !self.is_outdated()
+    }
+
+    /// The id of the local peer, if it is a voter, or a learner that should be one, as far as it knows.
+    pub fn active_peer_id(&self, host: &Host) -> Option<u64> {
+        let voter = host.handle(REGION).map(|handle| handle.peer()).filter(|peer| !peer.learner).map(|peer| peer.id);
+        let learner = || host.handle(REGION).map(|handle| handle.peer().id).filter(|_| self.is_learner(self.member));
+        voter.or_else(learner).filter(|_| !self.is_outdated())
+    }
+
+    /// Whether the group's leader is this member, or has just answered it. A follower that hears nobody holds no election, so it still
+    /// names a leader that is gone.
+    pub fn hears_leader(&self) -> bool {
+        let Some(host) = self.host.get().and_then(Weak::upgrade) else { return false };
+        let leader = host.handle(REGION).and_then(|handle| handle.leader());
+        leader.is_some_and(|leader| leader.store_id == self.member || host.is_responsive(leader.store_id))
+    }
+
+    /// What this member tells other members about itself.
+    pub fn own_status(&self) -> MemberResponse {
+        let peer_id = self.peer().map_or(0, |handle| handle.peer().id);
+        let has_leader = self.peer().is_some_and(|handle| !handle.peer().learner) && self.hears_leader();
+        let host = self.host.get().and_then(Weak::upgrade);
+        let takes_part = host.as_ref().is_some_and(|host| self.active_peer_id(host).is_some());
+        let log = host.and_then(|host| host.all_replicas(Duration::MAX).pop()).unwrap_or_default();
+        MemberResponse {
+            peer_id,
+            knows_users: true,
+            knows_roll: true,
+            knows_recovery: true,
+            knows_pieces: true,
+            knows_readmission: true,
+            generation: self.generation().0,
+            log_term: log.term,
+            log_index: log.last_index,
+            given_up: self.replica.read(|state| state.given_up().map(|record| record.store.id).collect()),
+            takes_part,
+            has_leader,
+            leader: self.peer().and_then(|handle| handle.leader()).map_or(0, |leader| leader.store_id),
+            is_forced: self.is_forced.load(Ordering::Relaxed),
+            recent_crashes: crashes::recent(),
+            ..self.member_dir.status()
+        }
+    }
+
+    /// What another member says about itself, or why there is no answer.
+    pub async fn fetch_member_status(&self, member: u64) -> MemberStatusResult {
+        let known = self.members().into_iter().find(|known| known.id == member && known.id != self.member);
+        let member = known.ok_or_else(|| format!("{member:016x} is not another member of the cluster"))?;
+        self.member_client.get_status(&member).await
+    }
+
+    /// Checks that every other member that answers supports an entry: those before 0.3.0 stop at one that they do not know.
+    ///
+    /// # Errors
+    /// Which member to upgrade.
+    pub async fn members_know(&self, entry: fn(&MemberResponse) -> bool) -> Result<(), String> {
+        for member in self.members().into_iter().filter(|member| member.id != self.member) {
+            if self.fetch_member_status(member.id).await.is_ok_and(|says| !entry(&says)) {
+                return Err(format!("{} runs an older version: upgrade it first", member.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// The term in which this member leads, if it has the lease for it.
+    pub fn leader_term(&self) -> Option<Term> {
+        let handle = self.replica.handle()?;
+        let PlacementRole::Leads(term) = *self.replica.role().borrow() else { return None };
+        (handle.lease(term) && self.may_lead()).then_some(term)
+    }
+
+    /// Whether this member still leads in `term`, as far as it knows.
+    pub fn leads(&self, term: Term) -> bool {
+        *self.replica.role().borrow() == PlacementRole::Leads(term)
+    }
+
+    /// The header of an answer, and the term in which this member leads. Without the leader lease the header is a refusal.
+    pub fn header(&self) -> (PlacementHeader, Option<Term>) {
+        let (cluster_id, generation) = (self.cluster_id.0, self.generation().0);
+        let header = PlacementHeader { cluster_id, member: self.member, generation, ..Default::default() };
+        match self.leader_term() {
+            Some(term) => (PlacementHeader { leader: self.member, ..header }, Some(term)),
+            None => {
+                let leader = self.leader().unwrap_or_default();
+                (PlacementHeader { not_leader: self.leader_addr(), leader, refused: true, ..header }, None)
+            }
+        }
+    }
+
+    /// The leader, if that is another member and known.
+    fn leader(&self) -> Option<u64> {
+        let leader = self.replica.handle().and_then(|handle| handle.leader()).map(|peer| peer.store_id);
+        leader.filter(|member| *member != self.member)
+    }
+
+    /// The address of the other member that leads; empty if there is none or it is unknown.
+    pub fn leader_addr(&self) -> String {
+        self.leader().map(|member| self.addr_of(member)).unwrap_or_default()
+    }
+
+    pub fn addr_of(&self, member: u64) -> String {
+        let known = self.members().into_iter().find(|known| known.id == member);
+        known.map(|known| self.member_client.addr_of(&known)).unwrap_or_default()
+    }
+
+    /// The current addresses of all members.
+    pub fn addresses(&self) -> Vec<String> {
+        self.members().iter().map(|member| self.member_client.addr_of(member)).collect()
+    }
+
+    /// The addresses of stores that were given up, unless other stores have them now.
+    pub fn given_up_addresses(&self) -> Vec<String> {
+        self.replica.read(|state| {
+            let is_free = |addr: &String| state.present_stores().all(|record| record.store.peer_addr != *addr);
+            state.given_up().map(|record| record.store.peer_addr.clone()).filter(is_free).collect()
+        })
+    }
+
+    /// Whether a member or a store of the cluster has this address.
+    pub fn has_process_at(&self, address: &str) -> bool {
+        self.addresses().iter().any(|known| known == address)
+            || self.replica.read(|state| state.present_stores().any(|record| record.store.peer_addr == address))
+    }
+
+    /// What the leader of `term` has learned. Everything from earlier terms is forgotten. Only for work on the thread of
+    /// [`crate::planning_thread`]: any other thread may have to wait for long.
+    pub fn leader_cache(&self, term: Term) -> MutexGuard<'_, LeaderCache> {
+        let mut leader_cache = self.leader_cache.lock();
+        if leader_cache.term < term {
+            let first = self.replica.read(|state| state.first_regions().cloned().collect::<Vec<_>>());
+            *leader_cache = LeaderCache::new(term, &self.setup, first);
+            // Starts the wait for what earlier leaders have granted, even if no proxy asks.
+            drop(self.followers(term));
+        }
+        leader_cache.liveness.note_running(Instant::now());
+        leader_cache
+    }
+
+    /// Which version of users and roles each proxy uses, as the leader of `term` knows. Proxies stop serving if they wait for this, so it
+    /// is not part of [`Self::leader_cache`]. Callers that need both lock this one last.
+    pub fn followers(&self, term: Term) -> MappedMutexGuard<'_, AuthFollowers> {
+        let mut followers = self.followers.lock();
+        if followers.0 < term {
+            *followers = (term, AuthFollowers::new(term, Instant::now()));
+        }
+        MutexGuard::map(followers, |known| &mut known.1)
+    }
+
+    /// Updates the schedulers' view from the replicated state.
+    pub fn resync(&self, term: Term) {
+        let mut guard = self.leader_cache(term);
+        let leader_cache = &mut *guard;
+        self.replica.read(|state| leader_cache.dispatch.sync(state, &leader_cache.liveness, &self.setup.defaults));
+    }
+
+    /// Every store that has joined and is not removed.
+    pub fn stores(&self) -> Vec<Store> {
+        let there = |record: &&StoreRecord| record.removed.is_none();
+        self.replica.read(|state| state.stores().filter(there).map(StoreRecord::as_seen).collect())
+    }
+
+    pub fn store(&self, id: StoreId) -> Option<Store> {
+        self.record(id).filter(|record| record.removed.is_none()).map(|record| record.as_seen())
+    }
+
+    /// The record of a store, even if it was removed.
+    pub fn record(&self, id: StoreId) -> Option<StoreRecord> {
+        self.replica.read(|state| state.store(id).cloned())
+    }
+
+    /// Allocates `count` ids from the cluster's counter. Returns the first one.
+    pub async fn allocate(&self, term: Term, count: u64) -> Result<u64, CommitError> {
+        match self.commit(term, Op::AllocateIds(AllocateIds { count })).await? {
+            PlacementApplyResult::Ids(first) => Ok(first),
+            other => Err(CommitError::Refused(format!("the request for ids returned {other:?}"))),
+        }
+    }
+
+    /// Waits until the previous change that administrators requested has been decided. Whatever a change depends on must be checked after
+    /// this, not before: two changes that are possible alone may not be possible together. Then it is committed with
+    /// [`Self::commit_locked`].
+    ///
+    /// # Errors
+    /// The previous change takes too long.
+    pub async fn lock_changes(&self) -> Result<OwnedMutexGuard<()>, String> {
+        timeout(TURN_WAIT_MAX, Arc::clone(&self.changing).lock_owned()).await.map_err(|_| {
+            "the placement group has not committed the previous change yet; is a majority of its members up?".to_owned()
+        })
+    }
+
+    /// Like [`Self::commit`]. `turn` comes from [`Self::lock_changes`], and is released when the group has decided, even if the caller has stopped
+    /// waiting. Otherwise the next change would be based on a state without this one, and undo it.
+    pub async fn commit_locked(
+        &self,
+        turn: OwnedMutexGuard<()>,
+        term: Term,
+        op: Op,
+    ) -> Result<PlacementApplyResult, CommitError> {
+        let (sender, receiver) = oneshot::channel();
+        let decided = move |result| {
+            drop(turn);
+            _ = sender.send(result);
+        };
+        self.replica.propose_then(term, op, Box::new(decided));
+        check_applied(receiver.await.unwrap_or(Err(ProposeError::Unknown))?)
+    }
+
+    /// Commits and applies `op`.
+    pub async fn commit(&self, term: Term, op: Op) -> Result<PlacementApplyResult, CommitError> {
+        check_applied(self.replica.propose(term, op).await?)
+    }
+
+    /// Binds the id of a store to its directory, before the store saves the id or gets a peer. From then on, a store that returns with an
+    /// empty directory gets a new one.
+    pub async fn bind_id(&self, term: Term, id: StoreId) -> Result<(), CommitError> {
+        let Some(binding) = self.binding(id) else { return Ok(()) };
+        self.commit(term, binding).await.map(drop)
+    }
+
+    /// The command that binds the id of a store; `None` if it is bound.
+    pub fn binding(&self, id: StoreId) -> Option<Op> {
+        let is_bound = self.replica.read(|state| state.store(id).is_some_and(|record| record.held_peers));
+        (!is_bound).then_some(Op::HoldPeers(HoldPeers { store_id: id.0 }))
+    }
+}
+
+fn check_applied(applied: PlacementApplyResult) -> Result<PlacementApplyResult, CommitError> {
+    match applied {
+        PlacementApplyResult::Refused(why) => Err(CommitError::Refused(why)),
+        applied => Ok(applied),
+    }
+}

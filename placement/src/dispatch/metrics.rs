@@ -1,0 +1,109 @@
+//! Metrics of placement's leader about regions, stores, moves and backups. Gauges are set to 0 when it stops leading.
+
+use braid_common::backup_status::BackupTracker;
+use braid_planner::{By, Kind, StoreState, StoreView, Tally};
+use braid_world::world;
+use metrics::{counter, gauge};
+use tokio::time::Instant;
+
+use super::OperatorDispatcher;
+
+/// `replaced`: the store is unresponsive, and another one has its name.
+const STORE_STATES: [&str; 5] = ["up", "disconnected", "down", "replaced", "removed"];
+const REGION_STATES: [&str; 4] = ["known", "leaderless", "unwell", "replicas-off"];
+
+/// Backups that [`BackupTracker::late`] names.
+const LATE: &str = "braid_placement_backups_late";
+/// The newest moment that any backup has, in seconds since 1970; 0 if none is known.
+const NEWEST: &str = "braid_placement_last_backup_timestamp_seconds";
+const KEYS: &str = "braid_placement_keys";
+
+pub struct SchedulingMetrics(());
+
+impl SchedulingMetrics {
+    pub fn new() -> Self {
+        Self(())
+    }
+
+    /// Updates the metrics. Must be called about once a second.
+    pub fn set(&self, dispatch: &mut OperatorDispatcher, backups: &BackupTracker, now: Instant) {
+        gauge!(LATE).set(backups.late(now).count() as f64);
+        let newest = backups.newest(now).map_or(0, |ago| world::unix_ms().saturating_sub(ago.as_millis() as u64));
+        gauge!(NEWEST).set((newest / 1_000) as f64);
+        let (map, operators) = (dispatch.planner.map(), dispatch.planner.operators());
+        gauge!(KEYS).set(map.index().keys as f64);
+        for (by, name) in wanting() {
+            let count = operators.active().filter(|operator| operator.plan.by == by).count();
+            gauge!("braid_placement_operators", "by" => name).set(count as f64);
+        }
+        let replaced = &dispatch.planner.config().namesakes.replaced;
+        let name = |store: &StoreView| match replaced.contains_key(&store.id) {
+            true => "replaced",
+            false => name(&store.state),
+        };
+        for state in STORE_STATES {
+            let count = map.stores().filter(|store| name(store) == state).count();
+            gauge!("braid_placement_stores", "state" => state).set(count as f64);
+        }
+        let right = dispatch.settings.config.replicas;
+        let off = map.index().by_voters.iter().filter(|(voters, _)| **voters != right).map(|(_, set)| set.len());
+        let off = off.sum::<usize>().saturating_sub(operators.with_extra_voters(map, right));
+        // Until the leader is ready, the regions without a report may be fine.
+        let unheard = dispatch.ready().ok().and_then(|()| map.gaps(|id| map.region(id).is_none()));
+        let leaderless = map.leaderless().count() + unheard.map_or(0, |gaps| gaps.count);
+        let counts = [map.known(), leaderless, map.lacking(right, dispatch.now_ms()), off];
+        for (state, count) in REGION_STATES.into_iter().zip(counts) {
+            gauge!("braid_placement_regions", "state" => state).set(count as f64);
+        }
+        let tally = operators.tally().clone();
+        count(&dispatch.counted, &tally);
+        dispatch.counted = tally;
+    }
+}
+
+impl Drop for SchedulingMetrics {
+    fn drop(&mut self) {
+        [LATE, NEWEST, KEYS].into_iter().for_each(|name| gauge!(name).set(0.0));
+        wanting().for_each(|(_, name)| gauge!("braid_placement_operators", "by" => name).set(0.0));
+        STORE_STATES.into_iter().for_each(|state| gauge!("braid_placement_stores", "state" => state).set(0.0));
+        REGION_STATES.into_iter().for_each(|state| gauge!("braid_placement_regions", "state" => state).set(0.0));
+    }
+}
+
+fn wanting() -> impl Iterator<Item = (By, &'static str)> {
+    Kind::ALL.into_iter().map(|kind| (By::Scheduler(kind), kind.name())).chain([(By::Admin, "admin")])
+}
+
+fn name(state: &StoreState) -> &'static str {
+    match state {
+        StoreState::Up => "up",
+        StoreState::Disconnected { .. } => "disconnected",
+        StoreState::Down { .. } => "down",
+        StoreState::Removed => "removed",
+    }
+}
+
+type Count = fn(&Tally) -> u64;
+
+/// Adds what has changed since the last call.
+fn count(before: &Tally, now: &Tally) {
+    for (by, name) in wanting() {
+        for how in ["done", "failed", "cancelled", "replaced"] {
+            let of = |tally: &Tally| tally.ended.get(&(by, how)).copied().unwrap_or(0);
+            if of(now) > of(before) {
+                counter!("braid_placement_operators_ended_total", "by" => name, "end" => how)
+                    .increment(of(now) - of(before));
+            }
+        }
+    }
+    let moves: [(&'static str, Count); 4] = [
+        ("replica", |tally| tally.copies),
+        ("leader", |tally| tally.transfers),
+        ("split", |tally| tally.splits),
+        ("merge", |tally| tally.merges),
+    ];
+    for (what, of) in moves {
+        counter!("braid_placement_moves_total", "what" => what).increment(of(now) - of(before));
+    }
+    counter!("braid_placement_moved_bytes_total").increment(now.copied_bytes - before.copied_bytes);
+}

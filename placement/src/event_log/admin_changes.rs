@@ -1,0 +1,64 @@
+//! Makes events of what administrators have changed. They are recorded at once: a change may move placement's leader.
+
+use braid_planner::zones::EVICT_LABEL;
+use braid_proto::alarm::{UNFINISHED_MOVE, UNFINISHED_RESTORE};
+use braid_proto::etcd::etcdserverpb::AlarmType;
+use braid_proto::id::{StoreId, Term};
+use braid_proto::pb::cluster_event::Kind;
+use braid_proto::pb::{ClusterEvent, RaisedAlarm, SetScheduling, SetStore};
+
+use super::{ClusterEventLog, event, store_event};
+
+pub fn store_set(event_log: &ClusterEventLog, term: Term, name: &str, set: &SetStore) {
+    let id = StoreId(set.store_id);
+    let name = id.with_name(name);
+    let record = |kind, text: String| event_log.record(store_event(term, kind, id), || text);
+    let how = |has_begun| if has_begun { "has started" } else { "was stopped" };
+    if let Some(has_begun) = set.drain {
+        record(Kind::StoreDrain, format!("the drain of {name} {}", how(has_begun)));
+    }
+    for (label, value) in &set.labels {
+        if label == EVICT_LABEL.0 {
+            let how = how(value == EVICT_LABEL.1);
+            record(Kind::StoreEviction, format!("the eviction of the leaders of {name} {how}"));
+        } else {
+            record(Kind::Setting, format!("the label {label} of {name} {}", set_to(value)));
+        }
+    }
+    if let Some(weight) = set.weight {
+        record(Kind::Setting, format!("the weight of {name} was set to {weight}"));
+    }
+}
+
+pub fn scheduling_set(event_log: &ClusterEventLog, term: Term, set: &SetScheduling) {
+    let record = |text: String| event_log.record(event(term, Kind::Setting), || text);
+    for (names, what) in [(&set.pause, "paused"), (&set.resume, "resumed")] {
+        if !names.is_empty() {
+            record(format!("schedulers were {what}: {}", names.join(", ")));
+        }
+    }
+    for (name, value) in &set.settings {
+        record(format!("the setting {name} {}", set_to(value)));
+    }
+}
+
+/// Records the alarms that were raised or disarmed.
+pub fn alarms_set(event_log: &ClusterEventLog, term: Term, before: &[RaisedAlarm], after: &[RaisedAlarm]) {
+    let raised = after.iter().filter(|alarm| !before.contains(alarm)).map(|alarm| (alarm, true));
+    let lowered = before.iter().filter(|alarm| !after.contains(alarm)).map(|alarm| (alarm, false));
+    for (alarm, is_raised) in raised.chain(lowered) {
+        let name = AlarmType::try_from(alarm.kind).unwrap_or_default().as_str_name();
+        let what = if is_raised { "raised" } else { "disarmed" };
+        let text = || match (*alarm == UNFINISHED_RESTORE, is_raised) {
+            (true, true) => "a restore has closed the cluster".to_owned(),
+            (true, false) => "a restore has opened the cluster".to_owned(),
+            _ if *alarm == UNFINISHED_MOVE => format!("the alarm {name} of a migration was {what}"),
+            _ => format!("the alarm {name} was {what}"),
+        };
+        event_log.record(ClusterEvent { is_warning: is_raised, ..event(term, Kind::Alarm) }, text);
+    }
+}
+
+fn set_to(value: &str) -> String {
+    if value.is_empty() { "was reset".to_owned() } else { format!("was set to {value}") }
+}

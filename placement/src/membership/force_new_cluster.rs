@@ -1,0 +1,498 @@
+//! `--force-new-cluster`: a member whose group has lost its majority for good becomes the only member.
+//!
+//! 1. The request is a file in the member's directory. So if the flag is never removed, it has no effect a second time. A start without the
+//!    flag withdraws it.
+//! 2. Nothing happens if this member and those that respond are a majority, if one of them knows a leader, has the same request, or has a
+//!    newer log (rule G1). A member reports its request before it asks the others, so of two members at least one learns of the other's.
+//! 3. The member notes in its directory that entries are lost, and takes its log as the truth (`braid_host`'s `force`). `ACCEPT-LOSS` leaves
+//!    the same note.
+//! 4. A leader with that note answers nobody until it has made up for the lost entries (`compensate_loss`). A crash before that only repeats it.
+//!    A follower with that note has its leader do so (`report_loss`): it may have been elected without those entries.
+//! 5. Other servers rejoin as long as their stores are not given up (`membership::stale_member`, `membership::join`).
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use braid_common::generation::Generation;
+use braid_host::{Host, PeerHandle, RECOVERY_JUMP};
+use braid_proto::alarm;
+use braid_proto::id::{StoreId, Term};
+use braid_proto::pb::cluster_event::Kind;
+use braid_proto::pb::placement_command::Op;
+use braid_proto::pb::{AllocateIds, HoldPeers, JoinRequest, MemberResponse, OpenWindow, RegionEpoch, Roll};
+use braid_world::backoff::Backoff;
+use braid_world::{durable, sabotage, world};
+use futures::future::join_all;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::{change, lost_changes};
+use crate::context::{CommitError, PlacementContext};
+use crate::error::PlacementError;
+use crate::event_log::event;
+use crate::membership::member_list::MemberConfig;
+use crate::sequencer::SKIPPED;
+use crate::state::{IDS_MAX, PlacementState};
+use crate::state_machine::REGION;
+
+/// Contains [`WANTED`] or [`DONE`].
+const FILE: &str = "FORCE-NEW-CLUSTER";
+const WANTED: &str = "wanted\n";
+const DONE: &str = "done\n";
+const REMOVED: &str = "this member has been removed from the cluster";
+/// The note that entries are lost. Empty.
+const LOST: &str = "ENTRIES-LOST";
+/// A person has the host go on with a damaged log by this file, which the host removes.
+const ACCEPT_LOSS: &str = "ACCEPT-LOSS";
+/// Far more sequencers than can have started in the part of a log that a disk loses.
+const EPOCHS_LOST: u64 = 1_000;
+/// Generations count the seconds from here, in November 2023, so that epochs stay exact in JSON.
+const SECONDS_FROM: u64 = 1_700_000_000;
+/// So many members can begin different generations in one second.
+const RANKS: u64 = 8;
+/// The other members are asked for this many election timeouts, because they may be starting too.
+const LISTENS: u32 = 5;
+/// After so many attempts to lead, the member starts anyway, and campaigns by itself later.
+const CAMPAIGNS_MAX: u32 = 100;
+/// Pause between two checks, and between two attempts.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Pause between two reports of a loss. A leader of 0.2.0 never takes one.
+const REPORT_BACKOFF: Backoff = Backoff::from_millis(10, 10_000);
+
+/// Requests that the member in `dir` becomes the only one of its group at its next start. Returns whether it will: not if that has already
+/// happened since the last call of [`clear_request`].
+///
+/// # Errors
+/// The directory cannot be read or written.
+pub fn record_request(dir: &Path) -> io::Result<bool> {
+    if read(dir)?.as_deref() == Some(DONE) {
+        return Ok(false);
+    }
+    write(dir, WANTED)?;
+    Ok(true)
+}
+
+/// The flag is no longer set. A request that was rejected or interrupted is withdrawn, and one that was fulfilled can be made again.
+///
+/// # Errors
+/// The directory cannot be read or written.
+pub fn clear_request(dir: &Path) -> io::Result<()> {
+    match read(dir)?.as_deref() {
+        Some(_) => fs::remove_file(dir.join(FILE)).and_then(|()| durable::sync_dir(dir)),
+        None => Ok(()),
+    }
+}
+
+fn read(dir: &Path) -> io::Result<Option<String>> {
+    match fs::read_to_string(dir.join(FILE)) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn unusable(dir: &Path, error: &io::Error) -> PlacementError {
+    PlacementError::Data(format!("{FILE} or {LOST} in {}: {error}", dir.display()))
+}
+
+/// From now on the member reports its request, if there is one, and knows whether entries are lost. Must be called before its host opens.
+///
+/// # Errors
+/// The directory cannot be read or written.
+pub(crate) fn announce(shared: &PlacementContext) -> Result<(), PlacementError> {
+    let dir = shared.member_dir.dir();
+    let is_forced = read(dir).map_err(|error| unusable(dir, &error))?.as_deref() == Some(WANTED);
+    shared.is_forced.store(is_forced, Ordering::Relaxed);
+    // It may be the only member already, which leads as soon as it opens.
+    shared.has_lost_entries.send_replace(is_forced);
+    if dir.join(ACCEPT_LOSS).exists() || dir.join(LOST).exists() {
+        note_loss(shared)?;
+    }
+    Ok(())
+}
+
+fn note_loss(shared: &PlacementContext) -> Result<(), PlacementError> {
+    let dir = shared.member_dir.dir();
+    durable::replace(dir, LOST, &format!("{LOST}.tmp"), b"").map_err(|error| unusable(dir, &error))?;
+    shared.has_lost_entries.send_replace(true);
+    Ok(())
+}
+
+/// Removes the note that entries are lost: a leader has made up for them.
+fn clear_loss_marker(shared: &PlacementContext) {
+    let dir = shared.member_dir.dir();
+    if dir.join(LOST).exists()
+        && let Err(error) = fs::remove_file(dir.join(LOST)).and_then(|()| durable::sync_dir(dir))
+    {
+        tracing::warn!(%error, file = LOST, "cannot remove this file, so the next start skips revisions again");
+    }
+    shared.has_lost_entries.send_replace(false);
+}
+
+/// Fulfils the announced request, if there is one, before anything relies on the member. Breaks if `stop` has come while it asked the
+/// others. After that the request is fulfilled regardless, or the operator could not tell whether it was.
+///
+/// # Errors
+/// The group has its majority, or the member has no replica of it, or the directory cannot be read or written.
+pub(crate) async fn execute_request(
+    shared: &PlacementContext,
+    host: &Host,
+    stop: impl Future<Output = ()>,
+) -> Result<ControlFlow<()>, PlacementError> {
+    if !shared.is_forced.load(Ordering::Relaxed) {
+        return Ok(ControlFlow::Continue(()));
+    }
+    let refused = |why: &str| PlacementError::RecoveryRefused(why.to_owned());
+    let handle = host.handle(REGION).ok_or_else(|| {
+        refused("this member has no placement data; use a member that has it, or create a new cluster from a backup")
+    })?;
+    if !is_alone(&handle) {
+        // The others may still elect it.
+        shared.has_lost_entries.send_replace(shared.member_dir.dir().join(LOST).exists());
+        tokio::select! {
+            biased;
+            () = stop => return Ok(ControlFlow::Break(())),
+            heard = probe_members(shared, host, &handle) => heard.map_err(|why| refused(&why))?,
+        }
+        if shared.members().iter().all(|member| member.id != shared.member) {
+            return Err(refused(REMOVED));
+        }
+        if let Some(summary) = lost_changes::summary(shared) {
+            shared.forced_from.get_or_init(|| summary);
+        }
+        note_loss(shared)?;
+        become_sole_member(shared, &handle).await.map_err(|why| refused(&why))?;
+    }
+    _ = shared.has_lost_entries.subscribe().wait_for(|has_lost| !has_lost).await;
+    tracing::warn!(
+        "this member is now the only one of the placement group; keep all surviving servers running with their data directories so that \
+         they rejoin"
+    );
+    let dir = shared.member_dir.dir();
+    write(dir, DONE).map_err(|error| unusable(dir, &error))?;
+    shared.is_forced.store(false, Ordering::Relaxed);
+    Ok(ControlFlow::Continue(()))
+}
+
+/// Whether the member is the only one of its group. An earlier start may have ended right after that was decided. Then the decision is in
+/// the log, and is applied in a moment.
+fn is_alone(handle: &PeerHandle) -> bool {
+    handle.region().peers.len() == 1
+}
+
+/// Asks the other members for a while. Fails as soon as their answers forbid the request.
+pub(crate) async fn probe_members(shared: &PlacementContext, host: &Host, handle: &PeerHandle) -> Result<(), String> {
+    let begun = Instant::now();
+    while !is_alone(handle) && begun.elapsed() < host.election_max() * LISTENS {
+        let voters = handle.region().peers.iter().filter(|peer| !peer.learner).map(|peer| peer.store_id).collect();
+        let ask = |member: MemberConfig| async move {
+            Some((shared.fetch_member_status(member.id).await.ok()?, member.name))
+        };
+        let others = shared.members().into_iter().filter(|member| member.id != shared.member);
+        let answers: Vec<_> = join_all(others.map(ask)).await.into_iter().flatten().collect();
+        if let Some(why) = rejection_reason(&shared.own_status(), &voters, &answers).filter(|_| !is_alone(handle)) {
+            return Err(why);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    Ok(())
+}
+
+/// Why the member that says `me` must not continue alone. `answers` are those of other members, with their names.
+fn rejection_reason(
+    me: &MemberResponse,
+    voters: &BTreeSet<u64>,
+    answers: &[(MemberResponse, String)],
+) -> Option<String> {
+    let own = me.member_id;
+    // A follower still names a leader that has been restarted, and does not lead any more.
+    let denies = |id: u64| id == own || answers.iter().any(|(says, _)| says.member_id == id && !says.has_leader);
+    if let Some((_, name)) = answers.iter().find(|(says, _)| says.has_leader && !denies(says.leader)) {
+        return Some(format!("the cluster has quorum, and {name} knows its leader; start without the flag"));
+    }
+    if let Some((_, name)) = answers.iter().find(|(says, _)| says.is_forced) {
+        return Some(format!("{name} was started with this flag too, and only one member may have it"));
+    }
+    let up = answers.iter().filter(|(says, _)| says.takes_part && voters.contains(&says.member_id));
+    let up: Vec<&str> = up.map(|(_, name)| name.as_str()).collect();
+    let votes = up.len() + usize::from(voters.contains(&own));
+    if votes * 2 > voters.len() {
+        return Some(format!("the cluster has quorum with {}; start without the flag", up.join(", ")));
+    }
+    sabotage!(G1, return None);
+    let copies = || answers.iter().filter(|(says, _)| says.peer_id != 0);
+    if let Some((_, name)) = copies().find(|(says, _)| says.generation == 0) {
+        return Some(format!("{name} runs an older version, which does not report its log position: upgrade it first"));
+    }
+    let age = |says: &MemberResponse| (says.generation, says.log_term, says.log_index);
+    let (_, name) = copies().filter(|(says, _)| age(says) > age(me)).max_by_key(|(says, _)| age(says))?;
+    Some(format!(
+        "{name} has a newer log, so changes of users and settings could be lost: start {name} with the flag, and this \
+         member without it"
+    ))
+}
+
+async fn become_sole_member(shared: &PlacementContext, handle: &PeerHandle) -> Result<(), String> {
+    while !is_alone(handle) {
+        let conf_ver = handle.region().region_epoch().conf_ver + RECOVERY_JUMP;
+        let (sender, receiver) = oneshot::channel();
+        let epoch = RegionEpoch { conf_ver, version: 0 };
+        handle.unsafe_recover(epoch, Box::new(move |ended| _ = sender.send(ended)));
+        match receiver.await {
+            Ok(Ok(())) => break,
+            ended => tracing::info!(?ended, "--force-new-cluster is pending: the group still has other members"),
+        }
+        if shared.peer().is_none() {
+            return Err(REMOVED.to_owned());
+        }
+        if !is_alone(handle) && shared.hears_leader() {
+            return Err("the cluster has quorum; start without the flag".to_owned());
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    campaign(handle).await;
+    Ok(())
+}
+
+/// Campaigns until the member leads. The first attempt may come before raft has learned that the member is alone, and is dropped then.
+/// Without another one, the member would wait for half a minute.
+async fn campaign(handle: &PeerHandle) {
+    for _ in 0..CAMPAIGNS_MAX {
+        handle.campaign();
+        tokio::time::sleep(PAUSE).await;
+        if handle.leader().is_some() {
+            return;
+        }
+    }
+    tracing::info!("this member is not the leader yet; it will campaign again within 30 s");
+}
+
+/// If entries are lost, the leader of `term` makes up for them, and only then begins to work. The only member also begins a generation.
+pub(crate) async fn compensate_loss(shared: &PlacementContext, term: Term) {
+    // If it has joined a recovered leader of 0.2.0, only its state knows the generation that callers will ask for.
+    shared.generations.observe(shared.generation());
+    if !*shared.has_lost_entries.borrow() {
+        return;
+    }
+    shared.sequencer.step_down(term, String::new());
+    while let Err(error) = commit_entries(shared, term).await {
+        tracing::warn!(%error, "failed to recover from lost placement log entries; will retry");
+        tokio::time::sleep(PAUSE * 10).await;
+    }
+    shared.generations.observe(shared.generation());
+    clear_loss_marker(shared);
+    if shared.leads(term) && shared.may_lead() {
+        shared.sequencer.begin(term);
+    }
+}
+
+/// Starts the sequencer of `term` after each loss, and makes up for those that followers report, for as long as it is polled.
+pub(crate) async fn keep_compensating(shared: &PlacementContext, term: Term) {
+    loop {
+        await_store_reports(shared, term).await;
+        _ = shared.has_lost_entries.subscribe().wait_for(|has_lost| *has_lost).await;
+        compensate_loss(shared, term).await;
+    }
+}
+
+/// The leader takes a follower's loss for its own. Returns when that is made up for.
+pub(crate) async fn compensate_for_another(shared: &PlacementContext) {
+    shared.has_lost_entries.send_replace(true);
+    _ = shared.has_lost_entries.subscribe().wait_for(|has_lost| !has_lost).await;
+}
+
+/// If entries are lost, asks `leader` to make up for them until it has.
+pub(crate) async fn report_loss(shared: &PlacementContext, leader: Option<u64>) {
+    let mut backoff = REPORT_BACKOFF;
+    // A request to continue alone is rejected beside a leader.
+    while *shared.has_lost_entries.borrow() && !shared.is_forced.load(Ordering::Relaxed) {
+        if let Some(leader) = super::others(shared).into_iter().find(|member| Some(member.id) == leader) {
+            let (cluster_id, member_id) = (shared.cluster_id.0, shared.member);
+            // With the id of its peer, a leader of 0.2.0 changes nothing.
+            let peer_id = shared.peer().map_or(0, |handle| handle.peer().id);
+            let request = JoinRequest { cluster_id, member_id, peer_id, has_lost: true, ..Default::default() };
+            if peer_id != 0
+                && shared.member_client.join(&leader, request).await.is_some_and(|answer| answer.is_made_up_for)
+            {
+                return clear_loss_marker(shared);
+            }
+        }
+        tokio::time::sleep(backoff.advance()).await;
+    }
+}
+
+async fn commit_entries(shared: &PlacementContext, term: Term) -> Result<(), CommitError> {
+    let is_alone = shared.peer().is_some_and(|handle| is_alone(&handle));
+    sabotage!(
+        G2,
+        if shared.members().len() == 1 {
+            return Ok(());
+        }
+    );
+    let members = shared.members();
+    let rank = shared.peer().map_or(0, |handle| handle.peer().id);
+    let generation = next_generation(shared.generations.newest().max(shared.generation()), world::unix_ms(), rank);
+    let (mut ops, mut member_list) = shared.replica.read(|state| {
+        let epoch = if is_alone { generation.first_epoch() } else { state.window().epoch.0 + EPOCHS_LOST };
+        (compensation_ops(state, epoch), state.member_list().clone())
+    });
+    if is_alone && members.len() > 1 {
+        change::initial_member_list(shared, &mut member_list);
+        keep_only(&mut member_list, shared.member);
+        ops.push(Op::SetRoll(member_list));
+    }
+    for op in ops {
+        shared.commit(term, op).await?;
+    }
+    let name = members.iter().find(|member| member.id == shared.member).map_or("", |member| &member.name);
+    shared.event_log.record(event(term, Kind::Recovery), || match is_alone {
+        true => format!("placement was recovered from the state of {name}, which became its only member"),
+        false => "placement was recovered after a member had lost log entries".to_owned(),
+    });
+    Ok(())
+}
+
+/// A generation after `known`. Members that are recovered without knowing of each other get different ones by `rank`, their peer id (rule G4). Any
+/// order of these is safe; the time of day only makes the later one count.
+fn next_generation(known: Generation, unix_ms: u64, rank: u64) -> Generation {
+    sabotage!(G4, return Generation(known.0 + 1));
+    let second = (unix_ms / 1_000).saturating_sub(SECONDS_FROM).max(known.0 / RANKS + 1);
+    Generation(second * RANKS + rank % RANKS)
+}
+
+/// After lost entries, lets the sequencer of `term` start once every store has reported its newest revision or is unresponsive (rule G2). It
+/// waits for one store at least: that of a server opens after its member, and nothing is served without any.
+async fn await_store_reports(shared: &PlacementContext, term: Term) {
+    while shared.replica.read(|state| state.window().follows_a_loss()) {
+        let (stores, now) = (shared.stores(), Instant::now());
+        let are_heard = {
+            let leader_cache = shared.leader_cache(term);
+            let ids = || stores.iter().map(|store| StoreId(store.id));
+            let is_heard = |id| leader_cache.liveness.stats(id).is_some();
+            (stores.is_empty() || ids().any(is_heard))
+                && ids().all(|id| is_heard(id) || !leader_cache.liveness.is_up(id, now))
+        };
+        if are_heard {
+            shared.sequencer.on_all_stores_reported();
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// What makes up for lost entries. Sequencers go on after `epoch`.
+fn compensation_ops(state: &PlacementState, epoch: u64) -> Vec<Op> {
+    let end = state.window().end.0 + SKIPPED;
+    // They are accounted for, so they are not counted as holes.
+    let open = OpenWindow { epoch, end, given: end };
+    // A second region with the same id would overwrite the first one.
+    let skip = AllocateIds { count: IDS_MAX };
+    // Such a store may have got peers. If it loses its directory, it must not come back under its id.
+    let unused = state.stores().filter(|record| !record.held_peers && record.removed.is_none());
+    let hold = unused.map(|record| Op::HoldPeers(HoldPeers { store_id: record.store.id }));
+    [Op::OpenWindow(open), Op::AllocateIds(skip)].into_iter().chain(hold).collect()
+}
+
+fn keep_only(member_list: &mut Roll, member: u64) {
+    member_list.members.retain(|known| known.id == member);
+    member_list.alarms.retain(|raised| raised.member_id == member || alarm::closes(raised));
+    for known in &mut member_list.members {
+        (known.learner, known.leaves) = (false, false);
+    }
+}
+
+fn write(dir: &Path, word: &str) -> io::Result<()> {
+    durable::replace(dir, FILE, &format!("{FILE}.tmp"), word.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::pb::{AdmitStore, RaisedAlarm};
+
+    use super::*;
+    use crate::state::PlacementApplyResult;
+
+    #[test]
+    fn nothing_that_the_lost_members_have_assigned_is_assigned_again() {
+        let mut state = PlacementState::default();
+        let admit = Op::AdmitStore(AdmitStore { name: "n1".to_owned(), ..AdmitStore::default() });
+        state.apply(admit.clone());
+        let before = state.window().end;
+        for op in compensation_ops(&state, RECOVERY_JUMP) {
+            let (applied, _) = state.apply(op);
+            assert!(!matches!(applied, PlacementApplyResult::Refused(_)), "{applied:?}");
+        }
+        assert_eq!(state.window().end.0, before.0 + SKIPPED);
+        assert!(state.window().follows_a_loss() && state.generation() > Generation::FIRST);
+        // The store may have had peers when it lost its directory.
+        assert_eq!(state.apply(admit).0, PlacementApplyResult::Store(StoreId(2 + IDS_MAX)));
+    }
+
+    #[test]
+    fn a_member_continues_alone_only_beside_a_minority_that_does_not() {
+        let up = |member_id| MemberResponse { member_id, takes_part: true, ..MemberResponse::default() };
+        let among_five = |answers: &[MemberResponse]| {
+            let named: Vec<_> = answers.iter().map(|says| (says.clone(), format!("n{}", says.member_id))).collect();
+            rejection_reason(&up(1), &(1..=5).collect(), &named).unwrap_or_default()
+        };
+        assert_eq!(among_five(&[up(2), up(6), MemberResponse { takes_part: false, ..up(3) }]), "");
+        assert_eq!(among_five(&[up(2), up(3)]), "the cluster has quorum with n2, n3; start without the flag");
+        assert!(among_five(&[MemberResponse { has_leader: true, ..up(2) }]).contains("n2 knows its leader"));
+        assert_eq!(among_five(&[MemberResponse { has_leader: true, leader: 1, ..up(2) }]), "", "n1 was restarted");
+        assert!(
+            among_five(&[MemberResponse { is_forced: true, ..up(2) }]).starts_with("n2 was started with this flag")
+        );
+    }
+
+    #[test]
+    fn force_new_cluster_requires_newest_reachable_log() {
+        let log = |member_id, generation, log_term, log_index| {
+            let says = MemberResponse { member_id, peer_id: member_id, ..MemberResponse::default() };
+            (MemberResponse { generation, log_term, log_index, ..says }, format!("n{member_id}"))
+        };
+        let beside =
+            |answers: &[_]| rejection_reason(&log(1, 1, 5, 50).0, &(1..=7).collect(), answers).unwrap_or_default();
+        assert_eq!(beside(&[log(2, 1, 5, 50), log(3, 1, 4, 90)]), "");
+        assert!(beside(&[log(2, 1, 5, 51), log(3, 1, 6, 40)]).starts_with("n3 has a newer log"));
+        assert!(beside(&[log(2, 9, 5, 1)]).starts_with("n2 has a newer log"));
+        assert!(beside(&[log(2, 0, 0, 0)]).starts_with("n2 runs an older version"));
+    }
+
+    #[test]
+    fn force_new_cluster_keeps_alarms_that_close_the_cluster() {
+        let full = |member_id| RaisedAlarm { member_id, kind: 1 };
+        let kept = vec![alarm::UNFINISHED_RESTORE, alarm::UNFINISHED_MOVE, full(1)];
+        let mut member_list = Roll { alarms: [kept.clone(), vec![full(2)]].concat(), ..Roll::default() };
+        keep_only(&mut member_list, 1);
+        assert_eq!(member_list.alarms, kept);
+    }
+
+    #[test]
+    fn generations_increase_despite_clock_skew() {
+        let now = (SECONDS_FROM + 500) * 1_000;
+        let first = next_generation(Generation::FIRST, now, 2);
+        assert_ne!(next_generation(Generation::FIRST, now, 0), first);
+        assert!(next_generation(Generation::FIRST, now + 1_000, 0) > first);
+        assert!(next_generation(first, 0, 0) > first);
+    }
+
+    #[test]
+    fn a_wish_is_fulfilled_once_until_it_is_forgotten() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let dir = dir.path();
+        assert!(
+            record_request(dir).expect("written") && record_request(dir).expect("written"),
+            "the first start was interrupted"
+        );
+        clear_request(dir).expect("removed");
+        assert_eq!(read(dir).expect("read"), None, "a start without the flag forces nothing");
+        write(dir, DONE).expect("written");
+        assert!(!record_request(dir).expect("read"), "the flag was not removed");
+        clear_request(dir).expect("removed");
+        assert!(record_request(dir).expect("written"), "the flag was removed and set again");
+    }
+}

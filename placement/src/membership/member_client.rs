@@ -1,0 +1,116 @@
+//! The questions that members ask each other about themselves. Tests implement the trait with members of their own.
+
+use std::time::Duration;
+
+use braid_common::pool::{Callee, PoolPeer};
+use braid_host::transport::AddressBook;
+use braid_proto::election_timing::plus_round_trips;
+use braid_proto::id::ClusterId;
+use braid_proto::pb::members_client::MembersClient;
+use braid_proto::pb::{ChronicleCopy, Domain, JoinRequest, JoinResponse, MemberRequest, MemberResponse};
+use braid_proto::service::BoxFuture;
+use tonic::{Code, Status};
+
+use crate::membership::member_list::MemberConfig;
+
+/// How long a member may take to answer a question about itself.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an exchange of chronicles may take. They have a few megabytes at most.
+const SHARE: Duration = Duration::from_secs(3);
+/// How long a leader may take for the next step of a member that rejoins.
+const JOIN: Duration = Duration::from_secs(10);
+
+/// What a member says about itself, or why there is no answer.
+pub type MemberStatusResult = Result<MemberResponse, String>;
+
+pub trait MemberRpc: Send + Sync + 'static {
+    /// Asks a member about itself.
+    fn get_status(&self, member: &MemberConfig) -> BoxFuture<MemberStatusResult>;
+
+    /// Asks a member to admit the sender to the group, if it leads. `None`: no answer.
+    fn join(&self, member: &MemberConfig, request: JoinRequest) -> BoxFuture<Option<JoinResponse>>;
+
+    /// Sends a member a part of the chronicle. `None`: no answer.
+    fn send_events(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>>;
+
+    /// The current address of a member, which may have moved since its address was configured here.
+    fn addr_of(&self, member: &MemberConfig) -> String {
+        member.peer_addr.clone()
+    }
+}
+
+/// Reaches members over gRPC.
+pub struct GrpcMemberRpc {
+    cluster_id: ClusterId,
+    addresses: AddressBook,
+}
+
+impl GrpcMemberRpc {
+    /// The members of this cluster, at their addresses in `addresses`.
+    pub fn new(cluster_id: ClusterId, addresses: AddressBook) -> Self {
+        Self { cluster_id, addresses }
+    }
+
+    fn peer(&self, member: &MemberConfig) -> PoolPeer {
+        PoolPeer::at(&self.addr_of(member))
+    }
+}
+
+impl MemberRpc for GrpcMemberRpc {
+    fn get_status(&self, member: &MemberConfig) -> BoxFuture<MemberStatusResult> {
+        let (peer, id) = (self.peer(member), member.id);
+        let mut client = MembersClient::new(peer.link().to(Callee::Member(self.cluster_id, id)));
+        let request = MemberRequest { cluster_id: self.cluster_id.0 };
+        Box::pin(async move {
+            let answer = tokio::time::timeout(plus_round_trips(REPLY_TIMEOUT), client.get_member(request)).await;
+            let answer = answer.map_err(|_| "no response".to_owned())?.map_err(message)?.into_inner();
+            if answer.member_id != id {
+                // A process of 0.2.0 does not reject calls for others.
+                peer.reconnect();
+                return Err("another member responds at this address".to_owned());
+            }
+            Ok(answer)
+        })
+    }
+
+    fn join(&self, member: &MemberConfig, request: JoinRequest) -> BoxFuture<Option<JoinResponse>> {
+        let mut client = MembersClient::new(self.peer(member).link());
+        Box::pin(async move { Some(tokio::time::timeout(JOIN, client.join(request)).await.ok()?.ok()?.into_inner()) })
+    }
+
+    fn send_events(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>> {
+        let mut client = MembersClient::new(self.peer(member).link());
+        Box::pin(async move {
+            Some(
+                tokio::time::timeout(plus_round_trips(SHARE), client.share_chronicle(copy))
+                    .await
+                    .ok()?
+                    .ok()?
+                    .into_inner(),
+            )
+        })
+    }
+
+    fn addr_of(&self, member: &MemberConfig) -> String {
+        let known = self.addresses.get(Domain::Placement, member.id);
+        known.map_or_else(|| member.peer_addr.clone(), |addr| addr.to_string())
+    }
+}
+
+/// The reason of a refusal, or why there was no answer.
+fn message(status: Status) -> String {
+    match status.code() {
+        Code::FailedPrecondition => status.message().to_owned(),
+        Code::Unimplemented => "its version does not support this request".to_owned(),
+        _ => cause(&status).unwrap_or_else(|| "no response".to_owned()),
+    }
+}
+
+/// The root cause of a connection error: "Connection refused" instead of "transport error".
+fn cause(status: &Status) -> Option<String> {
+    let mut cause = std::error::Error::source(status)?;
+    while let Some(next) = cause.source() {
+        cause = next;
+    }
+    Some(cause.to_string())
+}

@@ -1,0 +1,117 @@
+//! The surge: extra replicas while servers are added to a cluster in which every server has all data.
+//!
+//! etcd's tools replace a server by adding one, waiting until it is ready, and then removing another and deleting its data. Placement
+//! cannot tell that from growth. So each added server first gets a replica of every region, also beyond the replication factor
+//! ([`member_list::replica_count`], [`member_list::learner_stores`]), and a removal then copies nothing. If none follows, the surge ends and repair drops the surplus.
+
+use std::time::Duration;
+
+use braid_planner::{RegionMap, StoreView};
+use braid_proto::id::{StoreId, Term};
+use braid_proto::pb::Roll;
+use tokio::time::{Instant, timeout};
+
+use crate::context::PlacementContext;
+use crate::dispatch::OperatorDispatcher;
+use crate::membership::member_list;
+use crate::state::PlacementState;
+
+/// How often it is checked whether a surge should end.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Starts a surge for the member `new`, if there are so few other servers that each has all data.
+pub fn maybe_start(shared: &PlacementContext, term: Term, member_list: &mut Roll, new: u64) {
+    let leader_cache = shared.leader_cache(term);
+    let starts = shared.replica.read(|state| {
+        let others = member_list.members.iter().filter(|member| member.id != new && member_list::holds_copies(member));
+        let servers = others.filter(|member| !member_list::stores_of(state, member).is_empty()).count();
+        let wanted = member_list::replicas_set(state).unwrap_or(member_list.replicas_max as usize);
+        (1..=wanted).contains(&servers) && obstacle(state, member_list, &leader_cache.dispatch).is_none()
+    });
+    member_list.surge |= starts;
+}
+
+/// Waits until there is a surge that should end, and returns the reason. A new leader starts the wait again.
+pub async fn wait_for_end(shared: &PlacementContext, term: Term) -> &'static str {
+    let mut rolls = shared.replica.member_list();
+    _ = rolls.wait_for(|member_list| member_list.surge).await;
+    let (wanted, mut idle_since) = (shared.replica.read(member_list::replicas_wanted), Instant::now());
+    loop {
+        let has_changed = timeout(CHECK_INTERVAL, rolls.changed()).await.is_ok();
+        let leader_cache = shared.leader_cache(term);
+        if let Some(why) = shared.replica.read(|state| obstacle(state, state.member_list(), &leader_cache.dispatch)) {
+            return why;
+        }
+        if shared.replica.read(member_list::replicas_wanted) != wanted {
+            return "the replication factor was changed";
+        }
+        if has_changed || is_copying(&leader_cache.dispatch) {
+            idle_since = Instant::now();
+        } else if idle_since.elapsed()
+            >= Duration::from_millis(leader_cache.dispatch.settings().config.store_proven_ms_min)
+        {
+            return "the members have not changed for store-proven-seconds-min";
+        }
+    }
+}
+
+/// Why not every store should hold all data.
+fn obstacle(state: &PlacementState, member_list: &Roll, dispatch: &OperatorDispatcher) -> Option<&'static str> {
+    let (map, reserve) = (dispatch.planner().map(), dispatch.settings().config.space_reserve);
+    let of_servers: Vec<StoreId> =
+        member_list.members.iter().flat_map(|member| member_list::stores_of(state, member)).collect();
+    state.present_stores().find_map(|record| {
+        let id = StoreId(record.store.id);
+        if !of_servers.contains(&id) {
+            Some("a store is not part of a server")
+        } else if record.drain.is_some() {
+            Some("a store is being drained")
+        } else {
+            let is_short = map.store(id).is_some_and(|store| store.is_up() && !can_hold_all(map, store, reserve));
+            is_short.then_some("a store is short of space")
+        }
+    })
+}
+
+/// Whether a store has space for all replicas that it lacks, and at least for the largest region.
+fn can_hold_all(map: &RegionMap, store: &StoreView, reserve: f64) -> bool {
+    let largest = map.index().by_bytes.last().map_or(0, |(bytes, _)| *bytes);
+    let all: u64 = map.regions().map(|region| region.news.bytes).sum();
+    let missing = all.saturating_sub(store.held.reported_bytes.max(store.planned.reported_bytes));
+    store.has_space(missing.max(largest), reserve)
+}
+
+/// Whether a running server still lacks replicas, or that is not known yet.
+fn is_copying(dispatch: &OperatorDispatcher) -> bool {
+    let (map, learning) = (dispatch.planner().map(), &dispatch.settings().config.learning);
+    let receives = |store: &&StoreView| store.is_up() && (!store.draining || learning.contains(&store.id));
+    let lacks = |store: &StoreView| store.receiving > 0 || store.replicas.len() < map.regions().len();
+    dispatch.ready().is_err() || map.stores().filter(receives).any(lacks)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use braid_planner::RegionNews;
+    use braid_proto::id::PeerId;
+    use braid_proto::pb::{Peer, Region, RegionEpoch};
+
+    use super::*;
+
+    #[test]
+    fn small_server_is_short_of_space_before_anything_is_copied() {
+        let mut map = RegionMap::new(Vec::new());
+        for (id, available_gib) in [(1, 3), (2, 3), (3, 5)] {
+            map.put_store(StoreId(id), BTreeMap::new(), 1.0);
+            map.set_space(StoreId(id), 8 << 30, available_gib << 30);
+        }
+        for (id, start, end) in [(1, "", "m"), (2, "m", "")] {
+            let (epoch, peers) = (Some(RegionEpoch { conf_ver: 1, version: 1 }), vec![Peer::voter(id, 1)]);
+            let region = Region { id, start: start.into(), end: end.into(), epoch, peers };
+            map.take(RegionNews { leader: PeerId(id), region, bytes: 2 << 30, ..RegionNews::default() }, 0);
+        }
+        let fits: Vec<bool> = map.stores().map(|store| can_hold_all(&map, store, 0.0)).collect();
+        assert_eq!(fits, [true, false, true]);
+    }
+}

@@ -1,0 +1,150 @@
+//! How a member learns that placement's group was recovered without its copy, and what it does then (rule G3).
+//!
+//! 1. It asks the members that it does not hear, and a leader also asks the stores that are unresponsive. A healthy cluster asks nobody. Its own
+//!    store and proxy tell it too. A heartbeat only prompts a question.
+//! 2. From then on it neither votes nor leads, but keeps its copy: the recovered placement may be lost again.
+//! 3. If the leader of that placement takes it back, it ends its peer, and joins like any member without one. Otherwise its process ends.
+//!
+//! Nobody asks a server that was given up. If that one is recovered too, it finds this out by asking, and ends.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use braid_common::generation::Generation;
+use braid_host::{Host, spans_recovery};
+use braid_proto::election_timing::{plus_elections, plus_round_trips};
+use braid_proto::id::{PeerId, StoreId, Term};
+use braid_proto::pb::{MemberResponse, Store};
+use braid_world::backoff::Backoff;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::{InboundFilter, JOIN_PAUSE, ask_leader, is_removed, member_list, others};
+use crate::context::PlacementContext;
+use crate::state::StoreRecord;
+use crate::state_machine::REGION;
+
+/// Why the process ends.
+const LEFT_BEHIND: &str = "the placement group was recovered without this member, which cannot rejoin it: restart this process once the \
+    recovered group is running; if it exits again, export what you need with `braid admin recover --export`, remove its store \
+    permanently, and add it with an empty data directory; only if the recovered group is permanently lost, start it with \
+    --force-new-cluster";
+const GIVEN_UP: &str = "this server was permanently removed by a placement group that is still running, so its own recovery is invalid: \
+    export what you need with `braid admin recover --export`, and add it with an empty data directory";
+/// How long it looks for the leader of the recovered placement.
+const FIND_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Pause between two rounds of questions. It grows while the same ones stay silent.
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 4_000);
+
+/// Resolves when the member is outdated.
+pub(super) async fn wait_until_outdated(shared: &PlacementContext) {
+    let mut unanswered = 0;
+    loop {
+        let news = shared.generations.after(shared.generations.newest());
+        if shared.is_outdated() {
+            return;
+        }
+        let ask = async {
+            sleep(BACKOFF.after(unanswered)).await;
+            let given_up = shared.given_up_addresses();
+            let counts = |member: &u64| !given_up.contains(&shared.addr_of(*member));
+            let members: Vec<u64> = unheard(shared).into_iter().filter(counts).collect();
+            let asked = members.into_iter().map(async |member| {
+                let says = shared.fetch_member_status(member).await.unwrap_or_default();
+                shared.generations.observe(Generation(says.generation));
+            });
+            if join_all(asked).await.is_empty() { 0 } else { unanswered + 1 }
+        };
+        tokio::select! {
+            biased;
+            _ = news => {}
+            next = ask => unanswered = next,
+        }
+    }
+}
+
+/// The members that may have gone on without this one.
+fn unheard(shared: &PlacementContext) -> Vec<u64> {
+    let Some(handle) = shared.peer() else { return Vec::new() };
+    if !shared.hears_leader() {
+        return others(shared).into_iter().map(|member| member.id).collect();
+    }
+    let down = handle.report().unwrap_or_default().down_peers;
+    handle.region().peers.iter().filter(|peer| down.contains(&peer.id)).map(|peer| peer.store_id).collect()
+}
+
+/// Asks the stores that do not report to the leader of `term`, for as long as it is polled. After two recoveries, neither placement may
+/// have a member that knows the other.
+pub async fn probe_stores(shared: &PlacementContext, term: Term) {
+    let mut backoff = BACKOFF;
+    loop {
+        sleep(backoff.advance()).await;
+        let silent: Vec<Store> = {
+            let (leader_cache, now) = (shared.leader_cache(term), Instant::now());
+            shared.replica.read(|state| {
+                let is_silent = |record: &&StoreRecord| !leader_cache.liveness.is_up(StoreId(record.store.id), now);
+                state.present_stores().filter(is_silent).map(StoreRecord::as_seen).collect()
+            })
+        };
+        let answers =
+            join_all(silent.iter().map(|store| shared.orders.ping(store, plus_round_trips(BACKOFF.pause())))).await;
+        if answers.iter().flatten().any(|says| has_given_up(says, shared)) {
+            shared.left_behind.send_replace(Some(GIVEN_UP));
+        }
+    }
+}
+
+/// Asks a store at its registered address, after a heartbeat in its name has `claimed` a newer generation. The heartbeat proves nothing: it
+/// may come from a copy of the store's directory, on which a recovery is rehearsed.
+pub async fn confirm(shared: &PlacementContext, store: StoreId, claimed: Generation) {
+    if let Some(store) = shared.store(store).filter(|_| claimed > shared.generations.newest()) {
+        shared.orders.ping(&store, plus_round_trips(BACKOFF.pause())).await;
+    }
+}
+
+/// Whether the member that `says` this belongs to an older placement that works, and has given up this server. It will not give way.
+fn has_given_up(says: &MemberResponse, shared: &PlacementContext) -> bool {
+    let works = says.takes_part && says.has_leader && Generation(says.generation) < shared.generation();
+    works
+        && shared.replica.read(|state| {
+            let own =
+                state.listed_member(shared.member).map(|me| member_list::stores_of(state, me)).unwrap_or_default();
+            own.iter().any(|store| says.given_up.contains(&store.0))
+        })
+}
+
+/// Returns when the member is no longer outdated: its peer has ended, or it has been recovered itself.
+pub(super) async fn retire_peer(shared: &PlacementContext, host: &Host, gate: &InboundFilter) {
+    tracing::warn!("the placement group was recovered without this member, which has stopped using its stale replica");
+    gate.admit_only(0);
+    let mut answered = Instant::now();
+    while let Some(handle) = shared.peer().filter(|_| shared.is_outdated()) {
+        let epoch = handle.region().region_epoch();
+        let makes_up = *shared.has_lost_entries.borrow() && handle.region().peers.len() == 1;
+        if makes_up || shared.is_forced.load(Ordering::Relaxed) {
+            answered = Instant::now();
+        } else if shared.is_outdated() {
+            shared.sequencer.step_down(handle.term(), String::new());
+            // Once it leads, it has applied its whole log, which may have a recovery of its own.
+            let knows_nobody = others(shared).is_empty() && shared.leads(handle.term());
+            match ask_leader(shared, 0).await {
+                Some(answer) if answer.removed => {
+                    is_removed(shared).await;
+                    answered = Instant::now();
+                }
+                // Otherwise this copy has been through a recovery that the other has not, and is ahead of it in terms and peer ids.
+                Some(answer) if spans_recovery(epoch.conf_ver, answer.conf_ver) => {
+                    host.destroy_peer(REGION, PeerId(handle.peer().id), epoch);
+                }
+                _ if knows_nobody || answered.elapsed() > plus_elections(FIND_LEADER_TIMEOUT) => {
+                    shared.left_behind.send_replace(Some(LEFT_BEHIND));
+                }
+                _ => {}
+            }
+        }
+        sleep(JOIN_PAUSE).await;
+    }
+    if let Some(peer) = shared.active_peer_id(host) {
+        gate.open(peer);
+    }
+}

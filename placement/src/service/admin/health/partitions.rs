@@ -1,0 +1,168 @@
+//! Stores that placement reaches but other stores do not: a wrong address, a firewall, a cable.
+//!
+//! 1. Each store reports which stores it wants to reach but does not, and from which ones it wants to hear but does not. The link from one
+//!    store to another counts as broken only if both ends report it: after a restart, one of them may still report a problem that is over.
+//! 2. The store that most of the broken links have in common is reported, not those at their other ends. A single broken link between two
+//!    stores that others reach is reported as such.
+//! 3. A store that gets too little CPU answers late, too. If one is involved, that is named before the network.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use braid_proto::id::StoreId;
+use braid_proto::pb::StoreLink;
+use braid_proto::slow_thresholds::LATE_WORKERS_MS;
+
+use super::{ClusterView, HealthFindings, Kind};
+
+/// The link from a store to another one.
+type DirectedLink = (StoreId, StoreId);
+
+/// A broken connection of a store.
+#[derive(Debug, PartialEq)]
+enum StorePartition {
+    /// The store receives nothing from these others.
+    Inbound(StoreId, Vec<StoreId>),
+    /// These others receive nothing from the store.
+    Outbound(StoreId, Vec<StoreId>),
+    /// Both.
+    Both(StoreId, Vec<StoreId>),
+}
+
+pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let up = cluster_view.map().stores().filter(|store| store.is_up()).map(|store| store.id);
+    let links: BTreeMap<StoreId, &[StoreLink]> =
+        up.map(|id| (id, cluster_view.leader_cache.liveness.links(id))).collect();
+    for cut in find_partitions(broken_links(&links)) {
+        let (StorePartition::Inbound(store, others)
+        | StorePartition::Outbound(store, others)
+        | StorePartition::Both(store, others)) = &cut;
+        let names = cluster_view.names(others.iter().copied());
+        let (what, check) = match cut {
+            StorePartition::Inbound(..) => {
+                let addr = cluster_view.shared.store(*store).map(|store| store.peer_addr).unwrap_or_default();
+                (
+                    format!(
+                        "cannot be reached by {names} at {addr}, although it can reach them: its replicas are missing writes;"
+                    ),
+                    "that it listens on that address, and the network and firewalls between them",
+                )
+            }
+            StorePartition::Outbound(..) => (
+                format!("cannot reach {names}, although they can reach it:"),
+                "the network between them, and whether it can resolve their names",
+            ),
+            StorePartition::Both(..) => (format!("is partitioned from {names}, in both directions:"), "its network"),
+        };
+        let cpu = cpu_first(cluster_view, others.iter().chain([store]).copied());
+        let text = format!("{} {what} {cpu}check {check}", cluster_view.name(*store));
+        match others.len() {
+            1 => found.warning(Kind::LinkBroken, text),
+            _ => found.error(Kind::LinkBroken, text),
+        }
+    }
+}
+
+/// The words to put before "check the network", if one of `stores` is short of CPU; otherwise none.
+pub(super) fn cpu_first(cluster_view: &ClusterView<'_>, stores: impl IntoIterator<Item = StoreId>) -> String {
+    let waits = stores.into_iter().map(|id| (cluster_view.leader_cache.liveness.pace(id).cpu_wait_ms(), id));
+    let Some((ms, id)) = waits.max().filter(|(ms, _)| *ms >= LATE_WORKERS_MS) else { return String::new() };
+    format!("{} waits {ms} ms for a CPU, so add CPU capacity first; if that does not help, ", cluster_view.name(id))
+}
+
+/// The links between stores that are up which both ends report as broken.
+fn broken_links(links: &BTreeMap<StoreId, &[StoreLink]>) -> BTreeSet<DirectedLink> {
+    let says = |id: StoreId, of: StoreId| links.get(&id)?.iter().find(|link| link.store_id == of.0);
+    let mut cut = BTreeSet::new();
+    for (from, theirs) in links {
+        for link in theirs.iter().filter(|link| link.not_reached_seconds > 0) {
+            let to = StoreId(link.store_id);
+            if says(to, *from).is_some_and(|link| link.not_heard_seconds > 0) {
+                cut.insert((*from, to));
+            }
+        }
+    }
+    cut
+}
+
+/// The stores that are cut off, until they explain all broken links.
+fn find_partitions(mut ways: BTreeSet<DirectedLink>) -> Vec<StorePartition> {
+    let mut cuts = Vec::new();
+    loop {
+        let mut missed: BTreeMap<StoreId, BTreeSet<StoreId>> = BTreeMap::new();
+        for (from, to) in &ways {
+            missed.entry(*from).or_default().insert(*to);
+            missed.entry(*to).or_default().insert(*from);
+        }
+        // If two stores miss only each other, the one that is not reached is the one whose address should be checked.
+        let is_missed = |id: &StoreId| ways.iter().filter(|(_, to)| to == id).count();
+        let Some((worst, others)) = missed.into_iter().max_by_key(|(id, others)| (others.len(), is_missed(id))) else {
+            return cuts;
+        };
+        // Stores that it does not reach may themselves be cut off from all others. So a few broken links out of it mean little if there are
+        // many into it.
+        let ways_in = ways.iter().filter(|(_, to)| *to == worst).count();
+        let ways_out = ways.iter().filter(|(from, _)| *from == worst).count();
+        let others = others.into_iter().collect();
+        cuts.push(if ways_in > 2 * ways_out {
+            StorePartition::Inbound(worst, others)
+        } else if ways_out > 2 * ways_in {
+            StorePartition::Outbound(worst, others)
+        } else {
+            StorePartition::Both(worst, others)
+        });
+        ways.retain(|(from, to)| *from != worst && *to != worst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ids(ids: &[u64]) -> Vec<StoreId> {
+        ids.iter().copied().map(StoreId).collect()
+    }
+
+    fn judged(ways: &[(u64, u64)]) -> Vec<StorePartition> {
+        find_partitions(ways.iter().map(|(from, to)| (StoreId(*from), StoreId(*to))).collect())
+    }
+
+    #[test]
+    fn who_is_cut_off_is_named_and_not_those_who_miss_it() {
+        assert_eq!(judged(&[]), []);
+        assert_eq!(judged(&[(2, 1), (3, 1)]), [StorePartition::Inbound(StoreId(1), ids(&[2, 3]))]);
+        assert_eq!(judged(&[(3, 1), (3, 2)]), [StorePartition::Outbound(StoreId(3), ids(&[1, 2]))]);
+        let around_two = [(1, 2), (2, 1), (2, 3), (3, 2)];
+        assert_eq!(judged(&around_two), [StorePartition::Both(StoreId(2), ids(&[1, 3]))]);
+        let two_of_five = [(2, 1), (3, 1), (4, 1), (5, 1), (1, 5), (2, 5), (3, 5), (4, 5)];
+        let expect = [
+            StorePartition::Inbound(StoreId(5), ids(&[1, 2, 3, 4])),
+            StorePartition::Inbound(StoreId(1), ids(&[2, 3, 4])),
+        ];
+        assert_eq!(judged(&two_of_five), expect);
+    }
+
+    #[test]
+    fn a_way_between_two_is_told_once() {
+        assert_eq!(judged(&[(1, 2)]), [StorePartition::Inbound(StoreId(2), ids(&[1]))]);
+        assert_eq!(judged(&[(2, 1)]), [StorePartition::Inbound(StoreId(1), ids(&[2]))]);
+        assert_eq!(judged(&[(1, 2), (2, 1)]), [StorePartition::Both(StoreId(2), ids(&[1]))]);
+    }
+
+    #[test]
+    fn a_way_is_cut_if_both_ends_say_so() {
+        let link = |store_id, not_reached_seconds, not_heard_seconds| StoreLink {
+            store_id,
+            not_reached_seconds,
+            not_heard_seconds,
+        };
+        let ways = |of_one: &[StoreLink], of_two: &[StoreLink]| {
+            let links = BTreeMap::from([(StoreId(1), of_one), (StoreId(2), of_two)]);
+            broken_links(&links).into_iter().map(|(from, to)| (from.0, to.0)).collect::<Vec<_>>()
+        };
+        assert_eq!(ways(&[link(2, 0, 9)], &[link(1, 9, 0)]), [(2, 1)]);
+        assert_eq!(ways(&[link(2, 9, 9)], &[link(1, 9, 9)]), [(1, 2), (2, 1)]);
+        assert_eq!(ways(&[], &[link(1, 30, 0)]), [], "it has just come back, and receives from the other one");
+        assert_eq!(ways(&[link(2, 0, 9)], &[]), [], "the other one is an older version, or has just started");
+        assert_eq!(ways(&[link(3, 60, 60)], &[link(3, 60, 60)]), [], "a silent store is reported as such");
+    }
+}
