@@ -158,7 +158,7 @@ fn parse_with(argv: impl IntoIterator<Item = OsString>, variables: &Variables) -
             one_dash.map_or_else(|| Exit::of(&error, None), Exit::Usage)
         })?;
         for warning in ignored::warnings(&command, &matches, false) {
-            braid_admin::stderr::say(format_args!("warning: {warning}\n"));
+            braid_admin::stderr::print_stderr(format_args!("warning: {warning}\n"));
         }
         return Cli::from_arg_matches(&matches).map_err(|error| Exit::of(&error, None));
     };

@@ -88,7 +88,7 @@ fn start(cli: Cli) -> Result<ExitCode> {
     runtime.block_on(async {
         tokio::spawn(memory::give_back());
         match cli.command {
-            Command::Version => braid_admin::answer::write(&format!("braid {}\n", version())),
+            Command::Version => braid_admin::output::write(&format!("braid {}\n", version())),
             Command::Completion { shell } => manual::complete(shell),
             Command::Manual { folder } => manual::write(&folder),
             Command::Certificates(args) => certificates::run(&args),

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use braid_admin::answer;
+use braid_admin::output;
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 
@@ -13,7 +13,7 @@ use crate::args::Cli;
 pub fn complete(shell: Shell) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "braid", &mut script);
-    answer::write(&String::from_utf8_lossy(&script))
+    output::write(&String::from_utf8_lossy(&script))
 }
 
 /// Writes `braid.1`, `braid-server.1` and so on.

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use braid_admin::args::types::Output;
+use braid_admin::args::types::OutputFormat;
 
 use super::types::{ClusterState, LogFormat};
 use super::usage::Exit;
@@ -339,7 +339,7 @@ fn programs_ask_for_json_as_elsewhere() {
     for flag in ["--output json", "-o json", "-w json", "-ojson", "--write-out=json"] {
         for text in [format!("admin {flag} status"), format!("admin status {flag}")] {
             let Ok(Command::Admin(args)) = read(&text) else { panic!("{text}") };
-            assert_eq!(args.output, Output::Json, "{text}");
+            assert_eq!(args.output, OutputFormat::Json, "{text}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use braid_admin::stderr::say;
+use braid_admin::stderr::print_stderr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Exit code for an invalid command line; every other failure exits with 1.
@@ -48,11 +48,11 @@ impl Exit {
                 ExitCode::SUCCESS
             }
             Self::Usage(line) => {
-                say(format_args!("braid: {line}\n"));
+                print_stderr(format_args!("braid: {line}\n"));
                 ExitCode::from(EXIT_USAGE)
             }
             Self::Help(text) => {
-                say(format_args!("{text}"));
+                print_stderr(format_args!("{text}"));
                 ExitCode::from(EXIT_USAGE)
             }
         }

@@ -24,19 +24,19 @@ use recover::RecoverArgs;
 use region::RegionCommand;
 use scheduler::{OperatorCommand, SchedulerCommand};
 use store::StoreCommand;
-use types::{EndpointArg, Output, seconds};
+use types::{EndpointArg, OutputFormat, seconds};
 
 /// `braid admin`.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Options of every admin command")]
 pub struct AdminArgs {
     #[command(flatten)]
-    pub way: WayArgs,
+    pub way: AdminConnectArgs,
 
     /// Output format
-    #[arg(long, short, value_enum, default_value_t = Output::Table, global = true)]
+    #[arg(long, short, value_enum, default_value_t = OutputFormat::Table, global = true)]
     #[arg(alias = "write-out", short_alias = 'w')]
-    pub output: Output,
+    pub output: OutputFormat,
 
     #[command(subcommand)]
     pub command: AdminCommand,
@@ -44,7 +44,7 @@ pub struct AdminArgs {
 
 /// How administrators reach a cluster.
 #[derive(Args, Clone, Debug)]
-pub struct WayArgs {
+pub struct AdminConnectArgs {
     /// Client URLs of the cluster; unresponsive ones are skipped
     #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://127.0.0.1:2379", global = true)]
     pub endpoints: Vec<EndpointArg>,
@@ -65,7 +65,7 @@ pub struct WayArgs {
     pub password: Option<String>,
 }
 
-impl WayArgs {
+impl AdminConnectArgs {
     /// The user that makes the calls.
     pub fn user(&self) -> ClientUser {
         ClientUser::new(self.user.as_deref(), self.password.as_deref(), "the role braid-admin or root")
@@ -134,7 +134,7 @@ pub struct BundleArgs {
 
 /// Whether to wait until the change has ended.
 #[derive(Args, Clone, Copy, Debug)]
-pub struct Wait {
+pub struct WaitArgs {
     /// Wait for the change to finish; exits with 1 if it fails
     #[arg(long)]
     pub wait: bool,
@@ -145,7 +145,7 @@ pub struct Wait {
 
 /// Whether to ask for confirmation.
 #[derive(Args, Clone, Copy, Debug)]
-pub struct Yes {
+pub struct ConfirmArgs {
     /// Do not ask for confirmation; required without a terminal
     #[arg(long)]
     pub yes: bool,

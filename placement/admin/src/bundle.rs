@@ -14,11 +14,11 @@ use braid_world::world;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::answer::{Answer, json, print};
+use super::output::{CommandOutput, json, print};
 use super::recent::timestamp;
-use super::table::{Table, plain};
-use crate::args::types::Output;
-use crate::args::{BundleArgs, WayArgs};
+use super::table::{TextTable, plain};
+use crate::args::types::OutputFormat;
+use crate::args::{AdminConnectArgs, BundleArgs};
 use crate::redact::{self, HIDDEN};
 
 mod archive;
@@ -26,7 +26,7 @@ mod cluster;
 mod processes;
 
 use archive::Archive;
-use processes::{Caller, ProcessView};
+use processes::{BundleProcessView, DescribeClient};
 
 /// The fields in which admin commands show keys.
 const KEY_FIELDS: [&str; 3] = ["key", "range_end", "internal_hex"];
@@ -34,41 +34,46 @@ const KEY_FIELDS: [&str; 3] = ["key", "range_end", "internal_hex"];
 /// A bundle that is being written.
 struct Bundle {
     archive: Archive,
-    summary: Summary,
+    summary: BundleSummary,
 }
 
 /// What a bundle has and lacks.
 #[derive(Serialize)]
-struct Summary {
+struct BundleSummary {
     file: String,
     unix_ms: u64,
     /// Of this program.
     version: &'static str,
     with_keys: bool,
-    processes: Vec<ProcessView>,
-    missing: Vec<Missing>,
+    processes: Vec<BundleProcessView>,
+    missing: Vec<MissingBundlePart>,
 }
 
 #[derive(Serialize)]
-struct Missing {
+struct MissingBundlePart {
     what: String,
     why: String,
 }
 
 /// Writes a bundle. One that lacks parts is a success, because it is made when something is wrong.
-pub async fn run(way: &WayArgs, output: Output, args: &BundleArgs, version: &'static str) -> Result<()> {
+pub async fn run(
+    connect_args: &AdminConnectArgs,
+    output: OutputFormat,
+    args: &BundleArgs,
+    version: &'static str,
+) -> Result<()> {
     let unix_ms = world::unix_ms();
     let name = format!("braid-bundle-{}", timestamp(unix_ms).replace(['-', ':'], ""));
     let path = args.file.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
     let (file, with_keys) = (path.display().to_string(), args.with_keys);
     let archive = Archive::create(path, name, unix_ms / 1_000)?;
-    let summary = Summary { file, unix_ms, version, with_keys, processes: Vec::new(), missing: Vec::new() };
+    let summary = BundleSummary { file, unix_ms, version, with_keys, processes: Vec::new(), missing: Vec::new() };
     let mut bundle = Bundle { archive, summary };
 
-    let caller = Caller::new(way)?;
+    let caller = DescribeClient::new(connect_args)?;
     let collect = async {
         let endpoints = processes::add_endpoints(&mut bundle, &caller).await?;
-        cluster::add(&mut bundle, way, &endpoints).await?;
+        cluster::add(&mut bundle, connect_args, &endpoints).await?;
         processes::add_others(&mut bundle, &caller, &endpoints).await
     };
     // Returning deletes the unfinished file.
@@ -100,7 +105,7 @@ impl Bundle {
     }
 
     fn note_missing(&mut self, what: &str, why: &anyhow::Error) {
-        self.summary.missing.push(Missing { what: what.to_owned(), why: redact::data(&format!("{why:#}")) });
+        self.summary.missing.push(MissingBundlePart { what: what.to_owned(), why: redact::data(&format!("{why:#}")) });
     }
 }
 
@@ -122,7 +127,7 @@ fn hide_data(value: &mut Value, with_keys: bool) {
     }
 }
 
-impl Answer for Summary {
+impl CommandOutput for BundleSummary {
     fn text(&self) -> String {
         let (file, count) = (plain(&self.file), self.processes.len());
         let processes = if count == 1 { "process" } else { "processes" };
@@ -134,7 +139,7 @@ impl Answer for Summary {
         if self.missing.is_empty() {
             return wrote;
         }
-        let mut table = Table::new(&["MISSING", "WHY"]);
+        let mut table = TextTable::new(&["MISSING", "WHY"]);
         self.missing.iter().for_each(|missing| table.row(vec![missing.what.clone(), missing.why.clone()]));
         format!("{table}\n{wrote}")
     }

@@ -20,8 +20,8 @@ use braid_world::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, ConnectError, Response, Status};
 
-use super::ask::{Ask, Order};
-use crate::args::WayArgs;
+use super::rpc::{AdminMutation, AdminRpc};
+use crate::args::AdminConnectArgs;
 use crate::args::types::Url;
 
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,8 +36,8 @@ pub const KEEPALIVE: Duration = Duration::from_secs(45);
 const EARLY: Backoff = Backoff::from_millis(50, 1_000);
 
 /// The cluster's admin service.
-pub struct Connection {
-    way: WayArgs,
+pub struct AdminSession {
+    connect_args: AdminConnectArgs,
     client: CommandClient,
     /// Whether the client's current endpoint has answered before.
     answered: bool,
@@ -51,7 +51,7 @@ enum QueryError<A> {
     /// It returned an error or timed out.
     Status(Status),
     /// The answer comes from a placement member that is not the leader.
-    Refused(PlacementHeader),
+    Rejected(PlacementHeader),
     /// An answer from an endpoint that may know less than others.
     Weak(A),
 }
@@ -68,20 +68,27 @@ impl<A> From<Status> for QueryError<A> {
     }
 }
 
-impl Connection {
+impl AdminSession {
     /// Dials nothing yet.
-    pub fn open(way: &WayArgs) -> Result<Self> {
-        let client = CommandClient::open(&way.endpoints, &way.security, way.user(), |endpoint| {
-            let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(way.timeout());
-            endpoint.connect_timeout(CONNECT_TIMEOUT.min(way.timeout()))
-        })?;
-        Ok(Self { way: way.clone(), client, answered: false, timeout: way.timeout(), done: None })
+    pub fn open(connect_args: &AdminConnectArgs) -> Result<Self> {
+        let client =
+            CommandClient::open(&connect_args.endpoints, &connect_args.security, connect_args.user(), |endpoint| {
+                let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(connect_args.timeout());
+                endpoint.connect_timeout(CONNECT_TIMEOUT.min(connect_args.timeout()))
+            })?;
+        Ok(Self {
+            connect_args: connect_args.clone(),
+            client,
+            answered: false,
+            timeout: connect_args.timeout(),
+            done: None,
+        })
     }
 
     /// Opens new connections, in case a connection itself is broken, with certificates that may have been renewed. Forgets the tokens:
     /// servers that restart forget who has used one.
     pub fn reopen(&mut self) -> Result<()> {
-        (self.client, self.answered) = (Self::open(&self.way)?.client, false);
+        (self.client, self.answered) = (Self::open(&self.connect_args)?.client, false);
         Ok(())
     }
 
@@ -94,12 +101,12 @@ impl Connection {
     }
 
     /// Returns the answer of placement's leader.
-    pub async fn ask<Q: Ask>(&mut self, question: Q) -> Result<Q::Answer> {
+    pub async fn query<Q: AdminRpc>(&mut self, question: Q) -> Result<Q::Answer> {
         let call = |session| send(session, question.clone());
         let mut asked = self.client.call_hedged(self.timeout, Q::IS_DIAGNOSIS, call).await;
         // A server may learn that authentication is on between the login and the call.
         let needs_login = asked.as_ref().is_err_and(|failures| failures.iter().any(|(_, failed)| failed.needs_login()));
-        if needs_login && self.way.user.is_some() {
+        if needs_login && self.connect_args.user.is_some() {
             self.reopen()?;
             asked = self.client.call_hedged(self.timeout, Q::IS_DIAGNOSIS, call).await;
         }
@@ -114,10 +121,10 @@ impl Connection {
 
     /// Has placement's leader carry out `order`; if it refuses, fails with "cannot `what`" and the reason. An order that comes too early,
     /// for example for a new leader, is repeated.
-    pub async fn order<Q: Order>(&mut self, order: Q, what: impl fmt::Display) -> Result<Q::Answer> {
+    pub async fn execute<Q: AdminMutation>(&mut self, order: Q, what: impl fmt::Display) -> Result<Q::Answer> {
         let (deadline, mut backoff) = (Instant::now() + self.timeout.max(CHANGE_TIMEOUT), EARLY);
         loop {
-            let answer = self.order_once(order.clone(), &what).await?;
+            let answer = self.execute_once(order.clone(), &what).await?;
             match Q::failed(&answer) {
                 "" => {
                     self.done = Some(what.to_string());
@@ -129,7 +136,7 @@ impl Connection {
         }
     }
 
-    async fn order_once<Q: Order>(&mut self, order: Q, what: &impl fmt::Display) -> Result<Q::Answer> {
+    async fn execute_once<Q: AdminMutation>(&mut self, order: Q, what: &impl fmt::Display) -> Result<Q::Answer> {
         self.find_endpoint().await?;
         // The login before it may fail too.
         let mut is_sent = false;
@@ -147,7 +154,7 @@ impl Connection {
 
     /// Whether the user has given `--command-timeout`.
     pub fn has_timeout(&self) -> bool {
-        self.way.command_timeout.is_some()
+        self.connect_args.command_timeout.is_some()
     }
 
     /// Compares the replicas of a region, or with 0 of all. That is expensive, so only the current endpoint is asked.
@@ -174,7 +181,7 @@ impl Connection {
     /// Makes sure that the client's current endpoint has answered.
     pub async fn find_endpoint(&mut self) -> Result<()> {
         if !self.answered {
-            self.ask(StatusRequest {}).await?;
+            self.query(StatusRequest {}).await?;
         }
         Ok(())
     }
@@ -186,7 +193,7 @@ impl Connection {
             match failed {
                 QueryError::Weak(answer) => return Ok(answer),
                 QueryError::Status(status) => why.push(self.explain(&url, &status)),
-                QueryError::Refused(header) => why.push(refused(&url, &header)),
+                QueryError::Rejected(header) => why.push(rejected(&url, &header)),
             }
         }
         // All endpoints know the same users, so one of them speaks for all.
@@ -210,17 +217,17 @@ impl Connection {
     }
 }
 
-async fn send<Q: Ask>(session: EndpointSession, question: Q) -> Result<Q::Answer, QueryError<Q::Answer>> {
+async fn send<Q: AdminRpc>(session: EndpointSession, question: Q) -> Result<Q::Answer, QueryError<Q::Answer>> {
     let mut client = AdminClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
     let answer = Q::send(&mut client, session.request(question)).await?.into_inner();
     match Q::header(&answer) {
-        Some(header) if header.refused => Err(QueryError::Refused(header.clone())),
+        Some(header) if header.refused => Err(QueryError::Rejected(header.clone())),
         _ if Q::is_weak(&answer) => Err(QueryError::Weak(answer)),
         _ => Ok(answer),
     }
 }
 
-fn refused(asked: &Url, header: &PlacementHeader) -> anyhow::Error {
+fn rejected(asked: &Url, header: &PlacementHeader) -> anyhow::Error {
     match header.not_leader.as_str() {
         "" => anyhow!("placement has no leader at the moment; try again, or start a majority of its members"),
         leader => anyhow!(
@@ -230,7 +237,7 @@ fn refused(asked: &Url, header: &PlacementHeader) -> anyhow::Error {
     }
 }
 
-/// Whether an order that failed like this may have been carried out: it was sent, and nobody has refused it.
+/// Whether an order that failed like this may have been carried out: it was sent, and nobody has rejected it.
 fn may_be_done(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
@@ -265,18 +272,18 @@ mod tests {
     use super::*;
     use crate::args::types::EndpointArg;
 
-    impl Connection {
+    impl AdminSession {
         /// Without TLS and without a user.
         pub fn to(urls: &[Url], timeout: Duration) -> Self {
             let endpoints = urls.iter().cloned().map(EndpointArg::Url).collect();
-            let way = WayArgs {
+            let connect_args = AdminConnectArgs {
                 endpoints,
                 security: Default::default(),
                 command_timeout: Some(20),
                 user: None,
                 password: None,
             };
-            Self { timeout, ..Self::open(&way).unwrap() }
+            Self { timeout, ..Self::open(&connect_args).unwrap() }
         }
 
         /// This connection, as if an endpoint had answered before.
@@ -292,8 +299,8 @@ mod tests {
         let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let urls = [hangs.local_addr().unwrap(), gone].map(|addr| Url::of_address(addr.to_string()));
         let (begun, timeout) = (Instant::now(), Duration::from_secs(1));
-        let mut connection = Connection::to(&urls, timeout);
-        let error = connection.ask(StatusRequest {}).await.unwrap_err().to_string();
+        let mut connection = AdminSession::to(&urls, timeout);
+        let error = connection.query(StatusRequest {}).await.unwrap_err().to_string();
         assert!(begun.elapsed() >= timeout, "{:?}", begun.elapsed());
         let [hung, refused] = urls.map(|url| url.to_string());
         assert!(error.contains(&format!("{hung} did not respond within 1 s")), "{error}");
@@ -319,15 +326,18 @@ mod tests {
         tokio::spawn(
             Server::builder().add_routes(Routes::from(routes)).serve_with_incoming(TcpIncoming::from(listener)),
         );
-        let way = WayArgs { user: Some("ann:pass".to_owned()), ..Connection::to(&[url], Duration::ZERO).way };
-        let mut connection = Connection::open(&way).unwrap();
-        connection.ask(HealthRequest {}).await.unwrap_err();
+        let connect_args = AdminConnectArgs {
+            user: Some("ann:pass".to_owned()),
+            ..AdminSession::to(&[url], Duration::ZERO).connect_args
+        };
+        let mut connection = AdminSession::open(&connect_args).unwrap();
+        connection.query(HealthRequest {}).await.unwrap_err();
         for _ in 0..2 {
-            connection.ask(StatusRequest {}).await.unwrap_err();
+            connection.query(StatusRequest {}).await.unwrap_err();
             assert_eq!(logins.load(Ordering::Relaxed), 2, "only the token of a diagnosis is not kept");
         }
         connection.reopen().unwrap();
-        connection.ask(StatusRequest {}).await.unwrap_err();
+        connection.query(StatusRequest {}).await.unwrap_err();
         assert_eq!(logins.load(Ordering::Relaxed), 3);
     }
 
@@ -347,8 +357,11 @@ mod tests {
             let url = Url::of_address(listener.local_addr().unwrap().to_string());
             let server = Server::builder().add_routes(Routes::from(routes));
             tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
-            let way = WayArgs { user: Some("ann:pass".to_owned()), ..Connection::to(&[url], Duration::ZERO).way };
-            let error = Connection::open(&way).unwrap().ask(HealthRequest {}).await.unwrap_err();
+            let connect_args = AdminConnectArgs {
+                user: Some("ann:pass".to_owned()),
+                ..AdminSession::to(&[url], Duration::ZERO).connect_args
+            };
+            let error = AdminSession::open(&connect_args).unwrap().query(HealthRequest {}).await.unwrap_err();
             assert_eq!(error.to_string(), "--user: wrong name or password");
         }
     }
@@ -365,10 +378,13 @@ mod tests {
         let url = Url::of_address(listener.local_addr().unwrap().to_string());
         let server = Server::builder().add_routes(Routes::from(Router::new().fallback(answer)));
         tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
-        let way = WayArgs { user: Some("ann:pass".to_owned()), ..Connection::to(&[url], Duration::ZERO).way };
-        let mut connection = Connection::open(&way).unwrap();
+        let connect_args = AdminConnectArgs {
+            user: Some("ann:pass".to_owned()),
+            ..AdminSession::to(&[url], Duration::ZERO).connect_args
+        };
+        let mut connection = AdminSession::open(&connect_args).unwrap();
         for _ in 0..3 {
-            connection.ask(StatusRequest {}).await.unwrap_err();
+            connection.query(StatusRequest {}).await.unwrap_err();
         }
         assert_eq!(calls.load(Ordering::Relaxed), 1 + 3);
     }
@@ -389,9 +405,9 @@ mod tests {
         let url = Url::of_address(listener.local_addr().unwrap().to_string());
         let server = Server::builder().add_routes(Routes::from(Router::new().fallback(answer)));
         tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
-        let mut connection = Connection::to(&[url], Duration::from_secs(60)).answered();
-        connection.order(StoreRemoveRequest::default(), "remove").await.unwrap();
-        let refused = connection.order(StoreRemoveRequest::default(), "remove").await.unwrap_err();
+        let mut connection = AdminSession::to(&[url], Duration::from_secs(60)).answered();
+        connection.execute(StoreRemoveRequest::default(), "remove").await.unwrap();
+        let refused = connection.execute(StoreRemoveRequest::default(), "remove").await.unwrap_err();
         assert_eq!((refused.to_string().as_str(), orders.load(Ordering::Relaxed)), ("cannot remove: no such store", 4));
     }
 
@@ -402,10 +418,10 @@ mod tests {
         let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         for (at, is_open) in [(hangs.local_addr().unwrap(), true), (gone, false)] {
             let urls = [Url::of_address(at.to_string())];
-            let mut connection = Connection::to(&urls, Duration::from_secs(1));
+            let mut connection = AdminSession::to(&urls, Duration::from_secs(1));
             connection.answered = true;
             let order = StoreRemoveRequest { store_id: 3, force: false };
-            let error = format!("{:#}", connection.order(order, "remove s3").await.unwrap_err());
+            let error = format!("{:#}", connection.execute(order, "remove s3").await.unwrap_err());
             assert_eq!(error.starts_with(&unconfirmed("remove s3")), is_open, "{error}");
             assert!(error.contains(&at.to_string()), "{error}");
         }
@@ -416,9 +432,9 @@ mod tests {
         braid_test_clock::ignore_stalls();
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let urls = [Url::of_address(hangs.local_addr().unwrap().to_string())];
-        let connection = Connection::to(&urls, Duration::from_secs(1));
-        let mut connection = Connection { done: Some("remove s3".to_owned()), ..connection };
-        let error = format!("{:#}", connection.ask(StatusRequest {}).await.unwrap_err());
+        let connection = AdminSession::to(&urls, Duration::from_secs(1));
+        let mut connection = AdminSession { done: Some("remove s3".to_owned()), ..connection };
+        let error = format!("{:#}", connection.query(StatusRequest {}).await.unwrap_err());
         assert!(error.starts_with("the request to remove s3 succeeded, but its result cannot be shown: "), "{error}");
         assert!(error.contains("did not respond within 1 s"), "{error}");
     }
@@ -427,7 +443,7 @@ mod tests {
     async fn missing_rights_are_said_once() {
         braid_test_clock::ignore_stalls();
         let urls = ["10.0.0.1:2379", "10.0.0.2:2379"].map(|addr| Url::of_address(addr.to_owned()));
-        let connection = Connection::to(&urls, Duration::from_secs(1));
+        let connection = AdminSession::to(&urls, Duration::from_secs(1));
         let denied =
             |at: usize| (urls[at].clone(), QueryError::<()>::Status(Status::permission_denied("permission denied")));
         let error = connection.best(vec![denied(0), denied(1)]).unwrap_err().to_string();

@@ -11,12 +11,12 @@ use braid_command::client::AuthDeniedError;
 use indicatif::{HumanDuration, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::MissedTickBehavior;
 
-use super::connection::Connection;
+use super::connection::AdminSession;
 use super::table::{columns, wrap};
-use crate::args::types::Output;
+use crate::args::types::OutputFormat;
 use crate::operator;
 
-/// How long a task without a timeout may make no progress. It may have to wait until a silent store counts as down.
+/// How long a task without a timeout may make no progress. It may have to wait until an unresponsive store counts as down.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Pause between two queries.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,13 +45,13 @@ pub enum TaskState<T> {
 /// Follows `what` by calling `poll`, which fails only if it cannot query the cluster. Gives up after `timeout` seconds, or
 /// without that when the task has stalled.
 pub async fn follow<T>(
-    connection: &mut Connection,
-    output: Output,
+    connection: &mut AdminSession,
+    output: OutputFormat,
     timeout: Option<u64>,
     what: &str,
-    mut poll: impl AsyncFnMut(&mut Connection) -> Result<TaskState<T>>,
+    mut poll: impl AsyncFnMut(&mut AdminSession) -> Result<TaskState<T>>,
 ) -> Result<T> {
-    let (begun, mut progress) = (tokio::time::Instant::now(), Progress::new(output));
+    let (begun, mut progress) = (tokio::time::Instant::now(), ProgressDisplay::new(output));
     let (mut advanced, mut last_share) = (begun, 0.0);
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -89,33 +89,33 @@ pub async fn follow<T>(
 }
 
 /// Whether an operator has been running for long. That counts as progress, because operators fail when they stall.
-async fn has_long_copy(connection: &mut Connection) -> bool {
+async fn has_long_copy(connection: &mut AdminSession) -> bool {
     let list = operator::list::run(connection, false, None).await;
     list.is_ok_and(|list| list.operators.iter().any(|operator| operator.seconds > STALL_TIMEOUT.as_secs() / 4))
 }
 
 /// Shows progress, on stderr only: stdout is for the result.
-pub enum Progress {
+pub enum ProgressDisplay {
     Bar {
         bar: ProgressBar,
         begun: Instant,
     },
-    Lines(Lines),
+    Lines(ProgressLines),
     /// For programs, which want only the result.
     Silent,
 }
 
-impl Progress {
-    pub fn new(output: Output) -> Self {
+impl ProgressDisplay {
+    pub fn new(output: OutputFormat) -> Self {
         match output {
-            Output::Json => Self::Silent,
-            Output::Table if io::stderr().is_terminal() => {
+            OutputFormat::Json => Self::Silent,
+            OutputFormat::Table if io::stderr().is_terminal() => {
                 let style = ProgressStyle::with_template("{percent:>3} % [{bar:30}] {elapsed}\n{msg}");
                 let style = style.expect("the template is right").progress_chars("=> ");
                 let bar = ProgressBar::with_draw_target(Some(STEPS), ProgressDrawTarget::stderr());
                 Self::Bar { bar: bar.with_style(style), begun: Instant::now() }
             }
-            Output::Table => Self::Lines(Lines::default()),
+            OutputFormat::Table => Self::Lines(ProgressLines::default()),
         }
     }
 
@@ -139,7 +139,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressDisplay {
     fn drop(&mut self) {
         if let Self::Bar { bar, .. } = self {
             bar.finish_and_clear();
@@ -159,14 +159,14 @@ fn below(said: &str, room: usize) -> String {
 
 /// Prints a line for each new state, at most once per [`LINE_INTERVAL`], with the rate and the time left.
 #[derive(Default)]
-pub struct Lines {
+pub struct ProgressLines {
     last: Option<(Instant, String)>,
     share: f64,
     /// The first share that was known.
     first: Option<(Instant, f64)>,
 }
 
-impl Lines {
+impl ProgressLines {
     fn next(&mut self, share: Option<f64>, said: &str, now: Instant) -> Option<String> {
         self.share = share.unwrap_or(self.share);
         let line = format!("{:>3.0} %  {said}", self.share.clamp(0.0, 1.0) * 100.0);
@@ -196,8 +196,8 @@ mod tests {
     async fn outcome(hours: f64, timeout: Option<u64>) -> Result<(), String> {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = Url::of_address(silent.local_addr().unwrap().to_string());
-        let (mut connection, begun) = (Connection::to(&[url], Duration::from_secs(60)), tokio::time::Instant::now());
-        let ended = follow(&mut connection, Output::Json, timeout, "it", async |_: &mut Connection| {
+        let (mut connection, begun) = (AdminSession::to(&[url], Duration::from_secs(60)), tokio::time::Instant::now());
+        let ended = follow(&mut connection, OutputFormat::Json, timeout, "it", async |_: &mut AdminSession| {
             tokio::time::sleep(Duration::from_secs(60)).await;
             let share = hours.min(begun.elapsed().as_secs_f64() / 3_600.0) / 3.0;
             Ok(if share < 1.0 { TaskState::Running { share, said: "busy".to_owned() } } else { TaskState::Ended(()) })
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn lines_say_what_is_new_and_not_too_often() {
-        let (mut lines, begun) = (Lines::default(), Instant::now());
+        let (mut lines, begun) = (ProgressLines::default(), Instant::now());
         let mut at = |millis, share, said: &str| lines.next(share, said, begun + Duration::from_millis(millis));
         assert_eq!(at(0, Some(0.0), "a").as_deref(), Some("  0 %  a"));
         assert_eq!(at(500, Some(0.1), "b"), None, "too soon");

@@ -1,10 +1,10 @@
 //! `braid admin`: inspects and changes a running cluster.
 //!
-//! 1. `connection` calls placement's leader through an endpoint that answers. `ask` maps each request to its gRPC call.
-//! 2. A command sends requests and turns the results into an [`answer`]: a table for people, JSON for programs.
+//! 1. `connection` calls placement's leader through an endpoint that answers. `rpc` maps each request to its gRPC call.
+//! 2. A command sends requests and turns the results into an [`output`]: a table for people, JSON for programs.
 //! 3. Commands that cannot be undone ask for confirmation (`confirm`); long-running ones can be followed (`follow`).
 //!
-//! Exit codes: 0 if the command did what was asked, 1 if it was refused or a check found a problem, 2 for an invalid command line. Only
+//! Exit codes: 0 if the command did what was asked, 1 if it was rejected or a check found a problem, 2 for an invalid command line. Only
 //! `health` has its own.
 //!
 //! The crate also has [`top`].
@@ -18,20 +18,20 @@ use futures::future::LocalBoxFuture;
 
 use crate::args::{AdminArgs, AdminCommand};
 
-pub mod answer;
 pub mod args;
-mod ask;
 mod bundle;
 mod cluster;
 mod connection;
-mod copies;
 mod follow;
 mod member;
 mod operator;
+pub mod output;
 mod recent;
 mod recover;
 pub mod redact;
 mod region;
+mod removal_risk;
+mod rpc;
 mod scheduler;
 pub mod stderr;
 mod store;
@@ -39,7 +39,7 @@ pub mod table;
 pub mod top;
 mod usage;
 
-use connection::Connection;
+use connection::AdminSession;
 
 /// Runs one command. `version` is that of the program. `export` carries out `recover --export`, which needs the store's engine.
 ///
@@ -61,7 +61,7 @@ async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> R
     if let AdminCommand::Bundle(bundle) = &args.command {
         return bundle::run(&args.way, args.output, bundle, version).await.map(|()| ExitCode::SUCCESS);
     }
-    let (connection, output) = (Connection::open(&args.way), args.output);
+    let (connection, output) = (AdminSession::open(&args.way), args.output);
     if matches!(args.command, AdminCommand::Health) {
         return Ok(cluster::health::run(connection, output).await);
     }
@@ -76,9 +76,9 @@ async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> R
         AdminCommand::Rebalance { timeout, .. } => cluster::rebalance::run(connection, output, timeout).await,
         AdminCommand::Recover(args) => recover::run(connection, output, args).await,
         AdminCommand::Recent(command) => recent::run(connection, output, command).await,
-        AdminCommand::Usage(flags) => answer::print(output, &usage::run(&args.way, &flags).await?),
-        AdminCommand::Why => answer::print(output, &cluster::why::run(connection).await?),
-        AdminCommand::Status => answer::print(output, &cluster::status::run(connection).await?),
+        AdminCommand::Usage(flags) => output::print(output, &usage::run(&args.way, &flags).await?),
+        AdminCommand::Why => output::print(output, &cluster::why::run(connection).await?),
+        AdminCommand::Status => output::print(output, &cluster::status::run(connection).await?),
         AdminCommand::Health | AdminCommand::Bundle(_) => unreachable!("handled above"),
     }
     .map(|()| ExitCode::SUCCESS)

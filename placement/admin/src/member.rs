@@ -4,17 +4,17 @@ use anyhow::{Context as _, Result, bail};
 use braid_proto::pb::{CancelRemovalRequest, HealthRequest, MemberState};
 use serde::Serialize;
 
-use super::answer::{Answer, print};
-use super::connection::Connection;
-use super::store::{self, view::StoreView};
-use super::table::Table;
+use super::connection::AdminSession;
+use super::output::{CommandOutput, print};
+use super::store::{self, view::StoreStateView};
+use super::table::TextTable;
 use crate::args::member::MemberCommand;
-use crate::args::types::Output;
-use crate::stderr::{say, with_causes};
+use crate::args::types::OutputFormat;
+use crate::stderr::{print_stderr, with_causes};
 
 /// All members as the leader sees them, or as another member does if there is no leader.
 #[derive(Default, Serialize)]
-pub struct MemberList {
+pub struct MemberListView {
     pub members: Vec<MemberView>,
 }
 
@@ -39,9 +39,9 @@ pub struct MemberView {
 }
 
 /// Runs one command. Commands that change something then show the members.
-pub async fn run(connection: &mut Connection, output: Output, command: MemberCommand) -> Result<()> {
+pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: MemberCommand) -> Result<()> {
     if let MemberCommand::CancelRemoval { member } = command {
-        let member_id = list(connection).await?.which(&member)?;
+        let member_id = list(connection).await?.resolve(&member)?;
         connection.cancel_removal(CancelRemovalRequest { member_id }).await?;
     }
     let mut members = list(connection).await?;
@@ -49,21 +49,21 @@ pub async fn run(connection: &mut Connection, output: Output, command: MemberCom
     if members.members.iter().any(|member| member.leads) {
         match store::list::run(connection).await {
             Ok(stores) => members.add_versions(&stores.stores),
-            Err(why) => say(format_args!("versions are not shown: {}\n", with_causes(&why))),
+            Err(why) => print_stderr(format_args!("versions are not shown: {}\n", with_causes(&why))),
         }
     }
     print(output, &members)
 }
 
-pub async fn list(connection: &mut Connection) -> Result<MemberList> {
-    let members = connection.ask(HealthRequest {}).await?.members;
+pub async fn list(connection: &mut AdminSession) -> Result<MemberListView> {
+    let members = connection.query(HealthRequest {}).await?.members;
     if members.is_empty() {
         bail!("the placement leader runs an older version, which does not report the state of its members: upgrade it");
     }
-    Ok(MemberList::from(members))
+    Ok(MemberListView::from(members))
 }
 
-impl From<Vec<MemberState>> for MemberList {
+impl From<Vec<MemberState>> for MemberListView {
     fn from(members: Vec<MemberState>) -> Self {
         Self { members: members.into_iter().map(MemberView::from).collect() }
     }
@@ -105,9 +105,9 @@ impl MemberView {
     }
 }
 
-impl MemberList {
+impl MemberListView {
     /// The id of the member with this name or id.
-    fn which(&self, name: &str) -> Result<u64> {
+    fn resolve(&self, name: &str) -> Result<u64> {
         let id = |text: &str| u64::from_str_radix(text, 16).ok();
         let (given, mut members) = (id(name), self.members.iter());
         let found = members.find(|member| member.name == name || (given.is_some() && id(&member.id) == given));
@@ -117,7 +117,7 @@ impl MemberList {
     }
 
     /// Adds the versions of those in one process with one of `stores`: they share its address.
-    fn add_versions(&mut self, stores: &[StoreView]) {
+    fn add_versions(&mut self, stores: &[StoreStateView]) {
         for member in &mut self.members {
             let colocated = stores.iter().find(|store| store.peer_addr == member.peer_addr && !store.is_removed());
             member.version = colocated.map_or_else(String::new, |store| store.version.clone());
@@ -125,11 +125,11 @@ impl MemberList {
     }
 
     /// The members as a table, with their versions if any is known.
-    pub fn table(&self) -> Table {
+    pub fn table(&self) -> TextTable {
         let has_versions = self.members.iter().any(|member| !member.version.is_empty());
         let mut head = vec!["MEMBER", "NAME", "ADDRESS", "ROLE", "STATE"];
         head.extend(has_versions.then_some("VERSION"));
-        let mut table = Table::new(&head);
+        let mut table = TextTable::new(&head);
         for member in &self.members {
             let MemberView { id, name, peer_addr, version, .. } = member;
             let (role, state) = (member.role().to_owned(), member.state());
@@ -141,7 +141,7 @@ impl MemberList {
     }
 }
 
-impl Answer for MemberList {
+impl CommandOutput for MemberListView {
     fn text(&self) -> String {
         self.table().to_string()
     }
@@ -172,7 +172,7 @@ mod tests {
             member(4, "", false, false, false),
             member(5, "", false, false, false),
         ];
-        let list = MemberList { members: states.map(MemberView::from).into() };
+        let list = MemberListView { members: states.map(MemberView::from).into() };
         assert_eq!(
             list.text(),
             "MEMBER            NAME  ADDRESS  ROLE      STATE\n\
@@ -188,8 +188,8 @@ mod tests {
             (Some(false), Some("no answer"))
         );
         assert!(json["members"][0].get("why").is_none());
-        assert_eq!((list.which("n2").unwrap(), list.which("0000000000000003").unwrap()), (2, 3));
-        assert_eq!((list.which("3").unwrap(), list.which("n9").is_err()), (3, true));
+        assert_eq!((list.resolve("n2").unwrap(), list.resolve("0000000000000003").unwrap()), (2, 3));
+        assert_eq!((list.resolve("3").unwrap(), list.resolve("n9").is_err()), (3, true));
     }
 
     #[test]
@@ -200,9 +200,9 @@ mod tests {
             votes: true,
             ..MemberState::default()
         };
-        let mut list = MemberList::from(vec![member("n1", "10.0.0.1:2380"), member("p2", "10.0.0.2:2380")]);
-        let colocated = StoreView { version: "0.1.0+1a2b3c4d5".to_owned(), ..store(1, "up", None) };
-        let removed = StoreView { version: "0.0.9".to_owned(), ..store(2, "removed", None) };
+        let mut list = MemberListView::from(vec![member("n1", "10.0.0.1:2380"), member("p2", "10.0.0.2:2380")]);
+        let colocated = StoreStateView { version: "0.1.0+1a2b3c4d5".to_owned(), ..store(1, "up", None) };
+        let removed = StoreStateView { version: "0.0.9".to_owned(), ..store(2, "removed", None) };
         list.add_versions(&[removed, colocated]);
         assert_eq!(
             list.text(),

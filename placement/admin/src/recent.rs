@@ -5,12 +5,12 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::{CallsRequest, EventsRequest, LoadRequest, SlowRequestsRequest, VitalsRequest};
 use time::OffsetDateTime;
 
-use super::answer::print;
-use super::connection::Connection;
+use super::connection::AdminSession;
+use super::output::print;
 use super::store::{self, list::StoreList};
 use crate::args::recent::RecentCommand;
-use crate::args::store::WhichStore;
-use crate::args::types::Output;
+use crate::args::store::StoreSelector;
+use crate::args::types::OutputFormat;
 use crate::key_text::escape;
 use crate::redact::HIDDEN;
 
@@ -24,13 +24,14 @@ pub mod vitals;
 /// A table over time has at most this many rows. JSON has every step.
 const TIME_ROWS_MAX: usize = 12;
 
-pub async fn run(connection: &mut Connection, output: Output, command: RecentCommand) -> Result<()> {
+pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: RecentCommand) -> Result<()> {
     let stores = store::list::run(connection).await?;
-    let id_of = |store: Option<WhichStore>| store.map_or(Ok(0), |store| stores.which(&store).map(|store| store.id));
+    let id_of =
+        |store: Option<StoreSelector>| store.map_or(Ok(0), |store| stores.resolve(&store).map(|store| store.id));
     match command {
         RecentCommand::Calls(period) => {
-            let answer = connection.ask(CallsRequest { period: Some(period.into()) }).await?;
-            print(output, &calls::Calls::new(answer, &stores))
+            let answer = connection.query(CallsRequest { period: Some(period.into()) }).await?;
+            print(output, &calls::CallsReport::new(answer, &stores))
         }
         RecentCommand::Slow { list, method, slowest } => {
             let request = SlowRequestsRequest {
@@ -40,20 +41,20 @@ pub async fn run(connection: &mut Connection, output: Output, command: RecentCom
                 method: method.unwrap_or_default(),
                 slowest_first: slowest,
             };
-            print(output, &slow::SlowList::from(connection.ask(request).await?))
+            print(output, &slow::SlowList::from(connection.query(request).await?))
         }
         RecentCommand::Load { period, limit } => {
-            let answer = connection.ask(LoadRequest { period: Some(period.into()) }).await?;
-            print(output, &load::Load::new(answer, limit as usize))
+            let answer = connection.query(LoadRequest { period: Some(period.into()) }).await?;
+            print(output, &load::LoadView::new(answer, limit as usize))
         }
         RecentCommand::Events(list) => {
             let request =
                 EventsRequest { period: Some(list.period.into()), limit: list.limit, store_id: id_of(list.store)? };
-            print(output, &events::EventList::from(connection.ask(request).await?))
+            print(output, &events::EventList::from(connection.query(request).await?))
         }
         RecentCommand::Vitals { store, period } => {
             let store_id = id_of(store)?;
-            let answer = connection.ask(VitalsRequest { store_id, period: Some(period.into()) }).await?;
+            let answer = connection.query(VitalsRequest { store_id, period: Some(period.into()) }).await?;
             match store_id {
                 0 => print(output, &vitals::VitalsList::new(answer, &stores)),
                 id => print(output, &vitals::StoreDetail::new(answer, stores.by_id(id)?.clone(), &stores)),

@@ -12,15 +12,15 @@ use braid_proto::key::{KeyRange, TAG_USER, all_leases, strip_user};
 use braid_proto::pb::{self, LostRegion, LostStore, RecoverRequest, RecoverResponse, RegionCopy};
 use serde::Serialize;
 
-use super::answer::{Answer, print};
 use super::confirm::confirm;
-use super::connection::Connection;
+use super::connection::AdminSession;
 use super::follow::{TaskState, follow};
+use super::output::{CommandOutput, print};
 use super::region::view::RegionShape;
 use super::store::list;
-use super::table::{Table, count, size, span};
+use super::table::{TextTable, count, size, span};
 use crate::args::recover::RecoverArgs;
-use crate::args::types::Output;
+use crate::args::types::OutputFormat;
 use crate::key_text::escape;
 
 /// The name of the order, for error messages.
@@ -28,12 +28,12 @@ const WHAT: &str = "recover";
 
 /// What is given up, and what the regions continue from.
 #[derive(Serialize)]
-pub struct Recovery {
+pub struct RecoveryView {
     lost: Vec<LostStoreView>,
-    regions: Vec<Region>,
+    regions: Vec<LostRegionView>,
     /// Ranges of which no copy is left, and that get empty regions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    empty: Vec<Empty>,
+    empty: Vec<EmptyRangeView>,
     /// Keys of which no store has a copy, in words.
     #[serde(skip_serializing_if = "String::is_empty")]
     without_copy: String,
@@ -56,7 +56,7 @@ struct LostStoreView {
 
 /// A region without a quorum.
 #[derive(Serialize)]
-struct Region {
+struct LostRegionView {
     #[serde(flatten)]
     shape: RegionShape,
     /// The newest first. The region continues from that one.
@@ -65,7 +65,7 @@ struct Region {
 
 /// A range that gets an empty region.
 #[derive(Serialize)]
-struct Empty {
+struct EmptyRangeView {
     #[serde(flatten)]
     shape: RegionShape,
     #[serde(skip)]
@@ -86,16 +86,16 @@ struct CopyView {
     damaged: bool,
 }
 
-pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs) -> Result<()> {
+pub async fn run(connection: &mut AdminSession, output: OutputFormat, args: RecoverArgs) -> Result<()> {
     let mut lost = Vec::new();
     if !args.lost.is_empty() {
         let stores = list::run(connection).await?;
-        lost = args.lost.iter().map(|store| Ok(stores.which_lost(store)?.id)).collect::<Result<_>>()?;
+        lost = args.lost.iter().map(|store| Ok(stores.resolve_lost(store)?.id)).collect::<Result<_>>()?;
     }
-    let plan = connection.order(RecoverRequest { lost, ..RecoverRequest::default() }, WHAT).await?;
+    let plan = connection.execute(RecoverRequest { lost, ..RecoverRequest::default() }, WHAT).await?;
     let lost: Vec<u64> = plan.lost.iter().map(|store| store.store_id).collect();
     let order = RecoverRequest { lost, go: true, exactly: true, empty: plan.empty.clone() };
-    let mut recovery = Recovery::from(plan);
+    let mut recovery = RecoveryView::from(plan);
     if args.dry_run {
         return print(output, &recovery);
     }
@@ -103,9 +103,9 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
         eprint!("{}", recovery.table());
     }
     confirm(args.yes.yes, &format!("permanently remove {}", recovery.stores()), &recovery.risk())?;
-    connection.order(order.clone(), WHAT).await?;
-    let ended = follow(connection, output, args.timeout, "the recovery", async |connection: &mut Connection| {
-        Ok(task_state(connection.order(order.clone(), WHAT).await?))
+    connection.execute(order.clone(), WHAT).await?;
+    let ended = follow(connection, output, args.timeout, "the recovery", async |connection: &mut AdminSession| {
+        Ok(task_state(connection.execute(order.clone(), WHAT).await?))
     });
     recovery.without_copy = ended.await?.without_copy;
     recovery.done = true;
@@ -123,13 +123,13 @@ fn task_state(answer: RecoverResponse) -> TaskState<RecoverResponse> {
     TaskState::Running { share: back as f64 / all as f64, said }
 }
 
-impl From<RecoverResponse> for Recovery {
+impl From<RecoverResponse> for RecoveryView {
     fn from(answer: RecoverResponse) -> Self {
-        let empty = |region: &pb::Region| Empty { shape: RegionShape::from(region), keys: region.range() };
+        let empty = |region: &pb::Region| EmptyRangeView { shape: RegionShape::from(region), keys: region.range() };
         Self {
             empty: answer.empty.iter().map(empty).collect(),
             lost: answer.lost.into_iter().map(LostStoreView::from).collect(),
-            regions: answer.regions.into_iter().map(Region::from).collect(),
+            regions: answer.regions.into_iter().map(LostRegionView::from).collect(),
             without_copy: answer.without_copy,
             damaged: answer.damaged,
             done: false,
@@ -144,7 +144,7 @@ impl From<LostStore> for LostStoreView {
     }
 }
 
-impl From<LostRegion> for Region {
+impl From<LostRegion> for LostRegionView {
     fn from(region: LostRegion) -> Self {
         let shape = RegionShape::from(&region.region.unwrap_or_default());
         Self { shape, copies: region.copies.into_iter().map(CopyView::from).collect() }
@@ -181,8 +181,8 @@ impl CopyView {
     }
 }
 
-impl Region {
-    fn row(&self, table: &mut Table) {
+impl LostRegionView {
+    fn row(&self, table: &mut TextTable) {
         let [start, end] = self.shape.bounds();
         let (from, others) = match &self.copies[..] {
             [] => ("no replica left".to_owned(), String::new()),
@@ -200,7 +200,7 @@ impl Region {
     }
 }
 
-impl Empty {
+impl EmptyRangeView {
     /// The command that restores just these keys, unless the range has only leases.
     fn restore(&self) -> Option<String> {
         let keys = self.keys.intersect(&KeyRange { start: vec![TAG_USER].into(), end: vec![TAG_USER + 1].into() });
@@ -213,9 +213,9 @@ impl Empty {
     }
 }
 
-impl Recovery {
-    fn table(&self) -> Table {
-        let mut table = Table::new(&["REGION", "START", "END", "GOES ON FROM", "UP TO", "OTHER COPIES"]);
+impl RecoveryView {
+    fn table(&self) -> TextTable {
+        let mut table = TextTable::new(&["REGION", "START", "END", "GOES ON FROM", "UP TO", "OTHER COPIES"]);
         self.regions.iter().for_each(|region| region.row(&mut table));
         for [start, end] in self.empty.iter().map(|empty| empty.shape.bounds()) {
             table.row(vec!["new".to_owned(), start, end, "nothing: empty".to_owned(), String::new(), String::new()]);
@@ -274,7 +274,7 @@ impl Recovery {
                 self.stores()
             ),
         };
-        let commands: Vec<String> = self.empty.iter().filter_map(Empty::restore).collect();
+        let commands: Vec<String> = self.empty.iter().filter_map(EmptyRangeView::restore).collect();
         if !commands.is_empty() {
             said += &format!("\nthe new regions are empty; to fill them from a backup:\n{}", commands.join("\n"));
         }
@@ -282,7 +282,7 @@ impl Recovery {
     }
 }
 
-impl Answer for Recovery {
+impl CommandOutput for RecoveryView {
     fn text(&self) -> String {
         match self.done {
             true => format!("{}{}\n", self.table(), self.outcome()),
@@ -298,17 +298,17 @@ mod tests {
 
     use super::*;
 
-    fn recovery(empty: &[(Bytes, Bytes)], without_copy: &str) -> Recovery {
+    fn recovery(empty: &[(Bytes, Bytes)], without_copy: &str) -> RecoveryView {
         let lost = vec![LostStore { store_id: 2, name: "n2".to_owned(), ..LostStore::default() }];
         let empty = empty.iter().cloned().map(|(start, end)| pb::Region { start, end, ..Default::default() }).collect();
         let without_copy = without_copy.to_owned();
-        Recovery::from(RecoverResponse { lost, empty, without_copy, ..RecoverResponse::default() })
+        RecoveryView::from(RecoverResponse { lost, empty, without_copy, ..RecoverResponse::default() })
     }
 
     #[test]
     fn a_copy_that_is_too_small_to_measure_is_not_shown_as_empty() {
         let regions = vec![LostRegion { region: None, copies: vec![RegionCopy { store_id: 1, ..Default::default() }] }];
-        let text = Recovery::from(RecoverResponse { regions, ..Default::default() }).text();
+        let text = RecoveryView::from(RecoverResponse { regions, ..Default::default() }).text();
         assert!(text.contains("s1 (under 1 MiB)"), "{text}");
     }
 

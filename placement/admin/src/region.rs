@@ -5,15 +5,15 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::region_plan_request::Plan;
 use braid_proto::pb::{AddPeer, MergeInto, MovePeer, RegionListRequest, RemovePeer};
 
-use super::answer::print;
 use super::confirm::confirm;
-use super::connection::Connection;
-use super::copies;
+use super::connection::AdminSession;
+use super::output::print;
+use super::removal_risk;
 use super::store;
 use super::store::list::StoreList;
-use crate::args::region::{ListArgs, ListFlags, RegionCommand};
-use crate::args::store::WhichStore;
-use crate::args::types::{Id, Output};
+use crate::args::region::{RegionCommand, RegionListArgs, RegionListFlags};
+use crate::args::store::StoreSelector;
+use crate::args::types::{IdArg, OutputFormat};
 
 mod check;
 mod list;
@@ -24,10 +24,10 @@ mod split;
 mod transfer_leader;
 pub mod view;
 
-pub async fn run(connection: &mut Connection, output: Output, command: RegionCommand) -> Result<()> {
+pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: RegionCommand) -> Result<()> {
     match command {
         RegionCommand::List(flags) => {
-            let args = known(connection, flags).await?;
+            let args = resolve_list_flags(connection, flags).await?;
             print(output, &list::run(connection, args).await?)
         }
         RegionCommand::Show { id } => print(output, &show::by_id(connection, id.0).await?),
@@ -38,10 +38,10 @@ pub async fn run(connection: &mut Connection, output: Output, command: RegionCom
             check.verdict()
         }
         RegionCommand::Split(args) if args.at.len() + args.key.len() > 1 || args.keys_from.is_some() => {
-            print(output, &split::at_all(connection, args).await?)
+            print(output, &split::split_at_keys(connection, args).await?)
         }
         RegionCommand::Split(args) => print(output, &split::run(connection, args).await?),
-        RegionCommand::Merge { id: Id(region_id), into: Id(target_id), wait } => {
+        RegionCommand::Merge { id: IdArg(region_id), into: IdArg(target_id), wait } => {
             let what = format!("merge {} into {}", RegionId(region_id), RegionId(target_id));
             plan::run(connection, output, Plan::Merge(MergeInto { region_id, target_id }), &what, wait).await
         }
@@ -49,23 +49,23 @@ pub async fn run(connection: &mut Connection, output: Output, command: RegionCom
             let to = store_id(connection, &to).await?;
             print(output, &transfer_leader::run(connection, id.0, to).await?)
         }
-        RegionCommand::AddPeer { id: Id(region_id), store, wait } => {
+        RegionCommand::AddPeer { id: IdArg(region_id), store, wait } => {
             let store_id = store_id(connection, &store).await?;
             let what = format!("add a peer of {} on {}", RegionId(region_id), StoreId(store_id));
             plan::run(connection, output, Plan::AddPeer(AddPeer { region_id, store_id }), &what, wait).await
         }
-        RegionCommand::RemovePeer { id: Id(region_id), store, wait, yes } => {
+        RegionCommand::RemovePeer { id: IdArg(region_id), store, wait, yes } => {
             let stores = store::list::run(connection).await?;
-            let store_id = stores.which(&store)?.id;
+            let store_id = stores.resolve(&store)?.id;
             let what = format!("remove the peer of {} on {}", RegionId(region_id), StoreId(store_id));
             if !yes.yes {
-                confirm(false, &what, &left(connection, &stores, region_id, store_id).await?)?;
+                confirm(false, &what, &describe_remaining(connection, &stores, region_id, store_id).await?)?;
             }
             plan::run(connection, output, Plan::RemovePeer(RemovePeer { region_id, store_id }), &what, wait).await
         }
-        RegionCommand::MovePeer { id: Id(region_id), from, to, wait } => {
+        RegionCommand::MovePeer { id: IdArg(region_id), from, to, wait } => {
             let stores = store::list::run(connection).await?;
-            let (from_store, to_store) = (stores.which(&from)?.id, stores.which(&to)?.id);
+            let (from_store, to_store) = (stores.resolve(&from)?.id, stores.resolve(&to)?.id);
             let (from, to) = (StoreId(from_store), StoreId(to_store));
             let what = format!("move the peer of {} from {from} to {to}", RegionId(region_id));
             let plan = Plan::MovePeer(MovePeer { region_id, from_store, to_store });
@@ -75,26 +75,31 @@ pub async fn run(connection: &mut Connection, output: Output, command: RegionCom
     }
 }
 
-async fn store_id(connection: &mut Connection, which: &WhichStore) -> Result<u64> {
-    Ok(store::list::run(connection).await?.which(which)?.id)
+async fn store_id(connection: &mut AdminSession, which: &StoreSelector) -> Result<u64> {
+    Ok(store::list::run(connection).await?.resolve(which)?.id)
 }
 
 /// Replaces the store's name in `flags` by its id.
-async fn known(connection: &mut Connection, flags: ListFlags) -> Result<ListArgs> {
-    let ListFlags { start, end, store, sort, limit } = flags;
+async fn resolve_list_flags(connection: &mut AdminSession, flags: RegionListFlags) -> Result<RegionListArgs> {
+    let RegionListFlags { start, end, store, sort, limit } = flags;
     let store = match store {
-        Some(which) => Some(Id(store_id(connection, &which).await?)),
+        Some(which) => Some(IdArg(store_id(connection, &which).await?)),
         None => None,
     };
-    Ok(ListArgs { start, end, store, sort, limit })
+    Ok(RegionListArgs { start, end, store, sort, limit })
 }
 
 /// What a region keeps without its replica on a store.
-async fn left(connection: &mut Connection, stores: &StoreList, region_id: u64, store_id: u64) -> Result<String> {
-    let answer = connection.ask(RegionListRequest { region_id, ..Default::default() }).await?;
+async fn describe_remaining(
+    connection: &mut AdminSession,
+    stores: &StoreList,
+    region_id: u64,
+    store_id: u64,
+) -> Result<String> {
+    let answer = connection.query(RegionListRequest { region_id, ..Default::default() }).await?;
     let region = answer.regions.into_iter().next().and_then(|state| state.report?.region);
     let region = region.with_context(|| {
         format!("there is no region {}; `braid admin region list` shows the regions", RegionId(region_id))
     })?;
-    Ok(copies::without_one(StoreId(store_id), &region, |id| stores.title_of(id)))
+    Ok(removal_risk::without_one(StoreId(store_id), &region, |id| stores.title_of(id)))
 }

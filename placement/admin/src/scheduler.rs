@@ -3,10 +3,10 @@
 use anyhow::Result;
 use braid_proto::pb::{SchedulerListRequest, SchedulerListResponse, SchedulerSetRequest};
 
-use super::answer::print;
-use super::connection::Connection;
+use super::connection::AdminSession;
+use super::output::print;
 use crate::args::scheduler::SchedulerCommand;
-use crate::args::types::Output;
+use crate::args::types::OutputFormat;
 
 pub mod list;
 mod set;
@@ -16,16 +16,16 @@ use list::{SchedulerList, SchedulerView};
 use settings::{SettingList, SettingView};
 
 /// Runs one command. Commands that change something then show the schedulers.
-pub async fn run(connection: &mut Connection, output: Output, command: SchedulerCommand) -> Result<()> {
+pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: SchedulerCommand) -> Result<()> {
     match command {
         SchedulerCommand::List => {}
         SchedulerCommand::Pause { names } => {
             let what = format!("pause {}", names.join(", "));
-            connection.order(SchedulerSetRequest { pause: names, ..Default::default() }, what).await?;
+            connection.execute(SchedulerSetRequest { pause: names, ..Default::default() }, what).await?;
         }
         SchedulerCommand::Resume { names } => {
             let what = format!("resume {}", names.join(", "));
-            connection.order(SchedulerSetRequest { resume: names, ..Default::default() }, what).await?;
+            connection.execute(SchedulerSetRequest { resume: names, ..Default::default() }, what).await?;
         }
         SchedulerCommand::Set { settings, yes } => {
             return print(output, &set::run(connection, settings, yes).await?);
@@ -35,8 +35,8 @@ pub async fn run(connection: &mut Connection, output: Output, command: Scheduler
     print(output, &shown(connection).await?.0)
 }
 
-pub async fn shown(connection: &mut Connection) -> Result<(SchedulerList, SettingList)> {
-    let SchedulerListResponse { schedulers, settings, .. } = connection.ask(SchedulerListRequest {}).await?;
+pub async fn shown(connection: &mut AdminSession) -> Result<(SchedulerList, SettingList)> {
+    let SchedulerListResponse { schedulers, settings, .. } = connection.query(SchedulerListRequest {}).await?;
     let schedulers = schedulers.into_iter().map(SchedulerView::from).collect();
     let settings = settings.into_iter().map(SettingView::from).collect();
     Ok((SchedulerList { schedulers }, SettingList { settings }))

@@ -15,6 +15,6 @@ pub fn with_causes(error: &anyhow::Error) -> String {
 }
 
 /// Writes to stderr for people. Errors are ignored.
-pub fn say(text: std::fmt::Arguments<'_>) {
+pub fn print_stderr(text: std::fmt::Arguments<'_>) {
     _ = io::stderr().write_fmt(text);
 }

@@ -6,13 +6,13 @@ use anyhow::{Result, bail};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{RegionListRequest, StoreRemoveRequest, StoreSetRequest};
 
-use super::answer::print;
 use super::confirm::confirm;
-use super::connection::Connection;
-use super::copies;
+use super::connection::AdminSession;
+use super::output::print;
+use super::removal_risk;
 use super::table::span;
 use crate::args::store::{LabelChange, StoreCommand};
-use crate::args::types::Output;
+use crate::args::types::OutputFormat;
 
 mod drain;
 mod evict;
@@ -20,28 +20,28 @@ pub mod list;
 pub mod view;
 
 use list::StoreList;
-use view::{StoreShow, StoreView};
+use view::{StoreShow, StoreStateView};
 
 /// Runs one command. Commands that change something then show the store.
-pub async fn run(connection: &mut Connection, output: Output, command: StoreCommand) -> Result<()> {
+pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: StoreCommand) -> Result<()> {
     let stores = list::run(connection).await?;
     let id = match command {
         StoreCommand::List { all } => return print(output, &StoreList { all, ..stores }),
-        StoreCommand::Show { store } => stores.which(&store)?.id,
+        StoreCommand::Show { store } => stores.resolve(&store)?.id,
         StoreCommand::Label { store, labels } => {
-            let store_id = stores.which(&store)?.id;
+            let store_id = stores.resolve(&store)?.id;
             let request = StoreSetRequest { store_id, labels: changes(labels)?, ..Default::default() };
-            connection.order(request, format_args!("label {}", StoreId(store_id))).await?;
+            connection.execute(request, format_args!("label {}", StoreId(store_id))).await?;
             store_id
         }
         StoreCommand::Weight { store, weight } => {
-            let store_id = stores.which(&store)?.id;
+            let store_id = stores.resolve(&store)?.id;
             let request = StoreSetRequest { store_id, weight: Some(weight), ..Default::default() };
-            connection.order(request, format_args!("weight {}", StoreId(store_id))).await?;
+            connection.execute(request, format_args!("weight {}", StoreId(store_id))).await?;
             store_id
         }
         StoreCommand::EvictLeaders { store, stop, wait } => {
-            let store = stores.which(&store)?;
+            let store = stores.resolve(&store)?;
             match stop {
                 true => evict::stop(connection, store).await?,
                 false => evict::begin(connection, output, store, wait).await?,
@@ -49,27 +49,27 @@ pub async fn run(connection: &mut Connection, output: Output, command: StoreComm
             store.id
         }
         StoreCommand::Drain { store, stop: true, .. } => {
-            return drain::stop(connection, output, stores.which(&store)?.id).await;
+            return drain::stop(connection, output, stores.resolve(&store)?.id).await;
         }
         StoreCommand::Drain { store, and_higher: true, wait, yes, .. } => {
             let drained = drain::begin(connection, output, &stores, stores.numbered_from(&store)?, wait, yes).await?;
             return print(output, &StoreList { stores: drained, all: true });
         }
         StoreCommand::Drain { store, wait, yes, .. } => {
-            let store = vec![stores.which(&store)?];
+            let store = vec![stores.resolve(&store)?];
             let drained = drain::begin(connection, output, &stores, store, wait, yes).await?;
             return drained.into_iter().try_for_each(|store| print(output, &StoreShow { store }));
         }
         StoreCommand::Remove { store, force, yes } => {
-            let store = stores.which(&store)?;
+            let store = stores.resolve(&store)?;
             if !yes.yes {
                 let held = RegionListRequest { store_id: store.id, ..Default::default() };
-                let held = connection.ask(held).await?.regions;
-                let left = copies::without_store(StoreId(store.id), &held, |id| stores.state_of(id));
+                let held = connection.query(held).await?.regions;
+                let left = removal_risk::without_store(StoreId(store.id), &held, |id| stores.state_of(id));
                 confirm(false, &format!("remove {}", store.title()), &risk(store, &left))?;
             }
             let request = StoreRemoveRequest { store_id: store.id, force };
-            connection.order(request, format_args!("remove {}", store.title())).await?;
+            connection.execute(request, format_args!("remove {}", store.title())).await?;
             store.id
         }
     };
@@ -89,7 +89,7 @@ fn changes(labels: Vec<LabelChange>) -> Result<HashMap<String, String>> {
 }
 
 /// The consequences of removing a store. `left`: what happens to the regions with a replica there.
-fn risk(store: &StoreView, left: &str) -> String {
+fn risk(store: &StoreStateView, left: &str) -> String {
     let known = match store.unknown.as_str() {
         "" => left.to_owned(),
         why => format!("It may hold replicas unknown to placement: {why}. Known impact: {left}"),
@@ -122,7 +122,8 @@ mod tests {
             said.starts_with("store-3 (s3) is down, last heard from 0 s ago. It holds no replicas. The store can"),
             "{said}"
         );
-        let unsure = StoreView { unknown: "no leader has spoken of all keys".to_owned(), ..store(3, "down", None) };
+        let unsure =
+            StoreStateView { unknown: "no leader has spoken of all keys".to_owned(), ..store(3, "down", None) };
         let said = risk(&unsure, "It holds no replicas.");
         assert!(
             said.contains("It may hold replicas unknown to placement: no leader has spoken of all keys. Known impact"),

@@ -7,11 +7,11 @@ use std::os::fd::AsFd;
 use std::{fmt, io};
 
 mod fit;
-mod plain;
+mod sanitize;
 
 pub use braid_command::terminal::{size_of, wrap};
 pub use braid_proto::byte_size::rounded as size;
-pub use plain::{is_interpreted, plain};
+pub use sanitize::{is_interpreted, plain};
 
 use fit::{Column, GAP, fit};
 
@@ -21,31 +21,31 @@ const UNLIMITED: usize = usize::MAX;
 const ALIGNED_MAX: usize = 64;
 
 /// Rows under a header.
-pub struct Table {
+pub struct TextTable {
     head: Vec<&'static str>,
     rows: Vec<Vec<String>>,
 }
 
-impl Table {
+impl TextTable {
     pub fn new(head: &[&'static str]) -> Self {
         Self { head: head.to_vec(), rows: Vec::new() }
     }
 
-    /// A table that describes one thing. Add rows with [`Table::say`].
-    pub fn sheet() -> Self {
+    /// A table that describes one thing. Add rows with [`TextTable::add_field`].
+    pub fn details() -> Self {
         Self::new(&["WHAT", "NOW"])
     }
 
-    /// Adds a row to a [`Table::sheet`].
-    pub fn say(&mut self, what: &str, now: impl fmt::Display) {
+    /// Adds a row to a [`TextTable::details`].
+    pub fn add_field(&mut self, what: &str, now: impl fmt::Display) {
         self.row(vec![what.to_owned(), now.to_string()]);
     }
 
     /// Adds a row for each of `lines`, or one row with `none`.
-    pub fn say_lines(&mut self, what: &str, lines: impl IntoIterator<Item = String>, none: &str) {
+    pub fn add_field_lines(&mut self, what: &str, lines: impl IntoIterator<Item = String>, none: &str) {
         let mut lines = lines.into_iter();
-        self.say(what, lines.next().as_deref().unwrap_or(none));
-        lines.for_each(|line| self.say("", line));
+        self.add_field(what, lines.next().as_deref().unwrap_or(none));
+        lines.for_each(|line| self.add_field("", line));
     }
 
     /// Adds a row with one cell for each column. Control characters in users' text are escaped.
@@ -61,15 +61,15 @@ impl Table {
     }
 
     /// The lines of the header and of each row, at most `room` characters wide where possible.
-    pub fn drawn(&self, room: usize) -> (Vec<String>, Vec<Vec<String>>) {
+    pub fn render_rows(&self, room: usize) -> (Vec<String>, Vec<Vec<String>>) {
         let columns = fit(&self.head, &self.widths(room), room);
         (row(&self.head, &columns, room), self.rows.iter().map(|cells| row(cells, &columns, room)).collect())
     }
 
     /// The table in lines of at most `room` characters, where possible.
-    fn shown(&self, room: usize) -> String {
+    fn render(&self, room: usize) -> String {
         let columns = fit(&self.head, &self.widths(room), room);
-        let (mut lines, rows) = self.drawn(room);
+        let (mut lines, rows) = self.render_rows(room);
         lines.extend(rows.into_iter().flatten());
         let missing: Vec<&str> =
             (0..self.head.len()).filter(|at| columns.iter().all(|c| c.at != *at)).map(|at| self.head[at]).collect();
@@ -81,9 +81,9 @@ impl Table {
     }
 }
 
-impl fmt::Display for Table {
+impl fmt::Display for TextTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.shown(columns(io::stdout()).unwrap_or(UNLIMITED)))
+        f.write_str(&self.render(columns(io::stdout()).unwrap_or(UNLIMITED)))
     }
 }
 
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn columns_line_up() {
-        let mut table = Table::new(&["ID", "STATE"]);
+        let mut table = TextTable::new(&["ID", "STATE"]);
         table.row(vec!["s1".into(), "up".into()]);
         table.row(vec!["s1000".into(), "down".into()]);
         assert_eq!(table.to_string(), "ID     STATE\ns1     up\ns1000  down\n");
@@ -137,31 +137,31 @@ mod tests {
 
     #[test]
     fn a_narrow_screen_has_every_text_in_full() {
-        let mut table = Table::new(&["ID", "VERSION", "WHY"]);
+        let mut table = TextTable::new(&["ID", "VERSION", "WHY"]);
         table.row(vec!["s1".into(), "0.1.0".into(), "its disk is full: free some space on it, or add a store".into()]);
         assert_eq!(
-            table.shown(36),
+            table.render(36),
             "ID  WHY\n\
              s1  its disk is full: free some\n    space on it, or add a store\n\
              (VERSION not shown for lack of\nspace; see --output json)\n"
         );
-        assert_eq!(table.shown(usize::MAX).lines().count(), 2);
+        assert_eq!(table.render(usize::MAX).lines().count(), 2);
     }
 
     #[test]
     fn what_users_wrote_stays_in_its_cell() {
-        let mut table = Table::new(&["NAME", "STATE"]);
+        let mut table = TextTable::new(&["NAME", "STATE"]);
         table.row(vec!["a\nb\u{1b}[2J".into(), "up".into()]);
         assert_eq!(table.to_string(), "NAME           STATE\na\\x0ab\\x1b[2J  up\n");
     }
 
     #[test]
     fn a_very_long_key_has_one_line_and_widens_no_other() {
-        let mut table = Table::new(&["START", "END"]);
+        let mut table = TextTable::new(&["START", "END"]);
         let key = "k".repeat(70_000);
         table.row(vec![key.clone(), "z".into()]);
         table.row(vec!["a".into(), "b".into()]);
-        assert_eq!(table.shown(UNLIMITED), format!("START  END\n{key}  z\na      b\n"));
+        assert_eq!(table.render(UNLIMITED), format!("START  END\n{key}  z\na      b\n"));
     }
 
     #[test]
@@ -172,10 +172,10 @@ mod tests {
 
     #[test]
     fn sheets_have_lines_below_each_other() {
-        let mut sheet = Table::sheet();
-        sheet.say("state", "up");
-        sheet.say_lines("peers", ["p1".to_owned(), "p2".to_owned()], "none");
-        sheet.say_lines("labels", [], "none");
+        let mut sheet = TextTable::details();
+        sheet.add_field("state", "up");
+        sheet.add_field_lines("peers", ["p1".to_owned(), "p2".to_owned()], "none");
+        sheet.add_field_lines("labels", [], "none");
         assert_eq!(sheet.to_string(), "WHAT    NOW\nstate   up\npeers   p1\n        p2\nlabels  none\n");
     }
 

@@ -17,21 +17,21 @@ use std::time::Instant;
 use anyhow::Result;
 use futures::future::LocalBoxFuture;
 
-use crate::answer;
 use crate::args::top::TopArgs;
 use crate::cluster::health::UNKNOWN;
-use crate::connection::Connection;
-use crate::stderr::{say, with_causes};
+use crate::connection::AdminSession;
+use crate::output;
+use crate::stderr::{print_stderr, with_causes};
 use crate::table::columns;
-use feed::{Query, QueryResult, figures, health};
-use known::LastState;
+use last_state::LastState;
+use poll::{TopQuery, TopQueryResult, figures, health};
 
-mod feed;
+mod event_loop;
 mod health_screen;
 mod keys;
-mod known;
-mod live;
-mod picture;
+mod last_state;
+mod layout;
+mod poll;
 mod regions_screen;
 mod terminal;
 mod view;
@@ -46,37 +46,37 @@ pub fn run(args: TopArgs) -> LocalBoxFuture<'static, Result<ExitCode>> {
 
 async fn run_until_quit(args: TopArgs) -> Result<ExitCode> {
     let begun = async {
-        let mut connection = Connection::open(&args.way)?;
+        let mut connection = AdminSession::open(&args.way)?;
         match health(&mut connection).await {
-            QueryResult::Unanswered(why) => anyhow::bail!(why),
+            TopQueryResult::Unanswered(why) => anyhow::bail!(why),
             seen => Ok((connection, seen)),
         }
     };
     let (connection, seen) = match begun.await {
         Ok(begun) => begun,
         Err(error) => {
-            say(format_args!("braid: {}\n", with_causes(&error)));
+            print_stderr(format_args!("braid: {}\n", with_causes(&error)));
             return Ok(ExitCode::from(UNKNOWN));
         }
     };
     let mut known = LastState::default();
-    known.take(seen, Instant::now());
-    if args.once || !terminal::is_there() {
+    known.update(seen, Instant::now());
+    if args.once || !terminal::is_interactive() {
         return once(connection, known).await;
     }
-    live::run(connection, known).await
+    event_loop::run(connection, known).await
 }
 
 /// Prints both screens, one below the other. Has the exit codes of `braid admin health`.
-async fn once(mut connection: Connection, mut known: LastState) -> Result<ExitCode> {
-    for query in [Query::Overview, Query::Places { from: Default::default(), limit: REGIONS_ONCE }] {
-        known.take(figures(&mut connection, &query).await, Instant::now());
+async fn once(mut connection: AdminSession, mut known: LastState) -> Result<ExitCode> {
+    for query in [TopQuery::Overview, TopQuery::Regions { from: Default::default(), limit: REGIONS_ONCE }] {
+        known.update(figures(&mut connection, &query).await, Instant::now());
         // Without a leader, the second query would wait for the same timeout again.
         if known.missing.is_some() {
             break;
         }
     }
     let room = columns(io::stdout()).unwrap_or(usize::MAX);
-    answer::write(&view::both(&known, Instant::now(), room))?;
+    output::write(&view::both(&known, Instant::now(), room))?;
     Ok(ExitCode::from(known.code()))
 }

@@ -22,11 +22,11 @@ use bytes::Bytes;
 use serde::Serialize;
 use tonic::Status;
 
-use crate::answer::Answer;
-use crate::args::WayArgs;
+use crate::args::AdminConnectArgs;
 use crate::args::usage::UsageArgs;
 use crate::connection::{CONNECT_TIMEOUT, KEEPALIVE};
-use crate::table::{Table, size};
+use crate::output::CommandOutput;
+use crate::table::{TextTable, size};
 
 /// Further prefixes are only part of the total.
 const PREFIXES_MAX: usize = 10_000;
@@ -41,7 +41,7 @@ pub struct UsageReport {
     omitted: usize,
     /// Whether there are more than [`PREFIXES_MAX`].
     truncated: bool,
-    total: Usage,
+    total: UsageTotals,
 }
 
 #[derive(Serialize)]
@@ -50,66 +50,79 @@ struct PrefixUsage {
     /// Only the keys directly under it, because its children are listed separately.
     direct: bool,
     #[serde(flatten)]
-    usage: Usage,
+    usage: UsageTotals,
 }
 
 #[derive(Clone, Copy, Default, Serialize)]
-struct Usage {
+struct UsageTotals {
     keys: u64,
     #[serde(flatten)]
-    sizes: Option<Sizes>,
+    sizes: Option<UsageSizes>,
 }
 
 /// Uncompressed keys and values of one replica.
 #[derive(Clone, Copy, Default, Serialize)]
-struct Sizes {
+struct UsageSizes {
     live_bytes: u64,
     history_bytes: u64,
     /// Old values and deletes that are not compacted.
     history_versions: u64,
 }
 
-pub async fn run(way: &WayArgs, args: &UsageArgs) -> Result<UsageReport> {
+pub async fn run(connect_args: &AdminConnectArgs, args: &UsageArgs) -> Result<UsageReport> {
     let prefix = args.prefix.as_ref().map(|key| key.0.clone()).unwrap_or_default();
     let rights = match (args.bytes, prefix.is_empty()) {
         (true, _) => "the role root".to_owned(),
         (false, true) => "read permission on all keys, or on a PREFIX that you specify".to_owned(),
         (false, false) => format!("read permission on the prefix {}", escape(&prefix)),
     };
-    let client = CommandClient::open(&way.endpoints, &way.security, ClientUser { rights, ..way.user() }, |endpoint| {
-        let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(way.timeout());
-        endpoint.connect_timeout(CONNECT_TIMEOUT.min(way.timeout()))
-    })?;
-    let mut tally = Tally { prefix, depth: args.depth, ..Tally::default() };
+    let client = CommandClient::open(
+        &connect_args.endpoints,
+        &connect_args.security,
+        ClientUser { rights, ..connect_args.user() },
+        |endpoint| {
+            let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(connect_args.timeout());
+            endpoint.connect_timeout(CONNECT_TIMEOUT.min(connect_args.timeout()))
+        },
+    )?;
+    let mut tally = UsageCounter { prefix, depth: args.depth, ..UsageCounter::default() };
     match args.bytes {
-        true => measure(&mut tally, &client, way).await?,
-        false => count(&mut tally, |request| range(&client, way, request)).await?,
+        true => measure(&mut tally, &client, connect_args).await?,
+        false => count(&mut tally, |request| range(&client, connect_args, request)).await?,
     }
     Ok(tally.into_report(args.limit.map_or(usize::MAX, |limit| limit as usize)))
 }
 
 /// Makes a call at any endpoint that responds within `--command-timeout`.
-async fn ask<T, F>(client: &CommandClient, way: &WayArgs, call: impl Fn(EndpointSession) -> F) -> Result<T>
+async fn call_any_endpoint<T, F>(
+    client: &CommandClient,
+    connect_args: &AdminConnectArgs,
+    call: impl Fn(EndpointSession) -> F,
+) -> Result<T>
 where
     F: Future<Output = Result<T, Status>>,
 {
-    let response = client.call_hedged(way.timeout(), false, call).await;
+    let response = client.call_hedged(connect_args.timeout(), false, call).await;
     response.map_err(|failures| {
         let errors = failures.iter().map(|(url, status)| client.explain(url, status));
         errors.max_by_key(anyhow::Error::is::<AuthDeniedError>).expect("there is an endpoint")
     })
 }
 
-async fn range(client: &CommandClient, way: &WayArgs, request: RangeRequest) -> Result<RangeResponse> {
+async fn range(
+    client: &CommandClient,
+    connect_args: &AdminConnectArgs,
+    request: RangeRequest,
+) -> Result<RangeResponse> {
     let request = &request;
-    let response = ask(client, way, |session| async move {
+    let response = call_any_endpoint(client, connect_args, |session| async move {
         let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         kv.range(session.request(request.clone())).await
     });
     Ok(response.await?.into_inner())
 }
 
-async fn count<F>(tally: &mut Tally, range: impl Fn(RangeRequest) -> F) -> Result<()>
+async fn count<F>(tally: &mut UsageCounter, range: impl Fn(RangeRequest) -> F) -> Result<()>
 where
     F: Future<Output = Result<RangeResponse>>,
 {
@@ -144,10 +157,11 @@ where
     }
 }
 
-async fn measure(tally: &mut Tally, client: &CommandClient, way: &WayArgs) -> Result<()> {
+async fn measure(tally: &mut UsageCounter, client: &CommandClient, connect_args: &AdminConnectArgs) -> Result<()> {
     let (start, end) = tally.range();
     // Finds an endpoint that responds. The streams have no deadline.
-    range(client, way, RangeRequest { key: start.clone(), count_only: true, ..RangeRequest::default() }).await?;
+    range(client, connect_args, RangeRequest { key: start.clone(), count_only: true, ..RangeRequest::default() })
+        .await?;
     let explain = |status: Status| client.explain(client.url(), &status);
     let session = client.session().await.map_err(explain)?;
     let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -158,7 +172,7 @@ async fn measure(tally: &mut Tally, client: &CommandClient, way: &WayArgs) -> Re
     let request = ReadVersionsRequest { revision: held.revision, start, end, ordered: true, block_compacted: None };
     let mut pages = archival.read_versions(session.request(request)).await.map_err(explain)?.into_inner();
     let (bar, mut floor) = (progress::bytes("reading keys", None), None);
-    tally.total.sizes = Some(Sizes::default());
+    tally.total.sizes = Some(UsageSizes::default());
     while let Some(page) = pages.message().await.map_err(explain)? {
         floor = floor.max(page.floor);
         for version in &page.versions {
@@ -172,15 +186,15 @@ async fn measure(tally: &mut Tally, client: &CommandClient, way: &WayArgs) -> Re
 }
 
 #[derive(Default)]
-struct Tally {
+struct UsageCounter {
     prefix: Bytes,
     depth: u8,
-    prefixes: BTreeMap<Vec<u8>, Usage>,
+    prefixes: BTreeMap<Vec<u8>, UsageTotals>,
     truncated: bool,
-    total: Usage,
+    total: UsageTotals,
 }
 
-impl Tally {
+impl UsageCounter {
     /// All keys with the prefix, as etcd's API takes them.
     fn range(&self) -> (Bytes, Bytes) {
         let start = if self.prefix.is_empty() { Bytes::from_static(&[0]) } else { self.prefix.clone() };
@@ -199,7 +213,7 @@ impl Tally {
         (&key[..length], false)
     }
 
-    fn add(&mut self, key: &[u8], update: impl Fn(&mut Usage)) {
+    fn add(&mut self, key: &[u8], update: impl Fn(&mut UsageTotals)) {
         update(&mut self.total);
         let (prefix, _) = self.prefix_of(key);
         if let Some(usage) = self.prefixes.get_mut(prefix) {
@@ -243,7 +257,7 @@ impl Tally {
     }
 }
 
-impl Usage {
+impl UsageTotals {
     fn bytes(&self) -> u64 {
         self.sizes.map_or(0, |sizes| sizes.live_bytes + sizes.history_bytes)
     }
@@ -257,10 +271,10 @@ impl Usage {
     }
 }
 
-impl Answer for UsageReport {
+impl CommandOutput for UsageReport {
     fn text(&self) -> String {
         let total = self.total.cells("(total)".to_owned());
-        let mut table = Table::new(&["PREFIX", "KEYS", "LIVE", "HISTORY", "OLD VERSIONS"][..total.len()]);
+        let mut table = TextTable::new(&["PREFIX", "KEYS", "LIVE", "HISTORY", "OLD VERSIONS"][..total.len()]);
         for PrefixUsage { prefix, direct, usage } in &self.prefixes {
             table.row(usage.cells(match (*direct, prefix.is_empty()) {
                 (true, true) => "(direct)".to_owned(),
@@ -304,7 +318,7 @@ mod tests {
             let (count, more) = (found.len() as i64, found.len() > kvs.len());
             std::future::ready(anyhow::Ok(RangeResponse { kvs, count, more, ..RangeResponse::default() }))
         };
-        let mut tally = Tally { prefix: prefix.into(), depth, ..Tally::default() };
+        let mut tally = UsageCounter { prefix: prefix.into(), depth, ..UsageCounter::default() };
         count(&mut tally, range).await.unwrap();
         (tally.into_report(usize::MAX), calls.get(), returned.get())
     }

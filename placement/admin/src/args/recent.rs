@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::store::WhichStore;
+use super::store::StoreSelector;
 
 /// The most slow requests or events in one answer.
 pub const LIMIT_MAX: u32 = 1_000;
@@ -19,7 +19,7 @@ pub enum RecentCommand {
     /// Lists slow requests with a latency breakdown
     Slow {
         #[command(flatten)]
-        list: ListArgs,
+        list: RecentListArgs,
         /// Only calls of this gRPC method, such as Put
         #[arg(long, value_name = "NAME")]
         method: Option<String>,
@@ -36,12 +36,12 @@ pub enum RecentCommand {
         limit: u32,
     },
     /// Lists elections, splits, merges, moves, store state changes, compactions and backups
-    Events(ListArgs),
+    Events(RecentListArgs),
     /// Shows CPU, memory, disk and network of all processes, or of one store in detail
     Vitals {
         /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
-        store: Option<WhichStore>,
+        store: Option<StoreSelector>,
         /// The period of its history.
         #[command(flatten)]
         period: PeriodArgs,
@@ -61,12 +61,12 @@ pub struct PeriodArgs {
 
 /// Which entries to list.
 #[derive(Args, Clone, Debug)]
-pub struct ListArgs {
+pub struct RecentListArgs {
     #[command(flatten)]
     pub period: PeriodArgs,
     /// Only entries for this store, by name or id
     #[arg(long, value_name = "STORE")]
-    pub store: Option<WhichStore>,
+    pub store: Option<StoreSelector>,
     /// Maximum number of entries
     #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=i64::from(LIMIT_MAX)))]
     pub limit: u32,

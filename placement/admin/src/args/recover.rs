@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::Yes;
-use super::store::WhichStore;
+use super::ConfirmArgs;
+use super::store::StoreSelector;
 use super::types::seconds;
 
 /// `braid admin recover`.
@@ -13,7 +13,7 @@ use super::types::seconds;
 pub struct RecoverArgs {
     /// Stores to remove permanently, by name or id; defaults to all that are removed or have been unresponsive for a minute
     #[arg(long, value_name = "STORES", value_delimiter = ',')]
-    pub lost: Vec<WhichStore>,
+    pub lost: Vec<StoreSelector>,
     /// Only show what would be done
     #[arg(long, conflicts_with = "yes")]
     pub dry_run: bool,
@@ -21,7 +21,7 @@ pub struct RecoverArgs {
     #[arg(long, value_name = "DIR", conflicts_with_all = ["lost", "dry_run", "yes"])]
     pub export: Option<PathBuf>,
     #[command(flatten)]
-    pub yes: Yes,
+    pub yes: ConfirmArgs,
     /// Timeout in seconds; the recovery continues [default: an hour without progress]
     #[arg(long, value_name = "SECONDS", value_parser = seconds::<{ u64::MAX }>)]
     pub timeout: Option<u64>,

@@ -4,19 +4,19 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
-use super::store::WhichStore;
-use super::{Wait, Yes};
-use crate::args::types::{Id, KeyArg};
+use super::store::StoreSelector;
+use super::{ConfirmArgs, WaitArgs};
+use crate::args::types::{IdArg, KeyArg};
 
 /// `braid admin region`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum RegionCommand {
     /// Lists the regions, in key order or by size or load
-    List(ListFlags),
+    List(RegionListFlags),
     /// Shows a region's key range, peers, load and running operator
     Show {
         /// The region, as shown by `region list`
-        id: Id<'r'>,
+        id: IdArg<'r'>,
     },
     /// Shows the region that holds a key
     AtKey {
@@ -27,62 +27,62 @@ pub enum RegionCommand {
     Check {
         /// Only this region, as shown by `region list`
         #[arg(long, value_name = "ID")]
-        region: Option<Id<'r'>>,
+        region: Option<IdArg<'r'>>,
     },
     /// Splits regions at the specified keys, which start the new regions, or splits one region in half by size or load
     Split(SplitArgs),
     /// Merges a region into an adjacent one
     Merge {
         /// The source region, which ceases to exist, as shown by `region list`
-        id: Id<'r'>,
+        id: IdArg<'r'>,
         /// The adjacent region that takes over its keys
         #[arg(long, value_name = "ID")]
-        into: Id<'r'>,
+        into: IdArg<'r'>,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Transfers a region's leadership to another replica
     TransferLeader {
         /// The region, as shown by `region list`
-        id: Id<'r'>,
+        id: IdArg<'r'>,
         /// Name or id of the target store, as shown by `store list`
         #[arg(long, value_name = "ID")]
-        to: WhichStore,
+        to: StoreSelector,
     },
     /// Adds a replica to a region
     AddPeer {
         /// The region, as shown by `region list`
-        id: Id<'r'>,
+        id: IdArg<'r'>,
         /// The target store, by name or id
         #[arg(long, value_name = "ID")]
-        store: WhichStore,
+        store: StoreSelector,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Removes a replica of a region
     RemovePeer {
         /// The region, as shown by `region list`
-        id: Id<'r'>,
+        id: IdArg<'r'>,
         /// The store that holds the replica, by name or id
         #[arg(long, value_name = "ID")]
-        store: WhichStore,
+        store: StoreSelector,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
         #[command(flatten)]
-        yes: Yes,
+        yes: ConfirmArgs,
     },
     /// Moves a replica of a region to another store
     MovePeer {
         /// The region, as shown by `region list`
-        id: Id<'r'>,
+        id: IdArg<'r'>,
         /// The store that holds the replica, by name or id
         #[arg(long, value_name = "ID")]
-        from: WhichStore,
+        from: StoreSelector,
         /// The target store, by name or id
         #[arg(long, value_name = "ID")]
-        to: WhichStore,
+        to: StoreSelector,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Redistributes regions over the stores
     Scatter(ScatterArgs),
@@ -90,7 +90,7 @@ pub enum RegionCommand {
 
 /// `braid admin region list`, as given.
 #[derive(Args, Clone, Debug)]
-pub struct ListFlags {
+pub struct RegionListFlags {
     /// Only regions with keys at or after this one
     #[arg(long, value_name = "KEY")]
     pub start: Option<KeyArg>,
@@ -99,10 +99,10 @@ pub struct ListFlags {
     pub end: Option<KeyArg>,
     /// Only regions with a replica on this store, by name or id
     #[arg(long, value_name = "ID")]
-    pub store: Option<WhichStore>,
+    pub store: Option<StoreSelector>,
     /// Sort by this metric in descending order, before applying --limit
     #[arg(long, value_enum, value_name = "BY")]
-    pub sort: Option<Sort>,
+    pub sort: Option<RegionSortArg>,
     /// Maximum number of regions to list
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub limit: Option<u32>,
@@ -110,22 +110,22 @@ pub struct ListFlags {
 
 /// `braid admin region list`, once the store's id is known.
 #[derive(Clone, Debug, Default)]
-pub struct ListArgs {
+pub struct RegionListArgs {
     /// Only regions with keys at or after this one.
     pub start: Option<KeyArg>,
     /// Only regions with keys before this one.
     pub end: Option<KeyArg>,
     /// Only regions with a replica on this store.
-    pub store: Option<Id<'s'>>,
+    pub store: Option<IdArg<'s'>>,
     /// The order, if not by key.
-    pub sort: Option<Sort>,
+    pub sort: Option<RegionSortArg>,
     /// Most regions to list.
     pub limit: Option<u32>,
 }
 
 /// What to sort regions by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Sort {
+pub enum RegionSortArg {
     /// Bytes.
     Size,
     /// Keys and leases.
@@ -151,15 +151,15 @@ pub struct SplitArgs {
     pub keys_from: Option<PathBuf>,
     /// The region to split in half, by size or load
     #[arg(long, value_name = "ID", requires = "by")]
-    pub region: Option<Id<'r'>>,
+    pub region: Option<IdArg<'r'>>,
     /// The metric to divide evenly between the halves
     #[arg(long, value_enum, requires = "region")]
-    pub by: Option<By>,
+    pub by: Option<SplitByArg>,
 }
 
 /// What to divide evenly in a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum By {
+pub enum SplitByArg {
     /// Bytes.
     Size,
     /// Reads and writes.
@@ -172,7 +172,7 @@ pub enum By {
 pub struct ScatterArgs {
     /// The regions, as shown by `region list`
     #[arg(value_name = "ID", conflicts_with_all = ["all", "start", "end"])]
-    pub ids: Vec<Id<'r'>>,
+    pub ids: Vec<IdArg<'r'>>,
     /// All regions
     #[arg(long, conflicts_with_all = ["start", "end"])]
     pub all: bool,

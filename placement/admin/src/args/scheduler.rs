@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use clap::{ArgGroup, Args, Subcommand};
 
-use super::Yes;
-use crate::args::types::Id;
+use super::ConfirmArgs;
+use crate::args::types::IdArg;
 
 /// `braid admin scheduler`.
 #[derive(Subcommand, Clone, Debug)]
@@ -30,7 +30,7 @@ pub enum SchedulerCommand {
         #[arg(required = true, value_name = "NAME=VALUE")]
         settings: Vec<SettingChange>,
         #[command(flatten)]
-        yes: Yes,
+        yes: ConfirmArgs,
     },
     /// Lists the settings with their values, defaults and descriptions
     Settings,
@@ -46,7 +46,7 @@ pub enum OperatorCommand {
         ended: bool,
         /// Only operators of this region
         #[arg(long, value_name = "ID")]
-        region: Option<Id<'r'>>,
+        region: Option<IdArg<'r'>>,
     },
     /// Cancels operators at their current step
     Cancel(CancelArgs),
@@ -58,12 +58,12 @@ pub enum OperatorCommand {
 pub struct CancelArgs {
     /// The region whose operator to cancel
     #[arg(value_name = "REGION")]
-    pub region: Option<Id<'r'>>,
+    pub region: Option<IdArg<'r'>>,
     /// All operators
     #[arg(long)]
     pub all: bool,
     #[command(flatten)]
-    pub yes: Yes,
+    pub yes: ConfirmArgs,
 }
 
 /// `name=value`, or `name=` to restore the default.

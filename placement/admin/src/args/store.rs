@@ -7,7 +7,7 @@ use braid_proto::id::StoreId;
 use braid_proto::user_input::trim_input;
 use clap::Subcommand;
 
-use super::{Wait, Yes};
+use super::{ConfirmArgs, WaitArgs};
 
 /// `braid admin store`.
 #[derive(Subcommand, Clone, Debug)]
@@ -22,13 +22,13 @@ pub enum StoreCommand {
     Show {
         /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
-        store: WhichStore,
+        store: StoreSelector,
     },
     /// Sets store labels, overriding those specified at startup
     Label {
         /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
-        store: WhichStore,
+        store: StoreSelector,
         /// Labels to set; NAME= removes one
         #[arg(required = true, value_name = "NAME=VALUE")]
         labels: Vec<LabelChange>,
@@ -37,7 +37,7 @@ pub enum StoreCommand {
     Weight {
         /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
-        store: WhichStore,
+        store: StoreSelector,
         /// 2 means twice the data of a median-sized store; 1 restores the default, derived from the disk size or quota
         weight: f64,
     },
@@ -45,19 +45,19 @@ pub enum StoreCommand {
     EvictLeaders {
         /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
-        store: WhichStore,
+        store: StoreSelector,
         /// Allow the store to lead regions again
         #[arg(long, conflicts_with = "wait")]
         stop: bool,
         /// Whether to wait until it leads no region.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Moves all leaders and then all replicas off a store
     Drain {
         /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
-        store: WhichStore,
+        store: StoreSelector,
         /// Stop the drain, so that the store can receive replicas again
         #[arg(long, conflicts_with_all = ["wait", "yes", "and_higher"])]
         stop: bool,
@@ -66,27 +66,27 @@ pub enum StoreCommand {
         and_higher: bool,
         /// Whether to wait until it is empty.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
         #[command(flatten)]
-        yes: Yes,
+        yes: ConfirmArgs,
     },
     /// Removes a store permanently; may lose data with --force. Its replicas are rebuilt elsewhere, and then it cannot rejoin
     Remove {
         /// Store name or id, as shown by `store list`
         #[arg(value_name = "STORE")]
-        store: WhichStore,
+        store: StoreSelector,
         /// Lose any data that only this store has: remove it even if it holds the last healthy replicas of regions
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        yes: Yes,
+        yes: ConfirmArgs,
     },
 }
 
 /// A store as given by the user. The same text may be the id of one store and the name of another; the command checks that against the list
 /// of stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WhichStore {
+pub enum StoreSelector {
     /// `s3`, `3` or a name.
     Either(String),
     /// `id=3` or `id=s3`.
@@ -96,7 +96,7 @@ pub enum WhichStore {
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WhichStoreError {
+pub enum StoreSelectorError {
     #[error("specify a store name or id, as shown by `braid admin store list`")]
     Empty,
     /// `id=` is followed by something else.
@@ -104,27 +104,27 @@ pub enum WhichStoreError {
     NoId(String),
 }
 
-impl WhichStore {
+impl StoreSelector {
     /// The id in `text`, if it is one: as printed in lists, or a bare number.
     pub fn id_of(text: &str) -> Option<u64> {
         text.strip_prefix('s').unwrap_or(text).parse().ok().filter(|id| *id > 0)
     }
 }
 
-impl FromStr for WhichStore {
-    type Err = WhichStoreError;
+impl FromStr for StoreSelector {
+    type Err = StoreSelectorError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.split_once('=') {
-            _ if text.is_empty() => Err(WhichStoreError::Empty),
-            Some(("id", id)) => Self::id_of(id).map(Self::Id).ok_or_else(|| WhichStoreError::NoId(id.to_owned())),
+            _ if text.is_empty() => Err(StoreSelectorError::Empty),
+            Some(("id", id)) => Self::id_of(id).map(Self::Id).ok_or_else(|| StoreSelectorError::NoId(id.to_owned())),
             Some(("name", name)) => Ok(Self::Name(name.to_owned())),
             _ => Ok(Self::Either(text.to_owned())),
         }
     }
 }
 
-impl fmt::Display for WhichStore {
+impl fmt::Display for StoreSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Either(text) => f.write_str(text),
@@ -164,14 +164,14 @@ mod tests {
 
     #[test]
     fn a_store_is_named_as_lists_print_it_or_as_people_call_it() {
-        let read = |text: &str| text.parse::<WhichStore>();
-        assert_eq!(read("s3"), Ok(WhichStore::Either("s3".to_owned())));
-        assert_eq!((read("id=s3"), read("id=3")), (Ok(WhichStore::Id(3)), Ok(WhichStore::Id(3))));
-        assert_eq!(read("name=s3"), Ok(WhichStore::Name("s3".to_owned())));
-        assert_eq!(read("id=n3"), Err(WhichStoreError::NoId("n3".to_owned())));
-        assert_eq!(read(""), Err(WhichStoreError::Empty));
+        let read = |text: &str| text.parse::<StoreSelector>();
+        assert_eq!(read("s3"), Ok(StoreSelector::Either("s3".to_owned())));
+        assert_eq!((read("id=s3"), read("id=3")), (Ok(StoreSelector::Id(3)), Ok(StoreSelector::Id(3))));
+        assert_eq!(read("name=s3"), Ok(StoreSelector::Name("s3".to_owned())));
+        assert_eq!(read("id=n3"), Err(StoreSelectorError::NoId("n3".to_owned())));
+        assert_eq!(read(""), Err(StoreSelectorError::Empty));
         assert_eq!(
-            ["s3", "3", "0", "n3", "s", "-1"].map(WhichStore::id_of),
+            ["s3", "3", "0", "n3", "s", "-1"].map(StoreSelector::id_of),
             [Some(3), Some(3), None, None, None, None]
         );
     }

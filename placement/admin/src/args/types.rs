@@ -9,7 +9,7 @@ use clap::ValueEnum;
 
 /// An id as braid prints it (`r7`, `s3`) or as a bare number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Id<const PREFIX: char>(pub u64);
+pub struct IdArg<const PREFIX: char>(pub u64);
 
 #[derive(Debug, thiserror::Error)]
 #[error("{text:?} is not an id: specify a number above 0, or {prefix}NUMBER as in the lists")]
@@ -18,7 +18,7 @@ pub struct IdError {
     prefix: char,
 }
 
-impl<const PREFIX: char> FromStr for Id<PREFIX> {
+impl<const PREFIX: char> FromStr for IdArg<PREFIX> {
     type Err = IdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -41,7 +41,7 @@ pub fn seconds<const MAX: u64>(text: &str) -> Result<u64, String> {
 
 /// Output format of admin commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Output {
+pub enum OutputFormat {
     /// Human-readable.
     Table,
     /// Machine-readable.
@@ -60,10 +60,10 @@ mod tests {
 
     #[test]
     fn ids_are_read_as_printed_or_bare() {
-        assert_eq!("r7".parse::<Id<'r'>>().unwrap(), Id(7));
-        assert_eq!("7".parse::<Id<'r'>>().unwrap(), Id(7));
+        assert_eq!("r7".parse::<IdArg<'r'>>().unwrap(), IdArg(7));
+        assert_eq!("7".parse::<IdArg<'r'>>().unwrap(), IdArg(7));
         for bad in ["s7", "0", "", "r", "-1"] {
-            assert!(bad.parse::<Id<'r'>>().is_err(), "{bad}");
+            assert!(bad.parse::<IdArg<'r'>>().is_err(), "{bad}");
         }
     }
 }

@@ -17,8 +17,8 @@ const PATH_BYTES_MAX: usize = 100;
 pub struct Archive {
     out: GzEncoder<NamedTempFile>,
     path: PathBuf,
-    /// All files are in this folder.
-    folder: String,
+    /// All files are in this directory.
+    dir: String,
     unix_seconds: u64,
 }
 
@@ -28,11 +28,11 @@ impl Archive {
         ensure!(!path.exists(), "{} already exists; specify another name", path.display());
         let beside = path.parent().unwrap_or(Path::new("."));
         let file = NamedTempFile::with_prefix_in("braid-bundle-unfinished-", beside).with_context(|| failed(&path))?;
-        Ok(Self { out: GzEncoder::new(file, Compression::default()), path, folder, unix_seconds })
+        Ok(Self { out: GzEncoder::new(file, Compression::default()), path, dir: folder, unix_seconds })
     }
 
     pub fn add(&mut self, name: &str, text: &str) -> Result<()> {
-        let header = header(&format!("{}/{name}", self.folder), text.len(), self.unix_seconds);
+        let header = header(&format!("{}/{name}", self.dir), text.len(), self.unix_seconds);
         let padding = &[0; BLOCK][..text.len().next_multiple_of(BLOCK) - text.len()];
         let parts = [&header[..], text.as_bytes(), padding];
         parts.into_iter().try_for_each(|part| self.out.write_all(part)).with_context(|| failed(&self.path))

@@ -22,20 +22,20 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::Bundle;
-use crate::answer::json;
-use crate::args::WayArgs;
+use crate::args::AdminConnectArgs;
 use crate::args::types::Url;
 use crate::connection::CONNECT_TIMEOUT;
+use crate::output::json;
 
 /// How many processes are asked at a time. If 1,000 are silent, that takes 32 timeouts.
 const AT_ONCE: usize = 32;
 /// The processes other than the endpoints share this many bytes for their logs.
 const LOGS_BYTES_MAX: usize = 64 << 20;
-/// The name of a process is cut to this length for its folder.
+/// The name of a process is cut to this length for its directory.
 const FOLDER_CHARS_MAX: usize = 32;
 
 #[derive(Clone)]
-pub struct Caller {
+pub struct DescribeClient {
     urls: Vec<Url>,
     dial: EndpointDialler,
     timeout: Duration,
@@ -44,7 +44,7 @@ pub struct Caller {
 }
 
 /// An endpoint that has answered.
-pub struct Endpoint {
+pub struct ReachedEndpoint {
     pub url: Url,
     pub health: Option<HealthResponse>,
     channel: Channel,
@@ -53,7 +53,7 @@ pub struct Endpoint {
 }
 
 #[derive(Serialize)]
-pub struct ProcessView {
+pub struct BundleProcessView {
     name: String,
     role: String,
     version: String,
@@ -64,7 +64,7 @@ pub struct ProcessView {
     process_id: u64,
 }
 
-impl Endpoint {
+impl ReachedEndpoint {
     /// Whether it is a client port.
     pub fn is_proxy(&self) -> bool {
         self.member_id != 0
@@ -72,7 +72,7 @@ impl Endpoint {
 }
 
 /// Adds the endpoints, and returns those that have answered. Fails if none has.
-pub(super) async fn add_endpoints(bundle: &mut Bundle, caller: &Caller) -> Result<Vec<Endpoint>> {
+pub(super) async fn add_endpoints(bundle: &mut Bundle, caller: &DescribeClient) -> Result<Vec<ReachedEndpoint>> {
     let ask = |url: Url| async move {
         let request = DescribeRequest { with_cluster: true, log_bytes_max: u32::MAX, ..caller.signed.clone() };
         let channel = caller.channel(&url)?;
@@ -87,7 +87,7 @@ pub(super) async fn add_endpoints(bundle: &mut Bundle, caller: &Caller) -> Resul
             Ok(answer) => {
                 add(bundle, &answer)?;
                 let DescribeResponse { health, member_id, known, .. } = answer;
-                endpoints.push(Endpoint { url, health, channel, member_id, known });
+                endpoints.push(ReachedEndpoint { url, health, channel, member_id, known });
             }
             Err(error) => {
                 failures.push(format!("{url}: {error:#}"));
@@ -100,7 +100,11 @@ pub(super) async fn add_endpoints(bundle: &mut Bundle, caller: &Caller) -> Resul
 }
 
 /// Adds the other processes that `endpoints` know. Each is asked through the quickest endpoint that knows it.
-pub(super) async fn add_others(bundle: &mut Bundle, caller: &Caller, endpoints: &[Endpoint]) -> Result<()> {
+pub(super) async fn add_others(
+    bundle: &mut Bundle,
+    caller: &DescribeClient,
+    endpoints: &[ReachedEndpoint],
+) -> Result<()> {
     let mut others = BTreeMap::new();
     for endpoint in endpoints {
         for known in &endpoint.known {
@@ -115,9 +119,9 @@ pub(super) async fn add_others(bundle: &mut Bundle, caller: &Caller, endpoints: 
     // In tasks, so that their time does not run out while this one compresses.
     let asked = others.into_iter().map(|((place, _), (known, endpoint))| {
         let what = format!("{} at {place}", if known.name.is_empty() { "placement member" } else { &known.name });
-        let (way, member_id, caller) = (caller.way_to(known, endpoint), known.member_id, caller.clone());
+        let (connect_args, member_id, caller) = (caller.route_to(known, endpoint), known.member_id, caller.clone());
         let answer = async move {
-            let (channel, request) = way?;
+            let (channel, request) = connect_args?;
             let answer = caller.describe(channel, DescribeRequest { log_bytes_max, ..request }).await?;
             ensure!(
                 [0, member_id].contains(&answer.member_id),
@@ -153,16 +157,23 @@ fn add(bundle: &mut Bundle, answer: &DescribeResponse) -> Result<()> {
     bundle.archive.add(&format!("{folder}/metrics.txt"), &answer.metrics)?;
     bundle.archive.add(&format!("{folder}/log.txt"), &answer.log)?;
     let (name, role, version) = (answer.name.clone(), answer.role.clone(), answer.version.clone());
-    added.push(ProcessView { name, role, version, unix_ms: answer.unix_ms, folder, process_id: answer.process_id });
+    added.push(BundleProcessView {
+        name,
+        role,
+        version,
+        unix_ms: answer.unix_ms,
+        folder,
+        process_id: answer.process_id,
+    });
     Ok(())
 }
 
-impl Caller {
-    pub fn new(way: &WayArgs) -> Result<Self> {
-        let (urls, dial) = EndpointDialler::of(&way.endpoints, &way.security)?;
-        let (user, password) = way.user().login.unwrap_or_default();
+impl DescribeClient {
+    pub fn new(connect_args: &AdminConnectArgs) -> Result<Self> {
+        let (urls, dial) = EndpointDialler::of(&connect_args.endpoints, &connect_args.security)?;
+        let (user, password) = connect_args.user().login.unwrap_or_default();
         let signed = DescribeRequest { user, password, ..Default::default() };
-        Ok(Self { urls, dial, timeout: way.timeout(), signed })
+        Ok(Self { urls, dial, timeout: connect_args.timeout(), signed })
     }
 
     fn channel(&self, url: &Url) -> Result<Channel> {
@@ -170,7 +181,7 @@ impl Caller {
     }
 
     /// Where to send which request for a process that `endpoint` knows.
-    fn way_to(&self, known: &KnownProcess, endpoint: &Endpoint) -> Result<(Channel, DescribeRequest)> {
+    fn route_to(&self, known: &KnownProcess, endpoint: &ReachedEndpoint) -> Result<(Channel, DescribeRequest)> {
         let peer_addr = known.peer_addr.clone();
         if peer_addr.is_empty() {
             let mut urls = known.client_urls.iter().filter_map(|url| url.parse::<Url>().ok());

@@ -10,12 +10,12 @@ use braid_proto::pb::{HealthFinding, HealthRequest, HealthResponse, ReplicaCheck
 use braid_world::world;
 use serde::Serialize;
 
-use crate::answer::{Answer, print};
-use crate::args::types::Output;
-use crate::connection::Connection;
+use crate::args::types::OutputFormat;
+use crate::connection::AdminSession;
+use crate::output::{CommandOutput, print};
 use crate::recent::calls::name_callers;
-use crate::stderr::{say, with_causes};
-use crate::table::{Table, columns, plain, span, wrap};
+use crate::stderr::{print_stderr, with_causes};
+use crate::table::{TextTable, columns, plain, span, wrap};
 
 const ERROR: &str = "error";
 /// The exit code when no endpoint answered.
@@ -23,18 +23,18 @@ pub const UNKNOWN: u8 = 2;
 
 /// All problems, worst first.
 #[derive(Serialize)]
-pub struct Health {
+pub struct HealthView {
     healthy: bool,
-    pub findings: Vec<Finding>,
+    pub findings: Vec<FindingView>,
     /// What leaves the cluster healthy, such as clients' own mistakes.
-    pub notices: Vec<Finding>,
+    pub notices: Vec<FindingView>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    replica_check: Option<Passes>,
+    replica_check: Option<CheckPassesView>,
 }
 
 /// How far the comparison of replicas in the background is.
 #[derive(Serialize)]
-struct Passes {
+struct CheckPassesView {
     enabled: bool,
     running: bool,
     /// In milliseconds since 1970.
@@ -44,7 +44,7 @@ struct Passes {
 }
 
 #[derive(Serialize)]
-pub struct Finding {
+pub struct FindingView {
     /// "error" or "warning"; "notice" for a notice.
     pub severity: String,
     /// A name that scripts can rely on. Version 0.2.0 gives none.
@@ -55,20 +55,20 @@ pub struct Finding {
 }
 
 /// Asks and prints. The connection may have failed.
-pub async fn run(connection: Result<Connection>, output: Output) -> ExitCode {
+pub async fn run(connection: Result<AdminSession>, output: OutputFormat) -> ExitCode {
     let asked = async {
-        let health = Health::from(connection?.ask(HealthRequest {}).await?);
+        let health = HealthView::from(connection?.query(HealthRequest {}).await?);
         print(output, &health)?;
         Ok::<_, anyhow::Error>(health.code())
     };
     let code = asked.await.unwrap_or_else(|error| {
-        say(format_args!("braid: {}\n", with_causes(&error)));
+        print_stderr(format_args!("braid: {}\n", with_causes(&error)));
         UNKNOWN
     });
     ExitCode::from(code)
 }
 
-impl Finding {
+impl FindingView {
     /// Data or availability is at risk.
     pub fn is_error(&self) -> bool {
         self.severity == ERROR
@@ -80,26 +80,26 @@ impl Finding {
     }
 }
 
-impl From<HealthFinding> for Finding {
+impl From<HealthFinding> for FindingView {
     fn from(HealthFinding { severity, text, kind }: HealthFinding) -> Self {
         Self { severity, kind, text }
     }
 }
 
-impl Health {
+impl HealthView {
     pub fn new(findings: Vec<HealthFinding>) -> Self {
-        let findings: Vec<Finding> = findings.into_iter().map(Finding::from).collect();
+        let findings: Vec<FindingView> = findings.into_iter().map(FindingView::from).collect();
         Self { healthy: findings.is_empty(), findings, notices: Vec::new(), replica_check: None }
     }
 
     /// Notices and findings, in the order in which they are shown.
-    pub fn shown(&self) -> Vec<&Finding> {
+    pub fn shown(&self) -> Vec<&FindingView> {
         let (first, last): (Vec<_>, Vec<_>) = self.notices.iter().partition(|notice| notice.is_headline());
         first.into_iter().chain(&self.findings).chain(last).collect()
     }
 
     pub fn code(&self) -> u8 {
-        match self.findings.iter().any(Finding::is_error) {
+        match self.findings.iter().any(FindingView::is_error) {
             true => 2,
             false => u8::from(!self.healthy),
         }
@@ -115,21 +115,21 @@ impl Health {
         if others.is_empty() {
             return format!("{first}\n");
         }
-        let mut table = Table::new(&["SEVERITY", "FINDING"]);
+        let mut table = TextTable::new(&["SEVERITY", "FINDING"]);
         others.iter().for_each(|finding| table.row(vec![finding.severity.clone(), finding.text.clone()]));
         format!("{first}\n\n{table}")
     }
 }
 
-impl From<HealthResponse> for Health {
+impl From<HealthResponse> for HealthView {
     fn from(mut answer: HealthResponse) -> Self {
         name_callers(&mut answer);
-        let notices = answer.notices.into_iter().map(Finding::from).collect();
-        Self { notices, replica_check: answer.replica_check.map(Passes::new), ..Self::new(answer.findings) }
+        let notices = answer.notices.into_iter().map(FindingView::from).collect();
+        Self { notices, replica_check: answer.replica_check.map(CheckPassesView::new), ..Self::new(answer.findings) }
     }
 }
 
-impl Passes {
+impl CheckPassesView {
     fn new(check: ReplicaCheck) -> Self {
         let full_pass_ended_ms = Some(check.full_pass_ended_ms).filter(|ms| *ms > 0);
         Self {
@@ -151,7 +151,7 @@ impl Passes {
     }
 }
 
-impl Answer for Health {
+impl CommandOutput for HealthView {
     fn text(&self) -> String {
         let passes = self.replica_check.as_ref().map(|passes| passes.text(world::unix_ms()));
         format!("{}{}", self.findings_text(), passes.unwrap_or_default())
@@ -170,7 +170,7 @@ mod tests {
     fn a_rejected_handshake_is_not_the_headline() {
         let text = |findings| {
             let notices = vec![finding("notice", "handshake_refused", "rejected")];
-            Health::from(HealthResponse { findings, notices, ..HealthResponse::default() }).text()
+            HealthView::from(HealthResponse { findings, notices, ..HealthResponse::default() }).text()
         };
         let table = "\n\nSEVERITY  FINDING\nnotice    rejected\n";
         assert_eq!(text(vec![]), format!("healthy: nothing is wrong{table}"));
@@ -180,10 +180,10 @@ mod tests {
     #[test]
     fn rejected_calls_are_the_headline_and_leave_the_cluster_healthy() {
         let notices = vec![finding("notice", "calls_refused", "all calls are refused")];
-        let alone = Health::from(HealthResponse { notices: notices.clone(), ..HealthResponse::default() });
+        let alone = HealthView::from(HealthResponse { notices: notices.clone(), ..HealthResponse::default() });
         assert_eq!((alone.code(), alone.healthy, alone.text().as_str()), (0, true, "all calls are refused\n"));
         let findings = vec![finding("warning", "", "s3")];
-        let both = Health::from(HealthResponse { findings, notices, ..HealthResponse::default() });
+        let both = HealthView::from(HealthResponse { findings, notices, ..HealthResponse::default() });
         assert_eq!(both.text(), "all calls are refused\n\nSEVERITY  FINDING\nwarning   s3\n");
         let json = serde_json::to_value(both).unwrap();
         assert_eq!(json["notices"][0]["kind"], "calls_refused");
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn the_worst_finding_decides() {
         let health = |severities: &[&str]| {
-            Health::new(severities.iter().map(|severity| finding(severity, "space", "s3")).collect())
+            HealthView::new(severities.iter().map(|severity| finding(severity, "space", "s3")).collect())
         };
         assert_eq!(health(&[]).code(), 0);
         assert_eq!(health(&["warning", "warning"]).code(), 1);
@@ -207,7 +207,7 @@ mod tests {
 
     #[tokio::test]
     async fn nobody_to_ask_is_an_error() {
-        let refused = run(Err(anyhow::anyhow!("no endpoint answers")), Output::Json).await;
+        let refused = run(Err(anyhow::anyhow!("no endpoint answers")), OutputFormat::Json).await;
         assert_eq!(format!("{refused:?}"), format!("{:?}", ExitCode::from(2)));
     }
 }

@@ -13,11 +13,11 @@ use anyhow::{Result, bail};
 use braid_proto::pb::{BalanceRequest, BalanceResponse};
 use serde::Serialize;
 
-use crate::answer::{Answer, print};
-use crate::args::types::Output;
-use crate::connection::Connection;
+use crate::args::types::OutputFormat;
+use crate::connection::AdminSession;
 use crate::follow::{TaskState, follow};
-use crate::table::{Table, count, size, span};
+use crate::output::{CommandOutput, print};
+use crate::table::{TextTable, count, size, span};
 
 /// Number of checks in a row that must find the cluster balanced.
 const BALANCED_POLLS: u32 = 3;
@@ -26,7 +26,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 /// The distance from balance.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Balance {
+pub struct BalanceView {
     /// Nothing is in progress, and no scheduler wants to do anything.
     balanced: bool,
     /// About how many operators are still needed, including those in progress, and the bytes that they copy.
@@ -47,7 +47,7 @@ pub struct Balance {
     seconds_left: Option<u64>,
 }
 
-impl From<BalanceResponse> for Balance {
+impl From<BalanceResponse> for BalanceView {
     fn from(answer: BalanceResponse) -> Self {
         // Placement of 0.2.0 counts only these.
         let counted = answer.operators.max(answer.replicas_to_repair).max(answer.leaders_to_move);
@@ -69,17 +69,17 @@ impl From<BalanceResponse> for Balance {
 }
 
 /// Prints the distance from balance.
-pub async fn status(connection: &mut Connection, output: Output) -> Result<()> {
-    let balance = ask(connection).await?;
+pub async fn status(connection: &mut AdminSession, output: OutputFormat) -> Result<()> {
+    let balance = fetch_balance(connection).await?;
     print(output, &balance)?;
     balance.verdict()
 }
 
 /// Follows the cluster for at most `timeout` seconds.
-pub async fn run(connection: &mut Connection, output: Output, timeout: Option<u64>) -> Result<()> {
-    let (mut tracker, mut last) = (Tracker::default(), None);
-    let end = follow(connection, output, timeout, "balancing", async |connection: &mut Connection| {
-        let seen = last.insert(ask(connection).await?);
+pub async fn run(connection: &mut AdminSession, output: OutputFormat, timeout: Option<u64>) -> Result<()> {
+    let (mut tracker, mut last) = (RebalanceTracker::default(), None);
+    let end = follow(connection, output, timeout, "balancing", async |connection: &mut AdminSession| {
+        let seen = last.insert(fetch_balance(connection).await?);
         Ok(tracker.observe(seen, Instant::now()))
     });
     let end = end.await;
@@ -88,38 +88,38 @@ pub async fn run(connection: &mut Connection, output: Output, timeout: Option<u6
         print(output, last)?;
     }
     match end? {
-        End::Balanced => Ok(()),
-        End::Stuck => {
+        RebalanceOutcome::Balanced => Ok(()),
+        RebalanceOutcome::Stuck => {
             bail!("nothing has moved for {} s: {}", STUCK_AFTER.as_secs(), last.unwrap_or_default().reason())
         }
     }
 }
 
-async fn ask(connection: &mut Connection) -> Result<Balance> {
-    Ok(connection.ask(BalanceRequest {}).await?.into())
+async fn fetch_balance(connection: &mut AdminSession) -> Result<BalanceView> {
+    Ok(connection.query(BalanceRequest {}).await?.into())
 }
 
 #[derive(Debug, PartialEq)]
-enum End {
+enum RebalanceOutcome {
     Balanced,
     Stuck,
 }
 
 /// What has been observed so far.
 #[derive(Default)]
-struct Tracker {
+struct RebalanceTracker {
     balanced_polls: u32,
     /// The largest amount of work seen, of each kind.
     most: [u64; 2],
     /// When the last change was seen, and the state since then.
-    still: Option<(Instant, Balance)>,
+    still: Option<(Instant, BalanceView)>,
 }
 
-impl Tracker {
-    fn observe(&mut self, seen: &Balance, now: Instant) -> TaskState<End> {
+impl RebalanceTracker {
+    fn observe(&mut self, seen: &BalanceView, now: Instant) -> TaskState<RebalanceOutcome> {
         self.balanced_polls = if seen.balanced { self.balanced_polls + 1 } else { 0 };
         if self.balanced_polls >= BALANCED_POLLS {
-            return TaskState::Ended(End::Balanced);
+            return TaskState::Ended(RebalanceOutcome::Balanced);
         }
         let moves = seen.operators > 0 || seen.waits_for.is_empty();
         let since = match &self.still {
@@ -130,13 +130,13 @@ impl Tracker {
             }
         };
         if now.duration_since(since) >= STUCK_AFTER {
-            return TaskState::Ended(End::Stuck);
+            return TaskState::Ended(RebalanceOutcome::Stuck);
         }
         TaskState::Running { share: self.share(seen), said: seen.line() }
     }
 
     /// The share of the work that is done: the mean over bytes and moves.
-    fn share(&mut self, seen: &Balance) -> f64 {
+    fn share(&mut self, seen: &BalanceView) -> f64 {
         let to_do = [seen.bytes_left, seen.moves_left];
         for (most, now) in self.most.iter_mut().zip(to_do) {
             *most = now.max(*most);
@@ -150,7 +150,7 @@ impl Tracker {
     }
 }
 
-impl Balance {
+impl BalanceView {
     /// Whether nothing was done between the two. Ignores the reasons for waiting, whose wording may differ from check to check.
     fn is_like(&self, other: &Self) -> bool {
         let Self { bytes_to_move, leaders_to_move, replicas_to_repair, operators_done, bytes_moved, .. } = self;
@@ -202,21 +202,24 @@ impl Balance {
     }
 }
 
-impl Answer for Balance {
+impl CommandOutput for BalanceView {
     fn text(&self) -> String {
-        let mut sheet = Table::sheet();
-        sheet.say("balanced", if self.balanced { "yes" } else { "no" });
-        sheet.say("left", self.left());
-        sheet.say("to repair", count(self.replicas_to_repair.into(), "replica"));
-        sheet.say("under way", count(self.operators.into(), "operator"));
+        let mut sheet = TextTable::details();
+        sheet.add_field("balanced", if self.balanced { "yes" } else { "no" });
+        sheet.add_field("left", self.left());
+        sheet.add_field("to repair", count(self.replicas_to_repair.into(), "replica"));
+        sheet.add_field("under way", count(self.operators.into(), "operator"));
         if let Some(seconds) = self.seconds_left {
-            sheet.say("time to go", format_args!("about {}", span(seconds)));
+            sheet.add_field("time to go", format_args!("about {}", span(seconds)));
         }
         let done = count(self.operators_done, "operator");
-        sheet.say("done so far", format_args!("{done}, {} moved, under this placement leader", size(self.bytes_moved)));
-        sheet.say_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
+        sheet.add_field(
+            "done so far",
+            format_args!("{done}, {} moved, under this placement leader", size(self.bytes_moved)),
+        );
+        sheet.add_field_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
         if !self.stays.is_empty() {
-            sheet.say_lines("left as it is", self.stays.iter().cloned(), "nothing");
+            sheet.add_field_lines("left as it is", self.stays.iter().cloned(), "nothing");
         }
         sheet.to_string()
     }
@@ -226,11 +229,11 @@ impl Answer for Balance {
 mod tests {
     use super::*;
 
-    fn to_go(bytes_to_move: u64, leaders_to_move: u32, operators: u32) -> Balance {
+    fn to_go(bytes_to_move: u64, leaders_to_move: u32, operators: u32) -> BalanceView {
         BalanceResponse { bytes_to_move, leaders_to_move, operators, ..BalanceResponse::default() }.into()
     }
 
-    fn ended(state: TaskState<End>) -> Option<End> {
+    fn ended(state: TaskState<RebalanceOutcome>) -> Option<RebalanceOutcome> {
         match state {
             TaskState::Ended(end) => Some(end),
             TaskState::Running { .. } => None,
@@ -239,17 +242,17 @@ mod tests {
 
     #[test]
     fn balance_must_last() {
-        let (mut tracker, now) = (Tracker::default(), Instant::now());
-        let balanced = Balance { balanced: true, ..Balance::default() };
+        let (mut tracker, now) = (RebalanceTracker::default(), Instant::now());
+        let balanced = BalanceView { balanced: true, ..BalanceView::default() };
         for seen in [&balanced, &balanced, &to_go(1, 0, 1), &balanced, &balanced] {
             assert_eq!(ended(tracker.observe(seen, now)), None);
         }
-        assert_eq!(ended(tracker.observe(&balanced, now)), Some(End::Balanced));
+        assert_eq!(ended(tracker.observe(&balanced, now)), Some(RebalanceOutcome::Balanced));
     }
 
     #[test]
     fn the_share_grows_with_what_is_done() {
-        let mut tracker = Tracker::default();
+        let mut tracker = RebalanceTracker::default();
         let shares =
             [to_go(0, 0, 1), to_go(100, 4, 1), to_go(50, 4, 1), to_go(0, 0, 0)].map(|seen| tracker.share(&seen));
         assert_eq!(shares, [0.0, 0.0, 0.25, 1.0]);
@@ -257,9 +260,9 @@ mod tests {
 
     #[test]
     fn standing_still_with_a_reason_ends_it() {
-        let (mut tracker, begun) = (Tracker::default(), Instant::now());
-        let waits = Balance { waits_for: vec!["drain is paused".to_owned()], ..to_go(9, 0, 0) };
-        let moving = Balance { operators: 1, ..waits.clone() };
+        let (mut tracker, begun) = (RebalanceTracker::default(), Instant::now());
+        let waits = BalanceView { waits_for: vec!["drain is paused".to_owned()], ..to_go(9, 0, 0) };
+        let moving = BalanceView { operators: 1, ..waits.clone() };
         let at = |seconds| begun + Duration::from_secs(seconds);
         assert_eq!(ended(tracker.observe(&waits, at(0))), None);
         assert_eq!(ended(tracker.observe(&moving, at(50))), None, "that begins anew");
@@ -269,18 +272,19 @@ mod tests {
         assert_eq!(ended(tracker.observe(&waits, at(121))), None);
         assert_eq!(ended(tracker.observe(&to_go(8, 0, 0), at(170))), None, "something was moved");
         assert_eq!(ended(tracker.observe(&waits, at(171))), None, "to and fro is movement, too");
-        assert_eq!(ended(tracker.observe(&waits, at(231))), Some(End::Stuck));
+        assert_eq!(ended(tracker.observe(&waits, at(231))), Some(RebalanceOutcome::Stuck));
     }
 
     #[test]
     fn what_is_missing_is_said() {
-        let waits = Balance { waits_for: vec!["a".to_owned(), "b".to_owned()], ..to_go(1536, 1, 0) };
+        let waits = BalanceView { waits_for: vec!["a".to_owned(), "b".to_owned()], ..to_go(1536, 1, 0) };
         assert_eq!(waits.verdict().unwrap_err().to_string(), "not balanced: a; and 1 more");
         assert_eq!(waits.line(), "1 move and 1.5 KiB left; waiting: a; and 1 more");
         let moving = to_go(0, 2, 1).verdict().unwrap_err().to_string();
         assert!(moving.contains("braid admin why"), "{moving}");
         assert!(waits.text().ends_with("waiting for  a\n             b\n"), "{}", waits.text());
-        let stays = Balance { balanced: true, stays: vec!["labels: s4 has no space".to_owned()], ..Balance::default() };
+        let stays =
+            BalanceView { balanced: true, stays: vec!["labels: s4 has no space".to_owned()], ..BalanceView::default() };
         assert!(stays.verdict().is_ok());
         assert!(
             stays.text().ends_with("waiting for    nothing\nleft as it is  labels: s4 has no space\n"),
@@ -290,9 +294,9 @@ mod tests {
         let waits_for = vec!["o7 on r5".to_owned(), "o8 on r6".to_owned()];
         let begun =
             BalanceResponse { moves_left: 14, bytes_left: 3 << 20, operators: 2, waits_for, ..Default::default() };
-        let begun = Balance::from(begun);
+        let begun = BalanceView::from(begun);
         assert_eq!(begun.line(), "14 moves and 3.0 MiB left, 2 in progress");
-        assert!(Balance { seconds_left: Some(9), ..begun }.line().ends_with("2 in progress; about 9 s to go"));
+        assert!(BalanceView { seconds_left: Some(9), ..begun }.line().ends_with("2 in progress; about 9 s to go"));
         let json = serde_json::to_value(&waits).unwrap();
         assert_eq!((json["bytes_to_move"].as_u64(), json["waits_for"][1].as_str()), (Some(1536), Some("b")));
     }

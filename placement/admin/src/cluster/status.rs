@@ -5,13 +5,13 @@ use braid_proto::id::{Revision, Term};
 use braid_proto::pb::StatusRequest;
 use serde::Serialize;
 
-use crate::answer::Answer;
-use crate::connection::Connection;
-use crate::table::Table;
+use crate::connection::AdminSession;
+use crate::output::CommandOutput;
+use crate::table::TextTable;
 
 /// The cluster as placement's leader sees it.
 #[derive(Serialize)]
-pub struct Status {
+pub struct ClusterStatusView {
     cluster_id: String,
     bootstrapped: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -27,9 +27,9 @@ pub struct Status {
     compacted_revision: i64,
 }
 
-pub async fn run(connection: &mut Connection) -> Result<Status> {
-    let answer = connection.ask(StatusRequest {}).await?;
-    Ok(Status {
+pub async fn run(connection: &mut AdminSession) -> Result<ClusterStatusView> {
+    let answer = connection.query(StatusRequest {}).await?;
+    Ok(ClusterStatusView {
         cluster_id: format!("{:016x}", answer.header.map_or(0, |header| header.cluster_id)),
         bootstrapped: answer.bootstrapped,
         waiting_for: answer.waiting_for,
@@ -44,10 +44,10 @@ pub async fn run(connection: &mut Connection) -> Result<Status> {
     })
 }
 
-impl Answer for Status {
+impl CommandOutput for ClusterStatusView {
     fn text(&self) -> String {
-        let mut table = Table::sheet();
-        let mut say = |what: &str, now: String| table.say(what, now);
+        let mut table = TextTable::details();
+        let mut say = |what: &str, now: String| table.add_field(what, now);
         say("cluster", self.cluster_id.clone());
         say("state", if self.bootstrapped { "running".to_owned() } else { format!("starting: {}", self.waiting_for) });
         say(

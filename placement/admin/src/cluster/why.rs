@@ -4,23 +4,23 @@ use anyhow::Result;
 use braid_proto::pb::{BalanceRequest, BalanceResponse, StoreListRequest};
 use serde::Serialize;
 
-use crate::answer::Answer;
-use crate::connection::Connection;
+use crate::connection::AdminSession;
 use crate::operator::list::{self, OperatorList};
+use crate::output::CommandOutput;
 use crate::scheduler::{self, list::SchedulerList};
-use crate::store::view::{DrainView, StoreView};
-use crate::table::{Table, count};
+use crate::store::view::{DrainView, StoreStateView};
+use crate::table::{TextTable, count};
 
 /// Everything that explains why nothing is moving.
 #[derive(Serialize)]
-pub struct Why {
+pub struct WhyReport {
     /// Nothing is in progress, and no scheduler wants to do anything.
     balanced: bool,
     /// What the remaining work is waiting for, including running operators.
     waits_for: Vec<String>,
     /// What is not as it should be, but cannot be fixed at the moment.
     stays: Vec<String>,
-    drains: Vec<Drain>,
+    drains: Vec<DrainingStoreView>,
     #[serde(flatten)]
     schedulers: SchedulerList,
     #[serde(flatten)]
@@ -29,7 +29,7 @@ pub struct Why {
 
 /// A store that is being drained.
 #[derive(Serialize)]
-struct Drain {
+struct DrainingStoreView {
     store: u64,
     #[serde(skip)]
     title: String,
@@ -37,22 +37,23 @@ struct Drain {
     drain: DrainView,
 }
 
-pub async fn run(connection: &mut Connection) -> Result<Why> {
-    let balance = connection.ask(BalanceRequest {}).await?;
-    let stores = connection.ask(StoreListRequest {}).await?.stores.into_iter().map(StoreView::from);
-    let drains =
-        stores.filter_map(|store| Some(Drain { store: store.id, title: store.title(), drain: store.drain? })).collect();
+pub async fn run(connection: &mut AdminSession) -> Result<WhyReport> {
+    let balance = connection.query(BalanceRequest {}).await?;
+    let stores = connection.query(StoreListRequest {}).await?.stores.into_iter().map(StoreStateView::from);
+    let drains = stores
+        .filter_map(|store| Some(DrainingStoreView { store: store.id, title: store.title(), drain: store.drain? }))
+        .collect();
     let (schedulers, _) = scheduler::shown(connection).await?;
     let operators = list::run(connection, false, None).await?;
     let BalanceResponse { balanced, waits_for, stays, .. } = balance;
-    Ok(Why { balanced, waits_for, stays, drains, schedulers, operators })
+    Ok(WhyReport { balanced, waits_for, stays, drains, schedulers, operators })
 }
 
-impl Answer for Why {
+impl CommandOutput for WhyReport {
     fn text(&self) -> String {
-        let mut table = Table::sheet();
+        let mut table = TextTable::details();
         let under_way = self.operators.operators.len();
-        table.say(
+        table.add_field(
             "state",
             match (self.balanced, under_way) {
                 (true, _) => "balanced: nothing to move".to_owned(),
@@ -60,12 +61,12 @@ impl Answer for Why {
                 (false, _) => format!("not balanced, {} in progress", count(under_way as u64, "operator")),
             },
         );
-        table.say_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
+        table.add_field_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
         if !self.stays.is_empty() {
-            table.say_lines("left as it is", self.stays.iter().cloned(), "nothing");
+            table.add_field_lines("left as it is", self.stays.iter().cloned(), "nothing");
         }
-        for Drain { title, drain, .. } in &self.drains {
-            table.say(&format!("drain of {title}"), drain.shown());
+        for DrainingStoreView { title, drain, .. } in &self.drains {
+            table.add_field(&format!("drain of {title}"), drain.shown());
         }
         let operators = if under_way == 0 { String::new() } else { format!("\n{}", self.operators.text()) };
         format!("{table}\n{}{operators}", self.schedulers.text())

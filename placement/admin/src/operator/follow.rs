@@ -7,8 +7,8 @@ use braid_proto::pb::{RegionListRequest, RegionState};
 
 use super::list;
 use super::view::OperatorView;
-use crate::args::types::Output;
-use crate::connection::Connection;
+use crate::args::types::OutputFormat;
+use crate::connection::AdminSession;
 use crate::follow::{TaskState, follow};
 
 /// Consecutive responses in which a new placement leader may show neither the resumed operator nor its result.
@@ -16,8 +16,8 @@ const IDLE_POLLS_MAX: u32 = 60;
 
 /// Waits for `operator`, which carries out `plan`, to end, and returns its final state.
 pub async fn run(
-    connection: &mut Connection,
-    output: Output,
+    connection: &mut AdminSession,
+    output: OutputFormat,
     operator: OperatorView,
     plan: &Plan,
     timeout: Option<u64>,
@@ -25,14 +25,15 @@ pub async fn run(
     let region = operator.region;
     let what = format!("{} on {}", operator.name(), RegionId(region));
     let mut idle_polls = 0;
-    let ended = follow(connection, output, timeout, &what, async |connection: &mut Connection| {
+    let ended = follow(connection, output, timeout, &what, async |connection: &mut AdminSession| {
         let list = list::run(connection, true, Some(region)).await?;
         let seen = list.operators.into_iter().find(|seen| seen.is_same_as(&operator));
         // Merges are not resumed.
         if seen.is_some() || matches!(plan, Plan::Merge(_)) {
             return Ok(task_state(seen));
         }
-        let mut regions = connection.ask(RegionListRequest { region_id: region, ..Default::default() }).await?.regions;
+        let mut regions =
+            connection.query(RegionListRequest { region_id: region, ..Default::default() }).await?.regions;
         Ok(resumed_state(&operator, plan, regions.pop().unwrap_or_default(), &mut idle_polls))
     });
     ended.await?.ok_or_else(|| {

@@ -5,8 +5,8 @@ use braid_proto::id::RegionId;
 use braid_proto::pb::OperatorState;
 use serde::Serialize;
 
-use crate::answer::Answer;
-use crate::table::{Table, span};
+use crate::output::CommandOutput;
+use crate::table::{TextTable, span};
 
 /// A change of a region, as a sequence of steps.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -42,11 +42,11 @@ impl From<OperatorState> for OperatorView {
 }
 
 impl OperatorView {
-    pub fn table() -> Table {
-        Table::new(&["OPERATOR", "REGION", "STATE", "TIME", "WHAT"])
+    pub fn table() -> TextTable {
+        TextTable::new(&["OPERATOR", "REGION", "STATE", "TIME", "WHAT"])
     }
 
-    pub fn row(&self, table: &mut Table) {
+    pub fn row(&self, table: &mut TextTable) {
         table.row(vec![
             self.name(),
             RegionId(self.region).to_string(),
@@ -71,14 +71,17 @@ impl OperatorView {
         format!("step {} of {all}, {}", all.min(at + 1), self.step())
     }
 
-    pub fn on(&self, sheet: &mut Table) {
-        sheet.say("under way", format_args!("{} by {} for {}: {}", self.name(), self.by, span(self.seconds), self.why));
+    pub fn on(&self, sheet: &mut TextTable) {
+        sheet.add_field(
+            "under way",
+            format_args!("{} by {} for {}: {}", self.name(), self.by, span(self.seconds), self.why),
+        );
         let steps = self.steps.iter().enumerate().map(|(at, step)| match at < self.steps_done as usize {
             true => format!("{step} (done)"),
             false => step.clone(),
         });
-        sheet.say_lines("steps", steps, "none");
-        sheet.say_lines("status", (!self.said.is_empty()).then(|| self.said.clone()), "nothing");
+        sheet.add_field_lines("steps", steps, "none");
+        sheet.add_field_lines("status", (!self.said.is_empty()).then(|| self.said.clone()), "nothing");
     }
 
     /// `o7`, as in the logs.
@@ -123,11 +126,11 @@ impl OperatorView {
 
 /// An operator that was started and, if it was followed, how it ended.
 #[derive(Serialize)]
-pub struct OperatorOutcome {
+pub struct OperatorOutcomeView {
     pub operator: OperatorView,
 }
 
-impl Answer for OperatorOutcome {
+impl CommandOutput for OperatorOutcomeView {
     fn text(&self) -> String {
         let mut table = OperatorView::table();
         self.operator.row(&mut table);
@@ -159,7 +162,7 @@ pub mod tests {
         let running = operator("running", "the peer catches up");
         assert_eq!(running.progress(), "o7 on r5, step 2 of 2, remove peer on s3: the peer catches up");
         assert_eq!((running.share(), running.step().as_str()), (0.5, "remove peer on s3"));
-        let text = OperatorOutcome { operator: running.clone() }.text();
+        let text = OperatorOutcomeView { operator: running.clone() }.text();
         assert_eq!(
             text,
             "OPERATOR  REGION  STATE    TIME   WHAT\n\
@@ -169,7 +172,7 @@ pub mod tests {
         let ended = |state, said| operator(state, said).what();
         assert_eq!(ended("done", "done"), "repair: s3 is down");
         assert_eq!(ended("failed", "failed: s4 is full"), "repair: s3 is down; failed: s4 is full");
-        let json = serde_json::to_value(OperatorOutcome { operator: running }).unwrap();
+        let json = serde_json::to_value(OperatorOutcomeView { operator: running }).unwrap();
         assert_eq!(json["operator"]["steps_done"], 1);
         assert_eq!(json["operator"]["region"], 5);
     }

@@ -7,26 +7,26 @@ use serde::Serialize;
 
 use super::coverage::CoverageView;
 use super::{TIME_ROWS_MAX, client_name, clock, keys, latency, rate, some_id, some_key};
-use crate::answer::Answer;
+use crate::output::CommandOutput;
 use crate::store::list::StoreList;
-use crate::table::{Table, plain};
+use crate::table::{TextTable, plain};
 
 #[derive(Serialize)]
-pub struct Calls {
+pub struct CallsReport {
     pub coverage: CoverageView,
     step_ms: u64,
     /// First "all".
-    kinds: Vec<KindView>,
+    kinds: Vec<CallKindView>,
     /// The likeliest first.
     pub suspects: Vec<SuspectView>,
 }
 
 #[derive(Serialize)]
-struct KindView {
+struct CallKindView {
     kind: String,
     #[serde(flatten)]
-    total: Figures,
-    steps: Vec<Figures>,
+    total: CallStatsView,
+    steps: Vec<CallStatsView>,
     /// The most frequent first.
     failures: Vec<FailureView>,
 }
@@ -46,7 +46,7 @@ struct FailureView {
 
 /// Of the period or step that begins at `unix_ms`.
 #[derive(Serialize)]
-struct Figures {
+struct CallStatsView {
     unix_ms: u64,
     requests: u64,
     errors: u64,
@@ -84,19 +84,20 @@ pub fn name_callers(answer: &mut HealthResponse) {
     }
 }
 
-impl Calls {
+impl CallsReport {
     /// Converts `answer`. `stores` has the names of suspects.
     pub fn new(answer: CallsResponse, stores: &StoreList) -> Self {
         let (coverage, step_ms) = (CoverageView::new(answer.coverage, answer.redacted), answer.step_ms);
-        let kinds = answer.series.into_iter().map(|series| KindView::new(series, coverage.from_ms, step_ms)).collect();
+        let kinds =
+            answer.series.into_iter().map(|series| CallKindView::new(series, coverage.from_ms, step_ms)).collect();
         let suspects = answer.suspects.into_iter().map(|suspect| SuspectView::new(suspect, stores)).collect();
         Self { coverage, step_ms, kinds, suspects }
     }
 
     /// One row for each kind of call that had requests.
-    pub fn by_kind(&self) -> Table {
-        let mut table = Table::new(&["CALL", "REQUESTS", "ERRORS", "REFUSED", "P50", "P99"]);
-        for KindView { kind, total, .. } in self.used() {
+    pub fn by_kind(&self) -> TextTable {
+        let mut table = TextTable::new(&["CALL", "REQUESTS", "ERRORS", "REFUSED", "P50", "P99"]);
+        for CallKindView { kind, total, .. } in self.used() {
             let [requests, errors, refused] = [total.requests, total.errors, total.refused].map(|it| it.to_string());
             table.row(vec![
                 kind.clone(),
@@ -115,15 +116,15 @@ impl Calls {
         self.used().map(|kind| kind.total.errors > 0 || kind.total.refused > 0)
     }
 
-    fn used(&self) -> impl Iterator<Item = &KindView> {
+    fn used(&self) -> impl Iterator<Item = &CallKindView> {
         self.kinds.iter().filter(|kind| kind.total.requests > 0)
     }
 
     /// One row for each kind of call and reason; nothing if all calls were served.
     fn by_reason(&self) -> String {
-        let mut table = Table::new(&["CALL", "FAILED", "CODE", "REASON", "MOSTLY FROM", "PREFIX"]);
+        let mut table = TextTable::new(&["CALL", "FAILED", "CODE", "REASON", "MOSTLY FROM", "PREFIX"]);
         let kinds = || self.kinds.iter().skip(1);
-        for KindView { kind, failures, .. } in kinds() {
+        for CallKindView { kind, failures, .. } in kinds() {
             for FailureView { code, reason, calls, client, user, key, .. } in failures {
                 let (client, prefix) = (client_name(user, client), keys(key.as_deref(), None, false));
                 table.row(vec![kind.clone(), calls.to_string(), code.clone(), reason.clone(), client, prefix]);
@@ -133,9 +134,9 @@ impl Calls {
     }
 
     /// From the first request on. Percentiles cannot be added up, so a row has those of its worst step.
-    fn over_time(&self, steps: &[Figures]) -> Table {
+    fn over_time(&self, steps: &[CallStatsView]) -> TextTable {
         let steps = &steps[steps.iter().position(|step| step.requests > 0).unwrap_or(0)..];
-        let mut table = Table::new(&["UTC", "REQUESTS/S", "ERRORS", "REFUSED", "WORST P50", "WORST P99"]);
+        let mut table = TextTable::new(&["UTC", "REQUESTS/S", "ERRORS", "REFUSED", "WORST P50", "WORST P99"]);
         for steps in steps.chunks(steps.len().div_ceil(TIME_ROWS_MAX).max(1)) {
             table.row(vec![
                 clock(steps[0].unix_ms),
@@ -150,10 +151,10 @@ impl Calls {
     }
 }
 
-impl KindView {
+impl CallKindView {
     fn new(series: CallSeries, from_ms: u64, step_ms: u64) -> Self {
         let step = |at: usize| {
-            Some(Figures {
+            Some(CallStatsView {
                 unix_ms: from_ms + at as u64 * step_ms,
                 requests: *series.requests.get(at)?,
                 errors: *series.errors.get(at)?,
@@ -165,7 +166,7 @@ impl KindView {
         };
         let steps = (0..series.requests.len()).map_while(step).collect();
         let CallSummary { requests, errors, refused, p50_micros, p99_micros } = series.total.unwrap_or_default();
-        let total = Figures { unix_ms: from_ms, requests, errors, refused, p50_micros, p99_micros };
+        let total = CallStatsView { unix_ms: from_ms, requests, errors, refused, p50_micros, p99_micros };
         Self { kind: series.kind, total, steps, failures: series.failures.into_iter().map(FailureView::from).collect() }
     }
 }
@@ -218,7 +219,7 @@ impl SuspectView {
     }
 }
 
-impl Answer for Calls {
+impl CommandOutput for CallsReport {
     fn text(&self) -> String {
         let suspects = match self.suspects.is_empty() {
             true => "No store, client or key stands out at the moment.\n".to_owned(),

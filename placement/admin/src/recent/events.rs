@@ -5,8 +5,8 @@ use serde::Serialize;
 
 use super::coverage::CoverageView;
 use super::{more, some_id, timestamp};
-use crate::answer::Answer;
-use crate::table::Table;
+use crate::output::CommandOutput;
+use crate::table::TextTable;
 
 /// Events, the newest first.
 #[derive(Serialize)]
@@ -54,13 +54,13 @@ impl From<ClusterEvent> for EventView {
     }
 }
 
-impl Answer for EventList {
+impl CommandOutput for EventList {
     /// Placement notices events itself, so it does not matter who reports.
     fn text(&self) -> String {
         if self.events.is_empty() {
             return format!("There were no events.\n\n{}", self.coverage.period());
         }
-        let mut table = Table::new(&["TIME", "EVENT", "WHAT"]);
+        let mut table = TextTable::new(&["TIME", "EVENT", "WHAT"]);
         for event in &self.events {
             let warning = if event.is_warning { "warning: " } else { "" };
             table.row(vec![timestamp(event.unix_ms), event.kind.clone(), format!("{warning}{}", event.text)]);

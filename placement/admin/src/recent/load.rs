@@ -5,23 +5,23 @@ use serde::Serialize;
 
 use super::coverage::CoverageView;
 use super::{client_name, keys, percent, rate, some_key};
-use crate::answer::Answer;
-use crate::table::{Table, size};
+use crate::output::CommandOutput;
+use crate::table::{TextTable, size};
 
 /// Estimated sums over a period. Each list begins with the highest cost.
 #[derive(Serialize)]
-pub struct Load {
+pub struct LoadView {
     coverage: CoverageView,
-    total: SourceView,
-    clients: Vec<SourceView>,
-    users: Vec<SourceView>,
-    prefixes: Vec<SourceView>,
-    keys: Vec<SourceView>,
-    watches: Vec<SourceView>,
+    total: LoadSourceView,
+    clients: Vec<LoadSourceView>,
+    users: Vec<LoadSourceView>,
+    prefixes: Vec<LoadSourceView>,
+    keys: Vec<LoadSourceView>,
+    watches: Vec<LoadSourceView>,
 }
 
 #[derive(Serialize)]
-struct SourceView {
+struct LoadSourceView {
     /// Of a client or a user. Keys have a field of their own, which a bundle leaves out.
     name: Option<String>,
     key: Option<String>,
@@ -39,27 +39,27 @@ struct SourceView {
     method: String,
 }
 
-impl Load {
+impl LoadView {
     /// Converts `answer`, with at most `limit` entries in each list.
     pub fn new(answer: LoadResponse, limit: usize) -> Self {
         let sources = answer.sources.unwrap_or_default();
-        let list = |sources: Vec<LoadSource>, view: fn(LoadSource) -> SourceView| -> Vec<SourceView> {
+        let list = |sources: Vec<LoadSource>, view: fn(LoadSource) -> LoadSourceView| -> Vec<LoadSourceView> {
             sources.into_iter().take(limit).map(view).collect()
         };
         Self {
             coverage: CoverageView::new(answer.coverage, answer.redacted),
-            total: SourceView::with_name(sources.total.unwrap_or_default()),
-            clients: list(sources.clients, SourceView::with_name),
-            users: list(sources.users, SourceView::with_name),
-            prefixes: list(sources.prefixes, SourceView::with_key),
-            keys: list(sources.keys, SourceView::with_key),
-            watches: list(sources.watches, SourceView::with_key),
+            total: LoadSourceView::with_name(sources.total.unwrap_or_default()),
+            clients: list(sources.clients, LoadSourceView::with_name),
+            users: list(sources.users, LoadSourceView::with_name),
+            prefixes: list(sources.prefixes, LoadSourceView::with_key),
+            keys: list(sources.keys, LoadSourceView::with_key),
+            watches: list(sources.watches, LoadSourceView::with_key),
         }
     }
 
-    fn table(&self, title: &'static str, sources: &[SourceView]) -> Table {
+    fn table(&self, title: &'static str, sources: &[LoadSourceView]) -> TextTable {
         let ms = self.coverage.ms().max(1);
-        let mut table = Table::new(&[title, "LOAD", "REQUESTS/S", "CONFLICTS/S", "KEYS/S", "BYTES/S", "MOSTLY"]);
+        let mut table = TextTable::new(&[title, "LOAD", "REQUESTS/S", "CONFLICTS/S", "KEYS/S", "BYTES/S", "MOSTLY"]);
         for source in sources {
             let range = || keys(source.key.as_deref(), source.range_end.as_deref(), source.hidden);
             let (name, client) = (source.name.clone().unwrap_or_else(range), client_name(&source.user, &source.client));
@@ -82,7 +82,7 @@ impl Load {
     }
 }
 
-impl SourceView {
+impl LoadSourceView {
     fn with_key(source: LoadSource) -> Self {
         let LoadSource {
             name,
@@ -123,7 +123,7 @@ impl SourceView {
     }
 }
 
-impl Answer for Load {
+impl CommandOutput for LoadView {
     fn text(&self) -> String {
         let lists = [
             ("CLIENT", &self.clients),

@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use super::coverage::CoverageView;
 use super::{client_name, clock, keys, latency, more, percent, some_id, some_key};
-use crate::answer::Answer;
-use crate::table::Table;
+use crate::output::CommandOutput;
+use crate::table::TextTable;
 
 /// Slow requests in the requested order.
 #[derive(Serialize)]
@@ -125,12 +125,12 @@ impl SlowView {
     }
 }
 
-impl Answer for SlowList {
+impl CommandOutput for SlowList {
     fn text(&self) -> String {
         if self.requests.is_empty() {
             return format!("No slow requests were reported.\n{}", self.coverage.footer());
         }
-        let mut table = Table::new(&["UTC", "CALL", "TOOK", "SPENT ON", "REGION", "CLIENT", "KEY"]);
+        let mut table = TextTable::new(&["UTC", "CALL", "TOOK", "SPENT ON", "REGION", "CLIENT", "KEY"]);
         self.requests.iter().for_each(|request| table.row(request.cells()));
         format!("{table}{}{}", more(self.omitted), self.coverage.footer())
     }

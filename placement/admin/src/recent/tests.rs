@@ -4,16 +4,16 @@ use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::*;
 
 use super::{StoreList, calls, events, load, slow};
-use crate::answer::{Answer, json};
+use crate::output::{CommandOutput, json};
 
 /// Would set the title of a terminal, clear it, and turn the text round.
 const HOSTILE: &str = "\x1b]0;x\x07\u{9b}2J\u{202e}\r";
 
-fn words(answer: &impl Answer) -> String {
+fn words(answer: &impl CommandOutput) -> String {
     answer.text().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn must_be_plain(answer: &impl Answer) {
+fn must_be_plain(answer: &impl CommandOutput) {
     let json = json(answer).unwrap();
     for text in [&answer.text(), &json] {
         assert!(text.contains("2J") && text.bytes().all(|byte| matches!(byte, b'\n' | b' '..=b'~')), "{text:?}");
@@ -28,7 +28,7 @@ fn the_text_of_others_stays_text() {
     let coverage = Some(Coverage { missing, missing_count: 1, ..Default::default() });
     let suspect = |kind: Kind| Suspect { kind: kind.into(), client: text(), key: text().into(), ..Default::default() };
     let suspects = vec![Suspect { key: "".into(), ..suspect(Kind::HeavyClient) }, suspect(Kind::ContendedKey)];
-    must_be_plain(&calls::Calls::new(
+    must_be_plain(&calls::CallsReport::new(
         CallsResponse { coverage, suspects, ..Default::default() },
         &StoreList::default(),
     ));
@@ -36,7 +36,7 @@ fn the_text_of_others_stays_text() {
     must_be_plain(&slow::SlowList::from(SlowRequestsResponse { requests, ..Default::default() }));
     let list = || vec![LoadSource { name: text().into(), client: text(), ..Default::default() }];
     let sources = Some(LoadSources { users: list(), prefixes: list(), ..Default::default() });
-    must_be_plain(&load::Load::new(LoadResponse { sources, ..Default::default() }, 5));
+    must_be_plain(&load::LoadView::new(LoadResponse { sources, ..Default::default() }, 5));
     let events = vec![ClusterEvent { text: text(), ..Default::default() }];
     must_be_plain(&events::EventList::from(EventsResponse { events, ..Default::default() }));
 }
@@ -55,7 +55,7 @@ fn one_bad_step_shows_in_the_hour() {
     (all.errors[40], all.p99_micros[40]) = (7, 2_500_000);
     let coverage = Some(Coverage { until_ms: 3_600_000, ..Default::default() });
     let answer = CallsResponse { coverage, step_ms: 10_000, series: vec![all], ..Default::default() };
-    let text = words(&calls::Calls::new(answer, &StoreList::default()));
+    let text = words(&calls::CallsReport::new(answer, &StoreList::default()));
     for row in ["all 360000 7 0 0.50 ms 20 ms", "00:05:00 100 7 0 0.50 ms 2.5 s 00:10:00", "to 1970-01-01T01:00:00Z."] {
         assert!(text.contains(row), "{row} in {text}");
     }
@@ -69,7 +69,7 @@ fn failures_are_told_with_their_client_and_prefix() {
     let series =
         |kind: &str| CallSeries { kind: kind.into(), total, failures: vec![failure.clone()], ..Default::default() };
     let answer = CallsResponse { series: ["all", "put"].map(series).to_vec(), ..Default::default() };
-    let text = words(&calls::Calls::new(answer, &StoreList::default()));
+    let text = words(&calls::CallsReport::new(answer, &StoreList::default()));
     assert!(
         text.contains("put 9 0 9 - - CALL") && text.contains(r#"PREFIX put 9 NotFound no lease ann at 10.0.0.1 "/a/""#),
         "{text}"

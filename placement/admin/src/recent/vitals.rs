@@ -6,10 +6,10 @@ use serde::Serialize;
 
 use super::coverage::CoverageView;
 use super::{TIME_ROWS_MAX, clock, latency, percent, store_name};
-use crate::answer::Answer;
+use crate::output::CommandOutput;
 use crate::store::list::StoreList;
-use crate::store::view::StoreView;
-use crate::table::{Table, size};
+use crate::store::view::StoreStateView;
+use crate::table::{TextTable, size};
 
 /// The newest figures of all processes that report.
 #[derive(Serialize)]
@@ -17,17 +17,17 @@ pub struct VitalsList {
     coverage: CoverageView,
     stores: Vec<VitalsView>,
     /// Those without a store.
-    processes: Vec<ProcessView>,
+    processes: Vec<ProcessVitalsView>,
 }
 
 /// One store, now and over time.
 #[derive(Serialize)]
 pub struct StoreDetail {
     coverage: CoverageView,
-    store: StoreView,
+    store: StoreStateView,
     /// `None` if it does not report.
     vitals: Option<VitalsView>,
-    history: Vec<Figures>,
+    history: Vec<StoreFiguresView>,
 }
 
 #[derive(Serialize)]
@@ -35,7 +35,7 @@ struct VitalsView {
     id: u64,
     name: String,
     #[serde(flatten)]
-    figures: Figures,
+    figures: StoreFiguresView,
     cpu_percent_limit: u32,
     memory_bytes_limit: u64,
     threads: Vec<ThreadView>,
@@ -43,18 +43,18 @@ struct VitalsView {
 }
 
 #[derive(Serialize)]
-struct ProcessView {
+struct ProcessVitalsView {
     role: String,
     name: String,
     #[serde(flatten)]
-    figures: Figures,
+    figures: StoreFiguresView,
     cpu_percent_limit: u32,
     memory_bytes_limit: u64,
 }
 
 /// See [`StoreFigures`].
 #[derive(Serialize)]
-struct Figures {
+struct StoreFiguresView {
     unix_ms: u64,
     cpu_percent: u32,
     memory_bytes: u64,
@@ -91,7 +91,7 @@ impl VitalsList {
         let stores = answer.stores.into_iter().map(|vitals| VitalsView::new(vitals, stores)).collect();
         let process = |ProcessVitals { role, name, vitals }| {
             let StoreVitals { figures, cpu_percent_limit, memory_bytes_limit, .. } = vitals.unwrap_or_default();
-            ProcessView {
+            ProcessVitalsView {
                 role,
                 name,
                 figures: figures.unwrap_or_default().into(),
@@ -106,12 +106,12 @@ impl VitalsList {
 
 impl StoreDetail {
     /// Converts the `answer` about `store`. `stores` has the names of the others.
-    pub fn new(answer: VitalsResponse, store: StoreView, stores: &StoreList) -> Self {
+    pub fn new(answer: VitalsResponse, store: StoreStateView, stores: &StoreList) -> Self {
         Self {
             coverage: CoverageView::new(answer.coverage, false),
             store,
             vitals: answer.stores.into_iter().next().map(|vitals| VitalsView::new(vitals, stores)),
-            history: answer.history.into_iter().map(Figures::from).collect(),
+            history: answer.history.into_iter().map(StoreFiguresView::from).collect(),
         }
     }
 }
@@ -140,32 +140,36 @@ impl VitalsView {
         }
     }
 
-    fn add_to(&self, sheet: &mut Table) {
+    fn add_to(&self, sheet: &mut TextTable) {
         let now = &self.figures;
-        sheet.say("CPU", format_args!("{} % of {} %", now.cpu_percent, self.cpu_percent_limit));
+        sheet.add_field("CPU", format_args!("{} % of {} %", now.cpu_percent, self.cpu_percent_limit));
         let thread = |ThreadView { name, threads, cpu_percent, busiest_percent }: &ThreadView| match threads {
             1 => format!("{name}: {cpu_percent} %"),
             _ => format!("{name}: {cpu_percent} % in {threads} threads, the busiest {busiest_percent} %"),
         };
-        sheet.say_lines("CPU by thread", self.threads.iter().filter(|one| one.cpu_percent > 0).map(thread), "all idle");
-        sheet.say(
+        sheet.add_field_lines(
+            "CPU by thread",
+            self.threads.iter().filter(|one| one.cpu_percent > 0).map(thread),
+            "all idle",
+        );
+        sheet.add_field(
             "wait for a CPU",
             format_args!("workers {}, raft {}", latency(now.wake_micros), latency(now.late_micros)),
         );
         if now.throttled_percent > 0 {
-            sheet.say("CPU quota", format_args!("throttled in {} % of periods", now.throttled_percent));
+            sheet.add_field("CPU quota", format_args!("throttled in {} % of periods", now.throttled_percent));
         }
-        sheet.say("memory", format_args!("{} of {}", size(now.memory_bytes), size(self.memory_bytes_limit)));
+        sheet.add_field("memory", format_args!("{} of {}", size(now.memory_bytes), size(self.memory_bytes_limit)));
         let sync = format!("{}, at most {}", latency(now.sync_micros), latency(now.sync_micros_max));
-        sheet.say_lines("sync of the log", (now.sync_micros > 0).then_some(sync), "none");
-        sheet.say("cache hits", percent(now.cache_hits.into(), now.cache_lookups.into()));
+        sheet.add_field_lines("sync of the log", (now.sync_micros > 0).then_some(sync), "none");
+        sheet.add_field("cache hits", percent(now.cache_hits.into(), now.cache_lookups.into()));
         let trip =
             |trip: &RoundTripView| format!("{}: {}", StoreId(trip.store).with_name(&trip.name), latency(trip.micros));
-        sheet.say_lines("round trips", self.round_trips.iter().map(trip), "none");
+        sheet.add_field_lines("round trips", self.round_trips.iter().map(trip), "none");
     }
 }
 
-impl From<StoreFigures> for Figures {
+impl From<StoreFigures> for StoreFiguresView {
     fn from(figures: StoreFigures) -> Self {
         Self {
             unix_ms: figures.unix_ms,
@@ -185,14 +189,14 @@ impl From<StoreFigures> for Figures {
     }
 }
 
-fn table(first: &'static str) -> Table {
-    Table::new(&[first, "CPU", "CPU WAIT", "MEMORY", "READ/S", "WRITTEN/S", "SYNC", "ROUND TRIP", "CACHE HITS"])
+fn table(first: &'static str) -> TextTable {
+    TextTable::new(&[first, "CPU", "CPU WAIT", "MEMORY", "READ/S", "WRITTEN/S", "SYNC", "ROUND TRIP", "CACHE HITS"])
 }
 
 /// A row of [`table`] with the highest figures of `steps`, and the cache hits of all of them.
-fn row(first: String, steps: &[Figures]) -> Vec<String> {
-    let highest = |of: fn(&Figures) -> u64| steps.iter().map(of).fold(0, u64::max);
-    let sum = |of: fn(&Figures) -> u32| steps.iter().map(of).map(u64::from).sum::<u64>();
+fn row(first: String, steps: &[StoreFiguresView]) -> Vec<String> {
+    let highest = |of: fn(&StoreFiguresView) -> u64| steps.iter().map(of).fold(0, u64::max);
+    let sum = |of: fn(&StoreFiguresView) -> u32| steps.iter().map(of).map(u64::from).sum::<u64>();
     vec![
         first,
         format!("{} %", highest(|step| step.cpu_percent.into())),
@@ -206,27 +210,28 @@ fn row(first: String, steps: &[Figures]) -> Vec<String> {
     ]
 }
 
-impl Answer for VitalsList {
+impl CommandOutput for VitalsList {
     fn text(&self) -> String {
         let mut table = table(if self.processes.is_empty() { "STORE" } else { "PROCESS" });
         for store in &self.stores {
             table.row(row(StoreId(store.id).with_name(&store.name), std::slice::from_ref(&store.figures)));
         }
-        for ProcessView { role, name, figures, .. } in &self.processes {
+        for ProcessVitalsView { role, name, figures, .. } in &self.processes {
             table.row(row(format!("{name} ({role})"), std::slice::from_ref(figures)));
         }
         self.coverage.gaps().iter().fold(table.to_string(), |text, gap| text + gap + "\n")
     }
 }
 
-impl Answer for StoreDetail {
+impl CommandOutput for StoreDetail {
     fn text(&self) -> String {
-        let mut sheet = self.store.sheet();
+        let mut sheet = self.store.details();
         match &self.vitals {
             Some(vitals) => vitals.add_to(&mut sheet),
-            None => {
-                sheet.say("vitals", "not reported: the store has just started, is unresponsive, or runs version 0.1.0")
-            }
+            None => sheet.add_field(
+                "vitals",
+                "not reported: the store has just started, is unresponsive, or runs version 0.1.0",
+            ),
         }
         if self.history.is_empty() {
             return sheet.to_string();

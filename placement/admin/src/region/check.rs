@@ -16,11 +16,11 @@ use braid_world::backoff::Backoff;
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
 
-use crate::answer::Answer;
-use crate::args::types::Output;
-use crate::connection::Connection;
-use crate::follow::Progress;
-use crate::table::{Table, count};
+use crate::args::types::OutputFormat;
+use crate::connection::AdminSession;
+use crate::follow::ProgressDisplay;
+use crate::output::CommandOutput;
+use crate::table::{TextTable, count};
 
 /// Rounds in a row that may end without a new result, and the pause after each.
 const RETRIES_MAX: u32 = 5;
@@ -67,13 +67,13 @@ struct ReplicaHash {
 }
 
 /// Compares the replicas of `region`, or of all regions.
-pub async fn run(connection: &mut Connection, output: Output, region: Option<u64>) -> Result<RegionCheck> {
+pub async fn run(connection: &mut AdminSession, output: OutputFormat, region: Option<u64>) -> Result<RegionCheck> {
     connection.find_endpoint().await?;
     let id = RegionId(region.unwrap_or(0));
     if id.is_valid() || connection.has_timeout() {
         return RegionCheck::of(id, connection.region_check(id.0).await?);
     }
-    let (mut regions, mut progress, mut retries) = (Vec::new(), Progress::new(output), 0);
+    let (mut regions, mut progress, mut retries) = (Vec::new(), ProgressDisplay::new(output), 0);
     loop {
         let before = regions.len();
         let Err(error) = check_rest(connection, &mut regions, &mut progress).await else {
@@ -93,11 +93,11 @@ pub async fn run(connection: &mut Connection, output: Output, region: Option<u64
 
 /// One round: compares the regions that `checked` does not cover, and adds them. Fails unless all keys are covered then.
 async fn check_rest(
-    connection: &mut Connection,
+    connection: &mut AdminSession,
     checked: &mut Vec<CheckedRegion>,
-    progress: &mut Progress,
+    progress: &mut ProgressDisplay,
 ) -> Result<()> {
-    let (listed, done) = (connection.ask(RegionListRequest::default()).await?.regions, covered(checked));
+    let (listed, done) = (connection.query(RegionListRequest::default()).await?.regions, covered(checked));
     let mut rest: Vec<Region> = listed.into_iter().filter_map(|state| state.report?.region).collect();
     rest.retain(|region| !done.iter().any(|keys| keys.contains_range(&region.range())));
     let stores: BTreeSet<u64> = rest.iter().flat_map(|region| &region.peers).map(|peer| peer.store_id).collect();
@@ -221,9 +221,9 @@ impl RegionVerdict {
     }
 }
 
-impl Answer for RegionCheck {
+impl CommandOutput for RegionCheck {
     fn text(&self) -> String {
-        let mut table = Table::new(&["REGION", "REVISION", "REPLICAS", "VERDICT"]);
+        let mut table = TextTable::new(&["REGION", "REVISION", "REPLICAS", "VERDICT"]);
         for region in &self.regions {
             let replicas = region
                 .replicas

@@ -8,16 +8,16 @@ use braid_proto::pb::{RegionListRequest, RegionReport};
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::view::RegionView;
-use crate::answer::Answer;
-use crate::args::region::{ListArgs, Sort};
+use super::view::RegionStateView;
+use crate::args::region::{RegionListArgs, RegionSortArg};
 use crate::args::types::KeyArg;
-use crate::connection::Connection;
+use crate::connection::AdminSession;
+use crate::output::CommandOutput;
 
 /// Regions in the requested order.
 #[derive(Serialize)]
 pub struct RegionList {
-    regions: Vec<RegionView>,
+    regions: Vec<RegionStateView>,
 }
 
 /// Converts a range of etcd keys to internal keys. Empty means unbounded.
@@ -31,7 +31,7 @@ pub fn bounds(start: Option<&KeyArg>, end: Option<&KeyArg>) -> Result<(Bytes, By
     Ok((internal(start), internal(end)))
 }
 
-pub async fn run(connection: &mut Connection, args: ListArgs) -> Result<RegionList> {
+pub async fn run(connection: &mut AdminSession, args: RegionListArgs) -> Result<RegionList> {
     let (start, end) = bounds(args.start.as_ref(), args.end.as_ref())?;
     let store_id = args.store.map_or(0, |store| store.0);
     let request = RegionListRequest {
@@ -42,26 +42,26 @@ pub async fn run(connection: &mut Connection, args: ListArgs) -> Result<RegionLi
         lagging: false,
         limit: args.limit.filter(|_| args.sort.is_none()).unwrap_or(0),
     };
-    let mut answer = connection.ask(request).await?;
+    let mut answer = connection.query(request).await?;
     if let Some(sort) = args.sort {
         answer.regions.sort_by_key(|region| Reverse(region.report.as_ref().map(|report| amount(report, sort))));
         answer.regions.truncate(args.limit.map_or(usize::MAX, |limit| limit as usize));
     }
-    Ok(RegionList { regions: answer.regions.iter().map(RegionView::from).collect() })
+    Ok(RegionList { regions: answer.regions.iter().map(RegionStateView::from).collect() })
 }
 
-fn amount(report: &RegionReport, sort: Sort) -> u64 {
+fn amount(report: &RegionReport, sort: RegionSortArg) -> u64 {
     match sort {
-        Sort::Size => report.approximate_bytes,
-        Sort::Keys => report.approximate_keys,
-        Sort::Load => report.ops_per_second,
-        Sort::Written => report.written_per_second,
+        RegionSortArg::Size => report.approximate_bytes,
+        RegionSortArg::Keys => report.approximate_keys,
+        RegionSortArg::Load => report.ops_per_second,
+        RegionSortArg::Written => report.written_per_second,
     }
 }
 
-impl Answer for RegionList {
+impl CommandOutput for RegionList {
     fn text(&self) -> String {
-        let mut table = RegionView::table();
+        let mut table = RegionStateView::table();
         self.regions.iter().for_each(|region| region.row(&mut table));
         table.to_string()
     }

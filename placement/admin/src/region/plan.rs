@@ -4,21 +4,27 @@ use anyhow::{Context as _, Result};
 use braid_proto::pb::RegionPlanRequest;
 use braid_proto::pb::region_plan_request::Plan;
 
-use crate::answer::print;
-use crate::args::Wait;
-use crate::args::types::Output;
-use crate::connection::Connection;
+use crate::args::WaitArgs;
+use crate::args::types::OutputFormat;
+use crate::connection::AdminSession;
 use crate::operator::follow;
-use crate::operator::view::{OperatorOutcome, OperatorView};
+use crate::operator::view::{OperatorOutcomeView, OperatorView};
+use crate::output::print;
 
 /// Starts `plan`. `what` describes it.
-pub async fn run(connection: &mut Connection, output: Output, plan: Plan, what: &str, wait: Wait) -> Result<()> {
-    let answer = connection.order(RegionPlanRequest { plan: Some(plan) }, what).await?;
+pub async fn run(
+    connection: &mut AdminSession,
+    output: OutputFormat,
+    plan: Plan,
+    what: &str,
+    wait: WaitArgs,
+) -> Result<()> {
+    let answer = connection.execute(RegionPlanRequest { plan: Some(plan) }, what).await?;
     let operator = OperatorView::from(answer.operator.context("the response has no operator")?);
     if !wait.wait {
-        return print(output, &OperatorOutcome { operator });
+        return print(output, &OperatorOutcomeView { operator });
     }
     let ended = follow::run(connection, output, operator, &plan, wait.timeout).await?;
-    print(output, &OperatorOutcome { operator: ended.clone() })?;
+    print(output, &OperatorOutcomeView { operator: ended.clone() })?;
     ended.verdict()
 }

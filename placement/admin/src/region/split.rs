@@ -13,12 +13,12 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use super::view::RegionShape;
-use crate::answer::Answer;
-use crate::args::region::{By, SplitArgs};
-use crate::args::types::{Id, KeyArg};
-use crate::connection::{CHANGE_TIMEOUT, Connection};
+use crate::args::region::{SplitArgs, SplitByArg};
+use crate::args::types::{IdArg, KeyArg};
+use crate::connection::{AdminSession, CHANGE_TIMEOUT};
 use crate::key_text::escape;
-use crate::stderr::say;
+use crate::output::CommandOutput;
+use crate::stderr::print_stderr;
 use crate::table::count;
 
 /// Time limit for a split by size or load. Placement itself waits for these.
@@ -41,19 +41,19 @@ pub struct RegionSplits {
 }
 
 /// Splits at every key of `args` at which no region starts yet, so it can be repeated after a failure.
-pub async fn at_all(connection: &mut Connection, args: SplitArgs) -> Result<RegionSplits> {
+pub async fn split_at_keys(connection: &mut AdminSession, args: SplitArgs) -> Result<RegionSplits> {
     let listed = args.keys_from.as_deref().map(read_keys).transpose()?.unwrap_or_default();
     let keys: BTreeSet<Bytes> = args.at.into_iter().chain(args.key).chain(listed).map(|key| key.0).collect();
-    let regions = connection.ask(RegionListRequest::default()).await?.regions;
+    let regions = connection.query(RegionListRequest::default()).await?.regions;
     let starts: BTreeSet<Bytes> = regions.into_iter().filter_map(|state| Some(state.report?.region?.start)).collect();
     let missing: Vec<&Bytes> = keys.iter().filter(|key| !starts.contains(&user_key(key))).collect();
     connection.extend_timeout(CHANGE_TIMEOUT).await?;
     let mut created = Vec::new();
     // From the highest key down: the left half keeps its leader, while the right one has to elect one first.
     for key in missing.iter().rev() {
-        let (request, what) = order_at(key);
+        let (request, what) = split_request_at(key);
         let so_far = || format!("{} of {} splits are done; rerun the command to finish", created.len(), missing.len());
-        let answer = connection.order(request, what).await.with_context(so_far)?;
+        let answer = connection.execute(request, what).await.with_context(so_far)?;
         created.push(answer.right.context("the response lacks a region")?.id);
     }
     created.reverse();
@@ -72,7 +72,7 @@ fn read_keys(path: &Path) -> Result<Vec<KeyArg>> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let lines = text.trim_start_matches('\u{feff}').lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
     if let Some((at, _)) = lines.clone().find(|(_, line)| line.trim() != *line) {
-        say(format_args!(
+        print_stderr(format_args!(
             "warning: leading and trailing whitespace is part of a key, first in line {} of {}\n",
             at + 1,
             path.display()
@@ -86,24 +86,24 @@ fn read_keys(path: &Path) -> Result<Vec<KeyArg>> {
 }
 
 /// Splits once, as `args` say.
-pub async fn run(connection: &mut Connection, args: SplitArgs) -> Result<RegionSplit> {
-    let (request, what) = order(args).context("specify a key, or --region and --by")?;
+pub async fn run(connection: &mut AdminSession, args: SplitArgs) -> Result<RegionSplit> {
+    let (request, what) = split_request(args).context("specify a key, or --region and --by")?;
     connection.extend_timeout(if request.key.is_empty() { SPLIT_TIMEOUT } else { CHANGE_TIMEOUT }).await?;
-    let answer = connection.order(request, what).await?;
+    let answer = connection.execute(request, what).await?;
     let part = |region: Option<_>| region.as_ref().map(RegionShape::from).context("the response lacks a region");
     Ok(RegionSplit { left: part(answer.left)?, right: part(answer.right)? })
 }
 
 /// The request, and a description for error messages.
-fn order(args: SplitArgs) -> Option<(AdminSplitRequest, String)> {
+fn split_request(args: SplitArgs) -> Option<(AdminSplitRequest, String)> {
     if let Some(KeyArg(key)) = args.at.first().or(args.key.first()) {
-        return Some(order_at(key));
+        return Some(split_request_at(key));
     }
     match args {
-        SplitArgs { region: Some(Id(region_id)), by: Some(by), .. } => {
+        SplitArgs { region: Some(IdArg(region_id)), by: Some(by), .. } => {
             let (by, name) = match by {
-                By::Size => (SplitBy::Size, "size"),
-                By::Load => (SplitBy::Load, "load"),
+                SplitByArg::Size => (SplitBy::Size, "size"),
+                SplitByArg::Load => (SplitBy::Load, "load"),
             };
             let request = AdminSplitRequest { region_id, by: by.into(), ..Default::default() };
             Some((request, format!("split {} by {name}", RegionId(region_id))))
@@ -112,11 +112,11 @@ fn order(args: SplitArgs) -> Option<(AdminSplitRequest, String)> {
     }
 }
 
-fn order_at(key: &[u8]) -> (AdminSplitRequest, String) {
+fn split_request_at(key: &[u8]) -> (AdminSplitRequest, String) {
     (AdminSplitRequest { key: user_key(key), ..Default::default() }, format!("split at {:?}", escape(key)))
 }
 
-impl Answer for RegionSplits {
+impl CommandOutput for RegionSplits {
     fn text(&self) -> String {
         let created = count(self.created.len() as u64, "new region");
         match self.skipped {
@@ -126,7 +126,7 @@ impl Answer for RegionSplits {
     }
 }
 
-impl Answer for RegionSplit {
+impl CommandOutput for RegionSplit {
     fn text(&self) -> String {
         let mut table = RegionShape::table();
         self.left.row(&mut table);

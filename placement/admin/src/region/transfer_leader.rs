@@ -5,26 +5,26 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::AdminTransferLeaderRequest;
 use serde::Serialize;
 
-use crate::answer::Answer;
-use crate::connection::{CHANGE_TIMEOUT, Connection};
-use crate::table::Table;
+use crate::connection::{AdminSession, CHANGE_TIMEOUT};
+use crate::output::CommandOutput;
+use crate::table::TextTable;
 
 #[derive(Serialize)]
-pub struct TransferLeader {
+pub struct TransferLeaderView {
     region: u64,
     leader_store: u64,
 }
 
-pub async fn run(connection: &mut Connection, region: u64, store: u64) -> Result<TransferLeader> {
+pub async fn run(connection: &mut AdminSession, region: u64, store: u64) -> Result<TransferLeaderView> {
     connection.extend_timeout(CHANGE_TIMEOUT).await?;
     let request = AdminTransferLeaderRequest { region_id: region, to_store: store };
-    connection.order(request, format_args!("make {} lead {}", StoreId(store), RegionId(region))).await?;
-    Ok(TransferLeader { region, leader_store: store })
+    connection.execute(request, format_args!("make {} lead {}", StoreId(store), RegionId(region))).await?;
+    Ok(TransferLeaderView { region, leader_store: store })
 }
 
-impl Answer for TransferLeader {
+impl CommandOutput for TransferLeaderView {
     fn text(&self) -> String {
-        let mut table = Table::new(&["REGION", "LEADER"]);
+        let mut table = TextTable::new(&["REGION", "LEADER"]);
         table.row(vec![RegionId(self.region).to_string(), StoreId(self.leader_store).to_string()]);
         table.to_string()
     }
@@ -47,7 +47,7 @@ mod tests {
         braid_test_clock::ignore_stalls();
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let urls = [Url::of_address(hangs.local_addr().unwrap().to_string())];
-        let connection = || Connection::to(&urls, Duration::from_millis(300));
+        let connection = || AdminSession::to(&urls, Duration::from_millis(300));
         let args = SplitArgs { at: vec![KeyArg("k".into())], key: Vec::new(), keys_from: None, region: None, by: None };
         let (mut one, mut other) = (connection().answered(), connection().answered());
         let first = async {

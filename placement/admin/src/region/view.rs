@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::key_text::escape;
 use crate::operator::view::OperatorView;
-use crate::table::{Table, size};
+use crate::table::{TextTable, size};
 
 /// Tables cut longer bounds. JSON has them in full.
 const BOUND_CHARS_MAX: usize = 200;
@@ -19,14 +19,14 @@ pub struct RegionShape {
     id: u64,
     conf_ver: u64,
     version: u64,
-    start: Bound,
-    end: Bound,
+    start: RangeBoundView,
+    end: RangeBoundView,
     peers: Vec<PeerView>,
 }
 
 /// A region with its leader's last report.
 #[derive(Debug, Serialize)]
-pub struct RegionView {
+pub struct RegionStateView {
     #[serde(flatten)]
     shape: RegionShape,
     leader_store: Option<u64>,
@@ -58,7 +58,7 @@ struct PeerView {
 
 /// One end of a region's range.
 #[derive(Debug, Serialize)]
-struct Bound {
+struct RangeBoundView {
     /// The etcd key, with `\xNN` for bytes other than printable ASCII. Absent if the bound is not an etcd key.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
@@ -68,7 +68,7 @@ struct Bound {
     shown: String,
 }
 
-impl Bound {
+impl RangeBoundView {
     fn new(internal: &[u8], unbounded: &str) -> Self {
         let hex = |bytes: &[u8]| format!("{:x}", bytes::Bytes::copy_from_slice(bytes));
         let (key, shown) = match internal {
@@ -93,8 +93,8 @@ impl From<&Region> for RegionShape {
             id: region.id,
             conf_ver: epoch.conf_ver,
             version: epoch.version,
-            start: Bound::new(&region.start, "(first)"),
-            end: Bound::new(&region.end, "(last)"),
+            start: RangeBoundView::new(&region.start, "(first)"),
+            end: RangeBoundView::new(&region.end, "(last)"),
             peers: peers
                 .map(|peer| PeerView {
                     id: peer.id,
@@ -108,7 +108,7 @@ impl From<&Region> for RegionShape {
     }
 }
 
-impl From<&RegionState> for RegionView {
+impl From<&RegionState> for RegionStateView {
     fn from(state: &RegionState) -> Self {
         let report = state.report.clone().unwrap_or_default();
         let mut shape = RegionShape::from(&report.region.unwrap_or_default());
@@ -135,11 +135,11 @@ impl From<&RegionState> for RegionView {
 }
 
 impl RegionShape {
-    pub fn table() -> Table {
-        Table::new(&["REGION", "EPOCH", "START", "END", "PEERS"])
+    pub fn table() -> TextTable {
+        TextTable::new(&["REGION", "EPOCH", "START", "END", "PEERS"])
     }
 
-    pub fn row(&self, table: &mut Table) {
+    pub fn row(&self, table: &mut TextTable) {
         table.row(self.cells());
     }
 
@@ -164,10 +164,10 @@ impl RegionShape {
     }
 }
 
-impl RegionView {
+impl RegionStateView {
     /// An empty table of regions with their reports.
-    pub fn table() -> Table {
-        Table::new(&[
+    pub fn table() -> TextTable {
+        TextTable::new(&[
             "REGION",
             "EPOCH",
             "START",
@@ -182,7 +182,7 @@ impl RegionView {
         ])
     }
 
-    pub fn row(&self, table: &mut Table) {
+    pub fn row(&self, table: &mut TextTable) {
         let mut cells = self.shape.cells();
         cells.extend([
             self.leader(),
@@ -196,11 +196,11 @@ impl RegionView {
     }
 
     /// An empty table for a live display, with one line for each region on most terminals.
-    pub fn live_table() -> Table {
-        Table::new(&["REGION", "FROM", "LEADER", "STORES", "SIZE", "KEYS", "OPS/S"])
+    pub fn live_table() -> TextTable {
+        TextTable::new(&["REGION", "FROM", "LEADER", "STORES", "SIZE", "KEYS", "OPS/S"])
     }
 
-    pub fn live_row(&self, table: &mut Table) {
+    pub fn live_row(&self, table: &mut TextTable) {
         table.row(vec![
             RegionId(self.shape.id).to_string(),
             self.shape.start.shown.clone(),
@@ -212,7 +212,7 @@ impl RegionView {
         ]);
     }
 
-    pub fn is_led(&self) -> bool {
+    pub fn has_leader(&self) -> bool {
         self.leader_store.is_some()
     }
 
@@ -221,25 +221,25 @@ impl RegionView {
         self.shape.peers.iter().all(|peer| !peer.down && !peer.catching_up)
     }
 
-    pub fn sheet(&self) -> Table {
-        let (mut sheet, shape) = (Table::sheet(), &self.shape);
-        sheet.say("region", RegionId(shape.id));
-        sheet.say("epoch", format_args!("e{}.{}", shape.conf_ver, shape.version));
-        sheet.say("first key", &shape.start.shown);
-        sheet.say("end", &shape.end.shown);
-        sheet.say("leader", self.leader());
-        sheet.say("term", format_args!("t{}", self.term));
-        sheet.say_lines("peers", shape.peers.iter().map(PeerView::shown), "none");
-        sheet.say("size", format_args!("about {}", size(self.approximate_bytes)));
-        sheet.say("keys", self.keys("about "));
-        sheet.say("reads and writes", format_args!("{} per second", self.ops_per_second));
-        sheet.say("written", format_args!("{} per second", size(self.written_per_second)));
+    pub fn details(&self) -> TextTable {
+        let (mut sheet, shape) = (TextTable::details(), &self.shape);
+        sheet.add_field("region", RegionId(shape.id));
+        sheet.add_field("epoch", format_args!("e{}.{}", shape.conf_ver, shape.version));
+        sheet.add_field("first key", &shape.start.shown);
+        sheet.add_field("end", &shape.end.shown);
+        sheet.add_field("leader", self.leader());
+        sheet.add_field("term", format_args!("t{}", self.term));
+        sheet.add_field_lines("peers", shape.peers.iter().map(PeerView::shown), "none");
+        sheet.add_field("size", format_args!("about {}", size(self.approximate_bytes)));
+        sheet.add_field("keys", self.keys("about "));
+        sheet.add_field("reads and writes", format_args!("{} per second", self.ops_per_second));
+        sheet.add_field("written", format_args!("{} per second", size(self.written_per_second)));
         if let Some(revision) = self.delete_revision {
             let left = self.delete_keys_left.map(|keys| format!(", up to {keys} keys left")).unwrap_or_default();
-            sheet.say("large delete", format_args!("revision {revision}{left}"));
+            sheet.add_field("large delete", format_args!("revision {revision}{left}"));
         }
         match &self.operator {
-            None => sheet.say("under way", "nothing"),
+            None => sheet.add_field("under way", "nothing"),
             Some(operator) => operator.on(&mut sheet),
         }
         sheet
@@ -287,7 +287,7 @@ mod tests {
             let region = Some(Region { id: 7, peers, ..Region::default() });
             let report = RegionReport { region, down_peers: down.to_vec(), ..RegionReport::default() };
             let state = RegionState { report: Some(report), leader_store, ..RegionState::default() };
-            RegionView::from(&state).leader()
+            RegionStateView::from(&state).leader()
         };
         assert_eq!(leader(2, &[1]), "s2");
         assert_eq!(leader(0, &[1]), "none");
@@ -299,8 +299,8 @@ mod tests {
     fn a_running_delete_is_shown_with_its_remaining_keys() {
         let running_delete = Some(RunningDelete { revision: 7, keys_left: Some(900) });
         let report = Some(RegionReport { running_delete, ..RegionReport::default() });
-        let view = RegionView::from(&RegionState { report, ..RegionState::default() });
-        assert!(view.sheet().to_string().contains("revision 7, up to 900 keys left"));
+        let view = RegionStateView::from(&RegionState { report, ..RegionState::default() });
+        assert!(view.details().to_string().contains("revision 7, up to 900 keys left"));
         assert_eq!(serde_json::to_value(&view).unwrap()["delete_keys_left"], 900);
     }
 
@@ -308,8 +308,8 @@ mod tests {
     fn estimates_are_marked_for_people_only() {
         for (mib, cells) in [(1, "~1.0 MiB  7"), (17, "~17.0 MiB  ~7")] {
             let report = RegionReport { approximate_bytes: mib << 20, approximate_keys: 7, ..RegionReport::default() };
-            let view = RegionView::from(&RegionState { report: Some(report), ..RegionState::default() });
-            let mut table = RegionView::live_table();
+            let view = RegionStateView::from(&RegionState { report: Some(report), ..RegionState::default() });
+            let mut table = RegionStateView::live_table();
             view.live_row(&mut table);
             assert!(table.to_string().contains(cells), "{table}");
             assert_eq!(serde_json::to_value(&view).unwrap()["approximate_keys"], 7);
@@ -324,7 +324,7 @@ mod tests {
 
     #[test]
     fn bounds_show_etcd_keys_as_such() {
-        let shown = |internal: &[u8]| Bound::new(internal, "(first)").shown;
+        let shown = |internal: &[u8]| RangeBoundView::new(internal, "(first)").shown;
         assert_eq!(shown(b""), "(first)");
         assert_eq!(shown(b"\x20pods/a\x00"), "\"pods/a\\x00\"");
         assert_eq!(shown(b"\x20"), "\"\"");

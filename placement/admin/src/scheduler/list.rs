@@ -3,8 +3,8 @@
 use braid_proto::pb::SchedulerState;
 use serde::Serialize;
 
-use crate::answer::Answer;
-use crate::table::{Table, count, span};
+use crate::output::CommandOutput;
+use crate::table::{TextTable, count, span};
 
 /// All schedulers, in the order in which they run.
 #[derive(Serialize)]
@@ -41,7 +41,7 @@ impl SchedulerList {
 }
 
 impl SchedulerView {
-    fn row(&self, table: &mut Table) {
+    fn row(&self, table: &mut TextTable) {
         table.row(vec![
             self.name.clone(),
             if self.paused { "paused" } else { "on" }.to_owned(),
@@ -52,9 +52,9 @@ impl SchedulerView {
     }
 }
 
-impl Answer for SchedulerList {
+impl CommandOutput for SchedulerList {
     fn text(&self) -> String {
-        let mut table = Table::new(&["SCHEDULER", "STATE", "HAS BEGUN", "SAID", "WHAT"]);
+        let mut table = TextTable::new(&["SCHEDULER", "STATE", "HAS BEGUN", "SAID", "WHAT"]);
         self.schedulers.iter().for_each(|scheduler| scheduler.row(&mut table));
         table.to_string()
     }

@@ -2,7 +2,7 @@
 //! will happen, and asks for confirmation.
 //!
 //! Placement refuses to go down to one replica while the repair scheduler would delete the others immediately. So this command pauses
-//! repair, changes the setting, and resumes repair. If a step is refused or fails, nothing has been deleted.
+//! repair, changes the setting, and resumes repair. If a step is rejected or fails, nothing has been deleted.
 
 use std::collections::HashMap;
 
@@ -12,14 +12,14 @@ use serde::Serialize;
 
 use super::settings::{SettingList, SettingView};
 use super::shown;
-use crate::answer::Answer;
-use crate::args::Yes;
+use crate::args::ConfirmArgs;
 use crate::args::scheduler::SettingChange;
 use crate::confirm::{confirm, confirm_or_warn};
-use crate::connection::Connection;
-use crate::copies;
+use crate::connection::AdminSession;
+use crate::output::CommandOutput;
+use crate::removal_risk;
 use crate::store;
-use crate::table::{Table, count};
+use crate::table::{TextTable, count};
 
 /// The scheduler that deletes replicas.
 const REPAIR: &str = "repair";
@@ -37,7 +37,11 @@ pub struct SettingChanges {
     names: Vec<String>,
 }
 
-pub async fn run(connection: &mut Connection, settings: Vec<SettingChange>, yes: Yes) -> Result<SettingChanges> {
+pub async fn run(
+    connection: &mut AdminSession,
+    settings: Vec<SettingChange>,
+    yes: ConfirmArgs,
+) -> Result<SettingChanges> {
     let settings = changes(settings)?;
     let (schedulers, before) = shown(connection).await?;
     let replicas = new_replicas(&before, &settings);
@@ -57,12 +61,12 @@ pub async fn run(connection: &mut Connection, settings: Vec<SettingChange>, yes:
     };
     let resume = pause.clone();
     let what = if pause.is_empty() { "change the settings" } else { "pause repair and change the settings" };
-    connection.order(SchedulerSetRequest { settings, pause, ..Default::default() }, what).await?;
+    connection.execute(SchedulerSetRequest { settings, pause, ..Default::default() }, what).await?;
     if !resume.is_empty() {
         let request = SchedulerSetRequest { resume, ..Default::default() };
         let paused =
             "repair is still paused: run `braid admin scheduler resume repair` to let it delete the other replicas";
-        connection.order(request, "resume repair").await.context(paused)?;
+        connection.execute(request, "resume repair").await.context(paused)?;
     }
     Ok(SettingChanges { now: shown(connection).await?.1, before, names })
 }
@@ -84,7 +88,7 @@ struct ReplicaChange {
     to: usize,
 }
 
-/// The change of the number of replicas, if there is one. Placement itself refuses an even number that the cluster did not start with, and
+/// The change of the number of replicas, if there is one. Placement itself rejects an even number that the cluster did not start with, and
 /// says why, so no confirmation is needed for that.
 fn new_replicas(before: &SettingList, changes: &HashMap<String, String>) -> Option<ReplicaChange> {
     let (wanted, known) = (changes.get(REPLICAS)?, before.named(REPLICAS)?);
@@ -95,10 +99,10 @@ fn new_replicas(before: &SettingList, changes: &HashMap<String, String>) -> Opti
 }
 
 /// What `change` means for the cluster as it is now; `None` if there is nothing to confirm.
-async fn risk(connection: &mut Connection, change: ReplicaChange) -> Result<Option<String>> {
+async fn risk(connection: &mut AdminSession, change: ReplicaChange) -> Result<Option<String>> {
     if change.to < change.from {
-        let regions = connection.ask(RegionListRequest::default()).await?.regions;
-        return Ok(copies::with_fewer(change.to, &regions));
+        let regions = connection.query(RegionListRequest::default()).await?.regions;
+        return Ok(removal_risk::with_fewer(change.to, &regions));
     }
     let stores = store::list::run(connection).await?.stores;
     let there = stores.iter().filter(|store| !store.is_removed()).count();
@@ -107,9 +111,9 @@ async fn risk(connection: &mut Connection, change: ReplicaChange) -> Result<Opti
     Ok((change.to > there).then(few))
 }
 
-impl Answer for SettingChanges {
+impl CommandOutput for SettingChanges {
     fn text(&self) -> String {
-        let mut table = Table::new(&["SETTING", "BEFORE", "NOW", "DEFAULT"]);
+        let mut table = TextTable::new(&["SETTING", "BEFORE", "NOW", "DEFAULT"]);
         for name in &self.names {
             let now = self.now.named(name);
             let before = self.before.named(name).map(SettingView::value).unwrap_or_default();

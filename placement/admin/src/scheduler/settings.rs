@@ -4,8 +4,8 @@ use braid_proto::byte_size;
 use braid_proto::pb::Setting;
 use serde::Serialize;
 
-use crate::answer::Answer;
-use crate::table::Table;
+use crate::output::CommandOutput;
+use crate::table::TextTable;
 
 /// All settings, by name.
 #[derive(Serialize)]
@@ -52,9 +52,9 @@ impl From<Setting> for SettingView {
     }
 }
 
-impl Answer for SettingList {
+impl CommandOutput for SettingList {
     fn text(&self) -> String {
-        let mut table = Table::new(&["SETTING", "VALUE", "DEFAULT", "ABOUT"]);
+        let mut table = TextTable::new(&["SETTING", "VALUE", "DEFAULT", "ABOUT"]);
         for setting in &self.settings {
             // Defaults are shown only for settings that were changed, which makes those stand out.
             let default = if setting.default == setting.value { String::new() } else { setting.default() };

@@ -6,37 +6,37 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::{SchedulerListRequest, Setting, StoreSetRequest};
 
 use super::list::{self, StoreList};
-use super::view::{StoreShow, StoreView};
-use crate::answer::print;
-use crate::args::types::Output;
-use crate::args::{Wait, Yes};
+use super::view::{StoreShow, StoreStateView};
+use crate::args::types::OutputFormat;
+use crate::args::{ConfirmArgs, WaitArgs};
 use crate::confirm::{confirm, confirm_or_warn};
-use crate::connection::Connection;
+use crate::connection::AdminSession;
 use crate::follow::{TaskState, follow};
+use crate::output::print;
 
-/// A store that has been silent for this many seconds gets no replicas, although it still counts as up.
+/// A store that has been unresponsive for this many seconds gets no replicas, although it still counts as up.
 const SILENT_SECONDS: u64 = 3;
 
 /// Starts draining `chosen`, which are in `stores`: all or none. Returns them as they are then, or with `wait` once all are empty.
 pub async fn begin(
-    connection: &mut Connection,
-    output: Output,
+    connection: &mut AdminSession,
+    output: OutputFormat,
     stores: &StoreList,
-    chosen: Vec<&StoreView>,
-    wait: Wait,
-    yes: Yes,
-) -> Result<Vec<StoreView>> {
+    chosen: Vec<&StoreStateView>,
+    wait: WaitArgs,
+    yes: ConfirmArgs,
+) -> Result<Vec<StoreStateView>> {
     if chosen.is_empty() {
         return Ok(Vec::new());
     }
     let ids: Vec<u64> = chosen.iter().map(|store| store.id).collect();
     let titles: Vec<String> = chosen.iter().map(|store| store.title()).collect();
-    let settings = connection.ask(SchedulerListRequest {}).await?.settings;
+    let settings = connection.query(SchedulerListRequest {}).await?.settings;
     let (replicas, command) = (setting(&settings, "replicas")?.parse()?, format!("drain {}", titles.join(" and ")));
     if let Some(risk) = risk(stores, &ids, replicas) {
         confirm(yes.yes, &command, &risk)?;
     }
-    if let Some(risk) = risk_to_places(stores, &ids, replicas, setting(&settings, "location-labels")?) {
+    if let Some(risk) = risk_to_failure_domains(stores, &ids, replicas, setting(&settings, "location-labels")?) {
         confirm_or_warn(yes.yes, &command, &risk)?;
     }
     // None of them may receive what another one gives away, so all begin before the first one is followed.
@@ -55,21 +55,21 @@ pub async fn begin(
         return ids.into_iter().map(|id| stores.by_id(id).cloned()).collect();
     }
     let what = format!("the drain of {}", titles.join(" and "));
-    let ended = follow(connection, output, wait.timeout, &what, async |connection: &mut Connection| {
+    let ended = follow(connection, output, wait.timeout, &what, async |connection: &mut AdminSession| {
         let stores = list::run(connection).await?;
         Ok(combined_state(ids.iter().map(|id| stores.by_id(*id).cloned())))
     });
     ended.await?
 }
 
-pub async fn stop(connection: &mut Connection, output: Output, id: u64) -> Result<()> {
+pub async fn stop(connection: &mut AdminSession, output: OutputFormat, id: u64) -> Result<()> {
     set(connection, id, false).await?;
     print(output, &StoreShow { store: list::run(connection).await?.by_id(id)?.clone() })
 }
 
-async fn set(connection: &mut Connection, id: u64, drain: bool) -> Result<()> {
+async fn set(connection: &mut AdminSession, id: u64, drain: bool) -> Result<()> {
     let what = format!("{} {}", if drain { "drain" } else { "stop the drain of" }, StoreId(id));
-    connection.order(StoreSetRequest { store_id: id, drain: Some(drain), ..Default::default() }, what).await?;
+    connection.execute(StoreSetRequest { store_id: id, drain: Some(drain), ..Default::default() }, what).await?;
     Ok(())
 }
 
@@ -80,11 +80,11 @@ fn setting<'a>(settings: &'a [Setting], name: &str) -> Result<&'a str> {
 
 /// A warning if regions can survive the loss of a zone with the stores `ids`, but not without them, or only with stores that take no
 /// replicas now.
-fn risk_to_places(stores: &StoreList, ids: &[u64], replicas: usize, location_labels: &str) -> Option<String> {
+fn risk_to_failure_domains(stores: &StoreList, ids: &[u64], replicas: usize, location_labels: &str) -> Option<String> {
     let serving = || stores.stores.iter().filter(|store| !store.is_removed() && store.drain.is_none());
     let location_labels: Vec<String> = location_labels.split(',').map(str::to_owned).collect();
     let label = places::widest(&location_labels, &serving().map(|store| &store.labels).collect::<Vec<_>>())?;
-    let is_worse_among = |counts: &dyn Fn(&StoreView) -> bool| {
+    let is_worse_among = |counts: &dyn Fn(&StoreStateView) -> bool| {
         let (drained, others): (Vec<_>, Vec<_>) = serving().partition(|store| ids.contains(&store.id));
         let after: Vec<_> = others.into_iter().filter(|store| counts(store)).map(|store| &store.labels).collect();
         let before: Vec<_> = drained.into_iter().map(|store| &store.labels).chain(after.iter().copied()).collect();
@@ -96,17 +96,18 @@ fn risk_to_places(stores: &StoreList, ids: &[u64], replicas: usize, location_lab
     if is_worse_among(&|_| true) {
         return Some(format!("Every region {outcome}"));
     }
-    let takes = |store: &StoreView| store.is_up() && store.seconds_since_heartbeat < SILENT_SECONDS && !store.is_full;
+    let takes =
+        |store: &StoreStateView| store.is_up() && store.seconds_since_heartbeat < SILENT_SECONDS && !store.is_full;
     let absent = serving().filter(|store| !ids.contains(&store.id) && !takes(store));
-    let absent = absent.map(StoreView::title).collect::<Vec<_>>().join(", ");
+    let absent = absent.map(StoreStateView::title).collect::<Vec<_>>().join(", ");
     is_worse_among(&takes).then(|| {
         format!("The drain waits while {absent} is unresponsive or full. After its permanent removal, every region {outcome}")
     })
 }
 
-/// A warning if too few of the remaining stores respond. If there are too few remaining stores at all, placement refuses the drain.
+/// A warning if too few of the remaining stores respond. If there are too few remaining stores at all, placement rejects the drain.
 fn risk(stores: &StoreList, ids: &[u64], replicas: usize) -> Option<String> {
-    let stays = |store: &&StoreView| !ids.contains(&store.id) && store.drain.is_none();
+    let stays = |store: &&StoreStateView| !ids.contains(&store.id) && store.drain.is_none();
     let with = |states: &'static [&'static str]| {
         stores.stores.iter().filter(stays).filter(move |store| states.contains(&store.state.as_str())).count()
     };
@@ -120,7 +121,7 @@ fn risk(stores: &StoreList, ids: &[u64], replicas: usize) -> Option<String> {
 
 /// The progress of several drains. They have ended once all stores are empty at the same time: a drain that is over can still be stopped,
 /// and then its store fills up again.
-fn combined_state(stores: impl Iterator<Item = Result<StoreView>>) -> TaskState<Result<Vec<StoreView>>> {
+fn combined_state(stores: impl Iterator<Item = Result<StoreStateView>>) -> TaskState<Result<Vec<StoreStateView>>> {
     let (mut empty, mut shares, mut said) = (Vec::new(), 0.0, Vec::new());
     for store in stores {
         match task_state(store) {
@@ -140,7 +141,7 @@ fn combined_state(stores: impl Iterator<Item = Result<StoreView>>) -> TaskState<
 }
 
 /// The progress, the drained store, or why the drain will not finish.
-fn task_state(store: Result<StoreView>) -> TaskState<Result<StoreView>> {
+fn task_state(store: Result<StoreStateView>) -> TaskState<Result<StoreStateView>> {
     let store = match store {
         Ok(store) => store,
         Err(error) => return TaskState::Ended(Err(error)),
@@ -155,7 +156,7 @@ fn task_state(store: Result<StoreView>) -> TaskState<Result<StoreView>> {
     }
 }
 
-fn stopped(store: &StoreView) -> Result<StoreView> {
+fn stopped(store: &StoreStateView) -> Result<StoreStateView> {
     bail!("the drain of {} was stopped in the meantime", store.title())
 }
 
@@ -196,12 +197,12 @@ mod tests {
     #[test]
     fn the_last_store_of_a_third_zone_is_worth_a_question() {
         let asks = |zones: &str| {
-            let in_zone = |(id, zone): (u64, char)| StoreView {
+            let in_zone = |(id, zone): (u64, char)| StoreStateView {
                 labels: [("zone".to_owned(), zone.to_string())].into(),
                 ..store(id, "up", None)
             };
             let stores = (1..).zip(zones.chars()).map(in_zone).collect();
-            risk_to_places(&StoreList { stores, all: false }, &[1], 3, "zone,rack").is_some()
+            risk_to_failure_domains(&StoreList { stores, all: false }, &[1], 3, "zone,rack").is_some()
         };
         assert!(asks("caab"));
         assert_eq!(["aabc", "abcd", "aabb", "aaaa", "abc"].map(asks), [false; 5]);
@@ -209,14 +210,14 @@ mod tests {
 
     #[test]
     fn a_drain_that_has_to_wait_for_its_zone_is_worth_a_question() {
-        let asks = |drained, change: fn(&mut StoreView)| {
-            let in_zone = |(id, zone): (u64, char)| StoreView {
+        let asks = |drained, change: fn(&mut StoreStateView)| {
+            let in_zone = |(id, zone): (u64, char)| StoreStateView {
                 labels: [("zone".to_owned(), zone.to_string())].into(),
                 ..store(id, "up", None)
             };
-            let mut stores: Vec<StoreView> = (1..).zip("aaabcc".chars()).map(in_zone).collect();
+            let mut stores: Vec<StoreStateView> = (1..).zip("aaabcc".chars()).map(in_zone).collect();
             change(&mut stores[5]);
-            risk_to_places(&StoreList { stores, all: false }, &[drained], 3, "zone")
+            risk_to_failure_domains(&StoreList { stores, all: false }, &[drained], 3, "zone")
         };
         assert_eq!(asks(5, |_| {}), None);
         let silent = asks(5, |store| store.seconds_since_heartbeat = 3).unwrap();

@@ -6,15 +6,20 @@ use braid_planner::zones::EVICT_LABEL;
 use braid_proto::pb::{SchedulerListRequest, SchedulerState, StoreSetRequest};
 
 use super::list;
-use super::view::StoreView;
-use crate::args::Wait;
-use crate::args::types::Output;
-use crate::connection::Connection;
+use super::view::StoreStateView;
+use crate::args::WaitArgs;
+use crate::args::types::OutputFormat;
+use crate::connection::AdminSession;
 use crate::follow::{TaskState, follow};
 use crate::table::count;
 
 /// Starts the eviction. With `wait`, returns once the store leads no region.
-pub async fn begin(connection: &mut Connection, output: Output, store: &StoreView, wait: Wait) -> Result<()> {
+pub async fn begin(
+    connection: &mut AdminSession,
+    output: OutputFormat,
+    store: &StoreStateView,
+    wait: WaitArgs,
+) -> Result<()> {
     let SchedulerState { name, paused, .. } = scheduler(connection).await?;
     ensure!(!paused, "no leader would move, because {name} is paused: run `braid admin scheduler resume {name}`");
     label(connection, store, EVICT_LABEL.1, "evict").await?;
@@ -22,7 +27,7 @@ pub async fn begin(connection: &mut Connection, output: Output, store: &StoreVie
         return Ok(());
     }
     let what = format!("the eviction of the leaders of {}", store.title());
-    let ended = follow(connection, output, wait.timeout, &what, async |connection: &mut Connection| {
+    let ended = follow(connection, output, wait.timeout, &what, async |connection: &mut AdminSession| {
         let now = list::run(connection).await?.by_id(store.id)?.clone();
         let left = now.leading.max(if now.is_up() { now.leaders } else { 0 });
         if left == 0 && now.unknown.is_empty() {
@@ -35,19 +40,19 @@ pub async fn begin(connection: &mut Connection, output: Output, store: &StoreVie
 }
 
 /// Lets the store lead again.
-pub async fn stop(connection: &mut Connection, store: &StoreView) -> Result<()> {
+pub async fn stop(connection: &mut AdminSession, store: &StoreStateView) -> Result<()> {
     label(connection, store, "", "stop evicting").await
 }
 
-async fn label(connection: &mut Connection, store: &StoreView, value: &str, verb: &str) -> Result<()> {
+async fn label(connection: &mut AdminSession, store: &StoreStateView, value: &str, verb: &str) -> Result<()> {
     let labels = [(EVICT_LABEL.0.to_owned(), value.to_owned())].into();
     let request = StoreSetRequest { store_id: store.id, labels, ..Default::default() };
-    connection.order(request, format!("{verb} the leaders of {}", store.title())).await?;
+    connection.execute(request, format!("{verb} the leaders of {}", store.title())).await?;
     Ok(())
 }
 
-async fn scheduler(connection: &mut Connection) -> Result<SchedulerState> {
-    let schedulers = connection.ask(SchedulerListRequest {}).await?.schedulers;
+async fn scheduler(connection: &mut AdminSession) -> Result<SchedulerState> {
+    let schedulers = connection.query(SchedulerListRequest {}).await?.schedulers;
     let found = schedulers.into_iter().find(|scheduler| scheduler.name == Kind::Zones.name());
     found.context("the placement leader runs a version that cannot evict leaders; upgrade it first")
 }

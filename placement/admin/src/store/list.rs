@@ -7,32 +7,32 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::{StoreListRequest, StoreState};
 use serde::Serialize;
 
-use super::view::StoreView;
-use crate::answer::Answer;
-use crate::args::store::WhichStore;
-use crate::connection::Connection;
+use super::view::StoreStateView;
+use crate::args::store::StoreSelector;
+use crate::connection::AdminSession;
+use crate::output::CommandOutput;
 use crate::table::count;
 
 /// All stores, by id.
 #[derive(Default, Serialize)]
 pub struct StoreList {
-    pub stores: Vec<StoreView>,
+    pub stores: Vec<StoreStateView>,
     /// Whether to show people the removed stores too. The JSON output always has them.
     #[serde(skip)]
     pub all: bool,
 }
 
-pub async fn run(connection: &mut Connection) -> Result<StoreList> {
-    let answer = connection.ask(StoreListRequest {}).await?;
+pub async fn run(connection: &mut AdminSession) -> Result<StoreList> {
+    let answer = connection.query(StoreListRequest {}).await?;
     let by_older = answer.header.as_ref().is_some_and(|header| header.member == 0);
-    let mut stores: Vec<StoreView> = answer.stores.into_iter().map(|store| view(store, by_older)).collect();
+    let mut stores: Vec<StoreStateView> = answer.stores.into_iter().map(|store| view(store, by_older)).collect();
     stores.sort_by_key(|store| store.id);
     Ok(StoreList { stores, all: false })
 }
 
 /// Placement's view of a store. After its election, a leader of 0.1.0 (508803b) says that all drains are done until it has reports on the
 /// regions. So there, a store that is up must have said itself that it is empty.
-fn view(mut store: StoreState, by_older: bool) -> StoreView {
+fn view(mut store: StoreState, by_older: bool) -> StoreStateView {
     if by_older
         && store.state == "up"
         && let Some(drain) = &mut store.drain
@@ -40,11 +40,11 @@ fn view(mut store: StoreState, by_older: bool) -> StoreView {
         let held = store.stats.as_ref().map_or(1, |stats| stats.regions);
         drain.replicas_left = drain.replicas_left.max(held);
     }
-    StoreView::from(store)
+    StoreStateView::from(store)
 }
 
 impl StoreList {
-    pub fn by_id(&self, id: u64) -> Result<&StoreView> {
+    pub fn by_id(&self, id: u64) -> Result<&StoreStateView> {
         let found = self.stores.iter().find(|store| store.id == id);
         found.with_context(|| unknown(&StoreId(id).to_string()))
     }
@@ -56,37 +56,42 @@ impl StoreList {
 
     /// `name (s3)`.
     pub fn title_of(&self, id: StoreId) -> String {
-        self.by_id(id.0).map_or_else(|_| id.to_string(), StoreView::title)
+        self.by_id(id.0).map_or_else(|_| id.to_string(), StoreStateView::title)
     }
 
-    /// The store that `which` means. A text that is the id of one store and the name of another is refused, because a wrong guess would
+    /// The store that `which` means. A text that is the id of one store and the name of another is rejected, because a wrong guess would
     /// drain the wrong store.
     ///
     /// # Errors
     /// No store matches, or several do.
-    pub fn which(&self, which: &WhichStore) -> Result<&StoreView> {
-        self.select(which, |name| self.called(name))
+    pub fn resolve(&self, which: &StoreSelector) -> Result<&StoreStateView> {
+        self.select(which, |name| self.by_name(name))
     }
 
     /// The same for a lost store. Its replacement has the same name, so a name means the store that is not up, if there is one.
-    pub fn which_lost(&self, which: &WhichStore) -> Result<&StoreView> {
+    pub fn resolve_lost(&self, which: &StoreSelector) -> Result<&StoreStateView> {
         self.select(which, |name| {
-            let (up, lost): (Vec<&StoreView>, Vec<_>) =
-                self.called(name).into_iter().partition(|store| store.state == "up");
+            let (up, lost): (Vec<&StoreStateView>, Vec<_>) =
+                self.by_name(name).into_iter().partition(|store| store.state == "up");
             if lost.is_empty() { up } else { lost }
         })
     }
 
-    fn select<'a>(&'a self, which: &WhichStore, called: impl Fn(&str) -> Vec<&'a StoreView>) -> Result<&'a StoreView> {
+    fn select<'a>(
+        &'a self,
+        which: &StoreSelector,
+        called: impl Fn(&str) -> Vec<&'a StoreStateView>,
+    ) -> Result<&'a StoreStateView> {
         let with_id = |id: u64| self.stores.iter().filter(move |store| store.id == id);
-        let found: Vec<&StoreView> = match which {
-            WhichStore::Id(id) => with_id(*id).collect(),
-            WhichStore::Name(name) => called(name),
-            WhichStore::Either(text) => {
-                let by_id: Vec<&StoreView> = WhichStore::id_of(text).into_iter().flat_map(with_id).collect();
+        let found: Vec<&StoreStateView> = match which {
+            StoreSelector::Id(id) => with_id(*id).collect(),
+            StoreSelector::Name(name) => called(name),
+            StoreSelector::Either(text) => {
+                let by_id: Vec<&StoreStateView> = StoreSelector::id_of(text).into_iter().flat_map(with_id).collect();
                 // A removed store does not match by name if another store has that text as its id.
-                let is_meant = |store: &&StoreView| by_id.is_empty() || !store.is_removed() && by_id[0].id != store.id;
-                let by_name: Vec<&StoreView> = called(text).into_iter().filter(is_meant).collect();
+                let is_meant =
+                    |store: &&StoreStateView| by_id.is_empty() || !store.is_removed() && by_id[0].id != store.id;
+                let by_name: Vec<&StoreStateView> = called(text).into_iter().filter(is_meant).collect();
                 [by_id, by_name].concat()
             }
         };
@@ -106,8 +111,8 @@ impl StoreList {
     ///
     /// # Errors
     /// `first` is not a name that ends with a number.
-    pub fn numbered_from(&self, first: &WhichStore) -> Result<Vec<&StoreView>> {
-        let (WhichStore::Either(name) | WhichStore::Name(name)) = first else {
+    pub fn numbered_from(&self, first: &StoreSelector) -> Result<Vec<&StoreStateView>> {
+        let (StoreSelector::Either(name) | StoreSelector::Name(name)) = first else {
             bail!("--and-higher takes a name that ends with a number, not an id");
         };
         let stem = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
@@ -115,14 +120,14 @@ impl StoreList {
         let first = number(name).with_context(|| format!("--and-higher: {name} does not end with a number"))?;
         let there = self.stores.iter().filter(|store| !store.is_removed());
         let numbered = there.filter_map(|store| number(&store.name).map(|number| (number, store)));
-        let mut numbered: Vec<(u64, &StoreView)> = numbered.filter(|(number, _)| *number >= first).collect();
+        let mut numbered: Vec<(u64, &StoreStateView)> = numbered.filter(|(number, _)| *number >= first).collect();
         numbered.sort_by_key(|(number, store)| Reverse((*number, store.id)));
         Ok(numbered.into_iter().map(|(_, store)| store).collect())
     }
 
     /// The stores with this name. A removed store matches only if it is the last with the name and no other store has taken it.
-    fn called(&self, name: &str) -> Vec<&StoreView> {
-        let (gone, there): (Vec<&StoreView>, Vec<_>) =
+    fn by_name(&self, name: &str) -> Vec<&StoreStateView> {
+        let (gone, there): (Vec<&StoreStateView>, Vec<_>) =
             self.stores.iter().filter(|store| store.name == name).partition(|store| store.is_removed());
         if there.is_empty() { gone.last().copied().into_iter().collect() } else { there }
     }
@@ -132,11 +137,11 @@ fn unknown(store: &str) -> String {
     format!("there is no store {store}; `braid admin store list` shows the stores")
 }
 
-impl Answer for StoreList {
+impl CommandOutput for StoreList {
     fn text(&self) -> String {
-        let (gone, there): (Vec<&StoreView>, Vec<_>) =
+        let (gone, there): (Vec<&StoreStateView>, Vec<_>) =
             self.stores.iter().partition(|store| store.is_removed() && !self.all);
-        let mut table = StoreView::table();
+        let mut table = StoreStateView::table();
         there.iter().for_each(|store| store.row(&mut table));
         match gone.len() as u64 {
             0 => table.to_string(),
@@ -152,7 +157,7 @@ mod tests {
     use super::*;
     use crate::store::view::tests::store;
 
-    fn listed(stores: Vec<StoreView>) -> StoreList {
+    fn listed(stores: Vec<StoreStateView>) -> StoreList {
         StoreList { stores, all: false }
     }
 
@@ -191,8 +196,9 @@ mod tests {
 
     #[test]
     fn a_store_is_found_by_id_and_by_name() {
-        let named = |id: u64, name: &str, state: &str| StoreView { name: name.to_owned(), ..store(id, state, None) };
-        // s4 has replaced s2, which lost its folder.
+        let named =
+            |id: u64, name: &str, state: &str| StoreStateView { name: name.to_owned(), ..store(id, state, None) };
+        // s4 has replaced s2, which lost its directory.
         let stores = vec![
             named(1, "s3", "up"),
             named(2, "n2", "removed"),
@@ -203,7 +209,7 @@ mod tests {
         ];
         let list = listed(stores);
         let which = |text: &str| {
-            let found = list.which(&text.parse().unwrap());
+            let found = list.resolve(&text.parse().unwrap());
             found.map(|store| store.id).map_err(|error| error.to_string())
         };
         for (text, id) in
@@ -218,17 +224,18 @@ mod tests {
 
     #[test]
     fn lost_name_means_the_unresponsive_store() {
-        let n2 = |id: u64, state: &str| StoreView { name: "n2".to_owned(), ..store(id, state, None) };
+        let n2 = |id: u64, state: &str| StoreStateView { name: "n2".to_owned(), ..store(id, state, None) };
         let list = listed(vec![store(1, "up", None), n2(2, "disconnected"), n2(3, "up")]);
         for (text, id) in [("n2", 2), ("name=n2", 2), ("s3", 3), ("store-1", 1)] {
-            assert_eq!(list.which_lost(&text.parse().unwrap()).unwrap().id, id, "{text}");
+            assert_eq!(list.resolve_lost(&text.parse().unwrap()).unwrap().id, id, "{text}");
         }
-        assert!(list.which(&"n2".parse().unwrap()).is_err());
+        assert!(list.resolve(&"n2".parse().unwrap()).is_err());
     }
 
     #[test]
     fn stores_are_found_by_the_number_in_their_names() {
-        let named = |id: u64, name: &str, state: &str| StoreView { name: name.to_owned(), ..store(id, state, None) };
+        let named =
+            |id: u64, name: &str, state: &str| StoreStateView { name: name.to_owned(), ..store(id, state, None) };
         let list = listed(vec![
             named(1, "disk-2", "up"),
             named(2, "disk-3", "up"),

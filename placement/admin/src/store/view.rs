@@ -7,11 +7,11 @@ use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{DrainProgress, StoreState};
 use serde::Serialize;
 
-use crate::answer::Answer;
-use crate::table::{Table, count, size, span};
+use crate::output::CommandOutput;
+use crate::table::{TextTable, count, size, span};
 
 #[derive(Clone, Debug, Serialize)]
-pub struct StoreView {
+pub struct StoreStateView {
     pub id: u64,
     pub name: String,
     /// "up", "disconnected", "down" or "removed".
@@ -41,7 +41,7 @@ pub struct StoreView {
     /// Peers that are being moved to and from this store.
     pub receiving: u32,
     pub sending: u32,
-    /// It refuses puts. `health` has the reason.
+    /// It rejects puts. `health` has the reason.
     #[serde(skip)]
     pub is_full: bool,
     /// Set while the store is being drained.
@@ -63,7 +63,7 @@ pub struct DrainView {
     pub seconds_left: Option<u64>,
 }
 
-impl From<StoreState> for StoreView {
+impl From<StoreState> for StoreStateView {
     fn from(state: StoreState) -> Self {
         let store = state.store.unwrap_or_default();
         let stats = state.stats.unwrap_or_default();
@@ -132,15 +132,15 @@ impl DrainView {
     }
 }
 
-impl StoreView {
-    pub fn table() -> Table {
-        Table::new(&[
+impl StoreStateView {
+    pub fn table() -> TextTable {
+        TextTable::new(&[
             "STORE", "ID", "STATE", "HEARD", "ADDRESS", "REGIONS", "LEADERS", "USED", "FREE", "WEIGHT", "LABELS",
             "VERSION",
         ])
     }
 
-    pub fn row(&self, table: &mut Table) {
+    pub fn row(&self, table: &mut TextTable) {
         table.row(vec![
             self.name.clone(),
             StoreId(self.id).to_string(),
@@ -157,11 +157,11 @@ impl StoreView {
         ]);
     }
 
-    pub fn live_table() -> Table {
-        Table::new(&["STORE", "ID", "STATE", "LEADERS", "REPLICAS", "OPS/S", "USED", "FREE"])
+    pub fn live_table() -> TextTable {
+        TextTable::new(&["STORE", "ID", "STATE", "LEADERS", "REPLICAS", "OPS/S", "USED", "FREE"])
     }
 
-    pub fn live_row(&self, table: &mut Table) {
+    pub fn live_row(&self, table: &mut TextTable) {
         let since = span(self.seconds_since_heartbeat);
         let state = if self.is_up() { self.state.clone() } else { format!("{} for {since}", self.state) };
         table.row(vec![
@@ -176,32 +176,37 @@ impl StoreView {
         ]);
     }
 
-    pub fn sheet(&self) -> Table {
-        let mut sheet = Table::sheet();
-        sheet.say("store", &self.name);
-        sheet.say("id", StoreId(self.id));
-        sheet.say("state", &self.state);
-        sheet.say("last heard from", self.heard());
-        sheet.say("address", &self.peer_addr);
-        sheet.say("version", &self.version);
-        sheet.say_lines("labels", self.labels.iter().map(label), "none");
-        sheet.say("weight", self.weight);
-        sheet.say("disk used", size(self.used_bytes));
-        sheet.say("disk free", size(self.disk_free_bytes));
-        sheet.say("room for puts", format_args!("{} of {}", size(self.available_bytes), size(self.capacity_bytes)));
+    pub fn details(&self) -> TextTable {
+        let mut sheet = TextTable::details();
+        sheet.add_field("store", &self.name);
+        sheet.add_field("id", StoreId(self.id));
+        sheet.add_field("state", &self.state);
+        sheet.add_field("last heard from", self.heard());
+        sheet.add_field("address", &self.peer_addr);
+        sheet.add_field("version", &self.version);
+        sheet.add_field_lines("labels", self.labels.iter().map(label), "none");
+        sheet.add_field("weight", self.weight);
+        sheet.add_field("disk used", size(self.used_bytes));
+        sheet.add_field("disk free", size(self.disk_free_bytes));
+        sheet.add_field(
+            "room for puts",
+            format_args!("{} of {}", size(self.available_bytes), size(self.capacity_bytes)),
+        );
         let leaders = count(self.leaders.into(), "leader");
-        sheet.say("regions", format_args!("{}, {leaders}, as reported by the store", self.regions));
+        sheet.add_field("regions", format_args!("{}, {leaders}, as reported by the store", self.regions));
         let replicas = count(self.replicas.into(), "replica");
-        sheet.say("replicas", format_args!("{replicas}, {}, as reported by leaders", size(self.replica_bytes)));
+        sheet.add_field("replicas", format_args!("{replicas}, {}, as reported by leaders", size(self.replica_bytes)));
         if !self.unknown.is_empty() {
-            sheet.say("may hold more", &self.unknown);
+            sheet.add_field("may hold more", &self.unknown);
         }
-        sheet.say("reads and writes", format_args!("{} per second", self.ops_per_second));
-        sheet.say("written", format_args!("{} per second", size(self.written_per_second)));
-        sheet.say("moving", format_args!("{} in, {} out", count(self.receiving.into(), "replica"), self.sending));
+        sheet.add_field("reads and writes", format_args!("{} per second", self.ops_per_second));
+        sheet.add_field("written", format_args!("{} per second", size(self.written_per_second)));
+        sheet.add_field("moving", format_args!("{} in, {} out", count(self.receiving.into(), "replica"), self.sending));
         match &self.drain {
-            None => sheet.say("drain", "none"),
-            Some(drain) => sheet.say("drain", format_args!("{}; started {} ago", drain.shown(), span(drain.seconds))),
+            None => sheet.add_field("drain", "none"),
+            Some(drain) => {
+                sheet.add_field("drain", format_args!("{}; started {} ago", drain.shown(), span(drain.seconds)))
+            }
         }
         sheet
     }
@@ -250,12 +255,12 @@ fn label((name, value): (&String, &String)) -> String {
 
 #[derive(Serialize)]
 pub struct StoreShow {
-    pub store: StoreView,
+    pub store: StoreStateView,
 }
 
-impl Answer for StoreShow {
+impl CommandOutput for StoreShow {
     fn text(&self) -> String {
-        self.store.sheet().to_string()
+        self.store.details().to_string()
     }
 }
 
@@ -266,9 +271,9 @@ pub mod tests {
     use super::*;
 
     /// A store of that id with five replicas.
-    pub fn store(id: u64, state: &str, drain: Option<DrainProgress>) -> StoreView {
+    pub fn store(id: u64, state: &str, drain: Option<DrainProgress>) -> StoreStateView {
         let labels = [("zone".to_owned(), "a".to_owned()), ("rack".to_owned(), "7".to_owned())];
-        StoreView::from(StoreState {
+        StoreStateView::from(StoreState {
             store: Some(Store {
                 id,
                 peer_addr: "10.0.0.1:2380".to_owned(),
@@ -298,7 +303,7 @@ pub mod tests {
         assert_eq!(waiting, "2 of 8 replicas left, 3.0 MiB, 1 leader; waiting: the drain scheduler is paused");
         let empty = DrainProgress { replicas_at_start: 8, ..Default::default() };
         assert_eq!(store(4, "up", Some(empty)).state(), "up, drained");
-        assert_eq!(StoreView { is_full: true, ..store(4, "up", None) }.state(), "up, full");
+        assert_eq!(StoreStateView { is_full: true, ..store(4, "up", None) }.state(), "up, full");
         let sheet = StoreShow { store: draining }.text();
         assert!(sheet.contains("labels            rack=7\n                  zone=a\n"), "{sheet}");
     }

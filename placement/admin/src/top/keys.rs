@@ -15,7 +15,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A key that has a function here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Key {
+pub enum KeyPress {
     Letter(char),
     Tab,
     Escape,
@@ -29,7 +29,7 @@ pub enum Key {
 }
 
 /// Starts reading. The channel closes when the terminal is gone.
-pub fn read() -> io::Result<mpsc::Receiver<Key>> {
+pub fn read() -> io::Result<mpsc::Receiver<KeyPress>> {
     let (sender, keys) = mpsc::channel(1);
     thread::Builder::new().name("keys".to_owned()).spawn(move || -> io::Result<()> {
         while io::stdin().is_terminal() {
@@ -46,17 +46,17 @@ pub fn read() -> io::Result<mpsc::Receiver<Key>> {
     Ok(keys)
 }
 
-fn key_of(pressed: KeyEvent) -> Option<Key> {
+fn key_of(pressed: KeyEvent) -> Option<KeyPress> {
     Some(match (pressed.code, pressed.modifiers) {
-        (KeyCode::Char('c'), KeyModifiers::CONTROL) => Key::Interrupt,
-        (KeyCode::Char(letter), KeyModifiers::NONE | KeyModifiers::SHIFT) => Key::Letter(letter),
-        (KeyCode::Tab, KeyModifiers::NONE) => Key::Tab,
-        (KeyCode::Esc, _) => Key::Escape,
-        (KeyCode::Up, _) => Key::Up,
-        (KeyCode::Down, _) => Key::Down,
-        (KeyCode::PageUp, _) => Key::PageUp,
-        (KeyCode::PageDown, _) => Key::PageDown,
-        (KeyCode::Home, _) => Key::Home,
+        (KeyCode::Char('c'), KeyModifiers::CONTROL) => KeyPress::Interrupt,
+        (KeyCode::Char(letter), KeyModifiers::NONE | KeyModifiers::SHIFT) => KeyPress::Letter(letter),
+        (KeyCode::Tab, KeyModifiers::NONE) => KeyPress::Tab,
+        (KeyCode::Esc, _) => KeyPress::Escape,
+        (KeyCode::Up, _) => KeyPress::Up,
+        (KeyCode::Down, _) => KeyPress::Down,
+        (KeyCode::PageUp, _) => KeyPress::PageUp,
+        (KeyCode::PageDown, _) => KeyPress::PageDown,
+        (KeyCode::Home, _) => KeyPress::Home,
         _ => return None,
     })
 }
@@ -68,9 +68,9 @@ mod tests {
     #[test]
     fn control_and_alt_change_what_a_letter_means() {
         let key = |letter, modifiers| key_of(KeyEvent::new(KeyCode::Char(letter), modifiers));
-        assert_eq!(key('q', KeyModifiers::NONE), Some(Key::Letter('q')));
+        assert_eq!(key('q', KeyModifiers::NONE), Some(KeyPress::Letter('q')));
         assert_eq!(key('q', KeyModifiers::ALT), None);
         assert_eq!(key('q', KeyModifiers::CONTROL), None);
-        assert_eq!(key('c', KeyModifiers::CONTROL), Some(Key::Interrupt));
+        assert_eq!(key('c', KeyModifiers::CONTROL), Some(KeyPress::Interrupt));
     }
 }

@@ -1,5 +1,5 @@
 //! Takes over the terminal: switches to the alternate screen, without echo, cursor and automatic line breaks. The terminal is restored
-//! when the program ends, panics or is suspended. [`super::live`] handles the signals that ask for that.
+//! when the program ends, panics or is suspended. [`super::event_loop`] handles the signals that ask for that.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::panic;
@@ -15,14 +15,14 @@ use crossterm::terminal::{
 use crossterm::{execute, queue};
 use rustix::process::{Signal, getpid, kill_process};
 
-use super::picture::{Line, Tone};
+use super::layout::{LineStyle, ScreenLine};
 use crate::table::size_of;
 
 /// Whether the terminal is taken over.
 static OURS: AtomicBool = AtomicBool::new(false);
 
 /// Whether there is an interactive terminal.
-pub fn is_there() -> bool {
+pub fn is_interactive() -> bool {
     let is_dumb = std::env::var_os("TERM").is_none_or(|term| term.is_empty() || term == "dumb");
     io::stdin().is_terminal() && io::stdout().is_terminal() && !is_dumb
 }
@@ -30,29 +30,29 @@ pub fn is_there() -> bool {
 /// The terminal is restored when this is dropped.
 pub struct Terminal {
     /// The current content and size.
-    shown: Vec<Line>,
+    shown: Vec<ScreenLine>,
     size: (usize, usize),
     colours: bool,
 }
 
 impl Terminal {
-    pub fn take() -> Result<Self> {
+    pub fn enter() -> Result<Self> {
         let before = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
             // The panic message must appear on the normal screen.
-            give_back();
+            restore_terminal();
             before(panic);
         }));
         let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         let mut terminal = Self { shown: Vec::new(), size: (0, 0), colours };
-        terminal.take_again()?;
+        terminal.reenter()?;
         Ok(terminal)
     }
 
     /// Sets the terminal up from scratch, and has the next call of [`Self::draw`] send everything. While the process was stopped, a shell
     /// may have changed the terminal's settings and written to it.
-    pub fn take_again(&mut self) -> Result<()> {
-        give_back();
+    pub fn reenter(&mut self) -> Result<()> {
+        restore_terminal();
         self.size = (0, 0);
         let taken = enable_raw_mode().and_then(|()| {
             OURS.store(true, Ordering::SeqCst);
@@ -63,9 +63,9 @@ impl Terminal {
 
     /// Restores the terminal and stops the process. Returns when it continues.
     pub fn suspend(&mut self) -> Result<()> {
-        give_back();
+        restore_terminal();
         kill_process(getpid(), Signal::STOP).context("cannot suspend the process")?;
-        self.take_again()
+        self.reenter()
     }
 
     /// The number of columns and rows.
@@ -74,14 +74,14 @@ impl Terminal {
     }
 
     /// Replaces the content with `lines`. Only changes are sent.
-    pub fn draw(&mut self, lines: Vec<Line>, size: (usize, usize)) -> Result<()> {
+    pub fn draw(&mut self, lines: Vec<ScreenLine>, size: (usize, usize)) -> Result<()> {
         ensure!(OURS.load(Ordering::SeqCst), "the display has failed; see the message above");
         let mut sent = Vec::new();
         if self.size != size {
             (self.size, self.shown) = (size, Vec::new());
             queue!(sent, Clear(ClearType::All))?;
         }
-        let (none, (columns, rows)) = (Line::default(), size);
+        let (none, (columns, rows)) = (ScreenLine::default(), size);
         for (row, y) in (0..rows).zip(0..) {
             let line = lines.get(row).unwrap_or(&none);
             if self.shown.get(row).unwrap_or(&none) == line {
@@ -96,14 +96,14 @@ impl Terminal {
         stdout.write_all(&sent).and_then(|()| stdout.flush()).context("cannot write to the terminal")
     }
 
-    fn style(&self, sent: &mut Vec<u8>, tone: Tone) -> io::Result<()> {
+    fn style(&self, sent: &mut Vec<u8>, tone: LineStyle) -> io::Result<()> {
         let (attribute, colour) = match tone {
-            Tone::Plain => return Ok(()),
-            Tone::Bar => (Attribute::Reverse, None),
-            Tone::Title => (Attribute::Bold, None),
-            Tone::Good => (Attribute::Bold, Some(Color::Green)),
-            Tone::Warning => (Attribute::Bold, Some(Color::Yellow)),
-            Tone::Error => (Attribute::Bold, Some(Color::Red)),
+            LineStyle::Plain => return Ok(()),
+            LineStyle::Bar => (Attribute::Reverse, None),
+            LineStyle::Title => (Attribute::Bold, None),
+            LineStyle::Good => (Attribute::Bold, Some(Color::Green)),
+            LineStyle::Warning => (Attribute::Bold, Some(Color::Yellow)),
+            LineStyle::Error => (Attribute::Bold, Some(Color::Red)),
         };
         if let Some(colour) = colour.filter(|_| self.colours) {
             queue!(sent, SetForegroundColor(colour))?;
@@ -114,12 +114,12 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        give_back();
+        restore_terminal();
     }
 }
 
 /// Restores the terminal once. If this fails, the terminal is gone.
-fn give_back() {
+fn restore_terminal() {
     if OURS.swap(false, Ordering::SeqCst) {
         _ = execute!(io::stdout(), Show, EnableLineWrap, LeaveAlternateScreen);
         _ = disable_raw_mode();

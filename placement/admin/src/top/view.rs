@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::feed::Query;
-use super::keys::Key;
-use super::known::LastState;
-use super::picture::{Line, Section, Tone, lines, rows, rows_within};
+use super::keys::KeyPress;
+use super::last_state::LastState;
+use super::layout::{LineStyle, ScreenLine, ScreenSection, lines, rows, rows_within};
+use super::poll::TopQuery;
 use super::{REGIONS_ONCE, health_screen, regions_screen};
 use crate::table::plain;
 
@@ -31,12 +31,12 @@ const HELP: [&str; 10] = [
 enum Screen {
     #[default]
     Health,
-    Places,
+    Regions,
 }
 
 /// The visible part.
 #[derive(Default)]
-pub struct View {
+pub struct Viewport {
     screen: Screen,
     helps: bool,
     /// Rows scrolled off the first screen, and off the part of the second screen above its regions.
@@ -46,49 +46,49 @@ pub struct View {
     passed: Vec<Bytes>,
 }
 
-impl View {
+impl Viewport {
     /// The figures to request: those on the screen and, so that scrolling is fast, the regions of one screen before it and three after it.
-    pub fn query(&self, (_, height): (usize, usize)) -> Query {
+    pub fn query(&self, (_, height): (usize, usize)) -> TopQuery {
         if self.screen == Screen::Health {
-            return Query::Overview;
+            return TopQuery::Overview;
         }
         let above = self.passed.len().checked_sub(height + 1);
         let from = above.map_or_else(Bytes::new, |at| self.passed[at].clone());
-        Query::Places { from, limit: u32::try_from(5 * height).unwrap_or(u32::MAX) }
+        TopQuery::Regions { from, limit: u32::try_from(5 * height).unwrap_or(u32::MAX) }
     }
 
     /// Handles `key`. Returns true to quit.
-    pub fn press(&mut self, key: Key, known: &LastState, size: (usize, usize)) -> bool {
+    pub fn on_key(&mut self, key: KeyPress, known: &LastState, size: (usize, usize)) -> bool {
         match key {
-            Key::Interrupt | Key::Letter('q') => return true,
-            Key::Escape if !self.helps => return true,
+            KeyPress::Interrupt | KeyPress::Letter('q') => return true,
+            KeyPress::Escape if !self.helps => return true,
             _ if self.helps => self.helps = false,
-            Key::Letter('?') => self.helps = true,
-            Key::Letter('1') => self.screen = Screen::Health,
-            Key::Letter('2') => self.screen = Screen::Places,
-            Key::Tab => {
-                self.screen = if self.screen == Screen::Health { Screen::Places } else { Screen::Health };
+            KeyPress::Letter('?') => self.helps = true,
+            KeyPress::Letter('1') => self.screen = Screen::Health,
+            KeyPress::Letter('2') => self.screen = Screen::Regions,
+            KeyPress::Tab => {
+                self.screen = if self.screen == Screen::Health { Screen::Regions } else { Screen::Health };
             }
-            Key::Letter('j') | Key::Down => self.down(known, size, 1),
-            Key::Letter('k') | Key::Up => _ = self.up(known, size, 1),
-            Key::Letter(' ') | Key::PageDown => self.down(known, size, self.page(known, size)),
-            Key::Letter('b') | Key::PageUp => self.page_up(known, size),
-            Key::Letter('g') | Key::Home => {
+            KeyPress::Letter('j') | KeyPress::Down => self.down(known, size, 1),
+            KeyPress::Letter('k') | KeyPress::Up => _ = self.up(known, size, 1),
+            KeyPress::Letter(' ') | KeyPress::PageDown => self.down(known, size, self.page(known, size)),
+            KeyPress::Letter('b') | KeyPress::PageUp => self.page_up(known, size),
+            KeyPress::Letter('g') | KeyPress::Home => {
                 self.skipped[self.screen as usize] = 0;
-                if self.screen == Screen::Places {
+                if self.screen == Screen::Regions {
                     self.passed.clear();
                 }
             }
-            Key::Letter(_) | Key::Escape => {}
+            KeyPress::Letter(_) | KeyPress::Escape => {}
         }
         false
     }
 
     /// The content of the screen at `now`.
-    pub fn picture(&self, known: &LastState, now: Instant, (width, height): (usize, usize)) -> Vec<Line> {
+    pub fn render(&self, known: &LastState, now: Instant, (width, height): (usize, usize)) -> Vec<ScreenLine> {
         let mut picture = vec![self.bar(width)];
         if self.helps {
-            picture.extend(HELP.map(|text| Line::new(Tone::Plain, text)));
+            picture.extend(HELP.map(|text| ScreenLine::new(LineStyle::Plain, text)));
             return picture;
         }
         picture.extend(self.age(known, now, width));
@@ -96,38 +96,41 @@ impl View {
         let mut body = self.body(known, width);
         if body.len() > room {
             body.truncate(room.saturating_sub(1));
-            body.push(Line::new(Tone::Title, "... more below: j, Down or Space"));
+            body.push(ScreenLine::new(LineStyle::Title, "... more below: j, Down or Space"));
         }
         picture.extend(body);
         picture
     }
 
-    fn bar(&self, width: usize) -> Line {
+    fn bar(&self, width: usize) -> ScreenLine {
         let [health, places] = match self.screen {
             Screen::Health => ["[1 Health]", " 2 Regions "],
-            Screen::Places => [" 1 Health ", "[2 Regions]"],
+            Screen::Regions => [" 1 Health ", "[2 Regions]"],
         };
-        Line::new(Tone::Bar, &format!("{:<width$}", format!("braid top  {health} {places}   ? help, q quit")))
+        ScreenLine::new(
+            LineStyle::Bar,
+            &format!("{:<width$}", format!("braid top  {health} {places}   ? help, q quit")),
+        )
     }
 
-    fn age(&self, known: &LastState, now: Instant, width: usize) -> Vec<Line> {
+    fn age(&self, known: &LastState, now: Instant, width: usize) -> Vec<ScreenLine> {
         let at = match self.screen {
             Screen::Health => known.overview.as_ref().map(|overview| overview.at),
-            Screen::Places => known.places.as_ref().map(|places| places.at),
+            Screen::Regions => known.places.as_ref().map(|places| places.at),
         };
-        let age = known.age(at, now).map(|age| Line::wrapped(Tone::Warning, &age, width));
+        let age = known.age(at, now).map(|age| ScreenLine::wrapped(LineStyle::Warning, &age, width));
         age.into_iter().flatten().take(AGE_LINES_MAX).collect()
     }
 
-    fn body(&self, known: &LastState, width: usize) -> Vec<Line> {
+    fn body(&self, known: &LastState, width: usize) -> Vec<ScreenLine> {
         let sections = self.sections(known, width);
         lines(&sections, self.skipped(&sections))
     }
 
-    fn sections(&self, known: &LastState, width: usize) -> Vec<Section> {
+    fn sections(&self, known: &LastState, width: usize) -> Vec<ScreenSection> {
         match self.screen {
             Screen::Health => health_screen::sections(known, width),
-            Screen::Places => regions_screen::sections(known, self.top(), width),
+            Screen::Regions => regions_screen::sections(known, self.top(), width),
         }
     }
 
@@ -138,16 +141,16 @@ impl View {
     }
 
     /// The number of rows scrolled off, limited to the current number of rows.
-    fn skipped(&self, sections: &[Section]) -> usize {
+    fn skipped(&self, sections: &[ScreenSection]) -> usize {
         let (skipped, most) = (self.skipped[self.screen as usize], self.skipped_max(sections));
-        if self.screen == Screen::Places && !self.passed.is_empty() { most } else { skipped.min(most) }
+        if self.screen == Screen::Regions && !self.passed.is_empty() { most } else { skipped.min(most) }
     }
 
-    fn skipped_max(&self, sections: &[Section]) -> usize {
+    fn skipped_max(&self, sections: &[ScreenSection]) -> usize {
         match (self.screen, sections) {
             (Screen::Health, all) => rows(all).saturating_sub(1),
-            (Screen::Places, [above @ .., _]) => rows(above),
-            (Screen::Places, []) => 0,
+            (Screen::Regions, [above @ .., _]) => rows(above),
+            (Screen::Regions, []) => 0,
         }
     }
 
@@ -160,7 +163,7 @@ impl View {
         let skip = begin + (begin..begin + count).take_while(goes).count();
         let above = skip.min(self.skipped_max(&sections));
         self.skipped[self.screen as usize] = above;
-        if self.screen == Screen::Places {
+        if self.screen == Screen::Regions {
             let next =
                 regions_screen::from(known, self.top()).skip(1).filter_map(regions_screen::region).take(skip - above);
             let next: Vec<Bytes> = next.map(|region| region.start.clone()).collect();
@@ -188,7 +191,7 @@ impl View {
     /// Scrolls up by at most `count` rows. Returns by how many.
     fn up(&mut self, known: &LastState, (width, _): (usize, usize), count: usize) -> usize {
         let skipped = self.skipped(&self.sections(known, width));
-        let regions = if self.screen == Screen::Places { count.min(self.passed.len()) } else { 0 };
+        let regions = if self.screen == Screen::Regions { count.min(self.passed.len()) } else { 0 };
         self.passed.truncate(self.passed.len() - regions);
         self.skipped[self.screen as usize] = skipped.saturating_sub(count - regions);
         count.min(regions + skipped)

@@ -10,17 +10,17 @@ use braid_proto::pb::{
 
 use super::*;
 use crate::operator::view::OperatorView;
-use crate::recent::calls::Calls;
-use crate::store::view::StoreView;
-use crate::top::feed::{Figures, Overview, Places, QueryResult};
-use crate::top::known::tests::somebody;
+use crate::recent::calls::CallsReport;
+use crate::store::view::StoreStateView;
+use crate::top::last_state::tests::somebody;
+use crate::top::poll::{OverviewStats, RegionsScreenStats, ScreenStats, TopQueryResult};
 
 const SIZE: (usize, usize) = (80, 24);
 /// A cluster may have this many regions.
 const REGIONS: usize = 10_000;
 
-fn store(id: u64, state: &str, drain: Option<DrainProgress>) -> StoreView {
-    StoreView::from(StoreState {
+fn store(id: u64, state: &str, drain: Option<DrainProgress>) -> StoreStateView {
+    StoreStateView::from(StoreState {
         store: Some(Store { id, ..Store::default() }),
         stats: Some(StoreStats { used_bytes: 3 << 30, available_bytes: 40 << 30, ..StoreStats::default() }),
         state: state.to_owned(),
@@ -34,13 +34,14 @@ fn store(id: u64, state: &str, drain: Option<DrainProgress>) -> StoreView {
     })
 }
 
-fn overview(waits_for: &[&str]) -> Figures {
+fn overview(waits_for: &[&str]) -> ScreenStats {
     let stores = vec![store(1, "up", None), store(2, "up", None), store(3, "down", None)];
     let waits_for = waits_for.iter().map(|why| (*why).to_owned()).collect();
     let total = Some(CallSummary { requests: 900, errors: 2, refused: 0, p50_micros: 500, p99_micros: 20_000 });
     let series = vec![CallSeries { kind: "all".to_owned(), total, ..CallSeries::default() }];
-    let calls = Ok(Box::new(Calls::new(CallsResponse { series, ..CallsResponse::default() }, &Default::default())));
-    Figures::Overview(Overview { stores, revision: 1042, operators: 1, waits_for, calls })
+    let calls =
+        Ok(Box::new(CallsReport::new(CallsResponse { series, ..CallsResponse::default() }, &Default::default())));
+    ScreenStats::Overview(OverviewStats { stores, revision: 1042, operators: 1, waits_for, calls })
 }
 
 /// The start of region `at`, from 0 on.
@@ -49,8 +50,8 @@ fn start(at: usize) -> Bytes {
 }
 
 /// The response of a cluster with `count` regions to `query`.
-fn places(query: &Query, count: usize) -> Figures {
-    let Query::Places { from, limit } = query else { panic!("the second screen is shown") };
+fn places(query: &TopQuery, count: usize) -> ScreenStats {
+    let TopQuery::Regions { from, limit } = query else { panic!("the second screen is shown") };
     let region = |at: usize| {
         let end = if at + 1 == count { Bytes::new() } else { start(at + 1) };
         let peers = (1..=3).map(|store| Peer::voter(10 * at as u64 + store, store)).collect();
@@ -73,35 +74,35 @@ fn places(query: &Query, count: usize) -> Figures {
     };
     let drain = DrainProgress { replicas_at_start: 9, replicas_left: 4, ..DrainProgress::default() };
     let stores = vec![store(1, "up", None), store(2, "up", Some(drain)), store(3, "down", None)];
-    Figures::Places(Places { stores, operators: vec![OperatorView::from(operator)], regions })
+    ScreenStats::Regions(RegionsScreenStats { stores, operators: vec![OperatorView::from(operator)], regions })
 }
 
 /// A user who is looking at a cluster.
 struct Viewer {
-    view: View,
+    view: Viewport,
     known: LastState,
     size: (usize, usize),
 }
 
 impl Viewer {
-    fn at(seen: [QueryResult; 2]) -> Self {
+    fn at(seen: [TopQueryResult; 2]) -> Self {
         let mut known = LastState::default();
         known.take_all(seen, Instant::now());
-        Self { view: View::default(), known, size: SIZE }
+        Self { view: Viewport::default(), known, size: SIZE }
     }
 
     /// Presses `keys`. After each one, the cluster with `regions` regions answers the new request.
-    fn press(&mut self, keys: &[Key], regions: usize) {
+    fn press(&mut self, keys: &[KeyPress], regions: usize) {
         for key in keys {
-            assert!(!self.view.press(*key, &self.known, self.size), "{key:?} ends it");
-            if let query @ Query::Places { .. } = self.view.query(self.size) {
+            assert!(!self.view.on_key(*key, &self.known, self.size), "{key:?} ends it");
+            if let query @ TopQuery::Regions { .. } = self.view.query(self.size) {
                 self.known.take_all(somebody(&[], Ok(places(&query, regions))), Instant::now());
             }
         }
     }
 
     fn lines(&self) -> Vec<String> {
-        let lines = self.view.picture(&self.known, Instant::now(), self.size);
+        let lines = self.view.render(&self.known, Instant::now(), self.size);
         assert!(lines.len() <= self.size.1, "{lines:#?}");
         assert!(lines.iter().all(|line| line.text.chars().count() <= self.size.0), "{lines:#?}");
         lines.into_iter().map(|line| line.text.trim_end().to_owned()).collect()
@@ -184,7 +185,7 @@ fn the_one_reason_and_the_cure_stand_on_top() {
 #[test]
 fn where_everything_is_fits_a_small_terminal() {
     let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
-    viewer.press(&[Key::Letter('2')], 4);
+    viewer.press(&[KeyPress::Letter('2')], 4);
     assert_eq!(
         viewer.lines(),
         [
@@ -214,37 +215,39 @@ fn where_everything_is_fits_a_small_terminal() {
 fn a_wide_terminal_has_whole_lines() {
     let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
     viewer.size = (200, 60);
-    viewer.press(&[Key::Tab], 30);
+    viewer.press(&[KeyPress::Tab], 30);
     let lines = viewer.lines();
     assert!(
         lines.iter().any(|line| line.ends_with("repair: s3 is down; step 1 of 1, add learner on s4")),
         "{lines:#?}"
     );
     assert!(lines.last().is_some_and(|line| line.starts_with("r30 ")), "{lines:#?}");
-    viewer.press(&[Key::Down, Key::PageDown], 30);
+    viewer.press(&[KeyPress::Down, KeyPress::PageDown], 30);
     assert_eq!(viewer.lines(), lines, "there is nothing below");
 }
 
 #[test]
 fn ten_thousand_regions_are_passed_a_screen_at_a_time() {
     let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
-    viewer.press(&[Key::Letter('2')], REGIONS);
+    viewer.press(&[KeyPress::Letter('2')], REGIONS);
     let top = viewer.lines();
-    viewer.press(&[Key::PageDown; 120], REGIONS);
-    let Query::Places { from, limit } = viewer.view.query(viewer.size) else { panic!("the second screen is shown") };
+    viewer.press(&[KeyPress::PageDown; 120], REGIONS);
+    let TopQuery::Regions { from, limit } = viewer.view.query(viewer.size) else {
+        panic!("the second screen is shown")
+    };
     assert!(from > start(2_000) && limit == 120, "{from:?} {limit}");
     let below = viewer.lines();
     assert!(below[1] == "Regions" && below[2].starts_with("REGION") && below[3].starts_with("r2"), "{below:#?}");
 
-    viewer.press(&[Key::Down, Key::Up], REGIONS);
+    viewer.press(&[KeyPress::Down, KeyPress::Up], REGIONS);
     assert_eq!(viewer.lines(), below);
-    viewer.press(&[Key::PageUp; 130], REGIONS);
+    viewer.press(&[KeyPress::PageUp; 130], REGIONS);
     assert_eq!(viewer.lines(), top);
 
-    viewer.press(&[Key::PageDown; 600], REGIONS);
+    viewer.press(&[KeyPress::PageDown; 600], REGIONS);
     let last = viewer.lines();
     assert!(last.last().is_some_and(|line| line.starts_with("r10000 ")), "{last:#?}");
-    viewer.press(&[Key::Home], REGIONS);
+    viewer.press(&[KeyPress::Home], REGIONS);
     assert_eq!(viewer.lines(), top);
 }
 
@@ -254,11 +257,11 @@ fn paging_passes_no_region_without_showing_it() {
     for size in [SIZE, (44, 24), (80, 8)] {
         let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
         viewer.size = size;
-        viewer.press(&[Key::Letter('2')], 60);
-        for key in [Key::PageDown, Key::PageUp] {
+        viewer.press(&[KeyPress::Letter('2')], 60);
+        for key in [KeyPress::PageDown, KeyPress::PageUp] {
             let mut missing: Vec<String> = (1..=60).map(|id| format!("r{id} ")).collect();
             for _ in 0..70 {
-                let picture = viewer.view.picture(&viewer.known, Instant::now(), size);
+                let picture = viewer.view.render(&viewer.known, Instant::now(), size);
                 missing.retain(|id| !picture.iter().any(|line| line.text.starts_with(id)));
                 viewer.press(&[key], 60);
             }
@@ -270,22 +273,24 @@ fn paging_passes_no_region_without_showing_it() {
 #[test]
 fn regions_that_merge_meanwhile_do_not_lose_the_place() {
     let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
-    viewer.press(&[Key::Letter('2')], REGIONS);
-    viewer.press(&[Key::PageDown; 3], REGIONS);
+    viewer.press(&[KeyPress::Letter('2')], REGIONS);
+    viewer.press(&[KeyPress::PageDown; 3], REGIONS);
     // First a single region is left, then none is known.
-    viewer.press(&[Key::Down], 1);
+    viewer.press(&[KeyPress::Down], 1);
     assert_eq!(viewer.lines().last().map(|line| &line[..3]), Some("r1 "), "{:#?}", viewer.lines());
-    viewer.press(&[Key::PageUp; 9], 1);
+    viewer.press(&[KeyPress::PageUp; 9], 1);
     assert!(viewer.text().contains("Stores\n"), "{}", viewer.text());
 }
 
 #[test]
 fn silence_is_told_with_its_reason_and_the_age_of_what_is_shown() {
     let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
-    viewer.known.take(QueryResult::Unanswered("http://127.0.0.1:2379: Connection refused".to_owned()), Instant::now());
+    viewer
+        .known
+        .update(TopQueryResult::Unanswered("http://127.0.0.1:2379: Connection refused".to_owned()), Instant::now());
     let later = Instant::now() + Duration::from_secs(35);
     let text = |viewer: &Viewer| {
-        let lines = viewer.view.picture(&viewer.known, later, SIZE);
+        let lines = viewer.view.render(&viewer.known, later, SIZE);
         lines.iter().skip(1).take(3).map(|line| line.text.clone()).collect::<Vec<_>>()
     };
     assert_eq!(
@@ -296,7 +301,7 @@ fn silence_is_told_with_its_reason_and_the_age_of_what_is_shown() {
             "http://127.0.0.1:2379: Connection refused"
         ]
     );
-    viewer.view.press(Key::Tab, &viewer.known, SIZE);
+    viewer.view.on_key(KeyPress::Tab, &viewer.known, SIZE);
     assert_eq!(text(&viewer), ["There are no figures yet: no endpoint responds"]);
 }
 
@@ -304,12 +309,12 @@ fn silence_is_told_with_its_reason_and_the_age_of_what_is_shown() {
 fn keys_end_it_or_help() {
     let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
     let screen = viewer.lines();
-    viewer.press(&[Key::Letter('?')], 1);
+    viewer.press(&[KeyPress::Letter('?')], 1);
     assert!(viewer.text().contains("q, Esc"), "{}", viewer.text());
-    viewer.press(&[Key::Escape], 1);
+    viewer.press(&[KeyPress::Escape], 1);
     assert_eq!(viewer.lines(), screen, "that leaves the help only");
-    for key in [Key::Escape, Key::Letter('q'), Key::Interrupt] {
-        assert!(viewer.view.press(key, &viewer.known, SIZE), "{key:?}");
+    for key in [KeyPress::Escape, KeyPress::Letter('q'), KeyPress::Interrupt] {
+        assert!(viewer.view.on_key(key, &viewer.known, SIZE), "{key:?}");
     }
 }
 
@@ -318,7 +323,7 @@ fn one_picture_has_both_screens() {
     let mut known = LastState::default();
     let now = Instant::now();
     known.take_all(somebody(&[], Ok(overview(&[]))), now);
-    let query = Query::Places { from: Bytes::new(), limit: REGIONS_ONCE };
+    let query = TopQuery::Regions { from: Bytes::new(), limit: REGIONS_ONCE };
     known.take_all(somebody(&[], Ok(places(&query, REGIONS))), now);
     let text = both(&known, now, usize::MAX);
     let titles = ["Healthy\n", "\nStores\n", "\nRegions\n", "\nr20 ", "`braid admin region list` shows all regions.\n"];

@@ -5,18 +5,18 @@ pub use braid_command::terminal::write;
 use serde::Serialize;
 
 use super::table::is_interpreted;
-use crate::args::types::Output;
+use crate::args::types::OutputFormat;
 
 /// The result of a command, printable for people and for programs.
-pub trait Answer: Serialize {
+pub trait CommandOutput: Serialize {
     /// What people see. Every line ends with a newline.
     fn text(&self) -> String;
 }
 
-pub fn print<A: Answer>(output: Output, answer: &A) -> Result<()> {
+pub fn print<A: CommandOutput>(output: OutputFormat, answer: &A) -> Result<()> {
     let text = match output {
-        Output::Table => answer.text(),
-        Output::Json => json(answer)?,
+        OutputFormat::Table => answer.text(),
+        OutputFormat::Json => json(answer)?,
     };
     write(&text)
 }

@@ -1,10 +1,10 @@
 //! The content of a screen: lines, grouped into rows, under titles.
 
-use crate::table::{Table, plain, wrap};
+use crate::table::{TextTable, plain, wrap};
 
 /// The kind of a line, which determines its colour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Tone {
+pub enum LineStyle {
     #[default]
     Plain,
     Title,
@@ -16,55 +16,61 @@ pub enum Tone {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Line {
-    pub tone: Tone,
+pub struct ScreenLine {
+    pub tone: LineStyle,
     pub text: String,
 }
 
-impl Line {
+impl ScreenLine {
     /// Control characters from users are escaped.
-    pub fn new(tone: Tone, text: &str) -> Self {
+    pub fn new(tone: LineStyle, text: &str) -> Self {
         Self { tone, text: plain(text) }
     }
 
     /// Wraps `text` into lines of at most `room` characters.
-    pub fn wrapped(tone: Tone, text: &str, room: usize) -> Vec<Self> {
+    pub fn wrapped(tone: LineStyle, text: &str, room: usize) -> Vec<Self> {
         wrap(&plain(text), room).into_iter().map(|text| Self { tone, text }).collect()
     }
 }
 
 /// Rows under a title. Scrolling moves by whole rows.
-pub struct Section {
+pub struct ScreenSection {
     /// Stays as long as a row does.
-    pub head: Vec<Line>,
-    pub rows: Vec<Vec<Line>>,
+    pub head: Vec<ScreenLine>,
+    pub rows: Vec<Vec<ScreenLine>>,
 }
 
-impl Section {
-    pub fn new(tone: Tone, title: &str) -> Self {
-        Self { head: vec![Line::new(tone, title)], rows: Vec::new() }
+impl ScreenSection {
+    pub fn new(tone: LineStyle, title: &str) -> Self {
+        Self { head: vec![ScreenLine::new(tone, title)], rows: Vec::new() }
     }
 
-    pub fn with(mut self, tone: Tone, text: &str, room: usize) -> Self {
-        self.rows.push(Line::wrapped(tone, text, room));
+    pub fn with(mut self, tone: LineStyle, text: &str, room: usize) -> Self {
+        self.rows.push(ScreenLine::wrapped(tone, text, room));
         self
     }
 
     /// Adds the rows of `table`, each with its tone from `tones`; or a row with `none` if the table is empty.
-    pub fn with_table(mut self, table: &Table, tones: impl IntoIterator<Item = Tone>, none: &str, room: usize) -> Self {
-        let (head, rows) = table.drawn(room);
+    pub fn with_table(
+        mut self,
+        table: &TextTable,
+        tones: impl IntoIterator<Item = LineStyle>,
+        none: &str,
+        room: usize,
+    ) -> Self {
+        let (head, rows) = table.render_rows(room);
         if rows.is_empty() {
-            return self.with(Tone::Plain, none, room);
+            return self.with(LineStyle::Plain, none, room);
         }
-        let lines = |tone, texts: Vec<String>| texts.into_iter().map(move |text| Line { tone, text });
-        self.head.extend(lines(Tone::Plain, head));
+        let lines = |tone, texts: Vec<String>| texts.into_iter().map(move |text| ScreenLine { tone, text });
+        self.head.extend(lines(LineStyle::Plain, head));
         self.rows.extend(rows.into_iter().zip(tones).map(|(texts, tone)| lines(tone, texts).collect()));
         self
     }
 }
 
 /// The lines of `sections` without the first `skip` rows. Sections are separated by an empty line.
-pub fn lines(sections: &[Section], mut skip: usize) -> Vec<Line> {
+pub fn lines(sections: &[ScreenSection], mut skip: usize) -> Vec<ScreenLine> {
     let mut lines = Vec::new();
     for section in sections {
         let gone = skip.min(section.rows.len());
@@ -73,7 +79,7 @@ pub fn lines(sections: &[Section], mut skip: usize) -> Vec<Line> {
             continue;
         }
         if !lines.is_empty() {
-            lines.push(Line::default());
+            lines.push(ScreenLine::default());
         }
         lines.extend(section.head.iter().cloned());
         lines.extend(section.rows[gone..].iter().flatten().cloned());
@@ -82,7 +88,7 @@ pub fn lines(sections: &[Section], mut skip: usize) -> Vec<Line> {
 }
 
 /// How many rows after the first `skip` fit completely into `room` lines, with their titles.
-pub fn rows_within(sections: &[Section], mut skip: usize, room: usize) -> usize {
+pub fn rows_within(sections: &[ScreenSection], mut skip: usize, room: usize) -> usize {
     let (mut used, mut count) = (0, 0);
     for section in sections {
         let gone = skip.min(section.rows.len());
@@ -99,7 +105,7 @@ pub fn rows_within(sections: &[Section], mut skip: usize, room: usize) -> usize 
     count
 }
 
-pub fn rows(sections: &[Section]) -> usize {
+pub fn rows(sections: &[ScreenSection]) -> usize {
     sections.iter().map(|section| section.rows.len()).sum()
 }
 
@@ -110,7 +116,9 @@ mod tests {
     #[test]
     fn a_title_stays_as_long_as_a_row_does() {
         let section = |title: &str, rows: &[&str]| {
-            rows.iter().fold(Section::new(Tone::Title, title), |section, row| section.with(Tone::Plain, row, 9))
+            rows.iter().fold(ScreenSection::new(LineStyle::Title, title), |section, row| {
+                section.with(LineStyle::Plain, row, 9)
+            })
         };
         let all = [section("A", &["a long one", "b"]), section("B", &["c\x1b"])];
         let text = |skip| lines(&all, skip).into_iter().map(|line| line.text).collect::<Vec<_>>();

@@ -6,7 +6,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 /// A request to the admin service.
-pub trait Ask: Clone {
+pub trait AdminRpc: Clone {
     type Answer;
 
     /// Whether it is answered without a leader too.
@@ -26,15 +26,15 @@ pub trait Ask: Clone {
     }
 }
 
-/// A request that placement can refuse, with a reason that people can read.
-pub trait Order: Ask {
+/// A request that placement can reject, with a reason that people can read.
+pub trait AdminMutation: AdminRpc {
     /// The reason; empty if the request was carried out.
     fn failed(answer: &Self::Answer) -> &str;
 }
 
 macro_rules! asks {
     ($($(#[$doc:meta])* $method:ident($request:ident) -> $answer:ident: $kind:ident, $repeat:ident;)*) => {
-        $(impl Ask for $request {
+        $(impl AdminRpc for $request {
             type Answer = $answer;
 
             async fn send(
@@ -70,7 +70,7 @@ macro_rules! also {
 
 macro_rules! order {
     (order $request:ident $answer:ident) => {
-        impl Order for $request {
+        impl AdminMutation for $request {
             fn failed(answer: &$answer) -> &str {
                 &answer.failed
             }

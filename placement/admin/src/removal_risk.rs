@@ -25,7 +25,7 @@ pub fn with_fewer(replicas: usize, regions: &[RegionState]) -> Option<String> {
         count(fewer.count() as u64, "region"),
         count(replicas as u64, "replica"),
         count(gone as u64, "replica"),
-        endures(replicas)
+        fault_tolerance(replicas)
     ))
 }
 
@@ -37,7 +37,7 @@ pub fn without_one(store: StoreId, region: &Region, name: impl Fn(StoreId) -> St
     if left.is_empty() {
         return format!("{id} has no other replica.");
     }
-    format!("{id} keeps {} of {all} replicas, on {}. {}", left.len(), left.join(" and "), endures(left.len()))
+    format!("{id} keeps {} of {all} replicas, on {}. {}", left.len(), left.join(" and "), fault_tolerance(left.len()))
 }
 
 /// What happens to `regions`, which have a replica on `store`, if that store never returns. `state` returns placement's state of a store.
@@ -46,7 +46,7 @@ pub fn without_store<'a>(store: StoreId, regions: &[RegionState], state: impl Fn
     for report in regions.iter().filter_map(|state| state.report.as_ref()) {
         let Some(region) = &report.region else { continue };
         let others = || voters(region).filter(|peer| peer.store_id != store.0);
-        let well = others().filter(|peer| state(StoreId(peer.store_id)) == "up" && is_well(report, peer)).count();
+        let well = others().filter(|peer| state(StoreId(peer.store_id)) == "up" && is_healthy(report, peer)).count();
         let all = voters(region).count();
         if !others().any(|peer| state(StoreId(peer.store_id)) != "removed") {
             lost.push(region);
@@ -78,7 +78,7 @@ pub fn without_store<'a>(store: StoreId, regions: &[RegionState], state: impl Fn
 }
 
 /// What losing stores means for a region with this many replicas.
-fn endures(replicas: usize) -> String {
+fn fault_tolerance(replicas: usize) -> String {
     match replicas {
         0 | 1 => "With one replica, losing a store loses its data.".to_owned(),
         2 => "With two replicas, a region stops serving as soon as one of its stores is down.".to_owned(),
@@ -94,7 +94,7 @@ fn voters(region: &Region) -> impl Iterator<Item = &Peer> {
     region.peers.iter().filter(|peer| !peer.learner)
 }
 
-fn is_well(report: &RegionReport, peer: &Peer) -> bool {
+fn is_healthy(report: &RegionReport, peer: &Peer) -> bool {
     !report.down_peers.contains(&peer.id) && !report.catching_up.contains(&peer.id)
 }
 

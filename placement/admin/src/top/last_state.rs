@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::feed::{Figures, Overview, Places, QueryResult};
-use crate::cluster::health::{Health, UNKNOWN};
-use crate::member::MemberList;
+use super::poll::{OverviewStats, RegionsScreenStats, ScreenStats, TopQueryResult};
+use crate::cluster::health::{HealthView, UNKNOWN};
+use crate::member::MemberListView;
 use crate::table::span;
 
 /// Figures older than this are marked as old, because two queries have brought nothing new.
@@ -19,9 +19,9 @@ pub struct Dated<T> {
 
 #[derive(Default)]
 pub struct LastState {
-    pub health: Option<Dated<(Health, MemberList)>>,
-    pub overview: Option<Dated<Overview>>,
-    pub places: Option<Dated<Places>>,
+    pub health: Option<Dated<(HealthView, MemberListView)>>,
+    pub overview: Option<Dated<OverviewStats>>,
+    pub places: Option<Dated<RegionsScreenStats>>,
     /// Why no endpoint answers; `None` if one does.
     pub silence: Option<String>,
     /// Why there are no newer figures, although an endpoint answers.
@@ -30,19 +30,19 @@ pub struct LastState {
 
 impl LastState {
     /// Updates the state with `seen`, received at `now`.
-    pub fn take(&mut self, seen: QueryResult, now: Instant) {
+    pub fn update(&mut self, seen: TopQueryResult, now: Instant) {
         match seen {
-            QueryResult::Unanswered(why) => self.silence = Some(why),
-            QueryResult::Health(health, members) => {
+            TopQueryResult::Unanswered(why) => self.silence = Some(why),
+            TopQueryResult::Health(health, members) => {
                 self.silence = None;
                 self.health = Some(Dated { at: now, what: (health, members) });
             }
-            QueryResult::Figures(Err(why)) => self.missing = Some(why),
-            QueryResult::Figures(Ok(figures)) => {
+            TopQueryResult::Figures(Err(why)) => self.missing = Some(why),
+            TopQueryResult::Figures(Ok(figures)) => {
                 self.missing = None;
                 match figures {
-                    Figures::Overview(what) => self.overview = Some(Dated { at: now, what }),
-                    Figures::Places(what) => self.places = Some(Dated { at: now, what }),
+                    ScreenStats::Overview(what) => self.overview = Some(Dated { at: now, what }),
+                    ScreenStats::Regions(what) => self.places = Some(Dated { at: now, what }),
                 }
             }
         }
@@ -79,7 +79,7 @@ pub mod tests {
     use super::*;
 
     /// An endpoint answers with these findings and figures.
-    pub fn somebody(findings: &[(&str, &str)], figures: Result<Figures, String>) -> [QueryResult; 2] {
+    pub fn somebody(findings: &[(&str, &str)], figures: Result<ScreenStats, String>) -> [TopQueryResult; 2] {
         let finding = |(severity, text): &(&str, &str)| HealthFinding {
             severity: (*severity).to_owned(),
             text: (*text).to_owned(),
@@ -93,19 +93,22 @@ pub mod tests {
             votes: true,
             ..MemberState::default()
         };
-        let health = Health::new(findings.iter().map(finding).collect());
-        [QueryResult::Health(health, MemberList::from([1, 2, 3].map(member).to_vec())), QueryResult::Figures(figures)]
+        let health = HealthView::new(findings.iter().map(finding).collect());
+        [
+            TopQueryResult::Health(health, MemberListView::from([1, 2, 3].map(member).to_vec())),
+            TopQueryResult::Figures(figures),
+        ]
     }
 
     impl LastState {
         /// Takes the health and then the figures.
-        pub fn take_all(&mut self, seen: [QueryResult; 2], now: Instant) {
-            seen.into_iter().for_each(|seen| self.take(seen, now));
+        pub fn take_all(&mut self, seen: [TopQueryResult; 2], now: Instant) {
+            seen.into_iter().for_each(|seen| self.update(seen, now));
         }
     }
 
-    fn overview() -> Figures {
-        Figures::Overview(Overview {
+    fn overview() -> ScreenStats {
+        ScreenStats::Overview(OverviewStats {
             stores: Vec::new(),
             revision: 7,
             operators: 0,
@@ -125,7 +128,7 @@ pub mod tests {
         let slow = "These figures are from 9 s ago: waiting for a response";
         assert_eq!(age(&known, 9).as_deref(), Some(slow));
 
-        known.take(QueryResult::Unanswered("http://a:1: Connection refused".to_owned()), at(10));
+        known.update(TopQueryResult::Unanswered("http://a:1: Connection refused".to_owned()), at(10));
         assert_eq!(age(&known, 12).as_deref(), Some("These figures are from 12 s ago: no endpoint responds"));
         assert_eq!(known.code(), 2);
 

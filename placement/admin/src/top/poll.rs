@@ -13,13 +13,13 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
-use crate::cluster::health::Health;
-use crate::connection::Connection;
-use crate::member::MemberList;
+use crate::cluster::health::HealthView;
+use crate::connection::AdminSession;
+use crate::member::MemberListView;
 use crate::operator::view::OperatorView;
-use crate::recent::calls::Calls;
+use crate::recent::calls::CallsReport;
 use crate::store::list::StoreList;
-use crate::store::view::StoreView;
+use crate::store::view::StoreStateView;
 
 /// Pause between two queries.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -30,42 +30,42 @@ pub const CALLS_SECONDS: u32 = 30;
 
 /// The requested figures.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Query {
+pub enum TopQuery {
     /// About the whole cluster.
     Overview,
     /// Stores, operators, and this many regions from this internal key on.
-    Places { from: Bytes, limit: u32 },
+    Regions { from: Bytes, limit: u32 },
 }
 
-pub enum QueryResult {
+pub enum TopQueryResult {
     /// No endpoint answers, for this reason.
     Unanswered(String),
     /// An endpoint answers.
-    Health(Health, MemberList),
+    Health(HealthView, MemberListView),
     /// The figures, or why there are none.
-    Figures(Result<Figures, String>),
+    Figures(Result<ScreenStats, String>),
 }
 
-pub enum Figures {
-    Overview(Overview),
-    Places(Places),
+pub enum ScreenStats {
+    Overview(OverviewStats),
+    Regions(RegionsScreenStats),
 }
 
 /// Figures about the whole cluster.
-pub struct Overview {
-    pub stores: Vec<StoreView>,
+pub struct OverviewStats {
+    pub stores: Vec<StoreStateView>,
     pub revision: i64,
     /// Operators in progress.
     pub operators: u32,
     /// What the remaining work is waiting for.
     pub waits_for: Vec<String>,
     /// Recent requests, or why they are unknown. Version 0.1.0 has all other figures.
-    pub calls: Result<Box<Calls>, String>,
+    pub calls: Result<Box<CallsReport>, String>,
 }
 
 /// Stores, regions and operators.
-pub struct Places {
-    pub stores: Vec<StoreView>,
+pub struct RegionsScreenStats {
+    pub stores: Vec<StoreStateView>,
     pub operators: Vec<OperatorView>,
     /// Some of the regions, in key order.
     pub regions: Vec<RegionState>,
@@ -73,19 +73,19 @@ pub struct Places {
 
 /// Queries the cluster for ever, and sends the results. Reconnects after a failure.
 pub async fn run(
-    mut connection: Connection,
-    mut queries: watch::Receiver<Query>,
-    tells: mpsc::Sender<QueryResult>,
+    mut connection: AdminSession,
+    mut queries: watch::Receiver<TopQuery>,
+    tells: mpsc::Sender<TopQueryResult>,
 ) -> Infallible {
     loop {
         let mut seen = health(&mut connection).await;
-        if matches!(seen, QueryResult::Unanswered(_)) {
+        if matches!(seen, TopQueryResult::Unanswered(_)) {
             seen = match connection.reopen() {
                 Ok(()) => health(&mut connection).await,
-                Err(error) => QueryResult::Unanswered(format!("{error:#}")),
+                Err(error) => TopQueryResult::Unanswered(format!("{error:#}")),
             };
         }
-        let answers = !matches!(seen, QueryResult::Unanswered(_));
+        let answers = !matches!(seen, TopQueryResult::Unanswered(_));
         // Without a quorum the figures fail only after a timeout, and the health must not wait for that.
         // The receiver also polls this function, so it still exists.
         _ = tells.send(seen).await;
@@ -101,40 +101,41 @@ pub async fn run(
     }
 }
 
-pub async fn health(connection: &mut Connection) -> QueryResult {
-    match connection.ask(HealthRequest {}).await {
-        Err(error) => QueryResult::Unanswered(format!("{error:#}")),
+pub async fn health(connection: &mut AdminSession) -> TopQueryResult {
+    match connection.query(HealthRequest {}).await {
+        Err(error) => TopQueryResult::Unanswered(format!("{error:#}")),
         Ok(mut answer) => {
-            let members = MemberList::from(std::mem::take(&mut answer.members));
-            QueryResult::Health(Health::from(answer), members)
+            let members = MemberListView::from(std::mem::take(&mut answer.members));
+            TopQueryResult::Health(HealthView::from(answer), members)
         }
     }
 }
 
-pub async fn figures(connection: &mut Connection, query: &Query) -> QueryResult {
-    QueryResult::Figures(ask_figures(connection, query).await.map_err(|error| format!("{error:#}")))
+pub async fn figures(connection: &mut AdminSession, query: &TopQuery) -> TopQueryResult {
+    TopQueryResult::Figures(fetch_figures(connection, query).await.map_err(|error| format!("{error:#}")))
 }
 
-async fn ask_figures(connection: &mut Connection, query: &Query) -> Result<Figures> {
-    let stores = connection.ask(StoreListRequest {}).await?.stores.into_iter().map(StoreView::from);
+async fn fetch_figures(connection: &mut AdminSession, query: &TopQuery) -> Result<ScreenStats> {
+    let stores = connection.query(StoreListRequest {}).await?.stores.into_iter().map(StoreStateView::from);
     let stores = stores.filter(|store| !store.is_removed()).collect();
     Ok(match query {
-        Query::Overview => {
-            let revision = connection.ask(StatusRequest {}).await?.revision;
-            let balance = connection.ask(BalanceRequest {}).await?;
+        TopQuery::Overview => {
+            let revision = connection.query(StatusRequest {}).await?.revision;
+            let balance = connection.query(BalanceRequest {}).await?;
             let (operators, waits_for) = (balance.operators, balance.waits_for);
             let list = StoreList { stores, all: false };
             let calls =
-                connection.ask(CallsRequest { period: Some(Period { seconds: CALLS_SECONDS, until_ms: 0 }) }).await;
-            let calls = calls.map(|calls| Box::new(Calls::new(calls, &list))).map_err(|error| format!("{error:#}"));
-            Figures::Overview(Overview { stores: list.stores, revision, operators, waits_for, calls })
+                connection.query(CallsRequest { period: Some(Period { seconds: CALLS_SECONDS, until_ms: 0 }) }).await;
+            let calls =
+                calls.map(|calls| Box::new(CallsReport::new(calls, &list))).map_err(|error| format!("{error:#}"));
+            ScreenStats::Overview(OverviewStats { stores: list.stores, revision, operators, waits_for, calls })
         }
-        Query::Places { from, limit } => {
-            let operators = connection.ask(OperatorListRequest::default()).await?.operators;
+        TopQuery::Regions { from, limit } => {
+            let operators = connection.query(OperatorListRequest::default()).await?.operators;
             let operators = operators.into_iter().map(OperatorView::from).collect();
             let page = RegionListRequest { start: from.clone(), limit: *limit, ..Default::default() };
-            let regions = connection.ask(page).await?.regions;
-            Figures::Places(Places { stores, operators, regions })
+            let regions = connection.query(page).await?.regions;
+            ScreenStats::Regions(RegionsScreenStats { stores, operators, regions })
         }
     })
 }
